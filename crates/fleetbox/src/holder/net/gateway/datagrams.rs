@@ -23,16 +23,16 @@ use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, 
 use crate::sys::system::sockets::forget_errors;
 
 /// How long a guest's datagrams to one place are remembered without an answer.
-const DATAGRAMS_SILENT: Duration = Duration::from_secs(30);
+const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a destination that refuses a guest's datagrams is remembered: after that, the next one is tried again.
-const DATAGRAMS_REFUSED: Duration = Duration::from_secs(1);
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the gateway looks whether a caller's socket for a guest still exists.
-const DATAGRAMS_OF_HOST: Duration = Duration::from_mins(1);
+const CALLER_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a guest's datagrams to one place are remembered after an answer (RFC 4787, REQ-5).
-const DATAGRAMS_ANSWERED: Duration = Duration::from_mins(2);
+const ANSWERED_TIMEOUT: Duration = Duration::from_mins(2);
 /// The most flows of all guests together, and of one of them.
 const FLOWS_MAX: usize = 4096;
-const FLOWS_EACH_MAX: usize = 1024;
+const FLOWS_PER_GUEST_MAX: usize = 1024;
 /// How many datagrams wait while it is decided whether they may be sent.
 const WAITING_MAX: usize = 16;
 /// How many datagrams of one socket are carried before those of others.
@@ -46,35 +46,35 @@ pub(super) struct Datagrams {
     tokens: HashMap<Token, FlowKey>,
     next_token: usize,
     /// For each port, the first token after room was last made there. Flows before it were refused before that.
-    room_made: HashMap<u32, usize>,
+    first_token_after_eviction: HashMap<u32, usize>,
     /// Sockets of the host that may have more datagrams.
     ready: BTreeSet<Token>,
     /// No flow ends before this.
-    next_end: Option<Duration>,
+    next_expiry: Option<Duration>,
     buffer: Vec<u8>,
 }
 
 struct DatagramFlow {
-    hop: GuestRoute,
+    route: GuestRoute,
     /// No other flow has had it, so an answer that comes late does not reach a newer flow.
     token: Token,
     end: DatagramEnd,
     /// The first packet's beginning, which an error message quotes.
     quote: Vec<u8>,
     /// When the last datagram passed.
-    used: Duration,
-    until: Duration,
+    last_used: Duration,
+    expires_at: Duration,
     /// The error that a send has returned. The socket reports each error once, to a send or to a receive.
-    failure: Option<io::Error>,
+    send_error: Option<io::Error>,
     /// Dropped when the flow ends.
     guard: Option<oneshot::Sender<()>>,
 }
 
 enum DatagramEnd {
-    Awaited(Vec<Vec<u8>>),
+    Pending(Vec<Vec<u8>>),
     Open(UdpSocket),
     /// It belongs to a caller on this host.
-    OfHost(UdpSocket),
+    Caller(UdpSocket),
     /// The guest may not send there, or cannot.
     Refused,
 }
@@ -82,22 +82,22 @@ enum DatagramEnd {
 impl DatagramFlow {
     fn socket(&self) -> Option<&UdpSocket> {
         match &self.end {
-            DatagramEnd::Open(socket) | DatagramEnd::OfHost(socket) => Some(socket),
-            DatagramEnd::Awaited(_) | DatagramEnd::Refused => None,
+            DatagramEnd::Open(socket) | DatagramEnd::Caller(socket) => Some(socket),
+            DatagramEnd::Pending(_) | DatagramEnd::Refused => None,
         }
     }
 
     /// Whether the flow goes on at this time, and until when.
-    fn stays(&mut self, now: Duration) -> bool {
+    fn check_alive(&mut self, now: Duration) -> bool {
         // A port that is bound still belongs to the caller.
-        if self.until <= now
-            && let DatagramEnd::OfHost(socket) = &self.end
+        if self.expires_at <= now
+            && let DatagramEnd::Caller(socket) = &self.end
             && let Ok(caller) = socket.peer_addr()
             && std::net::UdpSocket::bind(caller).is_err()
         {
-            self.until = now + DATAGRAMS_OF_HOST;
+            self.expires_at = now + CALLER_CHECK_INTERVAL;
         }
-        self.until > now
+        self.expires_at > now
     }
 }
 
@@ -108,105 +108,106 @@ impl Datagrams {
             flows: HashMap::new(),
             tokens: HashMap::new(),
             next_token: first_token,
-            room_made: HashMap::new(),
+            first_token_after_eviction: HashMap::new(),
             ready: BTreeSet::new(),
-            next_end: None,
+            next_expiry: None,
             buffer: vec![0; DATAGRAM_BYTES_MAX],
         }
     }
 
     /// Takes in a guest's UDP packet.
-    pub(super) fn take(
+    pub(super) fn handle_udp(
         &mut self,
         now: Duration,
-        hop: GuestRoute,
-        carried: &IpPayload<'_>,
+        route: GuestRoute,
+        ip_payload: &IpPayload<'_>,
         is_checked: bool,
         out: &mut Outbox,
     ) -> Option<(ReplyAddress, GatewayRequestKind)> {
-        let (from, to) = (carried.from, carried.to);
-        let packet = UdpPacket::new_checked(carried.payload).ok()?;
-        let is_right = is_checked || packet.verify_checksum(&from.into(), &to.into());
-        if !is_right || packet.dst_port() == 0 {
+        let (from, to) = (ip_payload.from, ip_payload.to);
+        let packet = UdpPacket::new_checked(ip_payload.payload).ok()?;
+        let checksum_ok = is_checked || packet.verify_checksum(&from.into(), &to.into());
+        if !checksum_ok || packet.dst_port() == 0 {
             return None;
         }
         let guest = SocketAddr::new(from, packet.src_port());
-        let flow = FlowKey { port: hop.port, guest, other: SocketAddr::new(to, packet.dst_port()) };
+        let flow =
+            FlowKey { port: route.port, guest, other: SocketAddr::new(to, packet.dst_port()) };
         let payload = packet.payload();
         if is_name_server(flow.other) {
             // Each query is a question of its own.
             return Some((
-                ReplyAddress { hop, flow, id: 0 },
+                ReplyAddress { route, flow, id: 0 },
                 GatewayRequestKind::Dns(payload.to_vec()),
             ));
         }
-        self.pass(now, hop, flow, carried, payload, out)
+        self.forward(now, route, flow, ip_payload, payload, out)
     }
 
     /// Passes a datagram or an echo request on, or keeps it until there is a socket for it.
-    pub(super) fn pass(
+    pub(super) fn forward(
         &mut self,
         now: Duration,
-        hop: GuestRoute,
+        route: GuestRoute,
         key: FlowKey,
-        carried: &IpPayload<'_>,
+        ip_payload: &IpPayload<'_>,
         payload: &[u8],
         out: &mut Outbox,
     ) -> Option<(ReplyAddress, GatewayRequestKind)> {
-        if let Some(flow) = self.flows.get_mut(&key).filter(|flow| flow.until > now) {
+        if let Some(flow) = self.flows.get_mut(&key).filter(|flow| flow.expires_at > now) {
             match &mut flow.end {
-                DatagramEnd::Awaited(waiting) if waiting.len() < WAITING_MAX => {
+                DatagramEnd::Pending(waiting) if waiting.len() < WAITING_MAX => {
                     waiting.push(payload.to_vec());
                 }
-                DatagramEnd::Open(socket) | DatagramEnd::OfHost(socket) => {
-                    flow.until = flow.until.max(now + DATAGRAMS_SILENT);
-                    flow.used = now;
+                DatagramEnd::Open(socket) | DatagramEnd::Caller(socket) => {
+                    flow.expires_at = flow.expires_at.max(now + UNANSWERED_TIMEOUT);
+                    flow.last_used = now;
                     // What cannot be sent now is lost, as on any network.
                     if let Err(e) = socket.send(payload) {
-                        flow.failure = Some(e);
+                        flow.send_error = Some(e);
                         self.ready.insert(flow.token);
                     }
                 }
-                DatagramEnd::Awaited(_) => out.count_drop(key.port),
+                DatagramEnd::Pending(_) => out.count_drop(key.port),
                 DatagramEnd::Refused => {}
             }
             return None;
         }
         self.remove(&key);
-        let of_port = || self.flows.keys().filter(|other| other.port == key.port).count();
+        let port_flows = || self.flows.keys().filter(|other| other.port == key.port).count();
         if self.flows.len() >= FLOWS_MAX
-            || (self.flows.len() >= FLOWS_EACH_MAX && of_port() >= FLOWS_EACH_MAX)
+            || (self.flows.len() >= FLOWS_PER_GUEST_MAX && port_flows() >= FLOWS_PER_GUEST_MAX)
         {
-            self.make_room(key.port);
+            self.evict_oldest(key.port);
         }
         if self.flows.len() >= FLOWS_MAX {
             out.count_drop(key.port);
             return None;
         }
-        let end = DatagramEnd::Awaited(vec![payload.to_vec()]);
-        let id = self.insert(key, hop, end, (now, DATAGRAMS_SILENT), carried.quote());
-        let wanted =
+        let end = DatagramEnd::Pending(vec![payload.to_vec()]);
+        let id = self.insert(key, route, end, (now, UNANSWERED_TIMEOUT), ip_payload.quote());
+        let kind =
             if key.is_echo() { GatewayRequestKind::Echo } else { GatewayRequestKind::Datagrams };
-        Some((ReplyAddress { hop, flow: key, id }, wanted))
+        Some((ReplyAddress { route, flow: key, id }, kind))
     }
 
     /// Ends the quarter of a guest's flows that it has not used for the longest time. Nothing tells when a flow is over, and
     /// most flows are a single question and its answer.
-    fn make_room(&mut self, port: u32) {
-        self.room_made.insert(port, self.next_token);
-        let own = self
+    fn evict_oldest(&mut self, port: u32) {
+        self.first_token_after_eviction.insert(port, self.next_token);
+        let candidates = self
             .flows
             .iter()
-            .filter(|(key, flow)| key.port == port && !matches!(flow.end, DatagramEnd::OfHost(_)));
-        let mut own: Vec<_> = own.map(|(key, flow)| (flow.used, *key)).collect();
-        own.sort_unstable();
-        for (_, key) in &own[..own.len().div_ceil(4)] {
+            .filter(|(key, flow)| key.port == port && !matches!(flow.end, DatagramEnd::Caller(_)));
+        let mut candidates: Vec<_> = candidates.map(|(key, flow)| (flow.last_used, *key)).collect();
+        candidates.sort_unstable();
+        for (_, key) in &candidates[..candidates.len().div_ceil(4)] {
             self.remove(key);
         }
     }
 
     /// The socket for a pair of ends is there, or cannot be.
-    pub(super) fn opened(
+    pub(super) fn complete_open(
         &mut self,
         registry: &Registry,
         now: Duration,
@@ -217,42 +218,42 @@ impl Datagrams {
         let Some(flow) = self.flows.get_mut(key).filter(|flow| flow.token.0 == *id) else { return };
         let socket = socket.and_then(|(socket, guard)| {
             flow.guard = Some(guard);
-            registered(registry, flow.token, socket)
+            register(registry, flow.token, socket)
         });
         match socket {
             Ok(socket) => {
-                if let DatagramEnd::Awaited(waiting) = &flow.end {
+                if let DatagramEnd::Pending(waiting) = &flow.end {
                     let failures =
                         waiting.iter().filter_map(|datagram| socket.send(datagram).err());
-                    flow.failure = failures.reduce(|first, _| first);
+                    flow.send_error = failures.reduce(|first, _| first);
                 }
                 flow.end = DatagramEnd::Open(socket);
                 self.ready.insert(flow.token);
             }
             Err(e) if e.kind() == io::ErrorKind::QuotaExceeded => {
-                if let DatagramEnd::Awaited(waiting) = &flow.end {
+                if let DatagramEnd::Pending(waiting) = &flow.end {
                     for _ in waiting {
                         out.count_drop(key.port);
                     }
                 }
                 self.remove(key);
-                if self.room_made.get(&key.port).is_none_or(|first| id >= first) {
-                    self.make_room(key.port);
+                if self.first_token_after_eviction.get(&key.port).is_none_or(|first| id >= first) {
+                    self.evict_oldest(key.port);
                 }
             }
             Err(e) => {
-                let why = match Refusal::of(&e) {
-                    Refusal::Unreachable(why) => Some(why),
+                let reason = match Refusal::of(&e) {
+                    Refusal::Unreachable(reason) => Some(reason),
                     // Echo requests go to no port that could be closed. A host that sends none says nothing.
                     Refusal::Reset if !key.is_echo() => Some(Unreachable::Port),
                     Refusal::Silence | Refusal::Reset => None,
                 };
-                if let Some(why) = why {
-                    refuse(self.link, key, flow, why, out);
+                if let Some(reason) = reason {
+                    send_unreachable(self.link, key, flow, reason, out);
                 }
                 flow.end = DatagramEnd::Refused;
-                flow.until = now + DATAGRAMS_REFUSED;
-                self.next_end = self.next_end.into_iter().chain([flow.until]).min();
+                flow.expires_at = now + REFUSED_TIMEOUT;
+                self.next_expiry = self.next_expiry.into_iter().chain([flow.expires_at]).min();
             }
         }
     }
@@ -262,13 +263,13 @@ impl Datagrams {
         &mut self,
         registry: &Registry,
         now: Duration,
-        hop: GuestRoute,
+        route: GuestRoute,
         (from, guest): (SocketAddr, SocketAddr),
         socket: std::net::UdpSocket,
     ) -> io::Result<FlowKey> {
-        let key = FlowKey { port: hop.port, guest, other: from };
-        let end = DatagramEnd::OfHost(registered(registry, Token(self.next_token), socket)?);
-        self.insert(key, hop, end, (now, DATAGRAMS_OF_HOST), Vec::new());
+        let key = FlowKey { port: route.port, guest, other: from };
+        let end = DatagramEnd::Caller(register(registry, Token(self.next_token), socket)?);
+        self.insert(key, route, end, (now, CALLER_CHECK_INTERVAL), Vec::new());
         Ok(key)
     }
 
@@ -292,43 +293,43 @@ impl Datagrams {
                 self.ready.insert(token);
             }
         }
-        if self.next_end.is_none_or(|at| at > now) {
+        if self.next_expiry.is_none_or(|at| at > now) {
             return;
         }
-        let over: Vec<FlowKey> = self
+        let expired: Vec<FlowKey> = self
             .flows
             .iter_mut()
-            .filter_map(|(key, flow)| (!flow.stays(now)).then_some(*key))
+            .filter_map(|(key, flow)| (!flow.check_alive(now)).then_some(*key))
             .collect();
-        for key in &over {
+        for key in &expired {
             self.remove(key);
         }
-        self.next_end = self.flows.values().map(|flow| flow.until).min();
+        self.next_expiry = self.flows.values().map(|flow| flow.expires_at).min();
     }
 
     /// Passes on some datagrams. Returns whether there may be more.
     fn receive(&mut self, now: Duration, key: FlowKey, out: &mut Outbox) -> bool {
         let Some(flow) = self.flows.get_mut(&key) else { return false };
         for _ in 0..BURST {
-            let failure = flow.failure.take();
+            let send_error = flow.send_error.take();
             let Some(socket) = flow.socket() else { return false };
-            let is_receiving = failure.is_none();
-            match failure.map_or_else(|| socket.recv(&mut self.buffer), Err) {
+            let is_receiving = send_error.is_none();
+            match send_error.map_or_else(|| socket.recv(&mut self.buffer), Err) {
                 Ok(length) => {
-                    flow.used = now;
-                    flow.until = flow.until.max(now + DATAGRAMS_ANSWERED);
-                    deliver(self.link, flow.hop, &key, &self.buffer[..length], out);
+                    flow.last_used = now;
+                    flow.expires_at = flow.expires_at.max(now + ANSWERED_TIMEOUT);
+                    deliver(self.link, flow.route, &key, &self.buffer[..length], out);
                 }
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock && is_receiving => return false,
                 // An error is reported once, and what comes after it can be read.
                 Err(e) => {
                     forget_errors(socket.as_fd());
-                    let why = match Refusal::of(&e) {
-                        Refusal::Unreachable(why) => why,
+                    let reason = match Refusal::of(&e) {
+                        Refusal::Unreachable(reason) => reason,
                         _ if e.kind() == io::ErrorKind::ConnectionRefused => Unreachable::Port,
                         _ => continue,
                     };
-                    refuse(self.link, &key, flow, why, out);
+                    send_unreachable(self.link, &key, flow, reason, out);
                 }
             }
         }
@@ -336,16 +337,16 @@ impl Datagrams {
     }
 
     /// How long nothing has to be served.
-    pub(super) fn patience(&self, now: Duration, out: &Outbox) -> Option<Duration> {
+    pub(super) fn poll_timeout(&self, now: Duration, out: &Outbox) -> Option<Duration> {
         let ports = self.ready.iter().filter_map(|token| Some(self.tokens.get(token)?.port));
         if ports.into_iter().any(|port| !out.is_full(port)) {
             return Some(Duration::ZERO);
         }
-        self.next_end.map(|at| at.saturating_sub(now))
+        self.next_expiry.map(|at| at.saturating_sub(now))
     }
 
     pub(super) fn forget(&mut self, port: u32) {
-        self.room_made.remove(&port);
+        self.first_token_after_eviction.remove(&port);
         let gone: Vec<FlowKey> =
             self.flows.keys().filter(|key| key.port == port).copied().collect();
         for key in &gone {
@@ -362,19 +363,28 @@ impl Datagrams {
     fn insert(
         &mut self,
         key: FlowKey,
-        hop: GuestRoute,
+        route: GuestRoute,
         end: DatagramEnd,
-        (used, lifetime): (Duration, Duration),
+        (last_used, lifetime): (Duration, Duration),
         quote: Vec<u8>,
     ) -> usize {
-        let until = used + lifetime;
+        let expires_at = last_used + lifetime;
         let token = Token(self.next_token);
         self.next_token += 1;
         self.tokens.insert(token, key);
-        self.next_end = self.next_end.into_iter().chain([until]).min();
+        self.next_expiry = self.next_expiry.into_iter().chain([expires_at]).min();
         self.flows.insert(
             key,
-            DatagramFlow { hop, token, end, quote, used, until, failure: None, guard: None },
+            DatagramFlow {
+                route,
+                token,
+                end,
+                quote,
+                last_used,
+                expires_at,
+                send_error: None,
+                guard: None,
+            },
         );
         token.0
     }
@@ -387,7 +397,7 @@ impl Datagrams {
     }
 }
 
-fn registered(
+fn register(
     registry: &Registry,
     token: Token,
     socket: std::net::UdpSocket,
@@ -398,21 +408,21 @@ fn registered(
     Ok(socket)
 }
 
-fn refuse(
+fn send_unreachable(
     link: GatewayLink,
     key: &FlowKey,
     flow: &DatagramFlow,
-    why: Unreachable,
+    reason: Unreachable,
     out: &mut Outbox,
 ) {
     let ends = (key.guest.ip(), key.other.ip());
-    local::unreachable(link, flow.hop, ends, &flow.quote, why, out);
+    local::send_unreachable(link, flow.route, ends, &flow.quote, reason, out);
 }
 
 /// Sends a datagram or the answer to an echo request from the other end to the guest.
 pub(super) fn deliver(
     link: GatewayLink,
-    hop: GuestRoute,
+    route: GuestRoute,
     key: &FlowKey,
     payload: &[u8],
     out: &mut Outbox,
@@ -420,7 +430,7 @@ pub(super) fn deliver(
     let (from, to) = (key.other, key.guest);
     if key.is_echo() {
         if let Some(reply) = local::echo_reply(payload, to) {
-            local::echo(link, hop, (from.ip(), to), reply, out);
+            local::send_echo_reply(link, route, (from.ip(), to), reply, out);
         }
         return;
     }
@@ -431,8 +441,8 @@ pub(super) fn deliver(
         &from.ip().into(),
         &to.ip().into(),
         payload.len(),
-        |room| room.copy_from_slice(payload),
+        |buffer| buffer.copy_from_slice(payload),
         &ChecksumCapabilities::default(),
     );
-    out.send(hop, link.mtu, (from.ip(), to.ip()), IpProtocol::Udp, &datagram);
+    out.send(route, link.mtu, (from.ip(), to.ip()), IpProtocol::Udp, &datagram);
 }

@@ -11,7 +11,7 @@ use smoltcp::wire::{IpProtocol, IpRepr, Ipv4Packet};
 use super::segment::IpPayload;
 
 /// How long the rest of a packet may take that a guest sends in parts (RFC 791 and RFC 8200 allow 15 and 60 seconds).
-const FRAGMENTS: Duration = Duration::from_secs(15);
+const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many packets of one guest may be incomplete. Each takes at most 64 KiB.
 const PACKETS_MAX: usize = 16;
 const PACKET_BYTES_MAX: usize = 65_535;
@@ -27,7 +27,7 @@ pub(super) struct Fragment {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Whole {
+struct ReassemblyKey {
     port: u32,
     from: IpAddr,
     to: IpAddr,
@@ -36,18 +36,18 @@ struct Whole {
 }
 
 #[derive(Debug)]
-struct Incomplete {
+struct PartialPacket {
     bytes: Vec<u8>,
     /// The parts that are there: where each begins, and its length.
     parts: BTreeMap<usize, usize>,
     /// The length of the whole, once the last part has come.
     length: Option<usize>,
-    until: Duration,
+    expires_at: Duration,
 }
 
 /// The packets of guests of which parts are still to come.
 #[derive(Debug, Default)]
-pub(super) struct Fragments(HashMap<Whole, Incomplete>);
+pub(super) struct Fragments(HashMap<ReassemblyKey, PartialPacket>);
 
 impl Fragments {
     /// Takes in a part. Returns the whole that it completes.
@@ -55,45 +55,52 @@ impl Fragments {
         &mut self,
         now: Duration,
         port: u32,
-        carried: &IpPayload<'_>,
+        ip_payload: &IpPayload<'_>,
         part: Fragment,
     ) -> Option<Vec<u8>> {
-        let IpPayload { from, to, protocol, payload, .. } = *carried;
-        let whole = Whole { port, from, to, protocol: protocol.into(), id: part.id };
+        let IpPayload { from, to, protocol, payload, .. } = *ip_payload;
+        let whole = ReassemblyKey { port, from, to, protocol: protocol.into(), id: part.id };
         let end = part.offset + payload.len();
         // All parts but the last end where the next can begin.
         if payload.is_empty() || end > PACKET_BYTES_MAX || (part.more && !end.is_multiple_of(8)) {
             return None;
         }
-        self.0.retain(|_, incomplete| incomplete.until > now);
-        let of_port = self.0.iter().filter(|(whole, _)| whole.port == port);
+        self.0.retain(|_, incomplete| incomplete.expires_at > now);
+        let same_port = self.0.iter().filter(|(whole, _)| whole.port == port);
         // On a link that loses parts, the packets that never become whole must not keep out all others.
         if !self.0.contains_key(&whole)
-            && of_port.clone().count() >= PACKETS_MAX
-            && let Some((&oldest, _)) = of_port.min_by_key(|(_, incomplete)| incomplete.until)
+            && same_port.clone().count() >= PACKETS_MAX
+            && let Some((&oldest, _)) =
+                same_port.min_by_key(|(_, incomplete)| incomplete.expires_at)
         {
             self.0.remove(&oldest);
         }
-        let until = now + FRAGMENTS;
-        let new = || Incomplete { bytes: Vec::new(), parts: BTreeMap::new(), length: None, until };
-        let all = self.0.entry(whole).or_insert_with(new);
-        let before = all.parts.range(..end).next_back();
-        let overlaps = before.is_some_and(|(at, length)| at + length > part.offset);
-        let ends_early = !part.more && all.bytes.len() > end;
-        if overlaps || ends_early || all.length.is_some_and(|length| !part.more || end > length) {
+        let expires_at = now + REASSEMBLY_TIMEOUT;
+        let new = || PartialPacket {
+            bytes: Vec::new(),
+            parts: BTreeMap::new(),
+            length: None,
+            expires_at,
+        };
+        let partial = self.0.entry(whole).or_insert_with(new);
+        let previous = partial.parts.range(..end).next_back();
+        let overlaps = previous.is_some_and(|(at, length)| at + length > part.offset);
+        let ends_early = !part.more && partial.bytes.len() > end;
+        if overlaps || ends_early || partial.length.is_some_and(|length| !part.more || end > length)
+        {
             // Overlapping parts are an attack on whoever reads one or the other (RFC 5722).
             return None;
         }
-        if all.bytes.len() < end {
-            all.bytes.resize(end, 0);
+        if partial.bytes.len() < end {
+            partial.bytes.resize(end, 0);
         }
-        all.bytes[part.offset..end].copy_from_slice(payload);
-        all.parts.insert(part.offset, payload.len());
+        partial.bytes[part.offset..end].copy_from_slice(payload);
+        partial.parts.insert(part.offset, payload.len());
         if !part.more {
-            all.length = Some(end);
+            partial.length = Some(end);
         }
-        let is_whole = all.length == Some(all.parts.values().sum());
-        is_whole.then(|| self.0.remove(&whole)).flatten().map(|all| all.bytes)
+        let is_whole = partial.length == Some(partial.parts.values().sum());
+        is_whole.then(|| self.0.remove(&whole)).flatten().map(|partial| partial.bytes)
     }
 }
 
@@ -102,26 +109,26 @@ pub(super) fn split(ip: &IpRepr, payload: &[u8], mtu: usize, mut send: impl FnMu
     let id: u16 = crate::sys::random::bytes().map_or(0, u16::from_ne_bytes);
     let protocol = ip.next_header();
     let checksums = ChecksumCapabilities::default();
-    let (is_ipv6, header) = match ip {
+    let (is_ipv6, extension_bytes) = match ip {
         IpRepr::Ipv4(_) => (false, 0),
         IpRepr::Ipv6(_) => (true, HEADER6_BYTES),
     };
-    let room = (mtu - ip.header_len() - header) & !7;
-    for (number, part) in payload.chunks(room).enumerate() {
-        let (offset, more) = (number * room, (number + 1) * room < payload.len());
-        let mut own = ip.clone();
-        own.set_payload_len(header + part.len());
-        if let IpRepr::Ipv6(six) = &mut own {
+    let chunk_bytes = (mtu - ip.header_len() - extension_bytes) & !7;
+    for (number, part) in payload.chunks(chunk_bytes).enumerate() {
+        let (offset, more) = (number * chunk_bytes, (number + 1) * chunk_bytes < payload.len());
+        let mut fragment_ip = ip.clone();
+        fragment_ip.set_payload_len(extension_bytes + part.len());
+        if let IpRepr::Ipv6(six) = &mut fragment_ip {
             six.next_header = IpProtocol::Ipv6Frag;
         }
-        let mut packet = vec![0; own.buffer_len()];
-        own.emit(&mut packet[..], &checksums);
-        let begins = own.header_len();
+        let mut packet = vec![0; fragment_ip.buffer_len()];
+        fragment_ip.emit(&mut packet[..], &checksums);
+        let ip_bytes = fragment_ip.header_len();
         if is_ipv6 {
-            packet[begins] = protocol.into();
-            let place = (offset | usize::from(more)) as u16;
-            packet[begins + 2..begins + 4].copy_from_slice(&place.to_be_bytes());
-            packet[begins + 6..begins + 8].copy_from_slice(&id.to_be_bytes());
+            packet[ip_bytes] = protocol.into();
+            let offset_and_flag = (offset | usize::from(more)) as u16;
+            packet[ip_bytes + 2..ip_bytes + 4].copy_from_slice(&offset_and_flag.to_be_bytes());
+            packet[ip_bytes + 6..ip_bytes + 8].copy_from_slice(&id.to_be_bytes());
         } else {
             let mut packet = Ipv4Packet::new_unchecked(&mut packet[..]);
             packet.set_ident(id);
@@ -130,7 +137,7 @@ pub(super) fn split(ip: &IpRepr, payload: &[u8], mtu: usize, mut send: impl FnMu
             packet.set_frag_offset(offset as u16);
             packet.fill_checksum();
         }
-        packet[begins + header..].copy_from_slice(part);
+        packet[ip_bytes + extension_bytes..].copy_from_slice(part);
         send(&packet);
     }
 }
@@ -152,8 +159,8 @@ mod tests {
         let mut fragments = Fragments::default();
         let mut whole = None;
         for part in parts {
-            let carried = IpPayload::of(part).unwrap();
-            let joined = fragments.join(Duration::ZERO, 1, &carried, carried.part.unwrap());
+            let ip_payload = IpPayload::parse(part).unwrap();
+            let joined = fragments.join(Duration::ZERO, 1, &ip_payload, ip_payload.part.unwrap());
             whole = whole.or(joined);
         }
         whole
@@ -179,7 +186,7 @@ mod tests {
     #[test]
     fn a_flood_of_parts_is_bounded_and_forgotten() {
         let mut fragments = Fragments::default();
-        let carried = |id: u32| Fragment { id, offset: 0, more: true };
+        let first_fragment = |id: u32| Fragment { id, offset: 0, more: true };
         let part = IpPayload {
             from: "10.213.77.10".parse().unwrap(),
             to: "192.0.2.1".parse().unwrap(),
@@ -188,7 +195,7 @@ mod tests {
             payload: &[0; 8],
         };
         for id in 0..1000 {
-            assert_eq!(fragments.join(Duration::ZERO, 1, &part, carried(id)), None);
+            assert_eq!(fragments.join(Duration::ZERO, 1, &part, first_fragment(id)), None);
         }
         assert_eq!(fragments.0.len(), PACKETS_MAX);
         let mut join = |id, offset, more| {
@@ -197,7 +204,7 @@ mod tests {
         assert_eq!((join(2000, 0, true), join(2000, 8, false)), (None, Some(vec![0; 16])));
         // These parts are as long as the last one says, but the first is missing.
         assert_eq!((join(3000, 16, true), join(3000, 8, false)), (None, None));
-        fragments.join(FRAGMENTS, 1, &part, carried(5000));
+        fragments.join(REASSEMBLY_TIMEOUT, 1, &part, first_fragment(5000));
         assert_eq!(fragments.0.len(), 1);
     }
 }

@@ -21,7 +21,7 @@ const ECHO6: [u8; 2] = [128, 129];
 const ECHO_IDENT: std::ops::Range<usize> = 4..6;
 const ECHO_BYTES_MIN: usize = 8;
 /// Neighbour discovery accepts only packets that no router has passed on (RFC 4861, 7.1).
-const FROM_NEIGHBOUR: u8 = 255;
+const NDP_HOP_LIMIT: u8 = 255;
 
 /// Why something cannot be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(super) enum Unreachable {
 
 impl GatewayLink {
     /// The MAC address behind an address, if the gateway is the one to tell.
-    fn owner(self, address: IpAddr) -> Option<Mac> {
+    fn mac_for(self, address: IpAddr) -> Option<Mac> {
         if address::is_gateway(address) {
             Some(GATEWAY_MAC)
         } else {
@@ -48,76 +48,77 @@ impl GatewayLink {
 }
 
 /// Answers an ARP request for an address of the gateway.
-pub(super) fn arp(link: GatewayLink, hop: GuestRoute, packet: &[u8], out: &mut Outbox) {
-    let asked = ArpPacket::new_checked(packet).ok().and_then(|packet| ArpRepr::parse(&packet).ok());
+pub(super) fn answer_arp(link: GatewayLink, route: GuestRoute, packet: &[u8], out: &mut Outbox) {
+    let request =
+        ArpPacket::new_checked(packet).ok().and_then(|packet| ArpRepr::parse(&packet).ok());
     let Some(ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Request,
         source_hardware_addr,
         source_protocol_addr,
         target_protocol_addr,
         ..
-    }) = asked
+    }) = request
     else {
         return;
     };
-    let Some(mac) = link.owner(target_protocol_addr.into()) else { return };
-    let answer = ArpRepr::EthernetIpv4 {
+    let Some(mac) = link.mac_for(target_protocol_addr.into()) else { return };
+    let reply = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
         source_hardware_addr: EthernetAddress(mac),
         source_protocol_addr: target_protocol_addr,
         target_hardware_addr: source_hardware_addr,
         target_protocol_addr: source_protocol_addr,
     };
-    let hop = GuestRoute { gateway: mac, ..hop };
-    out.push(hop, answer.buffer_len(), |bytes| answer.emit(&mut ArpPacket::new_unchecked(bytes)));
+    let route = GuestRoute { gateway: mac, ..route };
+    out.push(route, reply.buffer_len(), |bytes| reply.emit(&mut ArpPacket::new_unchecked(bytes)));
 }
 
 /// Answers a neighbour solicitation for an address of the gateway. Returns whether the message was one at all.
-pub(super) fn solicited(
+pub(super) fn answer_solicitation(
     link: GatewayLink,
-    hop: GuestRoute,
-    carried: &IpPayload<'_>,
+    route: GuestRoute,
+    ip_payload: &IpPayload<'_>,
     out: &mut Outbox,
 ) -> bool {
-    let (IpAddr::V6(from), IpAddr::V6(to)) = (carried.from, carried.to) else { return false };
-    let Ok(packet) = Icmpv6Packet::new_checked(carried.payload) else { return false };
-    let asked = Icmpv6Repr::parse(&from, &to, &packet, &ChecksumCapabilities::default());
-    let Ok(Icmpv6Repr::Ndisc(NdiscRepr::NeighborSolicit { target_addr, .. })) = asked else {
+    let (IpAddr::V6(from), IpAddr::V6(to)) = (ip_payload.from, ip_payload.to) else { return false };
+    let Ok(packet) = Icmpv6Packet::new_checked(ip_payload.payload) else { return false };
+    let request = Icmpv6Repr::parse(&from, &to, &packet, &ChecksumCapabilities::default());
+    let Ok(Icmpv6Repr::Ndisc(NdiscRepr::NeighborSolicit { target_addr, .. })) = request else {
         return false;
     };
     // A sender without an address probes whether it may take one; the gateway's addresses are never free.
-    let Some(mac) = link.owner(target_addr.into()) else { return true };
+    let Some(mac) = link.mac_for(target_addr.into()) else { return true };
     if from.is_unspecified() {
         return true;
     }
-    let answer = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert {
+    let reply = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert {
         flags: NdiscNeighborFlags::SOLICITED | NdiscNeighborFlags::OVERRIDE,
         target_addr,
         lladdr: Some(EthernetAddress(mac).into()),
     });
     let protocol = IpProtocol::Icmpv6;
-    let bytes = answer.buffer_len();
-    let ip = IpRepr::new(target_addr.into(), from.into(), protocol, bytes, FROM_NEIGHBOUR);
+    let bytes = reply.buffer_len();
+    let ip = IpRepr::new(target_addr.into(), from.into(), protocol, bytes, NDP_HOP_LIMIT);
     let checksums = ChecksumCapabilities::default();
-    out.push(GuestRoute { gateway: mac, ..hop }, ip.buffer_len(), |room| {
-        ip.emit(&mut *room, &checksums);
-        let mut message = Icmpv6Packet::new_unchecked(&mut room[ip.header_len()..]);
-        answer.emit(&target_addr, &from, &mut message, &checksums);
+    out.push(GuestRoute { gateway: mac, ..route }, ip.buffer_len(), |buffer| {
+        ip.emit(&mut *buffer, &checksums);
+        let mut message = Icmpv6Packet::new_unchecked(&mut buffer[ip.header_len()..]);
+        reply.emit(&target_addr, &from, &mut message, &checksums);
     });
     true
 }
 
 /// The identifier of an echo request with a right checksum.
-pub(super) fn echo_ident(carried: &IpPayload<'_>) -> Option<u16> {
-    let message = carried.payload;
-    let is_right = match (carried.from, carried.to) {
+pub(super) fn echo_ident(ip_payload: &IpPayload<'_>) -> Option<u16> {
+    let message = ip_payload.payload;
+    let checksum_ok = match (ip_payload.from, ip_payload.to) {
         (IpAddr::V6(from), IpAddr::V6(to)) => {
             Icmpv6Packet::new_checked(message).is_ok_and(|m| m.verify_checksum(&from, &to))
         }
         _ => Icmpv4Packet::new_checked(message).is_ok_and(|m| m.verify_checksum()),
     };
-    let [asks, _] = if carried.from.is_ipv4() { ECHO4 } else { ECHO6 };
-    if !is_right || message.len() < ECHO_BYTES_MIN || message[..2] != [asks, 0] {
+    let [request_type, _] = if ip_payload.from.is_ipv4() { ECHO4 } else { ECHO6 };
+    if !checksum_ok || message.len() < ECHO_BYTES_MIN || message[..2] != [request_type, 0] {
         return None;
     }
     Some(u16::from_be_bytes([message[4], message[5]]))
@@ -130,16 +131,16 @@ pub(super) fn echo_reply(received: &[u8], guest: SocketAddr) -> Option<&[u8]> {
     let first = *received.first()?;
     let has_header = guest.is_ipv4() && first >> 4 == 4;
     let message = received.get(if has_header { usize::from(first & 15) * 4 } else { 0 }..)?;
-    let [_, answers] = if guest.is_ipv4() { ECHO4 } else { ECHO6 };
+    let [_, reply_type] = if guest.is_ipv4() { ECHO4 } else { ECHO6 };
     let is_own = !has_header || message.get(ECHO_IDENT)? == guest.port().to_be_bytes();
-    (is_own && message.first() == Some(&answers)).then_some(message)
+    (is_own && message.first() == Some(&reply_type)).then_some(message)
 }
 
 /// Answers an echo request. `message` is the request, or an answer to it that came by a socket of the host, which has
 /// an identifier of its own.
-pub(super) fn echo(
+pub(super) fn send_echo_reply(
     link: GatewayLink,
-    hop: GuestRoute,
+    route: GuestRoute,
     (from, to): (IpAddr, SocketAddr),
     message: &[u8],
     out: &mut Outbox,
@@ -147,24 +148,24 @@ pub(super) fn echo(
     if message.len() < ECHO_BYTES_MIN {
         return;
     }
-    let mut answer = message.to_vec();
-    let [_, answers] = if from.is_ipv4() { ECHO4 } else { ECHO6 };
-    answer[0] = answers;
-    answer[ECHO_IDENT].copy_from_slice(&to.port().to_be_bytes());
-    send(link, hop, (from, to.ip()), answer, out);
+    let mut reply = message.to_vec();
+    let [_, reply_type] = if from.is_ipv4() { ECHO4 } else { ECHO6 };
+    reply[0] = reply_type;
+    reply[ECHO_IDENT].copy_from_slice(&to.port().to_be_bytes());
+    send(link, route, (from, to.ip()), reply, out);
 }
 
 /// Tells a guest that `to`, to which it sent the quoted packet, cannot be reached.
-pub(super) fn unreachable(
+pub(super) fn send_unreachable(
     link: GatewayLink,
-    hop: GuestRoute,
+    route: GuestRoute,
     (guest, to): (IpAddr, IpAddr),
     quote: &[u8],
-    why: Unreachable,
+    reason: Unreachable,
     out: &mut Outbox,
 ) {
     // The codes are those of RFC 792 and RFC 4443, 3.1.
-    let (kind, code, gateway) = match (to, why) {
+    let (kind, code, gateway) = match (to, reason) {
         (IpAddr::V4(_), Unreachable::Net) => (3, 0, address::GATEWAY.into()),
         (IpAddr::V4(_), Unreachable::Host) => (3, 1, address::GATEWAY.into()),
         (IpAddr::V4(_), Unreachable::Port) => (3, 3, to),
@@ -173,13 +174,13 @@ pub(super) fn unreachable(
         (IpAddr::V6(_), Unreachable::Port) => (1, 4, to),
     };
     let message = [&[kind, code, 0, 0, 0, 0, 0, 0], quote].concat();
-    send(link, hop, (gateway, guest), message, out);
+    send(link, route, (gateway, guest), message, out);
 }
 
 /// Sends an ICMP message, whose checksum is still missing.
 fn send(
     link: GatewayLink,
-    hop: GuestRoute,
+    route: GuestRoute,
     (from, to): (IpAddr, IpAddr),
     mut message: Vec<u8>,
     out: &mut Outbox,
@@ -191,7 +192,7 @@ fn send(
         Icmpv4Packet::new_unchecked(&mut message[..]).fill_checksum();
         IpProtocol::Icmp
     };
-    out.send(hop, link.mtu, (from, to), protocol, &message);
+    out.send(route, link.mtu, (from, to), protocol, &message);
 }
 
 #[cfg(test)]

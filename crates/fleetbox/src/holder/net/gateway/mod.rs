@@ -52,7 +52,7 @@ pub(crate) struct GatewayRequest {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplyAddress {
     pub flow: FlowKey,
-    hop: GuestRoute,
+    route: GuestRoute,
     /// Tells the flow from a later one between the same ends.
     id: usize,
 }
@@ -119,14 +119,14 @@ pub(crate) struct GatewayLink {
     pub is_bridge: bool,
 }
 
-const NAMES_PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 /// How many questions wait for the holder. The packet that would cause a further one is lost.
 pub(crate) const PENDING_REQUESTS_MAX: usize = 2048;
 
 pub(crate) struct Gateway {
     link: GatewayLink,
     registry: Registry,
-    asks: Sender<GatewayRequest>,
+    requests: Sender<GatewayRequest>,
     connections: Connections,
     datagrams: Datagrams,
     fragments: Fragments,
@@ -134,23 +134,27 @@ pub(crate) struct Gateway {
 
 /// The first token of the gateway's sockets. Those below it belong to the switch.
 pub(crate) const FIRST_TOKEN: usize = 1 << 32;
-const FIRST_DATAGRAMS: usize = 1 << 48;
+const FIRST_DATAGRAM_TOKEN: usize = 1 << 48;
 
 impl Gateway {
-    pub(crate) fn new(link: GatewayLink, registry: Registry, asks: Sender<GatewayRequest>) -> Self {
+    pub(crate) fn new(
+        link: GatewayLink,
+        registry: Registry,
+        requests: Sender<GatewayRequest>,
+    ) -> Self {
         Self {
             link,
             registry,
-            asks,
+            requests,
             connections: Connections::new(link, FIRST_TOKEN),
-            datagrams: Datagrams::new(link, FIRST_DATAGRAMS),
+            datagrams: Datagrams::new(link, FIRST_DATAGRAM_TOKEN),
             fragments: Fragments::default(),
         }
     }
 
     /// Takes in a frame that a member sent to the gateway or to all. `is_checked` says that the kernel or the switch
     /// has verified the checksum of what it carries.
-    pub(crate) fn take(
+    pub(crate) fn handle_frame(
         &mut self,
         now: Duration,
         (port, member): (u32, Ipv4Addr),
@@ -160,39 +164,42 @@ impl Gateway {
         let Some((header, packet)) = frame.split_first_chunk::<ETHERNET_BYTES>() else { return };
         let guest = [header[6], header[7], header[8], header[9], header[10], header[11]];
         let gateway = if header.starts_with(&HOST_MAC) { HOST_MAC } else { GATEWAY_MAC };
-        let hop = GuestRoute { port, guest, gateway };
+        let route = GuestRoute { port, guest, gateway };
         if header[12..] == TYPE_ARP {
-            return local::arp(self.link, hop, packet, out);
+            return local::answer_arp(self.link, route, packet, out);
         }
-        let Some(mut carried) = IpPayload::of(packet) else { return };
+        let Some(mut ip_payload) = IpPayload::parse(packet) else { return };
         if header[0] & 1 == 1 {
             // Of what is sent to all, only questions for the gateway's addresses are for it.
-            local::solicited(self.link, hop, &carried, out);
+            local::answer_solicitation(self.link, route, &ip_payload, out);
             return;
         }
-        let is_whole = carried.part.is_none();
-        let joined;
-        if let Some(part) = carried.part {
-            let Some(whole) = self.fragments.join(now, port, &carried, part) else { return };
-            joined = whole;
-            carried = IpPayload { payload: &joined, part: None, ..carried };
+        let is_whole = ip_payload.part.is_none();
+        let reassembled;
+        if let Some(part) = ip_payload.part {
+            let Some(whole) = self.fragments.join(now, port, &ip_payload, part) else { return };
+            reassembled = whole;
+            ip_payload = IpPayload { payload: &reassembled, part: None, ..ip_payload };
         }
-        let asked = match carried.protocol {
+        let request = match ip_payload.protocol {
             // TCP makes segments that fit, and the stack reads the packet as it came.
-            IpProtocol::Tcp if is_whole => Segment::of(packet, carried, is_checked)
-                .and_then(|segment| self.connections.take(instant(now), hop, &segment, out)),
-            IpProtocol::Udp => self.datagrams.take(now, hop, &carried, is_checked, out),
-            IpProtocol::Icmp | IpProtocol::Icmpv6 => self.take_message(now, hop, &carried, out),
+            IpProtocol::Tcp if is_whole => {
+                Segment::parse(packet, ip_payload, is_checked).and_then(|segment| {
+                    self.connections.handle_segment(instant(now), route, &segment, out)
+                })
+            }
+            IpProtocol::Udp => self.datagrams.handle_udp(now, route, &ip_payload, is_checked, out),
+            IpProtocol::Icmp | IpProtocol::Icmpv6 => self.handle_icmp(now, route, &ip_payload, out),
             _ => None,
         };
-        if let Some((asker, wanted)) = asked
-            && let Err(unasked) = self.asks.try_send(GatewayRequest { member, asker, wanted })
+        if let Some((asker, wanted)) = request
+            && let Err(rejected) = self.requests.try_send(GatewayRequest { member, asker, wanted })
         {
             out.count_drop(port);
-            match unasked.into_inner().wanted {
+            match rejected.into_inner().wanted {
                 GatewayRequestKind::Stream => {
                     let silence = Err(io::ErrorKind::TimedOut.into());
-                    self.connections.dialled(&self.registry, &asker, silence, out);
+                    self.connections.complete_connect(&self.registry, &asker, silence, out);
                 }
                 GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
                     self.datagrams.close(&asker)
@@ -203,37 +210,43 @@ impl Gateway {
     }
 
     /// Takes in an ICMP message.
-    fn take_message(
+    fn handle_icmp(
         &mut self,
         now: Duration,
-        hop: GuestRoute,
-        carried: &IpPayload<'_>,
+        route: GuestRoute,
+        ip_payload: &IpPayload<'_>,
         out: &mut Outbox,
     ) -> Option<(ReplyAddress, GatewayRequestKind)> {
-        if local::solicited(self.link, hop, carried, out) {
+        if local::answer_solicitation(self.link, route, ip_payload, out) {
             return None;
         }
-        let ident = local::echo_ident(carried)?;
-        let guest = SocketAddr::new(carried.from, ident);
-        if self.link.is_own(carried.to) {
-            local::echo(self.link, hop, (carried.to, guest), carried.payload, out);
+        let ident = local::echo_ident(ip_payload)?;
+        let guest = SocketAddr::new(ip_payload.from, ident);
+        if self.link.is_own(ip_payload.to) {
+            local::send_echo_reply(
+                self.link,
+                route,
+                (ip_payload.to, guest),
+                ip_payload.payload,
+                out,
+            );
             return None;
         }
-        let flow = FlowKey { port: hop.port, guest, other: SocketAddr::new(carried.to, 0) };
-        self.datagrams.pass(now, hop, flow, carried, carried.payload, out)
+        let flow = FlowKey { port: route.port, guest, other: SocketAddr::new(ip_payload.to, 0) };
+        self.datagrams.forward(now, route, flow, ip_payload, ip_payload.payload, out)
     }
 
-    pub(crate) fn answered(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {
+    pub(crate) fn handle_answer(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {
         let GatewayAnswer { asker, given } = answer;
         match given {
             GatewayAnswerKind::Stream(stream) => {
-                self.connections.dialled(&self.registry, &asker, stream, out)
+                self.connections.complete_connect(&self.registry, &asker, stream, out)
             }
             GatewayAnswerKind::Datagrams(socket) => {
-                self.datagrams.opened(&self.registry, now, &asker, socket, out);
+                self.datagrams.complete_open(&self.registry, now, &asker, socket, out);
             }
             GatewayAnswerKind::Dns(answer) => {
-                datagrams::deliver(self.link, asker.hop, &asker.flow, &answer, out);
+                datagrams::deliver(self.link, asker.route, &asker.flow, &answer, out);
             }
             GatewayAnswerKind::Nothing => {
                 self.connections.reset(&asker);
@@ -245,29 +258,33 @@ impl Gateway {
     /// Opens a connection from the host to a guest. `stream` is the caller's end of it on the host.
     pub(crate) fn connect(
         &mut self,
-        hop: GuestRoute,
+        route: GuestRoute,
         from: SocketAddr,
         guest: SocketAddr,
         stream: std::net::TcpStream,
     ) -> io::Result<FlowKey> {
-        self.connections.connect(&self.registry, hop, (from, guest), stream)
+        self.connections.connect(&self.registry, route, (from, guest), stream)
     }
 
     /// Carries datagrams between a socket of the host and a guest.
     pub(crate) fn connect_datagrams(
         &mut self,
         now: Duration,
-        hop: GuestRoute,
+        route: GuestRoute,
         from: SocketAddr,
         guest: SocketAddr,
         socket: std::net::UdpSocket,
     ) -> io::Result<FlowKey> {
-        self.datagrams.connect(&self.registry, now, hop, (from, guest), socket)
+        self.datagrams.connect(&self.registry, now, route, (from, guest), socket)
     }
 
     /// Tells `opened` how a connection to a guest went, once that is known.
-    pub(crate) fn opening(&mut self, flow: FlowKey, opened: oneshot::Sender<io::Result<()>>) {
-        if let Some(opened) = self.connections.opening(flow, opened) {
+    pub(crate) fn notify_when_open(
+        &mut self,
+        flow: FlowKey,
+        opened: oneshot::Sender<io::Result<()>>,
+    ) {
+        if let Some(opened) = self.connections.notify_when_open(flow, opened) {
             // Datagrams need no answer, and the caller may not wait any more.
             drop(opened.send(Ok(())));
         }
@@ -275,7 +292,7 @@ impl Gateway {
 
     /// Notes that a socket of the host has news.
     pub(crate) fn host_is_ready(&mut self, token: Token, (readable, writable): (bool, bool)) {
-        if token.0 >= FIRST_DATAGRAMS {
+        if token.0 >= FIRST_DATAGRAM_TOKEN {
             self.datagrams.host_is_ready(token);
         } else {
             self.connections.host_is_ready(token, readable, writable);
@@ -289,9 +306,9 @@ impl Gateway {
     }
 
     /// How long nothing has to be served.
-    pub(crate) fn patience(&self, now: Duration, out: &Outbox) -> Option<Duration> {
-        let connections = self.connections.patience(instant(now), out);
-        let datagrams = self.datagrams.patience(now, out);
+    pub(crate) fn poll_timeout(&self, now: Duration, out: &Outbox) -> Option<Duration> {
+        let connections = self.connections.poll_timeout(instant(now), out);
+        let datagrams = self.datagrams.poll_timeout(now, out);
         connections.into_iter().chain(datagrams).min()
     }
 
@@ -308,8 +325,8 @@ impl Gateway {
 }
 
 /// Whether guests ask for names there.
-pub(crate) fn is_name_server(place: SocketAddr) -> bool {
-    place.port() == NAMES_PORT && address::is_gateway(place.ip())
+pub(crate) fn is_name_server(destination: SocketAddr) -> bool {
+    destination.port() == DNS_PORT && address::is_gateway(destination.ip())
 }
 
 fn instant(now: Duration) -> Instant {
@@ -320,24 +337,24 @@ fn instant(now: Duration) -> Instant {
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     const MTU: usize = 1500;
-    let Some((kind, mut rest)) = data.split_first() else { return };
-    let (asks, mut asked) = tokio::sync::mpsc::channel(PENDING_REQUESTS_MAX);
+    let Some((mode, mut rest)) = data.split_first() else { return };
+    let (requests, mut receiver) = tokio::sync::mpsc::channel(PENDING_REQUESTS_MAX);
     let poll = mio::Poll::new().expect("a poller");
     let registry = poll.registry().try_clone().expect("its registry");
-    let link = GatewayLink { mtu: MTU, is_bridge: kind & 1 == 1 };
-    let (mut gateway, mut out) = (Gateway::new(link, registry, asks), Outbox::default());
+    let link = GatewayLink { mtu: MTU, is_bridge: mode & 1 == 1 };
+    let (mut gateway, mut out) = (Gateway::new(link, registry, requests), Outbox::default());
     let mut now = Duration::ZERO;
-    while let Some(([high, low, order], more)) = rest.split_first_chunk::<3>() {
+    while let Some(([high, low, control], more)) = rest.split_first_chunk::<3>() {
         let length = usize::from(u16::from_be_bytes([high & 7, *low]));
         let (frame, more) = more.split_at(more.len().min(length));
-        let port = 1 + u32::from(order & 1);
-        gateway.take(now, (port, Ipv4Addr::LOCALHOST), (frame, order & 2 != 0), &mut out);
-        while let Ok(GatewayRequest { asker, wanted, .. }) = asked.try_recv() {
+        let port = 1 + u32::from(control & 1);
+        gateway.handle_frame(now, (port, Ipv4Addr::LOCALHOST), (frame, control & 2 != 0), &mut out);
+        while let Ok(GatewayRequest { asker, wanted, .. }) = receiver.try_recv() {
             assert_eq!(asker.flow.port, port);
-            let given = fuzzed_answer(wanted, order >> 4);
-            gateway.answered(now, GatewayAnswer { asker, given }, &mut out);
+            let given = fuzzed_answer(wanted, control >> 4);
+            gateway.handle_answer(now, GatewayAnswer { asker, given }, &mut out);
         }
-        now += Duration::from_millis(u64::from(order & 0b1100) * 100);
+        now += Duration::from_millis(u64::from(control & 0b1100) * 100);
         gateway.serve(now, &mut out);
         for frame in out.frames.drain(..) {
             assert!(frame.port <= 2, "there is no other guest");

@@ -25,7 +25,7 @@ pub(super) struct IpPayload<'a> {
 
 impl<'a> IpPayload<'a> {
     /// Reads the header. An IPv6 packet with other extensions than that of a fragment is refused.
-    pub(super) fn of(packet: &'a [u8]) -> Option<Self> {
+    pub(super) fn parse(packet: &'a [u8]) -> Option<Self> {
         match packet.first()? >> 4 {
             4 => {
                 let header = Ipv4Packet::new_checked(packet).ok()?;
@@ -53,8 +53,8 @@ impl<'a> IpPayload<'a> {
                 }
                 let (extension, payload) = whole.payload.split_first_chunk::<HEADER6_BYTES>()?;
                 let [protocol, _, high, low, id @ ..] = *extension;
-                let place = u16::from_be_bytes([high, low]);
-                let (offset, more) = (usize::from(place & !7), place & 1 == 1);
+                let offset_and_flag = u16::from_be_bytes([high, low]);
+                let (offset, more) = (usize::from(offset_and_flag & !7), offset_and_flag & 1 == 1);
                 let part = Some(Fragment { id: u32::from_be_bytes(id), offset, more });
                 Some(Self { protocol: protocol.into(), part, payload, ..whole })
             }
@@ -79,51 +79,55 @@ pub(super) struct Segment<'a> {
     pub from: SocketAddr,
     pub to: SocketAddr,
     /// Whether it opens a connection.
-    pub opens: bool,
-    pub resets: bool,
+    pub is_syn: bool,
+    pub is_reset: bool,
     /// Whether its sender's window is open.
-    pub has_room: bool,
+    pub window_open: bool,
     /// The number of its first byte.
-    pub number: u32,
+    pub sequence: u32,
     /// The whole packet.
     pub packet: &'a [u8],
-    pub carried: IpPayload<'a>,
+    pub ip_payload: IpPayload<'a>,
 }
 
 impl<'a> Segment<'a> {
     /// Reads the header, and checks the checksum unless somebody else has.
-    pub(super) fn of(packet: &'a [u8], carried: IpPayload<'a>, is_checked: bool) -> Option<Self> {
-        let header = TcpPacket::new_checked(carried.payload).ok()?;
+    pub(super) fn parse(
+        packet: &'a [u8],
+        ip_payload: IpPayload<'a>,
+        is_checked: bool,
+    ) -> Option<Self> {
+        let header = TcpPacket::new_checked(ip_payload.payload).ok()?;
         let sum = |from: &[u8], to: &[u8]| {
             crate::holder::net::vnet::sum_of_tcp(
-                &[from, to, carried.payload],
-                carried.payload.len(),
+                &[from, to, ip_payload.payload],
+                ip_payload.payload.len(),
             )
         };
-        let is_right = is_checked
-            || match (carried.from, carried.to) {
+        let checksum_ok = is_checked
+            || match (ip_payload.from, ip_payload.to) {
                 (IpAddr::V4(from), IpAddr::V4(to)) => sum(&from.octets(), &to.octets()) == u16::MAX,
                 (IpAddr::V6(from), IpAddr::V6(to)) => sum(&from.octets(), &to.octets()) == u16::MAX,
                 _ => false,
             };
-        if !is_right {
+        if !checksum_ok {
             return None;
         }
         Some(Self {
-            from: SocketAddr::new(carried.from, header.src_port()),
-            to: SocketAddr::new(carried.to, header.dst_port()),
-            opens: header.syn() && !header.ack(),
-            resets: header.rst(),
-            has_room: header.window_len() > 0,
-            number: header.seq_number().0.cast_unsigned(),
+            from: SocketAddr::new(ip_payload.from, header.src_port()),
+            to: SocketAddr::new(ip_payload.to, header.dst_port()),
+            is_syn: header.syn() && !header.ack(),
+            is_reset: header.rst(),
+            window_open: header.window_len() > 0,
+            sequence: header.seq_number().0.cast_unsigned(),
             packet,
-            carried,
+            ip_payload,
         })
     }
 
     /// Answers with a reset, as a host without such a connection does (RFC 9293, 3.10.7.1).
-    pub(super) fn refuse(&self, hop: GuestRoute, link: GatewayLink, out: &mut Outbox) {
-        let Ok(header) = TcpPacket::new_checked(self.carried.payload) else { return };
+    pub(super) fn refuse(&self, route: GuestRoute, link: GatewayLink, out: &mut Outbox) {
+        let Ok(header) = TcpPacket::new_checked(self.ip_payload.payload) else { return };
         let (seq_number, ack_number) = if header.ack() {
             (header.ack_number(), None)
         } else {
@@ -143,7 +147,7 @@ impl<'a> Segment<'a> {
             timestamp: None,
             payload: &[],
         };
-        let (from, to) = (self.carried.to, self.carried.from);
+        let (from, to) = (self.ip_payload.to, self.ip_payload.from);
         let mut reset = vec![0; repr.buffer_len()];
         repr.emit(
             &mut TcpPacket::new_unchecked(&mut reset[..]),
@@ -151,6 +155,6 @@ impl<'a> Segment<'a> {
             &to.into(),
             &ChecksumCapabilities::default(),
         );
-        out.send(hop, link.mtu, (from, to), IpProtocol::Tcp, &reset);
+        out.send(route, link.mtu, (from, to), IpProtocol::Tcp, &reset);
     }
 }

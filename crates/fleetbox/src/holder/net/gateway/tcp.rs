@@ -19,7 +19,7 @@ use super::wire::{FlowDevice, Outbox};
 use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, local};
 
 /// An ended connection is dropped if its next timer is further away than this: that timer only waits for late packets.
-const FLOW_LAST_ANSWER: Duration = Duration::from_secs(1);
+const FINAL_ACK_WAIT: Duration = Duration::from_secs(1);
 
 /// A connection, as the guest at that port sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,9 +39,9 @@ impl FlowKey {
 /// The most connections that all guests together may open, and one of them. A further one gets no answer, as from a router
 /// whose table is full.
 const FLOWS_MAX: usize = 16_384;
-const FLOWS_EACH_MAX: usize = 4096;
+const FLOWS_PER_GUEST_MAX: usize = 4096;
 /// How many connections of one guest have large buffers.
-const LARGE_FLOWS_EACH_MAX: usize = 32;
+const LARGE_FLOWS_PER_GUEST_MAX: usize = 32;
 
 /// How many connections one guest has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,7 +53,7 @@ struct FlowCount {
 pub(super) struct Connections {
     stack: Interface,
     link: GatewayLink,
-    flows: HashMap<FlowKey, Served>,
+    flows: HashMap<FlowKey, TcpEntry>,
     counts: HashMap<u32, FlowCount>,
     tokens: HashMap<Token, FlowKey>,
     next_token: usize,
@@ -67,13 +67,13 @@ pub(super) struct Connections {
     impaired: BTreeSet<u32>,
 }
 
-struct Served {
+struct TcpEntry {
     flow: Flow,
-    hop: GuestRoute,
+    route: GuestRoute,
     /// No other connection has had it, so an answer that comes late does not reach a newer connection.
     token: Token,
     /// The number in the packet by which the guest opened it.
-    number: Option<u32>,
+    initial_sequence: Option<u32>,
     is_ready: bool,
     due: Option<Instant>,
     /// Tells whoever opened the connection to the guest how it went.
@@ -89,7 +89,7 @@ impl Connections {
         // The stack answers for every address: a guest's packet is for the gateway, whichever destination it has.
         let mut out = Outbox::default();
         let mut device =
-            FlowDevice { packet: None, hop: GuestRoute::default(), link, out: &mut out };
+            FlowDevice { packet: None, route: GuestRoute::default(), link, out: &mut out };
         let mut config = Config::new(HardwareAddress::Ip);
         config.random_seed = crate::sys::random::bytes::<8>().map_or(0, u64::from_le_bytes);
         let mut stack = Interface::new(config, &mut device, Instant::ZERO);
@@ -109,54 +109,57 @@ impl Connections {
     }
 
     /// Takes in a segment of a guest. A new connection makes a question, and gets its answer by
-    /// [`Connections::dialled`].
-    pub(super) fn take(
+    /// [`Connections::complete_connect`].
+    pub(super) fn handle_segment(
         &mut self,
         now: Instant,
-        hop: GuestRoute,
+        route: GuestRoute,
         segment: &Segment<'_>,
         out: &mut Outbox,
     ) -> Option<(ReplyAddress, GatewayRequestKind)> {
-        let key = FlowKey { port: hop.port, guest: segment.from, other: segment.to };
-        if segment.opens
-            && let Some(served) = self.flows.get(&key)
-            && served.number.is_some_and(|number| number != segment.number)
+        let key = FlowKey { port: route.port, guest: segment.from, other: segment.to };
+        if segment.is_syn
+            && let Some(connection) = self.flows.get(&key)
+            && connection
+                .initial_sequence
+                .is_some_and(|initial_sequence| initial_sequence != segment.sequence)
         {
             // The guest has forgotten the old connection, for example because it was reset.
             self.remove(&key);
         }
-        let mut question = None;
+        let mut request = None;
         if !self.flows.contains_key(&key) {
             let is_full =
-                self.flows.len() >= FLOWS_MAX || self.count(key.port).all >= FLOWS_EACH_MAX;
-            if segment.opens && is_full {
+                self.flows.len() >= FLOWS_MAX || self.count(key.port).all >= FLOWS_PER_GUEST_MAX;
+            if segment.is_syn && is_full {
                 out.count_drop(key.port);
                 return None;
             }
             let flow = || Flow::from_guest(key.other, self.buffer_bytes(key.port));
-            let Some(flow) = segment.opens.then(flow).flatten() else {
-                if !segment.resets {
-                    segment.refuse(hop, self.link, out);
+            let Some(flow) = segment.is_syn.then(flow).flatten() else {
+                if !segment.is_reset {
+                    segment.refuse(route, self.link, out);
                 }
                 return None;
             };
-            let id = self.insert(key, flow, hop, Some(segment.number), segment.carried.quote());
-            question = Some((ReplyAddress { hop, flow: key, id }, GatewayRequestKind::Stream));
+            let id =
+                self.insert(key, flow, route, Some(segment.sequence), segment.ip_payload.quote());
+            request = Some((ReplyAddress { route, flow: key, id }, GatewayRequestKind::Stream));
         }
-        let served = self.flows.get_mut(&key)?;
-        let mut wire = FlowDevice { packet: Some(segment.packet), hop, link: self.link, out };
-        served.flow.take(&mut self.stack, now, &mut wire);
-        served.flow.note_window(now, segment.has_room);
-        if question.is_some() && served.flow.standing() == FlowState::Over {
+        let connection = self.flows.get_mut(&key)?;
+        let mut device = FlowDevice { packet: Some(segment.packet), route, link: self.link, out };
+        connection.flow.handle_packet(&mut self.stack, now, &mut device);
+        connection.flow.note_window(now, segment.window_open);
+        if request.is_some() && connection.flow.state() == FlowState::Closed {
             self.remove(&key);
             return None;
         }
-        self.wake(&key);
-        question
+        self.mark_ready(&key);
+        request
     }
 
     /// The host's side of a connection that a guest opens is there, or cannot be.
-    pub(super) fn dialled(
+    pub(super) fn complete_connect(
         &mut self,
         registry: &Registry,
         ReplyAddress { flow: key, id, .. }: &ReplyAddress,
@@ -164,15 +167,17 @@ impl Connections {
         out: &mut Outbox,
     ) {
         // The guest may have given up.
-        let Some(served) = self.flows.get_mut(key).filter(|served| served.token.0 == *id) else {
+        let Some(connection) =
+            self.flows.get_mut(key).filter(|connection| connection.token.0 == *id)
+        else {
             return;
         };
         let stream = stream.and_then(|(stream, guard)| {
-            served.guard = Some(guard);
-            registered(registry, served.token, stream)
+            connection.guard = Some(guard);
+            register(registry, connection.token, stream)
         });
         match stream {
-            Ok(stream) => served.flow.accept(stream),
+            Ok(stream) => connection.flow.accept(stream),
             Err(e) => match Refusal::of(&e) {
                 Refusal::Silence => {
                     if e.kind() == io::ErrorKind::QuotaExceeded {
@@ -180,22 +185,31 @@ impl Connections {
                     }
                     return self.remove(key);
                 }
-                Refusal::Unreachable(why) => {
+                Refusal::Unreachable(reason) => {
                     let ends = (key.guest.ip(), key.other.ip());
-                    local::unreachable(self.link, served.hop, ends, &served.quote, why, out);
+                    local::send_unreachable(
+                        self.link,
+                        connection.route,
+                        ends,
+                        &connection.quote,
+                        reason,
+                        out,
+                    );
                     return self.remove(key);
                 }
-                Refusal::Reset => served.flow.reset(),
+                Refusal::Reset => connection.flow.reset(),
             },
         }
-        self.wake(key);
+        self.mark_ready(key);
     }
 
     /// Ends a connection that the guest may not have any more.
     pub(super) fn reset(&mut self, ReplyAddress { flow: key, id, .. }: &ReplyAddress) {
-        if let Some(served) = self.flows.get_mut(key).filter(|served| served.token.0 == *id) {
-            served.flow.reset();
-            self.wake(key);
+        if let Some(connection) =
+            self.flows.get_mut(key).filter(|connection| connection.token.0 == *id)
+        {
+            connection.flow.reset();
+            self.mark_ready(key);
         }
     }
 
@@ -203,40 +217,40 @@ impl Connections {
     pub(super) fn connect(
         &mut self,
         registry: &Registry,
-        hop: GuestRoute,
+        route: GuestRoute,
         (from, guest): (SocketAddr, SocketAddr),
         stream: std::net::TcpStream,
     ) -> io::Result<FlowKey> {
-        let key = FlowKey { port: hop.port, guest, other: from };
+        let key = FlowKey { port: route.port, guest, other: from };
         if self.flows.contains_key(&key) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let stream = registered(registry, Token(self.next_token), stream)?;
+        let stream = register(registry, Token(self.next_token), stream)?;
         let buffer_bytes = self.buffer_bytes(key.port);
         let flow = Flow::to_guest(&mut self.stack, from, guest, stream, buffer_bytes);
-        self.insert(key, flow.ok_or(io::ErrorKind::InvalidInput)?, hop, None, Vec::new());
-        self.wake(&key);
+        self.insert(key, flow.ok_or(io::ErrorKind::InvalidInput)?, route, None, Vec::new());
+        self.mark_ready(&key);
         Ok(key)
     }
 
     /// Tells `opened` once the guest has answered. Returns it if there is no such connection.
-    pub(super) fn opening(
+    pub(super) fn notify_when_open(
         &mut self,
         key: FlowKey,
         opened: oneshot::Sender<io::Result<()>>,
     ) -> Option<oneshot::Sender<io::Result<()>>> {
-        let Some(served) = self.flows.get_mut(&key) else { return Some(opened) };
-        served.opened = Some(opened);
+        let Some(connection) = self.flows.get_mut(&key) else { return Some(opened) };
+        connection.opened = Some(opened);
         None
     }
 
     /// Notes that the host's side of a connection has news.
     pub(super) fn host_is_ready(&mut self, token: Token, readable: bool, writable: bool) {
         if let Some(key) = self.tokens.get(&token).copied()
-            && let Some(served) = self.flows.get_mut(&key)
+            && let Some(connection) = self.flows.get_mut(&key)
         {
-            served.flow.host_is_ready(readable, writable);
-            self.wake(&key);
+            connection.flow.host_is_ready(readable, writable);
+            self.mark_ready(&key);
         }
     }
 
@@ -246,18 +260,18 @@ impl Connections {
 
     /// The memory for each direction of the guest's next connection.
     fn buffer_bytes(&self, port: u32) -> usize {
-        if self.count(port).large < LARGE_FLOWS_EACH_MAX {
+        if self.count(port).large < LARGE_FLOWS_PER_GUEST_MAX {
             LARGE_BUFFER_BYTES
         } else {
             SMALL_BUFFER_BYTES
         }
     }
 
-    fn wake(&mut self, key: &FlowKey) {
-        if let Some(served) = self.flows.get_mut(key)
-            && !served.is_ready
+    fn mark_ready(&mut self, key: &FlowKey) {
+        if let Some(connection) = self.flows.get_mut(key)
+            && !connection.is_ready
         {
-            served.is_ready = true;
+            connection.is_ready = true;
             self.ready.entry(key.port).or_default().push_back(*key);
         }
     }
@@ -268,10 +282,10 @@ impl Connections {
             && at <= now
         {
             self.due.pop_first();
-            if let Some(served) = self.flows.get_mut(&key) {
-                served.due = None;
+            if let Some(connection) = self.flows.get_mut(&key) {
+                connection.due = None;
             }
-            self.wake(&key);
+            self.mark_ready(&key);
         }
         let after = self.ready.range(self.next_port..).map(|(port, _)| *port);
         let before = self.ready.range(..self.next_port).map(|(port, _)| *port);
@@ -296,21 +310,21 @@ impl Connections {
     }
 
     fn serve_one(&mut self, now: Instant, key: &FlowKey, out: &mut Outbox) {
-        let Some(served) = self.flows.get_mut(key) else { return };
-        served.is_ready = false;
-        let mut wire = FlowDevice { packet: None, hop: served.hop, link: self.link, out };
-        served.flow.serve(&mut self.stack, now, &mut wire);
-        let standing = served.flow.standing();
-        if standing == FlowState::Opening
-            && served.opened.as_ref().is_some_and(oneshot::Sender::is_closed)
+        let Some(connection) = self.flows.get_mut(key) else { return };
+        connection.is_ready = false;
+        let mut device = FlowDevice { packet: None, route: connection.route, link: self.link, out };
+        connection.flow.serve(&mut self.stack, now, &mut device);
+        let state = connection.flow.state();
+        if state == FlowState::Opening
+            && connection.opened.as_ref().is_some_and(oneshot::Sender::is_closed)
         {
             // The side that opened the connection has given up.
             return self.remove(key);
         }
-        if standing != FlowState::Opening
-            && let Some(opened) = served.opened.take()
+        if state != FlowState::Opening
+            && let Some(opened) = connection.opened.take()
         {
-            let outcome = if standing == FlowState::Over {
+            let outcome = if state == FlowState::Closed {
                 Err(io::ErrorKind::ConnectionRefused.into())
             } else {
                 Ok(())
@@ -319,27 +333,27 @@ impl Connections {
         }
         // Without room, whatever it has to send waits for the port and not for a time.
         let is_full = out.is_full(key.port);
-        let due = if is_full { None } else { served.flow.due(&mut self.stack, now) };
-        let last_answer = StackDuration::from_millis(FLOW_LAST_ANSWER.as_millis() as u64);
+        let due = if is_full { None } else { connection.flow.next_deadline(&mut self.stack, now) };
+        let final_ack_wait = StackDuration::from_millis(FINAL_ACK_WAIT.as_millis() as u64);
         // A late copy of the guest's last packet is answered by a reset, which harms nobody.
-        let has_answered = !is_full && due.is_none_or(|due| due > now + last_answer);
-        if standing == FlowState::Over || (standing == FlowState::Ended && has_answered) {
+        let has_acknowledged = !is_full && due.is_none_or(|due| due > now + final_ack_wait);
+        if state == FlowState::Closed || (state == FlowState::TimeWait && has_acknowledged) {
             return self.remove(key);
         }
-        if due != served.due {
-            if let Some(old) = served.due.take() {
+        if due != connection.due {
+            if let Some(old) = connection.due.take() {
                 self.due.remove(&(old, *key));
             }
             self.due.extend(due.map(|at| (at, *key)));
-            served.due = due;
+            connection.due = due;
         }
         if is_full {
-            self.wake(key);
+            self.mark_ready(key);
         }
     }
 
     /// How long the connections can be left alone.
-    pub(super) fn patience(&self, now: Instant, out: &Outbox) -> Option<Duration> {
+    pub(super) fn poll_timeout(&self, now: Instant, out: &Outbox) -> Option<Duration> {
         if self.ready.keys().any(|port| !out.is_full(*port)) {
             return Some(Duration::ZERO);
         }
@@ -348,8 +362,8 @@ impl Connections {
     }
 
     pub(super) fn set_impaired(&mut self, ports: BTreeSet<u32>) {
-        for (_, served) in self.flows.iter_mut().filter(|(key, _)| ports.contains(&key.port)) {
-            served.flow.control_congestion();
+        for (_, connection) in self.flows.iter_mut().filter(|(key, _)| ports.contains(&key.port)) {
+            connection.flow.enable_congestion_control();
         }
         self.impaired = ports;
     }
@@ -376,12 +390,12 @@ impl Connections {
         &mut self,
         key: FlowKey,
         mut flow: Flow,
-        hop: GuestRoute,
-        number: Option<u32>,
+        route: GuestRoute,
+        initial_sequence: Option<u32>,
         quote: Vec<u8>,
     ) -> usize {
         if self.impaired.contains(&key.port) {
-            flow.control_congestion();
+            flow.enable_congestion_control();
         }
         let token = Token(self.next_token);
         self.next_token += 1;
@@ -389,31 +403,31 @@ impl Connections {
         let count = self.counts.entry(key.port).or_default();
         count.all += 1;
         count.large += usize::from(flow.is_large());
-        let served = Served {
+        let connection = TcpEntry {
             flow,
-            hop,
+            route,
             token,
-            number,
+            initial_sequence,
             is_ready: false,
             due: None,
             opened: None,
             guard: None,
             quote,
         };
-        self.flows.insert(key, served);
+        self.flows.insert(key, connection);
         token.0
     }
 
     fn remove(&mut self, key: &FlowKey) {
-        let Some(served) = self.flows.remove(key) else { return };
-        self.tokens.remove(&served.token);
+        let Some(connection) = self.flows.remove(key) else { return };
+        self.tokens.remove(&connection.token);
         let count = self.counts.entry(key.port).or_default();
         count.all -= 1;
-        count.large -= usize::from(served.flow.is_large());
-        if let Some(due) = served.due {
+        count.large -= usize::from(connection.flow.is_large());
+        if let Some(due) = connection.due {
             self.due.remove(&(due, *key));
         }
-        if served.is_ready
+        if connection.is_ready
             && let Some(ready) = self.ready.get_mut(&key.port)
         {
             ready.retain(|other| other != key);
@@ -421,7 +435,7 @@ impl Connections {
     }
 }
 
-fn registered(
+fn register(
     registry: &Registry,
     token: Token,
     stream: std::net::TcpStream,

@@ -68,7 +68,7 @@ impl Outbox {
     /// Adds a frame with `bytes` after the Ethernet header, which `fill` writes.
     pub(super) fn push<T>(
         &mut self,
-        hop: GuestRoute,
+        route: GuestRoute,
         bytes: usize,
         fill: impl FnOnce(&mut [u8]) -> T,
     ) -> T {
@@ -78,8 +78,8 @@ impl Outbox {
             frame = vec![0; ETHERNET_BYTES + bytes];
         }
         frame.truncate(ETHERNET_BYTES + bytes);
-        frame[..6].copy_from_slice(&hop.guest);
-        frame[6..12].copy_from_slice(&hop.gateway);
+        frame[..6].copy_from_slice(&route.guest);
+        frame[6..12].copy_from_slice(&route.gateway);
         let filled = fill(&mut frame[ETHERNET_BYTES..]);
         let version = frame.get(ETHERNET_BYTES).map_or(0, |byte| byte >> 4);
         frame[12..14].copy_from_slice(match version {
@@ -88,7 +88,7 @@ impl Outbox {
             _ => &TYPE_ARP,
         });
         self.frames.push(OutgoingFrame {
-            port: hop.port,
+            port: route.port,
             header: VnetHeader::default(),
             bytes: frame,
         });
@@ -98,7 +98,7 @@ impl Outbox {
     /// Sends what an IP packet carries, in as many packets as it takes.
     pub(super) fn send(
         &mut self,
-        hop: GuestRoute,
+        route: GuestRoute,
         mtu: usize,
         (from, to): (IpAddr, IpAddr),
         protocol: IpProtocol,
@@ -107,12 +107,12 @@ impl Outbox {
         let ip = IpRepr::new(from.into(), to.into(), protocol, payload.len(), HOP_LIMIT);
         if ip.buffer_len() > mtu {
             return fragment::split(&ip, payload, mtu, |packet| {
-                self.push(hop, packet.len(), |room| room.copy_from_slice(packet));
+                self.push(route, packet.len(), |buffer| buffer.copy_from_slice(packet));
             });
         }
-        self.push(hop, ip.buffer_len(), |room| {
-            ip.emit(&mut *room, &ChecksumCapabilities::default());
-            room[ip.header_len()..].copy_from_slice(payload);
+        self.push(route, ip.buffer_len(), |buffer| {
+            ip.emit(&mut *buffer, &ChecksumCapabilities::default());
+            buffer[ip.header_len()..].copy_from_slice(payload);
         });
     }
 }
@@ -121,7 +121,7 @@ impl Outbox {
 pub(super) struct FlowDevice<'a> {
     /// The packet that the stack is to take in.
     pub packet: Option<&'a [u8]>,
-    pub hop: GuestRoute,
+    pub route: GuestRoute,
     pub link: GatewayLink,
     pub out: &'a mut Outbox,
 }
@@ -129,16 +129,16 @@ pub(super) struct FlowDevice<'a> {
 pub(super) struct ReceiveToken<'a>(&'a [u8]);
 
 pub(super) struct TransmitToken<'a> {
-    hop: GuestRoute,
+    route: GuestRoute,
     is_bridge: bool,
     segment_bytes: u16,
     out: &'a mut Outbox,
 }
 
 impl FlowDevice<'_> {
-    fn room(&mut self) -> TransmitToken<'_> {
+    fn transmit_token(&mut self) -> TransmitToken<'_> {
         TransmitToken {
-            hop: self.hop,
+            route: self.route,
             is_bridge: self.link.is_bridge,
             segment_bytes: 0,
             out: self.out,
@@ -158,11 +158,11 @@ impl Device for FlowDevice<'_> {
 
     fn receive(&mut self, _: Instant) -> Option<(ReceiveToken<'_>, TransmitToken<'_>)> {
         let packet = self.packet.take()?;
-        Some((ReceiveToken(packet), self.room()))
+        Some((ReceiveToken(packet), self.transmit_token()))
     }
 
     fn transmit(&mut self, _: Instant) -> Option<TransmitToken<'_>> {
-        (!self.out.is_full(self.hop.port)).then(|| self.room())
+        (!self.out.is_full(self.route.port)).then(|| self.transmit_token())
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -186,7 +186,7 @@ impl RxToken for ReceiveToken<'_> {
 
 impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
-        let filled = self.out.push(self.hop, len, f);
+        let filled = self.out.push(self.route, len, f);
         if let Some(frame) = self.out.frames.last_mut() {
             frame.header = VnetHeader::of_tcp(&mut frame.bytes, self.segment_bytes);
             if !self.is_bridge {

@@ -90,7 +90,7 @@ impl SwitchLoop {
         let mut events = Events::with_capacity(1024);
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         loop {
-            match self.poll.poll(&mut events, self.patience()) {
+            match self.poll.poll(&mut events, self.poll_timeout()) {
                 Err(e) if e.kind() != io::ErrorKind::Interrupted => {
                     log::error!("the switch ends: {e}");
                     return;
@@ -119,14 +119,14 @@ impl SwitchLoop {
         }
     }
 
-    fn patience(&self) -> Option<Duration> {
+    fn poll_timeout(&self) -> Option<Duration> {
         if self.ports.values().any(|port| port.readable) {
             return Some(Duration::ZERO);
         }
         let now = self.began.elapsed();
         let due = self.table.next_due().map(|at| at.saturating_sub(now));
         let retry = (!self.hears_of_room && !self.out.full.is_empty()).then_some(FULL_PORT_RETRY);
-        due.into_iter().chain(retry).chain(self.gateway.patience(now, &self.out)).min()
+        due.into_iter().chain(retry).chain(self.gateway.poll_timeout(now, &self.out)).min()
     }
 
     fn note(&mut self, event: &mio::event::Event, buffer: &mut [u8]) {
@@ -207,12 +207,12 @@ impl SwitchLoop {
                 self.table.set(wanted);
                 let _ = done.send(());
             }
-            SwitchOrder::Answer(answer) => self.gateway.answered(now, answer, &mut self.out),
+            SwitchOrder::Answer(answer) => self.gateway.handle_answer(now, answer, &mut self.out),
             SwitchOrder::Connect { guest, host, opened } => {
                 let outcome = self.connect(now, guest, host);
                 match outcome {
                     // The gateway tells the outcome when the guest has answered.
-                    Ok(flow) => self.gateway.opening(flow, opened),
+                    Ok(flow) => self.gateway.notify_when_open(flow, opened),
                     Err(e) => drop(opened.send(Err(e))),
                 }
             }
@@ -262,13 +262,13 @@ impl SwitchLoop {
         host: HostSocket,
     ) -> io::Result<FlowKey> {
         let member = self.table.member_at(guest.ip()).ok_or(io::ErrorKind::HostUnreachable)?;
-        let hop = GuestRoute { port: member.tap, guest: member.mac, gateway: HOST_MAC };
+        let route = GuestRoute { port: member.tap, guest: member.mac, gateway: HOST_MAC };
         let from = SocketAddr::new(address::host_for(guest.ip()), self.next_local_port);
         self.next_local_port = self.next_local_port.checked_add(1).unwrap_or(FIRST_LOCAL_PORT);
         match host {
-            HostSocket::Stream(stream) => self.gateway.connect(hop, from, guest, stream),
+            HostSocket::Stream(stream) => self.gateway.connect(route, from, guest, stream),
             HostSocket::Datagrams(socket) => {
-                self.gateway.connect_datagrams(now, hop, from, guest, socket)
+                self.gateway.connect_datagrams(now, route, from, guest, socket)
             }
         }
     }
@@ -327,7 +327,12 @@ impl SwitchLoop {
     fn flush_merged(&mut self, now: Duration, number: u32) {
         self.merger.flush(|frame| {
             if let Some(member) = self.table.member(number) {
-                self.gateway.take(now, (number, member.address), (frame, true), &mut self.out);
+                self.gateway.handle_frame(
+                    now,
+                    (number, member.address),
+                    (frame, true),
+                    &mut self.out,
+                );
             }
         });
     }
@@ -360,7 +365,7 @@ impl SwitchLoop {
         let from = door.map(IpAddr::V4).or_else(|| source(frame));
         let member = from.and_then(|from| self.table.member_at(from));
         let member = member.map_or((BRIDGE, Ipv4Addr::UNSPECIFIED), |m| (m.tap, m.address));
-        self.gateway.take(now, member, (frame, is_checked), &mut self.out);
+        self.gateway.handle_frame(now, member, (frame, is_checked), &mut self.out);
     }
 
     /// Sends a guest's frame to whom it is for.
@@ -372,7 +377,7 @@ impl SwitchLoop {
         match self.table.target(from, frame) {
             FrameTarget::Gateway => {
                 if let Some(member) = member {
-                    self.gateway.take(now, member, (frame, false), &mut self.out);
+                    self.gateway.handle_frame(now, member, (frame, false), &mut self.out);
                 }
             }
             FrameTarget::Port(to) => self.pass(now, from, to, frame),
@@ -382,7 +387,7 @@ impl SwitchLoop {
                     self.pass(now, from, to, frame);
                 }
                 if let Some(member) = member {
-                    self.gateway.take(now, member, (frame, false), &mut self.out);
+                    self.gateway.handle_frame(now, member, (frame, false), &mut self.out);
                 }
             }
             FrameTarget::Open => {

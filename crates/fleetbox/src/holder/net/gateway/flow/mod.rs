@@ -15,12 +15,12 @@ use smoltcp::time::{Duration as StackDuration, Instant};
 use smoltcp::wire::IpEndpoint;
 
 /// How long a guest's connection through the gateway may be silent before the guest is probed.
-const FLOW_PROBE: Duration = Duration::from_mins(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a guest may acknowledge nothing before its connection gets congestion control. It is shorter than the second
 /// after which smoltcp sends again.
-const FLOW_STALL: Duration = Duration::from_millis(500);
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// How long the guest may be silent then. It may stand still for minutes, for example while its VMM is stopped.
-const FLOW_SILENCE: Duration = Duration::from_mins(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
 /// The memory for each direction of a connection. It bounds how much is under way, and is only used as data passes. With
 /// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the
 /// scale.
@@ -37,14 +37,14 @@ pub(super) struct Flow {
     handle: SocketHandle,
     host: HostEnd,
     /// When the guest last acknowledged bytes, or had none to acknowledge.
-    moved: Instant,
-    guest_has_room: bool,
+    last_progress: Instant,
+    guest_window_open: bool,
 }
 
 /// The host's side of a connection.
 enum HostEnd {
     /// It is not connected yet.
-    Awaited,
+    Pending,
     Open(HostStream),
     Gone,
 }
@@ -56,15 +56,15 @@ struct HostStream {
     readable: bool,
     writable: bool,
     /// Whether the guest was told that nothing more comes, and the host's peer likewise.
-    told_guest: bool,
-    told_host: bool,
+    eof_sent_to_guest: bool,
+    eof_sent_to_host: bool,
     /// Whether the host's side has failed. The guest still gets what came before.
     failed: bool,
     /// Whether the guest has ended its direction in an orderly way, and not by a reset.
     guest_finished: bool,
     /// The guest's last bytes. smoltcp empties its buffer ten seconds after both sides have ended (TIME-WAIT), whether the
     /// host's peer has taken them or not.
-    rest: VecDeque<u8>,
+    final_bytes: VecDeque<u8>,
 }
 
 /// How a connection stands.
@@ -74,9 +74,9 @@ pub(super) enum FlowState {
     Opening,
     Open,
     /// Both sides have ended it. Only late copies of the guest's packets may still come.
-    Ended,
+    TimeWait,
     /// There is nothing left of it.
-    Over,
+    Closed,
 }
 
 impl Flow {
@@ -119,8 +119,8 @@ impl Flow {
         socket.set_congestion_control(CongestionControl::None);
         // Without probes a connection whose guest has vanished would stay for ever.
         let stack = |duration: Duration| StackDuration::from_millis(duration.as_millis() as u64);
-        socket.set_keep_alive(Some(stack(FLOW_PROBE)));
-        socket.set_timeout(Some(stack(FLOW_SILENCE)));
+        socket.set_keep_alive(Some(stack(KEEPALIVE_INTERVAL)));
+        socket.set_timeout(Some(stack(SILENCE_TIMEOUT)));
         if !begin(&mut socket) {
             return None;
         }
@@ -129,9 +129,9 @@ impl Flow {
         Some(Self {
             sockets,
             handle,
-            host: HostEnd::Awaited,
-            moved: Instant::ZERO,
-            guest_has_room: true,
+            host: HostEnd::Pending,
+            last_progress: Instant::ZERO,
+            guest_window_open: true,
         })
     }
 
@@ -161,26 +161,31 @@ impl Flow {
     }
 
     /// Takes in the packet that the device has, and sends the answer if there is one.
-    pub(super) fn take(&mut self, stack: &mut Interface, now: Instant, device: &mut impl Device) {
-        let waiting = self.socket().send_queue();
+    pub(super) fn handle_packet(
+        &mut self,
+        stack: &mut Interface,
+        now: Instant,
+        device: &mut impl Device,
+    ) {
+        let unacknowledged = self.socket().send_queue();
         while stack.poll_ingress_single(now, device, &mut self.sockets)
             != PollIngressSingleResult::None
         {}
-        if self.socket().send_queue() < waiting {
-            self.moved = now;
+        if self.socket().send_queue() < unacknowledged {
+            self.last_progress = now;
         }
     }
 
     /// Carries bytes both ways and sends packets, until either side has to wait.
     pub(super) fn serve(&mut self, stack: &mut Interface, now: Instant, device: &mut impl Device) {
-        self.notice_stall(now);
+        self.detect_stall(now);
         loop {
-            let carried = self.carry();
+            let progressed = self.relay();
             let mut sent = false;
             while stack.poll_egress(now, device, &mut self.sockets) != PollResult::None {
                 sent = true;
             }
-            if !carried && !sent {
+            if !progressed && !sent {
                 return;
             }
         }
@@ -188,47 +193,47 @@ impl Flow {
 
     /// Turns congestion control on for good. A healthy link needs none, and smoltcp's is slow there: its window grows by one
     /// segment for each acknowledgement, and Linux sends only one for hundreds of segments that arrive together.
-    pub(super) fn control_congestion(&mut self) {
+    pub(super) fn enable_congestion_control(&mut self) {
         if self.socket().congestion_control() == CongestionControl::None {
             self.socket().set_congestion_control(CongestionControl::Cubic);
         }
     }
 
     /// Notes the window in the guest's latest packet. A program that reads slowly is no sign of a bad link.
-    pub(super) fn note_window(&mut self, now: Instant, has_room: bool) {
-        if !self.guest_has_room {
-            self.moved = now;
+    pub(super) fn note_window(&mut self, now: Instant, window_open: bool) {
+        if !self.guest_window_open {
+            self.last_progress = now;
         }
-        self.guest_has_room = has_room;
+        self.guest_window_open = window_open;
     }
 
     /// A stall shows a bad link that the gateway knows nothing of, such as one that the guest shapes itself.
-    fn notice_stall(&mut self, now: Instant) {
+    fn detect_stall(&mut self, now: Instant) {
         if self.socket().send_queue() == 0 {
-            self.moved = now;
-        } else if self.guest_has_room && now > self.moved + FLOW_STALL.into() {
-            self.control_congestion();
+            self.last_progress = now;
+        } else if self.guest_window_open && now > self.last_progress + STALL_THRESHOLD.into() {
+            self.enable_congestion_control();
         }
     }
 
     /// When [`Flow::serve`] must be called again without any news.
-    pub(super) fn due(&mut self, stack: &mut Interface, now: Instant) -> Option<Instant> {
+    pub(super) fn next_deadline(&mut self, stack: &mut Interface, now: Instant) -> Option<Instant> {
         // While its answer is held back, smoltcp always has something to send.
-        if matches!(self.host, HostEnd::Awaited) { None } else { stack.poll_at(now, &self.sockets) }
+        if matches!(self.host, HostEnd::Pending) { None } else { stack.poll_at(now, &self.sockets) }
     }
 
-    pub(super) fn standing(&self) -> FlowState {
+    pub(super) fn state(&self) -> FlowState {
         let socket: &Socket<'_> = self.sockets.get(self.handle);
-        let is_served = match &self.host {
-            HostEnd::Open(host) => host.told_host && !socket.can_recv(),
-            HostEnd::Awaited | HostEnd::Gone => true,
+        let is_drained = match &self.host {
+            HostEnd::Open(host) => host.eof_sent_to_host && !socket.can_recv(),
+            HostEnd::Pending | HostEnd::Gone => true,
         };
         match socket.state() {
             // The guest gave up before the connection was open, or its first packet was none.
-            State::Listen => FlowState::Over,
+            State::Listen => FlowState::Closed,
             State::SynSent | State::SynReceived => FlowState::Opening,
-            State::TimeWait if is_served => FlowState::Ended,
-            State::Closed if is_served && socket.remote_endpoint().is_none() => FlowState::Over,
+            State::TimeWait if is_drained => FlowState::TimeWait,
+            State::Closed if is_drained && socket.remote_endpoint().is_none() => FlowState::Closed,
             _ => FlowState::Open,
         }
     }
@@ -238,13 +243,14 @@ impl Flow {
     }
 
     /// Carries bytes between both sides. Returns whether anything changed.
-    fn carry(&mut self) -> bool {
+    fn relay(&mut self) -> bool {
         let HostEnd::Open(host) = &mut self.host else { return false };
         let socket: &mut Socket<'static> = self.sockets.get_mut(self.handle);
         match socket.state() {
             State::Listen | State::SynSent | State::SynReceived => return false,
             State::Closed
-                if !host.guest_finished && ending(socket) == Some(RecvError::InvalidState) =>
+                if !host.guest_finished
+                    && receive_error(socket) == Some(RecvError::InvalidState) =>
             {
                 // The guest has reset the connection, or is gone.
                 self.host = HostEnd::Gone;
@@ -253,10 +259,10 @@ impl Flow {
             _ => {}
         }
         if !host.failed {
-            let carried =
+            let progressed =
                 host.read_into(socket).and_then(|read| Ok(host.write_from(socket)? || read));
-            if let Ok(carried) = carried {
-                return carried;
+            if let Ok(progressed) = progressed {
+                return progressed;
             }
             host.failed = true;
         }
@@ -270,7 +276,7 @@ impl Flow {
 }
 
 /// How the guest has ended its direction, once all of its bytes are taken.
-fn ending(socket: &mut Socket<'_>) -> Option<RecvError> {
+fn receive_error(socket: &mut Socket<'_>) -> Option<RecvError> {
     socket.recv(|_| (0, ())).err()
 }
 
@@ -280,76 +286,76 @@ impl HostStream {
             stream,
             readable: true,
             writable: true,
-            told_guest: false,
-            told_host: false,
+            eof_sent_to_guest: false,
+            eof_sent_to_host: false,
             failed: false,
             guest_finished: false,
-            rest: VecDeque::new(),
+            final_bytes: VecDeque::new(),
         }
     }
 
     fn read_into(&mut self, socket: &mut Socket<'_>) -> io::Result<bool> {
-        let mut carried = false;
-        while self.readable && !self.told_guest && socket.can_send() {
+        let mut progressed = false;
+        while self.readable && !self.eof_sent_to_guest && socket.can_send() {
             let stream = &mut self.stream;
-            let read = socket.send(|room| match stream.read(room) {
+            let read = socket.send(|buffer| match stream.read(buffer) {
                 Ok(count) => (count, Ok(count)),
                 Err(e) => (0, Err(e)),
             });
             match read.unwrap_or(Ok(0)) {
                 Ok(0) => {
-                    self.told_guest = true;
+                    self.eof_sent_to_guest = true;
                     socket.close();
-                    carried = true;
+                    progressed = true;
                 }
-                Ok(_) => carried = true,
+                Ok(_) => progressed = true,
                 Err(e) if e.kind() == ErrorKind::WouldBlock => self.readable = false,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => return Err(e),
             }
         }
-        Ok(carried)
+        Ok(progressed)
     }
 
     fn write_from(&mut self, socket: &mut Socket<'_>) -> io::Result<bool> {
-        let mut carried = false;
+        let mut progressed = false;
         while socket.state() == State::TimeWait && socket.can_recv() {
-            self.rest.reserve_exact(socket.recv_queue());
-            let _ = socket.recv(|bytes| (bytes.len(), self.rest.extend(&*bytes)));
+            self.final_bytes.reserve_exact(socket.recv_queue());
+            let _ = socket.recv(|bytes| (bytes.len(), self.final_bytes.extend(&*bytes)));
         }
-        while self.writable && (socket.can_recv() || !self.rest.is_empty()) {
+        while self.writable && (socket.can_recv() || !self.final_bytes.is_empty()) {
             let stream = &mut self.stream;
-            let written = if self.rest.is_empty() {
+            let written = if self.final_bytes.is_empty() {
                 socket.recv(|bytes| match stream.write(bytes) {
                     Ok(count) => (count, Ok(())),
                     Err(e) => (0, Err(e)),
                 })
             } else {
-                let written = stream.write(self.rest.as_slices().0);
-                Ok(written.map(|count| drop(self.rest.drain(..count))))
+                let written = stream.write(self.final_bytes.as_slices().0);
+                Ok(written.map(|count| drop(self.final_bytes.drain(..count))))
             };
             match written.unwrap_or(Ok(())) {
-                Ok(()) => carried = true,
+                Ok(()) => progressed = true,
                 Err(e) if e.kind() == ErrorKind::WouldBlock => self.writable = false,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => return Err(e),
             }
         }
-        self.guest_finished |= ending(socket) == Some(RecvError::Finished);
-        if !self.told_host && self.guest_finished && self.rest.is_empty() {
-            self.told_host = true;
+        self.guest_finished |= receive_error(socket) == Some(RecvError::Finished);
+        if !self.eof_sent_to_host && self.guest_finished && self.final_bytes.is_empty() {
+            self.eof_sent_to_host = true;
             // The peer may have closed its end already.
             drop(self.stream.shutdown(Shutdown::Write));
-            carried = true;
+            progressed = true;
         }
-        Ok(carried)
+        Ok(progressed)
     }
 }
 
 /// An end before the guest has finished is a reset for the host's peer, which must not take a part for the whole.
 impl Drop for HostStream {
     fn drop(&mut self) {
-        if !self.told_host {
+        if !self.eof_sent_to_host {
             // Without it the peer sees an orderly end instead.
             let _ = sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
         }

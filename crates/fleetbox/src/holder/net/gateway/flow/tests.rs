@@ -13,7 +13,7 @@ const LINK: GatewayLink = GatewayLink { mtu: 1500, is_bridge: false };
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn wire<'a>(packet: Option<&'a [u8]>, out: &'a mut Outbox) -> FlowDevice<'a> {
-    FlowDevice { packet, hop: GuestRoute::default(), link: LINK, out }
+    FlowDevice { packet, route: GuestRoute::default(), link: LINK, out }
 }
 
 fn stack(address: Ipv4Addr) -> Interface {
@@ -54,7 +54,7 @@ impl OpenConnection {
         let guest = Flow::new(LARGE_BUFFER_BYTES, true, connect).unwrap();
         let mut new =
             Self { now: Instant::ZERO, flow, gateway: stack(to), guest, guest_stack, peer };
-        new.until(|new| new.flow.standing() == FlowState::Open);
+        new.until(|new| new.flow.state() == FlowState::Open);
         new
     }
 
@@ -65,13 +65,13 @@ impl OpenConnection {
         self.guest.serve(&mut self.guest_stack, self.now, &mut wire(None, &mut there));
         for frame in there.frames {
             let packet = Some(&frame.bytes[ETHERNET_BYTES..]);
-            self.flow.take(&mut self.gateway, self.now, &mut wire(packet, &mut back));
+            self.flow.handle_packet(&mut self.gateway, self.now, &mut wire(packet, &mut back));
         }
         self.flow.host_is_ready(true, true);
         self.flow.serve(&mut self.gateway, self.now, &mut wire(None, &mut back));
         for frame in back.frames {
             let (packet, mut lost) = (Some(&frame.bytes[ETHERNET_BYTES..]), Outbox::default());
-            self.guest.take(&mut self.guest_stack, self.now, &mut wire(packet, &mut lost));
+            self.guest.handle_packet(&mut self.guest_stack, self.now, &mut wire(packet, &mut lost));
         }
     }
 
@@ -105,9 +105,9 @@ fn a_peer_that_reads_late_gets_all_that_the_guest_has_sent() {
     open.until(|open| open.flow.socket().state() == State::TimeWait);
     open.now += StackDuration::from_secs(3600);
     open.turn();
-    assert_eq!(open.flow.standing(), FlowState::Open);
+    assert_eq!(open.flow.state(), FlowState::Open);
     assert_eq!(open.read_to_end(), (BYTES, Ok(())));
-    assert_eq!(open.flow.standing(), FlowState::Over);
+    assert_eq!(open.flow.state(), FlowState::Closed);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_guest_that_has_closed_and_forgotten_the_connection_has_sent_all_the_same() 
     // The gateway drops a flow that is over, while the kernel still has its last bytes.
     let mut heard = Vec::new();
     open.until(|open| {
-        let is_over = open.flow.standing() == FlowState::Over;
+        let is_over = open.flow.state() == FlowState::Closed;
         if !is_over {
             drop((&open.peer).take(512).read_to_end(&mut heard));
         }
@@ -170,10 +170,10 @@ fn neither_a_long_download_nor_a_slow_reader_is_a_stall() {
     }
     open.flow.socket().send_slice(&[7; 3000]).unwrap();
     open.flow.note_window(open.now, false);
-    for has_room in [false, true] {
+    for window_open in [false, true] {
         open.now += StackDuration::from_secs(2);
-        open.flow.note_window(open.now, has_room);
-        open.flow.notice_stall(open.now);
+        open.flow.note_window(open.now, window_open);
+        open.flow.detect_stall(open.now);
     }
     assert_eq!(open.flow.socket().congestion_control(), CongestionControl::None);
 }
