@@ -4,27 +4,32 @@
 use std::time::Duration;
 
 /// How far a restored guest's clock may be from the host's.
-const CLOCK_OFF_MAX: Duration = Duration::from_millis(25);
+const CLOCK_ERROR_MAX: Duration = Duration::from_millis(25);
 
 /// The state of setting one clock. All times are the host's or the guest's, since 1970.
 #[derive(Debug, Default)]
-pub(super) struct ClockSetting {
+pub(super) struct GuestClockSync {
     /// The estimated time from sending a message to its arrival.
-    way: Duration,
+    one_way_delay: Duration,
 }
 
-impl ClockSetting {
+impl GuestClockSync {
     /// The time to send if the message is sent at `now`.
-    pub(super) fn told(&self, now: Duration) -> Duration {
-        now + self.way
+    pub(super) fn time_to_send(&self, now: Duration) -> Duration {
+        now + self.one_way_delay
     }
 
     /// Whether the clock is right. The message was sent at `sent`, the guest read its clock as `there` after setting
     /// it, and the answer came at `came`. The clock must be right whenever between `sent` and `came` the guest read it.
-    pub(super) fn is_right(&mut self, sent: Duration, there: Duration, came: Duration) -> bool {
+    pub(super) fn check_reply(
+        &mut self,
+        sent: Duration,
+        there: Duration,
+        received: Duration,
+    ) -> bool {
         // On a busy host a message may take longer than the clock may be off, and so may the next one.
-        self.way = came.saturating_sub(sent) / 2;
-        there.abs_diff(sent).max(there.abs_diff(came)) <= CLOCK_OFF_MAX
+        self.one_way_delay = received.saturating_sub(sent) / 2;
+        there.abs_diff(sent).max(there.abs_diff(received)) <= CLOCK_ERROR_MAX
     }
 }
 
@@ -38,13 +43,13 @@ mod tests {
 
     /// Sets a clock with messages that take so long there and back. Returns after how many messages the clock is right,
     /// and how far off it then is.
-    fn set(ways: &[(u64, u64)]) -> Option<(usize, Duration)> {
-        let (mut setting, mut now) = (ClockSetting::default(), ms(1_000_000));
-        for (count, (there, back)) in ways.iter().enumerate() {
-            let (sent, told) = (now, setting.told(now));
+    fn set(delays: &[(u64, u64)]) -> Option<(usize, Duration)> {
+        let (mut sync, mut now) = (GuestClockSync::default(), ms(1_000_000));
+        for (count, (there, back)) in delays.iter().enumerate() {
+            let (sent, guest_time) = (now, sync.time_to_send(now));
             now += ms(there + back);
-            if setting.is_right(sent, told, now) {
-                return Some((count + 1, told.abs_diff(sent + ms(*there))));
+            if sync.check_reply(sent, guest_time, now) {
+                return Some((count + 1, guest_time.abs_diff(sent + ms(*there))));
             }
         }
         None
@@ -66,9 +71,9 @@ mod tests {
     #[test]
     fn nothing_is_taken_for_right_that_may_be_wrong() {
         assert_eq!(set(&[(30, 30); 8]), None);
-        let mut setting = ClockSetting::default();
-        assert!(!setting.is_right(ms(100), ms(100), ms(126)), "it may have stood for long");
-        assert!(!setting.is_right(ms(100), ms(130), ms(104)));
-        assert!(!setting.is_right(ms(100), ms(0), ms(104)));
+        let mut sync = GuestClockSync::default();
+        assert!(!sync.check_reply(ms(100), ms(100), ms(126)), "it may have stood for long");
+        assert!(!sync.check_reply(ms(100), ms(130), ms(104)));
+        assert!(!sync.check_reply(ms(100), ms(0), ms(104)));
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct ActiveFault<'a> {
 }
 
 impl ActiveFault<'_> {
-    fn concerns(&self, port: &Port) -> bool {
+    fn applies_to(&self, port: &Port) -> bool {
         self.network.is_none_or(|network| network == network_of(port.tap))
     }
 }
@@ -35,21 +35,21 @@ pub(super) struct MemberPlacement {
     /// The destinations outside that the member reaches while no fault sets others.
     pub reach: Reach,
     /// Whether its ports exist.
-    pub runs: bool,
+    pub is_running: bool,
 }
 
 pub(super) type MemberPlacements = BTreeMap<Name, MemberPlacement>;
 
 impl MemberPlacement {
     /// Its ports, and for each that of the other member on the same network.
-    fn with<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a Port, &'a Port)> {
+    fn port_pairs<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a Port, &'a Port)> {
         let pairs = self.ports.iter().flat_map(|port| other.ports.iter().map(move |to| (port, to)));
         pairs.filter(|(port, to)| network_of(port.tap) == network_of(to.tap))
     }
 }
 
 /// The members a fault names.
-pub(super) fn named(fault: &FaultKind) -> Vec<&str> {
+pub(super) fn named_members(fault: &FaultKind) -> Vec<&str> {
     match fault {
         FaultKind::Cut { from, to } => vec![from, to],
         FaultKind::Partition { groups } => groups.iter().flatten().map(String::as_str).collect(),
@@ -67,41 +67,46 @@ fn sender(port: &Port) -> (u32, SourceAddresses) {
     (port.tap, SourceAddresses { mac: port.mac, address: port.address })
 }
 
-fn taps(seat: &MemberPlacement) -> impl Iterator<Item = u32> {
-    seat.ports.iter().map(|port| port.tap)
+fn taps(placement: &MemberPlacement) -> impl Iterator<Item = u32> {
+    placement.ports.iter().map(|port| port.tap)
 }
 
 /// The effect of all faults together on frames.
-pub(super) fn wanted<'a>(
+pub(super) fn network_config<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
-    seats: &MemberPlacements,
+    placements: &MemberPlacements,
 ) -> NetworkFaultConfig {
-    let mut wanted = NetworkFaultConfig {
-        senders: seats.values().flat_map(|seat| &seat.ports).map(sender).collect(),
-        booting: seats.values().filter(|seat| !seat.runs).flat_map(taps).collect(),
+    let mut config = NetworkFaultConfig {
+        senders: placements.values().flat_map(|placement| &placement.ports).map(sender).collect(),
+        booting: placements
+            .values()
+            .filter(|placement| !placement.is_running)
+            .flat_map(taps)
+            .collect(),
         ..NetworkFaultConfig::default()
     };
     for active in faults {
         let cut = |from: &str, to: &str| {
-            let both = seats.get(from).zip(seats.get(to)).into_iter();
-            let pairs = both.flat_map(|(from, to)| from.with(to));
-            let concerned = pairs.filter(|(port, _)| active.concerns(port));
-            concerned.map(|(from, to)| (from.tap, to.tap)).collect::<Vec<_>>()
+            let both = placements.get(from).zip(placements.get(to)).into_iter();
+            let pairs = both.flat_map(|(from, to)| from.port_pairs(to));
+            let affected = pairs.filter(|(port, _)| active.applies_to(port));
+            affected.map(|(from, to)| (from.tap, to.tap)).collect::<Vec<_>>()
         };
         match active.fault {
-            FaultKind::Cut { from, to } => wanted.cuts.extend(cut(from, to)),
+            FaultKind::Cut { from, to } => config.cuts.extend(cut(from, to)),
             FaultKind::Partition { groups } => {
                 for (at, group) in groups.iter().enumerate() {
                     let others = groups.iter().enumerate().filter(|(other, _)| *other != at);
                     for to in others.flat_map(|(_, group)| group) {
-                        wanted.cuts.extend(group.iter().flat_map(|from| cut(from, to)));
+                        config.cuts.extend(group.iter().flat_map(|from| cut(from, to)));
                     }
                 }
             }
             FaultKind::Isolate { vm } => {
-                let ports = seats.get(vm.as_str()).into_iter().flat_map(|seat| &seat.ports);
-                let concerned = ports.filter(|port| active.concerns(port));
-                wanted.isolated.extend(concerned.map(|port| port.tap));
+                let ports =
+                    placements.get(vm.as_str()).into_iter().flat_map(|placement| &placement.ports);
+                let affected = ports.filter(|port| active.applies_to(port));
+                config.isolated.extend(affected.map(|port| port.tap));
             }
             FaultKind::Link { vm, peer, impairment, seed } => {
                 // With a peer, each end impairs the frames that come to it. Without one, the member's end impairs
@@ -111,69 +116,74 @@ pub(super) fn wanted<'a>(
                     Some(peer) => vec![(vm, Some(peer)), (peer, Some(vm))],
                 };
                 if peer.is_some() {
-                    let is_wanted = |end: &String| match impairment.direction {
+                    let is_impaired = |end: &String| match impairment.direction {
                         None => true,
                         Some(Direction::In) => end == vm,
                         Some(Direction::Out) => end != vm,
                     };
-                    ends.retain(|(end, _)| is_wanted(end));
+                    ends.retain(|(end, _)| is_impaired(end));
                 }
                 for (end, from) in ends {
-                    let Some(seat) = seats.get(end.as_str()).filter(|seat| seat.runs) else {
+                    let Some(placement) =
+                        placements.get(end.as_str()).filter(|placement| placement.is_running)
+                    else {
                         continue;
                     };
                     let ports: Vec<(&Port, Option<Mac>)> = match from {
-                        None => seat.ports.iter().map(|port| (port, None)).collect(),
+                        None => placement.ports.iter().map(|port| (port, None)).collect(),
                         Some(from) => {
-                            let peer = seats.get(from.as_str()).into_iter();
-                            let pairs = peer.flat_map(|peer| seat.with(peer));
+                            let peer = placements.get(from.as_str()).into_iter();
+                            let pairs = peer.flat_map(|peer| placement.port_pairs(peer));
                             pairs.map(|(port, from)| (port, Some(from.mac))).collect()
                         }
                     };
-                    for (port, from) in ports.into_iter().filter(|(port, _)| active.concerns(port))
+                    for (port, from) in
+                        ports.into_iter().filter(|(port, _)| active.applies_to(port))
                     {
                         let seed = seed ^ u64::from(u32::from(port.address));
                         let stage =
                             LinkStageConfig { id: active.id, from, impairment: *impairment, seed };
-                        wanted.links.entry(port.tap).or_default().push(stage);
+                        config.links.entry(port.tap).or_default().push(stage);
                     }
                 }
             }
             FaultKind::Egress { .. } | FaultKind::Disk { .. } | FaultKind::Unplug { .. } => {}
         }
     }
-    wanted
+    config
 }
 
 /// The effect of all faults together on one controller of a member's disk. The root disk has no name. Of several limits the
 /// lowest counts.
-pub(super) fn on_disk<'a>(
+pub(super) fn disk_impairment<'a>(
     faults: impl Iterator<Item = &'a FaultKind>,
-    (member, named, number): (&str, Option<&str>, usize),
+    (member, disk_name, number): (&str, Option<&str>, usize),
 ) -> DiskImpairment {
     let lowest = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
-    let mut all = DiskImpairment::default();
+    let mut combined = DiskImpairment::default();
     for fault in faults {
         let FaultKind::Disk { vm, disk, name, controller } = fault else { continue };
-        if vm == member && name.as_deref() == named && controller.is_none_or(|only| only == number)
+        if vm == member
+            && name.as_deref() == disk_name
+            && controller.is_none_or(|only| only == number)
         {
-            all = DiskImpairment {
-                iops: lowest(all.iops, disk.iops),
-                kib_per_s: lowest(all.kib_per_s, disk.kib_per_s),
-                read_errors: all.read_errors || disk.read_errors,
-                write_errors: all.write_errors || disk.write_errors,
-                flush_delay: all.flush_delay.max(disk.flush_delay),
-                fail_write: all.fail_write.or(disk.fail_write),
-                fail_flush: all.fail_flush.or(disk.fail_flush),
-                bad_sector: all.bad_sector.or(disk.bad_sector),
+            combined = DiskImpairment {
+                iops: lowest(combined.iops, disk.iops),
+                kib_per_s: lowest(combined.kib_per_s, disk.kib_per_s),
+                read_errors: combined.read_errors || disk.read_errors,
+                write_errors: combined.write_errors || disk.write_errors,
+                flush_delay: combined.flush_delay.max(disk.flush_delay),
+                fail_write: combined.fail_write.or(disk.fail_write),
+                fail_flush: combined.fail_flush.or(disk.fail_flush),
+                bad_sector: combined.bad_sector.or(disk.bad_sector),
             };
         }
     }
-    all
+    combined
 }
 
 /// The same for each slot of the VM's extra disks that is impaired.
-pub(super) fn on_slots<'a, I: Iterator<Item = &'a FaultKind>>(
+pub(super) fn slot_impairments<'a, I: Iterator<Item = &'a FaultKind>>(
     faults: impl Fn() -> I,
     plan: &BootPlan,
 ) -> BTreeMap<u8, DiskImpairment> {
@@ -182,7 +192,7 @@ pub(super) fn on_slots<'a, I: Iterator<Item = &'a FaultKind>>(
         for (number, slot) in placed.slots.iter().enumerate() {
             slots.insert(
                 *slot,
-                on_disk(faults(), (plan.vm.as_str(), Some(placed.name.as_str()), number)),
+                disk_impairment(faults(), (plan.vm.as_str(), Some(placed.name.as_str()), number)),
             );
         }
     }
@@ -214,20 +224,20 @@ pub(super) fn unplugged<'a>(
     for fault in faults {
         let FaultKind::Unplug { vm: at, nic } = fault else { continue };
         if vm.as_str() == at {
-            unplugged.extend(places(nics, nic));
+            unplugged.extend(matching_nics(nics, nic));
         }
     }
     unplugged
 }
 
 /// The places of the NICs that are on the network with that name or have that MAC address.
-pub(super) fn places<'a>(
+pub(super) fn matching_nics<'a>(
     nics: &'a [(&str, &str)],
     nic: &'a str,
 ) -> impl Iterator<Item = usize> + 'a {
-    let is_it =
+    let is_match =
         move |(network, mac): &(&str, &str)| *network == nic || mac.eq_ignore_ascii_case(nic);
-    nics.iter().enumerate().filter(move |(_, nic)| is_it(nic)).map(|(place, _)| place)
+    nics.iter().enumerate().filter(move |(_, nic)| is_match(nic)).map(|(index, _)| index)
 }
 
 /// The destinations that each member may reach outside. Of several policies of faults the newest applies, and one for a
@@ -235,9 +245,10 @@ pub(super) fn places<'a>(
 /// isolated member reaches nothing.
 pub(super) fn rules<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
-    seats: &MemberPlacements,
+    placements: &MemberPlacements,
 ) -> RuleSet {
-    let (mut isolated, mut of_one, mut of_all) = (BTreeSet::new(), BTreeMap::new(), None);
+    let (mut isolated, mut member_policies, mut cluster_policy) =
+        (BTreeSet::new(), BTreeMap::new(), None);
     for active in faults {
         match active.fault {
             // The way to the outside is on the first network.
@@ -248,9 +259,9 @@ pub(super) fn rules<'a>(
                 // The policy was checked when the fault came in.
                 let egress = CheckedEgress::try_from(policy).unwrap_or(CheckedEgress::Deny);
                 match vm {
-                    None => of_all = Some(egress),
+                    None => cluster_policy = Some(egress),
                     Some(vm) => {
-                        of_one.insert(vm.as_str(), egress);
+                        member_policies.insert(vm.as_str(), egress);
                     }
                 }
             }
@@ -262,16 +273,16 @@ pub(super) fn rules<'a>(
             | FaultKind::Disk { .. } => {}
         }
     }
-    let reach = |(vm, seat): (&Name, &MemberPlacement)| {
-        let mut reach = seat.reach.clone();
+    let reach = |(vm, placement): (&Name, &MemberPlacement)| {
+        let mut reach = placement.reach.clone();
         if isolated.contains(vm.as_str()) {
             reach.egress = CheckedEgress::Deny;
-        } else if let Some(policy) = of_one.get(vm.as_str()).or(of_all.as_ref()) {
+        } else if let Some(policy) = member_policies.get(vm.as_str()).or(cluster_policy.as_ref()) {
             reach.egress = policy.clone();
         }
-        (seat.address, reach)
+        (placement.address, reach)
     };
-    RuleSet { members: seats.iter().map(reach).collect() }
+    RuleSet { members: placements.iter().map(reach).collect() }
 }
 
 #[cfg(test)]
@@ -287,8 +298,8 @@ mod tests {
         Name::new(text).unwrap()
     }
 
-    fn seats() -> MemberPlacements {
-        let seat = |n: u8| MemberPlacement {
+    fn placements() -> MemberPlacements {
+        let placement = |n: u8| MemberPlacement {
             address: Ipv4Addr::new(10, 213, 77, n),
             ports: vec![Port {
                 tap: u32::from(n),
@@ -301,9 +312,9 @@ mod tests {
                 host_ports: vec![u16::from(n)],
                 lent_ports: None,
             },
-            runs: true,
+            is_running: true,
         };
-        ["a", "b", "c"].iter().zip(1..).map(|(vm, n)| (name(vm), seat(n))).collect()
+        ["a", "b", "c"].iter().zip(1..).map(|(vm, n)| (name(vm), placement(n))).collect()
     }
 
     /// The faults, on all networks.
@@ -312,27 +323,28 @@ mod tests {
     }
 
     fn plan(faults: &[FaultKind]) -> NetworkFaultConfig {
-        wanted(active(faults), &seats())
+        network_config(active(faults), &placements())
     }
 
     #[test]
     fn a_fault_of_one_network_leaves_the_others_alone() {
-        let mut seats = seats();
-        for (seat, n) in seats.values_mut().zip(1..) {
-            let back = Port { tap: address::port_number(10 + n, 2), ..seat.ports[0] };
-            seat.ports.push(back);
+        let mut placements = placements();
+        for (placement, n) in placements.values_mut().zip(1..) {
+            let back = Port { tap: address::port_number(10 + n, 2), ..placement.ports[0] };
+            placement.ports.push(back);
         }
         let isolate = FaultKind::Isolate { vm: "a".into() };
         let on = |network| [ActiveFault { id: 1, fault: &isolate, network }].into_iter();
         let back = address::port_number(11, 2);
-        let isolated =
-            |network| wanted(on(network), &seats).isolated.into_iter().collect::<Vec<_>>();
+        let isolated = |network| {
+            network_config(on(network), &placements).isolated.into_iter().collect::<Vec<_>>()
+        };
         assert_eq!(
             [isolated(None), isolated(Some(0)), isolated(Some(2))],
             [vec![1, back], vec![1], vec![back]]
         );
         let egress = |network| {
-            let rules = rules(on(network), &seats);
+            let rules = rules(on(network), &placements);
             rules.of(Ipv4Addr::new(10, 213, 77, 1)).unwrap().egress.clone()
         };
         assert_eq!([egress(Some(0)), egress(Some(2))], [CheckedEgress::Deny, CheckedEgress::Allow]);
@@ -350,15 +362,15 @@ mod tests {
         assert!(there("b", &[of("back")]).is_empty());
     }
 
-    fn pairs(wanted: &NetworkFaultConfig) -> Vec<(u32, u32)> {
-        wanted.cuts.iter().copied().collect()
+    fn pairs(config: &NetworkFaultConfig) -> Vec<(u32, u32)> {
+        config.cuts.iter().copied().collect()
     }
 
     #[test]
     fn a_partition_cuts_between_groups_both_ways_and_nothing_else() {
         let groups = vec![vec!["a".into(), "b".into()], vec!["c".into()]];
-        let wanted = plan(&[FaultKind::Partition { groups }]);
-        assert_eq!(pairs(&wanted), [(1, 3), (2, 3), (3, 1), (3, 2)]);
+        let config = plan(&[FaultKind::Partition { groups }]);
+        assert_eq!(pairs(&config), [(1, 3), (2, 3), (3, 1), (3, 2)]);
     }
 
     #[test]
@@ -377,13 +389,13 @@ mod tests {
         let out =
             FaultKind::Link { vm: "a".into(), peer: Some("b".into()), impairment: only, seed: 1 };
         assert_eq!(plan(&[out]).links.keys().collect::<Vec<_>>(), [&2]);
-        let wanted = plan(&[pair, own]);
-        let at = |tap: u32| wanted.links[&tap].iter().map(|s| (s.id, s.from)).collect::<Vec<_>>();
+        let config = plan(&[pair, own]);
+        let at = |tap: u32| config.links[&tap].iter().map(|s| (s.id, s.from)).collect::<Vec<_>>();
         assert_eq!(at(1), [(1, Some([2; 6])), (2, None)]);
         assert_eq!(at(2), [(1, Some([1; 6]))]);
-        assert_eq!(wanted.links[&1][0].impairment.latency, Duration::from_millis(50));
+        assert_eq!(config.links[&1][0].impairment.latency, Duration::from_millis(50));
         // The two ends do not make the same random choices.
-        assert_ne!(wanted.links[&1][0].seed, wanted.links[&2][0].seed);
+        assert_ne!(config.links[&1][0].seed, config.links[&2][0].seed);
     }
 
     #[test]
@@ -396,7 +408,7 @@ mod tests {
             policy(None, Egress::Allow),
             FaultKind::Isolate { vm: "b".into() },
         ];
-        let rules = rules(active(&faults), &seats());
+        let rules = rules(active(&faults), &placements());
         let reach = |n: u8| rules.of(Ipv4Addr::new(10, 213, 77, n)).unwrap();
         assert_eq!(reach(1).egress, CheckedEgress::Allow);
         assert_eq!(reach(2).egress, CheckedEgress::Deny);
@@ -409,20 +421,20 @@ mod tests {
         let policy =
             |vm: Option<&str>, policy| FaultKind::Egress { vm: vm.map(str::to_owned), policy };
         let faults = [policy(Some("a"), Egress::Allow), policy(None, Egress::Deny)];
-        let rules = rules(active(&faults), &seats());
+        let rules = rules(active(&faults), &placements());
         let reach = |n: u8| &rules.of(Ipv4Addr::new(10, 213, 77, n)).unwrap().egress;
         assert_eq!((reach(1), reach(2)), (&CheckedEgress::Allow, &CheckedEgress::Deny));
     }
 
     #[test]
     fn a_member_keeps_the_policy_it_was_created_with_before_and_after_a_fault() {
-        let mut seats = seats();
+        let mut placements = placements();
         let created = CheckedEgress::try_from(&Egress::only(["192.0.2.1"])).unwrap();
         for (name, egress) in [("a", CheckedEgress::Deny), ("b", created.clone())] {
-            seats.get_mut(&self::name(name)).unwrap().reach.egress = egress;
+            placements.get_mut(&self::name(name)).unwrap().reach.egress = egress;
         }
         let with = |faults: &[FaultKind]| {
-            let rules = rules(active(faults), &seats);
+            let rules = rules(active(faults), &placements);
             [1, 2, 3].map(|n| rules.of(Ipv4Addr::new(10, 213, 77, n)).unwrap().egress.clone())
         };
         let own = [CheckedEgress::Deny, created, CheckedEgress::Allow];
@@ -447,7 +459,7 @@ mod tests {
             ),
             fault("b", DiskImpairment { iops: Some(20), ..DiskImpairment::default() }),
         ];
-        let of = |vm, name| on_disk(faults.iter(), (vm, name, 0));
+        let of = |vm, name| disk_impairment(faults.iter(), (vm, name, 0));
         let worst = DiskImpairment {
             iops: Some(5),
             kib_per_s: Some(9),

@@ -12,8 +12,8 @@ use crate::model::spec::Name;
 
 impl HolderState {
     pub(in crate::holder) async fn attach_disk(&self, vm: &Name, disk: DiskPlan) -> Result<()> {
-        let (machine, _turn) = self.machine_in_turn(vm).await?;
-        if self.running(vm, |member| member.plan.disks.contains(&disk))? {
+        let (machine, _guard) = self.lock_machine(vm).await?;
+        if self.read_running(vm, |member| member.plan.disks.contains(&disk))? {
             return Ok(());
         }
         machine.attach_disk(&disk).await?;
@@ -23,15 +23,15 @@ impl HolderState {
     }
 
     pub(in crate::holder) async fn detach_disk(&self, vm: &Name, name: &Name) -> Result<()> {
-        let (machine, _turn) = self.machine_in_turn(vm).await?;
-        let disks = self.running(vm, |member| member.plan.disks.clone())?;
+        let (machine, _guard) = self.lock_machine(vm).await?;
+        let disks = self.read_running(vm, |member| member.plan.disks.clone())?;
         let Some(disk) = disks.iter().find(|disk| disk.placed.name == *name) else { return Ok(()) };
         machine.detach_disk(disk).await?;
         self.change_plan(vm, |plan| plan.disks.retain(|other| other != disk)).await
     }
 
     pub(in crate::holder) async fn grow_disk(&self, vm: &Name, bytes: u64) -> Result<()> {
-        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        let (machine, _guard) = self.lock_machine(vm).await?;
         machine.grow_disk(bytes).await?;
         self.change_plan(vm, |plan| plan.disk_bytes = bytes).await
     }
@@ -54,7 +54,7 @@ impl HolderState {
         if let Some(member) = self.lock().members.get_mut(vm) {
             change(&mut member.plan);
         }
-        self.follow().await;
+        self.reapply_faults_or_warn().await;
         Ok(())
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::combined_faults::{
-    ActiveFault, MemberPlacement, MemberPlacements, errors_conflict, named, on_disk, on_slots,
-    places, rules, unplugged, wanted,
+    ActiveFault, MemberPlacement, MemberPlacements, disk_impairment, errors_conflict,
+    matching_nics, named_members, network_config, rules, slot_impairments, unplugged,
 };
 use super::lent_ports::LentPorts;
 use super::{HolderState, Member, Phase};
@@ -27,14 +27,14 @@ use crate::model::spec::Name;
 /// The active faults, and what was done to cause them.
 pub(super) struct Faults {
     active: BTreeMap<u64, StartedFault>,
-    next: u64,
-    plane: NetworkFaults,
+    next_id: u64,
+    network_faults: NetworkFaults,
     /// The state that was last set on the disk and the NICs of each VM.
-    devices: Vec<AskedDevices>,
+    devices: Vec<AppliedDeviceFaults>,
 }
 
 /// A VM, and how its disk and its NICs are. `None` after a failure, because that is then unknown.
-struct AskedDevices {
+struct AppliedDeviceFaults {
     machine: Arc<dyn BackendVm>,
     disk: Option<DiskImpairment>,
     slots: Option<BTreeMap<u8, DiskImpairment>>,
@@ -65,8 +65,8 @@ impl Faults {
     pub(super) fn new(network: Network) -> Self {
         Self {
             active: BTreeMap::new(),
-            next: 1,
-            plane: NetworkFaults::new(network),
+            next_id: 1,
+            network_faults: NetworkFaults::new(network),
             devices: Vec::new(),
         }
     }
@@ -80,18 +80,18 @@ impl HolderState {
         fault: FaultKind,
         network: Option<Name>,
     ) -> Result<(u64, Option<u64>)> {
-        for vm in named(&fault) {
+        for vm in named_members(&fault) {
             self.machine(&Name::new(vm)?)?;
         }
         let numbered = |name: Name| self.network_number(&name).map(|number| (name, number));
         let network = network.map(numbered).transpose()?;
         if let Some((name, number)) = &network {
-            for vm in named(&fault) {
-                self.is_on(&Name::new(vm)?, name, *number)?;
+            for vm in named_members(&fault) {
+                self.check_on_network(&Name::new(vm)?, name, *number)?;
             }
         }
         if let FaultKind::Unplug { vm, nic } = &fault {
-            self.has_nic(&Name::new(vm)?, nic)?;
+            self.check_has_nic(&Name::new(vm)?, nic)?;
         }
         if let FaultKind::Egress { policy, .. } = &fault {
             CheckedEgress::try_from(policy)?;
@@ -106,14 +106,14 @@ impl HolderState {
             return Err(Error::new(ErrorKind::Conflict, message)
                 .hint("heal the disk's earlier fault first"));
         }
-        let id = faults.next;
-        faults.next += 1;
+        let id = faults.next_id;
+        faults.next_id += 1;
         log::info!("fault {id}: {fault:?}");
         let started = StartedFault { fault, network, kept: false, since: Instant::now() };
         faults.active.insert(id, started);
-        if let Err(e) = self.settle(&mut faults).await {
+        if let Err(e) = self.apply_faults(&mut faults).await {
             faults.active.remove(&id);
-            if let Err(e) = self.settle(&mut faults).await {
+            if let Err(e) = self.apply_faults(&mut faults).await {
                 log::warn!("undo what fault {id} did: {}", e.report());
             }
             return Err(e);
@@ -136,30 +136,31 @@ impl HolderState {
 
     /// Heals the faults that `only` selects.
     pub(in crate::holder) async fn heal(&self, only: &FaultFilter) -> Result<()> {
-        self.undo(|id, active| only.has(id, &active.fault)).await
+        self.heal_matching(|id, active| only.has(id, &active.fault)).await
     }
 
     /// Heals the fault unless it is kept: the connection that caused it has ended.
     pub(in crate::holder) async fn let_fault_go(&self, id: u64) {
-        if let Err(e) = self.undo(|other, active| other == id && !active.kept).await {
+        if let Err(e) = self.heal_matching(|other, active| other == id && !active.kept).await {
             log::warn!("heal fault {id}: {}", e.report());
         }
     }
 
-    async fn undo(&self, which: impl Fn(u64, &StartedFault) -> bool) -> Result<()> {
+    async fn heal_matching(&self, should_heal: impl Fn(u64, &StartedFault) -> bool) -> Result<()> {
         let mut faults = self.faults.lock().await;
         let all = std::mem::take(&mut faults.active).into_iter();
-        let (healed, left): (BTreeMap<_, _>, _) = all.partition(|(id, active)| which(*id, active));
-        faults.active = left;
+        let (healed, remaining): (BTreeMap<_, _>, _) =
+            all.partition(|(id, active)| should_heal(*id, active));
+        faults.active = remaining;
         if healed.is_empty() {
             return Ok(());
         }
         log::info!("healed {} faults", healed.len());
-        let settled = self.settle(&mut faults).await;
+        let applied = self.apply_faults(&mut faults).await;
         for (id, healed) in healed {
             self.note_heal(&healed.info(id));
         }
-        settled
+        applied
     }
 
     pub(in crate::holder) async fn active_faults(&self) -> Vec<FaultInfo> {
@@ -171,7 +172,7 @@ impl HolderState {
     /// would pass without the fault that it asked for.
     pub(super) async fn extend_faults(&self) -> Result<()> {
         let mut faults = self.faults.lock().await;
-        self.settle(&mut faults).await.map_err(|e| e.within("cannot apply the active faults"))
+        self.apply_faults(&mut faults).await.map_err(|e| e.within("cannot apply the active faults"))
     }
 
     /// Applies the faults to a running member, and cuts its power if that fails.
@@ -184,16 +185,16 @@ impl HolderState {
     }
 
     /// Applies the faults again after a member or device is gone. The others keep their faults even if this fails.
-    pub(super) async fn follow(&self) {
+    pub(super) async fn reapply_faults_or_warn(&self) {
         let mut faults = self.faults.lock().await;
-        if let Err(e) = self.settle(&mut faults).await {
+        if let Err(e) = self.apply_faults(&mut faults).await {
             log::warn!("apply the faults to the current members: {}", e.report());
         }
     }
 
-    pub(super) async fn settle(&self, faults: &mut Faults) -> Result<()> {
-        let seats = self.seats();
-        let Faults { active, plane, devices, .. } = faults;
+    pub(super) async fn apply_faults(&self, faults: &mut Faults) -> Result<()> {
+        let placements = self.placements();
+        let Faults { active, network_faults, devices, .. } = faults;
         let active = || {
             active.iter().map(|(id, StartedFault { fault, network, .. })| ActiveFault {
                 id: *id,
@@ -201,68 +202,72 @@ impl HolderState {
                 network: network.as_ref().map(|(_, number)| *number),
             })
         };
-        let rules = rules(active(), &seats);
-        self.rules.send_if_modified(|now| {
-            let differs = *now != rules;
-            *now = rules;
+        let rules = rules(active(), &placements);
+        self.rules.send_if_modified(|current| {
+            let differs = *current != rules;
+            *current = rules;
             differs
         });
-        let mut network = plane.bring_about(&wanted(active(), &seats)).await;
+        let mut network = network_faults.bring_about(&network_config(active(), &placements)).await;
         // The tap of a VM that ends is gone before its end is recorded.
         let (mut backoff, began) = (timeouts::GONE_POLL, Instant::now());
         while is_gone(&network) && began.elapsed() < timeouts::GONE {
             backoff.pause().await;
-            network = plane.bring_about(&wanted(active(), &self.seats())).await;
+            network =
+                network_faults.bring_about(&network_config(active(), &self.placements())).await;
         }
         // The devices are set even if the network failed.
-        let devices = self.settle_devices(|| active().map(|active| active.fault), devices).await;
+        let devices =
+            self.apply_device_faults(|| active().map(|active| active.fault), devices).await;
         network.map_err(|e| failed("apply the network faults", e)).and(devices)
     }
 
     /// Sets the wanted impairment on the disk of each running VM, and which of its NICs have a cable, unless
     /// they are so already.
-    async fn settle_devices<'a, I: Iterator<Item = &'a FaultKind>>(
+    async fn apply_device_faults<'a, I: Iterator<Item = &'a FaultKind>>(
         &self,
         faults: impl Fn() -> I,
-        asked: &mut Vec<AskedDevices>,
+        applied: &mut Vec<AppliedDeviceFaults>,
     ) -> Result<()> {
         let mut outcome = Ok(());
-        let mut now = Vec::new();
+        let mut current = Vec::new();
         for (vm, machine) in self.running_machines() {
-            let at = asked.iter().position(|known| Arc::ptr_eq(&known.machine, &machine));
-            let mut is = at.map_or_else(
-                || AskedDevices {
+            let index = applied.iter().position(|known| Arc::ptr_eq(&known.machine, &machine));
+            let mut state = index.map_or_else(
+                || AppliedDeviceFaults {
                     machine,
                     disk: Some(<_>::default()),
                     slots: Some(<_>::default()),
                     unplugged: Some(<_>::default()),
                 },
-                |at| asked.swap_remove(at),
+                |index| applied.swap_remove(index),
             );
-            let disk = on_disk(faults(), (vm.as_str(), None, 0));
-            if is.disk != Some(disk) {
-                let set = is.machine.set_disk(disk).await;
-                is.disk = set.is_ok().then_some(disk);
+            let disk = disk_impairment(faults(), (vm.as_str(), None, 0));
+            if state.disk != Some(disk) {
+                let set = state.machine.set_disk(disk).await;
+                state.disk = set.is_ok().then_some(disk);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
-            let Ok(slots) = self.running(&vm, |member| on_slots(&faults, &member.plan)) else {
+            let Ok(slots) =
+                self.read_running(&vm, |member| slot_impairments(&faults, &member.plan))
+            else {
                 continue;
             };
-            if is.slots.as_ref() != Some(&slots) {
-                let set = is.machine.set_slots(&slots).await;
-                is.slots = set.is_ok().then_some(slots);
+            if state.slots.as_ref() != Some(&slots) {
+                let set = state.machine.set_slots(&slots).await;
+                state.slots = set.is_ok().then_some(slots);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
             let nics = |member: &Member| unplugged(faults(), &vm, &member.planned_nics());
-            let Ok(nics) = self.running(&vm, nics) else { continue };
-            if is.unplugged.as_ref() != Some(&nics) {
-                let set = is.machine.set_unplugged(&nics).await;
-                is.unplugged = set.is_ok().then_some(nics);
+            let Ok(nics) = self.read_running(&vm, nics) else { continue };
+            if state.unplugged.as_ref() != Some(&nics) {
+                let set = state.machine.set_unplugged(&nics).await;
+                state.unplugged = set.is_ok().then_some(nics);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
-            now.push(is);
+            current.push(state);
         }
-        *asked = now;
+        *applied = current;
         outcome
     }
 
@@ -280,9 +285,9 @@ impl HolderState {
     }
 
     /// Returns an error if the member is not on that network: a fault there would do nothing to it.
-    fn is_on(&self, vm: &Name, network: &Name, number: u8) -> Result<()> {
-        let is_there = |port: &Port| address::network_of(port.tap) == number;
-        if self.running(vm, |member| member.all_ports().iter().any(is_there))? {
+    fn check_on_network(&self, vm: &Name, network: &Name, number: u8) -> Result<()> {
+        let is_on_network = |port: &Port| address::network_of(port.tap) == number;
+        if self.read_running(vm, |member| member.all_ports().iter().any(is_on_network))? {
             return Ok(());
         }
         let message = format!("the VM has no NIC on the network {network}");
@@ -292,10 +297,10 @@ impl HolderState {
     }
 
     /// Returns an error if the member has no NIC that `nic` names.
-    fn has_nic(&self, vm: &Name, nic: &str) -> Result<()> {
-        self.running(vm, |member| {
+    fn check_has_nic(&self, vm: &Name, nic: &str) -> Result<()> {
+        self.read_running(vm, |member| {
             let nics = member.planned_nics();
-            if places(&nics, nic).next().is_some() {
+            if matching_nics(&nics, nic).next().is_some() {
                 return Ok(());
             }
             let known: Vec<String> =
@@ -316,19 +321,19 @@ impl HolderState {
         inner.members.iter().filter_map(running).collect()
     }
 
-    fn seats(&self) -> MemberPlacements {
+    fn placements(&self) -> MemberPlacements {
         let inner = self.lock();
         inner
             .members
             .iter()
-            .filter_map(|(vm, member)| Some((vm.clone(), member.seat(inner.lent.get(vm))?)))
+            .filter_map(|(vm, member)| Some((vm.clone(), member.placement(inner.lent.get(vm))?)))
             .collect()
     }
 }
 
 impl Member {
-    fn seat(&self, lent: Option<&LentPorts>) -> Option<MemberPlacement> {
-        let runs = match self.phase {
+    fn placement(&self, lent: Option<&LentPorts>) -> Option<MemberPlacement> {
+        let is_running = match self.phase {
             Phase::Running(_) => true,
             Phase::Booting => false,
             Phase::Ended(_) => return None,
@@ -343,15 +348,20 @@ impl Member {
                     lent.map_or_else(|| planned.clone(), |lent| lent.current(planned))
                 }),
             };
-        Some(MemberPlacement { address: self.plan.address, ports: self.all_ports(), reach, runs })
+        Some(MemberPlacement {
+            address: self.plan.address,
+            ports: self.all_ports(),
+            reach,
+            is_running,
+        })
     }
 }
 
 /// The port of each NIC of a VM with that plan. `new_port` gives a port's number on a network.
 pub(super) fn ports(plan: &BootPlan, mut new_port: impl FnMut(u8) -> u32) -> Result<Vec<Port>> {
     let first = (0, &plan.mac, Some(plan.address));
-    let further = plan.nics.iter().map(|nic| (nic.number, &nic.mac, nic.address));
-    let nics = std::iter::once(first).chain(further);
+    let extra = plan.nics.iter().map(|nic| (nic.number, &nic.mac, nic.address));
+    let nics = std::iter::once(first).chain(extra);
     nics.map(|nic| port(nic, plan.allow_foreign_senders, &mut new_port)).collect()
 }
 
@@ -407,7 +417,7 @@ mod tests {
         let policy = || rules.borrow().of(address).map(|reach| reach.egress.clone());
         assert_eq!(policy(), None);
         state.lock().members.insert(vm, Member::booting(plan, |_| 1).unwrap());
-        state.follow().await;
+        state.reapply_faults_or_warn().await;
         assert_eq!(policy(), Some(CheckedEgress::Deny));
         let open = FaultKind::Egress { vm: None, policy: Egress::Allow };
         let (fault, _) = state.fault(open, None).await.unwrap();

@@ -32,7 +32,7 @@ pub(in crate::holder) struct HoldGuard {
 impl Drop for HoldGuard {
     fn drop(&mut self) {
         if let Some(vm) = &self.vm {
-            self.state.let_go(vm);
+            self.state.release_hold(vm);
         }
         self.state.life.send_modify(|life| life.holds -= 1);
     }
@@ -56,11 +56,11 @@ impl HolderState {
     }
 
     /// Gives up one hold of a member. A member that is not detached is killed with its last hold.
-    fn let_go(self: &Arc<Self>, vm: &Name) {
+    fn release_hold(self: &Arc<Self>, vm: &Name) {
         if let Some(holds) = self.lock().holds.get_mut(vm) {
             *holds = holds.saturating_sub(1);
         }
-        self.kill_if_let_go(vm);
+        self.kill_if_unheld(vm);
         if matches!(self.lock().members.get(vm), Some(Member { phase: Phase::Ended(_), .. })) {
             let (state, vm) = (self.clone(), vm.clone());
             task::spawn(async move { state.remove_if_done(&vm).await });
@@ -71,7 +71,7 @@ impl HolderState {
         self.lock().holds.get(vm).is_some_and(|holds| *holds > 0)
     }
 
-    pub(super) fn kill_if_let_go(self: &Arc<Self>, vm: &Name) {
+    pub(super) fn kill_if_unheld(self: &Arc<Self>, vm: &Name) {
         let is_held = self.is_held(vm);
         let machine = {
             match self.lock().members.get(vm) {

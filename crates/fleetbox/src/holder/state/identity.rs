@@ -16,8 +16,8 @@ const ENTROPY_BYTES: usize = 64;
 /// The helper's steps, in its order.
 const STEPS: &[&str] = &["entropy", "host_key", "hostname", "machine_id", "network", "connections"];
 
-fn fits(question: &Value) -> bool {
-    question.to_string().len() <= QUESTION_BYTES_MAX
+fn fits(request: &Value) -> bool {
+    request.to_string().len() <= QUESTION_BYTES_MAX
 }
 
 /// Whether the guest was saved together with its peers, and keeps all its addresses.
@@ -31,37 +31,37 @@ pub(super) fn rejoins_its_cluster(identity: &Identity) -> bool {
 }
 
 /// The questions in their order, each with the steps that it is for.
-pub(super) fn questions(identity: &Identity) -> Result<Vec<(Value, &'static [&'static str])>> {
-    let mut whole = json!(identity);
-    let remove = |question: &mut Value, field| question.as_object_mut()?.remove(field);
+pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'static str])>> {
+    let mut full_request = json!(identity);
+    let remove = |request: &mut Value, field| request.as_object_mut()?.remove(field);
     // Each frame has the token already.
-    remove(&mut whole, "token");
-    whole["what"] = "become".into();
-    whole["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();
+    remove(&mut full_request, "token");
+    full_request["what"] = "become".into();
+    full_request["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();
     if identity.has_first_helper {
-        remove(&mut whole, "has_first_helper");
-        remove(&mut whole, "nics");
+        remove(&mut full_request, "has_first_helper");
+        remove(&mut full_request, "nics");
         let mut addresses =
             identity.nics.iter().flat_map(|nic| nic.addresses.iter().map(move |own| (nic, own)));
         if let Some((nic, own)) = addresses.next() {
-            whole["mac"] = json!(nic.mac);
-            whole["saved_mac"] = json!(nic.saved_mac);
-            whole["address"] = json!(own.address);
-            whole["saved_address"] = json!(own.saved);
-            whole["prefix_length"] = json!(own.prefix_length);
-            whole["gateway"] = json!(own.gateway);
+            full_request["mac"] = json!(nic.mac);
+            full_request["saved_mac"] = json!(nic.saved_mac);
+            full_request["address"] = json!(own.address);
+            full_request["saved_address"] = json!(own.saved);
+            full_request["prefix_length"] = json!(own.prefix_length);
+            full_request["gateway"] = json!(own.gateway);
         }
         // That release could not restore more than fits either.
-        return Ok(vec![(whole, STEPS)]);
+        return Ok(vec![(full_request, STEPS)]);
     }
-    if fits(&whole) {
-        return Ok(vec![(whole, STEPS)]);
+    if fits(&full_request) {
+        return Ok(vec![(full_request, STEPS)]);
     }
-    remove(&mut whole, "nics");
-    remove(&mut whole, "fellows");
-    let mut questions = vec![(whole, &STEPS[..4])];
+    remove(&mut full_request, "nics");
+    remove(&mut full_request, "fellows");
+    let mut requests = vec![(full_request, &STEPS[..4])];
     let nics = identity.nics.iter();
-    questions
+    requests
         .extend(nics.clone().map(|nic| (json!({ "what": "become", "nics": [nic] }), &STEPS[4..5])));
 
     // Of the NICs, this step needs only the IPv6 networks.
@@ -70,14 +70,14 @@ pub(super) fn questions(identity: &Identity) -> Result<Vec<(Value, &'static [&'s
     let last =
         json!({ "what": "become", "nics": [{ "addresses": own }], "fellows": identity.fellows });
     if fits(&last) {
-        questions.push((last, &STEPS[5..]));
+        requests.push((last, &STEPS[5..]));
     } else {
         log::warn!(
             "{} keeps connections to peers that are gone: its cluster is too large",
             identity.hostname
         );
     }
-    Ok(questions)
+    Ok(requests)
 }
 
 #[cfg(test)]
@@ -104,9 +104,9 @@ mod tests {
                 fellows: vec![member.1; fellows],
                 has_first_helper: false,
             };
-            let questions = questions(&identity).unwrap();
-            assert!(questions.iter().all(|(question, _)| fits(question)), "{questions:?}");
-            assert_eq!(questions.len(), count, "{nics} NICs, {fellows} members");
+            let requests = requests(&identity).unwrap();
+            assert!(requests.iter().all(|(request, _)| fits(request)), "{requests:?}");
+            assert_eq!(requests.len(), count, "{nics} NICs, {fellows} members");
         }
     }
 
@@ -115,15 +115,13 @@ mod tests {
         let (new, saved) = (Ipv4Addr::new(10, 213, 77, 11), Ipv4Addr::new(10, 213, 77, 10));
         let nics = vec![NicIdentity::primary(("new", new), ("saved", saved))];
         let identity = Identity { nics, has_first_helper: true, ..Identity::sample() };
-        let [(question, _)] = &questions(&identity).unwrap()[..] else {
-            panic!("several questions")
-        };
+        let [(request, _)] = &requests(&identity).unwrap()[..] else { panic!("several questions") };
         let expected = json!({
             "mac": "new", "saved_mac": "saved", "address": new, "saved_address": saved,
             "prefix_length": 24, "gateway": "10.213.77.1", "fellows": [], "hostname": "web",
         });
         for (field, value) in expected.as_object().unwrap() {
-            assert_eq!(&question[field], value, "{field}");
+            assert_eq!(&request[field], value, "{field}");
         }
     }
 }

@@ -43,7 +43,7 @@ impl HolderState {
     async fn change_lent(&self, vm: &Name, change: impl FnOnce(&mut LentPorts)) {
         change(self.lock().lent.entry(vm.clone()).or_default());
         // The gateway gets its rules before any step that can fail.
-        if let Err(e) = self.settle(&mut *self.faults.lock().await).await {
+        if let Err(e) = self.apply_faults(&mut *self.faults.lock().await).await {
             log::warn!("apply the faults after a change of lent ports: {}", e.report());
         }
     }

@@ -15,7 +15,7 @@ use crate::sys::{self, nofollow};
 
 /// The most disk space that a file may take, and how much of its end is kept once it takes more.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
-const BYTES_LEFT: u64 = 16 * 1024 * 1024;
+const TAIL_BYTES_KEPT: u64 = 16 * 1024 * 1024;
 /// The unit of [`MetadataExt::blocks`] (stat(2)).
 const BLOCK_BYTES: u64 = 512;
 /// The size of a hole is a multiple of this.
@@ -55,10 +55,10 @@ pub(super) fn archive(console: &Path, earlier: &Path) -> Result<()> {
             return Ok(());
         }
         // What is left out becomes a hole, because marks are offsets.
-        let left_out = length.saturating_sub(BYTES_MAX);
+        let skipped_bytes = length.saturating_sub(BYTES_MAX);
         let mut to = nofollow::open_file(earlier, OFlags::WRONLY | OFlags::CREATE)?;
-        from.seek(SeekFrom::Start(left_out))?;
-        to.seek(SeekFrom::End(left_out.cast_signed()))?;
+        from.seek(SeekFrom::Start(skipped_bytes))?;
+        to.seek(SeekFrom::End(skipped_bytes.cast_signed()))?;
         io::copy(&mut from.take(BYTES_MAX), &mut to)?;
         bound(earlier).map(drop)
     };
@@ -73,7 +73,7 @@ fn bound(file: &Path) -> io::Result<u64> {
     if metadata.blocks() * BLOCK_BYTES <= BYTES_MAX {
         return Ok(0);
     }
-    let hole = metadata.len().saturating_sub(BYTES_LEFT) / PAGE_BYTES * PAGE_BYTES;
+    let hole = metadata.len().saturating_sub(TAIL_BYTES_KEPT) / PAGE_BYTES * PAGE_BYTES;
     sys::system::files::make_hole(&file, 0, hole)?;
     Ok(hole)
 }
@@ -98,7 +98,7 @@ mod tests {
         assert!(bound(file.path()).unwrap() > 0);
         let after = file.as_file().metadata().unwrap();
         assert_eq!(after.len(), before);
-        assert!(after.blocks() * BLOCK_BYTES <= BYTES_LEFT + 2 * PAGE_BYTES);
+        assert!(after.blocks() * BLOCK_BYTES <= TAIL_BYTES_KEPT + 2 * PAGE_BYTES);
         let end = crate::store::logs::end(file.path(), 5).unwrap();
         assert_eq!(end, b"last\n");
     }

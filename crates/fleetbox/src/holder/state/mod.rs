@@ -82,15 +82,15 @@ struct StateInner {
     members: BTreeMap<Name, Member>,
     /// The number of holds of each member. A member may be held before it is booted.
     holds: BTreeMap<Name, usize>,
-    ports_made: u32,
+    ports_created: u32,
     lent: BTreeMap<Name, lent_ports::LentPorts>,
 }
 
 impl StateInner {
     /// The number of a new port on the network with that number.
     fn new_port(&mut self, network: u8) -> u32 {
-        self.ports_made += 1;
-        address::port_number(self.ports_made, network)
+        self.ports_created += 1;
+        address::port_number(self.ports_created, network)
     }
 }
 
@@ -104,7 +104,7 @@ struct Member {
     /// Whether its processors stand still.
     paused: bool,
     /// Locked while `paused` is changed, so that the VM and `paused` agree.
-    pausing: Arc<tokio::sync::Mutex<()>>,
+    operation_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether it runs on when nobody holds it any more.
     detached: bool,
     /// Whether it is off only for a while.
@@ -152,7 +152,7 @@ impl HolderState {
     }
 
     /// Waits until the member is not being booted any more.
-    async fn boot_ended(&self, vm: &Name) {
+    async fn wait_while_booting(&self, vm: &Name) {
         let is_booting =
             || matches!(self.lock().members.get(vm), Some(Member { phase: Phase::Booting, .. }));
         let mut life = self.life.subscribe();
@@ -181,8 +181,10 @@ impl HolderState {
     pub(super) async fn route_to_host(&self) -> Result<()> {
         let route = || async {
             // This number is usually the same at every start of a cluster, and usually differs between clusters.
-            let first = Sha256::digest(self.dir.link_label().as_bytes())[0];
-            self.network.route_to_host(self.label.clone(), first, self.dir.subnets_lock()).await
+            let preferred_subnet = Sha256::digest(self.dir.link_label().as_bytes())[0];
+            self.network
+                .route_to_host(self.label.clone(), preferred_subnet, self.dir.subnets_lock())
+                .await
         };
         self.host_subnet.get_or_try_init(route).await.map(drop)
     }
@@ -212,25 +214,26 @@ impl HolderState {
                 Some(Phase::Ended(_)) | None => {}
             }
             // A snapshot is restored only once: a later boot of this member boots its disk.
-            let own = BootPlan { restore: None, ..plan.clone() };
-            let mut member = Member::booting(own, |network| inner.new_port(network))?;
-            if let Some(before) = inner.members.get_mut(&vm) {
-                member.forwards = std::mem::take(&mut before.forwards);
+            let stored_plan = BootPlan { restore: None, ..plan.clone() };
+            let mut member = Member::booting(stored_plan, |network| inner.new_port(network))?;
+            if let Some(previous) = inner.members.get_mut(&vm) {
+                member.forwards = std::mem::take(&mut previous.forwards);
             }
             let ports = member.ports.clone();
-            let before = inner.members.insert(vm.clone(), member);
-            (ports, before.is_some_and(|member| member.away))
+            let previous = inner.members.insert(vm.clone(), member);
+            (ports, previous.is_some_and(|member| member.away))
         };
         // A restored VM does not boot.
-        let plan = if plan.restore.is_some() { plan } else { self.as_its_disk_asks(plan).await };
+        let plan =
+            if plan.restore.is_some() { plan } else { self.with_kernel_from_disk(plan).await };
         let booted = async {
             log_limits::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
             // A member that is to be cut off is cut off before its first frame.
             self.extend_faults().await?;
-            forget_last_boot(&plan)?;
-            let memory = reservation(&plan)?;
-            self.admit(&ports).await?;
-            Ok::<_, Error>((self.boot_on(&plan, &ports).await?, memory))
+            remove_previous_logs(&plan)?;
+            let memory = hold_reservation(&plan)?;
+            self.add_ports(&ports).await?;
+            Ok::<_, Error>((self.start_vmm(&plan, &ports).await?, memory))
         };
         let booted = booted.await;
         match booted {
@@ -238,25 +241,25 @@ impl HolderState {
                 let restored = plan.restore.is_some();
                 let event = if restored { TimelineEvent::Restore } else { TimelineEvent::Boot };
                 self.note(Some(&vm), event);
-                self.has_booted(&vm, ports, machine.into(), memory);
+                self.supervise(&vm, ports, machine.into(), memory);
                 // If the starter left during the boot, no VM existed to kill. After an outage, the task that ends it checks this.
                 if !was_away {
-                    self.kill_if_let_go(&vm);
+                    self.kill_if_unheld(&vm);
                 }
                 self.extend_faults_or_stop(&vm).await
             }
             Err(error) => {
                 self.lock().members.remove(&vm);
                 self.life.send_modify(|_| ());
-                self.dismiss(&ports).await;
-                self.follow().await;
+                self.remove_ports(&ports).await;
+                self.reapply_faults_or_warn().await;
                 Err(error.vm(vm.as_str()))
             }
         }
     }
 
     /// Lets the member's frames into its networks at the ports that it will have.
-    async fn admit(&self, ports: &[Port]) -> Result<()> {
+    async fn add_ports(&self, ports: &[Port]) -> Result<()> {
         let failed = |e| {
             Error::new(
                 ErrorKind::HostUnsupported,
@@ -279,8 +282,8 @@ impl HolderState {
         Ok(())
     }
 
-    /// Removes what [`HolderState::admit`] added. A port's number is never used again.
-    async fn dismiss(&self, ports: &[Port]) {
+    /// Removes what [`HolderState::add_ports`] added. A port's number is never used again.
+    async fn remove_ports(&self, ports: &[Port]) {
         for port in ports {
             if let Err(e) = self.network.change_port(PortChange::Remove, *port).await {
                 log::debug!("forget the port {}: {e}", port.tap);
@@ -289,33 +292,33 @@ impl HolderState {
     }
 
     /// Forgets the attached NICs of a VM that has ended. Returns their ports.
-    fn attached_ports(&self, vm: &Name) -> Vec<Port> {
+    fn take_attached_ports(&self, vm: &Name) -> Vec<Port> {
         let mut inner = self.lock();
         let attached = inner.members.get_mut(vm).map(|member| std::mem::take(&mut member.attached));
         attached.into_iter().flatten().map(|nic| nic.port).collect()
     }
 
     /// Starts the VM. A restored VM has its new identity when this returns.
-    async fn boot_on(
+    async fn start_vmm(
         self: &Arc<Self>,
         plan: &BootPlan,
         ports: &[Port],
     ) -> Result<Box<dyn BackendVm>> {
         if let Some(restore) = &plan.restore {
-            let used = lock::try_share(&restore.memory)?;
+            let snapshot_lock = lock::try_share(&restore.memory)?;
             if let Some(member) = self.lock().members.get_mut(&plan.vm) {
-                member.snapshot = used;
+                member.snapshot = snapshot_lock;
             }
         }
         let numbers: Vec<u32> = ports.iter().map(|port| port.tap).collect();
         let machine = backend::boot(plan, &self.network, &numbers).await?;
         if let Some(restore) = plan.restore.as_ref().filter(|it| !it.identity.token.is_empty()) {
-            self.identify(&plan.vm, &*machine, &numbers, restore).await?;
+            self.apply_identity_or_kill(&plan.vm, &*machine, &numbers, restore).await?;
         }
         Ok(machine)
     }
 
-    fn has_booted(
+    fn supervise(
         self: &Arc<Self>,
         vm: &Name,
         ports: Vec<Port>,
@@ -334,7 +337,7 @@ impl HolderState {
         }
         // This wakes those who wait for the end of the boot.
         self.life.send_modify(|_| ());
-        self.set_addresses(vm, true);
+        self.update_dns_names(vm, true);
         log::info!("{vm} runs");
         let (state, vm) = (self.clone(), vm.clone());
         task::spawn(async move {
@@ -346,21 +349,21 @@ impl HolderState {
                 tokio::select! {
                     why = end => break why.unwrap_or_default(),
                     Ok(()) = resets.changed() => {
-                        if let Some(plan) = state.after_reset(&vm).await
+                        if let Some(plan) = state.new_plan_after_reset(&vm).await
                             && let Ok(machine) = state.machine(&vm)
                         {
-                            return state.replace(plan, machine, memory).await;
+                            return state.replace_vmm(plan, machine, memory).await;
                         }
                     }
                 }
             };
             drop(memory);
             // Once the end is recorded, the member may be booted again.
-            let attached = state.attached_ports(&vm);
-            state.ended(&vm, why);
-            state.dismiss(&ports).await;
-            state.dismiss(&attached).await;
-            state.follow().await;
+            let attached = state.take_attached_ports(&vm);
+            state.record_end(&vm, why);
+            state.remove_ports(&ports).await;
+            state.remove_ports(&attached).await;
+            state.reapply_faults_or_warn().await;
             state.remove_if_done(&vm).await;
         });
     }
@@ -388,7 +391,7 @@ impl HolderState {
         }
     }
 
-    fn ended(&self, vm: &Name, why: String) {
+    fn record_end(&self, vm: &Name, why: String) {
         log::info!("{vm} ended: {why}");
         self.note(Some(vm), TimelineEvent::End { why: why.clone() });
         let mut was_detached = false;
@@ -401,7 +404,7 @@ impl HolderState {
             member.snapshot = None;
             was_detached = std::mem::take(&mut member.detached);
         }
-        self.set_addresses(vm, false);
+        self.update_dns_names(vm, false);
         // There may be no receiver.
         drop(self.ends.send(MemberEnded { vm: vm.clone(), why }));
         // This also wakes the callers that wait until the end is recorded.
@@ -410,32 +413,32 @@ impl HolderState {
 
     /// Adds or removes all names of a member: its name alone, and for a further network its name with that of the network.
     /// Each also has a form for the IPv6 address.
-    fn set_addresses(&self, vm: &Name, runs: bool) {
+    fn update_dns_names(&self, vm: &Name, is_running: bool) {
         let mut addresses = Vec::new();
         if let Some(Member { plan, .. }) = self.lock().members.get(vm) {
             for name in std::iter::once(vm).chain(&plan.aliases) {
                 addresses.push((name.to_string(), plan.address));
-                let further = plan.nics.iter().filter_map(|nic| {
+                let extra = plan.nics.iter().filter_map(|nic| {
                     nic.address.map(|address| (format!("{name}.{}", nic.network), address))
                 });
-                addresses.extend(further);
+                addresses.extend(extra);
             }
         }
         let Ok(mut names) = self.names.write() else { return };
         for (name, address) in addresses {
-            let six = format!("{name}.{}", address::IPV6);
-            if runs {
+            let ipv6_name = format!("{name}.{}", address::IPV6);
+            if is_running {
                 names.insert(name, address.into());
-                names.insert(six, address::in_ipv6(address).into());
+                names.insert(ipv6_name, address::in_ipv6(address).into());
             } else {
                 names.remove(&name);
-                names.remove(&six);
+                names.remove(&ipv6_name);
             }
         }
     }
 
     /// Reads something of a member that runs.
-    fn running<T>(&self, vm: &Name, read: impl FnOnce(&Member) -> T) -> Result<T> {
+    fn read_running<T>(&self, vm: &Name, read: impl FnOnce(&Member) -> T) -> Result<T> {
         self.machine(vm)?;
         self.lock().members.get(vm).map(read).ok_or_else(|| Error::not_running(vm.as_str()))
     }
@@ -455,12 +458,12 @@ impl HolderState {
 }
 
 /// The holder's own share of the VM's memory reservation: the share of the start ends earlier.
-fn reservation(plan: &BootPlan) -> Result<Option<Reservation>> {
+fn hold_reservation(plan: &BootPlan) -> Result<Option<Reservation>> {
     plan.memory.as_deref().map(|path| memory::hold(path, plan.memory_mib, plan.cpus)).transpose()
 }
 
 /// Removes the logs of an earlier boot, which would be taken for the logs of this one.
-fn forget_last_boot(plan: &BootPlan) -> Result<()> {
+fn remove_previous_logs(plan: &BootPlan) -> Result<()> {
     [&plan.console, &plan.vmm_log].iter().try_for_each(|path| optional::remove_file(path))
 }
 
@@ -472,7 +475,7 @@ impl Member {
             attached: Vec::new(),
             phase: Phase::Booting,
             paused: false,
-            pausing: Arc::default(),
+            operation_lock: Arc::default(),
             detached: false,
             away: false,
             snapshot: None,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{HoldGuard, HolderState, reservation};
+use super::{HoldGuard, HolderState, hold_reservation};
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::splitmix;
@@ -25,7 +25,7 @@ pub(in crate::holder) enum OutageState {
         /// The reservation is kept, so that no other VM gets the memory during the outage.
         memory: Option<Reservation>,
         /// The holder is held, because a holder without VMs would exit.
-        holding: HoldGuard,
+        hold: HoldGuard,
     },
 }
 
@@ -48,7 +48,7 @@ impl HolderState {
                 Ok(OutageState::Paused)
             }
             Outage::Off => {
-                let off = self.state_when_off(vm)?;
+                let off = self.mark_away(vm)?;
                 self.stop(vm, Duration::ZERO).await?;
                 Ok(off)
             }
@@ -63,7 +63,7 @@ impl HolderState {
         lasts: bool,
     ) -> Result<Vec<(Name, OutageState)>> {
         let machines = vms.iter().map(|vm| self.machine(vm)).collect::<Result<Vec<_>>>()?;
-        let off = vms.iter().filter(|_| lasts).map(|vm| Ok((vm.clone(), self.state_when_off(vm)?)));
+        let off = vms.iter().filter(|_| lasts).map(|vm| Ok((vm.clone(), self.mark_away(vm)?)));
         let off = off.collect::<Result<_>>()?;
         // The holder would exit with its last VM, while the disks still write the blocks that they keep.
         let _holding = self.hold(None);
@@ -79,15 +79,15 @@ impl HolderState {
         Ok(off)
     }
 
-    fn state_when_off(self: &Arc<Self>, vm: &Name) -> Result<OutageState> {
+    fn mark_away(self: &Arc<Self>, vm: &Name) -> Result<OutageState> {
         let (plan, detached) =
-            self.running(vm, |member| (Box::new(member.plan.clone()), member.detached))?;
+            self.read_running(vm, |member| (Box::new(member.plan.clone()), member.detached))?;
         if let Some(member) = self.lock().members.get_mut(vm) {
             member.away = true;
         }
-        let memory = reservation(&plan)?;
-        let holding = self.hold(None).ok_or_else(|| Error::not_running(vm.as_str()))?;
-        Ok(OutageState::Off { plan, detached, memory, holding })
+        let memory = hold_reservation(&plan)?;
+        let hold = self.hold(None).ok_or_else(|| Error::not_running(vm.as_str()))?;
+        Ok(OutageState::Off { plan, detached, memory, hold })
     }
 
     /// Lets the member run again, unless it runs already or nobody needs it any more.
@@ -97,14 +97,12 @@ impl HolderState {
         state: OutageState,
     ) -> Result<()> {
         let (plan, detached, kept) = match state {
-            OutageState::Paused => return self.run_on(vm).await,
-            OutageState::Off { plan, detached, memory, holding } => {
-                (plan, detached, (memory, holding))
-            }
+            OutageState::Paused => return self.resume_if_paused(vm).await,
+            OutageState::Off { plan, detached, memory, hold } => (plan, detached, (memory, hold)),
         };
-        let back = self.boot_again(vm, *plan, detached).await;
+        let booted = self.boot_again(vm, *plan, detached).await;
         drop(kept);
-        back
+        booted
     }
 
     async fn boot_again(
@@ -118,7 +116,7 @@ impl HolderState {
         let member = self.dir.member(vm);
         let Some(record) = VmRecord::read(&member)? else { return Ok(()) };
         // A caller who died may have begun to restore the member.
-        self.boot_ended(vm).await;
+        self.wait_while_booting(vm).await;
         if self.life.borrow().closing {
             return Ok(());
         }
@@ -137,7 +135,7 @@ impl HolderState {
         if detached {
             return self.detach(vm);
         }
-        self.kill_if_let_go(vm);
+        self.kill_if_unheld(vm);
         Ok(())
     }
 }

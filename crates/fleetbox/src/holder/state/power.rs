@@ -14,16 +14,16 @@ use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 
 /// How long a guest may ignore the power button before it is pressed again: a guest early in its boot does not hear it.
-const POWER_BUTTON_AGAIN: Duration = Duration::from_secs(3);
+const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The right to pause, resume, reset, save or copy one VM.
-type PowerTurn = OwnedMutexGuard<()>;
+type VmOperationGuard = OwnedMutexGuard<()>;
 
 impl HolderState {
     /// Presses the power button until the VM ends or the grace time is over, and then cuts the power. Without any
     /// grace time it only cuts the power.
     pub(in crate::holder) async fn stop(&self, vm: &Name, grace: Duration) -> Result<()> {
-        self.boot_ended(vm).await;
+        self.wait_while_booting(vm).await;
         let machine = match self.machine(vm) {
             Err(e) if e.kind() == ErrorKind::NotRunning => return Ok(()),
             found => found?,
@@ -38,7 +38,7 @@ impl HolderState {
         }
         // This does nothing if the VM has ended.
         machine.kill().await?;
-        self.settled(vm).await;
+        self.wait_until_end_recorded(vm).await;
         Ok(())
     }
 
@@ -49,7 +49,7 @@ impl HolderState {
         let mut has_warned = false;
         loop {
             let pressed = async {
-                self.run_on(vm).await?;
+                self.resume_if_paused(vm).await?;
                 machine.power_button().await
             };
             // An earlier press may still be at work: a VMM refuses the button while it exits after a shutdown.
@@ -60,24 +60,24 @@ impl HolderState {
                 log::warn!("{vm} cannot be asked to stop: {}", e.report());
             }
             let ended = ended.wait_for(Option::is_some);
-            if tokio::time::timeout(POWER_BUTTON_AGAIN, ended).await.is_ok() {
+            if tokio::time::timeout(POWER_BUTTON_INTERVAL, ended).await.is_ok() {
                 return;
             }
         }
     }
 
     /// Waits until the end is recorded, so that the caller sees it in the next status.
-    async fn settled(&self, vm: &Name) {
+    async fn wait_until_end_recorded(&self, vm: &Name) {
         let mut life = self.life.subscribe();
         drop(life.wait_for(|_| self.machine(vm).is_err()).await);
     }
 
     /// Presses the reset button. A paused VM boots, too.
     pub(in crate::holder) async fn reset(&self, vm: &Name) -> Result<()> {
-        let (machine, turn) = self.machine_in_turn(vm).await?;
+        let (machine, guard) = self.lock_machine(vm).await?;
         machine.reset().await?;
         self.note(Some(vm), TimelineEvent::Reset);
-        self.note_paused(vm, &turn, false)
+        self.record_paused(vm, &guard, false)
     }
 
     pub(in crate::holder) async fn set_balloon(&self, vm: &Name, mib: u32) -> Result<()> {
@@ -88,7 +88,7 @@ impl HolderState {
 
     /// Asks nothing of a VM that is already in the wanted state: some VMMs refuse such a request.
     pub(in crate::holder) async fn set_paused(&self, vm: &Name, paused: bool) -> Result<()> {
-        let (machine, turn) = self.machine_in_turn(vm).await?;
+        let (machine, guard) = self.lock_machine(vm).await?;
         match (self.is_paused(vm), paused) {
             (false, true) => {
                 machine.pause().await?;
@@ -100,7 +100,7 @@ impl HolderState {
             }
             (true, true) | (false, false) => {}
         }
-        self.note_paused(vm, &turn, paused)
+        self.record_paused(vm, &guard, paused)
     }
 
     pub(super) fn is_paused(&self, vm: &Name) -> bool {
@@ -108,20 +108,20 @@ impl HolderState {
     }
 
     /// The VM, once no other action of this kind is under way.
-    pub(super) async fn machine_in_turn(
+    pub(super) async fn lock_machine(
         &self,
         vm: &Name,
-    ) -> Result<(Arc<dyn BackendVm>, PowerTurn)> {
+    ) -> Result<(Arc<dyn BackendVm>, VmOperationGuard)> {
         let machine = self.machine(vm)?;
-        let turn = self.running(vm, |member| member.pausing.clone())?;
-        Ok((machine, turn.lock_owned().await))
+        let guard = self.read_running(vm, |member| member.operation_lock.clone())?;
+        Ok((machine, guard.lock_owned().await))
     }
 
     /// Records the state that was set in that turn. Returns an error if the VM ended meanwhile.
-    fn note_paused(&self, vm: &Name, turn: &PowerTurn, paused: bool) -> Result<()> {
+    fn record_paused(&self, vm: &Name, guard: &VmOperationGuard, paused: bool) -> Result<()> {
         if let Some(member) = self.lock().members.get_mut(vm)
             // A member that was booted again meanwhile has another lock, and is left alone.
-            && Arc::ptr_eq(&member.pausing, OwnedMutexGuard::mutex(turn))
+            && Arc::ptr_eq(&member.operation_lock, OwnedMutexGuard::mutex(guard))
         {
             member.paused = paused;
         }
@@ -129,7 +129,7 @@ impl HolderState {
     }
 
     /// Resumes the VM if it is paused. Does nothing if it has ended.
-    pub(super) async fn run_on(&self, vm: &Name) -> Result<()> {
+    pub(super) async fn resume_if_paused(&self, vm: &Name) -> Result<()> {
         match self.set_paused(vm, false).await {
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(()),
             resumed => resumed,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::clock::ClockSetting;
+use super::clock::GuestClockSync;
 use super::{HolderState, Member, identity};
 use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -24,12 +24,12 @@ use crate::model::timeline::TimelineEvent;
 
 /// How long a restored guest may take to change its identity. An emulated guest takes some 20 ms; the rest is for a
 /// busy host.
-const IDENTITY_TAKEN: Duration = Duration::from_mins(3);
+const IDENTITY_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long the helper in a guest may take to confirm that it need not wait any longer. A guest whose helper does not
 /// confirm this is not waiting.
-const IDENTITY_KEPT: Duration = Duration::from_secs(20);
+const HELPER_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a holder waits for the end of a helper's work. A busy guest takes most of it to start its timers.
-const HELPER_DONE: Duration = Duration::from_mins(3);
+const HELPER_DONE_TIMEOUT: Duration = Duration::from_mins(3);
 /// How often the clock is set before the result is accepted as it is, on a host that is too busy.
 const CLOCK_TRIES: u32 = 64;
 
@@ -38,9 +38,9 @@ impl HolderState {
     pub(in crate::holder) fn savable(&self, plans: &[SavePlan]) -> Result<Vec<BootPlan>> {
         let plan_of = |plan: &SavePlan| {
             let read = |member: &Member| (member.plan.clone(), member.attached.is_empty());
-            match self.running(&plan.vm, read)? {
+            match self.read_running(&plan.vm, read)? {
                 (plan, true) => Ok(plan),
-                (_, false) => Err(has_attached(&plan.vm)),
+                (_, false) => Err(attached_nics_error(&plan.vm)),
             }
         };
         plans.iter().map(plan_of).collect()
@@ -54,23 +54,23 @@ impl HolderState {
         preparation: Option<BoxFuture<'_, bool>>,
     ) -> Result<Vec<BootPlan>> {
         let running = self.savable(&plans)?;
-        let together = Arc::new(SaveBarrier::of(plans.len()));
+        let barrier = Arc::new(SaveBarrier::of(plans.len()));
         let is_early = preparation.is_some();
         let mut saves = TaskSet::new();
         for plan in plans {
-            let (state, together) = (self.clone(), together.clone());
+            let (state, barrier) = (self.clone(), barrier.clone());
             saves.spawn(async move {
-                let saved = state.save_one(&plan, is_early, &together).await;
+                let saved = state.save_one(&plan, is_early, &barrier).await;
                 if saved.is_err() {
-                    together.fail();
+                    barrier.fail();
                 }
                 // The helper may not have started yet.
-                together.prepared().await;
-                state.stay(&plan).await;
+                barrier.prepared().await;
+                state.release_helper(&plan).await;
                 saved
             });
         }
-        together.set_prepared(match preparation {
+        barrier.set_prepared(match preparation {
             Some(preparation) => preparation.await,
             None => true,
         });
@@ -86,19 +86,14 @@ impl HolderState {
         failed.map_or(Ok(running), Err)
     }
 
-    async fn save_one(
-        &self,
-        plan: &SavePlan,
-        is_early: bool,
-        together: &SaveBarrier,
-    ) -> Result<()> {
-        if is_early && self.try_save(plan, true, together).await? {
+    async fn save_one(&self, plan: &SavePlan, is_early: bool, barrier: &SaveBarrier) -> Result<()> {
+        if is_early && self.try_save(plan, true, barrier).await? {
             return Ok(());
         }
-        if !together.prepared().await {
+        if !barrier.prepared().await {
             return Err(Error::new(ErrorKind::Conflict, "the caller gave up the save"));
         }
-        self.try_save(plan, false, together).await.map(drop)
+        self.try_save(plan, false, barrier).await.map(drop)
     }
 
     /// Returns whether the member is saved. Only an early attempt may end otherwise without an error.
@@ -106,13 +101,13 @@ impl HolderState {
         &self,
         plan: &SavePlan,
         is_early: bool,
-        together: &SaveBarrier,
+        barrier: &SaveBarrier,
     ) -> Result<bool> {
-        let (machine, _turn) = self.machine_in_turn(&plan.vm).await?;
+        let (machine, _guard) = self.lock_machine(&plan.vm).await?;
         let (nics, attached) =
-            self.running(&plan.vm, |member| (member.ports.len(), member.attached.len()))?;
+            self.read_running(&plan.vm, |member| (member.ports.len(), member.attached.len()))?;
         if attached > 0 {
-            return Err(has_attached(&plan.vm));
+            return Err(attached_nics_error(&plan.vm));
         }
         let numbers: Vec<_> = (0..nics).map(|_| self.lock().new_port(0)).collect();
         let saved = async {
@@ -121,8 +116,8 @@ impl HolderState {
                 spares.push(self.network.port_apart(*number).await?);
             }
             match (is_early, self.is_paused(&plan.vm)) {
-                (false, paused) => machine.save(plan, paused, spares, together).await.map(Some),
-                (true, false) => machine.save_early(plan, spares, together).await,
+                (false, paused) => machine.save(plan, paused, spares, barrier).await.map(Some),
+                (true, false) => machine.save_early(plan, spares, barrier).await,
                 // Somebody must resume it before it can be prepared.
                 (true, true) => Ok(None),
             }
@@ -136,7 +131,7 @@ impl HolderState {
             Ok(None) => return Ok(false),
             Err(error) => {
                 // The others must not stand still while the cause is found out.
-                together.fail();
+                barrier.fail();
                 return Err(exit::killed(&plan.vm, machine.ended()).await.unwrap_or(error));
             }
         };
@@ -147,28 +142,32 @@ impl HolderState {
     /// Copies a member's own disk as it is at one instant.
     pub(in crate::holder) async fn copy_disk(&self, vm: &Name, target: &Path) -> Result<()> {
         // The turn allows one copy at a time, and none while the member is saved.
-        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        let (machine, _guard) = self.lock_machine(vm).await?;
         machine.copy_disk(target).await
     }
 
     pub(in crate::holder) async fn dump_memory(&self, vm: &Name, file: OwnedFd) -> Result<()> {
-        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        let (machine, _guard) = self.lock_machine(vm).await?;
         machine.dump_memory(file).await
     }
 
     /// Tells the helper in a guest that was saved to stop waiting: the guest keeps its identity.
-    async fn stay(self: &Arc<Self>, plan: &SavePlan) {
+    async fn release_helper(self: &Arc<Self>, plan: &SavePlan) {
         // A backend without guests has no helper that waits; the token is then empty.
         if plan.token.is_empty() {
             return;
         }
-        let Ok(tap) = self.running(&plan.vm, Member::main_port) else { return };
-        let told = async {
-            let mut line = IdentityChannel::open(&self.network, tap, &plan.token).await?;
-            line.ask(&json!({ "what": "stay" }), IDENTITY_KEPT).await.map(|_| line)
+        let Ok(tap) = self.read_running(&plan.vm, Member::main_port) else { return };
+        let released = async {
+            let mut channel = IdentityChannel::open(&self.network, tap, &plan.token).await?;
+            channel.ask(&json!({ "what": "stay" }), HELPER_RELEASE_TIMEOUT).await.map(|_| channel)
         };
-        match told.await {
-            Ok(line) => drop(task::spawn(self.clone().hear_the_end(plan.vm.clone(), tap, line))),
+        match released.await {
+            Ok(channel) => drop(task::spawn(self.clone().report_helper_failures(
+                plan.vm.clone(),
+                tap,
+                channel,
+            ))),
             // The helper exits by itself later, or with its VM.
             Err(e) => {
                 log::warn!(
@@ -180,17 +179,22 @@ impl HolderState {
     }
 
     /// Waits until the helper has ended, and records what it could not do. The guest and its users need not wait.
-    async fn hear_the_end(self: Arc<Self>, vm: Name, tap: u32, mut line: IdentityChannel) {
-        let why = match line.ask(&json!({ "what": "done" }), HELPER_DONE).await {
-            Ok(answer) => {
-                let steps = answer["failed"].as_object().into_iter().flatten();
-                let say = |(step, why): (&String, &Value)| {
+    async fn report_helper_failures(
+        self: Arc<Self>,
+        vm: Name,
+        tap: u32,
+        mut channel: IdentityChannel,
+    ) {
+        let why = match channel.ask(&json!({ "what": "done" }), HELPER_DONE_TIMEOUT).await {
+            Ok(reply) => {
+                let steps = reply["failed"].as_object().into_iter().flatten();
+                let describe = |(step, why): (&String, &Value)| {
                     format!("{step}: {}", why.as_str().unwrap_or_default())
                 };
-                steps.map(say).collect::<Vec<_>>().join(", ")
+                steps.map(describe).collect::<Vec<_>>().join(", ")
             }
             // A VM that has ended or has booted again has no helper.
-            Err(_) if self.running(&vm, Member::main_port).ok() != Some(tap) => return,
+            Err(_) if self.read_running(&vm, Member::main_port).ok() != Some(tap) => return,
             Err(e) => e.to_string(),
         };
         if !why.is_empty() {
@@ -201,7 +205,7 @@ impl HolderState {
     }
 
     /// Gives a restored VM its identity, or ends it.
-    pub(super) async fn identify(
+    pub(super) async fn apply_identity_or_kill(
         self: &Arc<Self>,
         vm: &Name,
         machine: &dyn BackendVm,
@@ -211,7 +215,7 @@ impl HolderState {
         let mut ended = machine.ended();
         let end = async { ended.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) };
         let error = tokio::select! {
-            became = self.apply_identity(vm, ports, restore) => match became {
+            applied = self.apply_identity(vm, ports, restore) => match applied {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             },
@@ -236,15 +240,16 @@ impl HolderState {
         let failed = |what: &str| {
             Error::new(ErrorKind::BootFailed, format!("cannot {what}")).vm(vm.as_str())
         };
-        let nameless = || failed("set the restored guest's identity");
-        let unheard = |e| nameless().source(e);
+        let identity_error = || failed("set the restored guest's identity");
+        let channel_error = |e| identity_error().source(e);
         let (began, port) = (Instant::now(), ports.first().copied().unwrap_or_default());
         let Identity { token, .. } = &restore.identity;
-        let mut line = IdentityChannel::open(&self.network, port, token).await.map_err(unheard)?;
+        let mut channel =
+            IdentityChannel::open(&self.network, port, token).await.map_err(channel_error)?;
         // The clock comes first, so that no member hears from one that is still in the past.
-        let join = async |line: &mut IdentityChannel| {
+        let join = async |channel: &mut IdentityChannel| {
             if !restore.stays_in_past {
-                self.set_clock(vm, line).await.map_err(unheard)?;
+                self.set_clock(vm, channel).await.map_err(channel_error)?;
             }
             for port in ports {
                 let joined = self.network.join(*port).await;
@@ -257,12 +262,12 @@ impl HolderState {
         // The rest can take an emulated guest a second, in which its peers would elect a new leader.
         let joins_early = identity::rejoins_its_cluster(&restore.identity);
         if joins_early {
-            join(&mut line).await?;
+            join(&mut channel).await?;
         }
-        for (question, steps) in identity::questions(&restore.identity)? {
-            let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
-            let failed = answer["failed"].as_object().ok_or_else(|| {
-                nameless().because("the guest's response has an unexpected format")
+        for (request, steps) in identity::requests(&restore.identity)? {
+            let reply = channel.ask(&request, IDENTITY_TIMEOUT).await.map_err(channel_error)?;
+            let failed = reply["failed"].as_object().ok_or_else(|| {
+                identity_error().because("the guest's response has an unexpected format")
             })?;
             for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
                 let why = crate::base::untrusted::console::harmless(
@@ -273,14 +278,14 @@ impl HolderState {
                     log::warn!("{vm} keeps connections to peers that are gone: {why}");
                     continue;
                 }
-                return Err(nameless().because(&format!("{step}: {why}")));
+                return Err(identity_error().because(&format!("{step}: {why}")));
             }
         }
         for Mount { serial, path } in &restore.mounts {
-            let question =
+            let request =
                 json!({ "what": "mount", "serial": serial, "path": hex(path.as_bytes()) });
-            let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
-            if let Some(why) = answer["failed"].as_str() {
+            let reply = channel.ask(&request, IDENTITY_TIMEOUT).await.map_err(channel_error)?;
+            if let Some(why) = reply["failed"].as_str() {
                 let why = crate::base::untrusted::console::harmless(why.as_bytes());
                 return Err(
                     failed(&format!("mount a fixture at {}", path.escape_debug())).because(&why)
@@ -289,27 +294,27 @@ impl HolderState {
         }
         log::info!("{vm} has its identity after {:?}", began.elapsed());
         if !joins_early {
-            join(&mut line).await?;
+            join(&mut channel).await?;
         }
         // The guest has all it needs; nothing waits for its helper to clean up.
         let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
         task::spawn(async move {
-            drop(line.ask(&json!({ "what": "end" }), IDENTITY_KEPT).await);
+            drop(channel.ask(&json!({ "what": "end" }), HELPER_RELEASE_TIMEOUT).await);
             if reports {
-                state.hear_the_end(vm, port, line).await;
+                state.report_helper_failures(vm, port, channel).await;
             }
         });
         Ok(())
     }
 
-    async fn set_clock(&self, vm: &Name, line: &mut IdentityChannel) -> std::io::Result<()> {
-        let mut setting = ClockSetting::default();
+    async fn set_clock(&self, vm: &Name, channel: &mut IdentityChannel) -> std::io::Result<()> {
+        let mut sync = GuestClockSync::default();
         for _ in 0..CLOCK_TRIES {
-            let sent = since_1970();
-            let question = json!({ "what": "clock", "now_ns": nanos(setting.told(sent)) });
-            let answer = line.ask(&question, IDENTITY_TAKEN).await?;
-            let there = Duration::from_nanos(answer["now_ns"].as_u64().unwrap_or(0));
-            if setting.is_right(sent, there, since_1970()) {
+            let sent = unix_time();
+            let request = json!({ "what": "clock", "now_ns": nanos(sync.time_to_send(sent)) });
+            let reply = channel.ask(&request, IDENTITY_TIMEOUT).await?;
+            let guest_time = Duration::from_nanos(reply["now_ns"].as_u64().unwrap_or(0));
+            if sync.check_reply(sent, guest_time, unix_time()) {
                 return Ok(());
             }
         }
@@ -318,7 +323,7 @@ impl HolderState {
     }
 }
 
-fn since_1970() -> Duration {
+fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
@@ -326,7 +331,7 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn has_attached(vm: &Name) -> Error {
+fn attached_nics_error(vm: &Name) -> Error {
     Error::new(ErrorKind::Conflict, "cannot save a VM with hot-plugged NICs")
         .vm(vm.as_str())
         .hint("detach them first, or create the VM with all of its NICs")

@@ -50,7 +50,7 @@ impl HolderState {
     async fn diagnose_login(&self, vm: &Name, to: SocketAddrV4, error: io::ErrorKind) -> String {
         let allow = format!("allow TCP port {SSH_PORT} from {HOST}, and its replies");
         let is_alive = async {
-            let Ok(port) = self.running(vm, Member::main_port) else { return false };
+            let Ok(port) = self.read_running(vm, Member::main_port) else { return false };
             self.network.is_alive(port, *to.ip()).await.unwrap_or(false)
         };
         // Only a timeout gets the probe, which would slow down the attempts during a boot.
@@ -75,7 +75,7 @@ impl HolderState {
         file: OwnedFd,
     ) -> Result<FrameCapture> {
         let point = if let Some(vm) = vm {
-            CapturePoint::Port(self.running(vm, Member::main_port)?)
+            CapturePoint::Port(self.read_running(vm, Member::main_port)?)
         } else {
             let number = network.map(|network| self.network_number(network)).transpose()?;
             CapturePoint::Network(number.unwrap_or_default())
@@ -98,7 +98,7 @@ impl HolderState {
                 let nics = member.nics().map(|(network, mac)| (network.to_owned(), mac.to_owned()));
                 nics.zip(member.all_ports()).collect::<Vec<_>>()
             };
-            for ((network, mac), port) in self.running(&vm, nics).unwrap_or_default() {
+            for ((network, mac), port) in self.read_running(&vm, nics).unwrap_or_default() {
                 // A VM that has just ended has no port any more, and the fake backend never has any.
                 let counts = match self.network.counts(port.tap).await {
                     Err(e) if e.raw_os_error() == Some(libc::ENODEV) => PortCounts::default(),
@@ -116,7 +116,7 @@ impl HolderState {
     }
 
     fn address(&self, vm: &Name, port: u16) -> Result<SocketAddrV4> {
-        self.running(vm, |member| SocketAddrV4::new(member.plan.address, port))
+        self.read_running(vm, |member| SocketAddrV4::new(member.plan.address, port))
     }
 
     /// Relays a port of the host to a port of the guest until the VM ends. Only a published port may be at another
@@ -125,17 +125,17 @@ impl HolderState {
     pub(in crate::holder) async fn forward(
         self: &Arc<Self>,
         vm: &Name,
-        way: (u16, bool),
+        key: (u16, bool),
         listen: SocketAddr,
     ) -> Result<SocketAddr> {
-        crate::model::address::check_listen_address(listen, way.1)?;
-        let to = self.address(vm, way.0)?;
-        if let Some(known) = self.lock().members.get(vm).and_then(|m| m.forwards.get(&way))
-            && (listen.port() == 0 || listen == known.address)
+        crate::model::address::check_listen_address(listen, key.1)?;
+        let to = self.address(vm, key.0)?;
+        if let Some(existing) = self.lock().members.get(vm).and_then(|m| m.forwards.get(&key))
+            && (listen.port() == 0 || listen == existing.address)
         {
-            return Ok(known.address);
+            return Ok(existing.address);
         }
-        let busy = |e: io::Error| {
+        let listen_error = |e: io::Error| {
             let hint = match e.kind() {
                 io::ErrorKind::PermissionDenied => {
                     "choose port 1024 or higher, or 0 for any free port"
@@ -149,12 +149,12 @@ impl HolderState {
                 .hint(hint)
                 .source(e)
         };
-        let listener = TcpListener::bind(listen).await.map_err(busy)?;
-        let address = listener.local_addr().map_err(busy)?;
-        let carried = relay_all(listener, self.network.clone(), to, self.incoming.clone());
-        let forward = Forward { address, task: task::spawn(carried).abort_handle() };
+        let listener = TcpListener::bind(listen).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
+        let relaying = relay_all(listener, self.network.clone(), to, self.incoming.clone());
+        let forward = Forward { address, task: task::spawn(relaying).abort_handle() };
         if let Some(member) = self.lock().members.get_mut(vm) {
-            member.forwards.insert(way, forward);
+            member.forwards.insert(key, forward);
         }
         Ok(address)
     }

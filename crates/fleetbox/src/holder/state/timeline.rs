@@ -18,19 +18,19 @@ impl HolderState {
 
     pub(super) fn note_fault(&self, fault: &FaultInfo) {
         let event = TimelineEvent::Fault { id: fault.id, what: fault.to_string() };
-        self.note(only(&fault.what).as_ref(), event);
+        self.note(sole_member(&fault.what).as_ref(), event);
     }
 
     pub(super) fn note_heal(&self, fault: &FaultInfo) {
         let event =
             TimelineEvent::Heal { id: fault.id, what: fault.to_string(), lasted: fault.age };
-        self.note(only(&fault.what).as_ref(), event);
+        self.note(sole_member(&fault.what).as_ref(), event);
     }
 }
 
 /// The member of a fault, if the fault is about exactly one.
-fn only(fault: &FaultKind) -> Option<Name> {
-    match super::combined_faults::named(fault)[..] {
+fn sole_member(fault: &FaultKind) -> Option<Name> {
+    match super::combined_faults::named_members(fault)[..] {
         [vm] => Name::new(vm).ok(),
         _ => None,
     }
