@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{HoldGuard, HolderState, hold_reservation};
+use super::lifecycle::hold_reservation;
+use super::{HoldGuard, HolderState};
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::splitmix;
