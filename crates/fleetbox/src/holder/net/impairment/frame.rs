@@ -64,11 +64,11 @@ const NEIGHBOUR_TARGET: usize = NEIGHBOUR_TYPE + 8;
 const LINK_LOCAL6: u8 = 0xfe;
 
 /// The other end of the traffic that `frame` belongs to.
-pub(crate) fn peer(frame: &[u8], way: FrameDirection) -> Peer {
+pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     let (Some(destination), Some(source)) = (mac_at(frame, 0), mac_at(frame, 6)) else {
         return Peer::Member([0; 6]);
     };
-    let (other, offset, offset6) = match way {
+    let (other, offset, offset6) = match direction {
         FrameDirection::FromGuest => (destination, IPV4_DESTINATION, IPV6_DESTINATION),
         FrameDirection::ToGuest => (source, IPV4_SOURCE, IPV6_SOURCE),
     };
@@ -78,7 +78,7 @@ pub(crate) fn peer(frame: &[u8], way: FrameDirection) -> Peer {
     if other != GATEWAY_MAC && address::behind_door(other).is_none() {
         return Peer::Member(other);
     }
-    let end = if has_type(frame, TYPE_IPV4) {
+    let remote = if has_type(frame, TYPE_IPV4) {
         address_at(frame, offset).map(IpAddr::V4)
     } else if has_type(frame, TYPE_IPV6) {
         address6_at(frame, offset6).map(IpAddr::V6)
@@ -86,8 +86,8 @@ pub(crate) fn peer(frame: &[u8], way: FrameDirection) -> Peer {
         None
     };
     // Neighbours look for one another by multicast.
-    let is_outside = |end: IpAddr| !address::is_host_side(end) && !end.is_multicast();
-    if end.is_some_and(is_outside) { Peer::World } else { Peer::Host }
+    let is_outside = |remote: IpAddr| !address::is_host_side(remote) && !remote.is_multicast();
+    if remote.is_some_and(is_outside) { Peer::World } else { Peer::Host }
 }
 
 /// Sends a request for an address of the host's side (ARP, or a neighbour solicitation) to the host alone. No fault
@@ -131,7 +131,7 @@ impl SourceAddresses {
                 || address.is_unspecified()
                 || address.octets()[0] == LINK_LOCAL6
         };
-        let tells_the_truth = || {
+        let is_allowed_discovery = || {
             let byte = |at: usize| frame.get(at + tag).copied().unwrap_or_default();
             match (byte(IPV6_NEXT), byte(NEIGHBOUR_TYPE)) {
                 (ICMPV6, ROUTER_ADVERTISEMENT | REDIRECT) => false,
@@ -146,7 +146,8 @@ impl SourceAddresses {
             && match kind {
                 TYPE_IPV4 => is_own(IPV4_SOURCE),
                 TYPE_IPV6 => {
-                    address6_at(frame, IPV6_SOURCE + tag).is_some_and(is_own6) && tells_the_truth()
+                    address6_at(frame, IPV6_SOURCE + tag).is_some_and(is_own6)
+                        && is_allowed_discovery()
                 }
                 TYPE_ARP => {
                     mac_at(frame, ARP_SENDER + tag) == Some(self.mac) && is_own(ARP_SENDER + 6)
@@ -178,8 +179,8 @@ fn address6_at(frame: &[u8], offset: usize) -> Option<Ipv6Addr> {
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     take_request(&mut data.to_vec());
-    for way in [FrameDirection::FromGuest, FrameDirection::ToGuest] {
-        peer(data, way);
+    for direction in [FrameDirection::FromGuest, FrameDirection::ToGuest] {
+        peer(data, direction);
     }
     let sends = SourceAddresses { mac: [2; 6], address: address::GATEWAY }.may_send(data);
     assert!(!sends || data.get(6..12) == Some(&[2; 6][..]));

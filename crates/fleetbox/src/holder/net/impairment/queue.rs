@@ -23,13 +23,13 @@ pub(crate) struct DelayQueue {
     frames: BTreeMap<Due, Frame>,
     /// The frames that wait to be overtaken.
     held: BTreeSet<Due>,
-    next: u64,
+    next_sequence: u64,
     bytes: usize,
 }
 
 #[derive(Debug, Clone)]
 struct Frame {
-    way: FrameDirection,
+    direction: FrameDirection,
     peer: Peer,
     bytes: Vec<u8>,
     /// The last stage that the frame has passed.
@@ -37,40 +37,40 @@ struct Frame {
 }
 
 impl DelayQueue {
-    pub(crate) fn new(plans: Vec<LinkStageConfig>) -> Self {
+    pub(crate) fn new(configs: Vec<LinkStageConfig>) -> Self {
         let mut queue = Self {
             stages: Vec::new(),
             frames: BTreeMap::new(),
             held: BTreeSet::new(),
-            next: 0,
+            next_sequence: 0,
             bytes: 0,
         };
-        queue.set(plans);
+        queue.set(configs);
         queue
     }
 
     /// Changes the stages. A stage that stays keeps its state. A frame under way leaves its present stage at the time
     /// that was set.
-    pub(crate) fn set(&mut self, mut plans: Vec<LinkStageConfig>) {
-        plans.order_by_key(|plan| plan.id);
+    pub(crate) fn set(&mut self, mut configs: Vec<LinkStageConfig>) {
+        configs.order_by_key(|config| config.id);
         let mut old: HashMap<u64, LinkStage> =
-            self.stages.drain(..).map(|stage| (stage.plan.id, stage)).collect();
-        self.stages = plans
+            self.stages.drain(..).map(|stage| (stage.config.id, stage)).collect();
+        self.stages = configs
             .into_iter()
-            .map(|plan| match old.remove(&plan.id) {
-                Some(stage) if stage.plan == plan => stage,
-                _ => LinkStage::new(plan),
+            .map(|config| match old.remove(&config.id) {
+                Some(stage) if stage.config == config => stage,
+                _ => LinkStage::new(config),
             })
             .collect();
     }
 
     /// Takes a frame in. Returns false if no stage applies to it, so that it can be delivered at once.
-    pub(crate) fn take(&mut self, now: Duration, way: FrameDirection, bytes: &[u8]) -> bool {
-        let peer = peer(bytes, way);
-        if !self.stages.iter().any(|stage| stage.plan.applies(way, peer)) {
+    pub(crate) fn take(&mut self, now: Duration, direction: FrameDirection, bytes: &[u8]) -> bool {
+        let peer = peer(bytes, direction);
+        if !self.stages.iter().any(|stage| stage.config.applies(direction, peer)) {
             return false;
         }
-        self.go_on(Frame { way, peer, bytes: bytes.to_vec(), stage: 0 }, now);
+        self.enter_next_stage(Frame { direction, peer, bytes: bytes.to_vec(), stage: 0 }, now);
         true
     }
 
@@ -87,48 +87,51 @@ impl DelayQueue {
             self.held.remove(&due);
             self.bytes -= cost(&frame.bytes);
             if self.next_stage(&frame).is_none() {
-                return Some((frame.way, frame.bytes));
+                return Some((frame.direction, frame.bytes));
             }
-            self.go_on(frame, due.0);
+            self.enter_next_stage(frame, due.0);
         }
         None
     }
 
     fn next_stage(&self, frame: &Frame) -> Option<usize> {
         self.stages.iter().position(|stage| {
-            stage.plan.id > frame.stage && stage.plan.applies(frame.way, frame.peer)
+            stage.config.id > frame.stage && stage.config.applies(frame.direction, frame.peer)
         })
     }
 
     /// Sends the frame through its next stage, which it reaches at `at`. Copies for which the queue has no room are
     /// lost.
-    fn go_on(&mut self, mut frame: Frame, at: Duration) {
+    fn enter_next_stage(&mut self, mut frame: Frame, at: Duration) {
         let Some(stage) = self.next_stage(&frame) else {
             self.insert(frame, at);
             return;
         };
         let stage = &mut self.stages[stage];
-        let id = stage.plan.id;
-        for leave in stage.fate(frame.way, &mut frame.bytes, at).into_iter().flatten() {
+        let id = stage.config.id;
+        for departure in stage.process(frame.direction, &mut frame.bytes, at).into_iter().flatten()
+        {
             if self.bytes + cost(&frame.bytes) > BYTES_MAX {
                 return;
             }
-            let due = self.insert(Frame { stage: id, ..frame.clone() }, leave.at);
-            if leave.held {
+            let due = self.insert(Frame { stage: id, ..frame.clone() }, departure.at);
+            if departure.held {
                 self.held.insert(due);
             } else {
-                self.overtake(id, frame.way, leave.at);
+                self.release_held(id, frame.direction, departure.at);
             }
         }
     }
 
     /// Lets the frames held in a stage follow the frame that just overtook them.
-    fn overtake(&mut self, stage: u64, way: FrameDirection, at: Duration) {
-        let follows = |due: &Due| {
-            self.frames.get(due).is_some_and(|frame| (frame.stage, frame.way) == (stage, way))
+    fn release_held(&mut self, stage: u64, direction: FrameDirection, at: Duration) {
+        let is_overtaken = |due: &Due| {
+            self.frames
+                .get(due)
+                .is_some_and(|frame| (frame.stage, frame.direction) == (stage, direction))
         };
-        let following: Vec<Due> = self.held.iter().copied().filter(follows).collect();
-        for due in following {
+        let overtaken: Vec<Due> = self.held.iter().copied().filter(is_overtaken).collect();
+        for due in overtaken {
             self.held.remove(&due);
             if let Some(frame) = self.frames.remove(&due) {
                 self.bytes -= cost(&frame.bytes);
@@ -138,8 +141,8 @@ impl DelayQueue {
     }
 
     fn insert(&mut self, frame: Frame, at: Duration) -> Due {
-        let due = (at, self.next);
-        self.next += 1;
+        let due = (at, self.next_sequence);
+        self.next_sequence += 1;
         self.bytes += cost(&frame.bytes);
         self.frames.insert(due, frame);
         due
@@ -155,7 +158,7 @@ fn cost(frame: &[u8]) -> usize {
 pub(crate) fn fuzz(data: &[u8]) {
     use crate::model::impairment::Impairment;
     let Some((head, frames)) = data.split_first_chunk::<16>() else { return };
-    let plan = |id: u64, from, [latency, jitter, loss, duplicate, reorder, bits, ..]: [u8; 8]| {
+    let config = |id: u64, from, [latency, jitter, loss, duplicate, reorder, bits, ..]: [u8; 8]| {
         let [loss, duplicate, reorder] = [loss, duplicate, reorder].map(|n| f64::from(n) / 255.0);
         let (latency, jitter) =
             (Duration::from_millis(latency.into()), Duration::from_millis(jitter.into()));
@@ -176,19 +179,20 @@ pub(crate) fn fuzz(data: &[u8]) {
         LinkStageConfig { id, from, impairment, seed: 1 }
     };
     let (halves, _) = head.as_chunks::<8>();
-    let plans = vec![plan(1, None, halves[0]), plan(2, Some([6; 6]), halves[1])];
-    let mut queue = DelayQueue::new(plans.clone());
+    let configs = vec![config(1, None, halves[0]), config(2, Some([6; 6]), halves[1])];
+    let mut queue = DelayQueue::new(configs.clone());
     let (mut now, mut rest, mut left) = (Duration::ZERO, frames, Duration::ZERO);
     while let Some(([length, delay, order], more)) = rest.split_first_chunk::<3>() {
         let (frame, more) = more.split_at(more.len().min(usize::from(*length)));
         now += Duration::from_millis((delay % 64).into());
         match order % 16 {
             0 => queue.set(Vec::new()),
-            1 => queue.set(plans.clone()),
+            1 => queue.set(configs.clone()),
             _ => {}
         }
-        let way = if order & 16 == 0 { FrameDirection::FromGuest } else { FrameDirection::ToGuest };
-        queue.take(now, way, frame);
+        let direction =
+            if order & 16 == 0 { FrameDirection::FromGuest } else { FrameDirection::ToGuest };
+        queue.take(now, direction, frame);
         while queue.leave(now).is_some() {}
         let sum: usize = queue.frames.values().map(|frame| cost(&frame.bytes)).sum();
         assert_eq!(queue.bytes, sum);
@@ -214,7 +218,7 @@ mod tests {
 
     const PEER: Mac = [6; 6];
 
-    fn plan(id: u64, impairment: Impairment) -> LinkStageConfig {
+    fn config(id: u64, impairment: Impairment) -> LinkStageConfig {
         LinkStageConfig { id, from: None, impairment, seed: 3 }
     }
 
@@ -247,7 +251,7 @@ mod tests {
 
     #[test]
     fn delays_of_several_faults_add_up() {
-        let mut queue = DelayQueue::new(vec![plan(2, late(ms(20))), plan(1, late(ms(30)))]);
+        let mut queue = DelayQueue::new(vec![config(2, late(ms(20))), config(1, late(ms(30)))]);
         assert!(queue.take(ms(5), FrameDirection::ToGuest, &frame_from(PEER, 1)));
         assert!(queue.leave(ms(54)).is_none());
         assert!(queue.leave(ms(55)).is_some());
@@ -255,7 +259,7 @@ mod tests {
 
     #[test]
     fn the_hosts_frames_and_those_of_other_pairs_go_at_once() {
-        let only = LinkStageConfig { from: Some(PEER), ..plan(1, late(ms(10))) };
+        let only = LinkStageConfig { from: Some(PEER), ..config(1, late(ms(10))) };
         let mut queue = DelayQueue::new(vec![only]);
         assert!(!queue.take(ms(0), FrameDirection::ToGuest, &frame_from(HOST_MAC, 1)));
         assert!(!queue.take(ms(0), FrameDirection::ToGuest, &frame_from([8; 6], 1)));
@@ -265,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_fault_that_ends_delivers_what_is_under_way() {
-        let mut queue = DelayQueue::new(vec![plan(1, late(ms(30))), plan(2, late(ms(500)))]);
+        let mut queue = DelayQueue::new(vec![config(1, late(ms(30))), config(2, late(ms(500)))]);
         queue.take(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1));
         queue.set(vec![]);
         assert_eq!(drain(&mut queue), [(ms(30), 1)]);
@@ -273,12 +277,12 @@ mod tests {
 
     #[test]
     fn a_fault_that_stays_goes_on_with_its_dice() {
-        let lossy = plan(1, Impairment { loss: 0.5, ..Impairment::default() });
+        let lossy = config(1, Impairment { loss: 0.5, ..Impairment::default() });
         let survivors = |disturb: bool| {
             let mut queue = DelayQueue::new(vec![lossy.clone()]);
             for n in 0..100 {
                 if disturb && n == 50 {
-                    queue.set(vec![lossy.clone(), plan(2, Impairment::default())]);
+                    queue.set(vec![lossy.clone(), config(2, Impairment::default())]);
                 }
                 queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
             }
@@ -289,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_reordered_frame_is_overtaken_by_the_next_or_goes_late() {
-        let reorder = plan(1, Impairment { reorder: 0.3, ..late(ms(5)) });
+        let reorder = config(1, Impairment { reorder: 0.3, ..late(ms(5)) });
         let mut queue = DelayQueue::new(vec![reorder]);
         for n in 0..100 {
             queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
@@ -306,7 +310,7 @@ mod tests {
 
     #[test]
     fn duplicates_are_there_twice() {
-        let twice = plan(1, Impairment { duplicate: 1.0, ..Impairment::default() });
+        let twice = config(1, Impairment { duplicate: 1.0, ..Impairment::default() });
         let mut queue = DelayQueue::new(vec![twice]);
         queue.take(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1));
         assert_eq!(drain(&mut queue), [(ms(0), 1), (ms(0), 1)]);
@@ -314,7 +318,7 @@ mod tests {
 
     #[test]
     fn a_flood_does_not_take_all_memory() {
-        let mut queue = DelayQueue::new(vec![plan(1, late(ms(3_600_000)))]);
+        let mut queue = DelayQueue::new(vec![config(1, late(ms(3_600_000)))]);
         let frame = vec![0; 1_000_000];
         for _ in 0..100 {
             queue.take(ms(0), FrameDirection::FromGuest, &frame);
@@ -324,7 +328,7 @@ mod tests {
 
     #[test]
     fn doubling_a_flood_again_and_again_does_not_take_all_memory() {
-        let twice = |id| plan(id, Impairment { duplicate: 1.0, ..late(ms(1)) });
+        let twice = |id| config(id, Impairment { duplicate: 1.0, ..late(ms(1)) });
         let mut queue = DelayQueue::new((1..=5).map(twice).collect());
         let frame = vec![0; 1_000_000];
         for _ in 0..100 {
@@ -338,7 +342,8 @@ mod tests {
 
     #[test]
     fn frames_that_nothing_overtakes_leave_nothing_behind() {
-        let mut queue = DelayQueue::new(vec![plan(1, Impairment { reorder: 1.0, ..late(ms(1)) })]);
+        let mut queue =
+            DelayQueue::new(vec![config(1, Impairment { reorder: 1.0, ..late(ms(1)) })]);
         for n in 0..100 {
             queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
         }

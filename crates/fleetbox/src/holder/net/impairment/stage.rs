@@ -25,15 +25,15 @@ pub(crate) struct LinkStageConfig {
 }
 
 impl LinkStageConfig {
-    pub(super) fn applies(&self, way: FrameDirection, peer: Peer) -> bool {
+    pub(super) fn applies(&self, direction: FrameDirection, peer: Peer) -> bool {
         match (self.from, peer) {
             (_, Peer::Host) | (Some(_), Peer::World) => false,
             (None, _) => match self.impairment.direction {
                 None => true,
-                Some(Direction::Out) => way == FrameDirection::FromGuest,
-                Some(Direction::In) => way == FrameDirection::ToGuest,
+                Some(Direction::Out) => direction == FrameDirection::FromGuest,
+                Some(Direction::In) => direction == FrameDirection::ToGuest,
             },
-            (Some(from), Peer::Member(mac)) => way == FrameDirection::ToGuest && mac == from,
+            (Some(from), Peer::Member(mac)) => direction == FrameDirection::ToGuest && mac == from,
         }
     }
 }
@@ -49,21 +49,21 @@ pub(super) struct Departure {
 /// A stage with its state.
 #[derive(Debug)]
 pub(super) struct LinkStage {
-    pub plan: LinkStageConfig,
-    ways: [WayState; 2],
+    pub config: LinkStageConfig,
+    directions: [DirectionState; 2],
 }
 
 #[derive(Debug, Default)]
-struct WayState {
+struct DirectionState {
     frames: u64,
     /// When the slow link has sent all frames before.
     busy_until: Duration,
     /// When the latest frame leaves: jitter never makes a frame overtake another.
-    last: Duration,
+    last_departure: Duration,
 }
 
 #[derive(Clone, Copy)]
-enum Dice {
+enum RandomStream {
     Loss = 1,
     Duplicate = 2,
     Jitter = 3,
@@ -74,30 +74,30 @@ enum Dice {
 }
 
 impl LinkStage {
-    pub(super) fn new(plan: LinkStageConfig) -> Self {
-        Self { plan, ways: Default::default() }
+    pub(super) fn new(config: LinkStageConfig) -> Self {
+        Self { config, directions: Default::default() }
     }
 
     /// The fate of a frame that comes at `now`: when each copy of it leaves, with which bytes. A lost frame has no
     /// copies.
-    pub(super) fn fate(
+    pub(super) fn process(
         &mut self,
-        way: FrameDirection,
+        direction: FrameDirection,
         frame: &mut [u8],
         now: Duration,
     ) -> [Option<Departure>; 2] {
         let bytes = frame.len();
-        let plan = &self.plan;
-        let state = &mut self.ways[way as usize];
+        let config = &self.config;
+        let state = &mut self.directions[direction as usize];
         let number = state.frames;
         state.frames += 1;
-        let dice = |dice| roll(plan.seed, way, number, dice);
+        let random = |choice| random_unit(config.seed, direction, number, choice);
         let packet_bytes = bytes.saturating_sub(ETHERNET_BYTES);
-        let is_too_large = plan.impairment.mtu.is_some_and(|mtu| packet_bytes > mtu as usize);
-        if is_too_large || dice(Dice::Loss) < plan.impairment.loss {
+        let is_too_large = config.impairment.mtu.is_some_and(|mtu| packet_bytes > mtu as usize);
+        if is_too_large || random(RandomStream::Loss) < config.impairment.loss {
             return [None, None];
         }
-        if dice(Dice::Corrupt) < plan.impairment.corrupt {
+        if random(RandomStream::Corrupt) < config.impairment.corrupt {
             // The addresses stay right, so that the frame arrives.
             #[expect(clippy::cast_precision_loss, reason = "a frame has far fewer bits")]
             #[expect(
@@ -105,59 +105,59 @@ impl LinkStage {
                 clippy::cast_possible_truncation,
                 reason = "it is an index"
             )]
-            let bit = (dice(Dice::Bit) * (packet_bytes * 8) as f64) as usize;
+            let bit = (random(RandomStream::Bit) * (packet_bytes * 8) as f64) as usize;
             if let Some(byte) = frame.get_mut(ETHERNET_BYTES + bit / 8) {
                 *byte ^= 1 << (bit % 8);
             }
         }
-        let held = dice(Dice::Reorder) < plan.impairment.reorder;
-        let spread = 2.0 * dice(Dice::Jitter) - 1.0;
-        let first = leave(&plan.impairment, state, bytes, now, spread, held);
-        if first.is_some() && dice(Dice::Duplicate) < plan.impairment.duplicate {
-            return [first, leave(&plan.impairment, state, bytes, now, spread, held)];
+        let held = random(RandomStream::Reorder) < config.impairment.reorder;
+        let jitter_factor = 2.0 * random(RandomStream::Jitter) - 1.0;
+        let first = schedule(&config.impairment, state, bytes, now, jitter_factor, held);
+        if first.is_some() && random(RandomStream::Duplicate) < config.impairment.duplicate {
+            return [first, schedule(&config.impairment, state, bytes, now, jitter_factor, held)];
         }
         [first, None]
     }
 }
 
-fn leave(
+fn schedule(
     impairment: &Impairment,
-    state: &mut WayState,
+    state: &mut DirectionState,
     bytes: usize,
     now: Duration,
-    spread: f64,
+    jitter_factor: f64,
     held: bool,
 ) -> Option<Departure> {
     let mut at = now;
     if let Some(kbit_per_s) = impairment.bandwidth_kbit_per_s {
-        let begins = state.busy_until.max(now);
-        if begins.saturating_sub(now) > LINK_BACKLOG_MAX {
+        let start = state.busy_until.max(now);
+        if start.saturating_sub(now) > LINK_BACKLOG_MAX {
             return None;
         }
         let bits = 8 * u128::from(u64::try_from(bytes).unwrap_or(u64::MAX));
         let nanoseconds = bits * 1_000_000 / u128::from(kbit_per_s.max(1));
-        let takes = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
-        state.busy_until = begins.saturating_add(takes);
+        let transmit_time = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
+        state.busy_until = start.saturating_add(transmit_time);
         at = state.busy_until;
     }
-    let jitter = impairment.jitter.mul_f64(spread.abs());
-    let delay = if spread < 0.0 {
+    let jitter = impairment.jitter.mul_f64(jitter_factor.abs());
+    let delay = if jitter_factor < 0.0 {
         impairment.latency.saturating_sub(jitter)
     } else {
         impairment.latency + jitter
     };
-    at = at.saturating_add(delay).max(state.last);
+    at = at.saturating_add(delay).max(state.last_departure);
     if held {
         return Some(Departure { at: at.saturating_add(timeouts::LINK_OVERTAKEN_WITHIN), held });
     }
-    state.last = at;
+    state.last_departure = at;
     Some(Departure { at, held })
 }
 
 /// A number from 0 up to 1 that depends only on its arguments. It must never change, because recorded seeds are
 /// replayed.
-fn roll(seed: u64, way: FrameDirection, number: u64, dice: Dice) -> f64 {
-    let stream = (way as u64) << 8 | dice as u64;
+fn random_unit(seed: u64, direction: FrameDirection, number: u64, choice: RandomStream) -> f64 {
+    let stream = (direction as u64) << 8 | choice as u64;
     let mixed = splitmix::after(splitmix::after(seed, stream), number);
     #[expect(clippy::cast_precision_loss, reason = "53 bits are what a double has")]
     let unit = (mixed >> 11) as f64 / (1u64 << 53) as f64;
@@ -179,11 +179,13 @@ mod tests {
     #[test]
     fn dice_are_even_and_never_change() {
         let count = 10_000;
-        let sum: f64 = (0..count).map(|n| roll(1, FrameDirection::ToGuest, n, Dice::Loss)).sum();
+        let sum: f64 = (0..count)
+            .map(|n| random_unit(1, FrameDirection::ToGuest, n, RandomStream::Loss))
+            .sum();
         assert!((sum / 10_000.0 - 0.5).abs() < 0.01, "{sum}");
         // These values were recorded once: a seed must always mean the same.
         assert_eq!(
-            roll(42, FrameDirection::FromGuest, 0, Dice::Loss).to_bits(),
+            random_unit(42, FrameDirection::FromGuest, 0, RandomStream::Loss).to_bits(),
             0x3fef_9323_7943_4354
         );
     }
@@ -192,10 +194,10 @@ mod tests {
     fn loss_is_as_asked_and_repeats_with_the_seed() {
         let lost = |seed| -> Vec<u64> {
             let mut stage = stage(Impairment { loss: 0.1, ..Impairment::default() });
-            stage.plan.seed = seed;
+            stage.config.seed = seed;
             (0..5000)
                 .filter(|_| {
-                    stage.fate(FrameDirection::ToGuest, &mut [0; 100], ms(0)) == [None, None]
+                    stage.process(FrameDirection::ToGuest, &mut [0; 100], ms(0)) == [None, None]
                 })
                 .collect()
         };
@@ -207,13 +209,14 @@ mod tests {
 
     #[test]
     fn one_way_does_not_change_the_other() {
-        let plan = Impairment { loss: 0.5, ..Impairment::default() };
-        let (mut quiet, mut busy) = (stage(plan), stage(plan));
+        let config = Impairment { loss: 0.5, ..Impairment::default() };
+        let (mut quiet, mut busy) = (stage(config), stage(config));
         for _ in 0..100 {
-            busy.fate(FrameDirection::FromGuest, &mut [0; 100], ms(0));
-            let fate =
-                |stage: &mut LinkStage| stage.fate(FrameDirection::ToGuest, &mut [0; 100], ms(0));
-            assert_eq!(fate(&mut quiet), fate(&mut busy));
+            busy.process(FrameDirection::FromGuest, &mut [0; 100], ms(0));
+            let process = |stage: &mut LinkStage| {
+                stage.process(FrameDirection::ToGuest, &mut [0; 100], ms(0))
+            };
+            assert_eq!(process(&mut quiet), process(&mut busy));
         }
     }
 
@@ -221,17 +224,22 @@ mod tests {
     fn jitter_stays_within_bounds_and_overtakes_nothing() {
         let mut stage =
             stage(Impairment { latency: ms(50), jitter: ms(10), ..Impairment::default() });
-        let mut last = Duration::ZERO;
+        let mut last_departure = Duration::ZERO;
         let mut seen = Vec::new();
         for n in 0..1000 {
             let now = ms(30 * n);
-            let [Some(leave), None] = stage.fate(FrameDirection::ToGuest, &mut [0; 100], now)
+            let [Some(departure), None] =
+                stage.process(FrameDirection::ToGuest, &mut [0; 100], now)
             else {
                 panic!()
             };
-            assert!(leave.at >= last && leave.at >= now + ms(40) && leave.at <= now + ms(60));
-            last = leave.at;
-            seen.push(leave.at.saturating_sub(now));
+            assert!(
+                departure.at >= last_departure
+                    && departure.at >= now + ms(40)
+                    && departure.at <= now + ms(60)
+            );
+            last_departure = departure.at;
+            seen.push(departure.at.saturating_sub(now));
         }
         let (least, most) = (seen.iter().min().unwrap(), seen.iter().max().unwrap());
         assert!(*least < ms(42) && *most > ms(58), "{least:?} {most:?}");
@@ -241,14 +249,14 @@ mod tests {
     fn a_slow_link_spaces_frames_and_its_queue_is_finite() {
         let mut stage =
             stage(Impairment { bandwidth_kbit_per_s: Some(10_000), ..Impairment::default() });
-        let leaves: Vec<_> = (0..500)
-            .filter_map(|_| stage.fate(FrameDirection::ToGuest, &mut [0; 1250], ms(0))[0])
-            .map(|leave| leave.at)
+        let departures: Vec<_> = (0..500)
+            .filter_map(|_| stage.process(FrameDirection::ToGuest, &mut [0; 1250], ms(0))[0])
+            .map(|departure| departure.at)
             .collect();
         // Each frame takes a millisecond; the queue holds 200 of them, and one is on the wire.
-        assert_eq!(leaves.len(), 201);
-        assert_eq!(leaves[0], ms(1));
-        assert_eq!(leaves[200], ms(201));
+        assert_eq!(departures.len(), 201);
+        assert_eq!(departures[0], ms(1));
+        assert_eq!(departures[200], ms(201));
     }
 
     #[test]
@@ -257,7 +265,7 @@ mod tests {
         let mut wrong = 0;
         for _ in 0..1000 {
             let mut frame = [0; 100];
-            assert!(stage.fate(FrameDirection::ToGuest, &mut frame, ms(0))[0].is_some());
+            assert!(stage.process(FrameDirection::ToGuest, &mut frame, ms(0))[0].is_some());
             assert_eq!(frame[..ETHERNET_BYTES], [0; ETHERNET_BYTES]);
             let bits: u32 = frame.iter().map(|byte: &u8| byte.count_ones()).sum();
             assert!(bits <= 1);
@@ -270,11 +278,12 @@ mod tests {
     fn a_packet_above_the_mtu_is_lost_and_one_direction_is_left_alone() {
         let impairment = Impairment { mtu: Some(1400), ..Impairment::default() };
         let mut stage = stage(impairment);
-        assert!(stage.fate(FrameDirection::ToGuest, &mut [0; 1414], ms(0))[0].is_some());
-        assert!(stage.fate(FrameDirection::ToGuest, &mut [0; 1415], ms(0))[0].is_none());
-        let applies = |direction, way| {
-            let impairment = Impairment { direction, ..impairment };
-            LinkStageConfig { id: 1, from: None, impairment, seed: 7 }.applies(way, Peer::World)
+        assert!(stage.process(FrameDirection::ToGuest, &mut [0; 1414], ms(0))[0].is_some());
+        assert!(stage.process(FrameDirection::ToGuest, &mut [0; 1415], ms(0))[0].is_none());
+        let applies = |impaired, direction| {
+            let impairment = Impairment { direction: impaired, ..impairment };
+            LinkStageConfig { id: 1, from: None, impairment, seed: 7 }
+                .applies(direction, Peer::World)
         };
         assert!(applies(None, FrameDirection::ToGuest) && applies(None, FrameDirection::FromGuest));
         assert!(applies(Some(Direction::Out), FrameDirection::FromGuest));

@@ -22,7 +22,7 @@ use netlink_bindings::nftables::{CmpOps, MetaKeys};
 use netlink_socket2::NetlinkSocket;
 
 use super::GATEWAY_TAP;
-use super::nft::{begin, end};
+use super::nft::{begin, commit};
 use super::rule::{
     Chain, Element, FAMILY_BRIDGE, FIRST, RuleTable, SECOND, Set, TYPE_IFNAME, padded,
 };
@@ -36,7 +36,7 @@ const ISOLATED: Set = Set { name: c"isolated", id: 2, key: &[TYPE_IFNAME], value
 /// The beginning of the names of all relays' ports at the guest's side.
 const RELAY_PREFIX: &[u8] = b"fbin";
 /// An attribute holds 64 KiB; an element takes less than 64 bytes.
-const ELEMENTS_AT_ONCE: usize = 1000;
+const ELEMENTS_PER_BATCH: usize = 1000;
 
 /// An element of one of the sets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,9 +48,9 @@ pub(crate) enum Cut {
 }
 
 /// Makes the table with empty sets.
-pub(super) fn make(netlink: &mut NetlinkSocket) -> io::Result<()> {
+pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     let mut batch = begin(netlink, 16)?;
-    TABLE.make(&mut batch);
+    TABLE.create(&mut batch);
     for set in [CUT, ISOLATED] {
         TABLE.add_set(&mut batch, set);
     }
@@ -61,17 +61,17 @@ pub(super) fn make(netlink: &mut NetlinkSocket) -> io::Result<()> {
         });
     }
     TABLE.add_rule(&mut batch, FORWARD.name, |rule| {
-        rule.meta(MetaKeys::Iifname, FIRST).meta(MetaKeys::Oifname, SECOND).within(CUT).drop()
+        rule.meta(MetaKeys::Iifname, FIRST).meta(MetaKeys::Oifname, SECOND).in_set(CUT).drop()
     });
     for (key, other) in
         [(MetaKeys::Iifname, MetaKeys::Oifname), (MetaKeys::Oifname, MetaKeys::Iifname)]
     {
         TABLE.add_rule(&mut batch, FORWARD.name, |rule| {
-            let rule = rule.meta(key, FIRST).within(ISOLATED);
+            let rule = rule.meta(key, FIRST).in_set(ISOLATED);
             rule.interface(other, CmpOps::Neq, GATEWAY_TAP).drop()
         });
     }
-    end(netlink, batch)
+    commit(netlink, batch)
 }
 
 /// Changes the sets, up to a thousand elements at once.
@@ -80,7 +80,7 @@ pub(super) fn change(
     change: PortChange,
     cuts: &[Cut],
 ) -> io::Result<()> {
-    for cuts in cuts.chunks(ELEMENTS_AT_ONCE) {
+    for cuts in cuts.chunks(ELEMENTS_PER_BATCH) {
         let mut batch = begin(netlink, 8)?;
         for set in [CUT, ISOLATED] {
             let keys = cuts.iter().filter(|cut| cut.set().name == set.name);
@@ -89,7 +89,7 @@ pub(super) fn change(
                 TABLE.change_elements(&mut batch, change, set.name, &keys);
             }
         }
-        end(netlink, batch)?;
+        commit(netlink, batch)?;
     }
     Ok(())
 }

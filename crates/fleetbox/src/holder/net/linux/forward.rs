@@ -21,7 +21,7 @@ use std::io;
 use netlink_bindings::nftables::{CmpOps, MetaKeys};
 use netlink_socket2::NetlinkSocket;
 
-use super::nft::{begin, end};
+use super::nft::{begin, commit};
 use super::rule::{Chain, FAMILY_INET, RuleTable};
 use crate::base::absent::absent_is_none;
 
@@ -37,12 +37,12 @@ const SETTINGS: [&str; 2] =
 /// Lets the namespace route only connections that come in at `link`, and their answers. If the kernel lacks such rules,
 /// the namespace routes nothing.
 pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
-    let Err(e) = make(netlink, link) else { return Ok(()) };
+    let Err(e) = create(netlink, link) else { return Ok(()) };
     log::warn!("no nftables for routed packets, so routing is turned off: {e}");
     for setting in SETTINGS {
         // In a container the settings are often read-only, which does not matter if routing is off.
-        let now = absent_is_none(std::fs::read_to_string(setting))?;
-        if now.is_some_and(|now| now.trim() != "0") {
+        let value = absent_is_none(std::fs::read_to_string(setting))?;
+        if value.is_some_and(|value| value.trim() != "0") {
             std::fs::write(setting, "0")?;
         }
     }
@@ -52,7 +52,7 @@ pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()
 /// Turns routing on for the connections that [`restrict`] allows. Fails if the kernel cannot limit it to them.
 pub(super) fn allow(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
     // The rules may be there already. Then the chain has them twice, which changes nothing.
-    make(netlink, link)?;
+    create(netlink, link)?;
     turn_on()
 }
 
@@ -61,9 +61,9 @@ pub(super) fn turn_on() -> io::Result<()> {
     std::fs::write(SETTINGS[0], "1")
 }
 
-fn make(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
+fn create(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
     let mut batch = begin(netlink, 8)?;
-    TABLE.make(&mut batch);
+    TABLE.create(&mut batch);
     TABLE.add_chain(&mut batch, THROUGH);
     TABLE.add_rule(&mut batch, THROUGH.name, |rule| {
         rule.interface(MetaKeys::Iifname, CmpOps::Eq, link).accept()
@@ -72,5 +72,5 @@ fn make(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
         rule.interface(MetaKeys::Oifname, CmpOps::Eq, link).ct_direction().equal(&[REPLY]).accept()
     });
     TABLE.drop_rest(&mut batch, THROUGH.name);
-    end(netlink, batch)
+    commit(netlink, batch)
 }

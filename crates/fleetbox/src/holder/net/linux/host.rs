@@ -45,7 +45,7 @@ impl KernelNetwork {
         let _claim = lock::lock(&lock_path, || ()).await?;
         let peer = self.run(move |netlink| link::add_veth(netlink, INNER, &label)).await;
         let peer = peer.map_err(failed)?;
-        match self.lead_out(peer, first).await {
+        match self.connect_veth(peer, first).await {
             Ok(subnet) => Ok(subnet),
             Err(e) => {
                 // This removes the other end of the veth, too.
@@ -62,15 +62,15 @@ impl KernelNetwork {
         self.run(|netlink| link::remove(netlink, INNER)).await
     }
 
-    async fn lead_out(&self, peer: u32, first: u8) -> io::Result<HostSubnet> {
+    async fn connect_veth(&self, peer: u32, first: u8) -> io::Result<HostSubnet> {
         // All threads but the network's are in the host's network namespace.
-        let outside = File::open("/proc/thread-self/ns/net")?;
-        let taken = self.run_outside(&outside, link::networks).await?;
+        let host_namespace = File::open("/proc/thread-self/ns/net")?;
+        let used_networks = self.run_in_host_namespace(&host_namespace, link::networks).await?;
         for subnet in address::host_subnets(first) {
-            if taken.iter().any(|(address, length)| subnet.overlaps(*address, *length)) {
+            if used_networks.iter().any(|(address, length)| subnet.overlaps(*address, *length)) {
                 continue;
             }
-            let (name, host) = (subnet.link_name(), outside.try_clone()?);
+            let (name, host) = (subnet.link_name(), host_namespace.try_clone()?);
             let moved = move |netlink: &mut NetlinkSocket| {
                 link::rename(netlink, peer, &name)?;
                 link::move_to(netlink, peer, host.as_raw_fd())
@@ -85,8 +85,8 @@ impl KernelNetwork {
                 link::add_address(netlink, index, subnet.host().into(), address::PREFIX_LENGTH)?;
                 link::up(netlink, index)
             };
-            self.run_outside(&outside, up).await?;
-            self.run(move |netlink| lead_in(netlink, subnet)).await?;
+            self.run_in_host_namespace(&host_namespace, up).await?;
+            self.run(move |netlink| configure_cluster_side(netlink, subnet)).await?;
             return Ok(subnet);
         }
         Err(io::Error::new(io::ErrorKind::AddrInUse, "every subnet of 198.19.0.0/16 is in use"))
@@ -94,18 +94,19 @@ impl KernelNetwork {
 
     /// Runs `act` in the host's network, on a thread that the network's thread starts: only the network's thread has
     /// the right to change networks.
-    async fn run_outside<T: Send + 'static>(
+    async fn run_in_host_namespace<T: Send + 'static>(
         &self,
-        outside: &File,
-        act: impl FnOnce(&mut NetlinkSocket) -> io::Result<T> + Send + 'static,
+        host_namespace: &File,
+        job: impl FnOnce(&mut NetlinkSocket) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let outside = outside.try_clone()?;
+        let host_namespace = host_namespace.try_clone()?;
         self.run(move |_| {
-            let acting = move || {
-                sys::linux::namespace::join_network(&outside)?;
-                act(&mut NetlinkSocket::new())
+            let enter_and_run = move || {
+                sys::linux::namespace::join_network(&host_namespace)?;
+                job(&mut NetlinkSocket::new())
             };
-            let thread = std::thread::Builder::new().name("host-network".into()).spawn(acting)?;
+            let thread =
+                std::thread::Builder::new().name("host-network".into()).spawn(enter_and_run)?;
             thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread died")))
         })
         .await
@@ -113,13 +114,13 @@ impl KernelNetwork {
 }
 
 /// Sets up the side of the cluster's namespace.
-fn lead_in(netlink: &mut NetlinkSocket, subnet: HostSubnet) -> io::Result<()> {
+fn configure_cluster_side(netlink: &mut NetlinkSocket, subnet: HostSubnet) -> io::Result<()> {
     let (inner, loopback) = (link::index(netlink, INNER)?, link::index(netlink, super::LOOPBACK)?);
     link::up(netlink, inner)?;
     link::add_route(netlink, link::Route::To(subnet.host()), inner)?;
     // The host's kernel answers ARP for each member's address there, as for its own.
-    link::add_route(netlink, link::Route::Own(subnet.network()), loopback)?;
-    translate::make(netlink, INNER, BRIDGE, subnet)?;
+    link::add_route(netlink, link::Route::Local(subnet.network()), loopback)?;
+    translate::create(netlink, INNER, BRIDGE, subnet)?;
     forward::allow(netlink, INNER)
 }
 
@@ -127,7 +128,7 @@ fn lead_in(netlink: &mut NetlinkSocket, subnet: HostSubnet) -> io::Result<()> {
 /// the namespace, but a socket that a process still has open keeps the namespace alive.
 pub(crate) fn remove_host_links(label: &str) -> io::Result<()> {
     let netlink = &mut NetlinkSocket::new();
-    for name in link::named(netlink, label.as_bytes())? {
+    for name in link::names_by_alias_prefix(netlink, label.as_bytes())? {
         match link::remove(netlink, &name) {
             // The link was removed at this moment.
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => {}

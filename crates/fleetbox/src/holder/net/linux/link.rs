@@ -19,8 +19,8 @@ use crate::model::address::Mac;
 /// How long the kernel asks for the MAC address of a guest, and the pause between two requests. By default there is one
 /// request a second. A guest is dialled while it boots, and each dial waits for the next request after the guest has
 /// come up.
-const GUEST_ARP: Duration = Duration::from_secs(3);
-const GUEST_ARP_EACH: Duration = Duration::from_millis(100);
+const ARP_TIMEOUT: Duration = Duration::from_secs(3);
+const ARP_INTERVAL: Duration = Duration::from_millis(100);
 /// `IN6_ADDR_GEN_MODE_NONE`.
 const ADDRESS_GENERATION_NONE: u8 = 1;
 
@@ -30,19 +30,19 @@ const TAP_MTU_MAX: u32 = 65_521;
 type LinkAttributes<'a> = PushLinkAttrs<&'a mut Vec<u8>>;
 
 pub(super) fn index(netlink: &mut NetlinkSocket, name: &str) -> io::Result<u32> {
-    look_at(netlink, name, |header, _| u32::try_from(header.ifi_index).map_err(io::Error::other))
+    query(netlink, name, |header, _| u32::try_from(header.ifi_index).map_err(io::Error::other))
 }
 
 /// How many frames passed a tap. The kernel counts from its own side: it receives what the guest sends.
 pub(super) fn counts(netlink: &mut NetlinkSocket, name: &str) -> io::Result<PortCounts> {
-    look_at(netlink, name, |_, link| {
-        let seen = link.get_stats64().map_err(io::Error::other)?;
-        let (sent, received) = (seen.rx_packets, seen.tx_packets);
-        Ok(PortCounts { sent, received, lost: seen.tx_dropped, dropped: 0 })
+    query(netlink, name, |_, link| {
+        let stats = link.get_stats64().map_err(io::Error::other)?;
+        let (sent, received) = (stats.rx_packets, stats.tx_packets);
+        Ok(PortCounts { sent, received, lost: stats.tx_dropped, dropped: 0 })
     })
 }
 
-fn look_at<T>(
+fn query<T>(
     netlink: &mut NetlinkSocket,
     name: &str,
     read: impl FnOnce(Ifinfomsg, IterableLinkAttrs<'_>) -> io::Result<T>,
@@ -153,7 +153,7 @@ pub(super) fn remove(netlink: &mut NetlinkSocket, name: &str) -> io::Result<()> 
 }
 
 /// Tells a bridge that this MAC address is behind that port of it.
-pub(super) fn add_neighbour(netlink: &mut NetlinkSocket, port: u32, mac: Mac) -> io::Result<()> {
+pub(super) fn add_fdb_entry(netlink: &mut NetlinkSocket, port: u32, mac: Mac) -> io::Result<()> {
     let header = Ndmsg {
         ndm_family: libc::AF_BRIDGE as u8,
         ndm_ifindex: i32::try_from(port).map_err(io::Error::other)?,
@@ -167,19 +167,19 @@ pub(super) fn add_neighbour(netlink: &mut NetlinkSocket, port: u32, mac: Mac) ->
 }
 
 /// Sets how often neighbours on `index` are asked for (arp(7), `retrans_time_ms` and related settings).
-pub(super) fn ask_neighbours_often(netlink: &mut NetlinkSocket, index: u32) -> io::Result<()> {
+pub(super) fn shorten_arp_interval(netlink: &mut NetlinkSocket, index: u32) -> io::Result<()> {
     let header = Ndtmsg { family: libc::AF_INET as u8, ..Ndtmsg::default() };
-    let each_ms = GUEST_ARP_EACH.as_millis() as u64;
-    let times = (GUEST_ARP.as_millis() as u64 / each_ms) as u32;
+    let interval_ms = ARP_INTERVAL.as_millis() as u64;
+    let probes = (ARP_TIMEOUT.as_millis() as u64 / interval_ms) as u32;
     let mut request = rt_neigh::Request::new().set_replace().op_setneightbl_do(&header);
     request
         .encode()
         .push_name(c"arp_cache")
         .nested_parms()
         .push_ifindex(index)
-        .push_retrans_time(each_ms)
-        .push_ucast_probes(times)
-        .push_mcast_probes(times)
+        .push_retrans_time(interval_ms)
+        .push_ucast_probes(probes)
+        .push_mcast_probes(probes)
         .end_nested();
     Ok(netlink.request(&request)?.recv_ack()?)
 }
@@ -189,7 +189,7 @@ pub(super) fn add_veth(netlink: &mut NetlinkSocket, name: &str, alias: &str) -> 
     let alias = CString::new(alias)?;
     let veth = |link: LinkAttributes<'_>| drop(link.nested_linkinfo().push_kind(c"veth"));
     add(netlink, &Ifinfomsg::new(), name, veth)?;
-    let peer = look_at(netlink, name, |_, link| link.get_link().map_err(io::Error::other))?;
+    let peer = query(netlink, name, |_, link| link.get_link().map_err(io::Error::other))?;
     change(netlink, &header(peer)?, |link| drop(link.push_ifalias(&alias)))?;
     Ok(peer)
 }
@@ -206,7 +206,10 @@ pub(super) fn move_to(netlink: &mut NetlinkSocket, index: u32, namespace: RawFd)
 }
 
 /// The names of the links whose alias begins with `alias`.
-pub(super) fn named(netlink: &mut NetlinkSocket, alias: &[u8]) -> io::Result<Vec<String>> {
+pub(super) fn names_by_alias_prefix(
+    netlink: &mut NetlinkSocket,
+    alias: &[u8],
+) -> io::Result<Vec<String>> {
     let request = rt_link::Request::new().op_getlink_dump(&Ifinfomsg::new());
     let mut replies = netlink.request(&request)?;
     let mut names = Vec::new();
@@ -253,13 +256,13 @@ pub(super) enum Route {
     /// A route to this one address.
     To(Ipv4Addr),
     /// A route that makes this /24 local to the namespace.
-    Own(Ipv4Addr),
+    Local(Ipv4Addr),
 }
 
 pub(super) fn add_route(netlink: &mut NetlinkSocket, route: Route, link: u32) -> io::Result<()> {
     let (to, length, table, scope, kind) = match route {
         Route::To(to) => (to, 32, libc::RT_TABLE_MAIN, libc::RT_SCOPE_LINK, RtmType::Unicast),
-        Route::Own(to) => (to, 24, libc::RT_TABLE_LOCAL, libc::RT_SCOPE_HOST, RtmType::Local),
+        Route::Local(to) => (to, 24, libc::RT_TABLE_LOCAL, libc::RT_SCOPE_HOST, RtmType::Local),
     };
     let header = Rtmsg {
         rtm_family: libc::AF_INET as u8,

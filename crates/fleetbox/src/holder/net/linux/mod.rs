@@ -44,11 +44,11 @@ pub(super) use self::faults::KernelFaults;
 pub(crate) use self::host::{check_host_routable, remove_host_links};
 
 /// How long a connection to a guest may be silent before the guest is probed.
-const GUEST_PROBE_AFTER: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// The pause between these probes.
-const GUEST_PROBE_EACH: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a guest may leave probes and data unanswered before the connection is considered lost.
-const GUEST_DEAD_MS: u32 = 30_000;
+const USER_TIMEOUT_MS: u32 = 30_000;
 const BRIDGE: &str = "br0";
 const LOOPBACK: &str = "lo";
 /// The gateway's port of the bridge.
@@ -74,7 +74,7 @@ impl KernelNetwork {
     /// large segments unsplit.
     pub(crate) fn start() -> Result<(Self, OwnedFd)> {
         let (jobs, inbox) = mpsc::channel::<Job>();
-        let (ready, made) = mpsc::channel();
+        let (ready, setup_result) = mpsc::channel();
         thread::Builder::new()
             .name("network".into())
             .spawn(move || {
@@ -91,7 +91,7 @@ impl KernelNetwork {
                 }
             })
             .map_err(|e| failed("start the network thread", e))?;
-        let (gateway, filters) = made
+        let (gateway, filters) = setup_result
             .recv()
             .map_err(|_| Error::new(ErrorKind::Internal, "the network thread died"))??;
         Ok((Self { jobs, filters }, gateway))
@@ -153,10 +153,10 @@ impl KernelNetwork {
                 let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
                 let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
                 sockopt::set_socket_keepalive(&socket, true)?;
-                sockopt::set_tcp_keepidle(&socket, GUEST_PROBE_AFTER)?;
-                sockopt::set_tcp_keepintvl(&socket, GUEST_PROBE_EACH)?;
+                sockopt::set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
+                sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
                 sockopt::set_tcp_keepcnt(&socket, 4)?;
-                sockopt::set_tcp_user_timeout(&socket, GUEST_DEAD_MS)?;
+                sockopt::set_tcp_user_timeout(&socket, USER_TIMEOUT_MS)?;
                 Ok(socket)
             })
             .await?;
@@ -208,7 +208,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
     let bridge_up = |netlink: &mut NetlinkSocket| -> io::Result<()> {
         let loopback = link::index(netlink, LOOPBACK)?;
         link::up(netlink, loopback)?;
-        leave_bridged_frames_alone();
+        disable_bridge_netfilter();
         // Without a MAC of its own a bridge takes the lowest one of its ports, which change.
         link::add_bridge(netlink, BRIDGE, address::HOST_MAC)?;
         let bridge = link::index(netlink, BRIDGE)?;
@@ -221,21 +221,21 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
         {
             log::debug!("the host's side has no IPv6 address: {e}");
         }
-        link::ask_neighbours_often(netlink, bridge)?;
+        link::shorten_arp_interval(netlink, bridge)?;
         link::up(netlink, bridge)
     };
     bridge_up(netlink).map_err(|e| failed("create a bridge", e))?;
-    if let Err(e) = nft::only_from(netlink, &[LOOPBACK, BRIDGE, host::INNER]) {
+    if let Err(e) = nft::restrict_input(netlink, &[LOOPBACK, BRIDGE, host::INNER]) {
         log::debug!("no nftables for what guests send to the host's side: {e}");
     }
     let gateway = gateway_port(netlink).map_err(tap_failed)?;
     // A bridge takes the MTU of its ports until it is set. Guests may not take such large packets from the host.
-    let small = |netlink: &mut NetlinkSocket| {
+    let set_bridge_mtu = |netlink: &mut NetlinkSocket| {
         let bridge = link::index(netlink, BRIDGE)?;
         link::set_mtu(netlink, bridge, address::MTU)
     };
-    small(netlink).map_err(|e| failed("set the MTU of a bridge", e))?;
-    let filters = source_filter::make(netlink);
+    set_bridge_mtu(netlink).map_err(|e| failed("set the MTU of a bridge", e))?;
+    let filters = source_filter::create(netlink);
     if let Err(e) = &filters {
         log::warn!("no nftables for bridges, so a relay checks who sends: {e}");
     }
@@ -250,14 +250,14 @@ fn gateway_port(netlink: &mut NetlinkSocket) -> io::Result<OwnedFd> {
     // The kernel itself sends nothing there.
     link::silence_ipv6(netlink, index);
     link::enslave_up(netlink, index, bridge)?;
-    link::add_neighbour(netlink, index, address::GATEWAY_MAC)?;
+    link::add_fdb_entry(netlink, index, address::GATEWAY_MAC)?;
     Ok(tap)
 }
 
 /// Turns off packet rules for bridged frames. If the host has loaded `br_netfilter`, for example for Kubernetes, every
 /// new network namespace applies its packet rules to frames that only pass its bridges, too; fleetbox's packet rules
 /// are only for what is sent to the host's side.
-fn leave_bridged_frames_alone() {
+fn disable_bridge_netfilter() {
     for kind in ["iptables", "ip6tables", "arptables"] {
         let path = format!("/proc/sys/net/bridge/bridge-nf-call-{kind}");
         if let Err(e) = absent_is_none(std::fs::write(&path, "0")) {

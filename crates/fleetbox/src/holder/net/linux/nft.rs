@@ -27,9 +27,9 @@ const INSIDE: Chain = Chain { name: c"inside", kind: c"filter", hook: 1, priorit
 const SUBSYSTEM: u16 = 10;
 
 /// Drops packets that do not come in at one of these interfaces.
-pub(super) fn only_from(netlink: &mut NetlinkSocket, inside: &[&str]) -> io::Result<()> {
+pub(super) fn restrict_input(netlink: &mut NetlinkSocket, inside: &[&str]) -> io::Result<()> {
     let mut batch = begin(netlink, 8)?;
-    TABLE.make(&mut batch);
+    TABLE.create(&mut batch);
     TABLE.add_chain(&mut batch, INSIDE);
     for name in inside {
         TABLE.add_rule(&mut batch, INSIDE.name, |rule| {
@@ -37,7 +37,7 @@ pub(super) fn only_from(netlink: &mut NetlinkSocket, inside: &[&str]) -> io::Res
         });
     }
     TABLE.drop_rest(&mut batch, INSIDE.name);
-    end(netlink, batch)
+    commit(netlink, batch)
 }
 
 /// Begins a batch of at most so many messages, which [`end`] sends.
@@ -49,7 +49,7 @@ pub(super) fn begin(netlink: &mut NetlinkSocket, messages: u32) -> io::Result<Ch
 }
 
 /// Sends the batch: all of it takes effect, or nothing.
-pub(super) fn end(netlink: &mut NetlinkSocket, mut batch: Chained<'static>) -> io::Result<()> {
+pub(super) fn commit(netlink: &mut NetlinkSocket, mut batch: Chained<'static>) -> io::Result<()> {
     batch.request().op_batch_end_do(&batch_header());
     let batch = batch.finalize();
     Ok(netlink.request_chained(&batch)?.recv_all()?)

@@ -66,13 +66,13 @@ impl KernelNetwork {
         self.run(move |netlink| {
             let [middle, inner, outer] = address::relay_names(number);
             let guest = tun::plain_tap(&inner)?;
-            let outside = tun::plain_tap(&outer)?;
+            let bridge_side = tun::plain_tap(&outer)?;
             let middle = link::add_silent_bridge(netlink, &middle)?;
             for (tap, master) in [(inner, middle), (outer, bridge(netlink, number)?)] {
                 let tap = link::index(netlink, &tap)?;
                 link::enslave_up(netlink, tap, master)?;
             }
-            Ok(Taps { guest, bridge: outside })
+            Ok(Taps { guest, bridge: bridge_side })
         })
         .await
     }
@@ -133,7 +133,7 @@ impl KernelNetwork {
             if change == PortChange::Add && address::network_of(port.tap) == 0 {
                 // A later boot of the member uses the same door, so it is never removed.
                 let gateway = link::index(netlink, GATEWAY_TAP)?;
-                link::add_neighbour(netlink, gateway, address::door(port.address))?;
+                link::add_fdb_entry(netlink, gateway, address::door(port.address))?;
             }
             Ok(())
         })
@@ -192,8 +192,8 @@ impl KernelNetwork {
 
     /// Makes the table that [`KernelNetwork::change_cuts`] changes; to be called once. Fails if the kernel has no nftables
     /// for bridges.
-    pub(crate) async fn allow_cuts(&self) -> io::Result<()> {
-        self.run(cut::make).await
+    pub(crate) async fn create_cut_table(&self) -> io::Result<()> {
+        self.run(cut::create).await
     }
 
     pub(crate) async fn change_cuts(&self, change: PortChange, cuts: Vec<Cut>) -> io::Result<()> {

@@ -31,61 +31,61 @@ pub(crate) struct Taps {
 /// A running relay. Dropping it delivers the frames under way, and ends the thread.
 #[derive(Debug)]
 pub(crate) struct Relay {
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<RelayCommand>,
     wake: Arc<ThreadWaker>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// An order for the relay's thread, with the channel that confirms it.
-enum Order {
+enum RelayCommand {
     Set(Vec<LinkStageConfig>, mpsc::Sender<()>),
     /// Delivers the frames under way at once.
     Flush(mpsc::Sender<()>),
-    End,
+    Stop,
 }
 
 impl Relay {
     /// Starts a relay. It drops frames from the guest that `sender` may not send; without a `sender` it drops none.
     pub(crate) fn start(
         taps: Taps,
-        sender: Option<SourceAddresses>,
-        plans: Vec<LinkStageConfig>,
+        source: Option<SourceAddresses>,
+        stages: Vec<LinkStageConfig>,
     ) -> io::Result<Self> {
         let wake = Arc::new(ThreadWaker::new()?);
-        let (orders, inbox) = mpsc::channel();
-        let runner = Runner {
+        let (commands, inbox) = mpsc::channel();
+        let worker = RelayWorker {
             taps,
             inbox,
-            sender,
+            source,
             wake: wake.clone(),
-            began: Instant::now(),
-            queue: DelayQueue::new(plans),
+            started: Instant::now(),
+            queue: DelayQueue::new(stages),
         };
-        let thread = thread::Builder::new().name("relay".into()).spawn(move || runner.run())?;
-        Ok(Self { orders, wake, thread: Some(thread) })
+        let thread = thread::Builder::new().name("relay".into()).spawn(move || worker.run())?;
+        Ok(Self { commands, wake, thread: Some(thread) })
     }
 
     /// Changes the stages. Every frame that comes after this returns passes the new stages.
-    pub(crate) fn set(&self, plans: Vec<LinkStageConfig>) {
-        self.obeyed(|done| Order::Set(plans, done));
+    pub(crate) fn set(&self, stages: Vec<LinkStageConfig>) {
+        self.send_and_wait(|done| RelayCommand::Set(stages, done));
     }
 
     /// Removes all stages, and delivers the frames under way.
     pub(crate) fn flush(&self) {
         self.set(Vec::new());
-        self.obeyed(Order::Flush);
+        self.send_and_wait(RelayCommand::Flush);
     }
 
     /// Sends an order and waits until the thread has carried it out. A relay that has ended has nothing left to do.
-    fn obeyed(&self, order: impl FnOnce(mpsc::Sender<()>) -> Order) {
-        let (done, obeyed) = mpsc::channel();
-        self.order(order(done));
-        let _ = obeyed.recv();
+    fn send_and_wait(&self, command: impl FnOnce(mpsc::Sender<()>) -> RelayCommand) {
+        let (done, confirmation) = mpsc::channel();
+        self.send(command(done));
+        let _ = confirmation.recv();
     }
 
-    fn order(&self, order: Order) {
+    fn send(&self, command: RelayCommand) {
         // The thread ends only by order, or when a tap is gone and there is nothing left to relay.
-        drop(self.orders.send(order));
+        drop(self.commands.send(command));
         self.wake.wake();
     }
 }
@@ -93,23 +93,23 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.flush();
-        self.order(Order::End);
+        self.send(RelayCommand::Stop);
         if let Some(thread) = self.thread.take() {
             drop(thread.join());
         }
     }
 }
 
-struct Runner {
+struct RelayWorker {
     taps: Taps,
-    inbox: Receiver<Order>,
-    sender: Option<SourceAddresses>,
+    inbox: Receiver<RelayCommand>,
+    source: Option<SourceAddresses>,
     wake: Arc<ThreadWaker>,
-    began: Instant,
+    started: Instant,
     queue: DelayQueue,
 }
 
-impl Runner {
+impl RelayWorker {
     fn run(mut self) {
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         loop {
@@ -120,27 +120,27 @@ impl Runner {
                     return;
                 }
             };
-            if !self.obey() {
+            if !self.handle_commands() {
                 return;
             }
-            for (way, readable) in
+            for (direction, readable) in
                 [(FrameDirection::FromGuest, ready.0), (FrameDirection::ToGuest, ready.1)]
             {
-                if readable && let Err(e) = self.read(way, &mut buffer) {
+                if readable && let Err(e) = self.read(direction, &mut buffer) {
                     log::warn!("a relay's tap is gone: {e}");
                     return;
                 }
             }
-            let now = self.began.elapsed();
-            while let Some((way, bytes)) = self.queue.leave(now) {
-                self.write(way, &bytes);
+            let now = self.started.elapsed();
+            while let Some((direction, bytes)) = self.queue.leave(now) {
+                self.write(direction, &bytes);
             }
         }
     }
 
     /// Waits until a tap has a frame, an order has come, or a frame is due. Returns which taps are readable.
     fn wait(&self) -> io::Result<(bool, bool)> {
-        let timeout = self.queue.next_due().map(|at| at.saturating_sub(self.began.elapsed()));
+        let timeout = self.queue.next_due().map(|at| at.saturating_sub(self.started.elapsed()));
         let timeout = timeout.map(timespec);
         let mut fds = [
             PollFd::new(&self.taps.guest, PollFlags::IN),
@@ -159,29 +159,29 @@ impl Runner {
     }
 
     /// Carries out all orders. Returns false if the thread must end.
-    fn obey(&mut self) -> bool {
-        while let Ok(order) = self.inbox.try_recv() {
-            match order {
+    fn handle_commands(&mut self) -> bool {
+        while let Ok(command) = self.inbox.try_recv() {
+            match command {
                 // The relay's owner may not wait any more.
-                Order::Set(plans, done) => {
-                    self.queue.set(plans);
+                RelayCommand::Set(stages, done) => {
+                    self.queue.set(stages);
                     let _ = done.send(());
                 }
-                Order::Flush(done) => {
-                    while let Some((way, bytes)) = self.queue.leave(Duration::MAX) {
-                        self.write(way, &bytes);
+                RelayCommand::Flush(done) => {
+                    while let Some((direction, bytes)) = self.queue.leave(Duration::MAX) {
+                        self.write(direction, &bytes);
                     }
                     let _ = done.send(());
                 }
-                Order::End => return false,
+                RelayCommand::Stop => return false,
             }
         }
         true
     }
 
-    fn read(&mut self, way: FrameDirection, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&mut self, direction: FrameDirection, buffer: &mut [u8]) -> io::Result<()> {
         for _ in 0..BURST {
-            let tap = match way {
+            let tap = match direction {
                 FrameDirection::FromGuest => &self.taps.guest,
                 FrameDirection::ToGuest => &self.taps.bridge,
             };
@@ -192,21 +192,21 @@ impl Runner {
                 Err(e) => return Err(e.into()),
             };
             let frame = &mut buffer[..length];
-            if way == FrameDirection::FromGuest {
-                if self.sender.is_some_and(|sender| !sender.may_send(frame)) {
+            if direction == FrameDirection::FromGuest {
+                if self.source.is_some_and(|source| !source.may_send(frame)) {
                     continue;
                 }
                 take_request(frame);
             }
-            if !self.queue.take(self.began.elapsed(), way, frame) {
-                self.write(way, frame);
+            if !self.queue.take(self.started.elapsed(), direction, frame) {
+                self.write(direction, frame);
             }
         }
         Ok(())
     }
 
-    fn write(&self, way: FrameDirection, frame: &[u8]) {
-        let tap = match way {
+    fn write(&self, direction: FrameDirection, frame: &[u8]) {
+        let tap = match direction {
             FrameDirection::FromGuest => &self.taps.bridge,
             FrameDirection::ToGuest => &self.taps.guest,
         };

@@ -75,7 +75,7 @@ impl RuleTable {
         Nfgenmsg { nfgen_family: self.family, ..Nfgenmsg::default() }
     }
 
-    pub(super) fn make(self, batch: &mut Chained<'static>) {
+    pub(super) fn create(self, batch: &mut Chained<'static>) {
         batch.request().set_create().op_newtable_do(&self.header()).encode().push_name(self.name);
     }
 
@@ -219,12 +219,12 @@ impl<'a> Rule<'a> {
     }
 
     /// Continues the rule if the key that begins in the first register is in the set.
-    pub(super) fn within(self, set: Set) -> Self {
+    pub(super) fn in_set(self, set: Set) -> Self {
         self.lookup(set, None, 0)
     }
 
     /// Continues the rule if that key is not in the set.
-    pub(super) fn outside(self, set: Set) -> Self {
+    pub(super) fn not_in_set(self, set: Set) -> Self {
         self.lookup(set, None, LookupFlags::Invert as u32)
     }
 
@@ -247,11 +247,11 @@ impl<'a> Rule<'a> {
 
     /// Translates to the address in the first register. The second register has the end of the range of addresses, if
     /// `more` says so.
-    pub(super) fn nat(self, kind: u32, more: Nat) -> Self {
+    pub(super) fn nat(self, kind: u32, target: Nat) -> Self {
         self.with(|e| {
             let nat = e.nested_data_nat().push_type(kind).push_family(libc::AF_INET as u32);
             let nat = nat.push_reg_addr_min(FIRST);
-            match more {
+            match target {
                 Nat::Address => nat,
                 Nat::Range(flags) => nat.push_reg_addr_max(SECOND).push_flags(flags),
             }

@@ -41,7 +41,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use netlink_bindings::nftables::{CmpOps, MetaKeys, PayloadBase};
 use netlink_socket2::NetlinkSocket;
 
-use super::nft::{begin, end};
+use super::nft::{begin, commit};
 use super::rule::{
     Chain, Element, FAMILY_BRIDGE, FIRST, Rule, RuleTable, SECOND, Set, TYPE_ETHER, TYPE_IFNAME,
     TYPE_IPV4, TYPE_IPV6, TYPE_MARK, padded,
@@ -84,9 +84,9 @@ const REDIRECT: u8 = 137;
 const LINK_LOCAL6: u8 = 0xfe;
 
 /// Makes the table, without members. Fails if the kernel has no nftables for bridges.
-pub(super) fn make(netlink: &mut NetlinkSocket) -> io::Result<()> {
+pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     let mut batch = begin(netlink, 40)?;
-    TABLE.make(&mut batch);
+    TABLE.create(&mut batch);
     for set in [MEMBERS, OPEN, MACS, ADDRESSES, ADDRESSES6] {
         TABLE.add_set(&mut batch, set);
     }
@@ -106,10 +106,10 @@ pub(super) fn make(netlink: &mut NetlinkSocket) -> io::Result<()> {
             4,
         )
     });
-    add(|rule| rule.meta(MetaKeys::Iifname, FIRST).within(OPEN).accept());
+    add(|rule| rule.meta(MetaKeys::Iifname, FIRST).in_set(OPEN).accept());
     add(|rule| {
         let rule = rule.meta(MetaKeys::Iifname, FIRST);
-        ethernet(rule, ETHERNET_SOURCE, 6, SECOND).outside(MACS).drop()
+        ethernet(rule, ETHERNET_SOURCE, 6, SECOND).not_in_set(MACS).drop()
     });
     add(|rule| of_protocol(rule, libc::ETH_P_8021Q).drop());
     add(|rule| of_protocol(rule, libc::ETH_P_8021AD).drop());
@@ -117,18 +117,18 @@ pub(super) fn make(netlink: &mut NetlinkSocket) -> io::Result<()> {
     add(|rule| with_tags(rule, CUSTOMER_TAG, SERVICE_TAG).drop());
     add(|rule| with_tags(rule, SERVICE_TAG, CUSTOMER_TAG).drop());
     add(|rule| with_tags(rule, SERVICE_TAG, SERVICE_TAG).drop());
-    add(|rule| foreign(of_protocol(rule, libc::ETH_P_IP), IPV4_SOURCE, 4, ADDRESSES));
-    add(|rule| foreign(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_MAC, 6, MACS));
-    add(|rule| foreign(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_ADDRESS, 4, ADDRESSES));
-    add(|rule| foreign6(of_protocol(rule, libc::ETH_P_IPV6), IPV6_SOURCE));
-    add(|rule| neighbour(rule, ROUTER_ADVERTISEMENT).drop());
-    add(|rule| neighbour(rule, REDIRECT).drop());
-    add(|rule| foreign6(neighbour(rule, ADVERTISEMENT), NEIGHBOUR_TARGET));
-    end(netlink, batch)
+    add(|rule| drop_spoofed(of_protocol(rule, libc::ETH_P_IP), IPV4_SOURCE, 4, ADDRESSES));
+    add(|rule| drop_spoofed(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_MAC, 6, MACS));
+    add(|rule| drop_spoofed(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_ADDRESS, 4, ADDRESSES));
+    add(|rule| drop_spoofed6(of_protocol(rule, libc::ETH_P_IPV6), IPV6_SOURCE));
+    add(|rule| neighbour_discovery(rule, ROUTER_ADVERTISEMENT).drop());
+    add(|rule| neighbour_discovery(rule, REDIRECT).drop());
+    add(|rule| drop_spoofed6(neighbour_discovery(rule, ADVERTISEMENT), NEIGHBOUR_TARGET));
+    commit(netlink, batch)
 }
 
 /// Continues the rule for a message of neighbour discovery.
-fn neighbour(rule: Rule<'_>, kind: u8) -> Rule<'_> {
+fn neighbour_discovery(rule: Rule<'_>, kind: u8) -> Rule<'_> {
     of_protocol(rule, libc::ETH_P_IPV6)
         .payload(PayloadBase::NetworkHeader, IPV6_NEXT, 1, FIRST)
         .equal(&[libc::IPPROTO_ICMPV6 as u8])
@@ -137,9 +137,9 @@ fn neighbour(rule: Rule<'_>, kind: u8) -> Rule<'_> {
 }
 
 /// Drops the packet if the IPv6 address there is neither the member's own nor link-local.
-fn foreign6(rule: Rule<'_>, offset: u32) -> Rule<'_> {
+fn drop_spoofed6(rule: Rule<'_>, offset: u32) -> Rule<'_> {
     let rule = rule.payload(PayloadBase::NetworkHeader, offset, 1, FIRST);
-    foreign(rule.compare(CmpOps::Neq, &[LINK_LOCAL6]), offset, 16, ADDRESSES6)
+    drop_spoofed(rule.compare(CmpOps::Neq, &[LINK_LOCAL6]), offset, 16, ADDRESSES6)
 }
 
 fn ethernet(rule: Rule<'_>, offset: u32, bytes: usize, into: u32) -> Rule<'_> {
@@ -160,10 +160,10 @@ fn of_protocol(rule: Rule<'_>, kind: libc::c_int) -> Rule<'_> {
 }
 
 /// Drops the packet if what it has there is not among what is known of the interface.
-fn foreign(rule: Rule<'_>, offset: u32, bytes: usize, known: Set) -> Rule<'_> {
+fn drop_spoofed(rule: Rule<'_>, offset: u32, bytes: usize, allowed: Set) -> Rule<'_> {
     rule.meta(MetaKeys::Iifname, FIRST)
         .payload(PayloadBase::NetworkHeader, offset, bytes, SECOND)
-        .outside(known)
+        .not_in_set(allowed)
         .drop()
 }
 
@@ -177,7 +177,7 @@ pub(super) fn change(
     for (set, elements) in elements(port) {
         TABLE.change_elements(&mut batch, change, set.name, &elements);
     }
-    end(netlink, batch)
+    commit(netlink, batch)
 }
 
 /// What the sets have of a port.

@@ -14,7 +14,7 @@ impl KernelNetwork {
             let mut batch = nft::begin(netlink, 8)?;
             let request = batch.request().op_deltable_do(&source_filter::TABLE.header());
             drop(request.into_encoder().push_name(source_filter::TABLE.name));
-            nft::end(netlink, batch)
+            nft::commit(netlink, batch)
         });
         removed.await.unwrap();
         self.filters = false;

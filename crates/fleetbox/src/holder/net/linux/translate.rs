@@ -14,7 +14,7 @@ use std::io;
 use netlink_bindings::nftables::{CmpOps, MetaKeys, PayloadBase};
 use netlink_socket2::NetlinkSocket;
 
-use super::nft::{begin, end};
+use super::nft::{begin, commit};
 use super::rule::{Chain, FAMILY_IPV4, FIRST, NAT_DESTINATION, NAT_SOURCE, Nat, RuleTable, SECOND};
 use crate::model::address;
 use crate::model::address::HostSubnet;
@@ -30,14 +30,14 @@ const NETMAP: u32 = 1 << 6;
 const SOURCE_OFFSET: u32 = 12;
 
 /// Makes the table, for a host behind `link` and members behind `bridge`.
-pub(super) fn make(
+pub(super) fn create(
     netlink: &mut NetlinkSocket,
     link: &str,
     bridge: &str,
     subnet: HostSubnet,
 ) -> io::Result<()> {
     let mut batch = begin(netlink, 16)?;
-    TABLE.make(&mut batch);
+    TABLE.create(&mut batch);
     for chain in [IN, OUT] {
         TABLE.add_chain(&mut batch, chain);
     }
@@ -55,5 +55,5 @@ pub(super) fn make(
             .immediate(FIRST, &address::HOST.octets())
             .nat(NAT_SOURCE, Nat::Address)
     });
-    end(netlink, batch)
+    commit(netlink, batch)
 }

@@ -21,16 +21,16 @@ const VNET_HEADER_BYTES: usize = 10;
 const INSIDE: &str = "(inside-a-user-namespace)";
 
 /// Long enough for a frame to arrive even on a busy host. A lost frame is waited for as long.
-const ARRIVES: Duration = Duration::from_millis(400);
+const LOSS_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a frame is waited for that must arrive.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a frame is sent that should pass.
 const TRIES: u32 = 20;
 /// Larger than the numbers that tests give their own frames.
 const FIRST_PROBE: u32 = 1_000_000;
 
 /// Runs `test` with three guests, where a network namespace can be made.
-fn with_rights(name: &str, test: impl AsyncFnOnce(Lab)) {
+fn with_lab(name: &str, test: impl AsyncFnOnce(Lab)) {
     in_network(name, async |network, _gateway| test(Lab::new(network, &[]).await).await);
 }
 
@@ -65,7 +65,7 @@ fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
 
 /// Three guests on a bridge, numbered from 1.
 struct Lab {
-    plane: KernelFaults,
+    faults: KernelFaults,
     taps: Vec<OwnedFd>,
     /// The number of the next frame that only tests whether frames arrive.
     sent: Cell<u32>,
@@ -87,14 +87,14 @@ impl Lab {
             taps.push(network.tap(number).await.unwrap());
         }
         let mut lab =
-            Self { plane: KernelFaults::new(network), taps, sent: Cell::new(FIRST_PROBE) };
-        lab.want(NetworkFaultConfig::default()).await;
+            Self { faults: KernelFaults::new(network), taps, sent: Cell::new(FIRST_PROBE) };
+        lab.apply(NetworkFaultConfig::default()).await;
         lab
     }
 
-    async fn want(&mut self, wanted: NetworkFaultConfig) {
+    async fn apply(&mut self, config: NetworkFaultConfig) {
         let senders = (1..=3).map(|number| (number, sender(number))).collect();
-        self.plane.bring_about(&NetworkFaultConfig { senders, ..wanted }).await.unwrap();
+        self.faults.bring_about(&NetworkFaultConfig { senders, ..config }).await.unwrap();
         // The kernel sends frames of its own when a tap comes up; a guest's frames are recognized by their type.
         for number in 1..=3 {
             self.drain(number);
@@ -160,7 +160,7 @@ impl Lab {
         let number = self.sent.get();
         self.sent.set(number + 1);
         self.send(from, mac(to), number, 60);
-        let until = Instant::now() + ARRIVES;
+        let until = Instant::now() + LOSS_TIMEOUT;
         while let Some(left) = until.checked_duration_since(Instant::now()) {
             match self.receive(to, left) {
                 Some(arrival) if arrival.number == number => return true,
@@ -181,39 +181,39 @@ fn sender(number: u32) -> SourceAddresses {
     SourceAddresses { mac: mac(number), address }
 }
 
-fn plan(id: u64, impairment: Impairment) -> LinkStageConfig {
+fn stage(id: u64, impairment: Impairment) -> LinkStageConfig {
     LinkStageConfig { id, from: None, impairment, seed: 1 }
 }
 
 fn link(number: u32, impairment: Impairment) -> NetworkFaultConfig {
     NetworkFaultConfig {
-        links: BTreeMap::from([(number, vec![plan(1, impairment)])]),
+        links: BTreeMap::from([(number, vec![stage(1, impairment)])]),
         ..NetworkFaultConfig::default()
     }
 }
 
 #[test]
 fn cuts_hold_in_their_direction_at_once_and_heal() {
-    with_rights("cuts_hold_in_their_direction_at_once_and_heal", async |mut lab| {
+    with_lab("cuts_hold_in_their_direction_at_once_and_heal", async |mut lab| {
         for kernel in [None, Some(false)] {
-            lab.plane.kernel_cuts = kernel;
+            lab.faults.kernel_cuts = kernel;
             assert!(lab.passes(1, 2) && lab.passes(2, 1) && lab.passes(3, 1));
-            lab.want(NetworkFaultConfig {
+            lab.apply(NetworkFaultConfig {
                 cuts: BTreeSet::from([(1, 2)]),
                 ..NetworkFaultConfig::default()
             })
             .await;
             // A kernel that filters senders can cut, too, and needs no relay.
-            let by_kernel = kernel.is_none() && lab.plane.network.filters();
-            assert_eq!(lab.plane.kernel_cuts, Some(by_kernel));
-            assert_eq!(lab.plane.relays.is_empty(), by_kernel);
+            let by_kernel = kernel.is_none() && lab.faults.network.filters();
+            assert_eq!(lab.faults.kernel_cuts, Some(by_kernel));
+            assert_eq!(lab.faults.relays.is_empty(), by_kernel);
             assert!(lab.loses(1, 2));
             assert!(lab.passes(2, 1) && lab.passes(1, 3) && lab.passes(3, 2));
             // A broadcast reaches all guests but that one.
             lab.send(1, [0xff; 6], 9, 60);
-            assert!(lab.receive(3, PATIENCE).is_some());
+            assert!(lab.receive(3, ARRIVAL_TIMEOUT).is_some());
             assert!(lab.receive(2, Duration::from_millis(50)).is_none());
-            lab.want(NetworkFaultConfig {
+            lab.apply(NetworkFaultConfig {
                 isolated: BTreeSet::from([3]),
                 ..NetworkFaultConfig::default()
             })
@@ -221,37 +221,34 @@ fn cuts_hold_in_their_direction_at_once_and_heal() {
             assert!(lab.passes(1, 2) && lab.passes(2, 1), "{kernel:?}");
             assert!(lab.loses(1, 3) && lab.loses(2, 3), "{kernel:?}");
             assert!(lab.loses(3, 1) && lab.loses(3, 2), "{kernel:?}");
-            lab.want(NetworkFaultConfig::default()).await;
+            lab.apply(NetworkFaultConfig::default()).await;
             assert!(lab.passes(1, 2) && lab.passes(1, 3) && lab.passes(3, 2));
         }
-        assert_eq!(lab.plane.kernel_cuts, Some(false));
+        assert_eq!(lab.faults.kernel_cuts, Some(false));
     });
 }
 
 #[test]
 fn a_partition_loses_every_frame_also_of_members_with_slow_links() {
-    with_rights(
-        "a_partition_loses_every_frame_also_of_members_with_slow_links",
-        async |mut lab| {
-            let slow = Impairment { latency: Duration::from_millis(5), ..Impairment::default() };
-            let mut wanted = link(1, slow);
-            wanted.cuts = BTreeSet::from([(1, 2), (2, 1)]);
-            lab.want(wanted).await;
-            for number in 0..1000 {
-                lab.send(1, mac(2), number, 60);
-                lab.send(2, mac(1), number, 60);
-            }
-            assert!(lab.receive(2, Duration::from_millis(100)).is_none());
-            assert!(lab.receive(1, Duration::from_millis(100)).is_none());
-            assert!(lab.passes(1, 3) && lab.passes(3, 1));
-        },
-    );
+    with_lab("a_partition_loses_every_frame_also_of_members_with_slow_links", async |mut lab| {
+        let slow = Impairment { latency: Duration::from_millis(5), ..Impairment::default() };
+        let mut config = link(1, slow);
+        config.cuts = BTreeSet::from([(1, 2), (2, 1)]);
+        lab.apply(config).await;
+        for number in 0..1000 {
+            lab.send(1, mac(2), number, 60);
+            lab.send(2, mac(1), number, 60);
+        }
+        assert!(lab.receive(2, Duration::from_millis(100)).is_none());
+        assert!(lab.receive(1, Duration::from_millis(100)).is_none());
+        assert!(lab.passes(1, 3) && lab.passes(3, 1));
+    });
 }
 
 #[test]
 fn loss_is_as_asked() {
-    with_rights("loss_is_as_asked", async |mut lab| {
-        lab.want(link(2, Impairment { loss: 0.1, ..Impairment::default() })).await;
+    with_lab("loss_is_as_asked", async |mut lab| {
+        lab.apply(link(2, Impairment { loss: 0.1, ..Impairment::default() })).await;
         let mut arrived = 0;
         for number in 0..5000 {
             lab.send(1, mac(2), number, 60);
@@ -262,7 +259,7 @@ fn loss_is_as_asked() {
                 }
             }
         }
-        while lab.receive(2, ARRIVES).is_some() {
+        while lab.receive(2, LOSS_TIMEOUT).is_some() {
             arrived += 1;
         }
         let lost = 1.0 - f64::from(arrived) / 5000.0;
@@ -273,15 +270,15 @@ fn loss_is_as_asked() {
 
 #[test]
 fn latency_is_as_asked_each_way() {
-    with_rights("latency_is_as_asked_each_way", async |mut lab| {
+    with_lab("latency_is_as_asked_each_way", async |mut lab| {
         let late = Duration::from_millis(50);
-        lab.want(link(2, Impairment { latency: late, ..Impairment::default() })).await;
+        lab.apply(link(2, Impairment { latency: late, ..Impairment::default() })).await;
         for (from, to) in [(1, 2), (2, 1)] {
             let mut took = Vec::new();
             for number in 0..20 {
                 let sent = Instant::now();
                 lab.send(from, mac(to), number, 60);
-                let arrival = lab.receive(to, PATIENCE).unwrap();
+                let arrival = lab.receive(to, ARRIVAL_TIMEOUT).unwrap();
                 assert_eq!(arrival.number, number);
                 took.push(arrival.at - sent);
             }
@@ -295,7 +292,7 @@ fn latency_is_as_asked_each_way() {
         let is_quick = |number| {
             let sent = Instant::now();
             lab.send(1, mac(3), number, 60);
-            lab.receive(3, PATIENCE).unwrap().at - sent < late
+            lab.receive(3, ARRIVAL_TIMEOUT).unwrap().at - sent < late
         };
         assert!((0..TRIES).any(is_quick));
     });
@@ -303,9 +300,9 @@ fn latency_is_as_asked_each_way() {
 
 #[test]
 fn bandwidth_is_as_asked() {
-    with_rights("bandwidth_is_as_asked", async |mut lab| {
+    with_lab("bandwidth_is_as_asked", async |mut lab| {
         let bits_per_s = 10_000_000;
-        lab.want(link(
+        lab.apply(link(
             2,
             Impairment { bandwidth_kbit_per_s: Some(bits_per_s / 1000), ..Impairment::default() },
         ))
@@ -318,7 +315,7 @@ fn bandwidth_is_as_asked() {
                 lab.send(1, mac(2), sent, 1500);
                 sent += 1;
             }
-            let arrival = lab.receive(2, PATIENCE).unwrap();
+            let arrival = lab.receive(2, ARRIVAL_TIMEOUT).unwrap();
             arrived += 1;
             last = arrival.at;
         }
@@ -331,43 +328,43 @@ fn bandwidth_is_as_asked() {
 
 #[test]
 fn a_pairs_link_leaves_others_alone_and_counts_broadcasts() {
-    with_rights("a_pairs_link_leaves_others_alone_and_counts_broadcasts", async |mut lab| {
+    with_lab("a_pairs_link_leaves_others_alone_and_counts_broadcasts", async |mut lab| {
         let lost = Impairment { loss: 1.0, ..Impairment::default() };
-        let from = |number| vec![LinkStageConfig { from: Some(mac(number)), ..plan(1, lost) }];
+        let from = |number| vec![LinkStageConfig { from: Some(mac(number)), ..stage(1, lost) }];
         let links = BTreeMap::from([(1, from(2)), (2, from(1))]);
-        lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
+        lab.apply(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
         assert!(lab.loses(1, 2) && lab.loses(2, 1));
         assert!(lab.passes(1, 3) && lab.passes(3, 1) && lab.passes(2, 3) && lab.passes(3, 2));
         lab.send(1, [0xff; 6], 9, 60);
-        assert!(lab.receive(3, PATIENCE).is_some());
+        assert!(lab.receive(3, ARRIVAL_TIMEOUT).is_some());
         assert!(lab.receive(2, Duration::from_millis(50)).is_none());
     });
 }
 
 #[test]
 fn what_is_under_way_arrives_when_a_fault_ends() {
-    with_rights("what_is_under_way_arrives_when_a_fault_ends", async |mut lab| {
+    with_lab("what_is_under_way_arrives_when_a_fault_ends", async |mut lab| {
         let late = Duration::from_hours(1);
-        lab.want(link(2, Impairment { latency: late, ..Impairment::default() })).await;
+        lab.apply(link(2, Impairment { latency: late, ..Impairment::default() })).await;
         for number in 0..10 {
             lab.send(1, mac(2), number, 60);
         }
         assert!(lab.receive(2, Duration::from_millis(50)).is_none());
-        lab.plane.bring_about(&NetworkFaultConfig::default()).await.unwrap();
+        lab.faults.bring_about(&NetworkFaultConfig::default()).await.unwrap();
         for number in 0..10 {
-            assert_eq!(lab.receive(2, PATIENCE).unwrap().number, number);
+            assert_eq!(lab.receive(2, ARRIVAL_TIMEOUT).unwrap().number, number);
         }
         assert!(lab.passes(1, 2) && lab.passes(2, 1));
         // A second fault uses the same interface names again.
-        lab.want(link(2, Impairment { loss: 1.0, ..Impairment::default() })).await;
+        lab.apply(link(2, Impairment { loss: 1.0, ..Impairment::default() })).await;
         assert!(lab.loses(1, 2));
     });
 }
 
 #[test]
 fn a_capture_has_every_frame_once() {
-    with_rights("a_capture_has_every_frame_once", async |mut lab| {
-        lab.want(NetworkFaultConfig::default()).await;
+    with_lab("a_capture_has_every_frame_once", async |mut lab| {
+        lab.apply(NetworkFaultConfig::default()).await;
         // This lets the bridge learn the port of guest 2.
         assert!(lab.passes(2, 1));
         let captures = [None, Some(2), Some(3)];
@@ -375,7 +372,7 @@ fn a_capture_has_every_frame_once() {
         for tap in captures {
             let file = tempfile::NamedTempFile::new().unwrap();
             let socket = lab
-                .plane
+                .faults
                 .network
                 .packets(tap.map_or(CapturePoint::Network(0), CapturePoint::Port))
                 .await
@@ -415,9 +412,9 @@ fn a_capture_has_every_frame_once() {
 
 #[test]
 fn a_flood_fills_no_disk_by_a_capture() {
-    with_rights("a_flood_fills_no_disk_by_a_capture", async |lab| {
+    with_lab("a_flood_fills_no_disk_by_a_capture", async |lab| {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let socket = lab.plane.network.packets(CapturePoint::Port(1)).await.unwrap();
+        let socket = lab.faults.network.packets(CapturePoint::Port(1)).await.unwrap();
         let capture =
             FrameCapture::start(socket, "lab", file.reopen().unwrap().into(), 2000).unwrap();
         for number in 0..100 {
@@ -434,10 +431,10 @@ fn a_flood_fills_no_disk_by_a_capture() {
 #[test]
 #[ignore = "a measurement, for a quiet host"]
 fn throughput() {
-    with_rights("throughput", async |mut lab| {
+    with_lab("throughput", async |mut lab| {
         for relayed in [false, true] {
             let late = Impairment { latency: Duration::from_micros(1), ..Impairment::default() };
-            lab.want(if relayed { link(2, late) } else { NetworkFaultConfig::default() }).await;
+            lab.apply(if relayed { link(2, late) } else { NetworkFaultConfig::default() }).await;
             let began = Instant::now();
             let mut arrived = 0u32;
             while began.elapsed() < Duration::from_secs(3) {
@@ -456,8 +453,8 @@ fn throughput() {
 
 #[test]
 fn a_large_segment_counts_as_the_frames_it_is() {
-    with_rights("a_large_segment_counts_as_the_frames_it_is", async |mut lab| {
-        lab.want(link(2, Impairment::default())).await;
+    with_lab("a_large_segment_counts_as_the_frames_it_is", async |mut lab| {
+        lab.apply(link(2, Impairment::default())).await;
         // 20,000 bytes of TCP in one write, as from a guest with segmentation offload.
         let payload = 20_000;
         let mut frame = segment(payload);
@@ -471,7 +468,7 @@ fn a_large_segment_counts_as_the_frames_it_is() {
         header[8..10].copy_from_slice(&16u16.to_le_bytes());
         assert_eq!(rustix::io::write(lab.tap(1), &frame), Ok(frame.len()));
         let mut lengths = Vec::new();
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + ARRIVAL_TIMEOUT;
         while lengths.len() < payload.div_ceil(1448) && Instant::now() < until {
             let mut bytes = vec![0; 70_000];
             match rustix::io::read(lab.tap(2), &mut bytes) {

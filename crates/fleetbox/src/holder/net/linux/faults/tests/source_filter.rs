@@ -168,10 +168,11 @@ fn a_guest_sends_as_itself_alone() {
         let mut lab = Lab::new(network, &[]).await;
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
         // Frames pass directly over the bridge, then through relays at both ends.
-        for links in
-            [BTreeMap::new(), BTreeMap::from([(1, vec![plan(1, late)]), (2, vec![plan(2, late)])])]
-        {
-            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
+        for links in [
+            BTreeMap::new(),
+            BTreeMap::from([(1, vec![stage(1, late)]), (2, vec![stage(2, late)])]),
+        ] {
+            lab.apply(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             let (good, bad) = frames();
             for frame in good {
                 assert!(lab.arrives(&frame), "{frame:02x?}");
@@ -192,8 +193,8 @@ fn an_open_port_takes_any_sender_but_the_host() {
     in_network("senders::an_open_port_takes_any_sender_but_the_host", async |network, _gateway| {
         let mut lab = Lab::new(network, &[1]).await;
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
-        for links in [BTreeMap::new(), BTreeMap::from([(1, vec![plan(1, late)])])] {
-            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
+        for links in [BTreeMap::new(), BTreeMap::from([(1, vec![stage(1, late)])])] {
+            lab.apply(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             let (good, bad) = frames();
             for frame in good.iter().chain(&bad) {
                 assert!(lab.arrives(frame), "{frame:02x?}");
@@ -211,8 +212,8 @@ fn a_relay_checks_senders_where_the_kernel_cannot() {
         async |mut network, _gateway| {
             network.without_filter().await;
             let mut lab = Lab::new(network, &[]).await;
-            lab.plane.kernel_cuts = Some(false);
-            assert_eq!(lab.plane.relays.len(), 3);
+            lab.faults.kernel_cuts = Some(false);
+            assert_eq!(lab.faults.relays.len(), 3);
             let (good, bad) = frames();
             for frame in good {
                 assert!(lab.arrives(&frame), "{frame:02x?}");
@@ -221,7 +222,7 @@ fn a_relay_checks_senders_where_the_kernel_cannot() {
                 assert!(!lab.arrives(&frame), "{frame:02x?}");
             }
             // Cuts by MAC hold, as no member can send with the MAC of another.
-            lab.want(NetworkFaultConfig {
+            lab.apply(NetworkFaultConfig {
                 cuts: BTreeSet::from([(1, 2)]),
                 ..NetworkFaultConfig::default()
             })
@@ -230,7 +231,7 @@ fn a_relay_checks_senders_where_the_kernel_cannot() {
             assert!(lab.passes(2, 1));
             assert!(lab.passes(3, 2));
             lab.send_raw(1, &ethernet(mac(2), STRANGER, [0x88, 0xb5], &[0, 0, 0, 7]));
-            assert!(lab.receive(2, ARRIVES).is_none());
+            assert!(lab.receive(2, LOSS_TIMEOUT).is_none());
         },
     );
 }
@@ -263,13 +264,13 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
         let known = arp(1, mac(2), sender(2).address, address::HOST);
         lab.send_raw(2, &ethernet(ALL, mac(2), [8, 6], &known));
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
-        let everywhere = || BTreeMap::from([(1, vec![plan(1, late)]), (2, vec![plan(2, late)])]);
+        let everywhere = || BTreeMap::from([(1, vec![stage(1, late)]), (2, vec![stage(2, late)])]);
         for links in [BTreeMap::new(), everywhere()] {
             for (cuts, isolated) in [
                 (BTreeSet::from([(1, 2)]), BTreeSet::new()),
                 (BTreeSet::new(), BTreeSet::from([1])),
             ] {
-                lab.want(NetworkFaultConfig {
+                lab.apply(NetworkFaultConfig {
                     cuts,
                     isolated,
                     links: links.clone(),
@@ -292,9 +293,9 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
                     let ours = frame[12..18] == [0x88, 0xb5, 0, 0, 0, 7];
                     (ours || frame.windows(6).any(|part| part == b"around")).then_some(())
                 };
-                assert!(lab.receive_raw(2, ARRIVES, any).is_none());
+                assert!(lab.receive_raw(2, LOSS_TIMEOUT, any).is_none());
             }
-            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
+            lab.apply(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             assert!(lab.passes(1, 2));
         }
     });
@@ -306,8 +307,8 @@ fn a_request_for_the_host_carries_nothing_to_others() {
     in_network(name, async |network, _gateway| {
         let mut lab = Lab::new(network, &[]).await;
         // A relay isolates if the kernel cannot.
-        lab.plane.kernel_cuts = Some(false);
-        lab.want(NetworkFaultConfig {
+        lab.faults.kernel_cuts = Some(false);
+        lab.apply(NetworkFaultConfig {
             isolated: BTreeSet::from([1]),
             ..NetworkFaultConfig::default()
         })
@@ -319,42 +320,42 @@ fn a_request_for_the_host_carries_nothing_to_others() {
         }
         let smuggled =
             |frame: &[u8]| frame.windows(8).any(|part| part == b"smuggled").then_some(());
-        assert!(lab.receive_raw(2, ARRIVES, smuggled).is_none());
+        assert!(lab.receive_raw(2, LOSS_TIMEOUT, smuggled).is_none());
         let answer = |frame: &[u8]| {
             (frame[12..14] == [8, 6] && frame[28..32] == address::HOST.octets()).then_some(())
         };
-        assert!(lab.receive_raw(1, PATIENCE, answer).is_some());
+        assert!(lab.receive_raw(1, ARRIVAL_TIMEOUT, answer).is_some());
     });
 }
 
 /// The gateway, and what it asks.
-struct Door {
+struct GatewayProbe {
     _switch: Switch,
-    asks: Receiver<GatewayRequest>,
+    requests: Receiver<GatewayRequest>,
 }
 
-impl Door {
+impl GatewayProbe {
     async fn new(gateway: OwnedFd) -> Self {
-        let (switch, asks) = Switch::start(Some(gateway)).unwrap();
+        let (switch, requests) = Switch::start(Some(gateway)).unwrap();
         for number in 1..=3 {
             let SourceAddresses { mac, address } = sender(number);
             let port = Port { tap: number, mac, address, open: false };
             switch.change_port(PortChange::Add, port).await.unwrap();
         }
-        Self { _switch: switch, asks }
+        Self { _switch: switch, requests }
     }
 
     /// What the gateway asks after guest 1 has sent that frame, which must reach it.
-    async fn asked(&mut self, lab: &Lab, frame: &[u8]) -> GatewayRequest {
+    async fn request_for(&mut self, lab: &Lab, frame: &[u8]) -> GatewayRequest {
         lab.send_raw(1, frame);
-        let asked = tokio::time::timeout(PATIENCE, self.asks.recv()).await;
-        asked.ok().flatten().expect("a question")
+        let received = tokio::time::timeout(ARRIVAL_TIMEOUT, self.requests.recv()).await;
+        received.ok().flatten().expect("a question")
     }
 
     /// Whether the gateway asks nothing after guest 1 has sent that frame.
     async fn ignores(&mut self, lab: &Lab, frame: &[u8]) -> bool {
         lab.send_raw(1, frame);
-        tokio::time::timeout(ARRIVES, self.asks.recv()).await.is_err()
+        tokio::time::timeout(LOSS_TIMEOUT, self.requests.recv()).await.is_err()
     }
 }
 
@@ -364,23 +365,23 @@ fn the_gateway_knows_a_member_by_its_port_whatever_it_says_it_is() {
     in_network(name, async |network, gateway| {
         const SYN: u8 = 2;
         let mut lab = Lab::new(network, &[1]).await;
-        let mut door = Door::new(gateway).await;
+        let mut probe = GatewayProbe::new(gateway).await;
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
         let mut port = 4000;
-        for links in [BTreeMap::new(), BTreeMap::from([(1, vec![plan(1, late)])])] {
-            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
+        for links in [BTreeMap::new(), BTreeMap::from([(1, vec![stage(1, late)])])] {
+            lab.apply(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             let others = [sender(3).address, Ipv4Addr::new(10, 213, 77, 200), GATEWAY];
             for address in [sender(1).address].iter().chain(&others) {
                 port += 1;
                 let query = udp((*address, port), (GATEWAY, 53), b"?");
                 let query = ethernet(GATEWAY_MAC, STRANGER, [8, 0], &query);
-                let ask = door.asked(&lab, &query).await;
+                let ask = probe.request_for(&lab, &query).await;
                 assert!(matches!(ask.wanted, GatewayRequestKind::Dns(_)));
                 assert_eq!(ask.member, sender(1).address, "{address}");
                 let world = (Ipv4Addr::new(9, 9, 9, 9), 443);
                 let opens = tcp((*address, port), world, [7, 0], SYN);
                 let opens = ethernet(GATEWAY_MAC, mac(1), [8, 0], &opens);
-                let ask = door.asked(&lab, &opens).await;
+                let ask = probe.request_for(&lab, &opens).await;
                 assert_eq!(ask.member, sender(1).address, "{address}");
                 assert_eq!(ask.asker.flow.other, SocketAddr::from(world));
             }
@@ -393,29 +394,29 @@ fn no_frame_reaches_the_gateway_past_the_rules_of_the_bridge() {
     let name = "senders::no_frame_reaches_the_gateway_past_the_rules_of_the_bridge";
     in_network(name, async |network, gateway| {
         let mut lab = Lab::new(network, &[]).await;
-        let mut door = Door::new(gateway).await;
+        let mut probe = GatewayProbe::new(gateway).await;
         let query = |source, port| udp((source, port), (GATEWAY, 53), b"?");
         let to = |mac, packet: &[u8]| ethernet(mac, sender(1).mac, [8, 0], packet);
-        let own = door.asked(&lab, &to(GATEWAY_MAC, &query(sender(1).address, 4001))).await;
+        let own = probe.request_for(&lab, &to(GATEWAY_MAC, &query(sender(1).address, 4001))).await;
         assert_eq!(own.member, sender(1).address);
         // Frames for a reserved multicast address are passed to the port itself (IEEE 802.1D).
         let reserved = [0x01, 0x80, 0xc2, 0, 0, 0x0e];
         let foreign = query(sender(3).address, 4002);
         for mac in [reserved, GATEWAY_MAC, ALL] {
-            assert!(door.ignores(&lab, &to(mac, &foreign)).await, "{mac:02x?}");
+            assert!(probe.ignores(&lab, &to(mac, &foreign)).await, "{mac:02x?}");
         }
         // The kernel alone writes the address that names a member.
         let third = to(address::door(sender(3).address), &query(sender(1).address, 4003));
-        assert!(door.ignores(&lab, &third).await);
+        assert!(probe.ignores(&lab, &third).await);
         // With a relay there is a second bridge, which has the MAC of one of its ports.
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
-        lab.want(link(1, late)).await;
+        lab.apply(link(1, late)).await;
         let mut macs = vec![reserved];
         for name in ["fbtap1", "fbmid1", "fbin1", "fbout1"] {
-            macs.push(lab.plane.network.mac_of(name).await.unwrap());
+            macs.push(lab.faults.network.mac_of(name).await.unwrap());
         }
         for mac in macs {
-            assert!(door.ignores(&lab, &to(mac, &foreign)).await, "{mac:02x?}");
+            assert!(probe.ignores(&lab, &to(mac, &foreign)).await, "{mac:02x?}");
         }
     });
 }
