@@ -11,10 +11,10 @@ use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
 
 /// An incoming flow has a socket on each side. An outgoing one has one, and the other is for the twin of its budget. A query has one to the name server, and over TCP one to the guest.
-const DESCRIPTORS_EACH: usize = 2;
+const DESCRIPTORS_PER_SHARE: usize = 2;
 /// No test needs more flows than this, and their buffers take memory.
 const FLOWS_MAX: usize = 32_768;
-const FLOWS_EACH_MAX: usize = 8_192;
+const FLOWS_PER_MEMBER_MAX: usize = 8_192;
 const QUERIES_MAX: usize = 256;
 
 /// How many connections or queries may be served at once. Clones count together.
@@ -23,21 +23,21 @@ pub(crate) struct Budget(Arc<BudgetInner>);
 
 #[derive(Debug)]
 struct BudgetInner {
-    all: usize,
-    each: usize,
-    taken: Mutex<Taken>,
+    total_max: usize,
+    per_member_max: usize,
+    usage: Mutex<BudgetUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    all: usize,
-    by: HashMap<Ipv4Addr, usize>,
+struct BudgetUsage {
+    total: usize,
+    by_member: HashMap<Ipv4Addr, usize>,
 }
 
 /// Counts one connection or query until it is dropped.
 #[derive(Debug)]
 pub(crate) struct BudgetShare {
-    of: Arc<BudgetInner>,
+    budget: Arc<BudgetInner>,
     member: Ipv4Addr,
 }
 
@@ -57,9 +57,9 @@ impl Budgets {
     /// incoming flows, one for queries, and three for the holder itself.
     pub(crate) fn of(descriptors: u64) -> Self {
         let descriptors = usize::try_from(descriptors).unwrap_or(usize::MAX);
-        let flows = (descriptors / 4 / DESCRIPTORS_EACH).clamp(1, FLOWS_MAX);
-        let queries = (descriptors / 8 / DESCRIPTORS_EACH).clamp(1, QUERIES_MAX);
-        let flows = || Budget::new(flows, (flows / 2).clamp(1, FLOWS_EACH_MAX));
+        let flows = (descriptors / 4 / DESCRIPTORS_PER_SHARE).clamp(1, FLOWS_MAX);
+        let queries = (descriptors / 8 / DESCRIPTORS_PER_SHARE).clamp(1, QUERIES_MAX);
+        let flows = || Budget::new(flows, (flows / 2).clamp(1, FLOWS_PER_MEMBER_MAX));
         Self {
             outgoing: flows(),
             incoming: flows(),
@@ -69,13 +69,13 @@ impl Budgets {
 }
 
 impl Budget {
-    fn new(all: usize, each: usize) -> Self {
-        Self(Arc::new(BudgetInner { all, each, taken: Mutex::default() }))
+    fn new(total_max: usize, per_member_max: usize) -> Self {
+        Self(Arc::new(BudgetInner { total_max, per_member_max, usage: Mutex::default() }))
     }
 
     /// A budget with the same limits that counts on its own.
-    pub(crate) fn twin(&self) -> Self {
-        Self::new(self.0.all, self.0.each)
+    pub(crate) fn with_same_limits(&self) -> Self {
+        Self::new(self.0.total_max, self.0.per_member_max)
     }
 
     /// Accepts the next connection, which counts for the member `to`, or else for the member that it comes from. A
@@ -108,25 +108,25 @@ impl Budget {
 
     /// Takes a share for the member; `None` if the member or all members together have reached their limit.
     pub(crate) fn take(&self, member: Ipv4Addr) -> Option<BudgetShare> {
-        let mut taken = unpoisoned(&self.0.taken);
-        let own = taken.by.get(&member).copied().unwrap_or_default();
-        if taken.all >= self.0.all || own >= self.0.each {
+        let mut usage = unpoisoned(&self.0.usage);
+        let member_count = usage.by_member.get(&member).copied().unwrap_or_default();
+        if usage.total >= self.0.total_max || member_count >= self.0.per_member_max {
             return None;
         }
-        taken.all += 1;
-        taken.by.insert(member, own + 1);
-        Some(BudgetShare { of: self.0.clone(), member })
+        usage.total += 1;
+        usage.by_member.insert(member, member_count + 1);
+        Some(BudgetShare { budget: self.0.clone(), member })
     }
 }
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        let mut taken = unpoisoned(&self.of.taken);
-        taken.all -= 1;
-        if let Some(own) = taken.by.get_mut(&self.member) {
-            *own -= 1;
-            if *own == 0 {
-                taken.by.remove(&self.member);
+        let mut usage = unpoisoned(&self.budget.usage);
+        usage.total -= 1;
+        if let Some(member_count) = usage.by_member.get_mut(&self.member) {
+            *member_count -= 1;
+            if *member_count == 0 {
+                usage.by_member.remove(&self.member);
             }
         }
     }
@@ -150,7 +150,7 @@ mod tests {
         drop(others);
         assert!(budget.take(ONE).is_some());
         drop(ones);
-        assert!(budget.0.taken.lock().unwrap().by.is_empty());
+        assert!(budget.0.usage.lock().unwrap().by_member.is_empty());
     }
 
     #[test]
@@ -158,10 +158,10 @@ mod tests {
         for limit in [16, 256, 1024, 4096, 20_000, 1 << 20, u64::MAX] {
             let budgets = Budgets::of(limit);
             let most = [&budgets.outgoing, &budgets.incoming, &budgets.queries]
-                .map(|budget| (DESCRIPTORS_EACH * budget.0.all) as u64);
+                .map(|budget| (DESCRIPTORS_PER_SHARE * budget.0.total_max) as u64);
             let most: u64 = most.iter().sum();
             assert!(most <= limit / 8 * 5 + 4, "{most} of {limit}");
         }
-        assert_eq!(Budgets::of(1024).outgoing.0.each, 64);
+        assert_eq!(Budgets::of(1024).outgoing.0.per_member_max, 64);
     }
 }

@@ -20,7 +20,7 @@ use crate::sys::fd::ReceivedFrame;
 /// A pipe has no limit, because its reader decides what it keeps.
 pub(crate) const CAPTURE_BYTES_MAX: u64 = 1 << 30;
 /// How much is written at once.
-const WRITE_BYTES: usize = 1024 * 1024;
+const BATCH_BYTES: usize = 1024 * 1024;
 
 /// The number of frames in a capture, and of frames that were lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl FrameSource for MirrorSocket {
 pub(crate) struct FrameCapture {
     stop: Arc<ThreadWaker>,
     thread: Option<JoinHandle<()>>,
-    ended: oneshot::Receiver<io::Result<CaptureTotals>>,
+    result: oneshot::Receiver<io::Result<CaptureTotals>>,
 }
 
 impl FrameCapture {
@@ -83,23 +83,23 @@ impl FrameCapture {
         bytes_max: u64,
     ) -> io::Result<Self> {
         let mut file = std::fs::File::from(file);
-        let room = if file.metadata()?.is_file() { bytes_max } else { u64::MAX };
+        let bytes_left = if file.metadata()?.is_file() { bytes_max } else { u64::MAX };
         let header = pcapng::header(interface);
         file.write_all(&header)?;
-        let room = room.saturating_sub(header.len() as u64);
+        let bytes_left = bytes_left.saturating_sub(header.len() as u64);
         let stop = Arc::new(ThreadWaker::new()?);
-        let (end, ended) = oneshot::channel();
+        let (result_sender, result) = oneshot::channel();
         let wake = stop.clone();
         let thread = thread::Builder::new().name("capture".into()).spawn(move || {
             // The receiver may be dropped.
-            drop(end.send(run(&*source, &wake, file, room)));
+            drop(result_sender.send(run(&*source, &wake, file, bytes_left)));
         })?;
-        Ok(Self { stop, thread: Some(thread), ended })
+        Ok(Self { stop, thread: Some(thread), result })
     }
 
     /// Waits until the capture fails, for example because the disk is full.
     pub(crate) async fn failed(&mut self) -> io::Error {
-        match (&mut self.ended).await {
+        match (&mut self.result).await {
             Ok(Err(e)) => e,
             Ok(Ok(_)) | Err(_) => io::Error::other("the capture has stopped"),
         }
@@ -108,8 +108,8 @@ impl FrameCapture {
     /// Writes the frames that have passed until now, and ends the capture.
     pub(crate) async fn stop(mut self) -> io::Result<CaptureTotals> {
         self.stop.wake();
-        let ended = (&mut self.ended).await;
-        ended.map_err(|_| io::Error::other("the capture thread died"))?
+        let result = (&mut self.result).await;
+        result.map_err(|_| io::Error::other("the capture thread died"))?
     }
 }
 
@@ -127,70 +127,70 @@ fn run(
     source: &dyn FrameSource,
     stop: &ThreadWaker,
     mut file: std::fs::File,
-    mut room: u64,
+    mut bytes_left: u64,
 ) -> io::Result<CaptureTotals> {
-    let mut captured = CaptureTotals::default();
+    let mut totals = CaptureTotals::default();
     let mut frame = vec![0; FRAME_BYTES_MAX];
     let mut records = Vec::new();
-    let mut has_ended = false;
+    let mut source_closed = false;
     loop {
         let socket = source.socket();
         let mut fds = [PollFd::new(&socket, PollFlags::IN), PollFd::new(stop, PollFlags::IN)];
         // A socket without a sender is always ready.
-        match poll(&mut fds[usize::from(has_ended)..], None) {
+        match poll(&mut fds[usize::from(source_closed)..], None) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
         let stopping = !fds[1].revents().is_empty();
-        let mut more = !has_ended;
-        while more {
-            let mut read = 0;
-            while read < WRITE_BYTES {
+        let mut may_have_more = !source_closed;
+        while may_have_more {
+            let mut batch_bytes = 0;
+            while batch_bytes < BATCH_BYTES {
                 match source.receive(&mut frame) {
                     Ok(received) => {
-                        let record = pcapng::block_bytes(received.bytes);
-                        read += record;
-                        if let Some(left) = room.checked_sub(record as u64) {
-                            room = left;
-                            captured.frames += 1;
+                        let record_bytes = pcapng::block_bytes(received.bytes);
+                        batch_bytes += record_bytes;
+                        if let Some(left) = bytes_left.checked_sub(record_bytes as u64) {
+                            bytes_left = left;
+                            totals.frames += 1;
                             pcapng::push_frame(&mut records, &frame[..received.bytes], received);
                         } else {
                             // A shorter frame that comes later is lost, too, so that the file has no gap.
-                            room = 0;
-                            captured.lost += 1;
+                            bytes_left = 0;
+                            totals.lost += 1;
                         }
                     }
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                        more = false;
+                        may_have_more = false;
                         break;
                     }
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                     // The VM has ended, and its tap is gone.
                     Err(e) if e.kind() == io::ErrorKind::NetworkDown => {
-                        more = false;
+                        may_have_more = false;
                         break;
                     }
                     Err(e) if e.kind() == io::ErrorKind::ConnectionReset => {
-                        (more, has_ended) = (false, true);
+                        (may_have_more, source_closed) = (false, true);
                         break;
                     }
                     Err(e) => return Err(e),
                 }
             }
-            write_whole(&mut file, &records)?;
+            write_or_roll_back(&mut file, &records)?;
             records.clear();
             // A flood of frames must not keep the capture from ending.
-            more &= !stopping;
+            may_have_more &= !stopping;
         }
         if stopping {
-            captured.lost += source.lost()?;
-            return Ok(captured);
+            totals.lost += source.lost()?;
+            return Ok(totals);
         }
     }
 }
 
 /// Writes all records. If the file takes only a part of them, it is truncated to the records it had before.
-fn write_whole(file: &mut std::fs::File, records: &[u8]) -> io::Result<()> {
+fn write_or_roll_back(file: &mut std::fs::File, records: &[u8]) -> io::Result<()> {
     if records.is_empty() {
         return Ok(());
     }

@@ -16,10 +16,10 @@ use crate::model::address;
 use crate::model::policy::RuleSet;
 
 /// How long a connection from a guest to a destination outside may take.
-const EGRESS_DIAL: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a direct connection to the outside may take on a host that also has a proxy.
-const EGRESS_DIRECT: Duration = Duration::from_secs(4);
-const PROBES: u32 = 10;
+const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const KEEPALIVE_PROBES: u32 = 10;
 
 /// The rules and limits that guests are served by.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub(crate) struct EgressProxy {
 impl EgressProxy {
     /// Waits until the policy refuses a connection. The names that allowed it count as long as it lasts, even after their
     /// records have expired.
-    pub(super) async fn refused(
+    pub(super) async fn wait_until_refused(
         &self,
         member: Ipv4Addr,
         destination: SocketAddr,
@@ -48,7 +48,7 @@ impl EgressProxy {
 
     /// The names that resolve to the destination for the member. They are looked up if the policy would otherwise
     /// refuse the connection.
-    pub(super) async fn names(
+    pub(super) async fn destination_names(
         &self,
         member: Ipv4Addr,
         destination: SocketAddr,
@@ -59,17 +59,17 @@ impl EgressProxy {
         if rules.borrow().allow(member, destination, &names) {
             return names;
         }
-        self.resolver.find_out(member, address, destination.port()).await;
+        self.resolver.resolve_policy_names(member, address, destination.port()).await;
         known.names(member, address)
     }
 
     /// Connects to the destination within a time limit.
-    pub(super) async fn reach(&self, destination: SocketAddr) -> io::Result<TcpStream> {
-        let world = tokio::time::timeout(EGRESS_DIAL, self.dial(destination))
+    pub(super) async fn connect(&self, destination: SocketAddr) -> io::Result<TcpStream> {
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.dial(destination))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-        keep_alive(&world)?;
-        Ok(world)
+        set_stream_options(&stream)?;
+        Ok(stream)
     }
 
     /// Connects to the destination, through the host's proxy if there is no direct way. The gateway stands for the
@@ -92,10 +92,10 @@ impl EgressProxy {
             // Brackets tell the address from the port after it.
             IpAddr::V6(address) => format!("[{address}]"),
         };
-        let direct = tokio::time::timeout(EGRESS_DIRECT, TcpStream::connect(destination));
+        let direct = tokio::time::timeout(DIRECT_CONNECT_TIMEOUT, TcpStream::connect(destination));
         let direct = direct.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match direct {
-            Ok(world) => Ok(world),
+            Ok(stream) => Ok(stream),
             Err(e) => proxy.connect(&host, port).await.map_err(|why| {
                 log::debug!("no way to {destination} through the host's proxy: {why}");
                 e
@@ -110,12 +110,12 @@ pub(super) fn refusal() -> io::Error {
 }
 
 /// Makes the end of a connection known, also if its peer has vanished.
-fn keep_alive(end: &TcpStream) -> io::Result<()> {
-    end.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(end, true)?;
-    sockopt::set_tcp_keepidle(end, timeouts::EGRESS_PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(end, timeouts::EGRESS_PROBE_EACH)?;
-    sockopt::set_tcp_keepcnt(end, PROBES)?;
+fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, timeouts::EGRESS_PROBE_AFTER)?;
+    sockopt::set_tcp_keepintvl(stream, timeouts::EGRESS_PROBE_EACH)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
     Ok(())
 }
 
@@ -140,7 +140,7 @@ mod tests {
     #[tokio::test]
     async fn a_name_of_the_hosts_proxy_is_dialled_by_name_and_the_rest_directly() {
         let host_proxy = host_proxy::tests::proxy("200 OK").await;
-        let name = host_proxy.stand_in("deb.example.org", true).unwrap();
+        let name = host_proxy.placeholder("deb.example.org", true).unwrap();
         let (_rules, rules) = tokio::sync::watch::channel(RuleSet::default());
         let budgets = Budgets::of(1024);
         let (known, budget) = (ResolvedNames::default(), budgets.queries);

@@ -26,31 +26,33 @@ use crate::sys::system::sockets::report_errors;
 pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
     let GatewayRequests { mut asks, answers } = requests;
     // Flows of datagrams stay long after their last use, and must not take the place of connections.
-    let of_datagrams = EgressProxy { budget: proxy.budget.twin(), ..proxy.clone() };
-    while let Some(ask) = asks.recv().await {
-        let is_stream = matches!(ask.wanted, GatewayRequestKind::Stream);
-        let served = AskServer {
+    let datagram_proxy = EgressProxy { budget: proxy.budget.with_same_limits(), ..proxy.clone() };
+    while let Some(request) = asks.recv().await {
+        let is_stream = matches!(request.wanted, GatewayRequestKind::Stream);
+        let handler = GatewayRequestHandler {
             answers: answers.clone(),
-            proxy: if is_stream { &proxy } else { &of_datagrams }.clone(),
-            ask: ask.asker,
-            member: ask.member,
+            proxy: if is_stream { &proxy } else { &datagram_proxy }.clone(),
+            reply_to: request.asker,
+            member: request.member,
         };
         task::spawn(async move {
-            match ask.wanted {
-                GatewayRequestKind::Dns(query) => served.names(&query).await,
-                GatewayRequestKind::Stream if is_name_server(ask.asker.flow.other) => {
-                    served.names_by_stream().await;
+            match request.wanted {
+                GatewayRequestKind::Dns(query) => handler.serve_dns_query(&query).await,
+                GatewayRequestKind::Stream if is_name_server(request.asker.flow.other) => {
+                    handler.serve_dns_stream().await;
                 }
                 GatewayRequestKind::Stream => {
-                    let proxy = served.proxy.clone();
-                    let reach = async |to| proxy.reach(to).await.and_then(TcpStream::into_std);
-                    served.socket(reach, GatewayAnswerKind::Stream).await;
+                    let proxy = handler.proxy.clone();
+                    let connect = async |to| proxy.connect(to).await.and_then(TcpStream::into_std);
+                    handler.open_socket(connect, GatewayAnswerKind::Stream).await;
                 }
                 GatewayRequestKind::Datagrams => {
-                    served.socket(datagrams, GatewayAnswerKind::Datagrams).await
+                    handler.open_socket(udp_socket, GatewayAnswerKind::Datagrams).await
                 }
                 GatewayRequestKind::Echo => {
-                    served.socket(async |to| echoes(to), GatewayAnswerKind::Datagrams).await;
+                    handler
+                        .open_socket(async |to| ping_socket(to), GatewayAnswerKind::Datagrams)
+                        .await;
                 }
             }
         });
@@ -58,81 +60,81 @@ pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
 }
 
 /// Serves one question.
-struct AskServer {
+struct GatewayRequestHandler {
     answers: AnswerSender,
     proxy: EgressProxy,
-    ask: ReplyAddress,
+    reply_to: ReplyAddress,
     member: Ipv4Addr,
 }
 
-impl AskServer {
-    fn tell(&self, given: GatewayAnswerKind) {
-        self.answers.give(GatewayAnswer { asker: self.ask, given });
+impl GatewayRequestHandler {
+    fn reply(&self, given: GatewayAnswerKind) {
+        self.answers.give(GatewayAnswer { asker: self.reply_to, given });
     }
 
-    async fn names(&self, query: &[u8]) {
+    async fn serve_dns_query(&self, query: &[u8]) {
         let resolver = &self.proxy.resolver;
         // Queries beyond the limit are dropped, as UDP allows.
         let Some(_share) = resolver.budget.take(self.member) else { return };
         if let Some(answer) = resolver.answer(query, self.member, Transport::Udp).await {
-            self.tell(GatewayAnswerKind::Dns(answer));
+            self.reply(GatewayAnswerKind::Dns(answer));
         }
     }
 
     /// Gives the gateway a socket that reaches the other end, if the policy allows it, and tells it when the policy does
     /// not any more. Returns when the gateway has dropped the socket.
-    async fn socket<T>(
+    async fn open_socket<T>(
         &self,
-        reach: impl AsyncFnOnce(SocketAddr) -> io::Result<T>,
-        given: impl FnOnce(io::Result<(T, oneshot::Sender<()>)>) -> GatewayAnswerKind,
+        connect: impl AsyncFnOnce(SocketAddr) -> io::Result<T>,
+        make_answer: impl FnOnce(io::Result<(T, oneshot::Sender<()>)>) -> GatewayAnswerKind,
     ) {
-        let (member, other) = (self.member, self.ask.flow.other);
+        let (member, other) = (self.member, self.reply_to.flow.other);
         let to = SocketAddr::new(other.ip().to_canonical(), other.port());
         let Some(_share) = self.proxy.budget.take(member) else {
-            return self.tell(given(Err(io::ErrorKind::QuotaExceeded.into())));
+            return self.reply(make_answer(Err(io::ErrorKind::QuotaExceeded.into())));
         };
-        let names = self.proxy.names(member, to).await;
+        let names = self.proxy.destination_names(member, to).await;
         let target = self.proxy.resolver.rules.borrow().target(member, to);
-        let reached = tokio::select! {
+        let result = tokio::select! {
             biased;
-            () = self.proxy.refused(member, to, &names) => Err(refusal()),
-            reached = reach(target) => reached,
+            () = self.proxy.wait_until_refused(member, to, &names) => Err(refusal()),
+            result = connect(target) => result,
         };
-        let (guard, ended) = oneshot::channel();
-        let is_open = reached.is_ok();
-        self.tell(given(reached.map(|socket| (socket, guard))));
+        let (guard, guard_dropped) = oneshot::channel();
+        let is_open = result.is_ok();
+        self.reply(make_answer(result.map(|socket| (socket, guard))));
         if is_open {
             tokio::select! {
-                () = self.proxy.refused(member, to, &names) => self.tell(GatewayAnswerKind::Nothing),
-                _ = ended => {}
+                () = self.proxy.wait_until_refused(member, to, &names) => self.reply(GatewayAnswerKind::Nothing),
+                _ = guard_dropped => {}
             }
         }
     }
 
     /// Answers name queries over TCP.
-    async fn names_by_stream(&self) {
+    async fn serve_dns_stream(&self) {
         let resolver = &self.proxy.resolver;
         let Some(_share) = resolver.budget.take(self.member) else {
             return self
-                .tell(GatewayAnswerKind::Stream(Err(io::ErrorKind::ConnectionReset.into())));
+                .reply(GatewayAnswerKind::Stream(Err(io::ErrorKind::ConnectionReset.into())));
         };
         let pair = stream_pair().await;
         let pair = pair.and_then(|(ours, theirs)| Ok((ours, theirs.into_std()?)));
-        let (guard, _ended) = oneshot::channel();
+        let (guard, _guard_dropped) = oneshot::channel();
         match pair {
             Ok((ours, theirs)) => {
-                self.tell(GatewayAnswerKind::Stream(Ok((theirs, guard))));
+                self.reply(GatewayAnswerKind::Stream(Ok((theirs, guard))));
                 if let Err(e) = serve_stream(ours, self.member, resolver).await {
                     log::debug!("name queries over TCP ended: {e}");
                 }
             }
-            Err(e) => self.tell(GatewayAnswerKind::Stream(Err(e))),
+            Err(e) => self.reply(GatewayAnswerKind::Stream(Err(e))),
         }
     }
 }
 
 /// A socket for datagrams to that place. The gateway stands for the host's loopback.
-async fn datagrams(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
+async fn udp_socket(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = if address::is_gateway(to.ip()) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         socket.connect((Ipv4Addr::LOCALHOST, to.port())).await?;
@@ -151,7 +153,7 @@ async fn datagrams(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
 }
 
 /// A socket for echo requests. The kernel allows it to the groups in `net.ipv4.ping_group_range` (icmp(7)).
-fn echoes(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
+fn ping_socket(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let protocol = if to.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = Socket::new(Domain::for_address(to), Type::DGRAM, Some(protocol))?;
     report_errors(socket.as_fd(), to.is_ipv6())?;

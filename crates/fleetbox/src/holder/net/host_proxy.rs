@@ -17,7 +17,7 @@ use crate::model::special::is_public;
 
 /// Names that the host cannot resolve stand in guests for addresses from here on. The network 198.18.0.0/16 is reserved
 /// for measurements (RFC 2544), so nothing outside has these addresses.
-const FIRST_STAND_IN: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+const FIRST_PLACEHOLDER: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// The most names with a stand-in, far more than a test asks for.
 const NAMES_MAX: usize = 4096;
 /// The head of the proxy's answer is at most this long.
@@ -73,44 +73,44 @@ impl HostProxy {
     }
 
     /// Whether the host's exceptions have the name or address.
-    fn is_excepted(&self, host: &str) -> bool {
+    fn matches_no_proxy(&self, host: &str) -> bool {
         let Ok(uri) = format!("https://{host}/").parse() else { return true };
         self.0.exceptions.as_ref().is_some_and(|exceptions| exceptions.is_no_proxy(&uri))
     }
 
     /// The address by which guests know a name that only the proxy can resolve. `make` says that the name gets one now
     /// if it has none.
-    pub(super) fn stand_in(&self, name: &str, make: bool) -> Option<Ipv4Addr> {
+    pub(super) fn placeholder(&self, name: &str, allocate: bool) -> Option<Ipv4Addr> {
         let mut names = unpoisoned(&self.0.names);
         let known = names.iter().position(|known| known == name);
-        let place = known.or_else(|| {
-            let may = make && names.len() < NAMES_MAX && is_public(name) && is_host_name(name);
-            (may && !self.is_excepted(name)).then(|| {
+        let index = known.or_else(|| {
+            let may = allocate && names.len() < NAMES_MAX && is_public(name) && is_host_name(name);
+            (may && !self.matches_no_proxy(name)).then(|| {
                 names.push(name.to_owned());
                 names.len() - 1
             })
         });
-        Some(Ipv4Addr::from_bits(FIRST_STAND_IN.to_bits() + u32::try_from(place?).ok()?))
+        Some(Ipv4Addr::from_bits(FIRST_PLACEHOLDER.to_bits() + u32::try_from(index?).ok()?))
     }
 
     /// The name that an address stands for.
     pub(super) fn name_of(&self, address: Ipv4Addr) -> Option<String> {
-        let place = address.to_bits().checked_sub(FIRST_STAND_IN.to_bits())?;
-        unpoisoned(&self.0.names).get(usize::try_from(place).ok()?).cloned()
+        let index = address.to_bits().checked_sub(FIRST_PLACEHOLDER.to_bits())?;
+        unpoisoned(&self.0.names).get(usize::try_from(index).ok()?).cloned()
     }
 
     /// Connects to a host and port through the proxy.
     pub(super) async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        if self.is_excepted(host) {
+        if self.matches_no_proxy(host) {
             return Err(io::Error::other("the host's NO_PROXY excludes it"));
         }
         let proxy = &self.0.proxy;
         let mut stream = TcpStream::connect((proxy.host(), proxy.port())).await?;
         let mut request = format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n");
         if let Some(user) = proxy.username() {
-            let word = format!("{user}:{}", proxy.password().unwrap_or_default());
-            let word = BASE64.encode(word.as_bytes());
-            request.extend(["Proxy-Authorization: Basic ", &word, "\r\n"]);
+            let credentials = format!("{user}:{}", proxy.password().unwrap_or_default());
+            let credentials = BASE64.encode(credentials.as_bytes());
+            request.extend(["Proxy-Authorization: Basic ", &credentials, "\r\n"]);
         }
         stream.write_all((request + "\r\n").as_bytes()).await?;
         let mut head = Vec::new();
@@ -148,9 +148,9 @@ pub(super) mod tests {
                     head.push(client.read_u8().await.unwrap());
                 }
                 let head = String::from_utf8(head).unwrap();
-                let told =
+                let echoed =
                     head.lines().filter(|line| !line.starts_with("Host")).collect::<Vec<_>>();
-                let answer = format!("HTTP/1.1 {status}\r\nVia: test\r\n\r\n{}", told.concat());
+                let answer = format!("HTTP/1.1 {status}\r\nVia: test\r\n\r\n{}", echoed.concat());
                 client.write_all(answer.as_bytes()).await.unwrap();
             }
         });
@@ -161,9 +161,9 @@ pub(super) mod tests {
     async fn an_address_in_disguise_is_no_name_for_the_proxy() {
         let proxy = proxy("200 OK").await;
         for address in ["169.254.169.0xfe", "127.0.0.0X1", "0x7f.1", "127.0.0.01"] {
-            assert_eq!(proxy.stand_in(address, true), None, "{address}");
+            assert_eq!(proxy.placeholder(address, true), None, "{address}");
         }
-        assert!(proxy.stand_in("0xfe.example.org", true).is_some());
+        assert!(proxy.placeholder("0xfe.example.org", true).is_some());
     }
 
     #[test]
@@ -177,9 +177,12 @@ pub(super) mod tests {
     #[tokio::test]
     async fn what_follows_the_proxys_answer_is_the_guests() {
         let proxy = proxy("200 OK").await;
-        let mut told = String::new();
-        proxy.connect("example.org", 80).await.unwrap().read_to_string(&mut told).await.unwrap();
-        assert_eq!(told, "CONNECT example.org:80 HTTP/1.1Proxy-Authorization: Basic bWU6d29yZA==");
+        let mut echoed = String::new();
+        proxy.connect("example.org", 80).await.unwrap().read_to_string(&mut echoed).await.unwrap();
+        assert_eq!(
+            echoed,
+            "CONNECT example.org:80 HTTP/1.1Proxy-Authorization: Basic bWU6d29yZA=="
+        );
     }
 
     #[tokio::test]
@@ -191,15 +194,15 @@ pub(super) mod tests {
     #[tokio::test]
     async fn only_public_host_names_get_stand_ins_and_each_keeps_its_own() {
         let proxy = proxy("200 OK").await;
-        assert_eq!(proxy.stand_in("a.example.org", false), None);
-        let one = proxy.stand_in("a.example.org", true).unwrap();
-        let other = proxy.stand_in("b.example.org", true).unwrap();
+        assert_eq!(proxy.placeholder("a.example.org", false), None);
+        let one = proxy.placeholder("a.example.org", true).unwrap();
+        let other = proxy.placeholder("b.example.org", true).unwrap();
         assert_ne!(one, other);
-        assert_eq!(proxy.stand_in("a.example.org", false), Some(one));
+        assert_eq!(proxy.placeholder("a.example.org", false), Some(one));
         assert_eq!(proxy.name_of(other).as_deref(), Some("b.example.org"));
         assert_eq!(proxy.name_of(Ipv4Addr::new(192, 0, 2, 1)), None);
         for bad in ["node", "db.internal", "a b.org", "a\r\nx: y.example.org"] {
-            assert_eq!(proxy.stand_in(bad, true), None, "{bad:?}");
+            assert_eq!(proxy.placeholder(bad, true), None, "{bad:?}");
         }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct IdentityChannel {
     /// The token by which the host and the guest's helper know each other.
     token: String,
     /// The number of the last question.
-    asked: u64,
+    request_number: u64,
     _guard: Option<IdentityChannelGuard>,
 }
 
@@ -52,26 +52,26 @@ impl IdentityChannel {
         let socket = fd::waited_for(socket)?;
         // All VMs of one snapshot have the same token, and every line receives the answers of all of them. A
         // random first number for each line tells the answers apart.
-        let beginning = random::bytes::<4>().map_err(io::Error::other)?;
-        let asked = u64::from(u32::from_le_bytes(beginning)) << 16;
-        Ok(Self { socket, send, port, token: token.to_owned(), asked, _guard: guard })
+        let random_start = random::bytes::<4>().map_err(io::Error::other)?;
+        let request_number = u64::from(u32::from_le_bytes(random_start)) << 16;
+        Ok(Self { socket, send, port, token: token.to_owned(), request_number, _guard: guard })
     }
 
     /// Sends the question until there is an answer or the time is over.
-    pub(crate) async fn ask(&mut self, question: &Value, within: Duration) -> io::Result<Value> {
-        self.asked += 1;
-        let frame = json!({ "token": self.token, "number": self.asked, "ask": question });
+    pub(crate) async fn ask(&mut self, request: &Value, timeout: Duration) -> io::Result<Value> {
+        self.request_number += 1;
+        let frame = json!({ "token": self.token, "number": self.request_number, "ask": request });
         let frame = frame.to_string();
         if frame.len() > FRAME_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the request is too long"));
         }
-        let deadline = tokio::time::Instant::now() + within;
-        let mut patience = timeouts::IDENTITY_ASK;
+        let deadline = tokio::time::Instant::now() + timeout;
+        let mut backoff = timeouts::IDENTITY_ASK;
         loop {
             (self.send)(self.socket.get_ref().as_fd(), self.port, frame.as_bytes())?;
-            let until = deadline.min(tokio::time::Instant::now() + patience.step());
-            match tokio::time::timeout_at(until, self.answer()).await {
-                Ok(answered) => return answered,
+            let resend_at = deadline.min(tokio::time::Instant::now() + backoff.step());
+            match tokio::time::timeout_at(resend_at, self.receive_reply()).await {
+                Ok(result) => return result,
                 Err(_) if tokio::time::Instant::now() >= deadline => {
                     return Err(io::Error::new(
                         io::ErrorKind::TimedOut,
@@ -84,32 +84,36 @@ impl IdentityChannel {
     }
 
     /// The answer to the last question; all other frames are ignored.
-    async fn answer(&self) -> io::Result<Value> {
+    async fn receive_reply(&self) -> io::Result<Value> {
         let mut frame = vec![0; 65_536];
         loop {
             let receive = |socket: &OwnedFd| Ok(rustix::io::read(socket, &mut *frame)?);
             let length = self.socket.async_io(Interest::READABLE, receive).await?;
-            if let Some(answer) = answer_in(&frame[..length], &self.token, self.asked) {
-                return Ok(answer);
+            if let Some(reply) = parse_reply(&frame[..length], &self.token, self.request_number) {
+                return Ok(reply);
             }
         }
     }
 }
 
 /// The answer in a frame, if the frame answers that question and has the token.
-fn answer_in(frame: &[u8], token: &str, asked: u64) -> Option<Value> {
+fn parse_reply(frame: &[u8], token: &str, request_number: u64) -> Option<Value> {
     // Short frames are padded.
     let bytes = frame.trim_ascii_end();
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    let mut said: Value = serde_json::from_slice(&bytes[..end]).ok()?;
-    (said["token"] == token && said["answers"] == asked).then(|| said["answer"].take())
+    let mut message: Value = serde_json::from_slice(&bytes[..end]).ok()?;
+    (message["token"] == token && message["answers"] == request_number)
+        .then(|| message["answer"].take())
 }
 
 /// Fuzzes frames of others in the network of a VM that gets its identity.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let token = "a secret word";
-    let knows =
-        data.contains(&b'\\') || data.windows(token.len()).any(|word| word == token.as_bytes());
-    assert!(answer_in(data, token, 1).is_none() || knows, "a frame without the token is accepted");
+    let may_contain_token =
+        data.contains(&b'\\') || data.windows(token.len()).any(|window| window == token.as_bytes());
+    assert!(
+        parse_reply(data, token, 1).is_none() || may_contain_token,
+        "a frame without the token is accepted"
+    );
 }

@@ -26,7 +26,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) fn leased_address(vm: &Name, mac: &str) -> Option<Ipv4Addr> {
     let text = read(Path::new(FILE)).inspect_err(|e| log::debug!("read {FILE}: {e}")).ok()?;
     let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    newest(&text, vm.as_str(), mac, now_s)
+    find_lease(&text, vm.as_str(), mac, now_s)
 }
 
 fn read(file: &Path) -> io::Result<String> {
@@ -35,31 +35,31 @@ fn read(file: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn newest(text: &str, name: &str, mac: &str, now_s: u64) -> Option<Ipv4Addr> {
-    let numbers = |mac: &str| -> Option<Vec<u8>> {
+fn find_lease(text: &str, name: &str, mac: &str, now_s: u64) -> Option<Ipv4Addr> {
+    let octets = |mac: &str| -> Option<Vec<u8>> {
         mac.split(':').map(|part| u8::from_str_radix(part, 16).ok()).collect()
     };
     entries(text).find_map(|lease| {
-        let is_its = match lease.get("hw_address")?.split_once(',')? {
-            ("1", hardware) => numbers(hardware)? == numbers(mac)?,
+        let matches_guest = match lease.get("hw_address")?.split_once(',')? {
+            ("1", hardware) => octets(hardware)? == octets(mac)?,
             // Most guests identify themselves by a DUID, which says nothing about their NIC.
             _ => *lease.get("name")? == name,
         };
-        let until_s = u64::from_str_radix(lease.get("lease")?.strip_prefix("0x")?, 16).ok()?;
+        let expiry_s = u64::from_str_radix(lease.get("lease")?.strip_prefix("0x")?, 16).ok()?;
         let address: Ipv4Addr = lease.get("ip_address")?.parse().ok()?;
-        (is_its && until_s > now_s && address.is_private()).then_some(address)
+        (matches_guest && expiry_s > now_s && address.is_private()).then_some(address)
     })
 }
 
 /// The complete entries. One that has a key twice, or a line without a key, is left out.
 fn entries(text: &str) -> impl Iterator<Item = BTreeMap<&str, &str>> {
-    let mut open: Option<BTreeMap<&str, &str>> = None;
+    let mut current: Option<BTreeMap<&str, &str>> = None;
     text.lines().map(str::trim).filter_map(move |line| {
         match (line, line.split_once('=')) {
-            ("{", _) => open = Some(BTreeMap::new()),
-            ("}", _) => return open.take(),
-            (_, Some((key, value))) if open.as_mut()?.insert(key, value).is_none() => {}
-            _ => open = None,
+            ("{", _) => current = Some(BTreeMap::new()),
+            ("}", _) => return current.take(),
+            (_, Some((key, value))) if current.as_mut()?.insert(key, value).is_none() => {}
+            _ => current = None,
         }
         None
     })
@@ -69,13 +69,13 @@ fn entries(text: &str) -> impl Iterator<Item = BTreeMap<&str, &str>> {
 mod tests {
     use super::*;
 
-    fn lease(name: &str, host: u8, hardware: &str, until_s: u64) -> String {
+    fn lease(name: &str, host: u8, hardware: &str, expiry_s: u64) -> String {
         let address = format!("\tip_address=192.168.64.{host}\n\thw_address={hardware}");
-        format!("{{\n\tname={name}\n{address}\n\tunknown=a=b\n\tlease={until_s:#x}\n}}\n")
+        format!("{{\n\tname={name}\n{address}\n\tunknown=a=b\n\tlease={expiry_s:#x}\n}}\n")
     }
 
     fn host_in(text: &str) -> Option<u8> {
-        newest(text, "web", "56:00:2a:0b:0c:0d", 100).map(|address| address.octets()[3])
+        find_lease(text, "web", "56:00:2a:0b:0c:0d", 100).map(|address| address.octets()[3])
     }
 
     #[test]
@@ -96,14 +96,14 @@ mod tests {
     fn a_damaged_entry_gives_nothing_and_spoils_no_other() {
         let (whole, next) = (lease("web", 25, "ff,1", 200), lease("web", 9, "ff,1", 200));
         let cut = (0..whole.len() - 1).map(|length| whole[..length].to_owned());
-        let lies = [
+        let malformed = [
             lease("web\nip_address=10.0.0.1", 2, "ff,1", 200),
             lease("web\n\0", 2, "ff,1", 200),
             whole.replace("192.168.64", "127.0.0"),
             whole.replace(".25", ".256"),
             whole.replace("0xc8", "200"),
         ];
-        for damaged in cut.chain(lies) {
+        for damaged in cut.chain(malformed) {
             assert_eq!(host_in(&damaged), None, "{damaged:?}");
             assert_eq!(host_in(&format!("{damaged}\n{next}")), Some(9), "{damaged:?}");
         }

@@ -10,7 +10,7 @@ use super::network::Network;
 use crate::base::backoff::Backoff;
 use crate::model::address::HOST_MAC;
 
-const ANSWER: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Network {
     /// Whether the guest at that port sends any frame after it was asked for its address.
@@ -26,11 +26,11 @@ impl Network {
         let mut message = vec![0; probe.buffer_len()];
         probe.emit(&mut ArpPacket::new_unchecked(&mut message));
 
-        let before = self.counts(port).await?.sent;
+        let sent_before = self.counts(port).await?.sent;
         self.send_arp(port, message).await?;
-        let deadline = Instant::now() + ANSWER;
+        let deadline = Instant::now() + REPLY_TIMEOUT;
         let mut backoff = Backoff::from_millis(5, 200);
-        while self.counts(port).await?.sent == before {
+        while self.counts(port).await?.sent == sent_before {
             if Instant::now() > deadline {
                 return Ok(false);
             }

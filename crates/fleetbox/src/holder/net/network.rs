@@ -22,7 +22,7 @@ use crate::model::address::{self, HostSubnet, SSH_PORT};
 use crate::model::machine::NetworkKind;
 
 /// How long a port that was refused over IPv4 may take to answer over IPv6.
-const GUEST_CONNECT_IPV6: Duration = Duration::from_secs(1);
+const IPV6_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A cluster's network. It exists until the last clone of this, and the last port and socket made in it, are gone.
 #[derive(Debug, Clone)]
@@ -65,7 +65,7 @@ impl Network {
     pub(crate) async fn port(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.tap(number).await,
-            None => self.switch.port(number, false).map_err(no_port),
+            None => self.switch.port(number, false).map_err(port_error),
         }
     }
 
@@ -83,7 +83,7 @@ impl Network {
         namespace: std::fs::File,
         interface: &'static str,
     ) -> io::Result<()> {
-        self.of_kernel()?.attach_namespace(number, namespace, interface).await
+        self.require_kernel()?.attach_namespace(number, namespace, interface).await
     }
 
     /// Makes a port that is not connected: until [`Network::join`] its guest gets only the frames of an
@@ -91,7 +91,7 @@ impl Network {
     pub(crate) async fn port_apart(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.tap_apart(number).await,
-            None => self.switch.port(number, true).map_err(no_port),
+            None => self.switch.port(number, true).map_err(port_error),
         }
     }
 
@@ -121,9 +121,9 @@ impl Network {
     pub(crate) async fn connect(&self, to: SocketAddrV4) -> io::Result<TcpStream> {
         match self.connect_at(to.into()).await {
             Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && to.port() != SSH_PORT => {
-                let six = (address::in_ipv6(*to.ip()), to.port()).into();
+                let ipv6 = (address::in_ipv6(*to.ip()), to.port()).into();
                 // A guest without IPv6 does not answer.
-                let connected = tokio::time::timeout(GUEST_CONNECT_IPV6, self.connect_at(six));
+                let connected = tokio::time::timeout(IPV6_CONNECT_TIMEOUT, self.connect_at(ipv6));
                 connected.await.map_or(Err(e), |connected| connected)
             }
             connected => connected,
@@ -194,11 +194,11 @@ impl Network {
     pub(crate) async fn route_to_host(
         &self,
         label: String,
-        first: u8,
+        first_subnet: u8,
         lock_path: PathBuf,
     ) -> Result<HostSubnet> {
         match &self.kernel {
-            Some(kernel) => kernel.route_to_host(label, first, lock_path).await,
+            Some(kernel) => kernel.route_to_host(label, first_subnet, lock_path).await,
             None => Err(Error::new(
                 ErrorKind::Unsupported,
                 "members on a switch cannot be made routable from the host",
@@ -218,12 +218,12 @@ impl Network {
 
     /// Makes a listener with that name for a VMM that inherits it.
     pub(crate) async fn listen_local(&self, name: &str) -> io::Result<OwnedFd> {
-        self.of_kernel()?.listen_local(name).await
+        self.require_kernel()?.listen_local(name).await
     }
 
     /// Connects to such a listener.
     pub(crate) async fn connect_local(&self, name: &str) -> io::Result<UnixStream> {
-        self.of_kernel()?.connect_local(name).await
+        self.require_kernel()?.connect_local(name).await
     }
 
     /// Binds a datagram socket to an address that [`Network::listen_at`] added.
@@ -250,12 +250,12 @@ impl Network {
         }
     }
 
-    fn of_kernel(&self) -> io::Result<&KernelNetwork> {
+    fn require_kernel(&self) -> io::Result<&KernelNetwork> {
         self.kernel.as_ref().ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 }
 
-fn no_port(source: io::Error) -> Error {
+fn port_error(source: io::Error) -> Error {
     Error::new(ErrorKind::Internal, "cannot create a switch port").source(source)
 }
 
@@ -272,11 +272,11 @@ impl NetworkFaults {
     }
 
     /// Applies what is wanted. After an error it is applied in part; another call tries the rest again.
-    pub(crate) async fn bring_about(&mut self, wanted: &NetworkFaultConfig) -> io::Result<()> {
+    pub(crate) async fn bring_about(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
         // Behind a bridge the switch treats no frames, but its gateway must know which links are impaired.
-        self.switch.bring_about(wanted.clone()).await?;
+        self.switch.bring_about(config.clone()).await?;
         match &mut self.kernel {
-            Some(plane) => plane.bring_about(wanted).await,
+            Some(kernel) => kernel.bring_about(config).await,
             None => Ok(()),
         }
     }

@@ -20,7 +20,7 @@ pub(crate) fn is_usable() -> bool {
     false
 }
 
-fn absent() -> Error {
+fn unsupported() -> Error {
     Error::new(ErrorKind::Unsupported, "kernel networking is only available on Linux")
         .hint("unset FLEETBOX_NETWORK, or set it to switch")
 }
@@ -47,14 +47,14 @@ impl KernelFaults {
     pub(crate) fn new(network: KernelNetwork) -> Self {
         match network {}
     }
-    pub(crate) async fn bring_about(&mut self, _wanted: &NetworkFaultConfig) -> io::Result<()> {
+    pub(crate) async fn bring_about(&mut self, _config: &NetworkFaultConfig) -> io::Result<()> {
         match *self {}
     }
 }
 
 impl KernelNetwork {
     pub(crate) fn start() -> Result<(Self, OwnedFd)> {
-        Err(absent())
+        Err(unsupported())
     }
     pub(crate) async fn tap(&self, _: u32) -> Result<OwnedFd> {
         match *self {}

@@ -5,46 +5,47 @@ use crate::sys::fd::ReceivedFrame;
 
 /// Longer frames are cut off. A segment that is not split into frames yet has up to 64 KiB.
 pub(super) const FRAME_BYTES_MAX: usize = 262_144;
-const SECTION: u32 = 0x0a0d_0d0a;
+const SECTION_HEADER_BLOCK: u32 = 0x0a0d_0d0a;
 /// By this a reader knows the order of bytes.
-const ORDER: u32 = 0x1a2b_3c4d;
+const BYTE_ORDER_MAGIC: u32 = 0x1a2b_3c4d;
 const VERSION: [u16; 2] = [1, 0];
-const INTERFACE: u32 = 1;
+const INTERFACE_DESCRIPTION_BLOCK: u32 = 1;
 const LINK_ETHERNET: u16 = 1;
-const PACKET: u32 = 6;
+const ENHANCED_PACKET_BLOCK: u32 = 6;
 /// The options of an interface: its name, and the power of ten that a unit of time is.
-const NAME: u16 = 2;
-const RESOLUTION: u16 = 9;
+const OPTION_NAME: u16 = 2;
+const OPTION_RESOLUTION: u16 = 9;
 const NANOSECONDS: [u8; 1] = [9];
 /// The bytes of a packet's block besides the frame and its padding.
-const PACKET_BYTES: usize = 32;
+const PACKET_OVERHEAD_BYTES: usize = 32;
 
 /// The beginning of a file, for frames of the interface with that name.
 pub(super) fn header(interface: &str) -> Vec<u8> {
     let mut header = Vec::new();
-    let mut section = ORDER.to_ne_bytes().to_vec();
+    let mut section = BYTE_ORDER_MAGIC.to_ne_bytes().to_vec();
     section.extend(VERSION.iter().flat_map(|part| part.to_ne_bytes()));
     // The section's length is not known.
     section.extend(u64::MAX.to_ne_bytes());
-    push_block(&mut header, SECTION, &[&section]);
-    let mut described = LINK_ETHERNET.to_ne_bytes().to_vec();
-    described.extend([0; 2]);
-    described.extend((FRAME_BYTES_MAX as u32).to_ne_bytes());
-    for (option, value) in [(NAME, interface.as_bytes()), (RESOLUTION, &NANOSECONDS)] {
-        described.extend(option.to_ne_bytes());
-        described.extend((value.len() as u16).to_ne_bytes());
-        described.extend(value);
-        described.resize(described.len().next_multiple_of(4), 0);
+    push_block(&mut header, SECTION_HEADER_BLOCK, &[&section]);
+    let mut description = LINK_ETHERNET.to_ne_bytes().to_vec();
+    description.extend([0; 2]);
+    description.extend((FRAME_BYTES_MAX as u32).to_ne_bytes());
+    for (option, value) in [(OPTION_NAME, interface.as_bytes()), (OPTION_RESOLUTION, &NANOSECONDS)]
+    {
+        description.extend(option.to_ne_bytes());
+        description.extend((value.len() as u16).to_ne_bytes());
+        description.extend(value);
+        description.resize(description.len().next_multiple_of(4), 0);
     }
     // An option with the number 0 ends the list.
-    described.extend([0; 4]);
-    push_block(&mut header, INTERFACE, &[&described]);
+    description.extend([0; 4]);
+    push_block(&mut header, INTERFACE_DESCRIPTION_BLOCK, &[&description]);
     header
 }
 
 /// How many bytes a frame takes in the file.
 pub(super) fn block_bytes(frame_bytes: usize) -> usize {
-    PACKET_BYTES + frame_bytes.next_multiple_of(4)
+    PACKET_OVERHEAD_BYTES + frame_bytes.next_multiple_of(4)
 }
 
 pub(super) fn push_frame(file: &mut Vec<u8>, frame: &[u8], received: ReceivedFrame) {
@@ -57,7 +58,7 @@ pub(super) fn push_frame(file: &mut Vec<u8>, frame: &[u8], received: ReceivedFra
         u32::try_from(received.length).unwrap_or(u32::MAX),
     ];
     let words: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
-    push_block(file, PACKET, &[&words, frame]);
+    push_block(file, ENHANCED_PACKET_BLOCK, &[&words, frame]);
 }
 
 /// A block has its length at both ends, and fills whole words.

@@ -11,9 +11,9 @@ use crate::model::address;
 
 /// How long a guest may at least connect to an address that a name resolved to: it tries one address after the other,
 /// but some records expire after a second.
-const DNS_HOLDS_MIN: Duration = Duration::from_mins(1);
+const TTL_MIN: Duration = Duration::from_mins(1);
 /// How long it may do so at most, whatever the record says.
-const DNS_HOLDS_MAX: Duration = Duration::from_hours(24);
+const TTL_MAX: Duration = Duration::from_hours(24);
 /// How many addresses are remembered for one member; the oldest are dropped first.
 const ADDRESSES_MAX: usize = 1024;
 /// How many names are remembered for one address.
@@ -27,27 +27,27 @@ pub(crate) struct ResolvedNames(Arc<Mutex<HashMap<Ipv4Addr, NameMemory>>>);
 struct NameMemory {
     /// For each address, the names that resolve to it, and until when.
     names: HashMap<IpAddr, HashMap<String, Instant>>,
-    order: VecDeque<IpAddr>,
+    insertion_order: VecDeque<IpAddr>,
 }
 
 impl ResolvedNames {
     /// Remembers that `name` resolves to `address` for so long.
-    pub(crate) fn note(&self, member: Ipv4Addr, name: &str, address: IpAddr, holds: Duration) {
+    pub(crate) fn record(&self, member: Ipv4Addr, name: &str, address: IpAddr, ttl: Duration) {
         let mut known = unpoisoned(&self.0);
         let memory = known.entry(member).or_default();
         if !memory.names.contains_key(&address) {
-            if memory.order.len() >= ADDRESSES_MAX
-                && let Some(oldest) = memory.order.pop_front()
+            if memory.insertion_order.len() >= ADDRESSES_MAX
+                && let Some(oldest) = memory.insertion_order.pop_front()
             {
                 memory.names.remove(&oldest);
             }
-            memory.order.push_back(address);
+            memory.insertion_order.push_back(address);
         }
         let now = Instant::now();
         let names = memory.names.entry(address).or_default();
-        names.retain(|_, until| *until > now);
+        names.retain(|_, expiry| *expiry > now);
         if names.len() < NAMES_MAX {
-            names.insert(name.to_owned(), now + holds.clamp(DNS_HOLDS_MIN, DNS_HOLDS_MAX));
+            names.insert(name.to_owned(), now + ttl.clamp(TTL_MIN, TTL_MAX));
         }
     }
 
@@ -62,8 +62,8 @@ impl ResolvedNames {
         }
         let known = unpoisoned(&self.0);
         let names = known.get(&member).and_then(|memory| memory.names.get(&address));
-        let held = names.into_iter().flatten().filter(|(_, until)| **until > now);
-        held.map(|(name, _)| name.clone()).collect()
+        let unexpired = names.into_iter().flatten().filter(|(_, expiry)| **expiry > now);
+        unexpired.map(|(name, _)| name.clone()).collect()
     }
 }
 
@@ -77,8 +77,8 @@ mod tests {
     #[test]
     fn a_name_holds_for_its_records_time_and_for_the_member_that_asked() {
         let known = ResolvedNames::default();
-        known.note(MEMBER, "a.example.org", ADDRESS, Duration::from_mins(5));
-        known.note(MEMBER, "b.example.org", ADDRESS, Duration::ZERO);
+        known.record(MEMBER, "a.example.org", ADDRESS, Duration::from_mins(5));
+        known.record(MEMBER, "b.example.org", ADDRESS, Duration::ZERO);
         let at = |seconds| {
             known.names_at(MEMBER, ADDRESS, Instant::now() + Duration::from_secs(seconds))
         };
@@ -92,17 +92,17 @@ mod tests {
     fn the_memory_of_names_is_finite_and_each_members_own() {
         let known = ResolvedNames::default();
         let other = Ipv4Addr::new(10, 213, 77, 11);
-        known.note(other, "a.example.org", ADDRESS, DNS_HOLDS_MIN);
+        known.record(other, "a.example.org", ADDRESS, TTL_MIN);
         for number in 0..2 * ADDRESSES_MAX as u32 {
-            known.note(
+            known.record(
                 MEMBER,
                 "a.example.org",
                 Ipv4Addr::from(0x0900_0000 + number).into(),
-                DNS_HOLDS_MIN,
+                TTL_MIN,
             );
         }
         for number in 0..2 * NAMES_MAX {
-            known.note(MEMBER, &format!("{number}.example.org"), ADDRESS, DNS_HOLDS_MIN);
+            known.record(MEMBER, &format!("{number}.example.org"), ADDRESS, TTL_MIN);
         }
         assert!(known.names(MEMBER, Ipv4Addr::from(0x0900_0000).into()).is_empty());
         assert_eq!(known.names(MEMBER, ADDRESS).len(), NAMES_MAX);

@@ -16,7 +16,7 @@ use crate::sys::random;
 use crate::sys::system::sockets::HAS_SCOPED_RESOLVERS;
 
 /// How long each name server of the host may take to answer, as in resolv.conf(5).
-const DNS_UPSTREAM: Duration = Duration::from_secs(5);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 const PORT: u16 = 53;
 /// The largest answer over UDP with EDNS (RFC 6891).
 pub(super) const UDP_BYTES_MAX: usize = 65_535;
@@ -35,24 +35,25 @@ pub(super) struct Resolved {
     pub rcode: RCODE,
     pub addresses: Vec<IpAddr>,
     /// How long the result holds.
-    pub seconds: u32,
+    pub ttl_seconds: u32,
 }
 
 /// The first answer of the host's name servers to a query, both unchanged.
-pub(super) async fn relay(query: &[u8], by: Transport) -> Option<Vec<u8>> {
+pub(super) async fn relay(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
     // The system would append its search domains to a name without a dot.
-    if HAS_SCOPED_RESOLVERS && let Some(answer) = by_system(query, |name| name.contains('.')).await
+    if HAS_SCOPED_RESOLVERS
+        && let Some(answer) = query_system_resolver(query, |name| name.contains('.')).await
     {
         return Some(answer);
     }
     for server in host_servers() {
-        let asked = async {
-            match by {
-                Transport::Udp => ask_by_datagram(server, query).await,
-                Transport::Tcp => ask_by_stream(server, query).await,
+        let exchange = async {
+            match transport {
+                Transport::Udp => query_udp(server, query).await,
+                Transport::Tcp => query_tcp(server, query).await,
             }
         };
-        if let Ok(Ok(answer)) = tokio::time::timeout(DNS_UPSTREAM, asked).await {
+        if let Ok(Ok(answer)) = tokio::time::timeout(UPSTREAM_TIMEOUT, exchange).await {
             return Some(answer);
         }
     }
@@ -60,7 +61,7 @@ pub(super) async fn relay(query: &[u8], by: Transport) -> Option<Vec<u8>> {
 }
 
 /// The answer of getaddrinfo(3) to a query for addresses, if it knows the name.
-async fn by_system(query: &[u8], is_asked: fn(&str) -> bool) -> Option<Vec<u8>> {
+async fn query_system_resolver(query: &[u8], should_resolve: fn(&str) -> bool) -> Option<Vec<u8>> {
     /// So many fit into 512 bytes after the longest question.
     const ADDRESSES_MAX: usize = 8;
     /// The system does not tell how long an answer holds.
@@ -68,8 +69,8 @@ async fn by_system(query: &[u8], is_asked: fn(&str) -> bool) -> Option<Vec<u8>> 
     let query = Packet::parse(query).ok()?;
     let question = query.questions.first()?;
     let QTYPE::TYPE(kind @ (TYPE::A | TYPE::AAAA)) = question.qtype else { return None };
-    let name = Some(text(&question.qname)).filter(|name| is_asked(name))?;
-    let found = tokio::time::timeout(DNS_UPSTREAM, tokio::net::lookup_host((name, 0)));
+    let name = Some(normalized_name(&question.qname)).filter(|name| should_resolve(name))?;
+    let found = tokio::time::timeout(UPSTREAM_TIMEOUT, tokio::net::lookup_host((name, 0)));
     let found = found.await.ok()?.ok()?.map(|address| match address.ip() {
         IpAddr::V4(address) => RData::A(address.into()),
         IpAddr::V6(address) => RData::AAAA(address.into()),
@@ -86,15 +87,15 @@ async fn by_system(query: &[u8], is_asked: fn(&str) -> bool) -> Option<Vec<u8>> 
 
 /// Asks the host's name servers for the addresses of a name, of the kind A or AAAA.
 pub(super) async fn lookup(name: &str, kind: TYPE) -> Option<Resolved> {
-    let query = question(name, kind)?;
+    let query = build_query(name, kind)?;
     let mut answer = relay(&query, Transport::Udp).await?;
     if is_truncated(&answer) {
         answer = relay(&query, Transport::Tcp).await?;
     }
-    found(name, &answer)
+    parse_addresses(name, &answer)
 }
 
-fn question(name: &str, kind: TYPE) -> Option<Vec<u8>> {
+fn build_query(name: &str, kind: TYPE) -> Option<Vec<u8>> {
     let id = u16::from_ne_bytes(random::bytes().ok()?);
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -104,21 +105,23 @@ fn question(name: &str, kind: TYPE) -> Option<Vec<u8>> {
 }
 
 /// The addresses that an answer gives for the name, through its aliases; none if it answers another question.
-fn found(name: &str, answer: &[u8]) -> Option<Resolved> {
+fn parse_addresses(name: &str, answer: &[u8]) -> Option<Resolved> {
     let packet = Packet::parse(answer).ok()?;
-    if !packet.has_flags(PacketFlag::RESPONSE) || text(&packet.questions.first()?.qname) != name {
+    if !packet.has_flags(PacketFlag::RESPONSE)
+        || normalized_name(&packet.questions.first()?.qname) != name
+    {
         return None;
     }
-    let (mut owner, mut seconds) = (name.to_owned(), u32::MAX);
+    let (mut owner, mut ttl_seconds) = (name.to_owned(), u32::MAX);
     for _ in 0..ALIASES_MAX {
         let alias = packet.answers.iter().find_map(|record| match &record.rdata {
-            RData::CNAME(alias) if text(&record.name) == owner => {
-                Some((text(&alias.0), record.ttl))
+            RData::CNAME(alias) if normalized_name(&record.name) == owner => {
+                Some((normalized_name(&alias.0), record.ttl))
             }
             _ => None,
         });
         let Some((next, ttl)) = alias else { break };
-        (owner, seconds) = (next, seconds.min(ttl));
+        (owner, ttl_seconds) = (next, ttl_seconds.min(ttl));
     }
     let mut addresses = Vec::new();
     for record in &packet.answers {
@@ -127,16 +130,16 @@ fn found(name: &str, answer: &[u8]) -> Option<Resolved> {
             RData::AAAA(aaaa) => Ipv6Addr::from(aaaa.address).into(),
             _ => continue,
         };
-        if text(&record.name) == owner {
+        if normalized_name(&record.name) == owner {
             addresses.push(address);
-            seconds = seconds.min(record.ttl);
+            ttl_seconds = ttl_seconds.min(record.ttl);
         }
     }
-    Some(Resolved { rcode: packet.rcode(), addresses, seconds })
+    Some(Resolved { rcode: packet.rcode(), addresses, ttl_seconds })
 }
 
 /// A name in lower case, without the final dot.
-pub(super) fn text(name: &Name<'_>) -> String {
+pub(super) fn normalized_name(name: &Name<'_>) -> String {
     name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
 }
 
@@ -145,7 +148,7 @@ pub(super) fn is_truncated(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags & 0x02 != 0)
 }
 
-async fn ask_by_datagram(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -164,7 +167,7 @@ async fn ask_by_datagram(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>
     }
 }
 
-async fn ask_by_stream(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut upstream = TcpStream::connect(server).await?;
     write_framed(&mut upstream, query).await?;
     read_framed(&mut upstream).await
@@ -187,10 +190,10 @@ pub(super) async fn write_framed(stream: &mut TcpStream, message: &[u8]) -> io::
 
 /// The host's name servers, read for each query because a laptop changes networks.
 fn host_servers() -> Vec<SocketAddr> {
-    servers_of(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+    parse_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }
 
-fn servers_of(resolv_conf: &str) -> Vec<SocketAddr> {
+fn parse_servers(resolv_conf: &str) -> Vec<SocketAddr> {
     resolv_conf
         .lines()
         .filter_map(|line| line.trim().strip_prefix("nameserver"))
@@ -212,12 +215,12 @@ mod tests {
     #[test]
     fn resolv_conf_is_read_as_the_libc_does() {
         let text = "# x\nsearch a\nnameserver 10.1.1.1\n nameserver fe80::1%1\nnameserver junk\n";
-        let servers = servers_of(text);
+        let servers = parse_servers(text);
         assert_eq!(servers, ["10.1.1.1:53", "[fe80::1%1]:53"].map(|at| at.parse().unwrap()));
     }
 
     fn answer(records: Vec<ResourceRecord<'static>>) -> Vec<u8> {
-        let query = question("app.example.org", TYPE::A).unwrap();
+        let query = build_query("app.example.org", TYPE::A).unwrap();
         let mut packet = Packet::parse(&query).unwrap().into_reply();
         packet.answers = records;
         packet.build_bytes_vec_compressed().unwrap()
@@ -240,27 +243,37 @@ mod tests {
             record("cdn.example.net", 40, a(2)),
             record("APP.example.org", 300, alias),
         ];
-        let found = found("app.example.org", &answer(records)).unwrap();
-        let led: Vec<IpAddr> = ["192.0.2.1", "192.0.2.2"].map(|a| a.parse().unwrap()).into();
-        assert_eq!((found.addresses, found.seconds, found.rcode), (led, 40, RCODE::NoError));
+        let resolved = parse_addresses("app.example.org", &answer(records)).unwrap();
+        let expected: Vec<IpAddr> = ["192.0.2.1", "192.0.2.2"].map(|a| a.parse().unwrap()).into();
+        assert_eq!(
+            (resolved.addresses, resolved.ttl_seconds, resolved.rcode),
+            (expected, 40, RCODE::NoError)
+        );
     }
 
     #[test]
     fn what_was_not_asked_is_no_answer() {
         let bytes = answer(vec![record("app.example.org", 1, a(1))]);
-        assert!(found("app.example.org", &bytes).is_some());
-        assert!(found("www.example.org", &bytes).is_none());
-        assert!(found("app.example.org", &question("app.example.org", TYPE::A).unwrap()).is_none());
-        assert!(found("app.example.org", b"\xff\x00").is_none());
+        assert!(parse_addresses("app.example.org", &bytes).is_some());
+        assert!(parse_addresses("www.example.org", &bytes).is_none());
+        assert!(
+            parse_addresses("app.example.org", &build_query("app.example.org", TYPE::A).unwrap())
+                .is_none()
+        );
+        assert!(parse_addresses("app.example.org", b"\xff\x00").is_none());
         let own = RData::CNAME(CNAME(Name::new("app.example.org").unwrap()));
-        let looped = found("app.example.org", &answer(vec![record("app.example.org", 9, own)]));
+        let looped =
+            parse_addresses("app.example.org", &answer(vec![record("app.example.org", 9, own)]));
         assert!(looped.unwrap().addresses.is_empty());
     }
 
     #[tokio::test]
     async fn the_system_answers_for_a_name_of_the_hosts_file() {
-        let ask = async |kind| by_system(&question("localhost", kind).unwrap(), |_| true).await;
-        let addresses = found("localhost", &ask(TYPE::A).await.unwrap()).unwrap().addresses;
+        let ask = async |kind| {
+            query_system_resolver(&build_query("localhost", kind).unwrap(), |_| true).await
+        };
+        let addresses =
+            parse_addresses("localhost", &ask(TYPE::A).await.unwrap()).unwrap().addresses;
         assert!(
             addresses.contains(&Ipv4Addr::LOCALHOST.into())
                 && addresses.iter().all(IpAddr::is_ipv4)

@@ -17,12 +17,12 @@ use tokio::net::TcpStream;
 use super::budget::Budget;
 use super::host_proxy::HostProxy;
 use super::resolved_names::ResolvedNames;
-use super::upstream::{self, Resolved, Transport, read_framed, text, write_framed};
+use super::upstream::{self, Resolved, Transport, normalized_name, read_framed, write_framed};
 use crate::model::policy::{Reach, Rules};
 use crate::model::{address, special};
 
 /// A guest that connects and then sends no query, or does not read the answer, is disconnected after this long.
-const DNS_GUEST: Duration = Duration::from_secs(5);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many seconds a guest may cache a member's address: members come and go.
 const TTL_SECONDS: u32 = 5;
 /// How many addresses fit into 512 bytes, which every guest accepts (RFC 1035, 4.2.1).
@@ -54,69 +54,71 @@ impl Resolver {
         &self,
         bytes: &[u8],
         member: Ipv4Addr,
-        by: Transport,
+        transport: Transport,
     ) -> Option<Vec<u8>> {
         let query = Packet::parse(bytes).ok()?;
-        let refuse = |why| reply(&query, PacketFlag::empty(), why, &[], 0);
+        let error_reply = |rcode| reply(&query, PacketFlag::empty(), rcode, &[], 0);
         let Some(reach) = self.rules.borrow().of(member).cloned() else {
-            return refuse(RCODE::Refused);
+            return error_reply(RCODE::Refused);
         };
-        let Some((name, question)) = asked(&query) else { return refuse(RCODE::FormatError) };
-        if let Some(answer) = answer_member(&query, question, &name, &self.names) {
+        let Some((name, question)) = single_question(&query) else {
+            return error_reply(RCODE::FormatError);
+        };
+        if let Some(answer) = answer_locally(&query, question, &name, &self.names) {
             return Some(answer);
         }
         if !reach.allow_name(&name) {
-            return refuse(RCODE::Refused);
+            return error_reply(RCODE::Refused);
         }
         if reach.is_limited()
-            && let Some(kind) = wanted_address(question)
+            && let Some(kind) = address_type(question)
         {
-            let Some(found) = self.learn(member, &reach, &name, kind).await else {
-                return refuse(RCODE::ServerFailure);
+            let Some(found) = self.resolve_and_record(member, &reach, &name, kind).await else {
+                return error_reply(RCODE::ServerFailure);
             };
             let addresses = &found.addresses[..found.addresses.len().min(ADDRESSES_MAX)];
             let flags = PacketFlag::RECURSION_AVAILABLE;
-            return reply(&query, flags, found.rcode, addresses, found.seconds);
+            return reply(&query, flags, found.rcode, addresses, found.ttl_seconds);
         }
-        let answer = match self.stand_in(&name, false) {
+        let answer = match self.placeholder(&name, false) {
             Some(_) => None,
-            None => upstream::relay(bytes, by).await,
+            None => upstream::relay(bytes, transport).await,
         };
-        let answer = answer.and_then(|answer| harmless(&query, answer));
+        let answer = answer.and_then(|answer| filter_answer(&query, answer));
         // A question for anything else than an address makes no new stand-in.
-        let wants_address = wanted_address(question) == Some(TYPE::A);
+        let wants_address = address_type(question) == Some(TYPE::A);
         if answer.as_deref().is_none_or(is_failure)
-            && let Some(address) = self.stand_in(&name, wants_address)
+            && let Some(address) = self.placeholder(&name, wants_address)
         {
             let addresses = if wants_address { vec![address.into()] } else { Vec::new() };
             let flags = PacketFlag::RECURSION_AVAILABLE;
             return reply(&query, flags, RCODE::NoError, &addresses, TTL_SECONDS);
         }
-        answer.or_else(|| refuse(RCODE::ServerFailure))
+        answer.or_else(|| error_reply(RCODE::ServerFailure))
     }
 
     /// The address that stands for a name in guests if only the host's proxy can resolve it.
-    fn stand_in(&self, name: &str, make: bool) -> Option<Ipv4Addr> {
-        self.host_proxy.as_ref()?.stand_in(name, make)
+    fn placeholder(&self, name: &str, allocate: bool) -> Option<Ipv4Addr> {
+        self.host_proxy.as_ref()?.placeholder(name, allocate)
     }
 
     async fn lookup(&self, name: &str, kind: TYPE) -> Option<Resolved> {
-        let mut address = self.stand_in(name, false);
+        let mut address = self.placeholder(name, false);
         if address.is_none() {
             let found = upstream::lookup(name, kind).await;
             if found.as_ref().is_none_or(|found| found.rcode != RCODE::NoError) {
-                address = self.stand_in(name, kind == TYPE::A);
+                address = self.placeholder(name, kind == TYPE::A);
             }
             if address.is_none() {
                 return found;
             }
         }
         let addresses = address.into_iter().filter(|_| kind == TYPE::A).map(IpAddr::V4).collect();
-        Some(Resolved { rcode: RCODE::NoError, addresses, seconds: TTL_SECONDS })
+        Some(Resolved { rcode: RCODE::NoError, addresses, ttl_seconds: TTL_SECONDS })
     }
 
     /// Resolves a name, and remembers the addresses that it may have for the member.
-    async fn learn(
+    async fn resolve_and_record(
         &self,
         member: Ipv4Addr,
         reach: &Reach,
@@ -125,21 +127,26 @@ impl Resolver {
     ) -> Option<Resolved> {
         let mut found = self.lookup(name, kind).await?;
         found.addresses.retain(|address| {
-            let may = reach.may_lead(name, *address);
-            if !may {
+            let is_allowed = reach.may_lead(name, *address);
+            if !is_allowed {
                 log::info!("{name} resolves to {address}, which the policy does not allow for it");
             }
-            may
+            is_allowed
         });
         for address in &found.addresses {
-            self.known.note(member, name, *address, Duration::from_secs(found.seconds.into()));
+            self.known.record(
+                member,
+                name,
+                *address,
+                Duration::from_secs(found.ttl_seconds.into()),
+            );
         }
         Some(found)
     }
 
     /// Finds out whether names of the member's policy with that port resolve to the address: the guest may know the
     /// address without having asked for the name.
-    pub(crate) async fn find_out(&self, member: Ipv4Addr, address: IpAddr, port: u16) {
+    pub(crate) async fn resolve_policy_names(&self, member: Ipv4Addr, address: IpAddr, port: u16) {
         let kind = if address.is_ipv4() { TYPE::A } else { TYPE::AAAA };
         let rules = self.rules.borrow().clone();
         let Some(reach) = rules.of(member) else { return };
@@ -148,8 +155,8 @@ impl Resolver {
             if name == address::HOST_NAME {
                 continue;
             }
-            let led = self.learn(member, reach, &name, kind).await;
-            if led.is_some_and(|found| found.addresses.contains(&address)) {
+            let resolved = self.resolve_and_record(member, reach, &name, kind).await;
+            if resolved.is_some_and(|found| found.addresses.contains(&address)) {
                 return;
             }
         }
@@ -158,10 +165,10 @@ impl Resolver {
 
 /// The one name that a query asks for, and its question. `None` if the query asks for several names, or if a label
 /// contains a dot: the policy would read such a name differently than name servers do.
-fn asked<'q, 'a>(query: &'q Packet<'a>) -> Option<(String, &'q Question<'a>)> {
+fn single_question<'q, 'a>(query: &'q Packet<'a>) -> Option<(String, &'q Question<'a>)> {
     let [question] = query.questions.as_slice() else { return None };
     let dotted = question.qname.as_bytes().any(|label| label.contains(&b'.'));
-    (!dotted).then(|| (text(&question.qname), question))
+    (!dotted).then(|| (normalized_name(&question.qname), question))
 }
 
 /// Whether a name server could not resolve the name.
@@ -170,7 +177,7 @@ fn is_failure(answer: &[u8]) -> bool {
 }
 
 /// The kind of address that a question asks for, if it asks for any.
-fn wanted_address(question: &Question<'_>) -> Option<TYPE> {
+fn address_type(question: &Question<'_>) -> Option<TYPE> {
     let kind = match question.qtype {
         QTYPE::TYPE(TYPE::A) | QTYPE::ANY => TYPE::A,
         QTYPE::TYPE(TYPE::AAAA) => TYPE::AAAA,
@@ -186,37 +193,39 @@ pub(super) async fn serve_stream(
     resolver: &Resolver,
 ) -> io::Result<()> {
     loop {
-        let query = match tokio::time::timeout(DNS_GUEST, read_framed(&mut guest)).await? {
+        let query = match tokio::time::timeout(GUEST_TIMEOUT, read_framed(&mut guest)).await? {
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             query => query?,
         };
         let answer = resolver.answer(&query, member, Transport::Tcp).await.unwrap_or_default();
-        tokio::time::timeout(DNS_GUEST, write_framed(&mut guest, &answer)).await??;
+        tokio::time::timeout(GUEST_TIMEOUT, write_framed(&mut guest, &answer)).await??;
     }
 }
 
 /// The answer to a query for a member or the host, or for any other name below the members' domain: such names are
 /// never asked of the host's name servers, and neither are the names of the cluster's own addresses.
-fn answer_member(
+fn answer_locally(
     query: &Packet<'_>,
     question: &Question<'_>,
-    asked: &str,
+    queried_name: &str,
     names: &MemberAddresses,
 ) -> Option<Vec<u8>> {
     let flags = PacketFlag::RECURSION_AVAILABLE | PacketFlag::AUTHORITATIVE_ANSWER;
-    if let Some(address) = reversed(asked).filter(|address| address::is_ours(*address)) {
+    if let Some(address) =
+        parse_reverse_name(queried_name).filter(|address| address::is_ours(*address))
+    {
         let name = name_of(address, names);
         let rcode = if name.is_some() { RCODE::NoError } else { RCODE::NameError };
-        let wanted = matches!(question.qtype, QTYPE::TYPE(TYPE::PTR) | QTYPE::ANY);
-        let name = name.filter(|_| wanted);
+        let wants_name = matches!(question.qtype, QTYPE::TYPE(TYPE::PTR) | QTYPE::ANY);
+        let name = name.filter(|_| wants_name);
         let record = name.as_deref().and_then(|name| Some(RData::PTR(PTR(Name::new(name).ok()?))));
         return reply_with(query, flags, rcode, record, TTL_SECONDS);
     }
-    let in_domain = asked.strip_suffix(address::DOMAIN).and_then(|s| s.strip_suffix('.'));
+    let in_domain = queried_name.strip_suffix(address::DOMAIN).and_then(|s| s.strip_suffix('.'));
     let known = match in_domain {
         Some(HOST) => Some(address::GATEWAY.into()),
         Some(HOST6) => Some(address::GATEWAY6.into()),
-        _ => names.read().ok()?.get(in_domain.unwrap_or(asked)).copied(),
+        _ => names.read().ok()?.get(in_domain.unwrap_or(queried_name)).copied(),
     };
     let rcode = match (known, in_domain) {
         (Some(_), _) => RCODE::NoError,
@@ -225,7 +234,7 @@ fn answer_member(
     };
     let is_wanted = |address: &IpAddr| {
         let kind = if address.is_ipv4() { TYPE::A } else { TYPE::AAAA };
-        question.qtype == QTYPE::ANY || wanted_address(question) == Some(kind)
+        question.qtype == QTYPE::ANY || address_type(question) == Some(kind)
     };
     let addresses: Vec<IpAddr> = known.into_iter().filter(is_wanted).collect();
     reply(query, flags, rcode, &addresses, TTL_SECONDS)
@@ -237,15 +246,15 @@ fn name_of(address: IpAddr, names: &MemberAddresses) -> Option<String> {
         HOST.to_owned()
     } else {
         let names = names.read().ok()?;
-        let own = names.iter().filter(|(_, known)| **known == address);
+        let matching = names.iter().filter(|(_, known)| **known == address);
         // An alias may be longer or shorter than the name, but the answer should not change from query to query.
-        own.map(|(name, _)| name.clone()).min()?
+        matching.map(|(name, _)| name.clone()).min()?
     };
     Some(format!("{relative}.{}", address::DOMAIN))
 }
 
 /// The address that a name in the trees for reverse lookups stands for (RFC 1035, 3.5; RFC 3596, 2.5).
-fn reversed(name: &str) -> Option<IpAddr> {
+fn parse_reverse_name(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".in-addr.arpa") {
         let mut address: Vec<&str> = digits.split('.').collect();
         address.reverse();
@@ -265,13 +274,13 @@ fn reply(
     flags: PacketFlag,
     rcode: RCODE,
     addresses: &[IpAddr],
-    seconds: u32,
+    ttl_seconds: u32,
 ) -> Option<Vec<u8>> {
     let records = addresses.iter().map(|address| match address {
         IpAddr::V4(address) => RData::A(A { address: (*address).into() }),
         IpAddr::V6(address) => RData::AAAA(AAAA { address: (*address).into() }),
     });
-    reply_with(query, flags, rcode, records, seconds)
+    reply_with(query, flags, rcode, records, ttl_seconds)
 }
 
 fn reply_with<'a>(
@@ -279,7 +288,7 @@ fn reply_with<'a>(
     flags: PacketFlag,
     rcode: RCODE,
     records: impl IntoIterator<Item = RData<'a>>,
-    seconds: u32,
+    ttl_seconds: u32,
 ) -> Option<Vec<u8>> {
     let mut reply = query.clone().into_reply();
     reply.set_flags(flags);
@@ -289,44 +298,44 @@ fn reply_with<'a>(
     reply.additional_records.clear();
     reply.answers.clear();
     if let Some(Question { qname, .. }) = query.questions.first() {
-        let record = |rdata| ResourceRecord::new(qname.clone(), CLASS::IN, seconds, rdata);
+        let record = |rdata| ResourceRecord::new(qname.clone(), CLASS::IN, ttl_seconds, rdata);
         reply.answers.extend(records.into_iter().map(record));
     }
     reply.build_bytes_vec_compressed().ok()
 }
 
 /// The answer without records that no guest may get. `None` if it cannot be parsed, unless it was only truncated.
-fn harmless(query: &Packet<'_>, answer: Vec<u8>) -> Option<Vec<u8>> {
+fn filter_answer(query: &Packet<'_>, answer: Vec<u8>) -> Option<Vec<u8>> {
     let Ok(mut packet) = Packet::parse(&answer) else {
         let flags = PacketFlag::RECURSION_AVAILABLE | PacketFlag::TRUNCATION;
         let truncated = || reply(query, flags, RCODE::NoError, &[], 0);
         return upstream::is_truncated(&answer).then(truncated).flatten();
     };
-    let parts = [&packet.answers, &packet.name_servers, &packet.additional_records];
-    if parts.iter().all(|records| records.iter().all(may_be_told)) {
+    let sections = [&packet.answers, &packet.name_servers, &packet.additional_records];
+    if sections.iter().all(|records| records.iter().all(is_allowed_record)) {
         return Some(answer);
     }
     log::debug!("a name has an address that no guest may reach; the record is removed");
-    packet.answers.retain(may_be_told);
-    packet.name_servers.retain(may_be_told);
-    packet.additional_records.retain(may_be_told);
+    packet.answers.retain(is_allowed_record);
+    packet.name_servers.retain(is_allowed_record);
+    packet.additional_records.retain(is_allowed_record);
     packet.build_bytes_vec_compressed().ok()
 }
 
-fn may_be_told(record: &ResourceRecord<'_>) -> bool {
+fn is_allowed_record(record: &ResourceRecord<'_>) -> bool {
     match &record.rdata {
         RData::A(a) => special::may_be_told(Ipv4Addr::from(a.address).into()),
         RData::AAAA(aaaa) => special::may_be_told(Ipv6Addr::from(aaaa.address).into()),
-        RData::SVCB(service) => service.iter_params().all(hint_may_be_told),
+        RData::SVCB(service) => service.iter_params().all(is_allowed_hint),
         RData::HTTPS(service) => {
             let service: &SVCB<'_> = &service.0;
-            service.iter_params().all(hint_may_be_told)
+            service.iter_params().all(is_allowed_hint)
         }
         _ => true,
     }
 }
 
-fn hint_may_be_told(param: &SVCParam<'_>) -> bool {
+fn is_allowed_hint(param: &SVCParam<'_>) -> bool {
     match param {
         SVCParam::Ipv4Hint(hints) => {
             hints.iter().all(|hint| special::may_be_told(Ipv4Addr::from(*hint).into()))
@@ -346,20 +355,21 @@ pub(crate) fn fuzz(data: &[u8]) {
         names.insert("a".to_owned(), Ipv4Addr::new(10, 213, 77, 10).into());
     }
     if let Ok(query) = Packet::parse(data) {
-        let told = asked(&query).and_then(|(name, of)| answer_member(&query, of, &name, &names));
+        let response = single_question(&query)
+            .and_then(|(name, question)| answer_locally(&query, question, &name, &names));
         let refused =
             reply(&query, PacketFlag::empty(), RCODE::Refused, &[Ipv4Addr::LOCALHOST.into()], 1);
-        for made in [told, refused].into_iter().flatten() {
-            assert!(Packet::parse(&made).is_ok());
+        for message in [response, refused].into_iter().flatten() {
+            assert!(Packet::parse(&message).is_ok());
         }
     }
     let (query, answer) = data.split_at(data.len() / 2);
     let Ok(query) = Packet::parse(query) else { return };
     for answer in [answer, data] {
-        let Some(told) = harmless(&query, answer.to_vec()) else { continue };
-        let packet = Packet::parse(&told).expect("what a guest is told can be read");
+        let Some(response) = filter_answer(&query, answer.to_vec()) else { continue };
+        let packet = Packet::parse(&response).expect("what a guest is told can be read");
         for records in [&packet.answers, &packet.name_servers, &packet.additional_records] {
-            assert!(records.iter().all(may_be_told));
+            assert!(records.iter().all(is_allowed_record));
         }
     }
 }

@@ -25,16 +25,16 @@ fn query(name: &str, kind: TYPE) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn of_member(query: &[u8]) -> Option<Vec<u8>> {
+fn local_answer(query: &[u8]) -> Option<Vec<u8>> {
     let query = Packet::parse(query).ok()?;
-    let (name, question) = asked(&query)?;
-    answer_member(&query, question, &name, &names())
+    let (name, question) = single_question(&query)?;
+    answer_locally(&query, question, &name, &names())
 }
 
 #[test]
 fn members_are_answered_by_short_and_full_name_in_any_case() {
     for name in ["node-1", "NODE-1", "node-1.fleetbox.internal"] {
-        let answer = of_member(&query(name, TYPE::A)).unwrap();
+        let answer = local_answer(&query(name, TYPE::A)).unwrap();
         let packet = Packet::parse(&answer).unwrap();
         assert_eq!(packet.id(), 7);
         assert!(
@@ -53,7 +53,7 @@ fn a_member_has_a_name_of_its_own_for_ipv6_and_says_so_at_once() {
         ("host.ip6.fleetbox.internal", TYPE::AAAA, 1),
         ("host.fleetbox.internal", TYPE::A, 1),
     ] {
-        let answer = of_member(&query(name, kind)).unwrap();
+        let answer = local_answer(&query(name, kind)).unwrap();
         let packet = Packet::parse(&answer).unwrap();
         assert_eq!((packet.answers.len(), packet.rcode()), (answers, RCODE::NoError), "{name}");
     }
@@ -68,7 +68,7 @@ fn an_address_of_the_cluster_leads_back_to_its_name() {
         ("1.77.213.10.in-addr.arpa", Some("host.fleetbox.internal")),
         ("16.77.213.10.in-addr.arpa", None),
     ] {
-        let answer = of_member(&query(asked, TYPE::PTR)).unwrap();
+        let answer = local_answer(&query(asked, TYPE::PTR)).unwrap();
         let packet = Packet::parse(&answer).unwrap();
         let names = packet.answers.iter().map(|record| match &record.rdata {
             RData::PTR(name) => name.0.to_string(),
@@ -76,22 +76,22 @@ fn an_address_of_the_cluster_leads_back_to_its_name() {
         });
         assert_eq!(names.collect::<Vec<_>>(), Vec::from_iter(expected), "{asked}");
     }
-    assert!(of_member(&query("1.2.0.192.in-addr.arpa", TYPE::PTR)).is_none(), "of the world");
+    assert!(local_answer(&query("1.2.0.192.in-addr.arpa", TYPE::PTR)).is_none(), "of the world");
 }
 
 #[test]
 fn a_name_of_the_domain_that_no_member_has_is_not_asked_of_the_world() {
-    let answer = of_member(&query("node-9.fleetbox.internal", TYPE::A)).unwrap();
+    let answer = local_answer(&query("node-9.fleetbox.internal", TYPE::A)).unwrap();
     let packet = Packet::parse(&answer).unwrap();
     assert!(packet.answers.is_empty());
     assert_eq!(packet.rcode(), RCODE::NameError);
-    assert!(of_member(&query("evilfleetbox.internal", TYPE::A)).is_none());
+    assert!(local_answer(&query("evilfleetbox.internal", TYPE::A)).is_none());
 }
 
 #[test]
 fn strangers_and_garbage_are_not_members() {
-    assert!(of_member(&query("example.org", TYPE::A)).is_none());
-    assert!(of_member(b"\xff\x00garbage").is_none());
+    assert!(local_answer(&query("example.org", TYPE::A)).is_none());
+    assert!(local_answer(b"\xff\x00garbage").is_none());
 }
 
 fn answered(records: Vec<ResourceRecord<'static>>) -> Vec<u8> {
@@ -131,12 +131,13 @@ fn an_answer_loses_what_no_guest_reaches_and_keeps_the_rest() {
     let query = query("rebound.example.org", TYPE::A);
     let query = Packet::parse(&query).unwrap();
     for bad in hidden {
-        let told = harmless(&query, answered(vec![bad.clone(), a([192, 0, 2, 1])])).unwrap();
-        let packet = Packet::parse(&told).unwrap();
+        let response =
+            filter_answer(&query, answered(vec![bad.clone(), a([192, 0, 2, 1])])).unwrap();
+        let packet = Packet::parse(&response).unwrap();
         assert_eq!(packet.answers, [a([192, 0, 2, 1])], "{bad:?}");
     }
     let good = answered(vec![a([192, 0, 2, 1]), a([192, 168, 1, 1]), aaaa("2001:db8::1")]);
-    assert_eq!(harmless(&query, good.clone()), Some(good), "byte for byte");
+    assert_eq!(filter_answer(&query, good.clone()), Some(good), "byte for byte");
 }
 
 #[test]
@@ -146,9 +147,9 @@ fn records_in_a_query_do_not_come_back_as_answers() {
     asked.name_servers = vec![a([127, 0, 0, 1])];
     let truncated = [0, 7, 0x83];
     let refused = reply(&asked, PacketFlag::empty(), RCODE::Refused, &[], 0);
-    for told in [harmless(&asked, truncated.to_vec()), refused] {
-        let told = told.unwrap();
-        let packet = Packet::parse(&told).unwrap();
+    for response in [filter_answer(&asked, truncated.to_vec()), refused] {
+        let response = response.unwrap();
+        let packet = Packet::parse(&response).unwrap();
         assert!(packet.answers.is_empty() && packet.name_servers.is_empty());
     }
 }
@@ -159,10 +160,10 @@ fn an_answer_that_is_not_understood_is_not_passed_on() {
     let query = Packet::parse(&query).unwrap();
     let whole = answered(vec![a([127, 0, 0, 1])]);
     let mut cut = whole[..whole.len() - 2].to_vec();
-    assert_eq!(harmless(&query, cut.clone()), None);
+    assert_eq!(filter_answer(&query, cut.clone()), None);
     cut[2] |= 0x02;
-    let told = harmless(&query, cut).unwrap();
-    let packet = Packet::parse(&told).unwrap();
+    let response = filter_answer(&query, cut).unwrap();
+    let packet = Packet::parse(&response).unwrap();
     assert!(packet.answers.is_empty() && packet.has_flags(PacketFlag::TRUNCATION));
 }
 
@@ -201,7 +202,7 @@ async fn a_name_that_only_the_hosts_proxy_resolves_has_an_address_under_any_poli
     let policies = [(free, CheckedEgress::Allow), (limited, only.unwrap())];
     let (mut resolver, _rules) = resolver(&policies);
     let proxy = super::super::host_proxy::tests::proxy("200 OK").await;
-    let address = proxy.stand_in("a.example.org", true).unwrap();
+    let address = proxy.placeholder("a.example.org", true).unwrap();
     resolver.host_proxy = Some(proxy);
     for member in [free, limited] {
         let query = query("a.example.org", TYPE::A);

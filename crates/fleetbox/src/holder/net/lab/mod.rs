@@ -71,13 +71,13 @@ impl NetLab {
             .enable_all()
             .build()
             .map_err(failed)?;
-        let places = (0..guests).map(address::place).collect::<Result<Vec<_>>>()?;
+        let addresses = (0..guests).map(address::place).collect::<Result<Vec<_>>>()?;
         let reach = Reach {
             egress: CheckedEgress::Allow,
             host_ports: host_ports.to_vec(),
             lent_ports: None,
         };
-        let members = places.iter().map(|place| (place.address, reach.clone())).collect();
+        let members = addresses.iter().map(|member| (member.address, reach.clone())).collect();
         let (guests, network) = runtime.block_on(async {
             let (network, requests) = Network::start(kind)?;
             let (rules, subscribed) = tokio::sync::watch::channel(RuleSet { members });
@@ -90,9 +90,9 @@ impl NetLab {
                 drop(rules);
             });
             let mut guests = Vec::new();
-            for (number, place) in (1..).zip(places) {
-                admit(&network, number, &place).await.map_err(failed)?;
-                guests.push(guest(&network, kind, number, &place).await.map_err(failed)?);
+            for (number, member) in (1..).zip(addresses) {
+                admit(&network, number, &member).await.map_err(failed)?;
+                guests.push(create_guest(&network, kind, number, &member).await.map_err(failed)?);
             }
             Ok::<_, Error>((guests, network))
         })?;
@@ -109,15 +109,15 @@ impl NetLab {
             |e| Error::new(ErrorKind::HostUnsupported, "cannot make the network").source(e);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(failed)?.block_on(async {
-            let began = Instant::now();
+            let started = Instant::now();
             let (network, _requests) = Network::start(kind)?;
-            let mut ends = Vec::new();
+            let mut guest_ends = Vec::new();
             for (number, index) in (1..).zip(0..members) {
-                let place = address::place(index)?;
-                admit(&network, number, &place).await.map_err(failed)?;
-                ends.push(network.port(number).await?);
+                let member = address::place(index)?;
+                admit(&network, number, &member).await.map_err(failed)?;
+                guest_ends.push(network.port(number).await?);
             }
-            Ok(began.elapsed())
+            Ok(started.elapsed())
         })
     }
 
@@ -129,37 +129,37 @@ impl NetLab {
 }
 
 /// Lets the frames of the member at that place in at the port with that number.
-async fn admit(network: &Network, number: u32, place: &address::MemberAddress) -> io::Result<()> {
-    let mac = address::mac(&place.mac).ok_or(io::ErrorKind::InvalidData)?;
-    let port = Port { tap: number, mac, address: place.address, open: false };
+async fn admit(network: &Network, number: u32, member: &address::MemberAddress) -> io::Result<()> {
+    let mac = address::mac(&member.mac).ok_or(io::ErrorKind::InvalidData)?;
+    let port = Port { tap: number, mac, address: member.address, open: false };
     network.change_port(PortChange::Add, port).await
 }
 
 /// Makes a guest whose interface is the port with that number.
-async fn guest(
+async fn create_guest(
     network: &Network,
     kind: NetworkKind,
     number: u32,
-    place: &address::MemberAddress,
+    member: &address::MemberAddress,
 ) -> io::Result<LabGuest> {
     // Only a thread of its own may leave this process's network.
-    let made = thread::spawn(move || {
+    let created = thread::spawn(move || {
         sys::linux::namespace::enter_network()?;
         let tap = (kind == NetworkKind::Switch).then(|| sys::linux::tun::plain_tap(INTERFACE));
         Ok::<_, io::Error>((tap.transpose()?, File::open("/proc/thread-self/ns/net")?))
     });
-    let made = made.join().map_err(|_| io::Error::other("the guest's thread died"))?;
-    let (tap, namespace) = made?;
+    let created = created.join().map_err(|_| io::Error::other("the guest's thread died"))?;
+    let (tap, namespace) = created?;
     match tap {
         Some(tap) => network.attach(number, tap)?,
         None => network.attach_namespace(number, namespace.try_clone()?, INTERFACE).await?,
     }
-    let guest = LabGuest { address: place.address, namespace };
+    let guest = LabGuest { address: member.address, namespace };
     let script = format!(
         "ip link set lo up && ip link set {INTERFACE} address {} up && \
          ip address add {}/24 dev {INTERFACE} && ip route add default via {}",
-        place.mac,
-        place.address,
+        member.mac,
+        member.address,
         address::GATEWAY
     );
     let status = guest.command("sh").args(["-c", &script]).status()?;

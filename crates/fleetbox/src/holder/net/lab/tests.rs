@@ -92,7 +92,7 @@ fn in_world(test: fn(&[LabGuest], u16)) {
     thread::Builder::new().name(name).spawn(world).unwrap().join().unwrap();
 }
 
-fn assert_learns(guest: &LabGuest, place: &str, expected: &str) {
+fn assert_probe(guest: &LabGuest, place: &str, expected: &str) {
     let seconds = if expected == "silence" { "1" } else { "60" };
     let mut python = guest.command("python3");
     python.args(["-c", PROBE]).args(place.split(' ')).arg(seconds);
@@ -102,19 +102,19 @@ fn assert_learns(guest: &LabGuest, place: &str, expected: &str) {
 #[test]
 fn a_guest_learns_of_a_place_what_the_host_would() {
     in_world(|guests, port| {
-        let learns = |place: &str, expected| assert_learns(&guests[0], place, expected);
+        let probe = |place: &str, expected| assert_probe(&guests[0], place, expected);
         let allow_ping = |groups| std::fs::write("/proc/sys/net/ipv4/ping_group_range", groups);
         allow_ping("1 0").unwrap();
-        learns("ping 198.51.100.1 0", "silence");
+        probe("ping 198.51.100.1 0", "silence");
         allow_ping("0 0").unwrap();
         for protocol in ["tcp", "udp", "ping"] {
-            learns(&format!("{protocol} 198.51.100.1 {port}"), "answer");
-            learns(&format!("{protocol} 192.0.2.1 53"), "silence");
-            learns(&format!("{protocol} 192.0.2.2 53"), "EHOSTUNREACH");
-            learns(&format!("{protocol} 203.0.113.1 53"), "ENETUNREACH");
+            probe(&format!("{protocol} 198.51.100.1 {port}"), "answer");
+            probe(&format!("{protocol} 192.0.2.1 53"), "silence");
+            probe(&format!("{protocol} 192.0.2.2 53"), "EHOSTUNREACH");
+            probe(&format!("{protocol} 203.0.113.1 53"), "ENETUNREACH");
             if protocol != "ping" {
-                learns(&format!("{protocol} 198.51.100.1 53"), "ECONNREFUSED");
-                learns(&format!("{protocol} 2001:db8::1 53"), "ENETUNREACH");
+                probe(&format!("{protocol} 198.51.100.1 53"), "ECONNREFUSED");
+                probe(&format!("{protocol} 2001:db8::1 53"), "ENETUNREACH");
             }
         }
     });
@@ -126,7 +126,7 @@ fn no_packet_of_a_guest_reaches_a_forbidden_address() {
         ["169.254.169.254", "198.19.0.10", "168.63.129.16", "100.100.100.200", "192.0.0.192"];
     in_world(|guests, port| {
         // Only this test's world has that address, so the gateway is in it.
-        assert_learns(&guests[0], &format!("tcp 198.51.100.1 {port}"), "answer");
+        assert_probe(&guests[0], &format!("tcp 198.51.100.1 {port}"), "answer");
         let gateway = address::GATEWAY.to_string();
         let places = FORBIDDEN.map(|address| (address, address));
         for (dialled, own) in places.into_iter().chain([(&*gateway, "127.0.0.1")]) {
@@ -136,7 +136,7 @@ fn no_packet_of_a_guest_reaches_a_forbidden_address() {
             let udp = std::net::UdpSocket::bind(tcp.local_addr().unwrap()).unwrap();
             let port = tcp.local_addr().unwrap().port();
             for protocol in ["tcp", "udp"] {
-                assert_learns(&guests[0], &format!("{protocol} {dialled} {port}"), "ECONNREFUSED");
+                assert_probe(&guests[0], &format!("{protocol} {dialled} {port}"), "ECONNREFUSED");
             }
             tcp.set_nonblocking(true).unwrap();
             udp.set_nonblocking(true).unwrap();
@@ -151,10 +151,10 @@ fn a_flood_of_one_guest_hinders_no_other_and_closes_no_port() {
     in_world(|guests, port| {
         let open = format!("198.51.100.1 {port}");
         run(guests[0].command("python3").args(["-c", FLOOD]));
-        assert_learns(&guests[1], &format!("tcp {open}"), "answer");
-        assert_learns(&guests[0], "tcp 192.0.2.1 20000", "silence");
+        assert_probe(&guests[1], &format!("tcp {open}"), "answer");
+        assert_probe(&guests[0], "tcp 192.0.2.1 20000", "silence");
         for guest in guests {
-            assert_learns(guest, &format!("udp {open}"), "answer");
+            assert_probe(guest, &format!("udp {open}"), "answer");
         }
     });
 }
@@ -168,6 +168,6 @@ fn guests_reach_the_hosts_port_on_both_networks() {
             Ok(lab) => lab,
             Err(e) => return crate::base::skip::skipped(&e.report()),
         };
-        assert_learns(&lab.guests()[0], &format!("tcp {} {port}", address::GATEWAY), "answer");
+        assert_probe(&lab.guests()[0], &format!("tcp {} {port}", address::GATEWAY), "answer");
     }
 }

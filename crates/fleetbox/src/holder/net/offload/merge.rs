@@ -45,11 +45,11 @@ impl SegmentMerger {
 
         let headers = headers_bytes(frame);
         let payload = &frame[headers..];
-        let acknowledged =
+        let ack_advance =
             u32_at(frame, TCP_ACKNOWLEDGED).wrapping_sub(u32_at(merged, TCP_ACKNOWLEDGED));
         if payload.is_empty() {
             // A later acknowledgement includes an earlier one, but repeated ones are the guest's report of a loss.
-            let replaces = merged.len() == headers && acknowledged.cast_signed() > 0;
+            let replaces = merged.len() == headers && ack_advance.cast_signed() > 0;
             if replaces {
                 self.frame.copy_from_slice(frame);
             }
@@ -58,7 +58,7 @@ impl SegmentMerger {
 
         let extends = merged.len() > headers
             && merged.len() + payload.len() <= FRAME_BYTES_MAX
-            && acknowledged == 0
+            && ack_advance == 0
             && frame[TCP_WINDOW] == merged[TCP_WINDOW]
             && frame[TCP_WINDOW + 1] == merged[TCP_WINDOW + 1]
             && (headers == TCP_OPTIONS
