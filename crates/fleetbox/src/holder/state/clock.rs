@@ -1,12 +1,14 @@
-//! Owns the arithmetic of setting a guest's clock by messages that take time: which time to send, and how far off the
-//! clock may be afterwards. It must not do any I/O.
+//! The arithmetic for setting a restored guest's clock over a channel with an unknown delay.
+//!
+//! The host sends a time, and the guest sets its clock and replies with a reading. Each round trip bounds the clock's
+//! error and gives a delay estimate for the next attempt. `save` does the I/O.
 
 use std::time::Duration;
 
 /// How far a restored guest's clock may be from the host's.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(25);
 
-/// The state of setting one clock. All times are the host's or the guest's, since 1970.
+/// The state of synchronizing one guest's clock. All timestamps are Unix times.
 #[derive(Debug, Default)]
 pub(super) struct GuestClockSync {
     /// The estimated time from sending a message to its arrival.
@@ -19,17 +21,20 @@ impl GuestClockSync {
         now + self.one_way_delay
     }
 
-    /// Whether the clock is right. The message was sent at `sent`, the guest read its clock as `there` after setting
-    /// it, and the answer came at `came`. The clock must be right whenever between `sent` and `came` the guest read it.
+    /// Updates the delay estimate, and returns whether the guest's clock is certain to be within the tolerance.
+    ///
+    /// `sent` and `received` are the host's times for the request and its reply. `guest_time` is what the guest read
+    /// after setting its clock.
     pub(super) fn check_reply(
         &mut self,
         sent: Duration,
-        there: Duration,
+        guest_time: Duration,
         received: Duration,
     ) -> bool {
-        // On a busy host a message may take longer than the clock may be off, and so may the next one.
+        // On a busy host, the delay alone can exceed the tolerance. Assume that the next request takes as long.
         self.one_way_delay = received.saturating_sub(sent) / 2;
-        there.abs_diff(sent).max(there.abs_diff(received)) <= CLOCK_ERROR_MAX
+        // The guest read its clock at some point during the round trip, so the worst case is at one of its ends.
+        guest_time.abs_diff(sent).max(guest_time.abs_diff(received)) <= CLOCK_ERROR_MAX
     }
 }
 
@@ -41,12 +46,14 @@ mod tests {
         Duration::from_millis(count)
     }
 
-    /// Sets a clock with messages that take so long there and back. Returns after how many messages the clock is right,
-    /// and how far off it then is.
+    /// Simulates round trips with the given request and reply delays in milliseconds. Returns how many were needed, and
+    /// the clock's remaining error.
     fn set(delays: &[(u64, u64)]) -> Option<(usize, Duration)> {
-        let (mut sync, mut now) = (GuestClockSync::default(), ms(1_000_000));
+        let mut sync = GuestClockSync::default();
+        let mut now = ms(1_000_000);
         for (count, (there, back)) in delays.iter().enumerate() {
-            let (sent, guest_time) = (now, sync.time_to_send(now));
+            let sent = now;
+            let guest_time = sync.time_to_send(now);
             now += ms(there + back);
             if sync.check_reply(sent, guest_time, now) {
                 return Some((count + 1, guest_time.abs_diff(sent + ms(*there))));

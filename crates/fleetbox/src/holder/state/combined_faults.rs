@@ -1,4 +1,7 @@
-//! Owns computing what all faults together ask of the plane, the proxy and the members' disks. It must not do any I/O.
+//! Combines all active faults into the state that the network, the egress proxy and the members' devices should have.
+//!
+//! Faults can overlap and heal in any order, so that state is computed from all of them each time. Nothing here does
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -11,12 +14,12 @@ use crate::model::plan::BootPlan;
 use crate::model::policy::{CheckedEgress, Reach, RuleSet};
 use crate::model::spec::Name;
 
-/// A fault that is active, as the functions here take it.
+/// A borrowed view of an active fault.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ActiveFault<'a> {
     pub id: u64,
     pub fault: &'a FaultKind,
-    /// The number of the only network that it concerns; `None` is all.
+    /// The network that the fault is limited to, or `None` for all networks.
     pub network: Option<u8>,
 }
 
@@ -32,16 +35,16 @@ pub(super) struct MemberPlacement {
     pub address: Ipv4Addr,
     /// The ports of its NICs.
     pub ports: Vec<Port>,
-    /// The destinations outside that the member reaches while no fault sets others.
+    /// The external destinations that the member may reach unless a fault overrides them.
     pub reach: Reach,
-    /// Whether its ports exist.
+    /// False while the member is booting, when its taps may not exist yet.
     pub is_running: bool,
 }
 
 pub(super) type MemberPlacements = BTreeMap<Name, MemberPlacement>;
 
 impl MemberPlacement {
-    /// Its ports, and for each that of the other member on the same network.
+    /// Pairs each of this member's ports with each port of `other` on the same network.
     fn port_pairs<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a Port, &'a Port)> {
         let pairs = self.ports.iter().flat_map(|port| other.ports.iter().map(move |to| (port, to)));
         pairs.filter(|(port, to)| network_of(port.tap) == network_of(to.tap))
@@ -71,7 +74,7 @@ fn taps(placement: &MemberPlacement) -> impl Iterator<Item = u32> {
     placement.ports.iter().map(|port| port.tap)
 }
 
-/// The effect of all faults together on frames.
+/// Combines the cuts, partitions, isolations and link faults. Members without a placement are skipped.
 pub(super) fn network_config<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
     placements: &MemberPlacements,
@@ -86,6 +89,7 @@ pub(super) fn network_config<'a>(
         ..NetworkFaultConfig::default()
     };
     for active in faults {
+        // A cut blocks one direction, on every affected network that the two members share.
         let cut = |from: &str, to: &str| {
             let both = placements.get(from).zip(placements.get(to)).into_iter();
             let pairs = both.flat_map(|(from, to)| from.port_pairs(to));
@@ -95,6 +99,7 @@ pub(super) fn network_config<'a>(
         match active.fault {
             FaultKind::Cut { from, to } => config.cuts.extend(cut(from, to)),
             FaultKind::Partition { groups } => {
+                // Every group takes its turn as the sender, so both directions are cut.
                 for (at, group) in groups.iter().enumerate() {
                     let others = groups.iter().enumerate().filter(|(other, _)| *other != at);
                     for to in others.flat_map(|(_, group)| group) {
@@ -109,13 +114,14 @@ pub(super) fn network_config<'a>(
                 config.isolated.extend(affected.map(|port| port.tap));
             }
             FaultKind::Link { vm, peer, impairment, seed } => {
-                // With a peer, each end impairs the frames that come to it. Without one, the member's end impairs
-                // both directions.
+                // With a peer, each end impairs the frames that it receives from the other. Without one, the member's
+                // end impairs both directions.
                 let mut ends = match peer {
                     None => vec![(vm, None)],
                     Some(peer) => vec![(vm, Some(peer)), (peer, Some(vm))],
                 };
                 if peer.is_some() {
+                    // The direction is relative to `vm`, so its outgoing frames are impaired at the peer's end.
                     let is_impaired = |end: &String| match impairment.direction {
                         None => true,
                         Some(Direction::In) => end == vm,
@@ -140,6 +146,7 @@ pub(super) fn network_config<'a>(
                     for (port, from) in
                         ports.into_iter().filter(|(port, _)| active.applies_to(port))
                     {
+                        // Mix in the address, so that the two ends do not make the same random choices.
                         let seed = seed ^ u64::from(u32::from(port.address));
                         let stage =
                             LinkStageConfig { id: active.id, from, impairment: *impairment, seed };
@@ -153,11 +160,13 @@ pub(super) fn network_config<'a>(
     config
 }
 
-/// The effect of all faults together on one controller of a member's disk. The root disk has no name. Of several limits the
-/// lowest counts.
+/// Combines the faults on one controller of a member's disk. `disk_name` is `None` for the root disk. The lowest limit
+/// and the longest delay win.
 pub(super) fn disk_impairment<'a>(
     faults: impl Iterator<Item = &'a FaultKind>,
-    (member, disk_name, number): (&str, Option<&str>, usize),
+    member: &str,
+    disk_name: Option<&str>,
+    controller_index: usize,
 ) -> DiskImpairment {
     let lowest = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
     let mut combined = DiskImpairment::default();
@@ -165,7 +174,7 @@ pub(super) fn disk_impairment<'a>(
         let FaultKind::Disk { vm, disk, name, controller } = fault else { continue };
         if vm == member
             && name.as_deref() == disk_name
-            && controller.is_none_or(|only| only == number)
+            && controller.is_none_or(|only| only == controller_index)
         {
             combined = DiskImpairment {
                 iops: lowest(combined.iops, disk.iops),
@@ -173,6 +182,7 @@ pub(super) fn disk_impairment<'a>(
                 read_errors: combined.read_errors || disk.read_errors,
                 write_errors: combined.write_errors || disk.write_errors,
                 flush_delay: combined.flush_delay.max(disk.flush_delay),
+                // `errors_conflict` ensures that at most one fault sets each of these three.
                 fail_write: combined.fail_write.or(disk.fail_write),
                 fail_flush: combined.fail_flush.or(disk.fail_flush),
                 bad_sector: combined.bad_sector.or(disk.bad_sector),
@@ -182,7 +192,7 @@ pub(super) fn disk_impairment<'a>(
     combined
 }
 
-/// The same for each slot of the VM's extra disks that is impaired.
+/// The combined impairment of each slot of the VM's extra disks. Unimpaired slots are omitted.
 pub(super) fn slot_impairments<'a, I: Iterator<Item = &'a FaultKind>>(
     faults: impl Fn() -> I,
     plan: &BootPlan,
@@ -192,7 +202,7 @@ pub(super) fn slot_impairments<'a, I: Iterator<Item = &'a FaultKind>>(
         for (number, slot) in placed.slots.iter().enumerate() {
             slots.insert(
                 *slot,
-                disk_impairment(faults(), (plan.vm.as_str(), Some(placed.name.as_str()), number)),
+                disk_impairment(faults(), plan.vm.as_str(), Some(placed.name.as_str()), number),
             );
         }
     }
@@ -200,7 +210,8 @@ pub(super) fn slot_impairments<'a, I: Iterator<Item = &'a FaultKind>>(
     slots
 }
 
-/// Whether both faults make requests of one disk fail, and one of them counts these requests. They cannot be combined.
+/// Whether two faults inject errors into the same disk that cannot be combined: either one of them counts requests in
+/// order to fail a single one, or both have a bad sector.
 pub(super) fn errors_conflict(one: &FaultKind, other: &FaultKind) -> bool {
     let FaultKind::Disk { vm, name, disk, .. } = one else { return false };
     let FaultKind::Disk { vm: other_vm, name: other_name, disk: other_disk, .. } = other else {
@@ -214,7 +225,7 @@ pub(super) fn errors_conflict(one: &FaultKind, other: &FaultKind) -> bool {
         && (disk.fails_once() || other_disk.fails_once() || has_two_sectors)
 }
 
-/// Which NICs of a member have no cable. Its NICs are given by their networks and MAC addresses.
+/// The indices of the member's unplugged NICs. `nics` contains each NIC's network name and MAC address.
 pub(super) fn unplugged<'a>(
     faults: impl Iterator<Item = &'a FaultKind>,
     vm: &Name,
@@ -230,7 +241,7 @@ pub(super) fn unplugged<'a>(
     unplugged
 }
 
-/// The places of the NICs that are on the network with that name or have that MAC address.
+/// The indices of the NICs whose network name or MAC address is `nic`.
 pub(super) fn matching_nics<'a>(
     nics: &'a [(&str, &str)],
     nic: &'a str,
@@ -240,23 +251,27 @@ pub(super) fn matching_nics<'a>(
     nics.iter().enumerate().filter(move |(_, nic)| is_match(nic)).map(|(index, _)| index)
 }
 
-/// The destinations that each member may reach outside. Of several policies of faults the newest applies, and one for a
-/// single member comes before one for all. Without any, the policy with which the member was created applies. An
-/// isolated member reaches nothing.
+/// Computes each member's egress rules from `faults`, which must be ordered oldest first. The first match applies:
+///
+/// 1. An isolated member reaches nothing.
+/// 2. The newest egress fault for that member.
+/// 3. The newest egress fault for the whole cluster.
+/// 4. The policy that the member was created with.
 pub(super) fn rules<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
     placements: &MemberPlacements,
 ) -> RuleSet {
-    let (mut isolated, mut member_policies, mut cluster_policy) =
-        (BTreeSet::new(), BTreeMap::new(), None);
+    let mut isolated = BTreeSet::new();
+    let mut member_policies = BTreeMap::new();
+    let mut cluster_policy = None;
     for active in faults {
         match active.fault {
-            // The way to the outside is on the first network.
+            // Outbound traffic uses the main network (0), so isolation on another network does not affect it.
             FaultKind::Isolate { vm } if active.network.unwrap_or_default() == 0 => {
                 isolated.insert(vm.as_str());
             }
             FaultKind::Egress { vm, policy } => {
-                // The policy was checked when the fault came in.
+                // The policy was validated when the fault was injected.
                 let egress = CheckedEgress::try_from(policy).unwrap_or(CheckedEgress::Deny);
                 match vm {
                     None => cluster_policy = Some(egress),
@@ -459,7 +474,7 @@ mod tests {
             ),
             fault("b", DiskImpairment { iops: Some(20), ..DiskImpairment::default() }),
         ];
-        let of = |vm, name| disk_impairment(faults.iter(), (vm, name, 0));
+        let of = |vm, name| disk_impairment(faults.iter(), vm, name, 0);
         let worst = DiskImpairment {
             iops: Some(5),
             kib_per_s: Some(9),

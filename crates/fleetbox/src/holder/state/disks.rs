@@ -1,5 +1,7 @@
-//! Owns the changes to the disks of a running member. Each is a change of its plan, too, so that the member keeps it when
-//! it is saved or boots again. It must not make or remove the files of a disk.
+//! Attaches, detaches and grows the disks of a running member, and looks up its durable disks.
+//!
+//! Each change also updates the member's boot plan, so that it survives a snapshot or another boot. Disk files are
+//! never created or removed here.
 
 use std::sync::Arc;
 
@@ -50,6 +52,7 @@ impl HolderState {
 
     /// Changes the plan, and applies the faults to its disks. Returns an error if the VM has ended meanwhile.
     async fn change_plan(&self, vm: &Name, change: impl FnOnce(&mut BootPlan)) -> Result<()> {
+        // Backend calls on a VM that has ended succeed without effect, so the caller's success proves nothing yet.
         self.machine(vm)?;
         if let Some(member) = self.lock().members.get_mut(vm) {
             change(&mut member.plan);

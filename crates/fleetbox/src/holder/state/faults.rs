@@ -1,5 +1,8 @@
-//! Owns the active faults: which are kept, and applying them to the network and the disks. `combined_faults` computes what all
-//! of them amount to. It must not touch frames or requests.
+//! Injects and heals faults, and applies the active ones to the network and to the members' devices.
+//!
+//! A fault is never applied or undone on its own. Whenever the faults, members or devices change, `apply_faults` gets
+//! the desired state from `combined_faults` and passes it to the network and the backends, which handle the actual
+//! frames and disk requests. The lock on [`Faults`] is held throughout, so updates cannot overtake each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,16 +27,17 @@ use crate::model::plan::BootPlan;
 use crate::model::policy::{CheckedEgress, Reach};
 use crate::model::spec::Name;
 
-/// The active faults, and what was done to cause them.
+/// The active faults, and the state that has been applied for them.
 pub(super) struct Faults {
     active: BTreeMap<u64, StartedFault>,
     next_id: u64,
-    network_faults: NetworkFaults,
+    network: NetworkFaults,
     /// The state that was last set on the disk and the NICs of each VM.
     devices: Vec<AppliedDeviceFaults>,
 }
 
-/// A VM, and how its disk and its NICs are. `None` after a failure, because that is then unknown.
+/// The faults that were last applied to one VM's devices. After a failed update the device's state is unknown, so its
+/// field is `None`, which makes the next pass try again.
 struct AppliedDeviceFaults {
     machine: Arc<dyn BackendVm>,
     disk: Option<DiskImpairment>,
@@ -43,8 +47,9 @@ struct AppliedDeviceFaults {
 
 struct StartedFault {
     fault: FaultKind,
-    /// The name and number of the only network that it concerns.
+    /// The name and number of the network that the fault is limited to.
     network: Option<(Name, u8)>,
+    /// Whether the fault outlives the connection that injected it.
     kept: bool,
     since: Instant,
 }
@@ -66,15 +71,15 @@ impl Faults {
         Self {
             active: BTreeMap::new(),
             next_id: 1,
-            network_faults: NetworkFaults::new(network),
+            network: NetworkFaults::new(network),
             devices: Vec::new(),
         }
     }
 }
 
 impl HolderState {
-    /// Breaks the networks, one of them, or a disk. Returns the fault's number, and the seed of its random choices if it
-    /// makes any.
+    /// Validates and injects a fault, optionally on one network only. Returns its id, and its random seed if it has
+    /// one.
     pub(in crate::holder) async fn fault(
         &self,
         fault: FaultKind,
@@ -112,6 +117,7 @@ impl HolderState {
         let started = StartedFault { fault, network, kept: false, since: Instant::now() };
         faults.active.insert(id, started);
         if let Err(e) = self.apply_faults(&mut faults).await {
+            // The fault may be partly applied. Another pass without it rolls that back.
             faults.active.remove(&id);
             if let Err(e) = self.apply_faults(&mut faults).await {
                 log::warn!("undo what fault {id} did: {}", e.report());
@@ -124,6 +130,7 @@ impl HolderState {
         Ok((id, seed))
     }
 
+    /// Lets a fault outlive the connection that injected it.
     pub(in crate::holder) async fn keep_fault(&self, id: u64) -> Result<()> {
         match self.faults.lock().await.active.get_mut(&id) {
             Some(active) => {
@@ -139,7 +146,7 @@ impl HolderState {
         self.heal_matching(|id, active| only.has(id, &active.fault)).await
     }
 
-    /// Heals the fault unless it is kept: the connection that caused it has ended.
+    /// Heals a fault whose connection has closed, unless the fault is kept.
     pub(in crate::holder) async fn let_fault_go(&self, id: u64) {
         if let Err(e) = self.heal_matching(|other, active| other == id && !active.kept).await {
             log::warn!("heal fault {id}: {}", e.report());
@@ -192,9 +199,10 @@ impl HolderState {
         }
     }
 
+    /// Brings the egress rules, the network and all devices in line with the active faults.
     pub(super) async fn apply_faults(&self, faults: &mut Faults) -> Result<()> {
         let placements = self.placements();
-        let Faults { active, network_faults, devices, .. } = faults;
+        let Faults { active, network: network_faults, devices, .. } = faults;
         let active = || {
             active.iter().map(|(id, StartedFault { fault, network, .. })| ActiveFault {
                 id: *id,
@@ -202,6 +210,7 @@ impl HolderState {
                 network: network.as_ref().map(|(_, number)| *number),
             })
         };
+        // Publish the rules before any step that can fail. `lent_ports` relies on this to withdraw a port.
         let rules = rules(active(), &placements);
         self.rules.send_if_modified(|current| {
             let differs = *current != rules;
@@ -209,8 +218,10 @@ impl HolderState {
             differs
         });
         let mut network = network_faults.bring_about(&network_config(active(), &placements)).await;
-        // The tap of a VM that ends is gone before its end is recorded.
-        let (mut backoff, began) = (timeouts::GONE_POLL, Instant::now());
+        // An exiting VM's tap disappears before its end is recorded. Retry with fresh placements until they no longer
+        // include that member.
+        let mut backoff = timeouts::GONE_POLL;
+        let began = Instant::now();
         while is_gone(&network) && began.elapsed() < timeouts::GONE {
             backoff.pause().await;
             network =
@@ -222,8 +233,8 @@ impl HolderState {
         network.map_err(|e| failed("apply the network faults", e)).and(devices)
     }
 
-    /// Sets the wanted impairment on the disk of each running VM, and which of its NICs have a cable, unless
-    /// they are so already.
+    /// Updates the disk impairments and unplugged NICs of each running VM, where they differ from `applied`. Continues
+    /// after a failure, and returns the first error.
     async fn apply_device_faults<'a, I: Iterator<Item = &'a FaultKind>>(
         &self,
         faults: impl Fn() -> I,
@@ -232,22 +243,24 @@ impl HolderState {
         let mut outcome = Ok(());
         let mut current = Vec::new();
         for (vm, machine) in self.running_machines() {
+            // Match by VMM, not by name: a member that has booted again starts with unimpaired devices.
             let index = applied.iter().position(|known| Arc::ptr_eq(&known.machine, &machine));
-            let mut state = index.map_or_else(
-                || AppliedDeviceFaults {
+            let mut state = match index {
+                Some(index) => applied.swap_remove(index),
+                None => AppliedDeviceFaults {
                     machine,
-                    disk: Some(<_>::default()),
-                    slots: Some(<_>::default()),
-                    unplugged: Some(<_>::default()),
+                    disk: Some(DiskImpairment::default()),
+                    slots: Some(BTreeMap::new()),
+                    unplugged: Some(BTreeSet::new()),
                 },
-                |index| applied.swap_remove(index),
-            );
-            let disk = disk_impairment(faults(), (vm.as_str(), None, 0));
+            };
+            let disk = disk_impairment(faults(), vm.as_str(), None, 0);
             if state.disk != Some(disk) {
                 let set = state.machine.set_disk(disk).await;
                 state.disk = set.is_ok().then_some(disk);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
+            // The VM may have ended during any of the awaits in this loop.
             let Ok(slots) =
                 self.read_running(&vm, |member| slot_impairments(&faults, &member.plan))
             else {
@@ -267,6 +280,7 @@ impl HolderState {
             }
             current.push(state);
         }
+        // This also drops the entries of VMs that have ended.
         *applied = current;
         outcome
     }
@@ -357,7 +371,7 @@ impl Member {
     }
 }
 
-/// The port of each NIC of a VM with that plan. `new_port` gives a port's number on a network.
+/// Builds a port for each NIC in the plan, starting with the main NIC. `new_port` allocates a port number on a network.
 pub(super) fn ports(plan: &BootPlan, mut new_port: impl FnMut(u8) -> u32) -> Result<Vec<Port>> {
     let first = (0, &plan.mac, Some(plan.address));
     let extra = plan.nics.iter().map(|nic| (nic.number, &nic.mac, nic.address));
@@ -365,7 +379,7 @@ pub(super) fn ports(plan: &BootPlan, mut new_port: impl FnMut(u8) -> u32) -> Res
     nics.map(|nic| port(nic, plan.allow_foreign_senders, &mut new_port)).collect()
 }
 
-/// A port for a NIC with that network, MAC address and address. Without an address the guest may send from any.
+/// Builds the port for one NIC. If the NIC has no IP address, the guest may send from any address.
 pub(super) fn port(
     (network, mac, address): (u8, &String, Option<Ipv4Addr>),
     is_open: bool,
@@ -409,10 +423,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let paths = ClusterPaths::at(dir.path().to_owned());
         let timeline = Appender::open(&paths).unwrap();
-        let (names, budget) = (MemberAddresses::default(), Budgets::of(256).incoming);
+        let names = MemberAddresses::default();
+        let budget = Budgets::of(256).incoming;
         let state = HolderState::new(paths, String::new(), network, names, budget, timeline);
         let plan = BootPlan { egress: Egress::Deny, ..BootPlan::sample(Backend::Qemu, Accel::Tcg) };
-        let (vm, address) = (plan.vm.clone(), plan.address);
+        let vm = plan.vm.clone();
+        let address = plan.address;
         let rules = state.rules.subscribe();
         let policy = || rules.borrow().of(address).map(|reach| reach.egress.clone());
         assert_eq!(policy(), None);

@@ -1,4 +1,7 @@
-//! Owns who keeps members and the holder alive: holds, and members that run on without one. It must not boot anything.
+//! Counts the holds that keep members and the holder alive.
+//!
+//! A caller's connection has a hold until it closes. A member is killed when its last hold is released, unless it is
+//! detached. The holder exits once there are neither holds nor detached members.
 
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ pub(in crate::holder) struct KeepAlive {
     pub holds: usize,
     /// The number of members that run and need no hold.
     pub detached: usize,
+    /// Set when the holder begins to exit. New holds are then refused.
     pub closing: bool,
 }
 
@@ -47,22 +51,25 @@ impl HolderState {
             }
             !life.closing
         });
-        held.then(|| {
-            if let Some(vm) = &vm {
-                *self.lock().holds.entry(vm.clone()).or_default() += 1;
-            }
-            HoldGuard { state: self.clone(), vm }
-        })
+        if !held {
+            return None;
+        }
+        if let Some(vm) = &vm {
+            *self.lock().holds.entry(vm.clone()).or_default() += 1;
+        }
+        Some(HoldGuard { state: self.clone(), vm })
     }
 
-    /// Gives up one hold of a member. A member that is not detached is killed with its last hold.
+    /// Releases one hold on a member. Releasing the last one kills the member, unless it is detached.
     fn release_hold(self: &Arc<Self>, vm: &Name) {
         if let Some(holds) = self.lock().holds.get_mut(vm) {
             *holds = holds.saturating_sub(1);
         }
         self.kill_if_unheld(vm);
+        // If the member ended while it was held, its files were kept, and its supervising task will not check again.
         if matches!(self.lock().members.get(vm), Some(Member { phase: Phase::Ended(_), .. })) {
-            let (state, vm) = (self.clone(), vm.clone());
+            let state = self.clone();
+            let vm = vm.clone();
             task::spawn(async move { state.remove_if_done(&vm).await });
         }
     }
@@ -71,6 +78,7 @@ impl HolderState {
         self.lock().holds.get(vm).is_some_and(|holds| *holds > 0)
     }
 
+    /// Kills a running member in the background if it is neither held nor detached.
     pub(super) fn kill_if_unheld(self: &Arc<Self>, vm: &Name) {
         let is_held = self.is_held(vm);
         let machine = {
@@ -92,11 +100,12 @@ impl HolderState {
         });
     }
 
-    /// Lets a running member run on without a hold.
+    /// Lets a running member keep running without a hold.
     pub(in crate::holder) fn detach(&self, vm: &Name) -> Result<()> {
         match self.lock().members.get_mut(vm) {
             Some(Member { phase: Phase::Running(_), detached, .. }) => {
-                if !std::mem::replace(detached, true) {
+                if !*detached {
+                    *detached = true;
                     self.life.send_modify(|life| life.detached += 1);
                 }
                 Ok(())

@@ -1,8 +1,9 @@
-//! Owns the questions by which a restored guest gets its identity. It must not send them.
+//! Builds the requests that give a restored guest its new identity. `save` sends them.
 //!
-//! A question must fit into one frame, and the helper that answers was saved with the guest, maybe by an earlier release.
-//! That helper tries all steps for each question, and a step whose fields are missing fails before it changes anything. So
-//! a large identity is sent in parts, each with the steps whose failures count.
+//! A request must fit into one Ethernet frame, and the helper that receives it is part of the snapshot, so it may come
+//! from an earlier release. That helper attempts every step for every request, and a step whose fields are missing
+//! fails before it changes anything. A large identity can therefore be split into several requests, as long as the
+//! sender ignores the failures of steps that a request was not meant for.
 
 use serde_json::{Value, json};
 
@@ -13,8 +14,11 @@ use crate::sys::random;
 
 /// Twice as much as the kernel's random generator takes in (random(4)).
 const ENTROPY_BYTES: usize = 64;
-/// The helper's steps, in its order.
+/// The helper's steps, in the order in which it runs them.
 const STEPS: &[&str] = &["entropy", "host_key", "hostname", "machine_id", "network", "connections"];
+/// Indices into [`STEPS`].
+const NETWORK_STEP: usize = 4;
+const CONNECTIONS_STEP: usize = 5;
 
 fn fits(request: &Value) -> bool {
     request.to_string().len() <= QUESTION_BYTES_MAX
@@ -30,7 +34,7 @@ pub(super) fn rejoins_its_cluster(identity: &Identity) -> bool {
         })
 }
 
-/// The questions in their order, each with the steps that it is for.
+/// Returns the requests in sending order, each with the steps whose failures count for it.
 pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'static str])>> {
     let mut full_request = json!(identity);
     let remove = |request: &mut Value, field| request.as_object_mut()?.remove(field);
@@ -39,6 +43,7 @@ pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'st
     full_request["what"] = "become".into();
     full_request["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();
     if identity.has_first_helper {
+        // The oldest helper supports only one NIC with an IPv4 address, which it reads from top-level fields.
         remove(&mut full_request, "has_first_helper");
         remove(&mut full_request, "nics");
         let mut addresses =
@@ -51,26 +56,29 @@ pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'st
             full_request["prefix_length"] = json!(own.prefix_length);
             full_request["gateway"] = json!(own.gateway);
         }
-        // That release could not restore more than fits either.
+        // No split is needed: that release could not restore an identity larger than one frame either.
         return Ok(vec![(full_request, STEPS)]);
     }
     if fits(&full_request) {
         return Ok(vec![(full_request, STEPS)]);
     }
+    // Split it: first the steps before `network`, then `network` once per NIC, and finally `connections`.
     remove(&mut full_request, "nics");
     remove(&mut full_request, "fellows");
-    let mut requests = vec![(full_request, &STEPS[..4])];
+    let mut requests = vec![(full_request, &STEPS[..NETWORK_STEP])];
     let nics = identity.nics.iter();
-    requests
-        .extend(nics.clone().map(|nic| (json!({ "what": "become", "nics": [nic] }), &STEPS[4..5])));
+    for nic in nics.clone() {
+        let request = json!({ "what": "become", "nics": [nic] });
+        requests.push((request, &STEPS[NETWORK_STEP..CONNECTIONS_STEP]));
+    }
 
-    // Of the NICs, this step needs only the IPv6 networks.
+    // The `connections` step reads only the IPv6 networks from the NICs, so omit the rest to save space.
     let own = nics.flat_map(|nic| &nic.addresses).filter(|own| own.address.is_ipv6());
     let own: Vec<_> = own.map(|own| json!({ "address": own.address })).collect();
     let last =
         json!({ "what": "become", "nics": [{ "addresses": own }], "fellows": identity.fellows });
     if fits(&last) {
-        requests.push((last, &STEPS[5..]));
+        requests.push((last, &STEPS[CONNECTIONS_STEP..]));
     } else {
         log::warn!(
             "{} keeps connections to peers that are gone: its cluster is too large",
@@ -112,7 +120,8 @@ mod tests {
 
     #[test]
     fn the_helper_of_1d7dc80_gets_the_fields_that_it_reads() {
-        let (new, saved) = (Ipv4Addr::new(10, 213, 77, 11), Ipv4Addr::new(10, 213, 77, 10));
+        let new = Ipv4Addr::new(10, 213, 77, 11);
+        let saved = Ipv4Addr::new(10, 213, 77, 10);
         let nics = vec![NicIdentity::primary(("new", new), ("saved", saved))];
         let identity = Identity { nics, has_first_helper: true, ..Identity::sample() };
         let [(request, _)] = &requests(&identity).unwrap()[..] else { panic!("several questions") };

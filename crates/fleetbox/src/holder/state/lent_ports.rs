@@ -1,21 +1,21 @@
 //! Tracks the host ports that remote callers lend to members.
 //!
-//! A lent port leads to a stand-in: a loopback port of the caller's `fleetbox serve`. When that process ends, any other program
-//! may get the same port number, so the guest must no longer be led there.
+//! Connections to a lent port are routed to a loopback port of the caller's `fleetbox serve`. Once that process exits,
+//! any other program may bind the same port number, so the route must be withdrawn.
 
 use std::collections::BTreeSet;
 
 use super::HolderState;
 use crate::model::spec::Name;
 
-/// A port as the guest names it, and its stand-in.
+/// The port that the guest connects to, and the loopback port that it is routed to.
 type LentPort = (u16, u16);
 
 #[derive(Default)]
 pub(super) struct LentPorts {
     /// In the order of lending.
     active: Vec<LentPort>,
-    /// The boot plan keeps naming these, for example across a reboot.
+    /// Ports to ignore in the boot plan, which still lists them, for example across a reboot.
     withdrawn: BTreeSet<LentPort>,
 }
 
@@ -42,7 +42,7 @@ impl HolderState {
 
     async fn change_lent(&self, vm: &Name, change: impl FnOnce(&mut LentPorts)) {
         change(self.lock().lent.entry(vm.clone()).or_default());
-        // The gateway gets its rules before any step that can fail.
+        // A warning is enough, because the gateway gets its rules before any step that can fail.
         if let Err(e) = self.apply_faults(&mut *self.faults.lock().await).await {
             log::warn!("apply the faults after a change of lent ports: {}", e.report());
         }

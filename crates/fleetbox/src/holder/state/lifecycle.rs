@@ -20,9 +20,10 @@ use crate::store::memory::{self, Reservation};
 use crate::store::{lock, optional};
 
 impl HolderState {
-    /// Boots a member, or does nothing if it runs already.
+    /// Boots or restores a member. Does nothing if it is already running.
     pub(in crate::holder) async fn boot(self: &Arc<Self>, plan: BootPlan) -> Result<()> {
         let vm = plan.vm.clone();
+        // Check the phase and enter `Booting` under one lock, so that concurrent requests cannot start two VMMs.
         let (ports, was_away) = {
             let mut inner = self.lock();
             match inner.members.get(&vm).map(|m| &m.phase) {
@@ -37,6 +38,7 @@ impl HolderState {
             // A snapshot is restored only once: a later boot of this member boots its disk.
             let stored_plan = BootPlan { restore: None, ..plan.clone() };
             let mut member = Member::booting(stored_plan, |network| inner.new_port(network))?;
+            // Forwarded ports survive an outage. After any other end, `record_end` has already closed them.
             if let Some(previous) = inner.members.get_mut(&vm) {
                 member.forwards = std::mem::take(&mut previous.forwards);
             }
@@ -44,17 +46,18 @@ impl HolderState {
             let previous = inner.members.insert(vm.clone(), member);
             (ports, previous.is_some_and(|member| member.away))
         };
-        // A restored VM does not boot.
+        // A restored VM already has its kernel in memory.
         let plan =
             if plan.restore.is_some() { plan } else { self.with_kernel_from_disk(plan).await };
         let booted = async {
             log_limits::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
-            // A member that is to be cut off is cut off before its first frame.
+            // Apply cuts and isolation before the VMM starts, so that not even the first frame escapes them.
             self.extend_faults().await?;
             remove_previous_logs(&plan)?;
             let memory = hold_reservation(&plan)?;
             self.add_ports(&ports).await?;
-            Ok::<_, Error>((self.start_vmm(&plan, &ports).await?, memory))
+            let machine = self.start_vmm(&plan, &ports).await?;
+            Ok::<_, Error>((machine, memory))
         };
         let booted = booted.await;
         match booted {
@@ -63,14 +66,17 @@ impl HolderState {
                 let event = if restored { TimelineEvent::Restore } else { TimelineEvent::Boot };
                 self.note(Some(&vm), event);
                 self.supervise(&vm, ports, machine.into(), memory);
-                // If the starter left during the boot, no VM existed to kill. After an outage, the task that ends it checks this.
+                // If the last hold was released during the boot, there was no VM to kill yet. After an outage,
+                // `end_outage` makes this check, because a detached member must first be detached again.
                 if !was_away {
                     self.kill_if_unheld(&vm);
                 }
+                // Link and device faults need the running VM, so the first pass skipped them.
                 self.extend_faults_or_stop(&vm).await
             }
             Err(error) => {
                 self.lock().members.remove(&vm);
+                // Wake the tasks in `wait_while_booting`.
                 self.life.send_modify(|_| ());
                 self.remove_ports(&ports).await;
                 self.reapply_faults_or_warn().await;
@@ -79,7 +85,7 @@ impl HolderState {
         }
     }
 
-    /// Waits until the member is not being booted any more.
+    /// Waits until any boot in progress has succeeded or failed.
     pub(super) async fn wait_while_booting(&self, vm: &Name) {
         let is_booting =
             || matches!(self.lock().members.get(vm), Some(Member { phase: Phase::Booting, .. }));
@@ -87,7 +93,7 @@ impl HolderState {
         drop(life.wait_for(|_| !is_booting()).await);
     }
 
-    /// Lets the member's frames into its networks at the ports that it will have.
+    /// Registers ports with the network, so that it accepts their frames. Their taps need not exist yet.
     pub(super) async fn add_ports(&self, ports: &[Port]) -> Result<()> {
         let failed = |e| {
             Error::new(
@@ -111,7 +117,7 @@ impl HolderState {
         Ok(())
     }
 
-    /// Removes what [`HolderState::add_ports`] added. A port's number is never used again.
+    /// Undoes [`HolderState::add_ports`]. Port numbers are never reused, so this cannot affect a later boot.
     pub(super) async fn remove_ports(&self, ports: &[Port]) {
         for port in ports {
             if let Err(e) = self.network.change_port(PortChange::Remove, *port).await {
@@ -120,7 +126,7 @@ impl HolderState {
         }
     }
 
-    /// Forgets the attached NICs of a VM that has ended. Returns their ports.
+    /// Removes the hot-plugged NICs from a member whose VM has ended, and returns their ports.
     fn take_attached_ports(&self, vm: &Name) -> Vec<Port> {
         let mut inner = self.lock();
         let attached = inner.members.get_mut(vm).map(|member| std::mem::take(&mut member.attached));
@@ -141,12 +147,15 @@ impl HolderState {
         }
         let numbers: Vec<u32> = ports.iter().map(|port| port.tap).collect();
         let machine = backend::boot(plan, &self.network, &numbers).await?;
+        // The token is empty if the backend has no real guest, and thus no snapshot helper.
         if let Some(restore) = plan.restore.as_ref().filter(|it| !it.identity.token.is_empty()) {
             self.apply_identity_or_kill(&plan.vm, &*machine, &numbers, restore).await?;
         }
         Ok(machine)
     }
 
+    /// Marks the member as running, and spawns the task that handles the VM's resets and its end. That task keeps the
+    /// `memory` reservation for as long as the VM runs.
     pub(super) fn supervise(
         self: &Arc<Self>,
         vm: &Name,
@@ -154,7 +163,8 @@ impl HolderState {
         machine: Arc<dyn BackendVm>,
         memory: Option<Reservation>,
     ) {
-        let (mut ended, mut resets) = (machine.ended(), machine.resets());
+        let mut ended = machine.ended();
+        let mut resets = machine.resets();
         if let Some(member) = self.lock().members.get_mut(vm) {
             let files = vec![
                 member.plan.console.clone(),
@@ -164,11 +174,12 @@ impl HolderState {
             task::spawn(log_limits::keep_bounded(files, ended.clone()));
             member.phase = Phase::Running(machine);
         }
-        // This wakes those who wait for the end of the boot.
+        // Wake the tasks in `wait_while_booting`.
         self.life.send_modify(|_| ());
         self.update_dns_names(vm, true);
         log::info!("{vm} runs");
-        let (state, vm) = (self.clone(), vm.clone());
+        let state = self.clone();
+        let vm = vm.clone();
         task::spawn(async move {
             let why = loop {
                 let end = async {
@@ -181,13 +192,14 @@ impl HolderState {
                         if let Some(plan) = state.new_plan_after_reset(&vm).await
                             && let Ok(machine) = state.machine(&vm)
                         {
+                            // The new VMM gets its own task. The old VMM's exit is not the member's end.
                             return state.replace_vmm(plan, machine, memory).await;
                         }
                     }
                 }
             };
             drop(memory);
-            // Once the end is recorded, the member may be booted again.
+            // Take these ports first. Once the end is recorded, a new boot may replace the member's entry.
             let attached = state.take_attached_ports(&vm);
             state.record_end(&vm, why);
             state.remove_ports(&ports).await;
@@ -197,14 +209,17 @@ impl HolderState {
         });
     }
 
-    /// Removes the files of a member that has ended, unless it is to stay or somebody may start it again.
+    /// Removes the files of an ephemeral or abandoned member that has ended. A member that is held or away is kept,
+    /// because it may be started again.
     pub(super) async fn remove_if_done(&self, vm: &Name) {
         if self.life.borrow().is_over() {
-            // The holder removes such members when it ends. A lock would make the directory again that it removes then.
+            // The exiting holder sweeps these members itself. Taking the lock now could recreate the cluster directory
+            // after the sweep has removed it.
             return;
         }
         let removed = async {
-            // The caller that starts the member keeps this lock until it holds the member.
+            // A caller that is starting the member keeps this lock until it has a hold, so the check below cannot miss
+            // that caller.
             let _cluster = lock::lock(&self.dir.lock(), || ()).await?;
             let is_needed = {
                 let inner = self.lock();
@@ -220,6 +235,7 @@ impl HolderState {
         }
     }
 
+    /// Moves the member to `Ended`, and notifies the callers and tasks that are waiting for it.
     pub(super) fn record_end(&self, vm: &Name, why: String) {
         log::info!("{vm} ended: {why}");
         self.note(Some(vm), TimelineEvent::End { why: why.clone() });
@@ -236,12 +252,12 @@ impl HolderState {
         self.update_dns_names(vm, false);
         // There may be no receiver.
         drop(self.ends.send(MemberEnded { vm: vm.clone(), why }));
-        // This also wakes the callers that wait until the end is recorded.
+        // Even if the count is unchanged, this wakes the tasks in `wait_until_end_recorded`.
         self.life.send_modify(|life| life.detached -= usize::from(was_detached));
     }
 
-    /// Adds or removes all names of a member: its name alone, and for a further network its name with that of the network.
-    /// Each also has a form for the IPv6 address.
+    /// Adds or removes the DNS records for the member's name and aliases: `NAME` on the main network, `NAME.NETWORK` on
+    /// each extra network, and an IPv6 variant of each.
     fn update_dns_names(&self, vm: &Name, is_running: bool) {
         let mut addresses = Vec::new();
         if let Some(Member { plan, .. }) = self.lock().members.get(vm) {
@@ -267,12 +283,12 @@ impl HolderState {
     }
 }
 
-/// The holder's own share of the VM's memory reservation: the share of the start ends earlier.
+/// Takes the holder's own share of the VM's memory reservation, since the VM outlives the share that its start has.
 pub(super) fn hold_reservation(plan: &BootPlan) -> Result<Option<Reservation>> {
     plan.memory.as_deref().map(|path| memory::hold(path, plan.memory_mib, plan.cpus)).transpose()
 }
 
-/// Removes the logs of an earlier boot, which would be taken for the logs of this one.
+/// Removes the previous boot's logs, which would be mistaken for output of the new boot.
 fn remove_previous_logs(plan: &BootPlan) -> Result<()> {
     [&plan.console, &plan.vmm_log].iter().try_for_each(|path| optional::remove_file(path))
 }

@@ -1,5 +1,7 @@
-//! Owns the bound on the consoles and logs that a guest and its VMM write, which would otherwise fill the host's
-//! disk: the disk space of their beginning is freed. It must not interpret these files.
+//! Caps the disk usage of consoles and logs, so that a guest or its VMM cannot fill the host's disk.
+//!
+//! When a file grows too large, a hole is punched at its start. Unlike truncation, this keeps the offsets of its writer
+//! and readers valid. The contents are never interpreted here.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
@@ -13,15 +15,16 @@ use crate::base::timeouts;
 use crate::holder::backend::contract::EndWatch;
 use crate::sys::{self, nofollow};
 
-/// The most disk space that a file may take, and how much of its end is kept once it takes more.
+/// The disk usage above which a file is trimmed.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// How much of a file's end survives trimming.
 const TAIL_BYTES_KEPT: u64 = 16 * 1024 * 1024;
 /// The unit of [`MetadataExt::blocks`] (stat(2)).
 const BLOCK_BYTES: u64 = 512;
 /// The size of a hole is a multiple of this.
 const PAGE_BYTES: u64 = 4096;
 
-/// Bounds the files until the VM has ended.
+/// Trims the files periodically until the VM ends.
 pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
     loop {
         tokio::select! {
@@ -44,7 +47,7 @@ pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
     }
 }
 
-/// Appends the console of the last start to the earlier ones, so that a power cycle hides no oops from the health check.
+/// Appends the previous boot's console to `earlier`, so that a power cycle cannot hide an oops from the health check.
 pub(super) fn archive(console: &Path, earlier: &Path) -> Result<()> {
     let append = || -> io::Result<()> {
         let Some(mut from) = absent_is_none(nofollow::open_file(console, OFlags::RDONLY))? else {
@@ -54,7 +57,7 @@ pub(super) fn archive(console: &Path, earlier: &Path) -> Result<()> {
         if length == 0 {
             return Ok(());
         }
-        // What is left out becomes a hole, because marks are offsets.
+        // The skipped part becomes a hole of the same size, because console marks are byte offsets.
         let skipped_bytes = length.saturating_sub(BYTES_MAX);
         let mut to = nofollow::open_file(earlier, OFlags::WRONLY | OFlags::CREATE)?;
         from.seek(SeekFrom::Start(skipped_bytes))?;
@@ -65,11 +68,11 @@ pub(super) fn archive(console: &Path, earlier: &Path) -> Result<()> {
     append().map_err(|e| Error::io("write", earlier, e))
 }
 
-/// Punches a hole into the beginning of the file, so that the offsets of its writer and its readers stay right.
-/// Returns the size of the hole.
+/// Punches a hole at the start of the file if it uses too much disk space. Returns the hole's size, or 0.
 fn bound(file: &Path) -> io::Result<u64> {
     let file = nofollow::open_file(file, OFlags::WRONLY)?;
     let metadata = file.metadata()?;
+    // Count allocated blocks, since the length includes earlier holes.
     if metadata.blocks() * BLOCK_BYTES <= BYTES_MAX {
         return Ok(0);
     }

@@ -1,13 +1,25 @@
-//! Owns the holder's members, their boot and their end. The modules below it own the rest: `power` the buttons,
-//! `nics` and `disks` NICs and disks that come and go,
-//! `sockets` connections to members, `faults` and `combined_faults` what is broken, `outage` members that are away, `log_limits`
-//! the size of their logs, `holds` who keeps members alive, `timeline` what was done, `save` and `clock` saving and
-//! restoring.
-//! It must not know how requests arrive.
+//! The holder's shared state: the cluster's members, its active faults, and the holds that keep the holder alive.
+//!
+//! `holder/request.rs` turns each control request into calls on [`HolderState`], so nothing here knows how requests
+//! arrive. A typical method looks up the member, calls its backend or the network, updates the member, and adds an
+//! event to the `timeline`. The methods are grouped by topic:
+//!
+//! - `holds` counts the callers that need each member. `lifecycle` boots the member and cleans up when it ends.
+//! - `reboot` chooses the kernel at each boot and reset, and `log_limits` caps the logs while the member runs.
+//! - `power` stops, resets and pauses a member. `outage` builds on it to take a member away temporarily.
+//! - `nics` and `disks` hot-plug devices.
+//! - `sockets` connects the host to guests, and `lent_ports` tracks the ports that remote callers open to guests.
+//! - `faults` stores the active faults. After each change, it applies the result of `combined_faults`.
+//! - `save` takes snapshots, and sets up restored guests with the help of `identity` and `clock`.
+//!
+//! A member goes through these phases:
 //!
 //! ```text
-//! (none) ──boot──► Booting ──► Running ──ended──► Ended ──boot──► Booting …
+//! (none) ──boot──► Booting ──► Running ──record_end──► Ended ──boot──► Booting …
 //! ```
+//!
+//! Requests run concurrently, and the member table is never locked across an `await`. After any `await`, a member may
+//! therefore have ended, or even have booted again with another VMM.
 
 mod clock;
 mod combined_faults;
@@ -52,24 +64,30 @@ use crate::store::lock::Lock;
 use crate::store::paths::ClusterPaths;
 use crate::store::timeline::Appender;
 
-/// One cluster's holder.
+/// How many member ends a hold connection can fall behind before it misses some.
+const END_EVENTS_BUFFERED: usize = 64;
+
+/// The state of one cluster, shared by all of the holder's tasks.
 pub(super) struct HolderState {
     dir: ClusterPaths,
-    /// The label that marks the link to the host.
+    /// The interface alias of the link to the host, by which cleanup finds that link.
     label: String,
     network: Network,
+    /// The members' DNS records, shared with the resolver.
     names: MemberAddresses,
     inner: Mutex<StateInner>,
+    /// Announces each member's end to the hold connections.
     pub(super) ends: broadcast::Sender<MemberEnded>,
     faults: tokio::sync::Mutex<Faults>,
-    /// The rules that the proxy follows.
+    /// The egress rules that the proxy enforces.
     pub(super) rules: watch::Sender<RuleSet>,
     timeline: Mutex<Appender>,
-    /// Limits how many connections to members are carried at once.
+    /// Limits the number of concurrent forwarded connections to members.
     incoming: Budget,
     /// The subnet through which the host reaches members, once a caller asked for it.
     host_subnet: tokio::sync::OnceCell<HostSubnet>,
-    /// The counts that decide whether the holder stays alive.
+    /// The counts that decide whether the holder stays alive. Receivers are also woken when a boot finishes or a member
+    /// ends, so tasks use this channel to wait for those phase changes.
     pub(super) life: watch::Sender<KeepAlive>,
 }
 
@@ -83,7 +101,7 @@ struct StateInner {
 }
 
 impl StateInner {
-    /// The number of a new port on the network with that number.
+    /// Allocates a port number on `network`.
     fn new_port(&mut self, network: u8) -> u32 {
         self.ports_created += 1;
         address::port_number(self.ports_created, network)
@@ -92,20 +110,21 @@ impl StateInner {
 
 struct Member {
     plan: BootPlan,
-    /// The port of each NIC; each boot gets new ones. The first is the one by which the host reaches it.
+    /// The port of each NIC in the plan. Every boot gets new ones. The host reaches the member through the first.
     ports: Vec<Port>,
-    /// The NICs that it got since it was booted.
+    /// The NICs that were hot-plugged since the boot.
     attached: Vec<AttachedNic>,
     phase: Phase,
-    /// Whether its processors stand still.
+    /// Whether the vCPUs are paused.
     paused: bool,
-    /// Locked while `paused` is changed, so that the VM and `paused` agree.
+    /// Serializes operations on the VM (see `lock_machine`). It is held while `paused` changes, so that the flag agrees
+    /// with the VMM.
     operation_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Whether it runs on when nobody holds it any more.
+    /// Whether the member keeps running without a hold.
     detached: bool,
-    /// Whether it is off only for a while.
+    /// Whether the member is powered off for an outage, and expected to return.
     away: bool,
-    /// Marks the snapshot that its memory is mapped from as in use.
+    /// A shared lock on the snapshot memory file that the VM has mapped, which keeps the snapshot from being removed.
     snapshot: Option<Lock>,
     /// The forwarded ports, by the guest's port and whether the forward is published.
     forwards: BTreeMap<(u16, bool), Forward>,
@@ -114,9 +133,11 @@ struct Member {
 enum Phase {
     Booting,
     Running(Arc<dyn BackendVm>),
+    /// Contains the reason why the VM ended.
     Ended(String),
 }
 
+/// A host listener that relays connections to a guest port. Dropping it closes the listener.
 struct Forward {
     address: SocketAddr,
     task: AbortHandle,
@@ -142,7 +163,7 @@ impl HolderState {
             names,
             incoming,
             inner: Mutex::default(),
-            ends: broadcast::channel(64).0,
+            ends: broadcast::channel(END_EVENTS_BUFFERED).0,
             life: watch::channel(KeepAlive::default()).0,
         })
     }
@@ -165,10 +186,11 @@ impl HolderState {
         }
     }
 
-    /// Gives members addresses that the host reaches. The first call does this for the holder's whole life.
+    /// Gives the members addresses that are routable from the host. The route lasts until the holder exits.
     pub(super) async fn route_to_host(&self) -> Result<()> {
         let route = || async {
-            // This number is usually the same at every start of a cluster, and usually differs between clusters.
+            // The search for a free subnet starts here. The hash usually gives a cluster the same subnet at every
+            // start, and different clusters different subnets.
             let preferred_subnet = Sha256::digest(self.dir.link_label().as_bytes())[0];
             self.network
                 .route_to_host(self.label.clone(), preferred_subnet, self.dir.subnets_lock())
@@ -177,8 +199,8 @@ impl HolderState {
         self.host_subnet.get_or_try_init(route).await.map(drop)
     }
 
-    /// Removes what [`HolderState::route_to_host`] made: a socket of a guest that is gone may keep the network alive,
-    /// and with it the link, for minutes.
+    /// Removes the link that [`HolderState::route_to_host`] created. Otherwise a lingering socket to a stopped guest
+    /// could keep the network namespace alive for minutes, and the link with it.
     pub(super) async fn leave_host(&self) {
         if self.host_subnet.initialized()
             && let Err(e) = self.network.leave_host().await
@@ -187,12 +209,13 @@ impl HolderState {
         }
     }
 
-    /// Reads something of a member that runs.
+    /// Calls `read` on a running member. The member table is locked meanwhile, so `read` must not lock it.
     fn read_running<T>(&self, vm: &Name, read: impl FnOnce(&Member) -> T) -> Result<T> {
         self.machine(vm)?;
         self.lock().members.get(vm).map(read).ok_or_else(|| Error::not_running(vm.as_str()))
     }
 
+    /// Returns the member's running VM, or an error that says why there is none.
     pub(super) fn machine(&self, vm: &Name) -> Result<Arc<dyn BackendVm>> {
         match self.lock().members.get(vm).map(|m| &m.phase) {
             Some(Phase::Running(machine)) => Ok(machine.clone()),
@@ -223,7 +246,7 @@ impl Member {
         })
     }
 
-    /// The number of the port by which the host reaches it.
+    /// The number of the port through which the host reaches the member.
     fn main_port(&self) -> u32 {
         self.ports.first().map(|port| port.tap).unwrap_or_default()
     }

@@ -1,5 +1,6 @@
-//! Owns the list of a member's NICs, and the NICs that it gets and loses while it runs. It must not decide what a
-//! member boots with.
+//! Lists a member's NICs, and hot-plugs NICs into a running member.
+//!
+//! Unlike a hot-plugged disk, such a NIC is not added to the boot plan, so it lasts only as long as the VMM.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::model::address::MAIN_NETWORK;
 use crate::model::nic::{self, Nic, PlacedNic};
 use crate::model::spec::Name;
 
-/// A NIC that was attached to a running VM. It is gone with the VM.
+/// A hot-plugged NIC and its port.
 #[derive(Debug, Clone)]
 pub(super) struct AttachedNic {
     pub nic: PlacedNic,
@@ -19,7 +20,7 @@ pub(super) struct AttachedNic {
 }
 
 impl Member {
-    /// Its NICs besides the first one, attached ones included.
+    /// All NICs except the main one, including hot-plugged NICs.
     pub(super) fn extra_nics(&self) -> impl Iterator<Item = &PlacedNic> {
         self.plan.nics.iter().chain(self.attached.iter().map(|nic| &nic.nic))
     }
@@ -35,30 +36,32 @@ impl Member {
         self.ports.iter().copied().chain(self.attached.iter().map(|nic| nic.port)).collect()
     }
 
-    /// The same without attached NICs.
+    /// Like [`Member::nics`], but without hot-plugged NICs.
     pub(super) fn planned_nics(&self) -> Vec<(&str, &str)> {
         self.nics().take(self.ports.len()).collect()
     }
 }
 
 impl HolderState {
-    /// Puts a NIC without an address into a free slot of the running member. The records of the members decide
-    /// which networks there are, so a NIC makes none.
+    /// Hot-plugs a NIC without an IP address into a free slot. Its network must already exist, because the members'
+    /// records define the cluster's networks.
     pub(in crate::holder) async fn attach_nic(&self, vm: &Name, nic: &Nic) -> Result<PlacedNic> {
         nic::check(std::slice::from_ref(nic))?;
         let number = self.network_number(&Name::new(nic.network())?)?;
         let (machine, _guard) = self.lock_machine(vm).await?;
-        let AttachedNic { nic, port } = self.register_nic(vm, &machine, (nic, number))?;
+        // Register the NIC first. That reserves its MAC address, and makes its port visible to `extend_faults`.
+        let AttachedNic { nic, port } = self.register_nic(vm, &machine, nic, number)?;
         let plugged = async {
             self.add_ports(&[port]).await?;
             let port_fd = self.network.port(port.tap).await?;
-            // A member that is cut off is cut off before the NIC's first frame.
+            // Apply the faults before the guest sees the NIC, so that not even its first frame escapes them.
             self.extend_faults().await?;
             machine.attach_nic(&nic.mac, port_fd).await
         };
         let plugged = plugged.await;
         let is_this_nic = |nic: &AttachedNic| nic.port.tap == port.tap;
-        // After the VM's end every request succeeds, and the NIC is forgotten.
+        // Backend calls succeed without effect once the VM has ended. The end also unregisters the NIC, so check that
+        // it is still there.
         let is_registered = self.read_running(vm, |member| member.attached.iter().any(is_this_nic));
         if plugged.is_ok() && matches!(is_registered, Ok(true)) {
             log::info!("{vm} got the network card {} on {}", nic.mac, nic.network);
@@ -68,9 +71,10 @@ impl HolderState {
         plugged.and_then(|()| Err(Error::not_running(vm.as_str()))).map_err(|e| e.vm(vm.as_str()))
     }
 
-    /// Takes an attached NIC out of the running member.
+    /// Removes a hot-plugged NIC from a running member.
     pub(in crate::holder) async fn detach_nic(&self, vm: &Name, mac: &str) -> Result<()> {
         let (machine, guard) = self.lock_machine(vm).await?;
+        // The guest has to release the device, which it cannot do while paused.
         if self.is_paused(vm) {
             let message = "cannot detach a NIC from a paused guest";
             return Err(Error::new(ErrorKind::Conflict, message)
@@ -85,7 +89,7 @@ impl HolderState {
                 .vm(vm.as_str())
                 .hint("specify the MAC address of a NIC that was attached while the VM was running")
         })?;
-        // The guest may take long, and whoever stops or pauses the VM must not wait for it.
+        // The guest may be slow to release the NIC, and that must not block a stop or a pause.
         drop(guard);
         machine.detach_nic(&nic.mac).await.map_err(|e| e.vm(vm.as_str()))?;
         self.unregister_nic(vm, *port).await;
@@ -100,25 +104,28 @@ impl HolderState {
         self.reapply_faults_or_warn().await;
     }
 
-    /// Notes a NIC that this machine is about to get, with a MAC address and a port of its own.
+    /// Allocates a unique MAC address and a port for a new NIC, and adds it to the member.
     fn register_nic(
         &self,
         vm: &Name,
         machine: &Arc<dyn BackendVm>,
-        (nic, number): (&Nic, u8),
+        nic: &Nic,
+        number: u8,
     ) -> Result<AttachedNic> {
         let mut inner = self.lock();
         let is_taken = |mac: &str| {
             let mut others = inner.members.values().flat_map(Member::nics);
             others.any(|(_, other)| other == mac)
         };
+        // The member may have booted again while the caller was waiting for the operation lock.
         let member = inner.members.get(vm).filter(|member| match &member.phase {
             Phase::Running(current) => Arc::ptr_eq(current, machine),
             Phase::Booting | Phase::Ended(_) => false,
         });
         let address = member.ok_or_else(|| Error::not_running(vm.as_str()))?.plan.address;
         let nic = nic.clone().without_address();
-        // A NIC without a MAC address of its own gets that of the first place where no other NIC is.
+        // Default MAC addresses derive from the NIC's position, so take the first position whose address is free. An
+        // explicit MAC address is the same in every candidate, so a duplicate exhausts the search.
         let mut candidates = (1..=u8::MAX).map(|place| nic::place(address, place, &nic, number));
         let placed = candidates.find(|nic| !is_taken(&nic.mac)).ok_or_else(|| {
             Error::new(ErrorKind::Conflict, "another NIC already uses this MAC address")

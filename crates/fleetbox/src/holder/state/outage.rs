@@ -1,5 +1,7 @@
-//! Owns outages: members that are paused or off for a while, and how they run again afterwards. It must not make or
-//! change a member: the plan that ran is booted again.
+//! Pauses or powers off members temporarily, and brings them back.
+//!
+//! The request handler keeps an [`OutageState`] until the caller hangs up, and then passes it to `end_outage`. A member
+//! that was off boots from the plan that it ran with. No member is created or reconfigured here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +51,8 @@ impl HolderState {
                 Ok(OutageState::Paused)
             }
             Outage::Off => {
+                // Mark the member before stopping it, so that its end neither closes its forwards nor removes its
+                // files.
                 let off = self.mark_away(vm)?;
                 self.stop(vm, Duration::ZERO).await?;
                 Ok(off)
@@ -56,7 +60,8 @@ impl HolderState {
         }
     }
 
-    /// Kills all VMMs before it waits for any. Returns the outages, if the cut `lasts`.
+    /// Cuts the power of several members at once: all VMMs are killed before any is awaited. If the cut `lasts`,
+    /// returns an outage for each member. `seed` selects the unflushed blocks that survive on durable disks.
     pub(in crate::holder) async fn cut_power(
         self: &Arc<Self>,
         vms: &[Name],
@@ -64,9 +69,15 @@ impl HolderState {
         lasts: bool,
     ) -> Result<Vec<(Name, OutageState)>> {
         let machines = vms.iter().map(|vm| self.machine(vm)).collect::<Result<Vec<_>>>()?;
-        let off = vms.iter().filter(|_| lasts).map(|vm| Ok((vm.clone(), self.mark_away(vm)?)));
-        let off = off.collect::<Result<_>>()?;
-        // The holder would exit with its last VM, while the disks still write the blocks that they keep.
+        let mut outages = Vec::new();
+        if lasts {
+            for vm in vms {
+                let outage = self.mark_away(vm)?;
+                outages.push((vm.clone(), outage));
+            }
+        }
+        // Without a hold, the holder would exit with its last VM, while the disks are still writing the surviving
+        // blocks.
         let _holding = self.hold(None);
         let disks: Vec<_> =
             machines.iter().flat_map(|it| it.durable_disks().into_values()).collect();
@@ -77,9 +88,10 @@ impl HolderState {
         }
         try_join_all(vms.iter().map(|vm| self.stop(vm, Duration::ZERO))).await?;
         try_join_all(disks.iter().map(|disk| disk.closed())).await?;
-        Ok(off)
+        Ok(outages)
     }
 
+    /// Marks a running member as away, and collects what it needs to boot again.
     fn mark_away(self: &Arc<Self>, vm: &Name) -> Result<OutageState> {
         let (plan, detached) =
             self.read_running(vm, |member| (Box::new(member.plan.clone()), member.detached))?;
@@ -91,19 +103,22 @@ impl HolderState {
         Ok(OutageState::Off { plan, detached, memory, hold })
     }
 
-    /// Lets the member run again, unless it runs already or nobody needs it any more.
+    /// Resumes or boots the member, unless it is already running or no longer needed.
     pub(in crate::holder) async fn end_outage(
         self: &Arc<Self>,
         vm: &Name,
         state: OutageState,
     ) -> Result<()> {
-        let (plan, detached, kept) = match state {
-            OutageState::Paused => return self.resume_if_paused(vm).await,
-            OutageState::Off { plan, detached, memory, hold } => (plan, detached, (memory, hold)),
-        };
-        let booted = self.boot_again(vm, *plan, detached).await;
-        drop(kept);
-        booted
+        match state {
+            OutageState::Paused => self.resume_if_paused(vm).await,
+            OutageState::Off { plan, detached, memory, hold } => {
+                // Keep both until the member has its own reservation and keeps the holder alive again.
+                let kept = (memory, hold);
+                let booted = self.boot_again(vm, *plan, detached).await;
+                drop(kept);
+                booted
+            }
+        }
     }
 
     async fn boot_again(
@@ -112,15 +127,17 @@ impl HolderState {
         mut plan: BootPlan,
         detached: bool,
     ) -> Result<()> {
-        // A caller that removes the member has this lock; the member must not start again under it.
+        // Removing a member takes this lock too, so the member cannot boot while it is being removed.
         let _cluster = lock::lock(&self.dir.lock(), || ()).await?;
         let member = self.dir.member(vm);
+        // Without a record, the member was removed during the outage.
         let Some(record) = VmRecord::read(&member)? else { return Ok(()) };
-        // A caller who died may have begun to restore the member.
+        // A caller that has since died may have begun to restore the member. Let that finish first.
         self.wait_while_booting(vm).await;
         if self.life.borrow().closing {
             return Ok(());
         }
+        // If nobody needs the member any more, do the cleanup that was skipped while it was away.
         if !(self.is_held(vm) || detached) && self.machine(vm).is_err() {
             if let Some(member) = self.lock().members.get_mut(vm) {
                 member.away = false;
@@ -129,10 +146,13 @@ impl HolderState {
             return cleanup::remove_if_done(&member).map(drop);
         }
         if self.machine(vm).is_err() {
-            // A revert that failed has given the member the disk of its snapshot.
+            // A failed revert has already switched the member to its snapshot's disk, so the plan's layers may be
+            // stale.
             plan.layers = record.layers.iter().map(|layer| member.layer(layer)).collect();
             self.boot(plan).await?;
         }
+        // `boot` leaves both steps to this function: the member's end cleared `detached`, and the last hold may have
+        // been released during the boot.
         if detached {
             return self.detach(vm);
         }

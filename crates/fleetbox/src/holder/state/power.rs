@@ -1,5 +1,6 @@
-//! Owns a VM's buttons: stop, kill, reset, pause, resume, balloon. It must not know how they work; that is the
-//! backend's part.
+//! Stops, kills, resets, pauses and resumes members, and sets their memory balloons.
+//!
+//! The backend performs each operation. This file orders them, tracks whether a VM is paused, and records the events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +14,15 @@ use crate::holder::backend::contract::BackendVm;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 
-/// How long a guest may ignore the power button before it is pressed again: a guest early in its boot does not hear it.
+/// The interval between presses of the power button. A guest misses a press that comes early in its boot.
 const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The right to pause, resume, reset, save or copy one VM.
+/// Exclusive access to one VM, for pausing, resuming, resetting, saving, copying or changing its devices.
 type VmOperationGuard = OwnedMutexGuard<()>;
 
 impl HolderState {
-    /// Presses the power button until the VM ends or the grace time is over, and then cuts the power. Without any
-    /// grace time it only cuts the power.
+    /// Requests a shutdown, and cuts the power if the VM is still running after `grace`. A zero `grace` cuts it at
+    /// once.
     pub(in crate::holder) async fn stop(&self, vm: &Name, grace: Duration) -> Result<()> {
         self.wait_while_booting(vm).await;
         let machine = match self.machine(vm) {
@@ -42,8 +43,8 @@ impl HolderState {
         Ok(())
     }
 
-    /// Presses the power button again and again. The VM is resumed each time, because a paused VM does not
-    /// react to the button.
+    /// Presses the power button until the VM ends. Each press first resumes the VM, because a paused guest cannot
+    /// react.
     async fn press_until_ended(&self, vm: &Name, machine: &dyn BackendVm) {
         let mut ended = machine.ended();
         let mut has_warned = false;
@@ -52,7 +53,8 @@ impl HolderState {
                 self.resume_if_paused(vm).await?;
                 machine.power_button().await
             };
-            // An earlier press may still be at work: a VMM refuses the button while it exits after a shutdown.
+            // Keep waiting after a failure. An earlier press may have worked: a VMM refuses the button while it is
+            // exiting after a shutdown.
             if let Err(e) = pressed.await
                 && !has_warned
             {
@@ -72,7 +74,7 @@ impl HolderState {
         drop(life.wait_for(|_| self.machine(vm).is_err()).await);
     }
 
-    /// Presses the reset button. A paused VM boots, too.
+    /// Presses the reset button. This also resumes a paused VM.
     pub(in crate::holder) async fn reset(&self, vm: &Name) -> Result<()> {
         let (machine, guard) = self.lock_machine(vm).await?;
         machine.reset().await?;
@@ -86,7 +88,7 @@ impl HolderState {
         Ok(())
     }
 
-    /// Asks nothing of a VM that is already in the wanted state: some VMMs refuse such a request.
+    /// Pauses or resumes the VM. If it is already in that state, no request is sent, because some VMMs would refuse it.
     pub(in crate::holder) async fn set_paused(&self, vm: &Name, paused: bool) -> Result<()> {
         let (machine, guard) = self.lock_machine(vm).await?;
         match (self.is_paused(vm), paused) {
@@ -107,17 +109,18 @@ impl HolderState {
         self.lock().members.get(vm).is_some_and(|member| member.paused)
     }
 
-    /// The VM, once no other action of this kind is under way.
+    /// Waits for exclusive access to a running VM. The VM may have ended by the time this returns.
     pub(super) async fn lock_machine(
         &self,
         vm: &Name,
     ) -> Result<(Arc<dyn BackendVm>, VmOperationGuard)> {
         let machine = self.machine(vm)?;
-        let guard = self.read_running(vm, |member| member.operation_lock.clone())?;
-        Ok((machine, guard.lock_owned().await))
+        let lock = self.read_running(vm, |member| member.operation_lock.clone())?;
+        let guard = lock.lock_owned().await;
+        Ok((machine, guard))
     }
 
-    /// Records the state that was set in that turn. Returns an error if the VM ended meanwhile.
+    /// Records the pause state that was set under `guard`. Returns an error if the VM has ended meanwhile.
     fn record_paused(&self, vm: &Name, guard: &VmOperationGuard, paused: bool) -> Result<()> {
         if let Some(member) = self.lock().members.get_mut(vm)
             // A member that was booted again meanwhile has another lock, and is left alone.

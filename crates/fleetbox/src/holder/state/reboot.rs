@@ -1,6 +1,8 @@
-//! Owns the kernel that a member boots: the one that its own disk asks for, also after a reboot from inside. A VMM
-//! starts the same kernel at each reset, so a member whose disk asks for another one gets a new VMM. This file must
-//! not know how a disk tells its kernel; `prepare` reads that.
+//! Makes a member boot the kernel that is selected on its own disk, even when the guest reboots itself.
+//!
+//! The VMM loads the kernel directly, and starts the same one after every reset, so an upgrade in the guest would have
+//! no effect. The holder therefore inspects the disk (see `disk/kernel`) before each boot and after each reset. If a
+//! reset reveals another kernel or command line, the member gets a new VMM.
 
 use std::sync::Arc;
 
@@ -15,7 +17,8 @@ use crate::model::timeline::TimelineEvent;
 use crate::store::memory::Reservation;
 
 impl HolderState {
-    /// The plan with the kernel that the VM's disk asks for. Nothing may write to the disk meanwhile.
+    /// Updates `plan` and the member's stored plan to the kernel that the disk selects. Nothing may write to the disk
+    /// meanwhile.
     pub(super) async fn with_kernel_from_disk(&self, plan: BootPlan) -> BootPlan {
         let Some(boot) = changed_kernel(&plan).await else { return plan };
         if let Some(member) = self.lock().members.get_mut(&plan.vm) {
@@ -24,7 +27,8 @@ impl HolderState {
         BootPlan { boot, ..plan }
     }
 
-    /// Looks for another kernel after the member was reset. Returns the plan to boot with, if there is one.
+    /// Returns a new plan if the disk selects a different kernel after a reset. In that case the VM is left paused, for
+    /// [`HolderState::replace_vmm`] to kill.
     pub(super) async fn new_plan_after_reset(&self, vm: &Name) -> Option<BootPlan> {
         let found = async {
             let (machine, _guard) = self.lock_machine(vm).await?;
@@ -46,7 +50,8 @@ impl HolderState {
         })
     }
 
-    /// Boots the member with another VMM and plan, as a part of its reboot. For callers it runs on meanwhile.
+    /// Completes a reboot by replacing the member's VMM. Unless this fails, callers see no end, and holds and forwarded
+    /// ports are kept.
     pub(super) async fn replace_vmm(
         self: &Arc<Self>,
         plan: BootPlan,
@@ -72,6 +77,7 @@ impl HolderState {
             old.kill().await?;
             drop(old);
             self.remove_ports(&old_ports).await;
+            // As in `boot`, faults are applied both before the first frame and once the VM is running.
             self.extend_faults().await?;
             self.add_ports(&ports).await?;
             self.start_vmm(&plan, &ports).await
@@ -80,7 +86,7 @@ impl HolderState {
             Ok(machine) => {
                 self.note(Some(&plan.vm), TimelineEvent::Boot);
                 self.supervise(&plan.vm, ports, machine.into(), memory);
-                // Nothing was there to be killed with the last hold.
+                // If the last hold was released during the boot, there was no VM to kill yet.
                 if was_held {
                     self.kill_if_unheld(&plan.vm);
                 }
@@ -97,7 +103,7 @@ impl HolderState {
     }
 }
 
-/// The kernel that the VM's disk asks for, if the plan has another one. If the disk cannot tell, the plan stays.
+/// The kernel that the disk selects, if it differs from the plan's. Also returns `None` if the lookup fails.
 async fn changed_kernel(plan: &BootPlan) -> Option<Boot> {
     let owned_plan = plan.clone();
     let found = work::run("find a kernel", move |_| kernel::of_machine(&owned_plan)).await;

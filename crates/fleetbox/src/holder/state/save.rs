@@ -1,5 +1,11 @@
-//! Owns saving members as they are at one instant, and giving a restored guest its identity. It must not decide what is
-//! saved and which identity a guest gets (the plan does), or how to save (the backend does).
+//! Saves members in a consistent snapshot, and gives a restored guest its new identity.
+//!
+//! Before a save, the caller starts a helper in each guest, which is saved while it waits for a request. The helper in
+//! the original VM is then told to exit. Its copy in a fork gets a new identity and the current time over an
+//! [`IdentityChannel`], which works while the fork is still disconnected, so that no address appears twice on a
+//! network.
+//!
+//! The plans determine what is saved and which identity a guest gets. The backend does the actual saving.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -25,16 +31,16 @@ use crate::model::timeline::TimelineEvent;
 /// How long a restored guest may take to change its identity. An emulated guest takes some 20 ms; the rest is for a
 /// busy host.
 const IDENTITY_TIMEOUT: Duration = Duration::from_mins(3);
-/// How long the helper in a guest may take to confirm that it need not wait any longer. A guest whose helper does not
-/// confirm this is not waiting.
+/// How long the helper may take to acknowledge that it can stop waiting. Without a reply, it is assumed not to be
+/// waiting.
 const HELPER_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a holder waits for the end of a helper's work. A busy guest takes most of it to start its timers.
+/// How long the helper may take to finish. A busy guest spends most of that time starting its timers.
 const HELPER_DONE_TIMEOUT: Duration = Duration::from_mins(3);
-/// How often the clock is set before the result is accepted as it is, on a host that is too busy.
+/// The number of attempts to set the clock before an inexact result is accepted on an overloaded host.
 const CLOCK_TRIES: u32 = 64;
 
 impl HolderState {
-    /// The plans of the members, if they can be saved.
+    /// Checks that the members can be saved, and returns their boot plans.
     pub(in crate::holder) fn savable(&self, plans: &[SavePlan]) -> Result<Vec<BootPlan>> {
         let plan_of = |plan: &SavePlan| {
             let read = |member: &Member| (member.plan.clone(), member.attached.is_empty());
@@ -46,46 +52,54 @@ impl HolderState {
         plans.iter().map(plan_of).collect()
     }
 
-    /// Saves the members, all as they are at one instant after `preparation`. That says whether the caller has started
-    /// the helper in each guest; without it, the caller already has. Returns the members' plans.
+    /// Saves the members at one common instant, and returns their boot plans.
+    ///
+    /// Without `preparation`, the caller has already started the helper in each guest. With it, the save is *early*:
+    /// copying may begin at once, but the saved instant comes after `preparation` resolves. It yields true once the
+    /// helpers are running, or false if the caller has given up.
     pub(in crate::holder) async fn save(
         self: &Arc<Self>,
         plans: Vec<SavePlan>,
         preparation: Option<BoxFuture<'_, bool>>,
     ) -> Result<Vec<BootPlan>> {
         let running = self.savable(&plans)?;
+        // No VM resumes until all have paused, so no member's snapshot has received a frame that its sender's has yet
+        // to send.
         let barrier = Arc::new(SaveBarrier::of(plans.len()));
         let is_early = preparation.is_some();
         let mut saves = TaskSet::new();
         for plan in plans {
-            let (state, barrier) = (self.clone(), barrier.clone());
+            let state = self.clone();
+            let barrier = barrier.clone();
             saves.spawn(async move {
                 let saved = state.save_one(&plan, is_early, &barrier).await;
                 if saved.is_err() {
                     barrier.fail();
                 }
-                // The helper may not have started yet.
+                // The helper must be released even after a failure, but an early save can fail before it has started.
                 barrier.prepared().await;
                 state.release_helper(&plan).await;
                 saved
             });
         }
-        barrier.set_prepared(match preparation {
+        let is_prepared = match preparation {
             Some(preparation) => preparation.await,
             None => true,
-        });
+        };
+        barrier.set_prepared(is_prepared);
         let mut failed = None;
         while let Some(joined) = saves.join_next().await {
             let internal =
                 |e| Error::new(ErrorKind::Internal, "the task that saves a member died").source(e);
             if let Err(e) = joined.map_err(internal).and_then(|saved| saved) {
-                // The errors of the others only say that they gave up because one failed.
+                // Keep the first error. The other members only report that they gave up because of it.
                 failed.get_or_insert(e);
             }
         }
         failed.map_or(Ok(running), Err)
     }
 
+    /// Saves one member. If an early save is not possible, waits for the preparation and does an ordinary save.
     async fn save_one(&self, plan: &SavePlan, is_early: bool, barrier: &SaveBarrier) -> Result<()> {
         if is_early && self.try_save(plan, true, barrier).await? {
             return Ok(());
@@ -96,7 +110,7 @@ impl HolderState {
         self.try_save(plan, false, barrier).await.map(drop)
     }
 
-    /// Returns whether the member is saved. Only an early attempt may end otherwise without an error.
+    /// Returns whether the member was saved. Only an early attempt can return `false`.
     async fn try_save(
         &self,
         plan: &SavePlan,
@@ -109,6 +123,7 @@ impl HolderState {
         if attached > 0 {
             return Err(attached_nics_error(&plan.vm));
         }
+        // QEMU saves by migrating to a second VMM with the same devices, which needs a disconnected port for each NIC.
         let numbers: Vec<_> = (0..nics).map(|_| self.lock().new_port(0)).collect();
         let saved = async {
             let mut spares = Vec::new();
@@ -118,7 +133,7 @@ impl HolderState {
             match (is_early, self.is_paused(&plan.vm)) {
                 (false, paused) => machine.save(plan, paused, spares, barrier).await.map(Some),
                 (true, false) => machine.save_early(plan, spares, barrier).await,
-                // Somebody must resume it before it can be prepared.
+                // A paused guest cannot be prepared until it is resumed, which needs the lock that is held here.
                 (true, true) => Ok(None),
             }
         };
@@ -130,7 +145,7 @@ impl HolderState {
             Ok(Some(saved)) => saved,
             Ok(None) => return Ok(false),
             Err(error) => {
-                // The others must not stand still while the cause is found out.
+                // Release the other VMs now, so that they do not stay paused while `killed` waits for the VMM's exit.
                 barrier.fail();
                 return Err(exit::killed(&plan.vm, machine.ended()).await.unwrap_or(error));
             }
@@ -139,9 +154,9 @@ impl HolderState {
         Ok(true)
     }
 
-    /// Copies a member's own disk as it is at one instant.
+    /// Makes a point-in-time copy of a member's own disk.
     pub(in crate::holder) async fn copy_disk(&self, vm: &Name, target: &Path) -> Result<()> {
-        // The turn allows one copy at a time, and none while the member is saved.
+        // The lock allows one copy at a time, and none during a save.
         let (machine, _guard) = self.lock_machine(vm).await?;
         machine.copy_disk(target).await
     }
@@ -153,7 +168,7 @@ impl HolderState {
 
     /// Tells the helper in a guest that was saved to stop waiting: the guest keeps its identity.
     async fn release_helper(self: &Arc<Self>, plan: &SavePlan) {
-        // A backend without guests has no helper that waits; the token is then empty.
+        // The token is empty if the backend has no real guest, and thus no helper.
         if plan.token.is_empty() {
             return;
         }
@@ -163,11 +178,10 @@ impl HolderState {
             channel.ask(&json!({ "what": "stay" }), HELPER_RELEASE_TIMEOUT).await.map(|_| channel)
         };
         match released.await {
-            Ok(channel) => drop(task::spawn(self.clone().report_helper_failures(
-                plan.vm.clone(),
-                tap,
-                channel,
-            ))),
+            Ok(channel) => {
+                let report = self.clone().report_helper_failures(plan.vm.clone(), tap, channel);
+                task::spawn(report);
+            }
             // The helper exits by itself later, or with its VM.
             Err(e) => {
                 log::warn!(
@@ -178,7 +192,8 @@ impl HolderState {
         }
     }
 
-    /// Waits until the helper has ended, and records what it could not do. The guest and its users need not wait.
+    /// Waits for the helper to finish, and records its failed steps. This runs in the background, since neither the
+    /// guest nor its users need the result.
     async fn report_helper_failures(
         self: Arc<Self>,
         vm: Name,
@@ -193,7 +208,7 @@ impl HolderState {
                 };
                 steps.map(describe).collect::<Vec<_>>().join(", ")
             }
-            // A VM that has ended or has booted again has no helper.
+            // A VM that has ended or booted again has no helper to reply. Each boot has a new port number.
             Err(_) if self.read_running(&vm, Member::main_port).ok() != Some(tap) => return,
             Err(e) => e.to_string(),
         };
@@ -204,7 +219,7 @@ impl HolderState {
         }
     }
 
-    /// Gives a restored VM its identity, or ends it.
+    /// Gives a restored VM its identity, and kills the VM if that fails.
     pub(super) async fn apply_identity_or_kill(
         self: &Arc<Self>,
         vm: &Name,
@@ -214,6 +229,7 @@ impl HolderState {
     ) -> Result<()> {
         let mut ended = machine.ended();
         let end = async { ended.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) };
+        // Watch for the VM's end too, rather than wait for a dead guest's reply to time out.
         let error = tokio::select! {
             applied = self.apply_identity(vm, ports, restore) => match applied {
                 Ok(()) => return Ok(()),
@@ -222,6 +238,7 @@ impl HolderState {
             why = end => Error::new(ErrorKind::BootFailed, "the restored VM stopped immediately")
                 .because(&why.unwrap_or_default()),
         };
+        // Check for an external kill before killing the VMM here. It would explain the failure better than `error`.
         let killed = exit::killed(vm, machine.ended()).await;
         machine.kill().await?;
         let log = self.lock().members.get(vm).map(|member| member.plan.vmm_log.clone());
@@ -230,7 +247,7 @@ impl HolderState {
         }))
     }
 
-    /// Gives the restored guest behind those ports its new identity, and lets it into its networks.
+    /// Sets a restored guest's identity and clock, mounts its fixtures, and connects its `ports` to their networks.
     async fn apply_identity(
         self: &Arc<Self>,
         vm: &Name,
@@ -242,11 +259,12 @@ impl HolderState {
         };
         let identity_error = || failed("set the restored guest's identity");
         let channel_error = |e| identity_error().source(e);
-        let (began, port) = (Instant::now(), ports.first().copied().unwrap_or_default());
+        let began = Instant::now();
+        let port = ports.first().copied().unwrap_or_default();
         let Identity { token, .. } = &restore.identity;
         let mut channel =
             IdentityChannel::open(&self.network, port, token).await.map_err(channel_error)?;
-        // The clock comes first, so that no member hears from one that is still in the past.
+        // Set the clock before connecting, so that no member gets traffic from a peer that is still in the past.
         let join = async |channel: &mut IdentityChannel| {
             if !restore.stays_in_past {
                 self.set_clock(vm, channel).await.map_err(channel_error)?;
@@ -259,7 +277,8 @@ impl HolderState {
             log::info!("{vm} has its clock and its network after {:?}", began.elapsed());
             Ok::<_, Error>(())
         };
-        // The rest can take an emulated guest a second, in which its peers would elect a new leader.
+        // A guest that keeps its addresses can join first. The other steps can take an emulated guest a second, long
+        // enough for its peers to elect a new leader. Any other guest must get its new addresses before it joins.
         let joins_early = identity::rejoins_its_cluster(&restore.identity);
         if joins_early {
             join(&mut channel).await?;
@@ -269,11 +288,12 @@ impl HolderState {
             let failed = reply["failed"].as_object().ok_or_else(|| {
                 identity_error().because("the guest's response has an unexpected format")
             })?;
+            // Steps that this request has no fields for are expected to fail (see `identity`).
             for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
                 let why = crate::base::untrusted::console::harmless(
                     why.as_str().unwrap_or_default().as_bytes(),
                 );
-                // A program with a dead connection notices when it next uses the connection.
+                // This is not fatal: a program notices a dead connection when it next uses it.
                 if step == "connections" {
                     log::warn!("{vm} keeps connections to peers that are gone: {why}");
                     continue;
@@ -296,11 +316,13 @@ impl HolderState {
         if !joins_early {
             join(&mut channel).await?;
         }
-        // The guest has all it needs; nothing waits for its helper to clean up.
-        let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
+        // The guest is ready, so the helper cleans up in the background. The oldest helper sends no final report.
+        let state = self.clone();
+        let vm = vm.clone();
+        let sends_report = !restore.identity.has_first_helper;
         task::spawn(async move {
             drop(channel.ask(&json!({ "what": "end" }), HELPER_RELEASE_TIMEOUT).await);
-            if reports {
+            if sends_report {
                 state.report_helper_failures(vm, port, channel).await;
             }
         });

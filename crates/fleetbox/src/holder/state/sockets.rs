@@ -1,5 +1,7 @@
-//! Owns how a member is reached from outside: connections, datagrams, forwarded and published ports, captures. It must
-//! not carry the bytes of a socket that was passed to a caller.
+//! Gives the host network access to members: sockets, forwarded and published ports, captures and traffic counters.
+//!
+//! A socket from `connect` is passed to the caller as a file descriptor, and its data is not relayed here. For a
+//! forwarded port, the holder listens and relays each connection.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -20,8 +22,8 @@ use crate::model::nic::NicTraffic;
 use crate::model::spec::Name;
 
 impl HolderState {
-    /// A socket connected to the guest, for a stream or for datagrams. For datagrams nothing is sent yet, so the guest
-    /// need not listen.
+    /// Returns a TCP or UDP socket connected to the guest. Connecting a UDP socket sends nothing, so the guest need not
+    /// be listening.
     pub(in crate::holder) async fn connect(
         &self,
         vm: &Name,
@@ -53,7 +55,7 @@ impl HolderState {
             let Ok(port) = self.read_running(vm, Member::main_port) else { return false };
             self.network.is_alive(port, *to.ip()).await.unwrap_or(false)
         };
-        // Only a timeout gets the probe, which would slow down the attempts during a boot.
+        // The ARP probe only runs after a timeout, because it would slow down the connection attempts during a boot.
         match error {
             io::ErrorKind::ConnectionRefused => {
                 format!("the guest is alive, but sshd is not running or a firewall rejects it; {allow}")
@@ -68,7 +70,7 @@ impl HolderState {
         }
     }
 
-    /// Writes the frames that pass the member's first port, or else the whole network, to the file.
+    /// Starts a capture to `file`, on the main port of `vm` if given, or else on `network` (by default the main one).
     pub(in crate::holder) async fn capture(
         &self,
         (vm, network): (Option<&Name>, Option<&Name>),
@@ -90,7 +92,7 @@ impl HolderState {
             .map_err(|e| Error::new(ErrorKind::Io, "cannot write the capture").source(e))
     }
 
-    /// The frames that passed the NICs of all running members.
+    /// The frame counters of each NIC of each running member.
     pub(in crate::holder) async fn traffic(&self) -> Result<Vec<NicTraffic>> {
         let mut traffic = Vec::new();
         for (vm, _) in self.running_machines() {
@@ -108,7 +110,8 @@ impl HolderState {
                             .source(e)
                     })?,
                 };
-                let (vm, PortCounts { sent, received, lost, dropped }) = (vm.to_string(), counts);
+                let vm = vm.to_string();
+                let PortCounts { sent, received, lost, dropped } = counts;
                 traffic.push(NicTraffic { vm, network, mac, sent, received, lost, dropped });
             }
         }
@@ -119,17 +122,20 @@ impl HolderState {
         self.read_running(vm, |member| SocketAddrV4::new(member.plan.address, port))
     }
 
-    /// Relays a port of the host to a port of the guest until the VM ends. Only a published port may be at another
-    /// address than the loopback's. `way` is the guest's port, and whether it is published. A second call for the same
-    /// way returns the existing address.
+    /// Forwards a host port to a guest port until the VM ends. `key` is the guest port and whether it is published.
+    /// Only a published port may listen on a non-loopback address.
+    ///
+    /// An existing forward with the same key is reused if `listen` is its address or has port 0, and replaced
+    /// otherwise.
     pub(in crate::holder) async fn forward(
         self: &Arc<Self>,
         vm: &Name,
         key: (u16, bool),
         listen: SocketAddr,
     ) -> Result<SocketAddr> {
-        crate::model::address::check_listen_address(listen, key.1)?;
-        let to = self.address(vm, key.0)?;
+        let (guest_port, is_published) = key;
+        crate::model::address::check_listen_address(listen, is_published)?;
+        let to = self.address(vm, guest_port)?;
         if let Some(existing) = self.lock().members.get(vm).and_then(|m| m.forwards.get(&key))
             && (listen.port() == 0 || listen == existing.address)
         {
@@ -179,16 +185,18 @@ async fn relay_all(listener: TcpListener, network: Network, to: SocketAddrV4, bu
     }
 }
 
-/// Carries one connection. Unless both sides have closed it, each gets a reset, also if the holder dies: half an answer must
-/// not look whole.
+/// Relays one connection. Unless both sides close it cleanly, both get a reset, so that a truncated response cannot
+/// look complete.
 async fn relay(host: &mut TcpStream, network: &Network, to: SocketAddrV4) -> io::Result<()> {
+    // With a zero linger time, closing the socket sends a reset, even if it closes because the holder has died.
     host.set_zero_linger()?;
-    // A reset discards what waits to be sent.
+    // A reset discards unsent data, so do not let Nagle's algorithm hold any back.
     host.set_nodelay(true)?;
     let mut guest = network.connect(to).await?;
     guest.set_zero_linger()?;
     tokio::io::copy_bidirectional(host, &mut guest).await?;
-    // macOS refuses options of a socket whose connection is over, and then nothing is left to send.
+    // Both sides have finished, so restore the normal close. Try both sockets even if one fails: macOS refuses to set
+    // options once a connection is over, and that socket then has nothing left to send.
     let [one, other] = [&*host, &guest].map(|side| socket2::SockRef::from(side).set_linger(None));
     one.and(other)
 }

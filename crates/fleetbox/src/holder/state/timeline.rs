@@ -1,5 +1,6 @@
-//! Owns what the holder writes to the cluster's timeline. An error of the timeline must not fail the action that it
-//! records: the VMs matter more.
+//! Appends the holder's events to the cluster's timeline.
+//!
+//! Write errors are only logged, because the action on a VM matters more than its record.
 
 use super::HolderState;
 use crate::base::mutex::unpoisoned;
@@ -28,7 +29,7 @@ impl HolderState {
     }
 }
 
-/// The member of a fault, if the fault is about exactly one.
+/// The member that a fault names, if it names exactly one.
 fn sole_member(fault: &FaultKind) -> Option<Name> {
     match super::combined_faults::named_members(fault)[..] {
         [vm] => Name::new(vm).ok(),
