@@ -1,5 +1,6 @@
-//! Owns abstract unix sockets (unix(7)), whose names exist only in the cluster's network namespace: nothing outside can
-//! reach them, and they leave no file. It must not know what they carry.
+//! Creates abstract Unix sockets (unix(7)) in the cluster's network namespace, which the holder uses to talk to
+//! cloud-hypervisor. Their names only exist in that namespace, so nothing outside can connect, and they leave no file
+//! behind.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,7 +14,7 @@ use super::KernelNetwork;
 const BACKLOG: i32 = 16;
 
 impl KernelNetwork {
-    /// Makes a listener with that name for a program that inherits it.
+    /// Creates a listening socket for a child process to inherit.
     pub(crate) async fn listen_local(&self, name: &str) -> io::Result<OwnedFd> {
         let address = SocketAddrUnix::new_abstract_name(name.as_bytes())?;
         self.run(move |_| {
@@ -25,7 +26,7 @@ impl KernelNetwork {
         .await
     }
 
-    /// Connects to such a listener. The connection is refused at once if the listener is gone.
+    /// Connects to the listener called `name`. The connection is refused immediately if the listener is closed.
     pub(crate) async fn connect_local(&self, name: &str) -> io::Result<UnixStream> {
         let address = SocketAddrUnix::new_abstract_name(name.as_bytes())?;
         let connected = self.run(move |_| {

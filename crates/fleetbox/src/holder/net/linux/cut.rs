@@ -1,5 +1,7 @@
-//! Owns the nftables rules that drop frames from one port of the bridge to another (nft(8), family `bridge`). It must
-//! only act on the calling thread's network namespace.
+//! Implements cuts and isolation as nftables rules that drop frames between bridge ports.
+//!
+//! The rules never change: a fault only adds or removes set elements. The forward hook runs for each receiving port, so
+//! the rules also cover broadcasts. The host's own traffic passes other hooks and is unaffected. In nft(8) syntax:
 //!
 //! ```text
 //! table bridge fleetbox {
@@ -33,9 +35,9 @@ const TABLE: RuleTable = RuleTable { name: c"fleetbox", family: FAMILY_BRIDGE };
 const FORWARD: Chain = Chain { name: c"forward", kind: c"filter", hook: 2, priority: -200 };
 const CUT: Set = Set { name: c"cut", id: 1, key: &[TYPE_IFNAME, TYPE_IFNAME], value: None };
 const ISOLATED: Set = Set { name: c"isolated", id: 2, key: &[TYPE_IFNAME], value: None };
-/// The beginning of the names of all relays' ports at the guest's side.
+/// The name prefix of a relay's guest-side tap.
 const RELAY_PREFIX: &[u8] = b"fbin";
-/// An attribute holds 64 KiB; an element takes less than 64 bytes.
+/// The element list is one netlink attribute, which is limited to 64 KiB. An element takes less than 64 bytes.
 const ELEMENTS_PER_BATCH: usize = 1000;
 
 /// An element of one of the sets.
@@ -43,11 +45,11 @@ const ELEMENTS_PER_BATCH: usize = 1000;
 pub(crate) enum Cut {
     /// Drops frames from the first port to the second.
     Pair(String, String),
-    /// Drops frames to and from the port.
+    /// Drops frames between this port and every other port except the gateway's.
     Isolated(String),
 }
 
-/// Makes the table with empty sets.
+/// Creates the table with empty sets.
 pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     let mut batch = begin(netlink, 16)?;
     TABLE.create(&mut batch);
@@ -55,6 +57,8 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
         TABLE.add_set(&mut batch, set);
     }
     TABLE.add_chain(&mut batch, FORWARD);
+    // The chain also sees the private bridge between a guest and its relay. Isolating the tap there would cut it off
+    // from the host and the gateway, so a relayed member is cut at the relay's port on the cluster's bridge instead.
     for key in [MetaKeys::Iifname, MetaKeys::Oifname] {
         TABLE.add_rule(&mut batch, FORWARD.name, |rule| {
             rule.meta(key, FIRST).equal(RELAY_PREFIX).accept()
@@ -74,7 +78,7 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     commit(netlink, batch)
 }
 
-/// Changes the sets, up to a thousand elements at once.
+/// Adds or removes set elements. Each batch is atomic, but a change that needs several batches is not.
 pub(super) fn change(
     netlink: &mut NetlinkSocket,
     change: PortChange,

@@ -1,5 +1,4 @@
-//! Owns the nftables rules for packets that the cluster's namespace routes (nft(8), family `inet`). It must only act on
-//! the calling thread's network namespace.
+//! Restricts IP forwarding in the cluster's namespace to connections from the host's veth (`LINK`). In nft(8) syntax:
 //!
 //! ```text
 //! table inet fleetbox-forward {
@@ -11,10 +10,9 @@
 //! }
 //! ```
 //!
-//! Guests reach each other over the bridge only, because cuts and isolation are rules of the bridge. A new namespace
-//! takes over whether the host routes packets (`devinet_init_net` in the kernel), and hosts with Docker or libvirt do.
-//! Without these rules a guest could then send another guest's packets to the host's interface, which would pass them
-//! on.
+//! Cuts and isolation are bridge rules, so guests must only reach each other over the bridge. However, a new namespace
+//! inherits the host's forwarding setting (`devinet_init_net` in the kernel), which Docker and libvirt enable. Without
+//! these rules, a guest could bypass a cut by using the host's interface as a router.
 
 use std::io;
 
@@ -30,17 +28,17 @@ const TABLE: RuleTable = RuleTable { name: c"fleetbox-forward", family: FAMILY_I
 const THROUGH: Chain = Chain { name: c"through", kind: c"filter", hook: 2, priority: 0 };
 /// `IP_CT_DIR_REPLY`.
 const REPLY: u8 = 1;
-/// Whether the namespace routes packets; a thread sees the settings of its own namespace.
+/// The forwarding sysctls. Each thread sees the values of its own network namespace.
 const SETTINGS: [&str; 2] =
     ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"];
 
-/// Lets the namespace route only connections that come in at `link`, and their answers. If the kernel lacks such rules,
-/// the namespace routes nothing.
+/// Restricts forwarding to connections that arrive on `link`, and their replies. If the kernel does not support the
+/// rules, this disables forwarding altogether.
 pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
     let Err(e) = create(netlink, link) else { return Ok(()) };
     log::warn!("no nftables for routed packets, so routing is turned off: {e}");
     for setting in SETTINGS {
-        // In a container the settings are often read-only, which does not matter if routing is off.
+        // Sysctls are often read-only in a container, so only write one if it has to change.
         let value = absent_is_none(std::fs::read_to_string(setting))?;
         if value.is_some_and(|value| value.trim() != "0") {
             std::fs::write(setting, "0")?;
@@ -49,14 +47,14 @@ pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()
     Ok(())
 }
 
-/// Turns routing on for the connections that [`restrict`] allows. Fails if the kernel cannot limit it to them.
+/// Enables forwarding for the connections that [`restrict`] allows. Fails if the kernel cannot restrict it to them.
 pub(super) fn allow(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
-    // The rules may be there already. Then the chain has them twice, which changes nothing.
+    // `restrict` succeeds even if it cannot install the rules, so install them again. Duplicates are harmless.
     create(netlink, link)?;
     turn_on()
 }
 
-/// Turns routing of IPv4 packets on.
+/// Enables IPv4 forwarding.
 pub(super) fn turn_on() -> io::Result<()> {
     std::fs::write(SETTINGS[0], "1")
 }

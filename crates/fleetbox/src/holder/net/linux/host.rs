@@ -1,14 +1,16 @@
-//! Owns the route from the host's own network to a cluster's members, which root can ask for: a veth, a subnet that
-//! nothing else on this host uses, and its address translation inside the cluster's namespace. It must not change the
-//! host's forwarding or firewall.
+//! Makes a cluster's members routable from the host network, which requires root.
+//!
+//! All clusters use the same subnet, so the host cannot route to it directly. Instead, the cluster gets a veth pair and
+//! a subnet that is unused on this host, and its namespace translates between the two subnets. The host's forwarding
+//! settings and firewall are never changed.
 //!
 //! ```text
 //! host ── fbhostN 198.19.N.1/24 ═══ fbhost │ 198.19.N.H → 10.213.77.H │ br0 ── members
 //! ```
 //!
-//! The translation is stateful NAT in the namespace. Members see the host at its usual address, so faults of links
-//! recognize its frames and do not touch them. Connections that members open are not routed
-//! ([`forward`](super::forward)): outgoing connections still pass the gateway and its policy.
+//! The translation is stateful NAT. Members see the host at its usual address, so link faults recognize its frames and
+//! leave them alone. Connections that members open are not routed ([`forward`](super::forward)), so outbound traffic
+//! still goes through the gateway and its policy.
 
 use std::fs::File;
 use std::io;
@@ -23,14 +25,14 @@ use crate::model::address::{self, HostSubnet};
 use crate::store::lock;
 use crate::sys;
 
-/// The veth's end in the namespace.
+/// The end of the veth pair that stays in the cluster's namespace.
 pub(super) const INNER: &str = "fbhost";
 const HINT: &str = "use `fleetbox port` or `Vm::publish` instead, or run as root on a kernel with \
                     veth and nftables";
 
 impl KernelNetwork {
-    /// Makes the route, with the first subnet from `first` on that nothing on the host uses. `label` becomes the link's
-    /// alias, by whose beginning [`remove_host_links`] finds the link. The lock is held only during this call.
+    /// Creates the route, using the first free subnet from number `first` on. `label` becomes the alias of the host's
+    /// interface, which [`remove_host_links`] matches by prefix. The lock is only held during this call.
     pub(crate) async fn route_to_host(
         &self,
         label: String,
@@ -62,21 +64,26 @@ impl KernelNetwork {
         self.run(|netlink| link::remove(netlink, INNER)).await
     }
 
+    /// Claims a subnet, moves the veth end with index `peer` to the host network, and configures both ends.
     async fn connect_veth(&self, peer: u32, first: u8) -> io::Result<HostSubnet> {
-        // All threads but the network's are in the host's network namespace.
+        // This does not run on the network thread, so the current namespace is the host's.
         let host_namespace = File::open("/proc/thread-self/ns/net")?;
         let used_networks = self.run_in_host_namespace(&host_namespace, link::networks).await?;
         for subnet in address::host_subnets(first) {
             if used_networks.iter().any(|(address, length)| subnet.overlaps(*address, *length)) {
                 continue;
             }
-            let (name, host) = (subnet.link_name(), host_namespace.try_clone()?);
+            let name = subnet.link_name();
+            let host = host_namespace.try_clone()?;
+            // The interface name contains the subnet's number, and the kernel refuses duplicate names. The move
+            // therefore claims the subnet, even against processes that do not share our lock.
             let moved = move |netlink: &mut NetlinkSocket| {
                 link::rename(netlink, peer, &name)?;
                 link::move_to(netlink, peer, host.as_raw_fd())
             };
             match self.run(moved).await {
-                // The link belongs to another state directory, or to a killed holder whose network a socket keeps alive.
+                // The name is taken by a cluster in another state directory, or by a killed holder whose namespace is
+                // kept alive by an open socket.
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => continue,
                 moved => moved?,
             }
@@ -92,8 +99,10 @@ impl KernelNetwork {
         Err(io::Error::new(io::ErrorKind::AddrInUse, "every subnet of 198.19.0.0/16 is in use"))
     }
 
-    /// Runs `act` in the host's network, on a thread that the network's thread starts: only the network's thread has
-    /// the right to change networks.
+    /// Runs `job` on a temporary thread in the host's network namespace.
+    ///
+    /// The holder's other threads are already in that namespace, but only the network thread keeps `CAP_NET_ADMIN`. It
+    /// therefore spawns the temporary thread, which inherits the capability.
     async fn run_in_host_namespace<T: Send + 'static>(
         &self,
         host_namespace: &File,
@@ -113,24 +122,25 @@ impl KernelNetwork {
     }
 }
 
-/// Sets up the side of the cluster's namespace.
+/// Sets up the routes, NAT and forwarding inside the cluster's namespace.
 fn configure_cluster_side(netlink: &mut NetlinkSocket, subnet: HostSubnet) -> io::Result<()> {
-    let (inner, loopback) = (link::index(netlink, INNER)?, link::index(netlink, super::LOOPBACK)?);
+    let inner = link::index(netlink, INNER)?;
+    let loopback = link::index(netlink, super::LOOPBACK)?;
     link::up(netlink, inner)?;
     link::add_route(netlink, link::Route::To(subnet.host()), inner)?;
-    // The host's kernel answers ARP for each member's address there, as for its own.
+    // With a local route for the whole subnet, the namespace answers the host's ARP requests for every member.
     link::add_route(netlink, link::Route::Local(subnet.network()), loopback)?;
     translate::create(netlink, INNER, BRIDGE, subnet)?;
     forward::allow(netlink, INNER)
 }
 
-/// Removes the links whose label begins with `label` from the calling thread's network. The kernel removes them with
-/// the namespace, but a socket that a process still has open keeps the namespace alive.
+/// Removes the interfaces whose alias starts with `label` from the calling thread's namespace. The kernel would remove
+/// them along with the cluster's namespace, but an open socket in any process keeps that namespace alive.
 pub(crate) fn remove_host_links(label: &str) -> io::Result<()> {
     let netlink = &mut NetlinkSocket::new();
     for name in link::names_by_alias_prefix(netlink, label.as_bytes())? {
         match link::remove(netlink, &name) {
-            // The link was removed at this moment.
+            // The interface has disappeared since it was listed.
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => {}
             removed => removed?,
         }
@@ -138,7 +148,7 @@ pub(crate) fn remove_host_links(label: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether this process may ask for such a route at all.
+/// Fails unless this process is privileged enough for [`KernelNetwork::route_to_host`].
 pub(crate) fn check_host_routable() -> Result<()> {
     if rustix::process::geteuid().is_root() {
         return Ok(());

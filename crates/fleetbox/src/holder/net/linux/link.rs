@@ -1,5 +1,5 @@
-//! Owns the rtnetlink requests that fleetbox makes for links, addresses, routes and neighbours (rtnetlink(7)). It must
-//! only act on the calling thread's network namespace.
+//! Manages interfaces (links), addresses, routes and neighbour tables through rtnetlink(7), much like the `ip` command.
+//! Each function blocks until the kernel replies, and acts on the calling thread's network namespace.
 
 use std::ffi::CString;
 use std::io;
@@ -16,15 +16,15 @@ use netlink_socket2::NetlinkSocket;
 use crate::holder::net::port::PortCounts;
 use crate::model::address::Mac;
 
-/// How long the kernel asks for the MAC address of a guest, and the pause between two requests. By default there is one
-/// request a second. A guest is dialled while it boots, and each dial waits for the next request after the guest has
-/// come up.
+/// How long the kernel keeps sending ARP requests for a guest.
 const ARP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time between ARP requests. The host starts connecting while a guest is still booting, and only gets through at
+/// the first request after the guest is up. The kernel's default interval would add up to a second.
 const ARP_INTERVAL: Duration = Duration::from_millis(100);
 /// `IN6_ADDR_GEN_MODE_NONE`.
 const ADDRESS_GENERATION_NONE: u8 = 1;
 
-/// The largest MTU of a tap: 65,535 without the Ethernet header (`tun_net_initialize` in the kernel's drivers/net/tun.c).
+/// The largest MTU of a tap: 65,535 minus the Ethernet header (`tun_net_initialize` in the kernel's drivers/net/tun.c).
 const TAP_MTU_MAX: u32 = 65_521;
 
 type LinkAttributes<'a> = PushLinkAttrs<&'a mut Vec<u8>>;
@@ -33,15 +33,20 @@ pub(super) fn index(netlink: &mut NetlinkSocket, name: &str) -> io::Result<u32> 
     query(netlink, name, |header, _| u32::try_from(header.ifi_index).map_err(io::Error::other))
 }
 
-/// How many frames passed a tap. The kernel counts from its own side: it receives what the guest sends.
+/// Returns a tap's frame counters from the guest's point of view: what the kernel received, the guest sent.
 pub(super) fn counts(netlink: &mut NetlinkSocket, name: &str) -> io::Result<PortCounts> {
     query(netlink, name, |_, link| {
         let stats = link.get_stats64().map_err(io::Error::other)?;
-        let (sent, received) = (stats.rx_packets, stats.tx_packets);
-        Ok(PortCounts { sent, received, lost: stats.tx_dropped, dropped: 0 })
+        Ok(PortCounts {
+            sent: stats.rx_packets,
+            received: stats.tx_packets,
+            lost: stats.tx_dropped,
+            dropped: 0,
+        })
     })
 }
 
+/// Looks up a link by name, and passes the kernel's reply to `read`.
 fn query<T>(
     netlink: &mut NetlinkSocket,
     name: &str,
@@ -54,7 +59,7 @@ fn query<T>(
     read(header, attributes)
 }
 
-/// Adds a link with the name and what `describe` adds to that.
+/// Creates a link with the attributes that `describe` adds. Fails if the name is taken.
 fn add(
     netlink: &mut NetlinkSocket,
     header: &Ifinfomsg,
@@ -66,7 +71,7 @@ fn add(
     Ok(netlink.request(&request)?.recv_ack()?)
 }
 
-/// Changes the link in the header.
+/// Sets the attributes that `describe` adds on the link that `header` identifies.
 fn change(
     netlink: &mut NetlinkSocket,
     header: &Ifinfomsg,
@@ -77,7 +82,7 @@ fn change(
     Ok(netlink.request(&request)?.recv_ack()?)
 }
 
-/// Snooping holds back multicast until there is a querier, and these networks have none.
+/// Describes a bridge without multicast snooping, which relies on a querier that these networks do not have.
 fn bridge(link: LinkAttributes<'_>) {
     link.nested_linkinfo().push_kind(c"bridge").nested_data_bridge().push_mcast_snooping(0);
 }
@@ -94,7 +99,7 @@ pub(super) fn add_address(
 ) -> io::Result<()> {
     let (family, flags) = match address {
         IpAddr::V4(_) => (libc::AF_INET as u8, 0),
-        // The address plan has no address twice, so nobody needs to be asked whether it is free.
+        // Addresses are unique by construction, so skip duplicate address detection.
         IpAddr::V6(_) => (libc::AF_INET6 as u8, libc::IFA_F_NODAD as u8),
     };
     let header = Ifaddrmsg {
@@ -118,14 +123,14 @@ pub(super) fn up(netlink: &mut NetlinkSocket, index: u32) -> io::Result<()> {
     change(netlink, &up_header(index)?, |_| ())
 }
 
-/// Makes the tap a port of the bridge. The port carries packets of any size, because each guest decides how large its own
-/// are.
+/// Attaches a link to `bridge` and brings it up. The port gets the maximum MTU, so that each guest can choose its own.
 pub(super) fn enslave_up(netlink: &mut NetlinkSocket, index: u32, bridge: u32) -> io::Result<()> {
     let join = |link: LinkAttributes<'_>| drop(link.push_mtu(TAP_MTU_MAX).push_master(bridge));
     change(netlink, &up_header(index)?, join)
 }
 
-/// A bridge of two ports that takes no part in the traffic it carries: it neither answers nor sends ARP requests.
+/// Creates a bridge that only forwards frames: it has no addresses, and neither sends nor answers ARP requests. Returns
+/// its index.
 pub(super) fn add_silent_bridge(netlink: &mut NetlinkSocket, name: &str) -> io::Result<u32> {
     let no_arp = IfinfoFlags::NoArp as u32;
     let header = Ifinfomsg { ifi_flags: no_arp, ifi_change: no_arp, ..Ifinfomsg::default() };
@@ -136,7 +141,7 @@ pub(super) fn add_silent_bridge(netlink: &mut NetlinkSocket, name: &str) -> io::
     Ok(bridge)
 }
 
-/// Gives the interface no IPv6 address of its own, so that nothing is announced on it.
+/// Disables IPv6 address generation on an interface, so that the kernel announces nothing on it.
 pub(super) fn silence_ipv6(netlink: &mut NetlinkSocket, index: u32) {
     let silence = |link: LinkAttributes<'_>| {
         link.nested_af_spec().nested_inet6().push_addr_gen_mode(ADDRESS_GENERATION_NONE);
@@ -152,7 +157,7 @@ pub(super) fn remove(netlink: &mut NetlinkSocket, name: &str) -> io::Result<()> 
     Ok(netlink.request(&request)?.recv_ack()?)
 }
 
-/// Tells a bridge that this MAC address is behind that port of it.
+/// Adds a static entry to the bridge's forwarding database, which sends frames for `mac` to `port`.
 pub(super) fn add_fdb_entry(netlink: &mut NetlinkSocket, port: u32, mac: Mac) -> io::Result<()> {
     let header = Ndmsg {
         ndm_family: libc::AF_BRIDGE as u8,
@@ -166,10 +171,11 @@ pub(super) fn add_fdb_entry(netlink: &mut NetlinkSocket, port: u32, mac: Mac) ->
     Ok(netlink.request(&request)?.recv_ack()?)
 }
 
-/// Sets how often neighbours on `index` are asked for (arp(7), `retrans_time_ms` and related settings).
+/// Makes the interface retry ARP requests quickly (`retrans_time_ms` and the probe counts in arp(7)).
 pub(super) fn shorten_arp_interval(netlink: &mut NetlinkSocket, index: u32) -> io::Result<()> {
     let header = Ndtmsg { family: libc::AF_INET as u8, ..Ndtmsg::default() };
     let interval_ms = ARP_INTERVAL.as_millis() as u64;
+    // The kernel gives up after a number of probes, so a shorter interval needs more of them.
     let probes = (ARP_TIMEOUT.as_millis() as u64 / interval_ms) as u32;
     let mut request = rt_neigh::Request::new().set_replace().op_setneightbl_do(&header);
     request
@@ -199,7 +205,7 @@ pub(super) fn rename(netlink: &mut NetlinkSocket, index: u32, name: &str) -> io:
     change(netlink, &header(index)?, |link| drop(link.push_ifname(&name)))
 }
 
-/// Moves the link to the network namespace of that fd, where its name must not be in use.
+/// Moves a link to another network namespace. Fails if its name is already in use there.
 pub(super) fn move_to(netlink: &mut NetlinkSocket, index: u32, namespace: RawFd) -> io::Result<()> {
     let namespace = u32::try_from(namespace).map_err(io::Error::other)?;
     change(netlink, &header(index)?, |link| drop(link.push_net_ns_fd(namespace)))
@@ -224,7 +230,7 @@ pub(super) fn names_by_alias_prefix(
     Ok(names)
 }
 
-/// Every IPv4 network with an address or a route, without default routes.
+/// Lists the IPv4 networks that have an address or a non-default route here, as `(address, prefix length)`.
 pub(super) fn networks(netlink: &mut NetlinkSocket) -> io::Result<Vec<(Ipv4Addr, u8)>> {
     let mut networks = Vec::new();
     let header = Ifaddrmsg { ifa_family: libc::AF_INET as u8, ..Ifaddrmsg::default() };
@@ -260,19 +266,28 @@ pub(super) enum Route {
 }
 
 pub(super) fn add_route(netlink: &mut NetlinkSocket, route: Route, link: u32) -> io::Result<()> {
-    let (to, length, table, scope, kind) = match route {
-        Route::To(to) => (to, 32, libc::RT_TABLE_MAIN, libc::RT_SCOPE_LINK, RtmType::Unicast),
-        Route::Local(to) => (to, 24, libc::RT_TABLE_LOCAL, libc::RT_SCOPE_HOST, RtmType::Local),
-    };
-    let header = Rtmsg {
+    let common = Rtmsg {
         rtm_family: libc::AF_INET as u8,
-        rtm_dst_len: length,
-        rtm_table: table,
         rtm_protocol: libc::RTPROT_STATIC,
-        rtm_scope: scope,
-        rtm_type: kind as u8,
         ..Rtmsg::default()
     };
+    let header = match route {
+        Route::To(_) => Rtmsg {
+            rtm_dst_len: 32,
+            rtm_table: libc::RT_TABLE_MAIN,
+            rtm_scope: libc::RT_SCOPE_LINK,
+            rtm_type: RtmType::Unicast as u8,
+            ..common
+        },
+        Route::Local(_) => Rtmsg {
+            rtm_dst_len: 24,
+            rtm_table: libc::RT_TABLE_LOCAL,
+            rtm_scope: libc::RT_SCOPE_HOST,
+            rtm_type: RtmType::Local as u8,
+            ..common
+        },
+    };
+    let (Route::To(to) | Route::Local(to)) = route;
     let mut request = rt_route::Request::new().set_create().set_excl().op_newroute_do(&header);
     request.encode().push_dst(IpAddr::V4(to)).push_oif(link);
     Ok(netlink.request(&request)?.recv_ack()?)

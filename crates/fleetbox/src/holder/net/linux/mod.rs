@@ -1,8 +1,21 @@
-//! Owns the one thread that is in the cluster's network namespace, and the jobs it can do. It must not carry traffic:
-//! it makes sockets and taps, and the other threads use them.
+//! The kernel network: a network namespace for each cluster, with a bridge and one tap for each NIC.
 //!
-//! A socket keeps the namespace it was made in, so the rest of the process stays in the host's network and still
-//! listens and connects inside the cluster's.
+//! The holder's `network` thread lives in that namespace, and [`KernelNetwork`] sends it jobs. It creates sockets and
+//! taps but carries no traffic. A socket stays in the namespace where it was created, so the other threads can listen
+//! and connect inside the cluster while remaining on the host network.
+//!
+//! A guest's frame takes this path:
+//!
+//! - The VMM writes it to the member's tap (`port`), and `source_filter` drops it if its source is spoofed.
+//! - If the member's link is impaired, a `relay` thread may delay, corrupt or drop it.
+//! - The bridge forwards it to the gateway's tap or to another member, unless a rule in `cut` drops it. If the
+//!   receiver's link is impaired, it passes through that relay too.
+//! - A frame for the host goes to the namespace's IP stack, where `forward` keeps it from being routed to a guest.
+//!
+//! `faults` keeps the cuts and relays in step with the active faults. `host` and `translate` add an optional route from
+//! the host network, and `abstract_socket` provides Unix sockets that are private to the cluster. The kernel is
+//! configured over netlink: `link` handles interfaces, and `rule` and `nft` handle nftables. Functions that take a
+//! netlink socket act only on the calling thread's network namespace.
 
 mod cut;
 mod forward;
@@ -43,35 +56,36 @@ use std::net::{SocketAddrV4, TcpListener};
 pub(super) use self::faults::KernelFaults;
 pub(crate) use self::host::{check_host_routable, remove_host_links};
 
-/// How long a connection to a guest may be silent before the guest is probed.
+/// How long a connection to a guest may be idle before the first TCP keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-/// The pause between these probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_PROBES: u32 = 4;
 /// How long a guest may leave probes and data unanswered before the connection is considered lost.
 const USER_TIMEOUT_MS: u32 = 30_000;
 const BRIDGE: &str = "br0";
 const LOOPBACK: &str = "lo";
-/// The gateway's port of the bridge.
+/// The tap that connects the gateway to the bridge.
 const GATEWAY_TAP: &str = "fbgateway";
 
-/// Whether this host allows the network: it needs taps and namespaces.
+/// Whether this process can create the taps and namespaces that a kernel network needs.
 pub(crate) fn is_usable() -> bool {
     tun::is_usable() && namespace::is_usable()
 }
 
 type Job = Box<dyn FnOnce(&mut NetlinkSocket) + Send>;
 
-/// A network namespace. It exists until the last clone of this, and the last tap and socket made in it, are gone.
+/// A handle to a cluster's network namespace. The namespace exists until all handles are dropped and all of its taps
+/// and sockets are closed.
 #[derive(Debug, Clone)]
 pub(crate) struct KernelNetwork {
     jobs: mpsc::Sender<Job>,
-    /// Whether the kernel drops frames that a port's member may not send.
+    /// Whether the source filter is installed, which requires nftables support for bridges.
     filters: bool,
 }
 
 impl KernelNetwork {
-    /// Makes the namespace with its bridge. Takes a few milliseconds. Also returns the gateway's port, a tap that passes
-    /// large segments unsplit.
+    /// Creates the namespace and its bridge, blocking for a few milliseconds. Also returns the gateway's tap, which
+    /// passes large TCP segments without splitting them.
     pub(crate) fn start() -> Result<(Self, OwnedFd)> {
         let (jobs, inbox) = mpsc::channel::<Job>();
         let (ready, setup_result) = mpsc::channel();
@@ -97,6 +111,7 @@ impl KernelNetwork {
         Ok((Self { jobs, filters }, gateway))
     }
 
+    /// Runs `job` on the network thread, inside the namespace. Jobs run one at a time, in order.
     async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut NetlinkSocket) -> io::Result<T> + Send + 'static,
@@ -109,15 +124,16 @@ impl KernelNetwork {
         receiver.await.map_err(|_| gone())?
     }
 
-    /// Makes the tap with that number on the bridge of its network, and sets it up. The tap exists until the fd and its copies are closed. None of its
-    /// frames pass before it is [admitted](KernelNetwork::admit); if the kernel cannot filter, the tap is not connected until
-    /// it has a relay.
+    /// Creates a tap, attaches it to its network's bridge and brings it up. The tap exists until every copy of the
+    /// descriptor is closed. Its frames are dropped unless [`KernelNetwork::change_port`] has added the port.
     pub(crate) async fn tap(&self, number: u32) -> Result<OwnedFd> {
+        // Without the source filter, a relay has to check the frames. The tap stays detached until that relay runs.
         if !self.filters {
             return self.tap_apart(number).await;
         }
         self.run(move |netlink| {
-            let (name, began) = (address::tap_name(number), Instant::now());
+            let name = address::tap_name(number);
+            let began = Instant::now();
             let tap = tun::tap(&name)?;
             let bridge = port::bridge(netlink, number)?;
             let tap_index = link::index(netlink, &name)?;
@@ -129,8 +145,8 @@ impl KernelNetwork {
         .map_err(tap_failed)
     }
 
-    /// Makes a tap that is not connected, and sets it up: until [`KernelNetwork::join`] its guest gets only the frames of an
-    /// [`IdentityChannel`](crate::holder::net::IdentityLine). The host itself sends nothing on it.
+    /// Creates a tap that is up but detached from the bridge. Until [`KernelNetwork::join`], its guest only receives
+    /// the frames of an [`IdentityChannel`](crate::holder::net::IdentityChannel). The host kernel sends nothing on it.
     pub(crate) async fn tap_apart(&self, number: u32) -> Result<OwnedFd> {
         self.run(move |netlink| {
             let name = address::tap_name(number);
@@ -144,29 +160,31 @@ impl KernelNetwork {
         .map_err(tap_failed)
     }
 
-    /// Connects to a guest, from the host's address. The owner of the socket notices a dead guest by probes,
-    /// because a socket that was passed on keeps the namespace alive.
+    /// Opens a TCP connection to a guest from the host's address in the cluster.
     pub(crate) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         let socket = self
             .run(move |_| {
                 let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
                 let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
                 let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+                // The socket may be passed to another process, where it keeps the namespace alive after the guest has
+                // died. Keepalive probes let that process notice.
                 sockopt::set_socket_keepalive(&socket, true)?;
                 sockopt::set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
                 sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
-                sockopt::set_tcp_keepcnt(&socket, 4)?;
+                sockopt::set_tcp_keepcnt(&socket, KEEPALIVE_PROBES)?;
                 sockopt::set_tcp_user_timeout(&socket, USER_TIMEOUT_MS)?;
                 Ok(socket)
             })
             .await?;
+        // Only creating the socket needs the namespace. Waiting for the guest here keeps the network thread free.
         let socket = TcpSocket::from_std_stream(std::net::TcpStream::from(socket));
         tokio::time::timeout(timeouts::GUEST_CONNECT, socket.connect(to))
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
-    /// Makes a datagram socket that is connected to a guest, from the host's address.
+    /// Creates a UDP socket that is connected to a guest from the host's address in the cluster.
     pub(crate) async fn connect_udp(&self, to: SocketAddr) -> io::Result<OwnedFd> {
         self.run(move |_| {
             let socket = UdpSocket::bind((address::host_for(to.ip()), 0))?;
@@ -187,7 +205,7 @@ impl KernelNetwork {
         .await
     }
 
-    /// Adds an address to the host's side and listens at it, for a guest that is a process of the holder.
+    /// Adds `address` to the bridge and listens on it, on behalf of a guest of the fake backend.
     #[cfg(feature = "unstable-fake")]
     pub(crate) async fn listen_at(&self, address: SocketAddrV4) -> io::Result<TcpListener> {
         self.run(move |netlink| {
@@ -201,7 +219,7 @@ impl KernelNetwork {
     }
 }
 
-/// Returns the gateway's port, and whether the kernel filters senders.
+/// Configures a new namespace. Returns the gateway's tap, and whether the source filter could be installed.
 fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
     forward::restrict(netlink, host::INNER)
         .map_err(|e| failed("disable packet routing between guests", e))?;
@@ -209,13 +227,13 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
         let loopback = link::index(netlink, LOOPBACK)?;
         link::up(netlink, loopback)?;
         disable_bridge_netfilter();
-        // Without a MAC of its own a bridge takes the lowest one of its ports, which change.
+        // By default, a bridge uses the lowest MAC address among its ports, which changes as members come and go.
         link::add_bridge(netlink, BRIDGE, address::HOST_MAC)?;
         let bridge = link::index(netlink, BRIDGE)?;
-        // Otherwise the kernel looks for routers there, and wakes everybody.
+        // Otherwise the kernel sends router solicitations, which wake every guest.
         link::silence_ipv6(netlink, bridge);
         link::add_address(netlink, bridge, address::HOST.into(), address::PREFIX_LENGTH)?;
-        // A kernel without IPv6 has no such addresses.
+        // This fails on a kernel without IPv6, where the network still works over IPv4.
         if let Err(e) =
             link::add_address(netlink, bridge, address::HOST6.into(), address::PREFIX_LENGTH6)
         {
@@ -229,7 +247,8 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
         log::debug!("no nftables for what guests send to the host's side: {e}");
     }
     let gateway = gateway_port(netlink).map_err(tap_failed)?;
-    // A bridge takes the MTU of its ports until it is set. Guests may not take such large packets from the host.
+    // Until its MTU is set, a bridge inherits the MTU of its ports, and ours use the maximum. Guests may not accept
+    // such large packets from the host.
     let set_bridge_mtu = |netlink: &mut NetlinkSocket| {
         let bridge = link::index(netlink, BRIDGE)?;
         link::set_mtu(netlink, bridge, address::MTU)
@@ -242,21 +261,23 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
     Ok((gateway, filters.is_ok()))
 }
 
-/// Makes the port of the bridge at which the gateway is.
+/// Creates the gateway's tap and attaches it to the bridge.
 fn gateway_port(netlink: &mut NetlinkSocket) -> io::Result<OwnedFd> {
     let tap = tun::tap(GATEWAY_TAP)?;
     tun::take_segments(&tap)?;
-    let (index, bridge) = (link::index(netlink, GATEWAY_TAP)?, link::index(netlink, BRIDGE)?);
-    // The kernel itself sends nothing there.
+    let index = link::index(netlink, GATEWAY_TAP)?;
+    let bridge = link::index(netlink, BRIDGE)?;
+    // Keep the kernel from sending its own frames to the gateway.
     link::silence_ipv6(netlink, index);
     link::enslave_up(netlink, index, bridge)?;
     link::add_fdb_entry(netlink, index, address::GATEWAY_MAC)?;
     Ok(tap)
 }
 
-/// Turns off packet rules for bridged frames. If the host has loaded `br_netfilter`, for example for Kubernetes, every
-/// new network namespace applies its packet rules to frames that only pass its bridges, too; fleetbox's packet rules
-/// are only for what is sent to the host's side.
+/// Keeps bridged frames away from the namespace's IP and ARP rules.
+///
+/// If the host has loaded `br_netfilter`, for example for Kubernetes, every new namespace also applies these rules to
+/// frames that merely cross a bridge. Ours are only meant for packets that are sent to the namespace's own IP stack.
 fn disable_bridge_netfilter() {
     for kind in ["iptables", "ip6tables", "arptables"] {
         let path = format!("/proc/sys/net/bridge/bridge-nf-call-{kind}");

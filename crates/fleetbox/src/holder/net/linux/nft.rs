@@ -1,5 +1,5 @@
-//! Owns the begin and end of all batches of nftables rules, and the rule that lets packets into the namespace only
-//! through its bridge (nft(8)). It must only act on the calling thread's network namespace.
+//! Sends nftables changes to the kernel in atomic batches. Also installs the input filter, which keeps guests from
+//! reaching the namespace's IP stack except through the bridge. In nft(8) syntax:
 //!
 //! ```text
 //! table inet fleetbox {
@@ -10,8 +10,8 @@
 //! }
 //! ```
 //!
-//! The rule is needed because the kernel passes a frame for a reserved multicast address to the tap itself
-//! (`br_handle_frame`), around the rules of the bridge.
+//! The filter is needed because the kernel delivers a frame for a reserved multicast address to the tap interface
+//! itself (`br_handle_frame`), bypassing the bridge's rules.
 
 use std::io;
 
@@ -26,7 +26,7 @@ const INSIDE: Chain = Chain { name: c"inside", kind: c"filter", hook: 1, priorit
 /// Every batch message names this subsystem: `NFNL_SUBSYS_NFTABLES`.
 const SUBSYSTEM: u16 = 10;
 
-/// Drops packets that do not come in at one of these interfaces.
+/// Drops packets for the namespace's IP stack unless they arrive on one of the `inside` interfaces.
 pub(super) fn restrict_input(netlink: &mut NetlinkSocket, inside: &[&str]) -> io::Result<()> {
     let mut batch = begin(netlink, 8)?;
     TABLE.create(&mut batch);
@@ -40,7 +40,7 @@ pub(super) fn restrict_input(netlink: &mut NetlinkSocket, inside: &[&str]) -> io
     commit(netlink, batch)
 }
 
-/// Begins a batch of at most so many messages, which [`end`] sends.
+/// Begins a batch for [`commit`] to send. `messages` is an upper bound, used to reserve netlink sequence numbers.
 pub(super) fn begin(netlink: &mut NetlinkSocket, messages: u32) -> io::Result<Chained<'static>> {
     let generation = generation(netlink)?;
     let mut batch = Chained::new(netlink.reserve_seq(messages));
@@ -48,14 +48,14 @@ pub(super) fn begin(netlink: &mut NetlinkSocket, messages: u32) -> io::Result<Ch
     Ok(batch)
 }
 
-/// Sends the batch: all of it takes effect, or nothing.
+/// Sends the batch, which the kernel applies atomically.
 pub(super) fn commit(netlink: &mut NetlinkSocket, mut batch: Chained<'static>) -> io::Result<()> {
     batch.request().op_batch_end_do(&batch_header());
     let batch = batch.finalize();
     Ok(netlink.request_chained(&batch)?.recv_all()?)
 }
 
-/// The ruleset's generation: the kernel refuses a batch for another generation.
+/// Returns the ruleset's current generation. The kernel rejects a batch that names another one.
 fn generation(netlink: &mut NetlinkSocket) -> io::Result<u32> {
     let request = Request::new().op_getgen_do(&Nfgenmsg::new());
     let mut replies = netlink.request(&request)?;

@@ -1,13 +1,14 @@
-//! Owns how a member's tap is connected, directly to the cluster's bridge or through the two taps of a relay, and which
-//! ports of the bridge may send to which. It must not relay.
+//! Operations on a member's bridge port: attaching its tap directly or through a relay, updating its filter and cut
+//! rules, and opening packet sockets on it. The frames of a relay are copied in `relay`.
 //!
 //! ```text
 //! guest ─ fbtapN ─ br0                                    (no link fault)
 //! guest ─ fbtapN ─ fbmidN ─ fbinN ═ relay ═ fboutN ─ br0  (impaired link)
 //! ```
 //!
-//! A guest sends segments far larger than a frame and without checksums, and this cannot be changed while it runs.
-//! `fbinN` is a tap without offloads: the kernel splits the segments on their way into it.
+//! Link faults need individual frames, but a guest sends much larger segments without checksums, and its offloads
+//! cannot be disabled while it runs. That is the reason for the private bridge `fbmidN`: `fbinN` is a tap without
+//! offloads, so the kernel splits the segments and completes their checksums as it forwards them there.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -23,7 +24,8 @@ use crate::model::address::{self, GATEWAY_MAC};
 use crate::sys::fd::ReceivedFrame;
 use crate::sys::linux::{packet, tun};
 
-/// The bridge of the tap's network. A further network gets its bridge with its first tap; the host takes no part in it.
+/// Returns the interface index of the bridge for tap `number`. An extra network's bridge is created on first use, and
+/// the host has no address on it.
 pub(super) fn bridge(netlink: &mut NetlinkSocket, number: u32) -> io::Result<u32> {
     let name = address::bridge_name(address::network_of(number));
     match link::index(netlink, &name) {
@@ -32,7 +34,7 @@ pub(super) fn bridge(netlink: &mut NetlinkSocket, number: u32) -> io::Result<u32
     }
 }
 
-/// A packet socket, whose frames have time stamps of the kernel.
+/// An `AF_PACKET` socket for a capture. The kernel timestamps its frames.
 struct PacketSocket(OwnedFd);
 
 impl FrameSource for PacketSocket {
@@ -46,7 +48,7 @@ impl FrameSource for PacketSocket {
             let is_gone = e.raw_os_error() == Some(libc::ENODEV);
             if is_gone { io::ErrorKind::NetworkDown.into() } else { e }
         })?;
-        // The kernel has written the sender there for the gateway.
+        // The source filter rewrites the destination of frames to the gateway. Show the address that the guest used.
         if let Some(to) = buffer.first_chunk_mut()
             && address::behind_door(*to).is_some()
         {
@@ -61,7 +63,8 @@ impl FrameSource for PacketSocket {
 }
 
 impl KernelNetwork {
-    /// Makes the taps for a relay of the tap with this number. No frames pass them yet.
+    /// Creates the private bridge and the two taps of a relay for tap `number`. The guest's traffic does not use them
+    /// until [`KernelNetwork::enter_relay`].
     pub(crate) async fn relay_taps(&self, number: u32) -> io::Result<Taps> {
         self.run(move |netlink| {
             let [middle, inner, outer] = address::relay_names(number);
@@ -93,7 +96,7 @@ impl KernelNetwork {
         self.run(move |netlink| link::remove(netlink, &address::relay_names(number)[0])).await
     }
 
-    /// Connects a namespace in place of a guest, by an interface with that name.
+    /// Attaches a namespace in place of a guest, through a veth pair whose end in that namespace is named `interface`.
     #[cfg(feature = "unstable-bench")]
     pub(crate) async fn attach_namespace(
         &self,
@@ -106,32 +109,35 @@ impl KernelNetwork {
             let inner = link::add_veth(netlink, &name, "")?;
             link::rename(netlink, inner, interface)?;
             link::move_to(netlink, inner, std::os::fd::AsRawFd::as_raw_fd(&namespace))?;
-            let (outer, bridge) = (link::index(netlink, &name)?, bridge(netlink, number)?);
+            let outer = link::index(netlink, &name)?;
+            let bridge = bridge(netlink, number)?;
             link::enslave_up(netlink, outer, bridge)
         })
         .await
     }
 
-    /// Connects a tap that was made apart to the bridge. If [`KernelNetwork::filters`] is false, its relay does this instead.
+    /// Attaches a detached tap to its bridge. If [`KernelNetwork::filters`] is false, this does nothing, because the
+    /// tap is attached when its relay starts.
     pub(crate) async fn join(&self, number: u32) -> io::Result<()> {
         if self.filters() { self.leave_relay(number).await } else { Ok(()) }
     }
 
-    /// Whether the kernel itself checks the senders at each port. If not, each port needs a relay that does.
+    /// Whether the kernel checks the source addresses at each port. If not, each port needs a relay that does.
     pub(crate) fn filters(&self) -> bool {
         self.filters
     }
 
-    /// Lets frames of its member in at the port, before the tap exists, or undoes this, once the tap is gone.
+    /// Registers a port with the source filter before its tap is created, or unregisters it after the tap is gone.
     pub(crate) async fn change_port(&self, change: PortChange, port: Port) -> io::Result<()> {
         if !self.filters() {
             return Ok(());
         }
         self.run(move |netlink| {
             source_filter::change(netlink, change, port)?;
-            // There is no gateway on further networks.
+            // Only the main network has a gateway.
             if change == PortChange::Add && address::network_of(port.tap) == 0 {
-                // A later boot of the member uses the same door, so it is never removed.
+                // The source filter readdresses this member's frames to the gateway, so the bridge needs an entry for
+                // that MAC address. The member's next boot uses the same address, so the entry is never removed.
                 let gateway = link::index(netlink, GATEWAY_TAP)?;
                 link::add_fdb_entry(netlink, gateway, address::door(port.address))?;
             }
@@ -140,7 +146,8 @@ impl KernelNetwork {
         .await
     }
 
-    /// A line into the tap with this number. It also receives such frames from the bridge that the tap is connected to.
+    /// Opens the socket for an identity channel to tap `number`. It also receives frames of that ethertype from the
+    /// bridge that the tap is attached to.
     pub(crate) async fn line(&self, number: u32) -> io::Result<IdentitySocket> {
         self.run(move |netlink| {
             Ok(IdentitySocket {
@@ -153,6 +160,7 @@ impl KernelNetwork {
         .await
     }
 
+    /// Sends an ARP message straight to the guest on tap `number`, bypassing the bridge.
     pub(crate) async fn send_arp(&self, number: u32, message: Vec<u8>) -> io::Result<()> {
         let arp = smoltcp::wire::EthernetProtocol::Arp.into();
         self.run(move |netlink| {
@@ -162,7 +170,7 @@ impl KernelNetwork {
         .await
     }
 
-    /// Connects the tap to the bridge with that name, or to that of its network.
+    /// Attaches the tap to the bridge named `master`, or by default to its network's bridge.
     async fn move_tap(&self, number: u32, master: Option<String>) -> io::Result<()> {
         self.run(move |netlink| {
             let tap = link::index(netlink, &address::tap_name(number))?;
@@ -175,7 +183,7 @@ impl KernelNetwork {
         .await
     }
 
-    /// A socket that gets every frame of that tap, or of that network's bridge.
+    /// Opens a socket that captures every frame on a tap or on a network's bridge.
     pub(crate) async fn packets(&self, point: CapturePoint) -> io::Result<Box<dyn FrameSource>> {
         let interface = match point {
             CapturePoint::Port(tap) => address::tap_name(tap),
@@ -185,12 +193,12 @@ impl KernelNetwork {
         Ok(Box::new(PacketSocket(self.run(listen).await?)))
     }
 
-    /// How many frames passed the tap with that number.
+    /// Returns the frame counters of tap `number`.
     pub(crate) async fn counts(&self, number: u32) -> io::Result<PortCounts> {
         self.run(move |netlink| link::counts(netlink, &address::tap_name(number))).await
     }
 
-    /// Makes the table that [`KernelNetwork::change_cuts`] changes; to be called once. Fails if the kernel has no nftables
+    /// Creates the table for [`KernelNetwork::change_cuts`]. Call this only once. Fails if the kernel has no nftables
     /// for bridges.
     pub(crate) async fn create_cut_table(&self) -> io::Result<()> {
         self.run(cut::create).await

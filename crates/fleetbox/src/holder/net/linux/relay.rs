@@ -1,5 +1,8 @@
-//! Owns the relay of a member whose link is impaired: a thread that carries frames between two taps, at the times that
-//! the queue says. It must not know how the taps are connected or which fault caused the relay.
+//! A relay is a thread that copies a member's frames between two taps, passing them through a [`DelayQueue`].
+//!
+//! It applies link faults in userspace, because many kernels lack netem, and netem cannot be seeded before Linux 6.6.
+//! If the kernel has no nftables for bridges, it also drops spoofed frames. `port` connects the taps, and `faults`
+//! decides which members need a relay.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,7 +21,7 @@ use crate::holder::net::wake::ThreadWaker;
 
 /// The largest frame that a tap delivers.
 const FRAME_BYTES_MAX: usize = 65_536;
-/// How many frames are read from one tap before the thread does anything else.
+/// The most frames read from one tap at a time, so that a flood cannot starve the other tap, commands or due frames.
 const BURST: usize = 64;
 
 /// The two taps of a relay. Neither has offloads, so each read returns one frame as on a wire.
@@ -28,7 +31,7 @@ pub(crate) struct Taps {
     pub bridge: OwnedFd,
 }
 
-/// A running relay. Dropping it delivers the frames under way, and ends the thread.
+/// A handle to a running relay. Dropping it delivers the queued frames and stops the thread.
 #[derive(Debug)]
 pub(crate) struct Relay {
     commands: mpsc::Sender<RelayCommand>,
@@ -36,16 +39,16 @@ pub(crate) struct Relay {
     thread: Option<JoinHandle<()>>,
 }
 
-/// An order for the relay's thread, with the channel that confirms it.
+/// A command for the relay thread, which reports completion on the enclosed channel.
 enum RelayCommand {
     Set(Vec<LinkStageConfig>, mpsc::Sender<()>),
-    /// Delivers the frames under way at once.
+    /// Delivers all queued frames immediately.
     Flush(mpsc::Sender<()>),
     Stop,
 }
 
 impl Relay {
-    /// Starts a relay. It drops frames from the guest that `sender` may not send; without a `sender` it drops none.
+    /// Starts a relay. If `source` is given, the relay drops the guest's frames that have other source addresses.
     pub(crate) fn start(
         taps: Taps,
         source: Option<SourceAddresses>,
@@ -65,18 +68,18 @@ impl Relay {
         Ok(Self { commands, wake, thread: Some(thread) })
     }
 
-    /// Changes the stages. Every frame that comes after this returns passes the new stages.
+    /// Replaces the stages. They apply to every frame that arrives after this call returns.
     pub(crate) fn set(&self, stages: Vec<LinkStageConfig>) {
         self.send_and_wait(|done| RelayCommand::Set(stages, done));
     }
 
-    /// Removes all stages, and delivers the frames under way.
+    /// Removes all stages and delivers the queued frames immediately.
     pub(crate) fn flush(&self) {
         self.set(Vec::new());
         self.send_and_wait(RelayCommand::Flush);
     }
 
-    /// Sends an order and waits until the thread has carried it out. A relay that has ended has nothing left to do.
+    /// Sends a command and blocks until the thread has executed it or has exited.
     fn send_and_wait(&self, command: impl FnOnce(mpsc::Sender<()>) -> RelayCommand) {
         let (done, confirmation) = mpsc::channel();
         self.send(command(done));
@@ -84,7 +87,7 @@ impl Relay {
     }
 
     fn send(&self, command: RelayCommand) {
-        // The thread ends only by order, or when a tap is gone and there is nothing left to relay.
+        // Sending fails if the thread has exited, for example because a tap is gone. There is nothing to relay then.
         drop(self.commands.send(command));
         self.wake.wake();
     }
@@ -100,11 +103,19 @@ impl Drop for Relay {
     }
 }
 
+/// Which taps have a frame or an error to read.
+struct ReadableTaps {
+    guest: bool,
+    bridge: bool,
+}
+
+/// The state of the relay thread.
 struct RelayWorker {
     taps: Taps,
     inbox: Receiver<RelayCommand>,
     source: Option<SourceAddresses>,
     wake: Arc<ThreadWaker>,
+    /// The origin of the queue's timestamps.
     started: Instant,
     queue: DelayQueue,
 }
@@ -124,7 +135,7 @@ impl RelayWorker {
                 return;
             }
             for (direction, readable) in
-                [(FrameDirection::FromGuest, ready.0), (FrameDirection::ToGuest, ready.1)]
+                [(FrameDirection::FromGuest, ready.guest), (FrameDirection::ToGuest, ready.bridge)]
             {
                 if readable && let Err(e) = self.read(direction, &mut buffer) {
                     log::warn!("a relay's tap is gone: {e}");
@@ -138,8 +149,8 @@ impl RelayWorker {
         }
     }
 
-    /// Waits until a tap has a frame, an order has come, or a frame is due. Returns which taps are readable.
-    fn wait(&self) -> io::Result<(bool, bool)> {
+    /// Waits until a tap is readable, a command arrives, or a queued frame is due.
+    fn wait(&self) -> io::Result<ReadableTaps> {
         let timeout = self.queue.next_due().map(|at| at.saturating_sub(self.started.elapsed()));
         let timeout = timeout.map(timespec);
         let mut fds = [
@@ -151,18 +162,19 @@ impl RelayWorker {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
-        let ready = fds.each_ref().map(|fd| !fd.revents().is_empty());
-        if ready[2] {
+        let [guest, bridge, woken] = fds.each_ref().map(|fd| !fd.revents().is_empty());
+        if woken {
+            // Clear the waker before the commands are read, so that one sent in between still wakes the next poll.
             self.wake.clear();
         }
-        Ok((ready[0], ready[1]))
+        Ok(ReadableTaps { guest, bridge })
     }
 
-    /// Carries out all orders. Returns false if the thread must end.
+    /// Executes all pending commands. Returns false if the thread should exit.
     fn handle_commands(&mut self) -> bool {
         while let Ok(command) = self.inbox.try_recv() {
             match command {
-                // The relay's owner may not wait any more.
+                // A confirmation can only fail if the caller is no longer waiting for it.
                 RelayCommand::Set(stages, done) => {
                     self.queue.set(stages);
                     let _ = done.send(());
@@ -179,6 +191,7 @@ impl RelayWorker {
         true
     }
 
+    /// Reads a burst of frames from one tap. Frames that a stage applies to are queued, and the rest are forwarded.
     fn read(&mut self, direction: FrameDirection, buffer: &mut [u8]) -> io::Result<()> {
         for _ in 0..BURST {
             let tap = match direction {
@@ -210,7 +223,7 @@ impl RelayWorker {
             FrameDirection::FromGuest => &self.taps.bridge,
             FrameDirection::ToGuest => &self.taps.guest,
         };
-        // A full tap loses the frame, as a NIC does.
+        // Like a real NIC, drop the frame if the tap is full.
         if let Err(e) = rustix::io::write(tap.as_fd(), frame) {
             log::debug!("a relay lost a frame: {e}");
         }

@@ -1,6 +1,10 @@
-//! Owns the expressions that fleetbox's nftables rules are made of (nft(8); attributes as in the kernel's
-//! `linux/netfilter/nf_tables.h`): loading a register, comparing, looking up, and verdicts. It must not know what a
-//! rule is for.
+//! Encodes nftables tables, chains, sets and rules as netlink messages (`linux/netfilter/nf_tables.h`).
+//!
+//! The kernel runs a rule as a list of expressions that work on registers. Some load a value, and others compare it or
+//! look it up in a set. If a match fails, the kernel moves on to the next rule. For example, `iifname @open accept` in
+//! nft(8) syntax is `rule.meta(MetaKeys::Iifname, FIRST).in_set(OPEN).accept()`.
+//!
+//! The messages are appended to a batch, which the `nft` module begins and commits.
 
 use std::ffi::CStr;
 
@@ -14,27 +18,33 @@ use crate::holder::net::port::PortChange;
 
 /// `IFNAMSIZ`: an interface's name fills a register of this size.
 pub(super) const NAME_BYTES: usize = 16;
+/// The 16-byte register that comparisons and lookups read.
 pub(super) const FIRST: u32 = Registers::Reg1 as u32;
-/// The register after the first, so that both together are one key.
+/// The next register. An interface name fills [`FIRST`] exactly, so the two together form a concatenated key.
 pub(super) const SECOND: u32 = Registers::Reg2 as u32;
 /// `NFT_NAT_SNAT`, `NFT_NAT_DNAT`.
 pub(super) const NAT_SOURCE: u32 = 0;
 pub(super) const NAT_DESTINATION: u32 = 1;
-/// The families of rules: for IPv4, for both IPv4 and IPv6, and for frames between the ports of a bridge
-/// (`NFPROTO_BRIDGE`).
+/// Table families: IPv4 only, both IPv4 and IPv6, and bridged frames (`NFPROTO_BRIDGE`).
 pub(super) const FAMILY_IPV4: u8 = libc::AF_INET as u8;
 pub(super) const FAMILY_INET: u8 = libc::NFPROTO_INET as u8;
 pub(super) const FAMILY_BRIDGE: u8 = 7;
 
-/// The type of a part of a key or of a value: the number that nft(8) shows (`enum datatypes` in its source), and the
-/// bytes that it fills in registers of four bytes.
-pub(super) type PartType = (u32, usize);
-pub(super) const TYPE_IPV4: PartType = (7, 4);
-pub(super) const TYPE_IPV6: PartType = (8, 16);
-pub(super) const TYPE_ETHER: PartType = (9, 8);
-pub(super) const TYPE_MARK: PartType = (19, 4);
-pub(super) const TYPE_IFNAME: PartType = (41, NAME_BYTES);
-/// The bits for each type of a joined key (`TYPE_BITS` of nft(8)).
+/// The data type of a map's value, or of one part of a key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PartType {
+    /// The type's number in nft(8) (`enum datatypes` in its source).
+    pub id: u32,
+    /// The size, rounded up to a multiple of four bytes as in a register.
+    pub bytes: usize,
+}
+
+pub(super) const TYPE_IPV4: PartType = PartType { id: 7, bytes: 4 };
+pub(super) const TYPE_IPV6: PartType = PartType { id: 8, bytes: 16 };
+pub(super) const TYPE_ETHER: PartType = PartType { id: 9, bytes: 8 };
+pub(super) const TYPE_MARK: PartType = PartType { id: 19, bytes: 4 };
+pub(super) const TYPE_IFNAME: PartType = PartType { id: 41, bytes: NAME_BYTES };
+/// The type of a concatenated key packs its parts' type numbers into this many bits each (`TYPE_BITS` in nft(8)).
 const TYPE_BITS: u32 = 6;
 
 /// A chain, and the hook where frames or packets enter it.
@@ -46,11 +56,11 @@ pub(super) struct Chain {
     pub priority: i32,
 }
 
-/// A set of keys; with a type of values it is a map.
+/// A named set, or a map if it has a value type.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Set {
     pub name: &'static CStr,
-    /// A number that differs between the sets of a batch.
+    /// Must be unique among the sets in a batch.
     pub id: u32,
     pub key: &'static [PartType],
     pub value: Option<PartType>,
@@ -62,7 +72,7 @@ pub(super) struct RuleTable {
     pub family: u8,
 }
 
-/// An element of a set: its key, and its value if the set is a map.
+/// A set element as `(key, value)`. The value is empty unless the set is a map.
 pub(super) type Element = (Vec<u8>, Vec<u8>);
 
 /// A rule that is being built from expressions.
@@ -102,11 +112,11 @@ impl RuleTable {
             .push_table(self.name)
             .push_name(set.name)
             .push_flags(set.value.map_or(0, |_| SetFlags::Map as u32))
-            .push_key_type(set.key.iter().fold(0, |all, (kind, _)| all << TYPE_BITS | kind))
-            .push_key_len(set.key.iter().map(|(_, bytes)| *bytes as u32).sum())
+            .push_key_type(set.key.iter().fold(0, |all, part| all << TYPE_BITS | part.id))
+            .push_key_len(set.key.iter().map(|part| part.bytes as u32).sum())
             .push_id(set.id);
-        if let Some((kind, bytes)) = set.value {
-            encoded.push_data_type(kind).push_data_len(bytes as u32);
+        if let Some(value) = set.value {
+            encoded.push_data_type(value.id).push_data_len(value.bytes as u32);
         }
     }
 
@@ -122,12 +132,12 @@ impl RuleTable {
         expressions(Rule(rule)).0.end_nested();
     }
 
-    /// Adds the rule that drops whatever the chain's earlier rules left.
+    /// Appends a rule that drops everything that no earlier rule has accepted.
     pub(super) fn drop_rest(self, batch: &mut Chained<'static>, chain: &CStr) {
         self.add_rule(batch, chain, |rule| rule.verdict(VerdictCode::Drop));
     }
 
-    /// Adds the elements to the set, or removes those with their keys.
+    /// Adds elements to a set, or removes them by key.
     pub(super) fn change_elements(
         self,
         batch: &mut Chained<'static>,
@@ -157,6 +167,7 @@ impl RuleTable {
 }
 
 impl<'a> Rule<'a> {
+    /// Appends one expression.
     fn with(
         self,
         expression: impl FnOnce(PushExprAttrs<Expressions<'a>>) -> PushDummy<Expressions<'a>>,
@@ -164,6 +175,7 @@ impl<'a> Rule<'a> {
         Self(expression(self.0.nested_elem()).end_nested())
     }
 
+    /// Loads packet metadata, such as the input interface's name, into the register `into`.
     pub(super) fn meta(self, key: MetaKeys, into: u32) -> Self {
         self.with(|e| e.nested_data_meta().push_dreg(into).push_key(key as u32).end_nested())
     }
@@ -174,11 +186,13 @@ impl<'a> Rule<'a> {
         self.with(|e| e.nested_data_meta().push_key(mark).push_sreg(FIRST).end_nested())
     }
 
+    /// Loads the packet's conntrack direction, original or reply, into the first register.
     pub(super) fn ct_direction(self) -> Self {
         let direction = CtKeys::Direction as u32;
         self.with(|e| e.nested_data_ct().push_dreg(FIRST).push_key(direction).end_nested())
     }
 
+    /// Loads the bytes at `offset` in the header `base` into the register `into`.
     pub(super) fn payload(self, base: PayloadBase, offset: u32, bytes: usize, into: u32) -> Self {
         self.with(|e| {
             let load = e.nested_data_payload().push_dreg(into).push_base(base as u32);
@@ -186,7 +200,7 @@ impl<'a> Rule<'a> {
         })
     }
 
-    /// Writes the first bytes of the first register over that part of the packet.
+    /// Overwrites the bytes at `offset` in the header `base` with the start of the first register.
     pub(super) fn overwrite(self, base: PayloadBase, offset: u32, bytes: usize) -> Self {
         self.with(|e| {
             let store = e.nested_data_payload().push_base(base as u32).push_offset(offset);
@@ -194,7 +208,7 @@ impl<'a> Rule<'a> {
         })
     }
 
-    /// Continues the rule if the comparison of the first register is true.
+    /// Matches the first register against `value`. Only `value.len()` bytes are compared, so it can be a prefix.
     pub(super) fn compare(self, op: CmpOps, value: &[u8]) -> Self {
         self.with(|e| {
             let compare = e.nested_data_cmp().push_sreg(FIRST).push_op(op as u32);
@@ -206,11 +220,12 @@ impl<'a> Rule<'a> {
         self.compare(CmpOps::Eq, value)
     }
 
-    /// Continues the rule if the comparison of the interface's name is true.
+    /// Matches the full name of the input or output interface against `name`.
     pub(super) fn interface(self, key: MetaKeys, op: CmpOps, name: &str) -> Self {
         self.meta(key, FIRST).compare(op, &padded(name))
     }
 
+    /// Loads a constant into `register`.
     pub(super) fn immediate(self, register: u32, value: &[u8]) -> Self {
         self.with(|e| {
             let set = e.nested_data_immediate().push_dreg(register);
@@ -218,25 +233,27 @@ impl<'a> Rule<'a> {
         })
     }
 
-    /// Continues the rule if the key that begins in the first register is in the set.
+    /// Matches if the set contains the key that starts in the first register.
     pub(super) fn in_set(self, set: Set) -> Self {
         self.lookup(set, None, 0)
     }
 
-    /// Continues the rule if that key is not in the set.
+    /// Matches if the set does not contain the key that starts in the first register.
     pub(super) fn not_in_set(self, set: Set) -> Self {
         self.lookup(set, None, LookupFlags::Invert as u32)
     }
 
-    /// Loads the map's value for the key into the first register, and continues the rule if there is a value.
+    /// Replaces the key in the first register with its value in the map. A missing key does not match.
     pub(super) fn map(self, set: Set) -> Self {
         self.lookup(set, Some(FIRST), 0)
     }
 
-    /// The crate numbers the attributes as the kernel's documentation lists them (`nftables.yaml`), but the
-    /// kernel has `NFTA_LOOKUP_SREG` second and `NFTA_LOOKUP_DREG` third.
+    /// Looks up the key that starts in the first register. A map's value is stored in the register `into`.
     fn lookup(self, set: Set, into: Option<u32>, flags: u32) -> Self {
         self.with(|e| {
+            // These setters look wrong on purpose. `netlink_bindings` numbers the attributes in the order of the
+            // kernel's `nftables.yaml`, but the kernel itself has `NFTA_LOOKUP_SREG` second and `NFTA_LOOKUP_DREG`
+            // third. So `push_set_id` sets the source register, and `push_sreg` sets the destination register.
             let mut lookup = e.nested_data_lookup().push_set(set.name).push_set_id(FIRST);
             if let Some(register) = into {
                 lookup = lookup.push_sreg(register);
@@ -245,8 +262,7 @@ impl<'a> Rule<'a> {
         })
     }
 
-    /// Translates to the address in the first register. The second register has the end of the range of addresses, if
-    /// `more` says so.
+    /// Applies NAT with the address in the first register. For a range, the second register holds the last address.
     pub(super) fn nat(self, kind: u32, target: Nat) -> Self {
         self.with(|e| {
             let nat = e.nested_data_nat().push_type(kind).push_family(libc::AF_INET as u32);
@@ -276,7 +292,7 @@ impl<'a> Rule<'a> {
     }
 }
 
-/// What is translated.
+/// What a NAT expression translates to.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Nat {
     Address,
@@ -284,7 +300,7 @@ pub(super) enum Nat {
     Range(u32),
 }
 
-/// An interface's name in the form of a register.
+/// Pads an interface name with zeros, as it appears in a register.
 pub(super) fn padded(name: &str) -> [u8; NAME_BYTES] {
     let mut padded = [0; NAME_BYTES];
     padded[..name.len()].copy_from_slice(name.as_bytes());

@@ -1,6 +1,8 @@
-//! Owns the nftables rules that tie each port of the bridge to its member (nft(8), family `bridge`): a frame with
-//! another sender is dropped, and a frame to the gateway is given the MAC address that names its member. It must only
-//! act on the calling thread's network namespace.
+//! Anti-spoofing rules that tie each bridge port to its member.
+//!
+//! A guest can choose any address, so only its tap identifies it. These nftables rules drop frames whose source
+//! addresses do not belong to the tap's member. All members share the gateway's tap, so the rules also encode the
+//! member in the destination MAC address of each frame to the gateway ([`address::door`]). In nft(8) syntax:
 //!
 //! ```text
 //! table bridge fleetbox-senders {
@@ -15,7 +17,7 @@
 //!         meta mark set iifname map @members
 //!         meta mark 0 drop
 //!         ether saddr & ff:ff:ff:ff:ff:00 == 52:54:00:fb:00:00 drop   # the host's own addresses
-//!         ether saddr, ether daddr & ff:ff:00:00:00:00 == 52:56:00:00:00:00 drop   # by which the gateway knows members
+//!         ether saddr, ether daddr & ff:ff:00:00:00:00 == 52:56:00:00:00:00 drop   # reserved for the next rule
 //!         ether daddr GATEWAY ether daddr set 52:56:MARK
 //!         iifname @open accept
 //!         iifname . ether saddr != @macs drop
@@ -31,9 +33,8 @@
 //! }
 //! ```
 //!
-//! The mark is the member's IPv4 address. The kernel removes one VLAN tag before these rules see a frame, so `meta
-//! protocol` and the network header are those inside the tag. A frame that still has a tag had two, and is dropped
-//! without looking inside. On Linux 7.3 `meta protocol` does not show the second tag, so the frame's bytes are compared, too.
+//! The mark is the member's IPv4 address. The kernel strips one VLAN tag before these rules see a frame, so
+//! `meta protocol` and the network header describe the packet inside the tag.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -59,10 +60,10 @@ const ADDRESSES: Set =
     Set { name: c"addresses", id: 4, key: &[TYPE_IFNAME, TYPE_IPV4], value: None };
 const ADDRESSES6: Set =
     Set { name: c"addresses6", id: 5, key: &[TYPE_IFNAME, TYPE_IPV6], value: None };
-/// The beginning of the names of all members' taps.
+/// The name prefix of a member's tap.
 const TAP_PREFIX: &[u8] = b"fbtap";
-/// The offsets of the sender in an Ethernet header, an IPv4 header (RFC 791), an IPv6 header (RFC 8200) and an ARP
-/// message (RFC 826).
+/// Field offsets in an Ethernet header, an IPv4 header (RFC 791), an IPv6 header (RFC 8200) and an ARP message (RFC
+/// 826).
 const ETHERNET_SOURCE: u32 = 6;
 const IPV4_SOURCE: u32 = 12;
 const IPV6_SOURCE: u32 = 8;
@@ -74,7 +75,7 @@ const CUSTOMER_TAG: [u8; 2] = [0x81, 0];
 const SERVICE_TAG: [u8; 2] = [0x88, 0xa8];
 const OUTER_TAG: u32 = 12;
 const INNER_TAG: u32 = 16;
-/// Neighbour discovery after an IPv6 header (RFC 4861, 4).
+/// Offsets and types of neighbour discovery messages that directly follow an IPv6 header (RFC 4861, section 4).
 const NEIGHBOUR_TYPE: u32 = 40;
 const NEIGHBOUR_TARGET: u32 = NEIGHBOUR_TYPE + 8;
 const ROUTER_ADVERTISEMENT: u8 = 134;
@@ -83,7 +84,7 @@ const REDIRECT: u8 = 137;
 /// The first byte of all link-local IPv6 addresses, which guests choose for themselves.
 const LINK_LOCAL6: u8 = 0xfe;
 
-/// Makes the table, without members. Fails if the kernel has no nftables for bridges.
+/// Creates the table with no members. Fails if the kernel has no nftables for bridges.
 pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     let mut batch = begin(netlink, 40)?;
     TABLE.create(&mut batch);
@@ -92,27 +93,31 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     }
     TABLE.add_chain(&mut batch, SENDERS);
     let mut add = |rule: fn(Rule<'_>) -> Rule<'_>| TABLE.add_rule(&mut batch, SENDERS.name, rule);
+    // The other ports belong to the gateway and to relays, whose frames were already checked at the member's tap.
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).compare(CmpOps::Neq, TAP_PREFIX).accept());
+    // An unregistered tap is not in the map, so its frames keep mark 0 and are dropped.
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).map(MEMBERS).set_mark());
     add(|rule| rule.meta(MetaKeys::Mark, FIRST).equal(&[0; 4]).drop());
+    // Even an open port may not impersonate the host or the gateway, or use a MAC address that encodes a member.
     add(|rule| ethernet(rule, ETHERNET_SOURCE, 5, FIRST).equal(&HOST_MAC_PREFIX).drop());
     add(|rule| ethernet(rule, 0, 2, FIRST).equal(&DOOR_PREFIX).drop());
     add(|rule| ethernet(rule, ETHERNET_SOURCE, 2, FIRST).equal(&DOOR_PREFIX).drop());
     add(|rule| {
-        let rule = ethernet(rule, 0, 6, FIRST).equal(&GATEWAY_MAC).immediate(FIRST, &DOOR_PREFIX);
-        rule.overwrite(PayloadBase::LinkLayerHeader, 0, 2).meta(MetaKeys::Mark, FIRST).overwrite(
-            PayloadBase::LinkLayerHeader,
-            2,
-            4,
-        )
+        // Tell the gateway who sent the frame: replace the destination with the prefix, followed by the mark.
+        let rule = ethernet(rule, 0, 6, FIRST).equal(&GATEWAY_MAC);
+        let rule =
+            rule.immediate(FIRST, &DOOR_PREFIX).overwrite(PayloadBase::LinkLayerHeader, 0, 2);
+        rule.meta(MetaKeys::Mark, FIRST).overwrite(PayloadBase::LinkLayerHeader, 2, 4)
     });
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).in_set(OPEN).accept());
     add(|rule| {
         let rule = rule.meta(MetaKeys::Iifname, FIRST);
         ethernet(rule, ETHERNET_SOURCE, 6, SECOND).not_in_set(MACS).drop()
     });
+    // A frame that still has a VLAN tag had two. Drop it, because the address checks below cannot see inside.
     add(|rule| of_protocol(rule, libc::ETH_P_8021Q).drop());
     add(|rule| of_protocol(rule, libc::ETH_P_8021AD).drop());
+    // On Linux 7.3, `meta protocol` does not show the second tag, so compare the raw bytes too.
     add(|rule| with_tags(rule, CUSTOMER_TAG, CUSTOMER_TAG).drop());
     add(|rule| with_tags(rule, CUSTOMER_TAG, SERVICE_TAG).drop());
     add(|rule| with_tags(rule, SERVICE_TAG, CUSTOMER_TAG).drop());
@@ -121,13 +126,14 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     add(|rule| drop_spoofed(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_MAC, 6, MACS));
     add(|rule| drop_spoofed(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_ADDRESS, 4, ADDRESSES));
     add(|rule| drop_spoofed6(of_protocol(rule, libc::ETH_P_IPV6), IPV6_SOURCE));
+    // Even with a valid source address, these messages could divert another member's traffic.
     add(|rule| neighbour_discovery(rule, ROUTER_ADVERTISEMENT).drop());
     add(|rule| neighbour_discovery(rule, REDIRECT).drop());
     add(|rule| drop_spoofed6(neighbour_discovery(rule, ADVERTISEMENT), NEIGHBOUR_TARGET));
     commit(netlink, batch)
 }
 
-/// Continues the rule for a message of neighbour discovery.
+/// Matches neighbour discovery messages of type `kind`.
 fn neighbour_discovery(rule: Rule<'_>, kind: u8) -> Rule<'_> {
     of_protocol(rule, libc::ETH_P_IPV6)
         .payload(PayloadBase::NetworkHeader, IPV6_NEXT, 1, FIRST)
@@ -136,7 +142,7 @@ fn neighbour_discovery(rule: Rule<'_>, kind: u8) -> Rule<'_> {
         .equal(&[kind])
 }
 
-/// Drops the packet if the IPv6 address there is neither the member's own nor link-local.
+/// Drops the packet unless the IPv6 address at `offset` is link-local or allowed for the input interface.
 fn drop_spoofed6(rule: Rule<'_>, offset: u32) -> Rule<'_> {
     let rule = rule.payload(PayloadBase::NetworkHeader, offset, 1, FIRST);
     drop_spoofed(rule.compare(CmpOps::Neq, &[LINK_LOCAL6]), offset, 16, ADDRESSES6)
@@ -146,20 +152,20 @@ fn ethernet(rule: Rule<'_>, offset: u32, bytes: usize, into: u32) -> Rule<'_> {
     rule.payload(PayloadBase::LinkLayerHeader, offset, bytes, into)
 }
 
-/// Continues the rule for frames with these two tags. The link layer's header reads as if no tag was removed.
+/// Matches frames with these two VLAN tags. The link-layer header reads as if no tag had been stripped.
 fn with_tags(rule: Rule<'_>, outer: [u8; 2], inner: [u8; 2]) -> Rule<'_> {
     let rule = ethernet(rule, OUTER_TAG, 2, FIRST).equal(&outer);
     ethernet(rule, INNER_TAG, 2, FIRST).equal(&inner)
 }
 
-/// Continues the rule for packets of this protocol.
+/// Matches frames with the ethertype `kind`.
 fn of_protocol(rule: Rule<'_>, kind: libc::c_int) -> Rule<'_> {
-    // The register has the protocol as it is in the frame.
+    // The register holds the ethertype in network byte order.
     let kind = (kind.cast_unsigned() as u16).to_be_bytes();
     rule.meta(MetaKeys::Protocol, FIRST).equal(&kind)
 }
 
-/// Drops the packet if what it has there is not among what is known of the interface.
+/// Drops the packet unless `allowed` pairs the input interface with the address at `offset` in the network header.
 fn drop_spoofed(rule: Rule<'_>, offset: u32, bytes: usize, allowed: Set) -> Rule<'_> {
     rule.meta(MetaKeys::Iifname, FIRST)
         .payload(PayloadBase::NetworkHeader, offset, bytes, SECOND)
@@ -167,7 +173,7 @@ fn drop_spoofed(rule: Rule<'_>, offset: u32, bytes: usize, allowed: Set) -> Rule
         .drop()
 }
 
-/// Lets frames in at the port from now on, or no more. Before this, none of the tap's frames pass.
+/// Registers or unregisters a port. All frames from an unregistered tap are dropped.
 pub(super) fn change(
     netlink: &mut NetlinkSocket,
     change: PortChange,
@@ -180,7 +186,7 @@ pub(super) fn change(
     commit(netlink, batch)
 }
 
-/// What the sets have of a port.
+/// The elements that register `port`, grouped by set.
 fn elements(port: Port) -> Vec<(Set, Vec<Element>)> {
     let tap = padded(&address::tap_name(port.tap)).to_vec();
     let members = vec![(tap.clone(), port.address.octets().to_vec())];
@@ -188,7 +194,8 @@ fn elements(port: Port) -> Vec<(Set, Vec<Element>)> {
         return vec![(MEMBERS, members), (OPEN, vec![(tap, Vec::new())])];
     }
     let key = |rest: &[u8]| ([tap.as_slice(), rest].concat(), Vec::new());
-    let mut mac = [0; TYPE_ETHER.1];
+    // Each part of a concatenated key is padded to a multiple of four bytes.
+    let mut mac = [0; TYPE_ETHER.bytes];
     mac[..6].copy_from_slice(&port.mac);
     let addresses = [port.address, Ipv4Addr::UNSPECIFIED];
     let addresses = addresses.iter().map(|address| key(&address.octets())).collect();

@@ -1,4 +1,4 @@
-//! Owns what only tests do to a network: looking at it, and taking parts of it away.
+//! Test-only methods that inspect a kernel network, or make it behave as it would on another kind of host.
 
 use std::ffi::CString;
 use std::io;
@@ -8,7 +8,7 @@ use netlink_bindings::rt_link::{Ifinfomsg, Request};
 use super::{KernelNetwork, forward, nft, source_filter};
 
 impl KernelNetwork {
-    /// Takes away the filter of senders, as on a kernel without nftables for bridges.
+    /// Removes the source filter, to simulate a kernel without nftables for bridges.
     pub(crate) async fn without_filter(&mut self) {
         let removed = self.run(|netlink| {
             let mut batch = nft::begin(netlink, 8)?;
@@ -33,7 +33,7 @@ impl KernelNetwork {
         .await
     }
 
-    /// Makes the namespace route packets, as a new one does where the host routes.
+    /// Enables IP forwarding, which a new namespace inherits if the host has it enabled.
     pub(crate) async fn route_packets(&self) -> io::Result<()> {
         self.run(|_| forward::turn_on()).await
     }

@@ -1,6 +1,7 @@
-//! Owns the nftables rules that translate between the host's subnet for a cluster and the cluster's own subnet (nft(8);
-//! attributes as in the kernel's `linux/netfilter/nf_tables.h`). It must only act on the calling thread's network
-//! namespace.
+//! The NAT rules behind host-routable addresses (see the `host` module).
+//!
+//! DNAT maps each address in the subnet that the host sees to the member with the same last byte. SNAT then replaces
+//! the source with the host's usual address in the cluster, so members need no extra route. In nft(8) syntax:
 //!
 //! ```text
 //! table ip fleetbox-host {
@@ -29,7 +30,7 @@ const NETMAP: u32 = 1 << 6;
 /// The offset of the source in an IPv4 header.
 const SOURCE_OFFSET: u32 = 12;
 
-/// Makes the table, for a host behind `link` and members behind `bridge`.
+/// Creates the table. The host's packets arrive on `link`, and leave for the members on `bridge`.
 pub(super) fn create(
     netlink: &mut NetlinkSocket,
     link: &str,

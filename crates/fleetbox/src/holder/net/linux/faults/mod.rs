@@ -1,5 +1,8 @@
-//! Owns what the kernel and the relays do to frames between guests, and changes it to what is wanted. It must not know
-//! about faults.
+//! Applies a [`NetworkFaultConfig`] to the kernel network.
+//!
+//! The configuration describes the combined effect of all faults. [`KernelFaults`] compares it with what is installed,
+//! and applies the difference: cuts and isolation become nftables set elements (`cut`), and each impaired link gets a
+//! relay thread (`relay`). If the kernel has no nftables for bridges, relays also implement cuts and source checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,13 +15,14 @@ use crate::holder::net::port::PortChange;
 use crate::model::address;
 use crate::model::impairment::Impairment;
 
-/// How the frames are treated now.
+/// The cuts and relays that are currently installed.
 #[derive(Debug)]
 pub(crate) struct KernelFaults {
     network: KernelNetwork,
-    /// Whether the kernel can cut; `None` until this is first needed.
+    /// Whether the nftables table for cuts could be created. `None` until the first cut.
     kernel_cuts: Option<bool>,
     cuts: BTreeSet<Cut>,
+    /// Keyed by tap number.
     relays: BTreeMap<u32, ActiveRelay>,
 }
 
@@ -33,7 +37,7 @@ impl KernelFaults {
         Self { network, kernel_cuts: None, cuts: BTreeSet::new(), relays: BTreeMap::new() }
     }
 
-    /// Applies what is wanted. After an error it is applied in part; another call tries the rest again.
+    /// Makes the network match `config`. An error can leave it partly applied, and the next call retries the rest.
     pub(crate) async fn bring_about(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
         let cuts = !(config.cuts.is_empty() && config.isolated.is_empty());
         let kernel_cuts = cuts && self.kernel_can_cut().await;
@@ -42,6 +46,7 @@ impl KernelFaults {
             emulate_cuts_with_loss(config, &mut links);
         }
         if !self.network.filters() {
+            // Without the kernel's source filter, every tap needs a relay to check its frames, even with no stages.
             let existing = config.senders.keys().filter(|tap| !config.booting.contains(tap));
             for tap in existing {
                 links.entry(*tap).or_default();
@@ -49,7 +54,8 @@ impl KernelFaults {
         }
         let target_cuts =
             if kernel_cuts { cut_elements(config, &links, &self.relays) } else { BTreeSet::new() };
-        // Cuts are added first and removed last, so that a cut that is wanted before and after never opens in between.
+        // Starting or stopping a relay changes a member's bridge port. Add cuts before that and remove them afterwards,
+        // so that no frame slips through a cut that stays in force.
         let added: Vec<Cut> = target_cuts.difference(&self.cuts).cloned().collect();
         self.change_cuts(PortChange::Add, added).await?;
         for (tap, stages) in &links {
@@ -64,6 +70,7 @@ impl KernelFaults {
         self.change_cuts(PortChange::Remove, removed).await
     }
 
+    /// Tries to create the table for cuts on the first call, and remembers whether that worked.
     async fn kernel_can_cut(&mut self) -> bool {
         if self.kernel_cuts.is_none() {
             let created = self.network.create_cut_table().await;
@@ -91,6 +98,7 @@ impl KernelFaults {
         Ok(())
     }
 
+    /// Updates the stages of the tap's relay, or starts a relay if it has none.
     async fn ensure_relay(
         &mut self,
         tap: u32,
@@ -107,6 +115,7 @@ impl KernelFaults {
         let taps = self.network.relay_taps(tap).await?;
         let entered = async {
             let sender = sender.copied().filter(|_| !self.network.filters());
+            // Start the thread first, so that the guest's frames are carried as soon as its tap moves.
             let relay = Relay::start(taps, sender, stages.to_vec())?;
             self.network.enter_relay(tap).await?;
             Ok(relay)
@@ -117,6 +126,7 @@ impl KernelFaults {
                 Ok(())
             }
             Err(e) => {
+                // The taps disappeared with their descriptors, but a leftover bridge would make a retry fail.
                 self.remove_relay_bridge(tap).await;
                 Err(e)
             }
@@ -125,7 +135,7 @@ impl KernelFaults {
 
     async fn stop_relay(&mut self, tap: u32) {
         let Some(ActiveRelay { relay, .. }) = self.relays.remove(&tap) else { return };
-        // Frames under way arrive before those that no longer pass the relay.
+        // Flush before moving the tap, so that the queued frames arrive ahead of those that take the direct path.
         relay.flush();
         if let Err(e) = self.network.leave_relay(tap).await {
             // The VM has ended, and its tap is gone.
@@ -142,7 +152,8 @@ impl KernelFaults {
     }
 }
 
-/// The ports of the bridge that a tap's frames pass: its own, and also its relay's if there is a relay now or will be.
+/// The bridge ports where a cut must stop a tap's frames. If the tap has a relay or is about to get one, this includes
+/// the relay's port, so that the cut holds both before and after the tap moves.
 fn ports(tap: u32, links: &BTreeMap<u32, Vec<LinkStageConfig>>, has_relay: bool) -> Vec<String> {
     let mut ports = vec![address::tap_name(tap)];
     if has_relay || links.contains_key(&tap) {
@@ -152,31 +163,37 @@ fn ports(tap: u32, links: &BTreeMap<u32, Vec<LinkStageConfig>>, has_relay: bool)
     ports
 }
 
+/// Translates the cuts and isolated taps in `config` into nftables set elements.
 fn cut_elements(
     config: &NetworkFaultConfig,
     links: &BTreeMap<u32, Vec<LinkStageConfig>>,
     relays: &BTreeMap<u32, ActiveRelay>,
 ) -> BTreeSet<Cut> {
     let ports = |tap: u32| ports(tap, links, relays.contains_key(&tap));
-    let pairs = config.cuts.iter().flat_map(|(from, to)| {
-        let to = ports(*to);
-        ports(*from)
-            .into_iter()
-            .flat_map(move |from| to.clone().into_iter().map(move |to| Cut::Pair(from.clone(), to)))
-    });
-    let isolated = config.isolated.iter().flat_map(|tap| ports(*tap)).map(Cut::Isolated);
-    pairs.chain(isolated).collect()
+    let mut elements = BTreeSet::new();
+    for (from, to) in &config.cuts {
+        for from_port in ports(*from) {
+            for to_port in ports(*to) {
+                elements.insert(Cut::Pair(from_port.clone(), to_port));
+            }
+        }
+    }
+    for tap in &config.isolated {
+        elements.extend(ports(*tap).into_iter().map(Cut::Isolated));
+    }
+    elements
 }
 
-/// Replaces cuts by links that lose everything.
+/// Expresses cuts and isolation as link stages with 100% loss, for kernels without nftables for bridges.
 fn emulate_cuts_with_loss(
     config: &NetworkFaultConfig,
     links: &mut BTreeMap<u32, Vec<LinkStageConfig>>,
 ) {
     let impairment = Impairment { loss: 1.0, ..Impairment::default() };
     let drop_all = |from| LinkStageConfig { id: u64::MAX, from, impairment, seed: 0 };
-    // A tap that does not exist yet cannot be relayed; when it does, this is called again.
+    // A tap cannot get a relay before it exists. The configuration is applied again once it does.
     let exists = |tap: &u32| !config.booting.contains(tap);
+    // Drop at the receiver's relay, so that the sender's broadcasts still reach the other members.
     for (from, to) in config.cuts.iter().filter(|(_, to)| exists(to)) {
         if let Some(SourceAddresses { mac, .. }) = config.senders.get(from) {
             links.entry(*to).or_default().push(drop_all(Some(*mac)));

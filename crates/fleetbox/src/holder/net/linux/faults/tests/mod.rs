@@ -1,6 +1,7 @@
-//! Owns the tests of the data plane: real taps on a real bridge, real frames, a real clock. No VM runs; a test
-//! plays the guests at both ends. `source_filter` tests which frames a guest may send.
+//! Tests network faults and captures with real taps, a real bridge and a real clock. No VM runs: each test acts as the
+//! guests by reading and writing their taps. `source_filter` tests which frames a guest may send.
 
+mod packets;
 mod source_filter;
 
 use std::cell::Cell;
@@ -20,27 +21,27 @@ const VNET_HEADER_BYTES: usize = 10;
 /// A filter that matches no test. It marks a run that is inside a user namespace already.
 const INSIDE: &str = "(inside-a-user-namespace)";
 
-/// Long enough for a frame to arrive even on a busy host. A lost frame is waited for as long.
+/// How long to wait before a frame counts as lost. This is enough for it to arrive even on a busy host.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(400);
-/// How long a frame is waited for that must arrive.
+/// How long to wait for a frame that must arrive.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a frame is sent that should pass.
+/// How many times to send a frame that should get through.
 const TRIES: u32 = 20;
 /// Larger than the numbers that tests give their own frames.
 const FIRST_PROBE: u32 = 1_000_000;
 
-/// Runs `test` with three guests, where a network namespace can be made.
+/// Runs `test` on a network with three guests.
 fn with_lab(name: &str, test: impl AsyncFnOnce(Lab)) {
     in_network(name, async |network, _gateway| test(Lab::new(network, &[]).await).await);
 }
 
-/// Runs `test` where a network namespace can be made: in this process, else in a second run in a user namespace. It gets
-/// the network and the gateway's port.
+/// Runs `test` with a new network and its gateway tap. If this process cannot create a network namespace, the test
+/// binary is run again in a user namespace, so `name` must be the test's exact path relative to this module.
 fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     match KernelNetwork::start() {
         Ok((network, gateway)) => runtime.block_on(test(network, gateway)),
-        // There is never a third run.
+        // The marker argument keeps the second run from starting a third.
         Err(e) if std::env::args().all(|word| word != INSIDE) => {
             let status = std::process::Command::new("unshare")
                 .args(["--user", "--map-root-user", "--"])
@@ -67,7 +68,7 @@ fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
 struct Lab {
     faults: KernelFaults,
     taps: Vec<OwnedFd>,
-    /// The number of the next frame that only tests whether frames arrive.
+    /// The sequence number of the next connectivity probe.
     sent: Cell<u32>,
 }
 
@@ -77,7 +78,7 @@ struct Arrival {
 }
 
 impl Lab {
-    /// Makes the lab. The ports with the numbers `open` accept any sender.
+    /// Creates the guests' taps. The ports listed in `open` accept any source address.
     async fn new(network: KernelNetwork, open: &[u32]) -> Self {
         let mut taps = Vec::new();
         for number in 1..=3 {
@@ -115,7 +116,7 @@ impl Lab {
         assert_eq!(rustix::io::write(self.tap(from), &frame), Ok(frame.len()));
     }
 
-    /// The next frame of a test for a guest.
+    /// Waits for the next test frame that is addressed to guest `at`.
     fn receive(&self, at: u32, within: Duration) -> Option<Arrival> {
         let until = Instant::now() + within;
         loop {
@@ -283,7 +284,7 @@ fn latency_is_as_asked_each_way() {
                 took.push(arrival.at - sent);
             }
             took.sort();
-            // The median is checked, and not to the millisecond, because this host may be busy.
+            // The host may be busy, so only the median has an upper bound, and a loose one.
             let median = took[took.len() / 2];
             eprintln!("latency asked {late:?}, measured {median:?}");
             assert!(took[0] >= late && median < late * 2, "{took:?}");
@@ -309,7 +310,9 @@ fn bandwidth_is_as_asked() {
         .await;
         // 1 Mbit at a time fits into the queue.
         let began = Instant::now();
-        let (mut sent, mut arrived, mut last) = (0, 0u32, began);
+        let mut sent = 0;
+        let mut arrived = 0u32;
+        let mut last = began;
         while began.elapsed() < Duration::from_secs(2) {
             while sent - arrived < 80 {
                 lab.send(1, mac(2), sent, 1500);
@@ -321,7 +324,7 @@ fn bandwidth_is_as_asked() {
         }
         let measured = f64::from(arrived) * 1500.0 * 8.0 / (last - began).as_secs_f64();
         eprintln!("bandwidth asked 10 Mbit/s, measured {:.2} Mbit/s", measured / 1e6);
-        // It is never more; it is less if this host is too busy to keep the queue filled.
+        // The rate cannot exceed the limit, but falls short if the host is too busy to keep the queue filled.
         assert!((0.3e7..=1.1e7).contains(&measured), "{measured}");
     });
 }
@@ -427,7 +430,7 @@ fn a_flood_fills_no_disk_by_a_capture() {
     });
 }
 
-/// Prints what a relay carries, with `--ignored --nocapture`.
+/// Prints the throughput with and without a relay. Run it with `--ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, for a quiet host"]
 fn throughput() {
@@ -457,7 +460,7 @@ fn a_large_segment_counts_as_the_frames_it_is() {
         lab.apply(link(2, Impairment::default())).await;
         // 20,000 bytes of TCP in one write, as from a guest with segmentation offload.
         let payload = 20_000;
-        let mut frame = segment(payload);
+        let mut frame = packets::segment(payload);
         let header = &mut frame[..VNET_HEADER_BYTES];
         // VIRTIO_NET_HDR_F_NEEDS_CSUM and VIRTIO_NET_HDR_GSO_TCPV4; the lengths are little-endian.
         header[0] = 1;
@@ -483,23 +486,4 @@ fn a_large_segment_counts_as_the_frames_it_is() {
         assert!(lengths.iter().all(|length| *length <= 1514), "{lengths:?}");
         assert_eq!(lengths.iter().map(|length| length - 54).sum::<usize>(), payload);
     });
-}
-
-/// A frame with a TCP segment of that many bytes from guest 1 to guest 2, after an empty header.
-fn segment(payload: usize) -> Vec<u8> {
-    let mut frame = vec![0; VNET_HEADER_BYTES];
-    frame.extend(mac(2));
-    frame.extend(mac(1));
-    frame.extend([8, 0]);
-    let total = u16::try_from(20 + 20 + payload).unwrap();
-    let mut ip = vec![0x45, 0];
-    ip.extend(total.to_be_bytes());
-    ip.extend([0, 0, 0x40, 0, 64, 6, 0, 0, 10, 213, 77, 10, 10, 213, 77, 11]);
-    let sum: u32 = ip.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
-    let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
-    ip[10..12].copy_from_slice(&sum.to_be_bytes());
-    frame.extend(ip);
-    frame.extend([0x10, 0, 0x20, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0]);
-    frame.resize(VNET_HEADER_BYTES + 54 + payload, 0x61);
-    frame
 }

@@ -1,10 +1,11 @@
-//! Owns the tests of which frames a guest may send: guests that change their MAC and their addresses, with and without
-//! a relay, with kernels that can check and that cannot; and of how the gateway knows members.
+//! Tests that guests cannot spoof MAC or IP addresses, with and without a relay or the kernel's source filter, and that
+//! the gateway identifies members by their ports.
 
 use std::net::{Ipv6Addr, SocketAddr};
 
 use tokio::sync::mpsc::Receiver;
 
+use super::packets::{arp, ethernet, tcp, udp};
 use super::*;
 use crate::holder::net::gateway::{GatewayRequest, GatewayRequestKind};
 use crate::holder::net::switch::Switch;
@@ -12,59 +13,6 @@ use crate::model::address::{GATEWAY, GATEWAY_MAC, HOST_MAC};
 
 const STRANGER: [u8; 6] = [0x52, 0x54, 0, 0, 0, 0x77];
 const ALL: [u8; 6] = [0xff; 6];
-
-fn ethernet(to: [u8; 6], from: [u8; 6], kind: [u8; 2], payload: &[u8]) -> Vec<u8> {
-    let mut frame = vec![0; VNET_HEADER_BYTES];
-    frame.extend(to);
-    frame.extend(from);
-    frame.extend(kind);
-    frame.extend(payload);
-    frame.resize(frame.len().max(VNET_HEADER_BYTES + 60), 0);
-    frame
-}
-
-fn sum(bytes: &[u8]) -> u16 {
-    let pair = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0));
-    let mut sum: u32 = bytes.chunks(2).map(pair).sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
-}
-
-fn ipv4(protocol: u8, from: Ipv4Addr, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
-    let total = u16::try_from(20 + payload.len()).unwrap().to_be_bytes();
-    let mut packet = vec![0x45, 0, total[0], total[1], 0, 0, 0x40, 0, 64, protocol, 0, 0];
-    packet.extend(from.octets());
-    packet.extend(to.octets());
-    let header = sum(&packet).to_be_bytes();
-    packet[10..12].copy_from_slice(&header);
-    packet.extend(payload);
-    packet
-}
-
-fn udp(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(8 + payload.len()).unwrap();
-    // The checksum is left out.
-    let datagram: Vec<u8> =
-        [from.1, to.1, length, 0].iter().flat_map(|word| word.to_be_bytes()).collect();
-    ipv4(17, from.0, to.0, &[datagram.as_slice(), payload].concat())
-}
-
-fn tcp(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), numbers: [u32; 2], flags: u8) -> Vec<u8> {
-    let mut segment: Vec<u8> = [from.1, to.1].iter().flat_map(|port| port.to_be_bytes()).collect();
-    segment.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
-    segment.extend([0x50, flags, 0xff, 0xff, 0, 0, 0, 0]);
-    let pseudo = [&from.0.octets()[..], &to.0.octets(), &[0, 6, 0, 20], &segment].concat();
-    let check = sum(&pseudo).to_be_bytes();
-    segment[16..18].copy_from_slice(&check);
-    ipv4(6, from.0, to.0, &segment)
-}
-
-fn arp(operation: u8, mac: [u8; 6], address: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    let head = [0, 1, 8, 0, 6, 4, 0, operation];
-    [&head[..], &mac, &address.octets(), &[0; 6], &target.octets()].concat()
-}
 
 impl Lab {
     fn send_raw(&self, from: u32, frame: &[u8]) {
@@ -102,9 +50,10 @@ impl Lab {
     /// Whether guest 2 gets the frame that guest 1 sends.
     fn arrives(&self, frame: &[u8]) -> bool {
         self.send_raw(1, frame);
-        // The frame behind it does not overtake it: it has arrived by then, or it never does.
+        // Frames stay in order, so if this sentinel arrives first, the frame was dropped.
         self.send(1, mac(2), 99, 60);
-        let (body, last) = (&frame[VNET_HEADER_BYTES + 6..], [0x88, 0xb5, 0, 0, 0, 99]);
+        let body = &frame[VNET_HEADER_BYTES + 6..];
+        let last = [0x88, 0xb5, 0, 0, 0, 99];
         let seen = |frame: &[u8]| {
             let same = frame.len() >= body.len() + 6 && frame[6..6 + body.len()] == *body;
             let ended = frame[12..18] == last;
@@ -122,7 +71,8 @@ impl Lab {
 
 /// The frames that guest 1 may always send to guest 2, and those that it may send only if its port is open.
 fn frames() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-    let (own, other) = (sender(1), sender(3));
+    let own = sender(1);
+    let other = sender(3);
     let nobody = Ipv4Addr::UNSPECIFIED;
     let datagram = |from| udp((from, 68), (sender(2).address, 67), b"hello");
     let ip = [8, 0];
@@ -260,7 +210,7 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
             crate::base::skip::skipped(&format!("only for a host that routes packets ({e})"));
         }
         let mut lab = Lab::new(network, &[1]).await;
-        // The host's side sends packets to guest 2 without asking for its address first.
+        // Put guest 2 in the namespace's ARP cache, so that a routed packet would be delivered without an ARP reply.
         let known = arp(1, mac(2), sender(2).address, address::HOST);
         lab.send_raw(2, &ethernet(ALL, mac(2), [8, 6], &known));
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
@@ -281,7 +231,7 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
                     for to in [mac(2), ALL] {
                         lab.send_raw(1, &ethernet(to, from, [0x88, 0xb5], &[0, 0, 0, 7]));
                     }
-                    // The host's side does not route frames between guests, either.
+                    // Neither the host nor the gateway can be used as a router to bypass the cut.
                     for address in [sender(1).address, sender(3).address, GATEWAY] {
                         let around = udp((address, 9), (sender(2).address, 9), b"around");
                         for host in [GATEWAY_MAC, HOST_MAC] {
@@ -328,7 +278,7 @@ fn a_request_for_the_host_carries_nothing_to_others() {
     });
 }
 
-/// The gateway, and what it asks.
+/// A running gateway whose requests the test can observe.
 struct GatewayProbe {
     _switch: Switch,
     requests: Receiver<GatewayRequest>,
@@ -345,14 +295,14 @@ impl GatewayProbe {
         Self { _switch: switch, requests }
     }
 
-    /// What the gateway asks after guest 1 has sent that frame, which must reach it.
+    /// Sends `frame` from guest 1, and returns the gateway request that it must cause.
     async fn request_for(&mut self, lab: &Lab, frame: &[u8]) -> GatewayRequest {
         lab.send_raw(1, frame);
         let received = tokio::time::timeout(ARRIVAL_TIMEOUT, self.requests.recv()).await;
         received.ok().flatten().expect("a question")
     }
 
-    /// Whether the gateway asks nothing after guest 1 has sent that frame.
+    /// Sends `frame` from guest 1, and returns true if it causes no gateway request.
     async fn ignores(&mut self, lab: &Lab, frame: &[u8]) -> bool {
         lab.send_raw(1, frame);
         tokio::time::timeout(LOSS_TIMEOUT, self.requests.recv()).await.is_err()
@@ -405,7 +355,7 @@ fn no_frame_reaches_the_gateway_past_the_rules_of_the_bridge() {
         for mac in [reserved, GATEWAY_MAC, ALL] {
             assert!(probe.ignores(&lab, &to(mac, &foreign)).await, "{mac:02x?}");
         }
-        // The kernel alone writes the address that names a member.
+        // Only the source filter may write a destination address that encodes a member.
         let third = to(address::door(sender(3).address), &query(sender(1).address, 4003));
         assert!(probe.ignores(&lab, &third).await);
         // With a relay there is a second bridge, which has the MAC of one of its ports.
