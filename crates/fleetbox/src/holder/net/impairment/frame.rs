@@ -1,12 +1,13 @@
-//! Owns finding out from an Ethernet frame whether it is traffic with the host, another member or the outside, and
-//! whether a member may send it. It must not do any I/O. Frames come from guests, so it must not trust any length or
-//! field of them.
+//! Inspects Ethernet frames to find out whom a guest is talking to (the host, another member or the outside world), and
+//! whether its source addresses are spoofed.
+//!
+//! Frames come from guests, so no length or field is trusted, and a truncated frame must not cause a panic.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::model::address::{self, DOOR_PREFIX, GATEWAY_MAC, HOST_MAC, Mac};
 
-/// The direction of a frame through the relay.
+/// The direction of a frame on a guest's link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameDirection {
     FromGuest,
@@ -16,9 +17,9 @@ pub(crate) enum FrameDirection {
 /// The other end of a guest's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Peer {
-    /// The host itself: SSH, sockets, copies, names. No fault touches this traffic.
+    /// The host or the gateway itself: SSH, sockets, file copies and DNS. Link faults never affect this traffic.
     Host,
-    /// Something outside, through the gateway.
+    /// An address outside the cluster, reached through the gateway.
     World,
     /// Another member; for a broadcast frame from the guest, all members.
     Member(Mac),
@@ -44,15 +45,15 @@ const TAG_BYTES: usize = 4;
 /// Offsets in an IPv4 header after an Ethernet header (RFC 791).
 const IPV4_SOURCE: usize = 14 + 12;
 const IPV4_DESTINATION: usize = 14 + 16;
-/// The same in an IPv6 header (RFC 8200), and the next header's kind.
+/// Offsets in an IPv6 header after an Ethernet header (RFC 8200).
 const IPV6_NEXT: usize = 14 + 6;
 const IPV6_SOURCE: usize = 14 + 8;
 const IPV6_DESTINATION: usize = 14 + 24;
 /// Offsets in an ARP message for IPv4 over Ethernet, after an Ethernet header (RFC 826).
 const ARP_SENDER: usize = 14 + 8;
 const ARP_TARGET: usize = 14 + 24;
-/// Neighbour discovery after an IPv6 header (RFC 4861, 4): the protocol, the messages' types, and the address that a
-/// solicitation or an advertisement is about.
+/// Neighbour discovery directly after an IPv6 header (RFC 4861, section 4): the protocol number, the message types, and
+/// the offsets of the type and the target address.
 const ICMPV6: u8 = 58;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const SOLICITATION: u8 = 135;
@@ -63,7 +64,7 @@ const NEIGHBOUR_TARGET: usize = NEIGHBOUR_TYPE + 8;
 /// The first byte of all link-local IPv6 addresses, which guests choose for themselves.
 const LINK_LOCAL6: u8 = 0xfe;
 
-/// The other end of the traffic that `frame` belongs to.
+/// Classifies the receiver of a frame from the guest, or the sender of a frame to it.
 pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     let (Some(destination), Some(source)) = (mac_at(frame, 0), mac_at(frame, 6)) else {
         return Peer::Member([0; 6]);
@@ -75,9 +76,12 @@ pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     if other == HOST_MAC {
         return Peer::Host;
     }
+    // On the kernel network, the source filter has already replaced the gateway's MAC address with one that encodes the
+    // sending member.
     if other != GATEWAY_MAC && address::behind_door(other).is_none() {
         return Peer::Member(other);
     }
+    // The gateway both answers requests itself and routes to the outside. Only the IP address tells the two apart.
     let remote = if has_type(frame, TYPE_IPV4) {
         address_at(frame, offset).map(IpAddr::V4)
     } else if has_type(frame, TYPE_IPV6) {
@@ -85,14 +89,15 @@ pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     } else {
         None
     };
-    // Neighbours look for one another by multicast.
+    // Neighbour discovery uses multicast addresses, which are not outside traffic.
     let is_outside = |remote: IpAddr| !address::is_host_side(remote) && !remote.is_multicast();
     if remote.is_some_and(is_outside) { Peer::World } else { Peer::Host }
 }
 
-/// Sends a request for an address of the host's side (ARP, or a neighbour solicitation) to the host alone. No fault
-/// touches traffic with the host, so the request would otherwise carry a guest's bytes to members that it is cut off
-/// from.
+/// Rewrites an ARP request or neighbour solicitation for the host or the gateway into a unicast frame.
+///
+/// These requests must be exempt from faults, like all traffic with the host. As broadcasts, they could then carry a
+/// guest's data to members that it is cut off from.
 pub(crate) fn take_request(frame: &mut [u8]) {
     let Some(to) = mac_at(frame, 0) else { return };
     let target = if to == BROADCAST && has_type(frame, TYPE_ARP) {
@@ -112,13 +117,16 @@ pub(crate) fn take_request(frame: &mut [u8]) {
 }
 
 impl SourceAddresses {
-    /// Whether the frame has no other sender than this one. The checks are those of the bridge's rules if the kernel
-    /// filters: by MAC, in IPv4, IPv6 and ARP by address, and for the addresses that it tells its neighbours of, also
-    /// behind one VLAN tag. A frame with two tags is refused, and so is one that names a member to the gateway.
+    /// Whether this member may send `frame`. This is the userspace equivalent of the kernel network's source filter.
+    ///
+    /// It checks the source MAC address, the source addresses in IPv4, IPv6 and ARP, and the target of a neighbour
+    /// advertisement, even behind one VLAN tag. It rejects router advertisements, redirects, frames with two tags, and
+    /// destinations that identify a member to the gateway ([`address::door`]).
     pub(crate) fn may_send(self, frame: &[u8]) -> bool {
         let kind = |at: usize| -> [u8; 2] {
             frame.get(at..at + 2).and_then(|kind| kind.try_into().ok()).unwrap_or_default()
         };
+        // A VLAN tag shifts all later fields.
         let tag = if TYPES_TAG.contains(&kind(TYPE_OFFSET)) { TAG_BYTES } else { 0 };
         let kind = kind(TYPE_OFFSET + tag);
         let is_own = |offset: usize| {
@@ -152,6 +160,7 @@ impl SourceAddresses {
                 TYPE_ARP => {
                     mac_at(frame, ARP_SENDER + tag) == Some(self.mac) && is_own(ARP_SENDER + 6)
                 }
+                // Other protocols are allowed, but a second tag would hide the packet from the checks above.
                 kind => !TYPES_TAG.contains(&kind),
             }
     }
@@ -175,7 +184,7 @@ fn address6_at(frame: &[u8], offset: usize) -> Option<Ipv6Addr> {
     Some(bytes.into())
 }
 
-/// Fuzzes frames of a guest.
+/// Fuzzes the functions that parse a guest's frames.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     take_request(&mut data.to_vec());
@@ -205,7 +214,8 @@ mod tests {
 
     #[test]
     fn the_host_the_world_and_members_are_told_apart() {
-        let (gateway, host) = (GATEWAY.octets(), HOST.octets());
+        let gateway = GATEWAY.octets();
+        let host = HOST.octets();
         let door = address::door(Ipv4Addr::new(10, 213, 77, 10));
         for (other, address, expected) in [
             (GATEWAY_MAC, gateway, Peer::Host),
@@ -250,13 +260,14 @@ mod tests {
         let all = [0x33, 0x33, 0xff, 0, 0, 1];
         let solicit = |target: Ipv6Addr| {
             let mut ask = frame(all, GUEST, TYPE_IPV6, NEIGHBOUR_TARGET, &target.octets());
-            (ask[IPV6_NEXT], ask[NEIGHBOUR_TYPE]) = (ICMPV6, SOLICITATION);
+            ask[IPV6_NEXT] = ICMPV6;
+            ask[NEIGHBOUR_TYPE] = SOLICITATION;
             ask
         };
         assert_eq!(sent_to(solicit(address::GATEWAY6)), GATEWAY_MAC);
         assert_eq!(sent_to(solicit(address::HOST6)), HOST_MAC);
         assert_eq!(sent_to(solicit("fe80::1".parse().unwrap())), all);
-        // A member that asks for the host is not taken for the host.
+        // A member's ARP request for the gateway does not count as host traffic when another guest receives it.
         let ask = ask(BROADCAST, GATEWAY);
         assert_eq!(peer(&ask, FrameDirection::ToGuest), Peer::Member(GUEST));
     }
@@ -272,11 +283,14 @@ mod tests {
             bytes[ARP_SENDER..ARP_SENDER + 6].copy_from_slice(&mac);
             bytes
         };
-        let (own, other, nobody) = ([10, 0, 0, 9], [10, 0, 0, 8], [0; 4]);
+        let own = [10, 0, 0, 9];
+        let other = [10, 0, 0, 8];
+        let nobody = [0; 4];
         let [own6, other6] = [own, other].map(|address| address::in_ipv6(address.into()));
         let tells = |kind: u8, target: Ipv6Addr| {
             let mut bytes = ip6(GUEST, own6);
-            (bytes[IPV6_NEXT], bytes[NEIGHBOUR_TYPE]) = (ICMPV6, kind);
+            bytes[IPV6_NEXT] = ICMPV6;
+            bytes[NEIGHBOUR_TYPE] = kind;
             bytes[NEIGHBOUR_TARGET..NEIGHBOUR_TARGET + 16].copy_from_slice(&target.octets());
             bytes
         };

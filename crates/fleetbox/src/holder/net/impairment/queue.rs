@@ -1,5 +1,7 @@
-//! Owns the frames under way in a relay, in the order in which they leave. It must not read a clock: the caller passes
-//! the time, as a `Duration` since the relay began.
+//! Holds the frames in flight on an impaired link, ordered by departure time.
+//!
+//! Each fault on the link is a stage. A frame is queued once for every stage that applies to it, so their delays add
+//! up. The queue never reads a clock: the caller passes the time as a `Duration` since a fixed origin.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -8,22 +10,28 @@ use super::frame::{FrameDirection, Peer, peer};
 use super::stage::{LinkStage, LinkStageConfig};
 use crate::base::erased::sort::Sort;
 
-/// The bytes that one relay keeps at most; a guest that sends faster than its link loses the rest.
+/// The memory limit of one queue. Frames that would exceed it are dropped.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The size that a frame is counted with besides its bytes, so that a flood of small frames is bounded, too.
+/// Added to each frame's size, so that the limit also bounds a flood of tiny frames.
 const FRAME_OVERHEAD_BYTES: usize = 256;
 
-/// The time at which a frame is due, and its order among all frames.
-type Due = (Duration, u64);
+/// A frame's position in the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Due {
+    at: Duration,
+    /// Keeps frames that are due at the same time in insertion order.
+    sequence: u64,
+}
 
 #[derive(Debug)]
 pub(crate) struct DelayQueue {
     /// The stages, sorted by id.
     stages: Vec<LinkStage>,
     frames: BTreeMap<Due, Frame>,
-    /// The frames that wait to be overtaken.
+    /// The keys of the frames that are held back until a later frame overtakes them.
     held: BTreeSet<Due>,
     next_sequence: u64,
+    /// The total [`cost`] of all queued frames.
     bytes: usize,
 }
 
@@ -32,7 +40,7 @@ struct Frame {
     direction: FrameDirection,
     peer: Peer,
     bytes: Vec<u8>,
-    /// The last stage that the frame has passed.
+    /// The id of the last stage that processed the frame, or 0. Unlike an index, it stays valid when the stages change.
     stage: u64,
 }
 
@@ -49,8 +57,8 @@ impl DelayQueue {
         queue
     }
 
-    /// Changes the stages. A stage that stays keeps its state. A frame under way leaves its present stage at the time
-    /// that was set.
+    /// Replaces the stages. An unchanged stage keeps its backlog and its place in the random sequence. A frame in
+    /// flight still leaves its current stage at the scheduled time.
     pub(crate) fn set(&mut self, mut configs: Vec<LinkStageConfig>) {
         configs.order_by_key(|config| config.id);
         let mut old: HashMap<u64, LinkStage> =
@@ -64,7 +72,8 @@ impl DelayQueue {
             .collect();
     }
 
-    /// Takes a frame in. Returns false if no stage applies to it, so that it can be delivered at once.
+    /// Offers a frame to the queue. Returns true if it was queued or dropped, and false if no stage applies to it, in
+    /// which case the caller should deliver it immediately.
     pub(crate) fn take(&mut self, now: Duration, direction: FrameDirection, bytes: &[u8]) -> bool {
         let peer = peer(bytes, direction);
         if !self.stages.iter().any(|stage| stage.config.applies(direction, peer)) {
@@ -76,20 +85,21 @@ impl DelayQueue {
 
     /// When the next frame leaves a stage.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        self.frames.keys().next().map(|(at, _)| *at)
+        self.frames.keys().next().map(|due| due.at)
     }
 
-    /// The next frame that has left the last stage by `now`.
+    /// Advances the frames that are due by `now`, and returns the first one that has passed its last stage.
     pub(crate) fn leave(&mut self, now: Duration) -> Option<(FrameDirection, Vec<u8>)> {
         while self.next_due().is_some_and(|at| at <= now) {
             let (due, frame) = self.frames.pop_first()?;
-            // If every frame is held, none overtakes, so a frame that is still held leaves here.
+            // A frame is still marked as held if nothing overtook it before its deadline.
             self.held.remove(&due);
             self.bytes -= cost(&frame.bytes);
             if self.next_stage(&frame).is_none() {
                 return Some((frame.direction, frame.bytes));
             }
-            self.enter_next_stage(frame, due.0);
+            // Use the scheduled time rather than `now`, so that a late wakeup does not add to the frame's delay.
+            self.enter_next_stage(frame, due.at);
         }
         None
     }
@@ -100,8 +110,7 @@ impl DelayQueue {
         })
     }
 
-    /// Sends the frame through its next stage, which it reaches at `at`. Copies for which the queue has no room are
-    /// lost.
+    /// Runs the frame through its next stage, which it reaches at time `at`, and queues the resulting copies.
     fn enter_next_stage(&mut self, mut frame: Frame, at: Duration) {
         let Some(stage) = self.next_stage(&frame) else {
             self.insert(frame, at);
@@ -111,6 +120,7 @@ impl DelayQueue {
         let id = stage.config.id;
         for departure in stage.process(frame.direction, &mut frame.bytes, at).into_iter().flatten()
         {
+            // Check the limit at every stage, because each one can duplicate the frame again.
             if self.bytes + cost(&frame.bytes) > BYTES_MAX {
                 return;
             }
@@ -123,7 +133,8 @@ impl DelayQueue {
         }
     }
 
-    /// Lets the frames held in a stage follow the frame that just overtook them.
+    /// Reschedules a stage's held frames to depart right behind the frame that overtakes them at time `at`. Reinserting
+    /// them gives them higher sequence numbers than that frame.
     fn release_held(&mut self, stage: u64, direction: FrameDirection, at: Duration) {
         let is_overtaken = |due: &Due| {
             self.frames
@@ -141,7 +152,7 @@ impl DelayQueue {
     }
 
     fn insert(&mut self, frame: Frame, at: Duration) -> Due {
-        let due = (at, self.next_sequence);
+        let due = Due { at, sequence: self.next_sequence };
         self.next_sequence += 1;
         self.bytes += cost(&frame.bytes);
         self.frames.insert(due, frame);
@@ -153,15 +164,15 @@ fn cost(frame: &[u8]) -> usize {
     frame.len() + FRAME_OVERHEAD_BYTES
 }
 
-/// Fuzzes frames of guests that pass several impaired links at the same time.
+/// Fuzzes a queue with two stages that come and go, and checks its ordering and memory accounting.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     use crate::model::impairment::Impairment;
     let Some((head, frames)) = data.split_first_chunk::<16>() else { return };
     let config = |id: u64, from, [latency, jitter, loss, duplicate, reorder, bits, ..]: [u8; 8]| {
         let [loss, duplicate, reorder] = [loss, duplicate, reorder].map(|n| f64::from(n) / 255.0);
-        let (latency, jitter) =
-            (Duration::from_millis(latency.into()), Duration::from_millis(jitter.into()));
+        let latency = Duration::from_millis(latency.into());
+        let jitter = Duration::from_millis(jitter.into());
         let bandwidth_kbit_per_s = (bits > 0).then(|| 1 << (bits % 30));
         let mtu = (bits > 128).then_some(u32::from(bits));
         let corrupt = loss;
@@ -181,7 +192,9 @@ pub(crate) fn fuzz(data: &[u8]) {
     let (halves, _) = head.as_chunks::<8>();
     let configs = vec![config(1, None, halves[0]), config(2, Some([6; 6]), halves[1])];
     let mut queue = DelayQueue::new(configs.clone());
-    let (mut now, mut rest, mut left) = (Duration::ZERO, frames, Duration::ZERO);
+    let mut now = Duration::ZERO;
+    let mut rest = frames;
+    let mut left = Duration::ZERO;
     while let Some(([length, delay, order], more)) = rest.split_first_chunk::<3>() {
         let (frame, more) = more.split_at(more.len().min(usize::from(*length)));
         now += Duration::from_millis((delay % 64).into());

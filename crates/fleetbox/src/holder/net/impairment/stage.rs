@@ -1,5 +1,7 @@
-//! Owns what one link fault does to each frame: losing, duplicating, delaying or holding it back. It must not read a
-//! clock: the caller passes the time. With the same seed, the n-th frame in a direction has the same fate.
+//! Applies one link fault to a frame: drops, corrupts, duplicates or delays it, or holds it back for reordering.
+//!
+//! The caller supplies the time. Each random choice depends only on the seed, the direction and the frame's number, so
+//! a seed is repeatable, and traffic in one direction does not affect the other.
 
 use std::time::Duration;
 
@@ -8,17 +10,17 @@ use crate::base::{splitmix, timeouts};
 use crate::model::address::Mac;
 use crate::model::impairment::{Direction, Impairment};
 
-/// The longest time a frame waits in the queue of a slow link: later frames are dropped, as a router drops them.
+/// The longest backlog on a bandwidth-limited link. Further frames are dropped, as by a router with a full queue.
 const LINK_BACKLOG_MAX: Duration = Duration::from_millis(200);
 const ETHERNET_BYTES: usize = 14;
 
 /// One link fault, at one end of the link.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LinkStageConfig {
-    /// Frames pass the stages in the order of their ids.
+    /// Frames pass through the stages in order of id. Must be greater than 0.
     pub id: u64,
-    /// The stage applies only to frames that this member sends to the guest. Without it, the stage applies to all of
-    /// the guest's traffic except for the host's.
+    /// If set, the stage only applies to frames that this member sends to the guest. Otherwise it applies to all of the
+    /// guest's traffic, except with the host.
     pub from: Option<Mac>,
     pub impairment: Impairment,
     pub seed: u64,
@@ -33,6 +35,7 @@ impl LinkStageConfig {
                 Some(Direction::Out) => direction == FrameDirection::FromGuest,
                 Some(Direction::In) => direction == FrameDirection::ToGuest,
             },
+            // A fault between two members acts at the receiver, where both ends are known even for a broadcast.
             (Some(from), Peer::Member(mac)) => direction == FrameDirection::ToGuest && mac == from,
         }
     }
@@ -55,13 +58,15 @@ pub(super) struct LinkStage {
 
 #[derive(Debug, Default)]
 struct DirectionState {
+    /// How many frames have entered the stage, including dropped ones.
     frames: u64,
-    /// When the slow link has sent all frames before.
+    /// When a bandwidth-limited link finishes transmitting its backlog.
     busy_until: Duration,
-    /// When the latest frame leaves: jitter never makes a frame overtake another.
+    /// The departure time of the latest frame that was not held back.
     last_departure: Duration,
 }
 
+/// Each kind of choice has its own random sequence. The discriminants feed into it, so they must not change.
 #[derive(Clone, Copy)]
 enum RandomStream {
     Loss = 1,
@@ -69,7 +74,7 @@ enum RandomStream {
     Jitter = 3,
     Reorder = 4,
     Corrupt = 5,
-    /// Which bit is wrong.
+    /// Which bit to flip in a corrupted frame.
     Bit = 6,
 }
 
@@ -78,8 +83,8 @@ impl LinkStage {
         Self { config, directions: Default::default() }
     }
 
-    /// The fate of a frame that comes at `now`: when each copy of it leaves, with which bytes. A lost frame has no
-    /// copies.
+    /// Processes a frame that arrives at `now`, possibly corrupting it in place. Returns a departure for each copy:
+    /// none if the frame is lost, and two if it is duplicated.
     pub(super) fn process(
         &mut self,
         direction: FrameDirection,
@@ -98,7 +103,7 @@ impl LinkStage {
             return [None, None];
         }
         if random(RandomStream::Corrupt) < config.impairment.corrupt {
-            // The addresses stay right, so that the frame arrives.
+            // Leave the Ethernet header intact, so that the frame still reaches its destination.
             #[expect(clippy::cast_precision_loss, reason = "a frame has far fewer bits")]
             #[expect(
                 clippy::cast_sign_loss,
@@ -120,6 +125,8 @@ impl LinkStage {
     }
 }
 
+/// Computes when one copy of a frame departs, or returns `None` if the link's backlog is full. `jitter_factor` is
+/// between -1 and 1.
 fn schedule(
     impairment: &Impairment,
     state: &mut DirectionState,
@@ -130,6 +137,7 @@ fn schedule(
 ) -> Option<Departure> {
     let mut at = now;
     if let Some(kbit_per_s) = impairment.bandwidth_kbit_per_s {
+        // The link transmits one frame at a time. Latency is added afterwards, and does not occupy the link.
         let start = state.busy_until.max(now);
         if start.saturating_sub(now) > LINK_BACKLOG_MAX {
             return None;
@@ -146,16 +154,19 @@ fn schedule(
     } else {
         impairment.latency + jitter
     };
+    // Jitter never lets a frame overtake an earlier one, because reordering is a separate fault.
     at = at.saturating_add(delay).max(state.last_departure);
     if held {
+        // Leave `last_departure` alone, so that the next frame can overtake this one. The queue then releases it early,
+        // and this deadline only matters if no frame follows.
         return Some(Departure { at: at.saturating_add(timeouts::LINK_OVERTAKEN_WITHIN), held });
     }
     state.last_departure = at;
     Some(Departure { at, held })
 }
 
-/// A number from 0 up to 1 that depends only on its arguments. It must never change, because recorded seeds are
-/// replayed.
+/// Returns a pseudorandom number in `0.0..1.0` that depends only on the arguments. The algorithm must never change,
+/// because recorded seeds are replayed.
 fn random_unit(seed: u64, direction: FrameDirection, number: u64, choice: RandomStream) -> f64 {
     let stream = (direction as u64) << 8 | choice as u64;
     let mixed = splitmix::after(splitmix::after(seed, stream), number);
@@ -183,7 +194,7 @@ mod tests {
             .map(|n| random_unit(1, FrameDirection::ToGuest, n, RandomStream::Loss))
             .sum();
         assert!((sum / 10_000.0 - 0.5).abs() < 0.01, "{sum}");
-        // These values were recorded once: a seed must always mean the same.
+        // The value is pinned, because a seed must always give the same results.
         assert_eq!(
             random_unit(42, FrameDirection::FromGuest, 0, RandomStream::Loss).to_bits(),
             0x3fef_9323_7943_4354
@@ -210,7 +221,8 @@ mod tests {
     #[test]
     fn one_way_does_not_change_the_other() {
         let config = Impairment { loss: 0.5, ..Impairment::default() };
-        let (mut quiet, mut busy) = (stage(config), stage(config));
+        let mut quiet = stage(config);
+        let mut busy = stage(config);
         for _ in 0..100 {
             busy.process(FrameDirection::FromGuest, &mut [0; 100], ms(0));
             let process = |stage: &mut LinkStage| {
@@ -241,7 +253,8 @@ mod tests {
             last_departure = departure.at;
             seen.push(departure.at.saturating_sub(now));
         }
-        let (least, most) = (seen.iter().min().unwrap(), seen.iter().max().unwrap());
+        let least = seen.iter().min().unwrap();
+        let most = seen.iter().max().unwrap();
         assert!(*least < ms(42) && *most > ms(58), "{least:?} {most:?}");
     }
 
