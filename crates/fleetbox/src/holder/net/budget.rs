@@ -1,5 +1,7 @@
-//! Owns the limits on how many connections and queries of guests are served at once, so that no guest takes the
-//! descriptors that the others and the holder's callers need. It must not know what is served.
+//! Limits how many flows and DNS queries are served at once, in total and per member.
+//!
+//! Each one costs the holder file descriptors. Without limits, one guest could use up the descriptors that the other
+//! guests and the holder's callers need.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,14 +12,15 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
 
-/// An incoming flow has a socket on each side. An outgoing one has one, and the other is for the twin of its budget. A query has one to the name server, and over TCP one to the guest.
+/// An incoming flow has a socket on each side. An outgoing flow has only one, but TCP and datagrams each get a full
+/// outgoing budget. A query has a socket to the name server and, over TCP, another to the guest.
 const DESCRIPTORS_PER_SHARE: usize = 2;
 /// No test needs more flows than this, and their buffers take memory.
 const FLOWS_MAX: usize = 32_768;
 const FLOWS_PER_MEMBER_MAX: usize = 8_192;
 const QUERIES_MAX: usize = 256;
 
-/// How many connections or queries may be served at once. Clones count together.
+/// A limit on concurrent flows or queries. Clones share the count.
 #[derive(Debug, Clone)]
 pub(crate) struct Budget(Arc<BudgetInner>);
 
@@ -44,17 +47,17 @@ pub(crate) struct BudgetShare {
 /// The budgets of a holder.
 #[derive(Debug, Clone)]
 pub(crate) struct Budgets {
-    /// Connections of guests to the outside.
+    /// Connections from guests to the outside.
     pub outgoing: Budget,
-    /// Connections to guests through ports of the host.
+    /// Connections to guests through forwarded host ports.
     pub incoming: Budget,
-    /// Name queries.
+    /// DNS queries.
     pub queries: Budget,
 }
 
 impl Budgets {
-    /// The budgets of a process that may have so many descriptors. Of every eight, two are for outgoing flows, two for
-    /// incoming flows, one for queries, and three for the holder itself.
+    /// Divides up the process's descriptor limit: 2/8 for outgoing flows, 2/8 for incoming flows, 1/8 for queries, and
+    /// 3/8 for the holder itself. One member may use up to half of the flows and a quarter of the queries.
     pub(crate) fn of(descriptors: u64) -> Self {
         let descriptors = usize::try_from(descriptors).unwrap_or(usize::MAX);
         let flows = (descriptors / 4 / DESCRIPTORS_PER_SHARE).clamp(1, FLOWS_MAX);
@@ -73,13 +76,13 @@ impl Budget {
         Self(Arc::new(BudgetInner { total_max, per_member_max, usage: Mutex::default() }))
     }
 
-    /// A budget with the same limits that counts on its own.
+    /// Creates a budget with the same limits and a separate count.
     pub(crate) fn with_same_limits(&self) -> Self {
         Self::new(self.0.total_max, self.0.per_member_max)
     }
 
-    /// Accepts the next connection, which counts for the member `to`, or else for the member that it comes from. A
-    /// connection beyond the member's share is reset at once.
+    /// Accepts the next connection that fits the budget, and resets those that do not. It is charged to the member
+    /// `to`, or to its source address if `to` is `None`.
     pub(crate) async fn accept(
         &self,
         listener: &TcpListener,
@@ -90,6 +93,7 @@ impl Budget {
                 Ok(accepted) => accepted,
                 Err(e) => {
                     log::warn!("accept a connection: {e}");
+                    // If descriptors have run out, the connection stays queued, and retrying at once would spin.
                     tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
                     continue;
                 }
@@ -101,6 +105,7 @@ impl Budget {
             let Some(member) = to.or(from) else { continue };
             match self.take(member) {
                 Some(share) => return (stream, member, share),
+                // With a linger time of zero, closing the stream sends a reset.
                 None => drop(stream.set_zero_linger()),
             }
         }

@@ -1,5 +1,7 @@
-//! Owns writing the frames that pass an interface to a file until it is stopped. It must not choose
-//! the interface or the file.
+//! Writes captured frames to a pcapng file or pipe until the capture is stopped.
+//!
+//! The caller supplies the frame source and the file. Each capture has a thread of its own, which reads frames in
+//! batches and writes them with blocking I/O.
 
 use std::io::{self, Seek, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -16,10 +18,10 @@ use super::pcapng::{self, FRAME_BYTES_MAX};
 use super::wake::ThreadWaker;
 use crate::sys::fd::ReceivedFrame;
 
-/// The largest file that a capture makes. A guest can send frames as fast as it likes, and must not fill the host's disk.
-/// A pipe has no limit, because its reader decides what it keeps.
+/// The size limit of a capture file, which keeps a guest from filling the host's disk. A pipe has no limit, because its
+/// reader decides what to keep.
 pub(crate) const CAPTURE_BYTES_MAX: u64 = 1 << 30;
-/// How much is written at once.
+/// A batch is written once it reaches this size, or earlier if no more frames are waiting.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 /// The number of frames in a capture, and of frames that were lost.
@@ -30,13 +32,13 @@ pub(crate) struct CaptureTotals {
     pub lost: u64,
 }
 
-/// A socket that gets copies of frames.
+/// A non-blocking socket that receives copies of frames.
 pub(crate) trait FrameSource: Send {
     fn socket(&self) -> BorrowedFd<'_>;
-    /// The next frame; `WouldBlock` if there is none, `NetworkDown` if its interface has gone, and `ConnectionReset` if its
-    /// sender has.
+    /// Reads the next frame. Fails with `WouldBlock` if none is waiting, `NetworkDown` if the interface is gone, and
+    /// `ConnectionReset` if the sender has closed the socket.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<ReceivedFrame>;
-    /// How many frames the socket had no room for.
+    /// How many frames were dropped because the socket's buffer was full.
     fn lost(&self) -> io::Result<u64>;
 }
 
@@ -74,8 +76,8 @@ pub(crate) struct FrameCapture {
 }
 
 impl FrameCapture {
-    /// Starts writing what `source` receives, as frames of `interface`. The file has a header when this returns, and only
-    /// whole records from then on. A regular file gets at most `bytes_max`.
+    /// Starts capturing from `source`, under the name `interface`. The file has its header when this returns, and then
+    /// grows by whole records. A regular file is limited to `bytes_max`.
     pub(crate) fn start(
         source: Box<dyn FrameSource>,
         interface: &str,
@@ -105,7 +107,7 @@ impl FrameCapture {
         }
     }
 
-    /// Writes the frames that have passed until now, and ends the capture.
+    /// Writes a last batch of waiting frames, and ends the capture.
     pub(crate) async fn stop(mut self) -> io::Result<CaptureTotals> {
         self.stop.wake();
         let result = (&mut self.result).await;
@@ -122,7 +124,7 @@ impl Drop for FrameCapture {
     }
 }
 
-/// Writes records of at most `room` bytes together.
+/// The capture thread: copies frames to the file until `stop` is woken. Frames beyond `bytes_left` count as lost.
 fn run(
     source: &dyn FrameSource,
     stop: &ThreadWaker,
@@ -136,12 +138,14 @@ fn run(
     loop {
         let socket = source.socket();
         let mut fds = [PollFd::new(&socket, PollFlags::IN), PollFd::new(stop, PollFlags::IN)];
-        // A socket without a sender is always ready.
-        match poll(&mut fds[usize::from(source_closed)..], None) {
+        // A closed socket is always readable, so polling it would spin. Wait for `stop` alone then.
+        let polled = if source_closed { &mut fds[1..] } else { &mut fds[..] };
+        match poll(polled, None) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
         let stopping = !fds[1].revents().is_empty();
+        // Read even when stopping, to include the frames that were queued before the request.
         let mut may_have_more = !source_closed;
         while may_have_more {
             let mut batch_bytes = 0;
@@ -155,7 +159,8 @@ fn run(
                             totals.frames += 1;
                             pcapng::push_frame(&mut records, &frame[..received.bytes], received);
                         } else {
-                            // A shorter frame that comes later is lost, too, so that the file has no gap.
+                            // The file is full. Also reject later frames that would still fit, so that the capture has
+                            // no gap.
                             bytes_left = 0;
                             totals.lost += 1;
                         }
@@ -171,7 +176,8 @@ fn run(
                         break;
                     }
                     Err(e) if e.kind() == io::ErrorKind::ConnectionReset => {
-                        (may_have_more, source_closed) = (false, true);
+                        may_have_more = false;
+                        source_closed = true;
                         break;
                     }
                     Err(e) => return Err(e),
@@ -179,7 +185,7 @@ fn run(
             }
             write_or_roll_back(&mut file, &records)?;
             records.clear();
-            // A flood of frames must not keep the capture from ending.
+            // When stopping, write only one batch: under a flood, the socket might never be empty.
             may_have_more &= !stopping;
         }
         if stopping {
@@ -189,12 +195,12 @@ fn run(
     }
 }
 
-/// Writes all records. If the file takes only a part of them, it is truncated to the records it had before.
+/// Writes all records. After a failure, truncates the file to its previous length, so that it ends with a whole record.
 fn write_or_roll_back(file: &mut std::fs::File, records: &[u8]) -> io::Result<()> {
     if records.is_empty() {
         return Ok(());
     }
-    // A pipe has no position, and its reader has what was written.
+    // This fails for a pipe, whose data cannot be taken back anyway.
     let before = file.stream_position();
     let written = file.write_all(records);
     if written.is_err()

@@ -1,5 +1,7 @@
-//! Owns the way from the holder to what guests connect to outside, as long as the policy allows it. It must not touch
-//! the host's forwarding or firewall.
+//! Opens outbound TCP connections for guests, and checks destinations against the egress policy.
+//!
+//! The connections are ordinary sockets of the holder, so the host's forwarding and firewall settings never need to
+//! change.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,13 +17,14 @@ use crate::base::timeouts;
 use crate::model::address;
 use crate::model::policy::RuleSet;
 
-/// How long a connection from a guest to a destination outside may take.
+/// The timeout for connecting to a destination, including any attempt through the host's proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a direct connection to the outside may take on a host that also has a proxy.
+/// How long to try a direct connection before falling back to the host's proxy.
 const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// A connection is closed after this many unanswered probes.
 const KEEPALIVE_PROBES: u32 = 10;
 
-/// The rules and limits that guests are served by.
+/// The policy and limits for outbound traffic.
 #[derive(Debug, Clone)]
 pub(crate) struct EgressProxy {
     pub resolver: Resolver,
@@ -30,8 +33,8 @@ pub(crate) struct EgressProxy {
 }
 
 impl EgressProxy {
-    /// Waits until the policy refuses a connection. The names that allowed it count as long as it lasts, even after their
-    /// records have expired.
+    /// Completes as soon as the policy refuses the connection, which may be immediately. `names` is fixed for the life
+    /// of the connection, so an expiring DNS record does not end it.
     pub(super) async fn wait_until_refused(
         &self,
         member: Ipv4Addr,
@@ -41,13 +44,12 @@ impl EgressProxy {
         let mut rules = self.resolver.rules.clone();
         let refuses = |rules: &RuleSet| !rules.allow(member, destination, names);
         if rules.wait_for(refuses).await.is_err() {
-            // The holder is exiting.
+            // The policy's sender is gone because the holder is exiting. That is not a refusal.
             std::future::pending::<()>().await;
         }
     }
 
-    /// The names that resolve to the destination for the member. They are looked up if the policy would otherwise
-    /// refuse the connection.
+    /// Returns the names that resolve to the destination for this member.
     pub(super) async fn destination_names(
         &self,
         member: Ipv4Addr,
@@ -59,11 +61,13 @@ impl EgressProxy {
         if rules.borrow().allow(member, destination, &names) {
             return names;
         }
+        // The guest may know the address without a recent query. Before it is refused, check whether an allowed name
+        // resolves to that address.
         self.resolver.resolve_policy_names(member, address, destination.port()).await;
         known.names(member, address)
     }
 
-    /// Connects to the destination within a time limit.
+    /// Connects to the destination, with a timeout. The caller must check the policy.
     pub(super) async fn connect(&self, destination: SocketAddr) -> io::Result<TcpStream> {
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.dial(destination))
             .await
@@ -72,16 +76,18 @@ impl EgressProxy {
         Ok(stream)
     }
 
-    /// Connects to the destination, through the host's proxy if there is no direct way. The gateway stands for the
-    /// host.
+    /// Connects directly if possible, and otherwise through the host's proxy. The gateway's address maps to the host's
+    /// loopback.
     async fn dial(&self, destination: SocketAddr) -> io::Result<TcpStream> {
-        let (address, port) = (destination.ip(), destination.port());
+        let address = destination.ip();
+        let port = destination.port();
         if address::is_gateway(address) {
             return dial_host(port).await;
         }
         let Some(proxy) = &self.resolver.host_proxy else {
             return TcpStream::connect(destination).await;
         };
+        // A placeholder address leads nowhere, so give the proxy the name behind it.
         if let IpAddr::V4(address) = address
             && let Some(name) = proxy.name_of(address)
         {
@@ -89,13 +95,15 @@ impl EgressProxy {
         }
         let host = match address {
             IpAddr::V4(address) => address.to_string(),
-            // Brackets tell the address from the port after it.
+            // Brackets separate the address from the port in a `CONNECT` request.
             IpAddr::V6(address) => format!("[{address}]"),
         };
         let direct = tokio::time::timeout(DIRECT_CONNECT_TIMEOUT, TcpStream::connect(destination));
         let direct = direct.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match direct {
             Ok(stream) => Ok(stream),
+            // If the proxy fails too, keep the first error. Its kind decides whether the guest sees a reset, an ICMP
+            // error or silence.
             Err(e) => proxy.connect(&host, port).await.map_err(|why| {
                 log::debug!("no way to {destination} through the host's proxy: {why}");
                 e
@@ -104,12 +112,13 @@ impl EgressProxy {
     }
 }
 
-/// The error of a destination that the policy does not allow.
+/// The error for a destination that the policy does not allow.
 pub(super) fn refusal() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, "the egress policy refuses the connection")
 }
 
-/// Makes the end of a connection known, also if its peer has vanished.
+/// Disables Nagle's algorithm, and enables keepalive to detect a peer that has vanished. An idle timeout would not do,
+/// because a quiet connection can be legitimate.
 fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -119,7 +128,7 @@ fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Connects to the host's loopback, which the policy has allowed for that port.
+/// Connects to the host's loopback, over IPv4 and then IPv6. The policy has already allowed the port.
 async fn dial_host(port: u16) -> io::Result<TcpStream> {
     match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
         Ok(host) => Ok(host),
@@ -143,7 +152,8 @@ mod tests {
         let name = host_proxy.placeholder("deb.example.org", true).unwrap();
         let (_rules, rules) = tokio::sync::watch::channel(RuleSet::default());
         let budgets = Budgets::of(1024);
-        let (known, budget) = (ResolvedNames::default(), budgets.queries);
+        let known = ResolvedNames::default();
+        let budget = budgets.queries;
         let names = super::super::MemberAddresses::default();
         let resolver = Resolver { names, rules, known, budget, host_proxy: Some(host_proxy) };
         let proxy = EgressProxy { resolver, budget: budgets.outgoing };

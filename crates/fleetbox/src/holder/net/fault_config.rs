@@ -1,11 +1,13 @@
-//! Owns the description of how the frames between guests are to be treated. It must not know about faults, or bring
-//! anything about.
+//! The state that the network should have under all active faults.
+//!
+//! `holder/state/combined_faults.rs` computes it, and the kernel network or the switch applies it. Neither of those
+//! sees individual faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::impairment::{LinkStageConfig, SourceAddresses};
 
-/// How the frames of taps are to be treated. Taps are named by their numbers.
+/// Which frames to drop or impair. Each tap, or switch port, is identified by its port number.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct NetworkFaultConfig {
     /// No frame passes from the first tap to the second.
@@ -14,7 +16,7 @@ pub(crate) struct NetworkFaultConfig {
     pub isolated: BTreeSet<u32>,
     /// The impairments of the members' links.
     pub links: BTreeMap<u32, Vec<LinkStageConfig>>,
-    /// The member behind each tap.
+    /// The source addresses of the member behind each tap.
     pub senders: BTreeMap<u32, SourceAddresses>,
     /// Taps that do not exist yet.
     pub booting: BTreeSet<u32>,

@@ -1,5 +1,8 @@
-//! Owns answering what the gateway asks: connections, datagrams, echo requests and names, as far as the member's policy
-//! allows them. It must not touch packets.
+//! Serves the gateway's requests for DNS answers and for TCP, UDP and ping sockets.
+//!
+//! The gateway handles packets on the switch's thread, and knows no policy. Each of its requests gets an async task
+//! here, which checks the member's budget and egress policy, and replies with an answer or a connected socket. The
+//! gateway then moves the data itself.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,10 +25,10 @@ use crate::model::address;
 use crate::sys::fd::stream_pair;
 use crate::sys::system::sockets::report_errors;
 
-/// Answers until the gateway ends.
+/// Serves requests until the gateway shuts down.
 pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
     let GatewayRequests { mut asks, answers } = requests;
-    // Flows of datagrams stay long after their last use, and must not take the place of connections.
+    // Datagram flows linger long after their last use. A separate budget keeps them from crowding out TCP connections.
     let datagram_proxy = EgressProxy { budget: proxy.budget.with_same_limits(), ..proxy.clone() };
     while let Some(request) = asks.recv().await {
         let is_stream = matches!(request.wanted, GatewayRequestKind::Stream);
@@ -47,7 +50,7 @@ pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
                     handler.open_socket(connect, GatewayAnswerKind::Stream).await;
                 }
                 GatewayRequestKind::Datagrams => {
-                    handler.open_socket(udp_socket, GatewayAnswerKind::Datagrams).await
+                    handler.open_socket(udp_socket, GatewayAnswerKind::Datagrams).await;
                 }
                 GatewayRequestKind::Echo => {
                     handler
@@ -59,7 +62,7 @@ pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
     }
 }
 
-/// Serves one question.
+/// Handles one request from the gateway.
 struct GatewayRequestHandler {
     answers: AnswerSender,
     proxy: EgressProxy,
@@ -81,25 +84,31 @@ impl GatewayRequestHandler {
         }
     }
 
-    /// Gives the gateway a socket that reaches the other end, if the policy allows it, and tells it when the policy does
-    /// not any more. Returns when the gateway has dropped the socket.
+    /// Hands the gateway a socket to the flow's destination if the policy allows it, and revokes the socket if the
+    /// policy later refuses it. Runs for the life of the flow, and holds a share of the budget for that long.
     async fn open_socket<T>(
         &self,
         connect: impl AsyncFnOnce(SocketAddr) -> io::Result<T>,
         make_answer: impl FnOnce(io::Result<(T, oneshot::Sender<()>)>) -> GatewayAnswerKind,
     ) {
-        let (member, other) = (self.member, self.reply_to.flow.other);
+        let member = self.member;
+        let other = self.reply_to.flow.other;
+        // Treat an IPv4-mapped IPv6 address as the IPv4 address that it would reach.
         let to = SocketAddr::new(other.ip().to_canonical(), other.port());
         let Some(_share) = self.proxy.budget.take(member) else {
             return self.reply(make_answer(Err(io::ErrorKind::QuotaExceeded.into())));
         };
         let names = self.proxy.destination_names(member, to).await;
+        // For a remote caller, a host port maps to another port on this host. The policy still applies to `to`.
         let target = self.proxy.resolver.rules.borrow().target(member, to);
+        // This is the policy check. `biased` polls it first, so no packet is sent to a refused destination. It also
+        // cancels the attempt if the policy changes while connecting.
         let result = tokio::select! {
             biased;
             () = self.proxy.wait_until_refused(member, to, &names) => Err(refusal()),
             result = connect(target) => result,
         };
+        // Nothing is sent on this channel. The gateway drops the guard together with the socket.
         let (guard, guard_dropped) = oneshot::channel();
         let is_open = result.is_ok();
         self.reply(make_answer(result.map(|socket| (socket, guard))));
@@ -111,13 +120,14 @@ impl GatewayRequestHandler {
         }
     }
 
-    /// Answers name queries over TCP.
+    /// Answers DNS queries over TCP.
     async fn serve_dns_stream(&self) {
         let resolver = &self.proxy.resolver;
         let Some(_share) = resolver.budget.take(self.member) else {
             return self
                 .reply(GatewayAnswerKind::Stream(Err(io::ErrorKind::ConnectionReset.into())));
         };
+        // The gateway relays a TCP flow to a socket, so give it one end of a loopback connection and serve the other.
         let pair = stream_pair().await;
         let pair = pair.and_then(|(ours, theirs)| Ok((ours, theirs.into_std()?)));
         let (guard, _guard_dropped) = oneshot::channel();
@@ -133,7 +143,7 @@ impl GatewayRequestHandler {
     }
 }
 
-/// A socket for datagrams to that place. The gateway stands for the host's loopback.
+/// Opens a UDP socket that is connected to `to`. The gateway's address maps to the host's loopback.
 async fn udp_socket(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = if address::is_gateway(to.ip()) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
@@ -152,7 +162,8 @@ async fn udp_socket(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
     socket.into_std()
 }
 
-/// A socket for echo requests. The kernel allows it to the groups in `net.ipv4.ping_group_range` (icmp(7)).
+/// Opens a socket for ICMP echo requests. Linux only allows this for the groups in `net.ipv4.ping_group_range`
+/// (icmp(7)).
 fn ping_socket(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let protocol = if to.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = Socket::new(Domain::for_address(to), Type::DGRAM, Some(protocol))?;

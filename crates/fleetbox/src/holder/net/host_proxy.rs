@@ -1,5 +1,8 @@
-//! Owns the way out of a host that reaches the world only through an HTTP proxy: names that only the proxy can resolve,
-//! and connections by `CONNECT` (RFC 9110, 9.3.6). It must not decide what a guest may reach.
+//! Lets guests reach the internet from a host that only reaches it through an HTTP proxy.
+//!
+//! Such a host may be unable to resolve public names, but a guest needs an address to connect to. So the DNS server
+//! gives it a placeholder address. When the guest connects there, `egress` maps the address back to the name, and opens
+//! a tunnel with `CONNECT` (RFC 9110, 9.3.6). Those callers also enforce the egress policy.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,12 +18,12 @@ use crate::base::mutex::unpoisoned;
 use crate::model::policy::is_host_name;
 use crate::model::special::is_public;
 
-/// Names that the host cannot resolve stand in guests for addresses from here on. The network 198.18.0.0/16 is reserved
-/// for measurements (RFC 2544), so nothing outside has these addresses.
+/// Placeholder addresses count up from here. 198.18.0.0/16 is reserved for benchmarks (RFC 2544), so they do not
+/// collide with addresses on the internet.
 const FIRST_PLACEHOLDER: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
-/// The most names with a stand-in, far more than a test asks for.
+/// The limit on placeholders, far above what a test needs.
 const NAMES_MAX: usize = 4096;
-/// The head of the proxy's answer is at most this long.
+/// The size limit of the proxy's status line and response headers.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 
 /// The host's proxy for outgoing connections. Clones share the names.
@@ -30,9 +33,9 @@ pub(crate) struct HostProxy(Arc<HostProxyInner>);
 #[derive(Debug)]
 struct HostProxyInner {
     proxy: Proxy,
-    /// The settings with the host's exceptions (`NO_PROXY`).
+    /// The environment's proxy settings, used only for their `NO_PROXY` list.
     exceptions: Option<Proxy>,
-    /// The names with stand-ins, in the order of their addresses.
+    /// The names that have a placeholder. A name's index is its offset from [`FIRST_PLACEHOLDER`].
     names: Mutex<Vec<String>>,
 }
 
@@ -42,14 +45,15 @@ fn is_loopback(host: &str) -> bool {
 }
 
 impl HostProxy {
-    /// The proxy that the environment names for encrypted connections. One that cannot be used is logged.
+    /// Returns the environment's HTTPS proxy. If that proxy cannot be used, logs why and returns `None`.
     pub(crate) fn from_env() -> Option<Self> {
         let url = env::proxy("https").unwrap_or_else(|e| {
             log::warn!("guests do not use the host's proxy: {}", e.report());
             None
         })?;
         match Proxy::new(&url) {
-            // It resolves names for guests, and would lead them to this host's loopback.
+            // The proxy resolves names itself, so one that runs on this host could connect guests to the host's
+            // loopback.
             Ok(proxy) if is_loopback(proxy.host()) => {
                 log::warn!(
                     "guests do not use the host's proxy, because it runs on the host itself; give them its port by `host_port` and its address by `proxy`"
@@ -72,28 +76,32 @@ impl HostProxy {
         Self(Arc::new(HostProxyInner { proxy, exceptions, names: Mutex::default() }))
     }
 
-    /// Whether the host's exceptions have the name or address.
+    /// Whether `NO_PROXY` covers the name or address. A host that is invalid in a URL also counts as covered.
     fn matches_no_proxy(&self, host: &str) -> bool {
         let Ok(uri) = format!("https://{host}/").parse() else { return true };
         self.0.exceptions.as_ref().is_some_and(|exceptions| exceptions.is_no_proxy(&uri))
     }
 
-    /// The address by which guests know a name that only the proxy can resolve. `make` says that the name gets one now
-    /// if it has none.
+    /// Returns the name's placeholder address. With `allocate`, an eligible name that has none gets one.
     pub(super) fn placeholder(&self, name: &str, allocate: bool) -> Option<Ipv4Addr> {
         let mut names = unpoisoned(&self.0.names);
-        let known = names.iter().position(|known| known == name);
-        let index = known.or_else(|| {
-            let may = allocate && names.len() < NAMES_MAX && is_public(name) && is_host_name(name);
-            (may && !self.matches_no_proxy(name)).then(|| {
-                names.push(name.to_owned());
-                names.len() - 1
-            })
-        });
+        let mut index = names.iter().position(|known| known == name);
+        // The guest chooses the name, and it ends up in a `CONNECT` request. `is_host_name` keeps out line breaks, and
+        // addresses in disguise such as `0x7f.1`.
+        if index.is_none()
+            && allocate
+            && names.len() < NAMES_MAX
+            && is_public(name)
+            && is_host_name(name)
+            && !self.matches_no_proxy(name)
+        {
+            index = Some(names.len());
+            names.push(name.to_owned());
+        }
         Some(Ipv4Addr::from_bits(FIRST_PLACEHOLDER.to_bits() + u32::try_from(index?).ok()?))
     }
 
-    /// The name that an address stands for.
+    /// Returns the name behind a placeholder address.
     pub(super) fn name_of(&self, address: Ipv4Addr) -> Option<String> {
         let index = address.to_bits().checked_sub(FIRST_PLACEHOLDER.to_bits())?;
         unpoisoned(&self.0.names).get(usize::try_from(index).ok()?).cloned()
@@ -114,7 +122,8 @@ impl HostProxy {
         }
         stream.write_all((request + "\r\n").as_bytes()).await?;
         let mut head = Vec::new();
-        // What follows the head belongs to the guest, so no byte after it may be read here.
+        // Read one byte at a time: whatever follows the headers is tunnel data, and must stay in the socket for the
+        // guest.
         while !head.ends_with(b"\r\n\r\n") {
             if head.len() == HEAD_BYTES_MAX {
                 return Err(io::Error::other("the proxy's response headers are too long"));

@@ -1,6 +1,8 @@
-//! Owns a channel to one guest that works without its network: questions and answers are frames of a type of their own,
-//! sent directly to the guest's tap. No address, route or rule of the guest or the cluster affects it. It must not know
-//! what is asked.
+//! A request/reply channel to the snapshot helper in a guest, used to save a VM and to give a fork its identity.
+//!
+//! It has to work before a fork has addresses of its own. Each message is therefore JSON in one Ethernet frame with a
+//! dedicated ethertype, sent directly to the guest's port, so that no address, route or firewall rule of the guest or
+//! the cluster affects it. The requests themselves are defined by `holder/state/`.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -15,49 +17,49 @@ use super::switch::IdentityChannelGuard;
 use crate::base::timeouts;
 use crate::sys::{fd, random};
 
-/// The type that is reserved for experiments in a local network (IEEE 802, local experimental ethertype 1).
+/// IEEE 802 local experimental ethertype 1.
 pub(crate) const ETHERTYPE: u16 = 0x88b5;
-/// A question must fit into one frame.
+/// The largest payload. A request is never split across frames.
 const FRAME_BYTES_MAX: usize = 1500;
-/// The rest of a frame is for the token and the number.
+/// The largest request body. The rest of the frame is reserved for the token and the request number.
 pub(crate) const QUESTION_BYTES_MAX: usize = FRAME_BYTES_MAX - 80;
 
-/// A socket for the payloads of frames of [`ETHERTYPE`] to and from one guest.
+/// A socket that exchanges the payloads of [`ETHERTYPE`] frames with one guest.
 #[derive(Debug)]
 pub(crate) struct IdentitySocket {
     pub socket: OwnedFd,
-    /// Sends a payload by the socket to the port with that number.
+    /// Sends a payload to the given port. The kernel network and the switch do this differently.
     pub send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
     pub port: u32,
     pub guard: Option<IdentityChannelGuard>,
 }
 
-/// An open line.
+/// An open channel to one guest, with at most one request in flight.
 #[derive(Debug)]
 pub(crate) struct IdentityChannel {
     socket: AsyncFd<OwnedFd>,
     send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
     port: u32,
-    /// The token by which the host and the guest's helper know each other.
+    /// The shared secret with which the host and the helper recognize each other's messages.
     token: String,
-    /// The number of the last question.
+    /// The number of the latest request. The helper repeats it in the reply.
     request_number: u64,
     _guard: Option<IdentityChannelGuard>,
 }
 
 impl IdentityChannel {
-    /// A line into the tap with this number.
+    /// Opens a channel to the guest at port `tap`.
     pub(crate) async fn open(network: &Network, tap: u32, token: &str) -> io::Result<Self> {
         let IdentitySocket { socket, send, port, guard } = network.line(tap).await?;
         let socket = fd::waited_for(socket)?;
-        // All VMs of one snapshot have the same token, and every line receives the answers of all of them. A
-        // random first number for each line tells the answers apart.
+        // All forks of a snapshot share the token, and a channel can receive the replies of all of them. Starting each
+        // channel at a random number tells those replies apart.
         let random_start = random::bytes::<4>().map_err(io::Error::other)?;
         let request_number = u64::from(u32::from_le_bytes(random_start)) << 16;
         Ok(Self { socket, send, port, token: token.to_owned(), request_number, _guard: guard })
     }
 
-    /// Sends the question until there is an answer or the time is over.
+    /// Sends the request, and resends it until a reply arrives or the timeout expires.
     pub(crate) async fn ask(&mut self, request: &Value, timeout: Duration) -> io::Result<Value> {
         self.request_number += 1;
         let frame = json!({ "token": self.token, "number": self.request_number, "ask": request });
@@ -68,6 +70,8 @@ impl IdentityChannel {
         let deadline = tokio::time::Instant::now() + timeout;
         let mut backoff = timeouts::IDENTITY_ASK;
         loop {
+            // Frames can be lost. Resending is safe: when the helper sees the same number again, it repeats its reply
+            // but not the work.
             (self.send)(self.socket.get_ref().as_fd(), self.port, frame.as_bytes())?;
             let resend_at = deadline.min(tokio::time::Instant::now() + backoff.step());
             match tokio::time::timeout_at(resend_at, self.receive_reply()).await {
@@ -83,7 +87,7 @@ impl IdentityChannel {
         }
     }
 
-    /// The answer to the last question; all other frames are ignored.
+    /// Waits for the reply to the latest request, and ignores all other frames.
     async fn receive_reply(&self) -> io::Result<Value> {
         let mut frame = vec![0; 65_536];
         loop {
@@ -96,9 +100,9 @@ impl IdentityChannel {
     }
 }
 
-/// The answer in a frame, if the frame answers that question and has the token.
+/// Returns the reply in a frame, if its token and request number match.
 fn parse_reply(frame: &[u8], token: &str, request_number: u64) -> Option<Value> {
-    // Short frames are padded.
+    // Short Ethernet frames are padded with zeros, which are not valid JSON.
     let bytes = frame.trim_ascii_end();
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let mut message: Value = serde_json::from_slice(&bytes[..end]).ok()?;
@@ -106,10 +110,11 @@ fn parse_reply(frame: &[u8], token: &str, request_number: u64) -> Option<Value> 
         .then(|| message["answer"].take())
 }
 
-/// Fuzzes frames of others in the network of a VM that gets its identity.
+/// Checks that another guest on the network cannot forge a reply without the token.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let token = "a secret word";
+    // JSON escapes can spell the token without containing its bytes.
     let may_contain_token =
         data.contains(&b'\\') || data.windows(token.len()).any(|window| window == token.as_bytes());
     assert!(

@@ -1,5 +1,5 @@
-//! Owns reading the leases of a Mac's DHCP server, bootpd. Guests choose the names in that file, so this must not trust
-//! any line of it.
+//! Finds a guest's address in the lease file of bootpd, the DHCP server of macOS. Guests choose the names in that file,
+//! so no line of it is trusted. An entry looks like this:
 //!
 //! ```text
 //! {
@@ -22,7 +22,7 @@ const FILE: &str = "/var/db/dhcpd_leases";
 /// Only the beginning of a longer file is read. The newest leases come first.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The address that the guest with this name has leased for its NIC with that MAC address, if it has one yet.
+/// Returns the address that the VM has leased for the NIC with this MAC address, if it has one yet.
 pub(crate) fn leased_address(vm: &Name, mac: &str) -> Option<Ipv4Addr> {
     let text = read(Path::new(FILE)).inspect_err(|e| log::debug!("read {FILE}: {e}")).ok()?;
     let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
@@ -35,12 +35,15 @@ fn read(file: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// Returns the address of the guest's newest unexpired lease. Only private addresses count.
 fn find_lease(text: &str, name: &str, mac: &str, now_s: u64) -> Option<Ipv4Addr> {
+    // bootpd omits leading zeros, so MAC addresses cannot be compared as text.
     let octets = |mac: &str| -> Option<Vec<u8>> {
         mac.split(':').map(|part| u8::from_str_radix(part, 16).ok()).collect()
     };
     entries(text).find_map(|lease| {
         let matches_guest = match lease.get("hw_address")?.split_once(',')? {
+            // Hardware type 1 is Ethernet.
             ("1", hardware) => octets(hardware)? == octets(mac)?,
             // Most guests identify themselves by a DUID, which says nothing about their NIC.
             _ => *lease.get("name")? == name,
@@ -51,14 +54,20 @@ fn find_lease(text: &str, name: &str, mac: &str, now_s: u64) -> Option<Ipv4Addr>
     })
 }
 
-/// The complete entries. One that has a key twice, or a line without a key, is left out.
+/// Parses the complete entries. One with a duplicate key or a line without a key is skipped, since a name that contains
+/// a newline could have injected that line.
 fn entries(text: &str) -> impl Iterator<Item = BTreeMap<&str, &str>> {
     let mut current: Option<BTreeMap<&str, &str>> = None;
     text.lines().map(str::trim).filter_map(move |line| {
         match (line, line.split_once('=')) {
             ("{", _) => current = Some(BTreeMap::new()),
             ("}", _) => return current.take(),
-            (_, Some((key, value))) if current.as_mut()?.insert(key, value).is_none() => {}
+            (_, Some((key, value))) => {
+                let is_duplicate = current.as_mut()?.insert(key, value).is_some();
+                if is_duplicate {
+                    current = None;
+                }
+            }
             _ => current = None,
         }
         None
@@ -94,7 +103,8 @@ mod tests {
 
     #[test]
     fn a_damaged_entry_gives_nothing_and_spoils_no_other() {
-        let (whole, next) = (lease("web", 25, "ff,1", 200), lease("web", 9, "ff,1", 200));
+        let whole = lease("web", 25, "ff,1", 200);
+        let next = lease("web", 9, "ff,1", 200);
         let cut = (0..whole.len() - 1).map(|length| whole[..length].to_owned());
         let malformed = [
             lease("web\nip_address=10.0.0.1", 2, "ff,1", 200),

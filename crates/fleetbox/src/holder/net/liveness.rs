@@ -1,4 +1,4 @@
-//! Tells a guest behind its own firewall from a dead one. IP firewalls do not filter ARP, which a live kernel answers.
+//! Distinguishes a firewalled guest from a dead one. IP firewalls do not filter ARP, so a live kernel still answers it.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -13,9 +13,9 @@ use crate::model::address::HOST_MAC;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Network {
-    /// Whether the guest at that port sends any frame after it was asked for its address.
+    /// Sends an ARP probe to the guest at `port`, and returns whether it sends any frame in time.
     pub(crate) async fn is_alive(&self, port: u32, guest: Ipv4Addr) -> io::Result<bool> {
-        // A probe without a sender (RFC 5227) changes no cache of the guest, and needs no route back.
+        // A probe with no sender address (RFC 5227) leaves the guest's ARP cache unchanged, and needs no route back.
         let probe = ArpRepr::EthernetIpv4 {
             operation: ArpOperation::Request,
             source_hardware_addr: EthernetAddress(HOST_MAC),
@@ -26,6 +26,7 @@ impl Network {
         let mut message = vec![0; probe.buffer_len()];
         probe.emit(&mut ArpPacket::new_unchecked(&mut message));
 
+        // Any frame shows that the guest is running, so watching the port's counter is enough.
         let sent_before = self.counts(port).await?.sent;
         self.send_arp(port, message).await?;
         let deadline = Instant::now() + REPLY_TIMEOUT;

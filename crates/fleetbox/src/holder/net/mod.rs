@@ -1,5 +1,21 @@
-//! Owns a cluster's network: what carries frames between guests, what is done to them on the way, and the gateway to
-//! names and to the outside. It must not know what a VMM or an image is.
+//! A cluster's network: it carries frames between guests, applies network faults, and gives guests DNS and access to
+//! the outside. It is independent of VMMs and images.
+//!
+//! The holder uses it through `network`, which hides the choice between a kernel bridge (`linux`, stubbed out by
+//! `no_kernel` on other systems) and a userspace `switch`. A guest's frame takes this path:
+//!
+//! 1. It enters the bridge or the switch at the guest's `port`, where its source addresses are checked.
+//! 2. The faults in `fault_config` may drop it, or send it through the queues of `impairment`.
+//! 3. It goes to another guest or to the `gateway`, which runs on the switch's thread in both kinds of network. Large
+//!    TCP segments are handled by the kernel on a bridge (`vnet`), and by `offload` on the switch.
+//! 4. For each new flow or DNS query, the gateway sends a request to `gateway_service`, which applies the member's
+//!    `budget` and egress policy.
+//! 5. `dns` answers queries, with the help of the host's name servers (`upstream`). `egress` opens connections, through
+//!    `host_proxy` if necessary. `resolved_names` links the two, so that a policy can allow a destination by name.
+//!
+//! Beside that path, `capture` writes frames to a file in the `pcapng` format, `identity_channel` talks to the snapshot
+//! helper in a guest, `liveness` probes a guest with ARP, and `leases` finds a guest's DHCP address on macOS. `wake`
+//! interrupts a polling thread, and `lab` runs the network without VMs.
 
 mod gateway_service;
 mod budget;
@@ -51,7 +67,7 @@ pub(crate) use self::resolved_names::ResolvedNames;
 
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) mod fuzz {
-    //! Entry points for fuzzing frames and queries of guests.
+    //! Entry points for fuzzing the frames and DNS queries that guests send.
     pub(crate) use super::dns::fuzz as dns;
     pub(crate) use super::gateway::fuzz as gateway;
     pub(crate) use super::identity_channel::fuzz as identity_line;

@@ -1,5 +1,7 @@
-//! Owns the contract between the holder and a cluster's network, whatever carries its frames: ports for guests, sockets
-//! to them, and how frames are treated. It must not carry any.
+//! The holder's interface to a cluster's network: ports for guests, sockets to guests, captures and faults.
+//!
+//! Most methods forward to the kernel network if the cluster has one, and to the switch otherwise. The switch always
+//! exists, because its thread also runs the gateway, so a few operations go to both.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -21,18 +23,18 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address::{self, HostSubnet, SSH_PORT};
 use crate::model::machine::NetworkKind;
 
-/// How long a port that was refused over IPv4 may take to answer over IPv6.
+/// The timeout for retrying over IPv6 after a connection was refused over IPv4.
 const IPV6_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A cluster's network. It exists until the last clone of this, and the last port and socket made in it, are gone.
+/// A handle to a cluster's network, which exists until its last handle, port and socket are dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    /// Has the gateway. Without a network of the kernel it also carries the guests' frames.
+    /// Runs the gateway. Without a kernel network, it also carries the guests' frames.
     switch: Switch,
     kernel: Option<KernelNetwork>,
 }
 
-/// What the gateway asks of the holder, and where the answers go.
+/// The gateway's requests to the holder, and the sender for the replies.
 #[derive(Debug)]
 pub(crate) struct GatewayRequests {
     pub asks: Receiver<GatewayRequest>,
@@ -40,7 +42,7 @@ pub(crate) struct GatewayRequests {
 }
 
 impl Network {
-    /// Takes a few milliseconds.
+    /// Starts the network, which takes a few milliseconds. The caller must serve the gateway's requests.
     pub(crate) fn start(kind: NetworkKind) -> Result<(Self, GatewayRequests)> {
         let (kernel, bridge) = match kind {
             NetworkKind::Kernel => {
@@ -60,8 +62,8 @@ impl Network {
         if self.kernel.is_some() { NetworkKind::Kernel } else { NetworkKind::Switch }
     }
 
-    /// Makes a port. The guest's end is a tap, or a socket whose messages are frames. None of its frames pass before it
-    /// is [admitted](Network::change_port).
+    /// Creates a port and returns the guest's end: a tap, or a socket with one frame per message. Its frames only pass
+    /// once it is [registered](Network::change_port).
     pub(crate) async fn port(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.tap(number).await,
@@ -69,13 +71,13 @@ impl Network {
         }
     }
 
-    /// Makes a port of a switch, at whose end frames are read and written one at a time.
+    /// Adds a switch port on an existing descriptor, which must carry one frame per read or write.
     #[cfg(feature = "unstable-bench")]
     pub(super) fn attach(&self, number: u32, end: OwnedFd) -> io::Result<()> {
         self.switch.attach(number, end)
     }
 
-    /// Connects a namespace to the network of the kernel, by an interface with that name.
+    /// Connects a network namespace to the kernel network, through a new interface in that namespace.
     #[cfg(feature = "unstable-bench")]
     pub(super) async fn attach_namespace(
         &self,
@@ -86,8 +88,8 @@ impl Network {
         self.require_kernel()?.attach_namespace(number, namespace, interface).await
     }
 
-    /// Makes a port that is not connected: until [`Network::join`] its guest gets only the frames of an
-    /// [`IdentityChannel`](super::IdentityLine).
+    /// Creates a disconnected port. Until [`Network::join`], its guest only receives the frames of an
+    /// [`IdentityChannel`](super::IdentityChannel).
     pub(crate) async fn port_apart(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.tap_apart(number).await,
@@ -95,7 +97,7 @@ impl Network {
         }
     }
 
-    /// Connects a port that was made apart.
+    /// Connects a disconnected port to its network.
     pub(crate) async fn join(&self, number: u32) -> io::Result<()> {
         match &self.kernel {
             Some(kernel) => kernel.join(number).await,
@@ -103,26 +105,29 @@ impl Network {
         }
     }
 
-    /// Whether ports can be told apart by where frames come in. If not, a guest is known by its addresses.
+    /// Whether the network identifies a frame's sender by its ingress port. If not, it relies on source addresses.
     pub(crate) fn filters(&self) -> bool {
         self.kernel.as_ref().is_none_or(KernelNetwork::filters)
     }
 
-    /// Lets frames of its member in at the port, before the port exists, or undoes this, once it is gone.
+    /// Registers or unregisters the member that may send at a port. Register it before the port is created, and
+    /// unregister it after the port is gone.
     pub(crate) async fn change_port(&self, change: PortChange, port: Port) -> io::Result<()> {
         if let Some(kernel) = &self.kernel {
             kernel.change_port(change, port).await?;
         }
+        // The gateway needs to know the members even if the kernel carries their frames.
         self.switch.change_port(change, port).await
     }
 
-    /// Connects to a guest, from the host's address. A service that listens on the member's IPv6 address only is reached
-    /// there. Logins use IPv4 only, because a guest that boots is asked again and again.
+    /// Connects to a guest from the host's address, over IPv4 or, if that is refused, over IPv6.
     pub(crate) async fn connect(&self, to: SocketAddrV4) -> io::Result<TcpStream> {
         match self.connect_at(to.into()).await {
+            // The service may listen on IPv6 only. SSH gets no second attempt, because its port is polled throughout a
+            // boot.
             Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && to.port() != SSH_PORT => {
                 let ipv6 = (address::in_ipv6(*to.ip()), to.port()).into();
-                // A guest without IPv6 does not answer.
+                // A guest without IPv6 never replies. In that case, report the original refusal.
                 let connected = tokio::time::timeout(IPV6_CONNECT_TIMEOUT, self.connect_at(ipv6));
                 connected.await.map_or(Err(e), |connected| connected)
             }
@@ -137,7 +142,7 @@ impl Network {
         }
     }
 
-    /// Makes a datagram socket that is connected to a guest, from the host's address.
+    /// Creates a datagram socket that is connected to a guest from the host's address.
     pub(crate) async fn connect_udp(&self, to: SocketAddr) -> io::Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.connect_udp(to).await,
@@ -145,7 +150,7 @@ impl Network {
         }
     }
 
-    /// A socket that gets a copy of every frame there.
+    /// Opens a source that receives a copy of every frame at the capture point.
     pub(crate) async fn packets(&self, point: CapturePoint) -> io::Result<Box<dyn FrameSource>> {
         if let Some(kernel) = &self.kernel {
             return kernel.packets(point).await;
@@ -154,11 +159,12 @@ impl Network {
         Ok(Box::new(MirrorSocket { socket, lost }))
     }
 
-    /// How many frames passed the port with that number.
+    /// Returns a port's traffic counters.
     pub(crate) async fn counts(&self, port: u32) -> io::Result<PortCounts> {
         let counts = self.switch.counts(port).await?;
         match &self.kernel {
             Some(kernel) => {
+                // The kernel counts the tap's frames, but only the gateway knows what it dropped.
                 Ok(PortCounts { dropped: counts.dropped, ..kernel.counts(port).await? })
             }
             None => Ok(counts),
@@ -173,11 +179,12 @@ impl Network {
         }
     }
 
-    /// A line to the guest at that port.
+    /// Opens the socket for an identity channel to the guest at `port`.
     pub(super) async fn line(&self, port: u32) -> io::Result<IdentitySocket> {
         if let Some(kernel) = &self.kernel {
             return kernel.line(port).await;
         }
+        // The switch's socket belongs to one port, so sending needs no port number.
         let send = |socket: BorrowedFd<'_>, _, payload: &[u8]| {
             rustix::io::write(socket, payload).map(drop).map_err(io::Error::from)
         };
@@ -185,12 +192,12 @@ impl Network {
         Ok(IdentitySocket { socket, send, port, guard: Some(guard) })
     }
 
-    /// Frees a port that stayed apart. A tap goes with its last descriptor.
+    /// Frees a switch port that was never connected. A tap needs no cleanup: it disappears with its last descriptor.
     pub(crate) fn close_port(&self, number: u32) {
         self.switch.close_port(number);
     }
 
-    /// Gives members addresses that the host reaches.
+    /// Makes members routable from the host through a veth, using the first free subnet from `first_subnet` on.
     pub(crate) async fn route_to_host(
         &self,
         label: String,
@@ -209,6 +216,7 @@ impl Network {
         }
     }
 
+    /// Removes the veth that [`Network::route_to_host`] created.
     pub(crate) async fn leave_host(&self) -> io::Result<()> {
         match &self.kernel {
             Some(kernel) => kernel.leave_host().await,
@@ -216,12 +224,12 @@ impl Network {
         }
     }
 
-    /// Makes a listener with that name for a VMM that inherits it.
+    /// Creates a listener for a VMM to inherit. It is an abstract Unix socket in the cluster's network namespace.
     pub(crate) async fn listen_local(&self, name: &str) -> io::Result<OwnedFd> {
         self.require_kernel()?.listen_local(name).await
     }
 
-    /// Connects to such a listener.
+    /// Connects to a listener from [`Network::listen_local`].
     pub(crate) async fn connect_local(&self, name: &str) -> io::Result<UnixStream> {
         self.require_kernel()?.connect_local(name).await
     }
@@ -238,7 +246,7 @@ impl Network {
         }
     }
 
-    /// Listens at the address, for a guest that is a process of the holder.
+    /// Listens at the address on behalf of a fake guest, which is a process of the holder.
     #[cfg(feature = "unstable-fake")]
     pub(crate) async fn listen_at(
         &self,
@@ -259,7 +267,7 @@ fn port_error(source: io::Error) -> Error {
     Error::new(ErrorKind::Internal, "cannot create a switch port").source(source)
 }
 
-/// Brings about how frames between members are treated.
+/// Applies cuts, isolation and link impairments to a network.
 #[derive(Debug)]
 pub(crate) struct NetworkFaults {
     kernel: Option<KernelFaults>,
@@ -271,9 +279,10 @@ impl NetworkFaults {
         Self { kernel: network.kernel.map(KernelFaults::new), switch: network.switch }
     }
 
-    /// Applies what is wanted. After an error it is applied in part; another call tries the rest again.
+    /// Makes the network match `config`. An error can leave it partly applied; the next call retries the rest.
     pub(crate) async fn bring_about(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
-        // Behind a bridge the switch treats no frames, but its gateway must know which links are impaired.
+        // On the kernel network the switch applies no faults, but the gateway must still know which links are impaired,
+        // to turn on congestion control for them.
         self.switch.bring_about(config.clone()).await?;
         match &mut self.kernel {
             Some(kernel) => kernel.bring_about(config).await,

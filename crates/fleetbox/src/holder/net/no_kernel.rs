@@ -1,5 +1,7 @@
-//! Owns the names of `linux/` for systems whose kernel has no such network. No value of these types exists, so none of
-//! their functions is ever called.
+//! Stubs that replace `linux/` on other systems, so that its callers compile without `cfg` attributes.
+//!
+//! The types are empty enums. No value of them can exist, so their methods are never called, and `match *self {}`
+//! satisfies any return type.
 #![expect(clippy::unused_async, reason = "the functions of Linux wait")]
 
 use std::io;
@@ -25,12 +27,12 @@ fn unsupported() -> Error {
         .hint("unset FLEETBOX_NETWORK, or set it to switch")
 }
 
-/// No right is needed: a VMM connects a NIC of the guest to the host.
+/// Always succeeds: the VMM connects a guest NIC to the host, which needs no privilege.
 pub(crate) fn check_host_routable() -> Result<()> {
     Ok(())
 }
 
-/// There are none.
+/// Does nothing, because host links are only created on Linux.
 #[expect(clippy::unnecessary_wraps, reason = "the function of Linux can fail")]
 pub(crate) fn remove_host_links(_label: &str) -> io::Result<()> {
     Ok(())
@@ -103,7 +105,7 @@ impl KernelNetwork {
     }
 }
 
-/// For guests that are processes of the holder.
+/// Sockets for the fake backend, whose guests are processes of the holder.
 #[cfg(feature = "unstable-fake")]
 impl KernelNetwork {
     pub(crate) async fn bind_udp_at(

@@ -1,25 +1,27 @@
-//! Owns the pcapng format of captures (draft-ietf-opsawg-pcapng): a section with one interface, and a block for each
-//! frame. It must not do any I/O.
+//! Encodes captures as pcapng (draft-ietf-opsawg-pcapng): one section with one interface, then a block for each frame.
 
 use crate::sys::fd::ReceivedFrame;
 
-/// Longer frames are cut off. A segment that is not split into frames yet has up to 64 KiB.
+/// The snap length: longer frames are truncated. A TCP segment that has not been split yet can reach 64 KiB.
 pub(super) const FRAME_BYTES_MAX: usize = 262_144;
 const SECTION_HEADER_BLOCK: u32 = 0x0a0d_0d0a;
-/// By this a reader knows the order of bytes.
+/// Tells a reader the file's byte order, so all fields can be written in native order.
 const BYTE_ORDER_MAGIC: u32 = 0x1a2b_3c4d;
 const VERSION: [u16; 2] = [1, 0];
 const INTERFACE_DESCRIPTION_BLOCK: u32 = 1;
 const LINK_ETHERNET: u16 = 1;
 const ENHANCED_PACKET_BLOCK: u32 = 6;
-/// The options of an interface: its name, and the power of ten that a unit of time is.
+/// The interface options `if_name` and `if_tsresol`.
 const OPTION_NAME: u16 = 2;
 const OPTION_RESOLUTION: u16 = 9;
+/// The timestamp resolution, as a negative power of ten.
 const NANOSECONDS: [u8; 1] = [9];
-/// The bytes of a packet's block besides the frame and its padding.
+/// The size of a block's type and its two length fields.
+const BLOCK_OVERHEAD_BYTES: usize = 12;
+/// The size of a packet block without the frame and its padding.
 const PACKET_OVERHEAD_BYTES: usize = 32;
 
-/// The beginning of a file, for frames of the interface with that name.
+/// Returns the start of a file: the section header and the interface description.
 pub(super) fn header(interface: &str) -> Vec<u8> {
     let mut header = Vec::new();
     let mut section = BYTE_ORDER_MAGIC.to_ne_bytes().to_vec();
@@ -28,6 +30,7 @@ pub(super) fn header(interface: &str) -> Vec<u8> {
     section.extend(u64::MAX.to_ne_bytes());
     push_block(&mut header, SECTION_HEADER_BLOCK, &[&section]);
     let mut description = LINK_ETHERNET.to_ne_bytes().to_vec();
+    // A reserved field.
     description.extend([0; 2]);
     description.extend((FRAME_BYTES_MAX as u32).to_ne_bytes());
     for (option, value) in [(OPTION_NAME, interface.as_bytes()), (OPTION_RESOLUTION, &NANOSECONDS)]
@@ -48,8 +51,10 @@ pub(super) fn block_bytes(frame_bytes: usize) -> usize {
     PACKET_OVERHEAD_BYTES + frame_bytes.next_multiple_of(4)
 }
 
+/// Appends the packet block for one frame.
 pub(super) fn push_frame(file: &mut Vec<u8>, frame: &[u8], received: ReceivedFrame) {
     let at_ns = u64::try_from(received.at.as_nanos()).unwrap_or(u64::MAX);
+    // The interface index, the timestamp's high and low words, the captured length and the original length.
     let words = [
         0,
         (at_ns >> 32) as u32,
@@ -61,10 +66,10 @@ pub(super) fn push_frame(file: &mut Vec<u8>, frame: &[u8], received: ReceivedFra
     push_block(file, ENHANCED_PACKET_BLOCK, &[&words, frame]);
 }
 
-/// A block has its length at both ends, and fills whole words.
+/// Appends a block: its type, its length, the body padded to 32 bits, and the length again.
 fn push_block(file: &mut Vec<u8>, kind: u32, parts: &[&[u8]]) {
     let bytes: usize = parts.iter().map(|part| part.len()).sum();
-    let length = ((12 + bytes.next_multiple_of(4)) as u32).to_ne_bytes();
+    let length = ((BLOCK_OVERHEAD_BYTES + bytes.next_multiple_of(4)) as u32).to_ne_bytes();
     file.extend(kind.to_ne_bytes());
     file.extend(length);
     for part in parts {

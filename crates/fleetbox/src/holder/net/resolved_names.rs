@@ -1,5 +1,7 @@
-//! Owns the memory of the addresses to which the names in a policy resolve, for each member separately and for as long
-//! as the records hold. It must not ask name servers.
+//! Remembers which names resolved to which addresses, separately for each member.
+//!
+//! An egress policy can allow a name, but a guest's packets only carry an address. The DNS server records its results
+//! here, and `egress` maps an address back to its names until the records expire.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,29 +11,30 @@ use std::time::{Duration, Instant};
 use crate::base::mutex::unpoisoned;
 use crate::model::address;
 
-/// How long a guest may at least connect to an address that a name resolved to: it tries one address after the other,
-/// but some records expire after a second.
+/// The shortest lifetime of an entry. Some records expire after a second, while a guest may still be trying one address
+/// after another.
 const TTL_MIN: Duration = Duration::from_mins(1);
-/// How long it may do so at most, whatever the record says.
+/// The longest lifetime of an entry, whatever the record's TTL.
 const TTL_MAX: Duration = Duration::from_hours(24);
 /// How many addresses are remembered for one member; the oldest are dropped first.
 const ADDRESSES_MAX: usize = 1024;
 /// How many names are remembered for one address.
 const NAMES_MAX: usize = 64;
 
-/// The names that members resolved, and their addresses.
+/// The resolved names, keyed by the member's address. Clones share the entries.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResolvedNames(Arc<Mutex<HashMap<Ipv4Addr, NameMemory>>>);
 
 #[derive(Debug, Default)]
 struct NameMemory {
-    /// For each address, the names that resolve to it, and until when.
+    /// For each address, the names that resolve to it, each with its expiry time.
     names: HashMap<IpAddr, HashMap<String, Instant>>,
+    /// The keys of `names`, oldest first, for eviction.
     insertion_order: VecDeque<IpAddr>,
 }
 
 impl ResolvedNames {
-    /// Remembers that `name` resolves to `address` for so long.
+    /// Records that `name` resolves to `address` for this member.
     pub(crate) fn record(&self, member: Ipv4Addr, name: &str, address: IpAddr, ttl: Duration) {
         let mut known = unpoisoned(&self.0);
         let memory = known.entry(member).or_default();
@@ -51,12 +54,13 @@ impl ResolvedNames {
         }
     }
 
-    /// The names that resolve to the address now, for the member.
+    /// The member's unexpired names for the address.
     pub(crate) fn names(&self, member: Ipv4Addr, address: IpAddr) -> BTreeSet<String> {
         self.names_at(member, address, Instant::now())
     }
 
     fn names_at(&self, member: Ipv4Addr, address: IpAddr, now: Instant) -> BTreeSet<String> {
+        // The host's name is answered locally and never recorded.
         if address::is_gateway(address) {
             return BTreeSet::from([address::HOST_NAME.to_owned()]);
         }

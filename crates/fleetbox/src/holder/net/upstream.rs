@@ -1,5 +1,7 @@
-//! Owns asking the host's name servers: a guest's query byte for byte, or a query of the holder. It must not decide
-//! which guest may ask for what.
+//! A DNS client for the host's name servers.
+//!
+//! [`relay`] forwards a guest's query byte for byte. [`lookup`] builds a query of its own, and extracts the addresses
+//! from the response. The caller, `dns`, enforces the egress policy.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -18,9 +20,13 @@ use crate::sys::system::sockets::HAS_SCOPED_RESOLVERS;
 /// How long each name server of the host may take to answer, as in resolv.conf(5).
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 const PORT: u16 = 53;
+/// libc only uses this many name servers (`MAXNS` in resolv.conf(5)).
+const SERVERS_MAX: usize = 3;
+/// The TC bit, in the third byte of a message.
+const TRUNCATED_FLAG: u8 = 0x02;
 /// The largest answer over UDP with EDNS (RFC 6891).
 pub(super) const UDP_BYTES_MAX: usize = 65_535;
-/// A longer chain of aliases than any name has.
+/// How many CNAME records are followed. This exceeds any real chain, and ends a loop.
 const ALIASES_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,13 +40,14 @@ pub(super) enum Transport {
 pub(super) struct Resolved {
     pub rcode: RCODE,
     pub addresses: Vec<IpAddr>,
-    /// How long the result holds.
+    /// The lowest TTL among the address records and the aliases that led to them.
     pub ttl_seconds: u32,
 }
 
-/// The first answer of the host's name servers to a query, both unchanged.
+/// Sends the query to each of the host's name servers in turn, and returns the first response unchanged.
 pub(super) async fn relay(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-    // The system would append its search domains to a name without a dot.
+    // On macOS, resolv.conf lacks the name servers of individual domains, such as a VPN's, so try the system resolver
+    // first. Skip it for a name without a dot, to which it would append the host's search domains.
     if HAS_SCOPED_RESOLVERS
         && let Some(answer) = query_system_resolver(query, |name| name.contains('.')).await
     {
@@ -60,11 +67,11 @@ pub(super) async fn relay(query: &[u8], transport: Transport) -> Option<Vec<u8>>
     None
 }
 
-/// The answer of getaddrinfo(3) to a query for addresses, if it knows the name.
+/// Answers an A or AAAA query with getaddrinfo(3). Returns `None` for other queries, and if the name does not resolve.
 async fn query_system_resolver(query: &[u8], should_resolve: fn(&str) -> bool) -> Option<Vec<u8>> {
-    /// So many fit into 512 bytes after the longest question.
+    /// This many records fit into 512 bytes, even after the longest question.
     const ADDRESSES_MAX: usize = 8;
-    /// The system does not tell how long an answer holds.
+    /// getaddrinfo(3) reports no TTL.
     const TTL_SECONDS: u32 = 30;
     let query = Packet::parse(query).ok()?;
     let question = query.questions.first()?;
@@ -79,13 +86,12 @@ async fn query_system_resolver(query: &[u8], should_resolve: fn(&str) -> bool) -
     reply.set_flags(PacketFlag::RECURSION_DESIRED | PacketFlag::RECURSION_AVAILABLE);
     reply.questions.push(question.clone());
     let record = |data| ResourceRecord::new(question.qname.clone(), CLASS::IN, TTL_SECONDS, data);
-    reply
-        .answers
-        .extend(found.filter(|data| data.type_code() == kind).take(ADDRESSES_MAX).map(record));
+    let matching = found.filter(|data| data.type_code() == kind).take(ADDRESSES_MAX);
+    reply.answers.extend(matching.map(record));
     reply.build_bytes_vec_compressed().ok()
 }
 
-/// Asks the host's name servers for the addresses of a name, of the kind A or AAAA.
+/// Looks up a name's A or AAAA records, and retries over TCP if the response is truncated.
 pub(super) async fn lookup(name: &str, kind: TYPE) -> Option<Resolved> {
     let query = build_query(name, kind)?;
     let mut answer = relay(&query, Transport::Udp).await?;
@@ -99,12 +105,13 @@ fn build_query(name: &str, kind: TYPE) -> Option<Vec<u8>> {
     let id = u16::from_ne_bytes(random::bytes().ok()?);
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    let (kind, class) = (QTYPE::TYPE(kind), QCLASS::CLASS(CLASS::IN));
+    let kind = QTYPE::TYPE(kind);
+    let class = QCLASS::CLASS(CLASS::IN);
     packet.questions.push(Question::new(Name::new(name).ok()?, kind, class, false));
     packet.build_bytes_vec().ok()
 }
 
-/// The addresses that an answer gives for the name, through its aliases; none if it answers another question.
+/// Extracts the name's addresses from a response. Returns `None` unless it is a valid response for that name.
 fn parse_addresses(name: &str, answer: &[u8]) -> Option<Resolved> {
     let packet = Packet::parse(answer).ok()?;
     if !packet.has_flags(PacketFlag::RESPONSE)
@@ -112,7 +119,9 @@ fn parse_addresses(name: &str, answer: &[u8]) -> Option<Resolved> {
     {
         return None;
     }
-    let (mut owner, mut ttl_seconds) = (name.to_owned(), u32::MAX);
+    let mut owner = name.to_owned();
+    let mut ttl_seconds = u32::MAX;
+    // Follow the aliases to the name that owns the addresses. The records may come in any order.
     for _ in 0..ALIASES_MAX {
         let alias = packet.answers.iter().find_map(|record| match &record.rdata {
             RData::CNAME(alias) if normalized_name(&record.name) == owner => {
@@ -121,7 +130,8 @@ fn parse_addresses(name: &str, answer: &[u8]) -> Option<Resolved> {
             _ => None,
         });
         let Some((next, ttl)) = alias else { break };
-        (owner, ttl_seconds) = (next, ttl_seconds.min(ttl));
+        owner = next;
+        ttl_seconds = ttl_seconds.min(ttl);
     }
     let mut addresses = Vec::new();
     for record in &packet.answers {
@@ -130,6 +140,7 @@ fn parse_addresses(name: &str, answer: &[u8]) -> Option<Resolved> {
             RData::AAAA(aaaa) => Ipv6Addr::from(aaaa.address).into(),
             _ => continue,
         };
+        // The egress policy will allow these addresses, so records for unrelated names must not count.
         if normalized_name(&record.name) == owner {
             addresses.push(address);
             ttl_seconds = ttl_seconds.min(record.ttl);
@@ -145,7 +156,7 @@ pub(super) fn normalized_name(name: &Name<'_>) -> String {
 
 /// Whether the message was truncated (RFC 1035, 4.1.1).
 pub(super) fn is_truncated(message: &[u8]) -> bool {
-    message.get(2).is_some_and(|flags| flags & 0x02 != 0)
+    message.get(2).is_some_and(|flags| flags & TRUNCATED_FLAG != 0)
 }
 
 async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
@@ -159,7 +170,7 @@ async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut answer = vec![0; UDP_BYTES_MAX];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // An answer to another query may be an attacker's guess.
+        // The first two bytes are the query ID. A response with another ID may be a spoofing attempt, so keep waiting.
         if length >= 2 && answer.get(..2) == query.get(..2) {
             answer.truncate(length);
             return Ok(answer);
@@ -173,7 +184,7 @@ async fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     read_framed(&mut upstream).await
 }
 
-/// Reads a message with a 16-bit length before it, as DNS over TCP has it (RFC 1035, 4.2.2).
+/// Reads a DNS message from TCP, where it has a 16-bit length prefix (RFC 1035, 4.2.2).
 pub(super) async fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; usize::from(length)];
@@ -200,10 +211,11 @@ fn parse_servers(resolv_conf: &str) -> Vec<SocketAddr> {
         .filter_map(|rest| {
             let server = rest.split_whitespace().next()?;
             server.split('%').next()?.parse::<IpAddr>().ok()?;
-            // The libc reads the zone of a link-local address, and asks no server about a number.
+            // `IpAddr` cannot parse the zone of a link-local address (`fe80::1%eth0`), but libc can. The check above
+            // ensures that the address is numeric, so this makes no DNS query.
             (server, PORT).to_socket_addrs().ok()?.next()
         })
-        .take(3)
+        .take(SERVERS_MAX)
         .collect()
 }
 

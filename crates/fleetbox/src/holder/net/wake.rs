@@ -1,4 +1,5 @@
-//! Owns waking a thread that waits for descriptors. It must not know what the thread does.
+//! Wakes a thread that is blocked in `poll`, by writing to a pipe that the thread polls along with its other
+//! descriptors.
 
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -18,9 +19,9 @@ impl ThreadWaker {
         Ok(Self { reader, writer })
     }
 
-    /// Makes the descriptor readable until it is [cleared](Wake::clear).
+    /// Makes the descriptor readable until it is [cleared](Self::clear).
     pub(super) fn wake(&self) {
-        // A full pipe is readable already.
+        // The write fails if the pipe is full, but then it is already readable.
         let _ = (&self.writer).write(&[0]);
     }
 

@@ -1,6 +1,12 @@
-//! Owns the guests' name server. It answers for members and the host itself. Other names that the policy allows are
-//! relayed to the host's name servers byte for byte or, under a policy of names, looked up by the holder. It must not
-//! return addresses that no guest may reach, and it must not cache.
+//! The guests' DNS server. `gateway_service` passes each query to [`Resolver::answer`], which takes these steps:
+//!
+//! 1. Names of members and of the host are answered locally.
+//! 2. Names that the member's egress policy does not allow are refused.
+//! 3. If the policy is an allowlist, the holder looks up addresses itself, and records them in `resolved_names`.
+//! 4. Other queries are relayed byte for byte to the host's name servers (`upstream`).
+//! 5. If the lookup or the relay fails and the host has a proxy, the name gets a placeholder address (`host_proxy`).
+//!
+//! Addresses that no guest may reach are removed from upstream responses. Responses are never cached.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,31 +31,31 @@ use crate::model::{address, special};
 const GUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many seconds a guest may cache a member's address: members come and go.
 const TTL_SECONDS: u32 = 5;
-/// How many addresses fit into 512 bytes, which every guest accepts (RFC 1035, 4.2.1).
+/// Limits the addresses in a reply, to fit the 512 bytes that every guest accepts (RFC 1035, 4.2.1).
 const ADDRESSES_MAX: usize = 13;
-/// The names of the host below the members' domain.
+/// The host's names, relative to the cluster's domain.
 const HOST: &str = "host";
 const HOST6: &str = "host.ip6";
 
-/// The members' addresses by their names below the members' domain, shared with the holder.
+/// Maps names, relative to the cluster's domain, to the members' addresses. It is shared with the holder.
 pub(crate) type MemberAddresses = Arc<RwLock<HashMap<String, IpAddr>>>;
 
 /// The sources that queries are answered from.
 #[derive(Debug, Clone)]
 pub(crate) struct Resolver {
     pub names: MemberAddresses,
-    /// Which members may resolve which names of the world.
+    /// The egress policies, which decide the external names that each member may resolve.
     pub rules: Rules,
-    /// The addresses of names that are in a policy.
+    /// The addresses that allowlisted names have resolved to.
     pub known: ResolvedNames,
     /// Limits how many queries are answered at once.
     pub budget: Budget,
-    /// Resolves what the host cannot.
+    /// Provides placeholder addresses for names that the host cannot resolve.
     pub host_proxy: Option<HostProxy>,
 }
 
 impl Resolver {
-    /// The answer to a query from a member; `None` if the query is not even a DNS message.
+    /// Answers a member's query. Returns `None` if it is not a DNS message.
     pub(super) async fn answer(
         &self,
         bytes: &[u8],
@@ -70,6 +76,8 @@ impl Resolver {
         if !reach.allow_name(&name) {
             return error_reply(RCODE::Refused);
         }
+        // The guest's connection will carry only an address. To match that against an allowlist of names, the holder
+        // has to know which addresses it gave out.
         if reach.is_limited()
             && let Some(kind) = address_type(question)
         {
@@ -80,12 +88,14 @@ impl Resolver {
             let flags = PacketFlag::RECURSION_AVAILABLE;
             return reply(&query, flags, found.rcode, addresses, found.ttl_seconds);
         }
+        // A name with a placeholder has already failed upstream, and is not tried there again.
         let answer = match self.placeholder(&name, false) {
             Some(_) => None,
             None => upstream::relay(bytes, transport).await,
         };
         let answer = answer.and_then(|answer| filter_answer(&query, answer));
-        // A question for anything else than an address makes no new stand-in.
+        // Placeholders are IPv4, so only a query for an IPv4 address allocates one. For a name that has one, other
+        // query types get an empty answer.
         let wants_address = address_type(question) == Some(TYPE::A);
         if answer.as_deref().is_none_or(is_failure)
             && let Some(address) = self.placeholder(&name, wants_address)
@@ -97,11 +107,12 @@ impl Resolver {
         answer.or_else(|| error_reply(RCODE::ServerFailure))
     }
 
-    /// The address that stands for a name in guests if only the host's proxy can resolve it.
+    /// Returns the name's placeholder address, if the host has a proxy. See [`HostProxy::placeholder`].
     fn placeholder(&self, name: &str, allocate: bool) -> Option<Ipv4Addr> {
         self.host_proxy.as_ref()?.placeholder(name, allocate)
     }
 
+    /// Resolves a name upstream, unless it already has a placeholder. Falls back to a new placeholder on failure.
     async fn lookup(&self, name: &str, kind: TYPE) -> Option<Resolved> {
         let mut address = self.placeholder(name, false);
         if address.is_none() {
@@ -113,11 +124,12 @@ impl Resolver {
                 return found;
             }
         }
+        // Placeholders are IPv4, so an AAAA lookup succeeds with no addresses.
         let addresses = address.into_iter().filter(|_| kind == TYPE::A).map(IpAddr::V4).collect();
         Some(Resolved { rcode: RCODE::NoError, addresses, ttl_seconds: TTL_SECONDS })
     }
 
-    /// Resolves a name, and remembers the addresses that it may have for the member.
+    /// Resolves a name, drops the addresses that the policy forbids for it, and records the rest for the member.
     async fn resolve_and_record(
         &self,
         member: Ipv4Addr,
@@ -126,6 +138,7 @@ impl Resolver {
         kind: TYPE,
     ) -> Option<Resolved> {
         let mut found = self.lookup(name, kind).await?;
+        // Without this, the owner of an allowed public name could point it into the host's private network.
         found.addresses.retain(|address| {
             let is_allowed = reach.may_lead(name, *address);
             if !is_allowed {
@@ -134,18 +147,14 @@ impl Resolver {
             is_allowed
         });
         for address in &found.addresses {
-            self.known.record(
-                member,
-                name,
-                *address,
-                Duration::from_secs(found.ttl_seconds.into()),
-            );
+            let ttl = Duration::from_secs(found.ttl_seconds.into());
+            self.known.record(member, name, *address, ttl);
         }
         Some(found)
     }
 
-    /// Finds out whether names of the member's policy with that port resolve to the address: the guest may know the
-    /// address without having asked for the name.
+    /// Resolves and records the names that the member's policy allows at `port`, until one yields `address`. This
+    /// serves a guest that connects to an address without having queried its name.
     pub(crate) async fn resolve_policy_names(&self, member: Ipv4Addr, address: IpAddr, port: u16) {
         let kind = if address.is_ipv4() { TYPE::A } else { TYPE::AAAA };
         let rules = self.rules.borrow().clone();
@@ -163,8 +172,8 @@ impl Resolver {
     }
 }
 
-/// The one name that a query asks for, and its question. `None` if the query asks for several names, or if a label
-/// contains a dot: the policy would read such a name differently than name servers do.
+/// Returns the query's normalized name and its question. Returns `None` unless there is exactly one question, or if a
+/// label contains a dot: the policy would read such a name differently than name servers do.
 fn single_question<'q, 'a>(query: &'q Packet<'a>) -> Option<(String, &'q Question<'a>)> {
     let [question] = query.questions.as_slice() else { return None };
     let dotted = question.qname.as_bytes().any(|label| label.contains(&b'.'));
@@ -176,7 +185,7 @@ fn is_failure(answer: &[u8]) -> bool {
     Packet::parse(answer).is_ok_and(|answer| answer.rcode() != RCODE::NoError)
 }
 
-/// The kind of address that a question asks for, if it asks for any.
+/// The address record type that a question asks for, if any. `ANY` counts as `A`.
 fn address_type(question: &Question<'_>) -> Option<TYPE> {
     let kind = match question.qtype {
         QTYPE::TYPE(TYPE::A) | QTYPE::ANY => TYPE::A,
@@ -186,7 +195,8 @@ fn address_type(question: &Question<'_>) -> Option<TYPE> {
     matches!(question.qclass, QCLASS::CLASS(CLASS::IN) | QCLASS::ANY).then_some(kind)
 }
 
-/// Answers queries over TCP until the guest sends no more. Programs ask for both kinds of addresses on one connection.
+/// Answers queries over TCP until the guest closes the connection. Programs send both A and AAAA queries on one
+/// connection.
 pub(super) async fn serve_stream(
     mut guest: TcpStream,
     member: Ipv4Addr,
@@ -202,8 +212,8 @@ pub(super) async fn serve_stream(
     }
 }
 
-/// The answer to a query for a member or the host, or for any other name below the members' domain: such names are
-/// never asked of the host's name servers, and neither are the names of the cluster's own addresses.
+/// Answers for members, the host, any other name in the cluster's domain, and reverse lookups of the cluster's
+/// addresses. These never go upstream. Returns `None` for all other names.
 fn answer_locally(
     query: &Packet<'_>,
     question: &Question<'_>,
@@ -227,6 +237,8 @@ fn answer_locally(
         Some(HOST6) => Some(address::GATEWAY6.into()),
         _ => names.read().ok()?.get(in_domain.unwrap_or(queried_name)).copied(),
     };
+    // A known name succeeds even if it has no record of the requested type. An unknown name is only an error within the
+    // cluster's domain; outside it, the name may exist upstream.
     let rcode = match (known, in_domain) {
         (Some(_), _) => RCODE::NoError,
         (None, Some(_)) => RCODE::NameError,
@@ -247,13 +259,14 @@ fn name_of(address: IpAddr, names: &MemberAddresses) -> Option<String> {
     } else {
         let names = names.read().ok()?;
         let matching = names.iter().filter(|(_, known)| **known == address);
-        // An alias may be longer or shorter than the name, but the answer should not change from query to query.
+        // With aliases, an address has several names. Take the alphabetically first, so that the answer does not depend
+        // on the map's order.
         matching.map(|(name, _)| name.clone()).min()?
     };
     Some(format!("{relative}.{}", address::DOMAIN))
 }
 
-/// The address that a name in the trees for reverse lookups stands for (RFC 1035, 3.5; RFC 3596, 2.5).
+/// Parses the address in a reverse lookup name (RFC 1035, 3.5; RFC 3596, 2.5).
 fn parse_reverse_name(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".in-addr.arpa") {
         let mut address: Vec<&str> = digits.split('.').collect();
@@ -304,12 +317,17 @@ fn reply_with<'a>(
     reply.build_bytes_vec_compressed().ok()
 }
 
-/// The answer without records that no guest may get. `None` if it cannot be parsed, unless it was only truncated.
+/// Removes the records with forbidden addresses from an upstream response, which otherwise passes byte for byte.
+/// Returns `None` if the response cannot be parsed, unless it is marked as truncated.
 fn filter_answer(query: &Packet<'_>, answer: Vec<u8>) -> Option<Vec<u8>> {
     let Ok(mut packet) = Packet::parse(&answer) else {
+        // What cannot be parsed cannot be checked, so none of it is passed on. But a truncated response may end within
+        // a record, and the guest needs the flag to retry over TCP.
         let flags = PacketFlag::RECURSION_AVAILABLE | PacketFlag::TRUNCATION;
-        let truncated = || reply(query, flags, RCODE::NoError, &[], 0);
-        return upstream::is_truncated(&answer).then(truncated).flatten();
+        if upstream::is_truncated(&answer) {
+            return reply(query, flags, RCODE::NoError, &[], 0);
+        }
+        return None;
     };
     let sections = [&packet.answers, &packet.name_servers, &packet.additional_records];
     if sections.iter().all(|records| records.iter().all(is_allowed_record)) {
@@ -322,6 +340,7 @@ fn filter_answer(query: &Packet<'_>, answer: Vec<u8>) -> Option<Vec<u8>> {
     packet.build_bytes_vec_compressed().ok()
 }
 
+/// Whether a guest may see every address in the record, including the hints in SVCB and HTTPS records.
 fn is_allowed_record(record: &ResourceRecord<'_>) -> bool {
     match &record.rdata {
         RData::A(a) => special::may_be_told(Ipv4Addr::from(a.address).into()),

@@ -1,4 +1,4 @@
-//! Owns the tests of the name server: what a guest is told, and what it is not.
+//! Tests which queries the DNS server answers, and which records it withholds from guests.
 
 use simple_dns::Name;
 use simple_dns::rdata::AAAA;
@@ -161,6 +161,7 @@ fn an_answer_that_is_not_understood_is_not_passed_on() {
     let whole = answered(vec![a([127, 0, 0, 1])]);
     let mut cut = whole[..whole.len() - 2].to_vec();
     assert_eq!(filter_answer(&query, cut.clone()), None);
+    // Set the truncation flag.
     cut[2] |= 0x02;
     let response = filter_answer(&query, cut).unwrap();
     let packet = Packet::parse(&response).unwrap();
@@ -197,7 +198,8 @@ async fn who_is_no_member_is_told_nothing() {
 
 #[tokio::test]
 async fn a_name_that_only_the_hosts_proxy_resolves_has_an_address_under_any_policy() {
-    let (free, limited) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
+    let free = Ipv4Addr::new(10, 0, 0, 5);
+    let limited = Ipv4Addr::new(10, 0, 0, 6);
     let only = CheckedEgress::try_from(&crate::model::egress::Egress::only(["a.example.org"]));
     let policies = [(free, CheckedEgress::Allow), (limited, only.unwrap())];
     let (mut resolver, _rules) = resolver(&policies);
@@ -220,7 +222,8 @@ async fn a_query_for_two_names_or_with_dots_in_a_label_is_refused() {
     let mut two = Packet::new_query(7);
     for name in ["node-1", "secret.example.org"] {
         let name = Name::new(name).unwrap();
-        let (kind, class) = (QTYPE::TYPE(TYPE::A), QCLASS::CLASS(CLASS::IN));
+        let kind = QTYPE::TYPE(TYPE::A);
+        let class = QCLASS::CLASS(CLASS::IN);
         two.questions.push(Question::new(name, kind, class, false));
     }
     let two = two.build_bytes_vec().unwrap();

@@ -1,5 +1,8 @@
-//! Owns a network whose guests are network namespaces in place of VMs, to measure what carries frames and the
-//! gateway alone. It needs root and the program `ip`. It must not be used for anything else.
+//! Runs a cluster's network with network namespaces in place of VMs, to benchmark and test the network and the gateway
+//! alone. It is not meant for anything else, and needs root, `ip` and `nsenter`.
+//!
+//! A program started with [`LabGuest::command`] sends through the host kernel's own stack to the namespace's interface,
+//! which is a port of the bridge or the switch. From there, its frames take the same path as a VM's.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -26,7 +29,7 @@ const INTERFACE: &str = "guest0";
 #[derive(Debug)]
 pub struct NetLab {
     guests: Vec<LabGuest>,
-    /// The gateway ends with it.
+    /// Keeps the gateway running.
     _network: Network,
     _runtime: Runtime,
 }
@@ -50,6 +53,7 @@ impl LabGuest {
     #[expect(clippy::disallowed_methods, reason = "a measurement runs programs in the guest")]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
+        // The namespace has no name, so `nsenter` finds it through this process's descriptor.
         let namespace = format!("/proc/{}/fd/{}", std::process::id(), self.namespace.as_raw_fd());
         command.arg(format!("--net={namespace}")).args(["--", program]);
         command
@@ -57,11 +61,11 @@ impl LabGuest {
 }
 
 impl NetLab {
-    /// Starts a network with so many guests. `kind` is a word of `FLEETBOX_NETWORK`. The guests reach these ports of
-    /// the host's loopback at the gateway, and everything outside.
+    /// Starts a network with the given number of guests. `kind` is a value of `FLEETBOX_NETWORK`. The guests may reach
+    /// the outside, and `host_ports` on the host's loopback through the gateway's address.
     ///
     /// # Errors
-    /// If this process may not make the network or the namespaces.
+    /// If this process is not permitted to create the network or the namespaces.
     pub fn start(kind: &str, guests: usize, host_ports: &[u16]) -> Result<Self> {
         let kind: NetworkKind = kind.parse()?;
         let failed =
@@ -82,11 +86,13 @@ impl NetLab {
             let (network, requests) = Network::start(kind)?;
             let (rules, subscribed) = tokio::sync::watch::channel(RuleSet { members });
             let budgets = Budgets::of(1 << 16);
-            let (names, known) = (MemberAddresses::default(), ResolvedNames::default());
+            let names = MemberAddresses::default();
+            let known = ResolvedNames::default();
             let budget = budgets.queries;
             let resolver = Resolver { names, rules: subscribed, known, budget, host_proxy: None };
             tokio::spawn(async move {
                 serve_gateway(requests, EgressProxy { resolver, budget: budgets.outgoing }).await;
+                // The policy's channel stays open for as long as the gateway is served.
                 drop(rules);
             });
             let mut guests = Vec::new();
@@ -99,10 +105,10 @@ impl NetLab {
         Ok(Self { guests, _network: network, _runtime: runtime })
     }
 
-    /// How long it takes to make a network with ports for so many members.
+    /// Measures how long it takes to create a network with a port for each member.
     ///
     /// # Errors
-    /// If this process may not make the network.
+    /// If this process is not permitted to create the network.
     pub fn time_to_connect(kind: &str, members: usize) -> Result<Duration> {
         let kind: NetworkKind = kind.parse()?;
         let failed =
@@ -128,21 +134,22 @@ impl NetLab {
     }
 }
 
-/// Lets the frames of the member at that place in at the port with that number.
+/// Registers the member as the sender at port `number`.
 async fn admit(network: &Network, number: u32, member: &address::MemberAddress) -> io::Result<()> {
     let mac = address::mac(&member.mac).ok_or(io::ErrorKind::InvalidData)?;
     let port = Port { tap: number, mac, address: member.address, open: false };
     network.change_port(PortChange::Add, port).await
 }
 
-/// Makes a guest whose interface is the port with that number.
+/// Creates a namespace whose interface is attached to port `number`, and configures its address and route.
 async fn create_guest(
     network: &Network,
     kind: NetworkKind,
     number: u32,
     member: &address::MemberAddress,
 ) -> io::Result<LabGuest> {
-    // Only a thread of its own may leave this process's network.
+    // Entering a namespace moves the calling thread, so use a temporary one. The open file keeps the namespace alive
+    // after that thread exits.
     let created = thread::spawn(move || {
         sys::linux::namespace::enter_network()?;
         let tap = (kind == NetworkKind::Switch).then(|| sys::linux::tun::plain_tap(INTERFACE));

@@ -1,16 +1,19 @@
-//! Owns the tests in which Linux's own stack is the guest, and a network namespace is the host with the world around it.
+//! Tests the gateway with Linux's own network stack as the guest. Another network namespace plays the host and the
+//! internet.
 
 use std::net::TcpListener;
 
 use super::*;
 
-/// A host without IPv6. It is 198.51.100.1; at 192.0.2.1 nothing answers, 192.0.2.2 is not there, and no route leads elsewhere.
+/// Sets up a host at 198.51.100.1 without IPv6. 192.0.2.1 silently drops packets, 192.0.2.2 does not answer ARP, and
+/// there is no route to other networks.
 const WORLD: &str = "ip link set lo up; ip address add 198.51.100.1/32 dev lo
     ip link add out type veth peer name void; ip link set void up; ip link set out up
     ip address add 192.0.2.254/24 dev out; ip neighbour add 192.0.2.1 lladdr 02:00:00:00:00:01 dev out
     cd /proc/sys/net; echo 100 >ipv4/neigh/out/retrans_time_ms; echo 1 >ipv6/conf/all/disable_ipv6";
 
-/// Prints what a guest learns of a place: its arguments are `PROTOCOL ADDRESS PORT SECONDS`.
+/// Probes a destination, and prints `answer`, `silence` or an errno name. Its arguments are `PROTOCOL ADDRESS PORT
+/// SECONDS`.
 const PROBE: &str = r#"import errno, socket, sys
 protocol, address, port, seconds = sys.argv[1:]
 six = ":" in address
@@ -39,7 +42,7 @@ except OSError as e:
     print(errno.errorcode[e.errno])
 "#;
 
-/// Opens 10,000 connections to a place where nothing answers, and asks 3,000 ports by datagrams.
+/// Starts 10,000 connections to a silent address, and sends datagrams to 3,000 of its ports.
 const FLOOD: &str = r#"import socket
 for port in range(1, 10001):
     with socket.socket() as s:
@@ -56,7 +59,8 @@ fn run(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Runs the test in [`WORLD`], on both networks. It gets two guests, and a port that is open for TCP and echoes datagrams.
+/// Runs the test in [`WORLD`], on both networks. It gets two guests, and a port that accepts TCP and replies to
+/// datagrams.
 #[expect(clippy::disallowed_methods, reason = "the test makes its world with `ip`")]
 fn in_world(test: fn(&[LabGuest], u16)) {
     let world = move || {
@@ -78,7 +82,8 @@ fn in_world(test: fn(&[LabGuest], u16)) {
                 Err(e) => return crate::base::skip::skipped(&e.report()),
             };
             for guest in lab.guests() {
-                let (own, gateway) = (address::in_ipv6(guest.address), address::GATEWAY6);
+                let own = address::in_ipv6(guest.address);
+                let gateway = address::GATEWAY6;
                 let script = format!(
                     "ip address add {own}/64 dev {INTERFACE} nodad; ip route add default via {gateway}
                      echo 0 0 >/proc/sys/net/ipv4/ping_group_range"
@@ -125,7 +130,7 @@ fn no_packet_of_a_guest_reaches_a_forbidden_address() {
     const FORBIDDEN: [&str; 5] =
         ["169.254.169.254", "198.19.0.10", "168.63.129.16", "100.100.100.200", "192.0.0.192"];
     in_world(|guests, port| {
-        // Only this test's world has that address, so the gateway is in it.
+        // Only the test's namespace has this address, so a reply proves that the gateway is confined to that namespace.
         assert_probe(&guests[0], &format!("tcp 198.51.100.1 {port}"), "answer");
         let gateway = address::GATEWAY.to_string();
         let places = FORBIDDEN.map(|address| (address, address));

@@ -1,4 +1,5 @@
-//! Merges consecutive data segments of one connection, or consecutive acknowledgements. The frames come from a guest, so no field is trusted.
+//! Merges consecutive data segments of one connection, or consecutive acknowledgements, so that the gateway handles
+//! them as one packet. The frames come from a guest, so no field is trusted.
 
 use super::{
     ACK, IP_ADDRESSES, IP_HEADER, IP_LENGTH, PROTOCOL_TCP, PSH, TCP_ACKNOWLEDGED, TCP_FLAGS,
@@ -6,6 +7,7 @@ use super::{
     ip_sum, tcp_sum, u32_at,
 };
 
+/// An Ethernet header plus the largest packet that IPv4's length field allows.
 const FRAME_BYTES_MAX: usize = IP_HEADER + u16::MAX as usize;
 
 /// The segments that have been merged so far, as one frame.
@@ -34,7 +36,8 @@ impl SegmentMerger {
             return false;
         }
         let merged = self.frame.as_slice();
-        // Equal addresses also mean that whoever may send the first frame may send this one.
+        // Compare the Ethernet header, the IP addresses and the ports. The switch only checks the first frame's source
+        // addresses, so this also keeps a spoofed frame from being appended.
         let continues = frame[..IP_LENGTH] == merged[..IP_LENGTH]
             && frame[IP_ADDRESSES..TCP_SEQUENCE] == merged[IP_ADDRESSES..TCP_SEQUENCE]
             && frame[TCP_HEADER_LENGTH] == merged[TCP_HEADER_LENGTH]
@@ -45,10 +48,12 @@ impl SegmentMerger {
 
         let headers = headers_bytes(frame);
         let payload = &frame[headers..];
+        // Sequence numbers wrap around, so the sign of the difference tells which is later.
         let ack_advance =
             u32_at(frame, TCP_ACKNOWLEDGED).wrapping_sub(u32_at(merged, TCP_ACKNOWLEDGED));
         if payload.is_empty() {
-            // A later acknowledgement includes an earlier one, but repeated ones are the guest's report of a loss.
+            // Acknowledgements are cumulative, so a later one replaces an earlier one. Duplicates must all get through,
+            // because they are how the guest reports a loss.
             let replaces = merged.len() == headers && ack_advance.cast_signed() > 0;
             if replaces {
                 self.frame.copy_from_slice(frame);
@@ -56,6 +61,7 @@ impl SegmentMerger {
             return replaces;
         }
 
+        // The merged frame keeps the first segment's header, so a new acknowledgement, window or option would be lost.
         let extends = merged.len() > headers
             && merged.len() + payload.len() <= FRAME_BYTES_MAX
             && ack_advance == 0
@@ -87,6 +93,7 @@ fn is_plain(frame: &[u8]) -> bool {
     if frame.len() < TCP_OPTIONS {
         return false;
     }
+    // The pattern starts at the ethertype, 0x0800 for IPv4. The 0 after `fragment` is the fragment offset's low byte.
     let &[0x08, 0x00, version, _, length_high, length_low, _, _, fragment, 0, _, protocol, ..] =
         &frame[IP_HEADER - 2..]
     else {

@@ -3,6 +3,9 @@
 //! The TCP stack costs about the same for each packet, whatever its size, and several times as much in an unoptimized
 //! build. So it handles packets of up to 64 KiB, and only this module works on each frame. IPv6 is not offloaded,
 //! because smoltcp 0.14 drops IPv6 packets above the MTU.
+//!
+//! The switch passes a guest's frames through `merge` on their way to the gateway, and the gateway's segments through
+//! `split` on their way back. This file has the header offsets and checksums that both use.
 
 mod merge;
 mod split;
@@ -66,8 +69,8 @@ fn finish_ip_header(frame: &mut [u8]) {
     set_u16(frame, IP_CHECKSUM, !ip_sum(frame));
 }
 
-/// Fuzzes the frames of a guest, each after its length in one byte. Their checksums are corrected, which a fuzzer would
-/// rarely manage.
+/// Fuzzes the merger with a series of frames, each prefixed by a length byte. Their checksums are corrected first,
+/// which a fuzzer would rarely manage.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(mut data: &[u8]) {
     let mut merger = SegmentMerger::default();

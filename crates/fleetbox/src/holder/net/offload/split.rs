@@ -1,11 +1,11 @@
-//! Splits a large segment of the gateway into frames that fit the link.
+//! Splits a large TCP segment from the gateway into frames that fit the link's MTU.
 
 use super::{
     FIN, HEADERS_BYTES_MAX, PSH, TCP_CHECKSUM, TCP_FLAGS, TCP_SEQUENCE, finish_ip_header,
     headers_bytes, set_u16, tcp_sum, u32_at,
 };
 
-/// Passes frames with at most `segment_bytes` of the payload each to `send`, in order. This overwrites `frame`.
+/// Calls `send` with each frame in order, with at most `segment_bytes` of payload in each. This overwrites `frame`.
 pub(crate) fn split_segment(frame: &mut [u8], segment_bytes: usize, mut send: impl FnMut(&[u8])) {
     let headers = headers_bytes(frame);
     let payload_bytes = frame.len() - headers;
@@ -19,13 +19,15 @@ pub(crate) fn split_segment(frame: &mut [u8], segment_bytes: usize, mut send: im
     loop {
         let is_last = payload_bytes - sent_bytes <= segment_bytes;
         let end = if is_last { payload_bytes } else { sent_bytes + segment_bytes };
-        // The headers replace bytes that are already sent, so the payload is never copied.
+        // Write the headers just before this part's payload, over bytes that were already sent, so that the payload is
+        // never copied.
         let part = &mut frame[sent_bytes..headers + end];
         part[..headers].copy_from_slice(template);
         let sequence = first_sequence.wrapping_add(sent_bytes as u32);
         set_u16(part, TCP_SEQUENCE, (sequence >> 16) as u16);
         set_u16(part, TCP_SEQUENCE + 2, sequence as u16);
         if !is_last {
+            // These flags refer to the end of the data, so only the last part keeps them.
             part[TCP_FLAGS] &= !(FIN | PSH);
         }
         finish_ip_header(part);
