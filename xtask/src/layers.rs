@@ -29,7 +29,7 @@ const LAYERS: &[&str] = &[
     "__private",
 ];
 /// Lower modules that a module must not import from all the same: holder, engine and caller are three programs.
-const APART: &[(&str, &[&str])] = &[
+const FORBIDDEN: &[(&str, &[&str])] = &[
     ("holder", &["ssh"]),
     ("api", BEHIND_THE_ENGINE),
     ("container", BEHIND_THE_ENGINE),
@@ -37,7 +37,7 @@ const APART: &[(&str, &[&str])] = &[
 ];
 const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
 /// What a caller has of the engine.
-const ENGINE_DOORS: [&str; 4] =
+const ENGINE_INTERFACE: [&str; 4] =
     ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
 /// No circle of imports may run through the children of these.
 const WITHOUT_CIRCLES: [&str; 5] =
@@ -70,7 +70,7 @@ fn circle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
 fn judge(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
     let top = |module: &str| module.split("::").next().unwrap_or_default().to_owned();
     let layer = |module: &str| layers.iter().position(|layer| *layer == module);
-    let (mut violations, mut homeless) = (Vec::new(), BTreeSet::new());
+    let (mut violations, mut unlisted) = (Vec::new(), BTreeSet::new());
     for import in imports {
         // The crate's root only exports items, so it may import from any module.
         let (from, to) = (top(&import.from), top(&import.to));
@@ -79,8 +79,9 @@ fn judge(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
         }
         let file = import.file.strip_prefix(root).unwrap_or(&import.file).display();
         let at = format!("{file}:{}", import.line);
-        let is_apart = APART.iter().any(|(side, others)| *side == from && others.contains(&&*to));
-        if is_apart && !ENGINE_DOORS.contains(&&*import.to) {
+        let is_forbidden =
+            FORBIDDEN.iter().any(|(side, others)| *side == from && others.contains(&&*to));
+        if is_forbidden && !ENGINE_INTERFACE.contains(&&*import.to) {
             violations.push(format!("{at}: `{from}` must not import from `{}`", import.to));
         }
         match (layer(&from), layer(&to)) {
@@ -92,13 +93,13 @@ fn judge(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
                 violations
                     .push(format!("{at}: `{}` is of the root, above all layers", import.path));
             }
-            (None, _) => drop(homeless.insert(from)),
-            (_, None) => drop(homeless.insert(to)),
+            (None, _) => drop(unlisted.insert(from)),
+            (_, None) => drop(unlisted.insert(to)),
             _ => {}
         }
     }
     let named = |module| format!("crates/fleetbox/src/lib.rs: `{module}` has no layer");
-    violations.extend(homeless.into_iter().map(named));
+    violations.extend(unlisted.into_iter().map(named));
     violations
 }
 

@@ -17,29 +17,29 @@ use crate::engine::now;
 use crate::model::spec::Name;
 
 /// When the test of each cluster has stood still.
-static STANDSTILLS: Mutex<BTreeMap<Name, Standstills>> = Mutex::new(BTreeMap::new());
+static PAUSE_CLOCKS: Mutex<BTreeMap<Name, PauseClock>> = Mutex::new(BTreeMap::new());
 
 #[derive(Default)]
-struct Standstills {
+struct PauseClock {
     before: Duration,
     /// The number of breakpoints at which it stands now, and since when it does.
     now: Option<(usize, Instant)>,
 }
 
 /// How long the test with this cluster has stood still so far.
-pub(super) fn stood_still(cluster: &Name) -> Duration {
-    let all = |stood: &Standstills| {
-        stood.before + stood.now.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+pub(super) fn time_paused(cluster: &Name) -> Duration {
+    let all = |clock: &PauseClock| {
+        clock.before + clock.now.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     };
-    unpoisoned(&STANDSTILLS).get(cluster).map(all).unwrap_or_default()
+    unpoisoned(&PAUSE_CLOCKS).get(cluster).map(all).unwrap_or_default()
 }
 
 /// The test with this cluster stands still while the value lives.
-struct Standstill<'a>(&'a Name);
+struct PauseGuard<'a>(&'a Name);
 
-impl<'a> Standstill<'a> {
+impl<'a> PauseGuard<'a> {
     fn begin(cluster: &'a Name) -> Self {
-        unpoisoned(&STANDSTILLS)
+        unpoisoned(&PAUSE_CLOCKS)
             .entry(cluster.clone())
             .or_default()
             .now
@@ -49,13 +49,13 @@ impl<'a> Standstill<'a> {
     }
 }
 
-impl Drop for Standstill<'_> {
+impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
-        if let Some(stood) = unpoisoned(&STANDSTILLS).get_mut(self.0)
-            && let Some((count, since)) = stood.now
+        if let Some(clock) = unpoisoned(&PAUSE_CLOCKS).get_mut(self.0)
+            && let Some((count, since)) = clock.now
         {
-            stood.before += since.elapsed();
-            stood.now = (count > 1).then(|| (count - 1, Instant::now()));
+            clock.before += since.elapsed();
+            clock.now = (count > 1).then(|| (count - 1, Instant::now()));
         }
     }
 }
@@ -102,20 +102,20 @@ impl Vm {
     /// ```
     #[track_caller]
     pub fn breakpoint(&self) -> impl Future<Output = ()> + Send + '_ {
-        let place = Location::caller();
+        let location = Location::caller();
         async move {
             let why = match PauseAt::from_env() {
                 Ok(PauseAt::Nowhere) => format!("set {}=breakpoint to pause there", env::PAUSE),
                 Ok(_) => {
-                    return stand_still(
+                    return pause_test(
                         std::slice::from_ref(self),
-                        &format!("the test is paused at {place}"),
+                        &format!("the test is paused at {location}"),
                     )
                     .await;
                 }
                 Err(e) => e.report(),
             };
-            stderr::say(&format!("ignoring the breakpoint at {place}; {why}"));
+            stderr::say(&format!("ignoring the breakpoint at {location}; {why}"));
         }
     }
 
@@ -130,14 +130,14 @@ impl Vm {
 }
 
 /// Says how to reach the VMs, and waits until the test is resumed at any of them.
-pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
+pub(super) async fn pause_test(vms: &[Vm], headline: &str) {
     // The test may have destroyed some.
     let vms: Vec<&Vm> =
         vms.iter().filter(|vm| !matches!(now(vm.engine().record(vm.id())), Ok(None))).collect();
     let Some(first) = vms.first() else {
         return stderr::say("not pausing the test, because its VMs no longer exist");
     };
-    let _standing = Standstill::begin(&first.record().cluster);
+    let _paused = PauseGuard::begin(&first.record().cluster);
     let mut text = format!("\n{headline}\n");
     for vm in &vms {
         let (label, name) = (vm.label(), vm.name());
@@ -146,7 +146,7 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
     let text = format!("{text}  to continue: fleetbox resume {}", first.record().cluster);
-    let engine = first.engine().telling([ProgressSink::new(move |_| stderr::call(&text))]);
+    let engine = first.engine().telling([ProgressSink::new(move |_| stderr::alert(&text))]);
     if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
         stderr::say(&format!("cannot pause the test: {}", e.report()));
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::breakpoint::PauseAt;
 use super::lifecycle::{
-    BodyRole, RunningTest, StartFailure, TestRuntime, leave_bundle, with_start,
+    BodyRole, RunningTest, StartFailure, TestRuntime, with_start, write_bundle,
 };
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
@@ -45,7 +45,7 @@ pub fn run_external(
     with_vms(test, command_line, |mut running| {
         let RunningTest { driver, plan, .. } = running;
         let cluster = Cluster::take(running.fleet.clone());
-        let (_, failure) = running.judged(BodyRole::Test, plan.timeout, None, |limit| {
+        let (_, failure) = running.run_and_judge(BodyRole::Test, plan.timeout, None, |limit| {
             driver.within(limit, body(&cluster))
         });
         let page = failure.as_deref().and_then(|failure| running.report(failure));
@@ -66,12 +66,12 @@ pub fn run_external(
 pub(super) fn with_vms<T>(
     test: Test,
     command_line: String,
-    conduct: impl FnOnce(RunningTest<'_>) -> Result<T>,
+    run: impl FnOnce(RunningTest<'_>) -> Result<T>,
 ) -> Result<T> {
     let one_host = HostSpread { hosts_max: 1, adds_pods: false };
     with_started(test, Some(command_line), one_host, |running, _| {
         running.pause_at(PauseAt::Start, "before its command");
-        conduct(running)
+        run(running)
     })
 }
 
@@ -87,7 +87,7 @@ pub(super) fn with_started<T>(
     test: Test,
     command_line: Option<String>,
     spread: HostSpread,
-    conduct: impl FnOnce(RunningTest<'_>, Vec<TestStart>) -> Result<T>,
+    run: impl FnOnce(RunningTest<'_>, Vec<TestStart>) -> Result<T>,
 ) -> Result<T> {
     // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
@@ -107,29 +107,29 @@ pub(super) fn with_started<T>(
     let mut starts = vec![start];
     // A snapshot stays on its host.
     if spread.hosts_max > 1 && plan.start.from.is_none() {
-        starts.extend(further_starts(&mut plan, driver, spread)?);
+        starts.extend(prepare_other_hosts(&mut plan, driver, spread)?);
     }
-    conduct(RunningTest { driver, plan: &plan, fleet, record }, starts)
+    run(RunningTest { driver, plan: &plan, fleet, record }, starts)
 }
 
 /// Runs the setup on the other hosts of the pool. The test does without a host where that fails.
-fn further_starts(
+fn prepare_other_hosts(
     plan: &mut TestPlan,
     driver: &TestRuntime,
     spread: HostSpread,
 ) -> Result<Vec<TestStart>> {
     let Some(pool) = plan.pool.clone() else { return Ok(Vec::new()) };
-    let own = plan.start.clone();
-    let requests = own.members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?;
+    let original = plan.start.clone();
+    let requests = original.members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?;
     let hosts = driver.block_on(pool.further_hosts(
-        own.engine()?,
+        original.engine()?,
         &requests,
         spread.hosts_max,
         spread.adds_pods,
     ));
     let mut starts = Vec::new();
     for host in hosts {
-        plan.start = own.clone().on(&host);
+        plan.start = original.clone().on(&host);
         match with_start(plan, driver, |start| {
             driver.block_on(start.make_ready()).map(|()| start.clone())
         }) {
@@ -142,7 +142,7 @@ fn further_starts(
             }
         }
     }
-    plan.start = own;
+    plan.start = original;
     Ok(starts)
 }
 
@@ -154,7 +154,7 @@ fn report_failed_boot(plan: &TestPlan, driver: &TestRuntime, error: Error) -> Er
     let failure = error.report();
     let mut record = plan.record();
     record.boot = Some(error);
-    leave_bundle(driver, &record, &failure);
+    write_bundle(driver, &record, &failure);
     record.boot.expect("it was set above")
 }
 

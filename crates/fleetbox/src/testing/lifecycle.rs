@@ -10,12 +10,12 @@ use std::time::{Duration, SystemTime};
 
 use tokio::runtime::{Handle, Runtime};
 
-use super::breakpoint::{PauseAt, stand_still};
+use super::breakpoint::{PauseAt, pause_test};
 use super::machines::{Fleet, Machines};
-use super::plan::{TestPlan, skips};
+use super::plan::{TestPlan, is_skippable};
 use super::skipped::skip;
 use super::start::TestStart;
-use super::time_limit::{BodyLimit, TimeoutWatch, destroy};
+use super::time_limit::{BodyLimit, TimeoutWatchdog, destroy};
 use super::{Outcome, Test, panic_location, stderr};
 use crate::api::cluster::Cluster;
 use crate::api::health::Finding;
@@ -29,7 +29,7 @@ use crate::engine::{HostPool, now};
 use crate::testing::bundle::{self, TestRecord};
 
 /// How long the removal of a test's VMs may take: each is a kill and the removal of a directory.
-const TEST_DESTROY: Duration = Duration::from_mins(1);
+const DESTROY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The runtime that drives a test's VMs.
 pub(super) enum TestRuntime {
@@ -60,7 +60,7 @@ impl TestRuntime {
             tokio::select! {
                 biased;
                 outcome = future => Some(outcome),
-                () = limit.passed() => None,
+                () = limit.expired() => None,
             }
         })
     }
@@ -75,7 +75,7 @@ pub(super) fn begin<M: Machines, T: Outcome>(
 ) -> T {
     let name = test.name.clone();
     let plan = &TestPlan::of(test, M::VMS).unwrap_or_else(|e| panic!("{name}: {}", e.report()));
-    if let Some(why) = plan.lacking() {
+    if let Some(why) = plan.skip_reason() {
         return skip(&name, &why);
     }
     let started = with_start(plan, driver, |start| {
@@ -85,20 +85,22 @@ pub(super) fn begin<M: Machines, T: Outcome>(
         Ok(Some((TestRecord::new(&name), driver.block_on(start.fleet(&name))?)))
     });
     match started {
-        Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.through(body),
+        Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.run_to_end(body),
         Ok(None) => {
             stderr::say(&format!("{name}: VMs prepared; the test itself was not run"));
             T::skipped()
         }
         Err(StartFailure::Setup(failure)) => panic!("{failure}"),
-        Err(StartFailure::Vms(error)) if skips(&error) && !plan.required.machines() => {
+        Err(StartFailure::Vms(error))
+            if is_skippable(&error) && !plan.required.needs_real_guests() =>
+        {
             skip(&name, &format!("this host cannot boot a VM: {}", error.report()))
         }
         Err(StartFailure::Vms(error)) => {
             let failure = format!("failed to start the test's VMs: {}", error.report());
             let mut record = TestRecord::new(&name);
             record.boot = Some(error);
-            leave_bundle(driver, &record, &failure);
+            write_bundle(driver, &record, &failure);
             panic!("{failure}");
         }
     }
@@ -123,7 +125,7 @@ pub(super) fn with_start<T>(
     driver: &TestRuntime,
     work: impl Fn(&TestStart) -> Result<T>,
 ) -> Result<T, StartFailure> {
-    plan.status.shown(|| match &plan.setup {
+    plan.status.show_during(|| match &plan.setup {
         Some(setup) => {
             setup.with_snapshot(plan, driver, |snapshot| work(&plan.start.forked(snapshot)))
         }
@@ -169,32 +171,34 @@ impl<T: Outcome> BodyEnd<T> {
     }
 
     /// The end of a body that must panic with a message that contains `expected`.
-    fn of_panic(self, expected: &str) -> Self {
+    fn expecting_panic(self, expected: &str) -> Self {
         let BodyEnd::Panicked(panic) = self else {
             let why = "the test did not panic as expected".to_owned();
             return if let BodyEnd::Returned(_) = self { BodyEnd::Failed(why) } else { self };
         };
-        let said = panic_location::message(panic.as_ref());
-        if said.contains(expected) {
+        let message = panic_location::message(panic.as_ref());
+        if message.contains(expected) {
             return BodyEnd::Returned(T::skipped());
         }
         BodyEnd::Failed(format!(
-            "the test panicked without the expected message \"{expected}\": {said}"
+            "the test panicked without the expected message \"{expected}\": {message}"
         ))
     }
 }
 
 impl RunningTest<'_> {
-    fn through<M: Machines, T: Outcome>(
+    fn run_to_end<M: Machines, T: Outcome>(
         mut self,
         body: impl FnOnce(&BodyLimit, M) -> Option<T>,
     ) -> T {
         let (plan, machines) = (self.plan, M::take(self.fleet.clone()));
         self.pause_at(PauseAt::Start, "before its body");
-        let (ending, failure) =
-            self.judged(BodyRole::Test, plan.timeout, plan.panics.as_deref(), |limit| {
-                body(limit, machines)
-            });
+        let (ending, failure) = self.run_and_judge(
+            BodyRole::Test,
+            plan.timeout,
+            plan.expected_panic.as_deref(),
+            |limit| body(limit, machines),
+        );
         let destroyed = self.end(failure.as_deref());
         match (ending, failure) {
             (BodyEnd::Panicked(panic), _) => resume_unwind(panic),
@@ -210,48 +214,48 @@ impl RunningTest<'_> {
     }
 
     /// Runs a body, which may be expected to panic with a text. Returns its end, and why it has failed, if it has.
-    pub(super) fn judged<T: Outcome>(
+    pub(super) fn run_and_judge<T: Outcome>(
         &mut self,
         role: BodyRole,
         timeout: Option<Duration>,
-        panics: Option<&str>,
+        expected_panic: Option<&str>,
         body: impl FnOnce(&BodyLimit) -> Option<T>,
     ) -> (BodyEnd<T>, Option<String>) {
-        self.listen();
+        self.start_recording();
         panic_location::watch();
         let started = self.fleet.vms();
-        let (ending, mut checks) = match self.driver.block_on(self.watch(&started)) {
+        let (ending, mut checks) = match self.driver.block_on(self.begin_health_checks(&started)) {
             Ok(checks) => match checks.iter().find_map(|check| check.crash_at_boot()) {
                 Some(report) => (BodyEnd::Failed(report), checks),
-                None => (self.body(timeout, body), checks),
+                None => (self.run_body(timeout, body), checks),
             },
             Err(e) => {
                 let text = format!("failed to inspect the test's VMs: {}", e.report());
                 (BodyEnd::Failed(text), Vec::new())
             }
         };
-        let ending = match panics {
-            Some(expected) => ending.of_panic(expected),
+        let ending = match expected_panic {
+            Some(expected) => ending.expecting_panic(expected),
             None => ending,
         };
         self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
-        let examined = self.driver.block_on(self.examine(&started, &mut checks));
+        let examined = self.driver.block_on(self.collect_findings(&started, &mut checks));
         let failure = self.judge(examined, &checks).or_else(|| self.judge_modules(&checks, role));
         (ending, failure)
     }
 
     /// Records the commands and progress of the VMs from now on.
-    pub(super) fn listen(&self) {
+    pub(super) fn start_recording(&self) {
         if env::is_on(env::TRACE) {
             self.record.transcript.echo_to(&self.plan.name, stderr::trace);
         }
         for vm in self.fleet.vms() {
             vm.session().write_down(&self.record.transcript);
-            vm.on_progress(self.plan.status.of_later_boots(vm.label()));
+            vm.on_progress(self.plan.status.reboot_listener(vm.label()));
         }
     }
 
-    pub(super) async fn watch(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
+    pub(super) async fn begin_health_checks(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
         let begin = async |vm| {
             let check = HealthCheck::begin(vm, &self.plan.allowed).await?;
             // What happened before a user's snapshot is not this test's doing.
@@ -262,7 +266,7 @@ impl RunningTest<'_> {
     }
 
     /// The findings about the `started` VMs, and about those that the body has added.
-    pub(super) async fn examine(
+    pub(super) async fn collect_findings(
         &self,
         started: &[Vm],
         checks: &mut Vec<Arc<HealthCheck>>,
@@ -294,39 +298,44 @@ impl RunningTest<'_> {
     /// Writes the failure bundle, and returns the path of its page.
     pub(super) fn report(&mut self, failure: &str) -> Option<PathBuf> {
         self.record.members = self.members();
-        let page = leave_bundle(self.driver, &self.record, failure);
+        let page = write_bundle(self.driver, &self.record, failure);
         self.pause_at(PauseAt::Failure, &format!("after its failure: {failure}"));
         page
     }
 
     pub(super) fn clean_up(self, has_failed: bool) -> Result<()> {
-        if has_failed && self.keep() {
+        if has_failed && self.keep_if_requested() {
             return Ok(());
         }
-        let late = |_| {
-            Error::new(ErrorKind::TimedOut, format!("the VMs still exist after {TEST_DESTROY:?}"))
+        let timed_out = |_| {
+            Error::new(
+                ErrorKind::TimedOut,
+                format!("the VMs still exist after {DESTROY_TIMEOUT:?}"),
+            )
         };
         self.driver.block_on(async {
-            tokio::time::timeout(TEST_DESTROY, destroy(self.members())).await.map_err(late)?
+            tokio::time::timeout(DESTROY_TIMEOUT, destroy(self.members()))
+                .await
+                .map_err(timed_out)?
         })
     }
 
     pub(super) fn pause_at(&self, place: PauseAt, when: &str) {
         if self.plan.pause == place {
-            self.driver.block_on(stand_still(
+            self.driver.block_on(pause_test(
                 &self.members(),
                 &format!("{} is paused {when}", self.plan.name),
             ));
         }
     }
 
-    fn body<T>(
+    fn run_body<T>(
         &self,
         timeout: Option<Duration>,
         body: impl FnOnce(&BodyLimit) -> Option<T>,
     ) -> BodyEnd<T> {
         let limit = BodyLimit::from_now(&self.fleet.vms()[0], timeout.unwrap_or(Duration::MAX));
-        let _watch = timeout.map(|_| TimeoutWatch::over(self.fleet.clone(), limit.clone()));
+        let _watchdog = timeout.map(|_| TimeoutWatchdog::start(self.fleet.clone(), limit.clone()));
         match catch_unwind(AssertUnwindSafe(|| body(&limit))) {
             Ok(Some(outcome)) => BodyEnd::Returned(outcome),
             Ok(None) => {
@@ -347,21 +356,23 @@ impl RunningTest<'_> {
         for warning in checks.iter().flat_map(|check| check.build_warnings()) {
             self.warn(warning);
         }
-        let of_body = self.record.body_failure.clone().map(|(_, why)| why);
+        let body_failure = self.record.body_failure.clone().map(|(_, why)| why);
         let findings = match examined {
             Ok(findings) => findings,
             Err(e) => {
                 let unread = format!("failed to check the health of the VMs: {}", e.report());
-                return of_body.or(Some(unread));
+                return body_failure.or(Some(unread));
             }
         };
-        let mut ill = self.plan.allowed.unexpected(&findings);
-        let doubts: Vec<_> = ill.extract_if(.., |it| self.plan.allowed.only_warns_of(it)).collect();
-        if !doubts.is_empty() {
-            self.warn(format!("a strict test would fail for this:\n{}", health_report(&doubts)));
+        let mut unexpected = self.plan.allowed.unexpected(&findings);
+        let warn_only: Vec<_> =
+            unexpected.extract_if(.., |it| self.plan.allowed.only_warns_of(it)).collect();
+        if !warn_only.is_empty() {
+            self.warn(format!("a strict test would fail for this:\n{}", health_report(&warn_only)));
         }
         // The harness shows only the body's own failure, which these may have caused.
-        for finding in ill.iter().filter(|_| of_body.is_some() && !self.record.is_quiet) {
+        for finding in unexpected.iter().filter(|_| body_failure.is_some() && !self.record.is_quiet)
+        {
             let after = finding.at.and_then(|at| at.duration_since(self.record.began).ok());
             let when = after.map(|after| format!(" at {:.1} s", after.as_secs_f64()));
             eprintln!("problem{}: {finding}", when.unwrap_or_default());
@@ -374,9 +385,12 @@ impl RunningTest<'_> {
                 "allow_health = \"…\""
             };
             let hint = format!("if the test expects them, allow them with {option}");
-            format!("the health check found problems:\n{}\nhint: {hint}", health_report(&ill))
+            format!(
+                "the health check found problems:\n{}\nhint: {hint}",
+                health_report(&unexpected)
+            )
         };
-        of_body.or_else(|| (!ill.is_empty()).then(problems))
+        body_failure.or_else(|| (!unexpected.is_empty()).then(problems))
     }
 
     /// Warns if none of the caller's modules was loaded, or returns that as the failure of a strict test.
@@ -423,7 +437,7 @@ impl RunningTest<'_> {
     /// Keeps the VMs running if `FLEETBOX_KEEP` asks for it, and prints how to log in. Returns whether any is
     /// kept.
     #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
-    fn keep(&self) -> bool {
+    fn keep_if_requested(&self) -> bool {
         if !self.plan.keep {
             return false;
         }
@@ -445,7 +459,7 @@ impl RunningTest<'_> {
 }
 
 #[expect(clippy::print_stderr, clippy::print_stdout, reason = "a failed test has no other voice")]
-pub(super) fn leave_bundle(
+pub(super) fn write_bundle(
     driver: &TestRuntime,
     record: &TestRecord,
     failure: &str,
@@ -459,8 +473,11 @@ pub(super) fn leave_bundle(
                 // this form. Not all of them look for it in standard error, so it goes to standard output.
                 println!(
                     "[[ATTACHMENT|{}]]",
-                    attached(&path.join(bundle::PAGE), env::path(env::CI_PROJECT_DIR).as_deref())
-                        .display()
+                    attachment_path(
+                        &path.join(bundle::PAGE),
+                        env::path(env::CI_PROJECT_DIR).as_deref()
+                    )
+                    .display()
                 );
             }
             Some(path.join(bundle::PAGE))
@@ -473,7 +490,7 @@ pub(super) fn leave_bundle(
 }
 
 /// GitLab needs the path relative to the project's directory.
-fn attached<'a>(page: &'a Path, project: Option<&Path>) -> &'a Path {
+fn attachment_path<'a>(page: &'a Path, project: Option<&Path>) -> &'a Path {
     project.and_then(|project| page.strip_prefix(project).ok()).unwrap_or(page)
 }
 
@@ -485,8 +502,8 @@ mod tests {
     fn a_page_is_attached_as_from_the_project() {
         let page = Path::new("/builds/me/target/fleetbox/t/index.html");
         let relative = Path::new("target/fleetbox/t/index.html");
-        assert_eq!(attached(page, Some(Path::new("/builds/me"))), relative);
-        assert_eq!(attached(page, Some(Path::new("/builds/m"))), page);
-        assert_eq!(attached(page, None), page);
+        assert_eq!(attachment_path(page, Some(Path::new("/builds/me"))), relative);
+        assert_eq!(attachment_path(page, Some(Path::new("/builds/m"))), page);
+        assert_eq!(attachment_path(page, None), page);
     }
 }

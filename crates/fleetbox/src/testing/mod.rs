@@ -83,7 +83,7 @@ pub struct Test {
     name: String,
     options: Vec<Options>,
     /// The options of single VMs, each with its place.
-    own: Vec<(usize, Options)>,
+    member_options: Vec<(usize, Options)>,
     setup: Option<Setup>,
     from: Option<String>,
     compose: Option<PathBuf>,
@@ -93,7 +93,7 @@ pub struct Test {
     vms: Option<usize>,
     timeout: Option<Duration>,
     requires: Vec<Requirement>,
-    panics: Option<String>,
+    expected_panic: Option<String>,
     allowed: Vec<String>,
     is_strict: bool,
 }
@@ -105,7 +105,7 @@ impl Test {
         Self {
             name: name.into(),
             options: Vec::new(),
-            own: Vec::new(),
+            member_options: Vec::new(),
             setup: None,
             from: None,
             compose: None,
@@ -115,7 +115,7 @@ impl Test {
             vms: None,
             timeout: None,
             requires: Vec::new(),
-            panics: None,
+            expected_panic: None,
             allowed: Vec::new(),
             is_strict: false,
         }
@@ -186,7 +186,7 @@ impl Test {
         place: usize,
         options: impl FnOnce(VmBuilder) -> VmBuilder + 'static,
     ) -> Self {
-        self.own.push((place, Box::new(options)));
+        self.member_options.push((place, Box::new(options)));
         self
     }
 
@@ -230,7 +230,7 @@ impl Test {
     ///
     /// `#[fleetbox::test]` translates `#[should_panic]` into this call.
     pub fn should_panic(mut self, expected: impl Into<String>) -> Self {
-        self.panics = Some(expected.into());
+        self.expected_panic = Some(expected.into());
         self
     }
 
@@ -392,14 +392,14 @@ impl Required {
     }
 
     /// Whether real guests are required, so that a test must not be skipped if they cannot boot.
-    fn machines(&self) -> bool {
+    fn needs_real_guests(&self) -> bool {
         self.denies_emulation
             || self.is_strict
             || self.backends.iter().any(|backend| backend.capabilities().guest)
     }
 
     /// Whether one of these capabilities is required, or a backend that has it.
-    fn names_one_of(&self, needs: &BTreeSet<Capability>) -> bool {
+    fn covers_any(&self, needs: &BTreeSet<Capability>) -> bool {
         let backends = || self.backends.iter().map(|backend| backend.capabilities());
         let is_required = |need: &Capability| {
             self.capabilities.contains(need) || backends().any(|can| can.guest && can.has(*need))
@@ -417,13 +417,15 @@ mod tests {
         let required = Required::of("fake, qemu,nested").unwrap();
         assert_eq!(required.backends, [Backend::Fake, Backend::Qemu]);
         assert_eq!(required.requirements, [Requirement::Nested]);
-        assert!(required.machines() && !Required::of("fake,kvm").unwrap().machines());
+        assert!(
+            required.needs_real_guests() && !Required::of("fake,kvm").unwrap().needs_real_guests()
+        );
         assert!(Required::of("qemu,qemo").is_err());
         let lossy = BTreeSet::from([Capability::DiskLoss]);
         for (list, is_named) in
             [("qemu", true), ("cloud-hypervisor,kvm", false), ("disk_loss", true), ("fake", false)]
         {
-            assert_eq!(Required::of(list).unwrap().names_one_of(&lossy), is_named, "{list}");
+            assert_eq!(Required::of(list).unwrap().covers_any(&lossy), is_named, "{list}");
         }
     }
 }

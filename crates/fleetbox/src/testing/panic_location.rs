@@ -12,11 +12,11 @@ thread_local! {
 pub(super) fn watch() {
     static HOOKED: Once = Once::new();
     HOOKED.call_once(|| {
-        let earlier = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             // A thread that ends has no such variable any more.
             let _ = LAST.try_with(|last| last.set(panic.location().map(ToString::to_string)));
-            earlier(panic);
+            previous_hook(panic);
         }));
     });
     LAST.set(None);

@@ -72,12 +72,12 @@ pub fn run_in_parts(
         let driver = running.driver;
         let cluster = Cluster::take(running.fleet.clone());
         let vms = cluster.vms();
-        running.listen();
-        let checks = driver.block_on(running.watch(&vms))?;
+        running.start_recording();
+        let checks = driver.block_on(running.begin_health_checks(&vms))?;
         if let Some(report) = checks.iter().find_map(|check| check.crash_at_boot()) {
             return running.end(Some(&report)).and(Err(Error::new(ErrorKind::BootFailed, report)));
         }
-        let mut test = PartedTest { running, vms, checks, has_failed: false };
+        let mut test = SharedVms { running, vms, checks, has_failed: false };
         let mut snapshots = Vec::new();
         let (sender, mut calls) = mpsc::unbounded_channel();
         let mut body = pin!(body(&cluster, PartSender(sender)));
@@ -125,7 +125,7 @@ async fn save(cluster: &Cluster, vm: Option<String>) -> Result<TemporarySnapshot
     Ok(TemporarySnapshot { snapshot, _claim: claim })
 }
 
-struct PartedTest<'a> {
+struct SharedVms<'a> {
     running: RunningTest<'a>,
     vms: Vec<Vm>,
     /// One for each VM.
@@ -133,7 +133,7 @@ struct PartedTest<'a> {
     has_failed: bool,
 }
 
-impl PartedTest<'_> {
+impl SharedVms<'_> {
     fn judge(&mut self, part: EndedPart) -> Value {
         let running = &mut self.running;
         let exceeded = running.plan.timeout.filter(|limit| part.duration_s > limit.as_secs_f64());
@@ -142,7 +142,7 @@ impl PartedTest<'_> {
         running.record.command_line = Some(part.command_line);
         running.record.body_failure = failure.map(|why| (SystemTime::now(), why));
         let mut checks = self.checks.clone();
-        let examined = running.driver.block_on(running.examine(&self.vms, &mut checks));
+        let examined = running.driver.block_on(running.collect_findings(&self.vms, &mut checks));
         let old_warnings = running.record.warnings.len();
         let failure = running
             .judge(examined, &checks)
@@ -151,7 +151,7 @@ impl PartedTest<'_> {
         self.has_failed |= failure.is_some();
         let problems =
             running.plan.allowed.unexpected(&std::mem::take(&mut running.record.findings));
-        self.forget(&problems);
+        self.reset_health_checks(&problems);
         json!({
             "failure": failure.unwrap_or_default(),
             "problems": health_report(&problems),
@@ -162,12 +162,12 @@ impl PartedTest<'_> {
 
     /// Keeps a failed unit from also failing all later parts. A VM whose kernel has failed keeps its findings, because
     /// nothing that runs on it can be trusted any more.
-    fn forget(&mut self, reported: &[Finding]) {
+    fn reset_health_checks(&mut self, reported: &[Finding]) {
         let RunningTest { driver, plan, .. } = &self.running;
         for (vm, check) in self.vms.iter().zip(&mut self.checks) {
             let own: Vec<_> = reported.iter().filter(|finding| finding.vm == vm.label()).collect();
-            let can_go_on = !own.is_empty() && !own.into_iter().any(fails_kernel_check);
-            if can_go_on
+            let can_reset = !own.is_empty() && !own.into_iter().any(fails_kernel_check);
+            if can_reset
                 && driver.block_on(vm.state()).is_ok_and(|state| state == State::Running)
                 && let Ok(fresh) = driver.block_on(HealthCheck::begin(vm, &plan.allowed))
             {

@@ -37,7 +37,7 @@ pub(super) struct TestPlan {
     requires: Vec<Requirement>,
     pub required: Required,
     pub timeout: Option<Duration>,
-    pub panics: Option<String>,
+    pub expected_panic: Option<String>,
     pub allowed: AllowedHealth,
     pub keep: bool,
     pub pause: PauseAt,
@@ -46,7 +46,7 @@ pub(super) struct TestPlan {
 }
 
 /// The number of the test's VMs. Its body `takes` so many, or else a cluster.
-fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<usize> {
+fn vm_count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<usize> {
     let saved = from.map(|snapshot| snapshot.members().len());
     let named = (!test.names.is_empty()).then_some(test.names.len());
     let vms = takes.or(test.vms).or(saved).or(named).unwrap_or(CLUSTER_VMS);
@@ -54,7 +54,7 @@ fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<u
         (format!("`vms` is {other}"), "`vms` is for tests that take a Cluster")
     } else if let Some(other) = saved.filter(|other| *other != vms) {
         (format!("its snapshot contains {other}"), "take a Cluster, or as many VMs as were saved")
-    } else if let Some((place, _)) = test.own.iter().find(|(place, _)| *place >= vms) {
+    } else if let Some((place, _)) = test.member_options.iter().find(|(place, _)| *place >= vms) {
         (format!("sets options for the VM at index {place}"), "indices start at 0")
     } else if test.setup.as_ref().is_some_and(|setup| setup.takes != takes) {
         (
@@ -108,7 +108,7 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
     let compose =
         Rc::new(background::runtime().block_on(Compose::read_services(path, &test.services))?);
     for warning in compose.warnings() {
-        status.hear(Progress::Note(warning.clone()));
+        status.on_progress(Progress::Note(warning.clone()));
     }
     let services: Vec<_> = compose.labels().iter().map(Name::to_string).collect();
     test.names = if test.names.is_empty() {
@@ -117,7 +117,7 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
         test.names.iter().map(|it| label_of(it)).collect()
     };
     let count = takes.or(test.vms).unwrap_or(test.names.len());
-    let mut own: Vec<(usize, Options)> = Vec::new();
+    let mut service_options: Vec<(usize, Options)> = Vec::new();
     for (index, service) in services.iter().enumerate() {
         let place =
             test.names.iter().position(|name| name == service).filter(|_| count == services.len());
@@ -131,10 +131,10 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
             )
         })?;
         let compose = compose.clone();
-        own.push((place, Box::new(move |vm| compose.configure_one(index, vm))));
+        service_options.push((place, Box::new(move |vm| compose.configure_one(index, vm))));
     }
     // The test's own options come after the file's, so they win.
-    test.own.splice(0..0, own);
+    test.member_options.splice(0..0, service_options);
     test.options.insert(0, Box::new(move |vm| compose.configure_all(vm)));
     Ok(())
 }
@@ -155,8 +155,9 @@ impl TestPlan {
         let status = StartStatus::of(&test.name);
         expand_compose(&mut test, takes, &status)?;
         let (builder, heard) = (Vm::builder("test").ephemeral(true).warm(true), status.clone());
-        let builder =
-            builder.default_memory_mib(MEMORY_MIB).on_progress(move |event| heard.hear(event));
+        let builder = builder
+            .default_memory_mib(MEMORY_MIB)
+            .on_progress(move |event| heard.on_progress(event));
         let builder = if test.requires.contains(&Requirement::Nested) {
             builder.nested_virt(true)
         } else {
@@ -171,19 +172,19 @@ impl TestPlan {
         let saved = from.iter().flat_map(|snapshot| &snapshot.record().members);
         let saved: Vec<_> = saved.map(|member| member.record.label().to_string()).collect();
         let names = if test.names.is_empty() { &saved } else { &test.names };
-        let labels = labels(names, count(&test, takes, from.as_ref())?)?;
+        let labels = labels(names, vm_count(&test, takes, from.as_ref())?)?;
         check_order(&labels, &saved)?;
         let (required, keep, pause) =
             (Required::from_env()?, env::keep_failed()?, PauseAt::from_env()?);
-        let Test { name, own, requires, panics, setup, .. } = test;
+        let Test { name, member_options, requires, expected_panic, setup, .. } = test;
         let mut members: Vec<_> =
             labels.into_iter().map(|label| every.clone().labelled(label)).collect();
-        for (place, options) in own {
+        for (place, options) in member_options {
             members[place] = options(members[place].clone());
         }
         let pool = every.hosts().ok().filter(|hosts| hosts.single().is_none());
         let start = TestStart { every: (takes != Some(1)).then_some(every), members, from }
-            .placed(&requires)?;
+            .choose_host(&requires)?;
         Ok(Self {
             name,
             start,
@@ -193,7 +194,7 @@ impl TestPlan {
             requires,
             required,
             timeout,
-            panics,
+            expected_panic,
             allowed,
             keep,
             pause,
@@ -212,7 +213,7 @@ impl TestPlan {
     ///
     /// # Panics
     /// If `FLEETBOX_REQUIRE` names what is missing.
-    pub(super) fn lacking(&self) -> Option<String> {
+    pub(super) fn skip_reason(&self) -> Option<String> {
         // The start reports what is wrong with the host or the request itself.
         let engine = self.start.engine().ok()?;
         for requirement in &self.requires {
@@ -224,22 +225,23 @@ impl TestPlan {
         self.start.members.iter().flat_map(VmBuilder::request).find_map(|request| {
             let checked =
                 engine.check_needs(request.backend, request.spec.arch, request.spec.needed());
-            let error = now(checked).err().filter(host_cannot)?;
-            assert!(!self.required.names_one_of(&request.spec.needed()), "{}", error.report());
+            let error = now(checked).err().filter(is_host_limitation)?;
+            assert!(!self.required.covers_any(&request.spec.needed()), "{}", error.report());
             Some(error.report())
         })
     }
 }
 
 /// Whether a failed start skips its test. The backend in `FLEETBOX_BACKEND` was chosen for this very host, so it must work.
-pub(super) fn skips(error: &Error) -> bool {
-    let is_named = error.kind() == ErrorKind::BackendUnavailable && env::os(env::BACKEND).is_some();
-    host_cannot(error) && !is_named
+pub(super) fn is_skippable(error: &Error) -> bool {
+    let was_selected =
+        error.kind() == ErrorKind::BackendUnavailable && env::os(env::BACKEND).is_some();
+    is_host_limitation(error) && !was_selected
 }
 
 /// Whether this host cannot run the test. That is also so if the image is missing and `FLEETBOX_OFFLINE` forbids
 /// fetching it.
-pub(super) fn host_cannot(error: &Error) -> bool {
+pub(super) fn is_host_limitation(error: &Error) -> bool {
     use ErrorKind as K;
     matches!(error.kind(), K::HostUnsupported | K::BackendUnavailable | K::Offline)
 }

@@ -24,7 +24,7 @@ use crate::base::progress::ProgressSink;
 use crate::container;
 
 /// How long the setup of tests may take, unless they set a limit.
-const SETUP: Duration = Duration::from_mins(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(30);
 /// How often a test begins again if the inputs change while its setup runs, or if the snapshot goes away before its use.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -107,7 +107,7 @@ impl Setup {
             },
             has_captures: size_of_val(&function) > 0,
             takes: M::VMS,
-            timeout: SETUP,
+            timeout: DEFAULT_TIMEOUT,
             function: Box::new(move |fleet, call| function(M::take(fleet), call)),
         }
     }
@@ -208,7 +208,7 @@ impl Setup {
         &self,
         plan: &TestPlan,
         driver: &TestRuntime,
-        use_it: impl Fn(Snapshot) -> Result<T>,
+        use_snapshot: impl Fn(Snapshot) -> Result<T>,
     ) -> Result<T, StartFailure> {
         let mut damaged = None;
         let mut attempts_left = ATTEMPTS_MAX;
@@ -216,10 +216,10 @@ impl Setup {
             let key = driver.block_on(self.key(plan))?;
             let attempt = match key.look_up(damaged.as_ref())? {
                 SetupLookup::Current(snapshot) => SetupAttempt::Saved(snapshot),
-                _ => self.make_in_turn(&key, damaged.as_ref(), plan, driver)?,
+                _ => self.make_under_lock(&key, damaged.as_ref(), plan, driver)?,
             };
             let error = match attempt {
-                SetupAttempt::Overtaken { changed } => {
+                SetupAttempt::InputChanged { changed } => {
                     let name = &self.identity.name;
                     let message = format!("{changed} changed while the setup {name} was running");
                     stderr::say(&format!("{}: {message}", plan.name));
@@ -227,7 +227,7 @@ impl Setup {
                         "if the setup writes that file, exclude it with `setup_exclude` (--setup-exclude)",
                     )
                 }
-                SetupAttempt::Saved(snapshot) => match use_it(Snapshot::clone(&snapshot)) {
+                SetupAttempt::Saved(snapshot) => match use_snapshot(Snapshot::clone(&snapshot)) {
                     Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
                         damaged = Some(*snapshot);
                         e
@@ -244,7 +244,7 @@ impl Setup {
         }
     }
 
-    fn make_in_turn(
+    fn make_under_lock(
         &self,
         key: &SetupKey,
         damaged: Option<&Snapshot>,
@@ -252,20 +252,20 @@ impl Setup {
         driver: &TestRuntime,
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
-        let came = SystemTime::now();
+        let waiting_since = SystemTime::now();
         let status = plan.status.clone();
         let text = format!("waiting for another test to finish the setup {name}");
         let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
-        let _turn = driver.block_on(key.turn(waiting))?;
+        let _lock = driver.block_on(key.turn(waiting))?;
         if let Some(changed) = key.changed_part(&driver.block_on(self.key(plan))?) {
-            return Ok(SetupAttempt::Overtaken { changed });
+            return Ok(SetupAttempt::InputChanged { changed });
         }
         let why = match key.look_up(damaged)? {
             SetupLookup::Current(snapshot) => return Ok(SetupAttempt::Saved(snapshot)),
             SetupLookup::New => "it has no snapshot for these VMs and values yet".to_owned(),
             SetupLookup::Stale(why) => why,
         };
-        if let Some(failure) = key.failure_since(came)? {
+        if let Some(failure) = key.failure_since(waiting_since)? {
             return Err(StartFailure::Setup(failure));
         }
         stderr::say(&format!("{}: running the setup {name} because {why}", plan.name));
@@ -295,15 +295,16 @@ impl Setup {
         recorder.attach(&fleet.vms()[0]);
         plan.status.set(format!("running the setup {name}"), true);
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
-        let (_, failure) = running.judged(BodyRole::Setup, Some(self.timeout), None, |limit| {
-            // The function is called beside the runtime, so that it may block.
-            let (before, _context) = (fleet.vms(), driver.handle().enter());
-            let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
-            driver.within(limit, async {
-                ended.map_err(FailureText)?;
-                can_be_saved(&before, &fleet.vms()).await
-            })
-        });
+        let (_, failure) =
+            running.run_and_judge(BodyRole::Setup, Some(self.timeout), None, |limit| {
+                // The function is called beside the runtime, so that it may block.
+                let (before, _context) = (fleet.vms(), driver.handle().enter());
+                let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
+                driver.within(limit, async {
+                    ended.map_err(FailureText)?;
+                    can_be_saved(&before, &fleet.vms()).await
+                })
+            });
         if let Some(failure) = failure {
             let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
             // The setup's failure is the one to report.
@@ -338,7 +339,7 @@ impl Setup {
     ) -> Result<SetupAttempt> {
         let changed_part = key.changed_part(&Box::pin(self.key(plan)).await?);
         if let Some(changed) = inputs.changed_declared.clone().or(changed_part) {
-            return Ok(SetupAttempt::Overtaken { changed });
+            return Ok(SetupAttempt::InputChanged { changed });
         }
         // A setup may write to files that it has not declared, so this one test may still use its result.
         if let Some(why) = inputs.unsettled() {
@@ -363,7 +364,7 @@ impl Setup {
 enum SetupAttempt {
     Saved(Box<Snapshot>),
     /// Something that the setup is declared to depend on changed meanwhile.
-    Overtaken {
+    InputChanged {
         changed: String,
     },
 }

@@ -21,14 +21,14 @@ pub(super) fn skip<T: Outcome>(test: &str, why: &str) -> T {
     let mut skipped = unpoisoned(&SKIPPED);
     // Under nextest each test has a process of its own, so a summary would only repeat the line above.
     if skipped.is_empty() && env::os(env::NEXTEST).is_none() {
-        at_exit::call(tell);
+        at_exit::call(print_summary);
     }
     let reason = why.lines().next().unwrap_or_default().to_owned();
     skipped.entry(reason).or_default().push(test.to_owned());
     T::skipped()
 }
 
-fn tell() {
+fn print_summary() {
     let summary = summary(&unpoisoned(&SKIPPED));
     let _ = std::io::stderr().write_all(summary.as_bytes());
 }

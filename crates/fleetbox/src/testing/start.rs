@@ -37,7 +37,7 @@ impl TestStart {
     }
 
     /// Chooses one host for the test's requirements, its setup and its VMs.
-    pub(super) fn placed(self, requirements: &[Requirement]) -> Result<Self> {
+    pub(super) fn choose_host(self, requirements: &[Requirement]) -> Result<Self> {
         let requests: Result<Vec<_>> = self.members.iter().map(VmBuilder::request).collect();
         // The start explains what is wrong with the test's own options.
         let Ok(hosts) = self.hosts() else { return Ok(self) };
@@ -86,18 +86,18 @@ impl TestStart {
             return self.member(0, &name)?.start().await.map(Fleet::Vm);
         };
         let mut cluster = Cluster::builder(&name).size(self.members.len()).every(|_| every.clone());
-        for place in 0..self.members.len() {
-            let name = format!("{name}-{}", place + 1);
-            let member = self.member(place, &name)?;
+        for index in 0..self.members.len() {
+            let name = format!("{name}-{}", index + 1);
+            let member = self.member(index, &name)?;
             cluster = cluster.member(name, move |_| member.clone());
         }
         cluster.start().await.map(Fleet::Cluster)
     }
 
-    fn member(&self, place: usize, name: &str) -> Result<VmBuilder> {
-        let builder = self.members[place].named(&Name::new(name)?);
+    fn member(&self, index: usize, name: &str) -> Result<VmBuilder> {
+        let builder = self.members[index].named(&Name::new(name)?);
         let Some(snapshot) = &self.from else { return Ok(builder) };
-        let saved = &snapshot.record().members[place].record;
+        let saved = &snapshot.record().members[index].record;
         Ok(builder.restored(&saved.spec, snapshot.origin(&saved.name)?).at_index(saved.index))
     }
 }

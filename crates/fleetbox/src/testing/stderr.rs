@@ -32,19 +32,19 @@ fn write(mut to: impl Write, text: &str) {
 /// Prints lines at once.
 pub(super) fn say(text: &str) {
     // nextest keeps all output until the test's end.
-    tell(text, env::os(env::NEXTEST).is_some());
+    print_lines(text, env::os(env::NEXTEST).is_some());
 }
 
 /// Prints lines that a person must see, wherever the output goes.
-pub(super) fn call(text: &str) {
-    tell(text, true);
+pub(super) fn alert(text: &str) {
+    print_lines(text, true);
 }
 
-fn tell(text: &str, at_terminal: bool) {
+fn print_lines(text: &str, copy_to_terminal: bool) {
     let text = harmless(text.as_bytes()) + "\n";
     write(std::io::stderr(), &format!("{}{text}", if can_redraw() { ERASE } else { "" }));
     // A progress bar may be in the cursor's line.
-    if at_terminal
+    if copy_to_terminal
         && !std::io::stderr().is_terminal()
         && let Some(terminal) = terminal()
     {

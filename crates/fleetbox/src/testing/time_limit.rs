@@ -3,7 +3,7 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::breakpoint::stood_still;
+use super::breakpoint::time_paused;
 use super::machines::Fleet;
 use crate::api::health::hang::blocked_tasks;
 use crate::api::vm::Vm;
@@ -13,12 +13,12 @@ use crate::base::error::Result;
 use crate::model::spec::Name;
 
 /// How long the body of a test may take to yield after it was cancelled.
-const TEST_BODY_YIELD: Duration = Duration::from_secs(10);
+const WATCHDOG_GRACE: Duration = Duration::from_secs(10);
 
 /// Destroys the VMs concurrently.
 pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
-    let ends = vms.into_iter().map(|vm| async move { vm.destroy().await });
-    ends.collect::<TaskSet<_>>().join_all().await.into_iter().collect()
+    let removals = vms.into_iter().map(|vm| async move { vm.destroy().await });
+    removals.collect::<TaskSet<_>>().join_all().await.into_iter().collect()
 }
 
 /// The time limit of a body. The time at breakpoints does not count.
@@ -26,23 +26,23 @@ pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
 pub(super) struct BodyLimit {
     cluster: Name,
     began: Instant,
-    stood_before: Duration,
+    paused_before: Duration,
     limit: Duration,
 }
 
 impl BodyLimit {
     pub(super) fn from_now(vm: &Vm, limit: Duration) -> Self {
         let cluster = vm.record().cluster.clone();
-        Self { stood_before: stood_still(&cluster), cluster, began: Instant::now(), limit }
+        Self { paused_before: time_paused(&cluster), cluster, began: Instant::now(), limit }
     }
 
     /// The time that the body still has; `None` once it has taken too long.
     pub(super) fn left(&self) -> Option<Duration> {
-        let elapsed = self.began.elapsed() + self.stood_before;
-        self.limit.saturating_add(stood_still(&self.cluster)).checked_sub(elapsed)
+        let elapsed = self.began.elapsed() + self.paused_before;
+        self.limit.saturating_add(time_paused(&self.cluster)).checked_sub(elapsed)
     }
 
-    pub(super) async fn passed(&self) {
+    pub(super) async fn expired(&self) {
         while let Some(left) = self.left() {
             tokio::time::sleep(left).await;
         }
@@ -50,29 +50,29 @@ impl BodyLimit {
 }
 
 /// Destroys the VMs if the body exceeds its timeout and blocks its thread. Calls of the body to them then fail.
-pub(super) struct TimeoutWatch {
+pub(super) struct TimeoutWatchdog {
     /// Dropping the sender ends the watch.
-    _over: mpsc::Sender<()>,
+    _cancel: mpsc::Sender<()>,
 }
 
-impl TimeoutWatch {
-    pub(super) fn over(fleet: Fleet, mut limit: BodyLimit) -> Self {
-        let (over, ended) = mpsc::channel();
-        limit.limit = limit.limit.saturating_add(TEST_BODY_YIELD);
+impl TimeoutWatchdog {
+    pub(super) fn start(fleet: Fleet, mut limit: BodyLimit) -> Self {
+        let (cancel, cancelled) = mpsc::channel();
+        limit.limit = limit.limit.saturating_add(WATCHDOG_GRACE);
         std::thread::spawn(move || {
             while let Some(left) = limit.left() {
-                if ended.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
+                if cancelled.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
-            end(&fleet);
+            destroy_hung_vms(&fleet);
         });
-        Self { _over: over }
+        Self { _cancel: cancel }
     }
 }
 
 #[expect(clippy::print_stderr, reason = "a test that hangs has no other voice")]
-fn end(fleet: &Fleet) {
+fn destroy_hung_vms(fleet: &Fleet) {
     eprintln!("the test exceeded its timeout and is blocking its thread; destroying its VMs");
     for vm in fleet.vms() {
         let stacks = background::runtime().block_on(blocked_tasks(&vm)).unwrap_or_default();

@@ -18,7 +18,7 @@ use crate::model::spec::Name;
 use crate::sys::random;
 
 /// The least time between two lines of counts.
-const COUNT_PAUSE: Duration = Duration::from_secs(5);
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A new name for a VM or a snapshot. Its last letter keeps it from being read as a cluster's member.
 pub(super) fn unique(prefix: &str) -> Result<String> {
@@ -66,12 +66,12 @@ pub(super) fn overdue(what: &str, timeout: Duration) -> String {
 /// Gets the lines of progress.
 pub(super) struct ProgressReporter {
     listener: Box<dyn Fn(&str) + Send + Sync>,
-    counted: Mutex<Option<Instant>>,
+    last_count_at: Mutex<Option<Instant>>,
 }
 
 impl ProgressReporter {
     pub(super) fn new(listener: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self { listener: Box::new(listener), counted: Mutex::default() }
+        Self { listener: Box::new(listener), last_count_at: Mutex::default() }
     }
 
     /// Speaks as the test of this thread.
@@ -86,9 +86,9 @@ impl ProgressReporter {
 
     /// Says the line, unless another count was said a moment ago.
     pub(super) fn count(&self, line: &str) {
-        let mut counted = unpoisoned(&self.counted);
-        if counted.is_none_or(|at| at.elapsed() >= COUNT_PAUSE) {
-            *counted = Some(Instant::now());
+        let mut last_count_at = unpoisoned(&self.last_count_at);
+        if last_count_at.is_none_or(|at| at.elapsed() >= COUNT_INTERVAL) {
+            *last_count_at = Some(Instant::now());
             self.say(line);
         }
     }
