@@ -31,30 +31,39 @@ const TRIES: u32 = 20;
 const FIRST_PROBE: u32 = 1_000_000;
 
 /// Runs `test` on a network with three guests.
-fn with_lab(name: &str, test: impl AsyncFnOnce(Lab)) {
-    in_network(name, async |network, _gateway| test(Lab::new(network, &[]).await).await);
+fn with_lab(test: impl AsyncFnOnce(Lab)) {
+    in_network(async |network, _gateway| test(Lab::new(network, &[]).await).await);
 }
 
 /// Runs `test` with a new network and its gateway tap. If this process cannot create a network namespace, the test
-/// binary is run again in a user namespace, so `name` must be the test's exact path relative to this module.
-fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
+/// binary is run again in a user namespace.
+fn in_network(test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     match KernelNetwork::start() {
         Ok((network, gateway)) => runtime.block_on(test(network, gateway)),
         // The marker argument keeps the second run from starting a third.
         Err(e) if std::env::args().all(|word| word != INSIDE) => {
-            let status = std::process::Command::new("unshare")
+            // libtest names each thread after its test.
+            let thread = std::thread::current();
+            let output = std::process::Command::new("unshare")
                 .args(["--user", "--map-root-user", "--"])
                 .arg(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
-                    &format!("holder::net::linux::faults::tests::{name}"),
+                    thread.name().unwrap(),
+                    "--include-ignored",
                     "--nocapture",
                     INSIDE,
                 ])
-                .status();
-            match status {
-                Ok(status) => assert!(status.success(), "it failed in a user namespace"),
+                .stderr(std::process::Stdio::inherit())
+                .output();
+            match output {
+                Ok(output) => {
+                    let report = String::from_utf8_lossy(&output.stdout);
+                    print!("{report}");
+                    // A filter that matches no test also exits with 0.
+                    assert!(report.contains("ok. 1 passed"), "it did not pass in a user namespace");
+                }
                 Err(_) => {
                     crate::base::skip::skipped(&format!("no network namespace ({})", e.report()));
                 }
@@ -195,7 +204,7 @@ fn link(number: u32, impairment: Impairment) -> NetworkFaultConfig {
 
 #[test]
 fn cuts_hold_in_their_direction_at_once_and_heal() {
-    with_lab("cuts_hold_in_their_direction_at_once_and_heal", async |mut lab| {
+    with_lab(async |mut lab| {
         for kernel in [None, Some(false)] {
             lab.faults.kernel_cuts = kernel;
             assert!(lab.passes(1, 2) && lab.passes(2, 1) && lab.passes(3, 1));
@@ -231,7 +240,7 @@ fn cuts_hold_in_their_direction_at_once_and_heal() {
 
 #[test]
 fn a_partition_loses_every_frame_also_of_members_with_slow_links() {
-    with_lab("a_partition_loses_every_frame_also_of_members_with_slow_links", async |mut lab| {
+    with_lab(async |mut lab| {
         let slow = Impairment { latency: Duration::from_millis(5), ..Impairment::default() };
         let mut config = link(1, slow);
         config.cuts = BTreeSet::from([(1, 2), (2, 1)]);
@@ -248,7 +257,7 @@ fn a_partition_loses_every_frame_also_of_members_with_slow_links() {
 
 #[test]
 fn loss_is_as_asked() {
-    with_lab("loss_is_as_asked", async |mut lab| {
+    with_lab(async |mut lab| {
         lab.apply(link(2, Impairment { loss: 0.1, ..Impairment::default() })).await;
         let mut arrived = 0;
         for number in 0..5000 {
@@ -271,7 +280,7 @@ fn loss_is_as_asked() {
 
 #[test]
 fn latency_is_as_asked_each_way() {
-    with_lab("latency_is_as_asked_each_way", async |mut lab| {
+    with_lab(async |mut lab| {
         let late = Duration::from_millis(50);
         lab.apply(link(2, Impairment { latency: late, ..Impairment::default() })).await;
         for (from, to) in [(1, 2), (2, 1)] {
@@ -301,7 +310,7 @@ fn latency_is_as_asked_each_way() {
 
 #[test]
 fn bandwidth_is_as_asked() {
-    with_lab("bandwidth_is_as_asked", async |mut lab| {
+    with_lab(async |mut lab| {
         let bits_per_s = 10_000_000;
         lab.apply(link(
             2,
@@ -331,7 +340,7 @@ fn bandwidth_is_as_asked() {
 
 #[test]
 fn a_pairs_link_leaves_others_alone_and_counts_broadcasts() {
-    with_lab("a_pairs_link_leaves_others_alone_and_counts_broadcasts", async |mut lab| {
+    with_lab(async |mut lab| {
         let lost = Impairment { loss: 1.0, ..Impairment::default() };
         let from = |number| vec![LinkStageConfig { from: Some(mac(number)), ..stage(1, lost) }];
         let links = BTreeMap::from([(1, from(2)), (2, from(1))]);
@@ -346,7 +355,7 @@ fn a_pairs_link_leaves_others_alone_and_counts_broadcasts() {
 
 #[test]
 fn what_is_under_way_arrives_when_a_fault_ends() {
-    with_lab("what_is_under_way_arrives_when_a_fault_ends", async |mut lab| {
+    with_lab(async |mut lab| {
         let late = Duration::from_hours(1);
         lab.apply(link(2, Impairment { latency: late, ..Impairment::default() })).await;
         for number in 0..10 {
@@ -366,7 +375,7 @@ fn what_is_under_way_arrives_when_a_fault_ends() {
 
 #[test]
 fn a_capture_has_every_frame_once() {
-    with_lab("a_capture_has_every_frame_once", async |mut lab| {
+    with_lab(async |mut lab| {
         lab.apply(NetworkFaultConfig::default()).await;
         // This lets the bridge learn the port of guest 2.
         assert!(lab.passes(2, 1));
@@ -415,7 +424,7 @@ fn a_capture_has_every_frame_once() {
 
 #[test]
 fn a_flood_fills_no_disk_by_a_capture() {
-    with_lab("a_flood_fills_no_disk_by_a_capture", async |lab| {
+    with_lab(async |lab| {
         let file = tempfile::NamedTempFile::new().unwrap();
         let socket = lab.faults.network.packets(CapturePoint::Port(1)).await.unwrap();
         let capture =
@@ -434,7 +443,7 @@ fn a_flood_fills_no_disk_by_a_capture() {
 #[test]
 #[ignore = "a measurement, for a quiet host"]
 fn throughput() {
-    with_lab("throughput", async |mut lab| {
+    with_lab(async |mut lab| {
         for relayed in [false, true] {
             let late = Impairment { latency: Duration::from_micros(1), ..Impairment::default() };
             lab.apply(if relayed { link(2, late) } else { NetworkFaultConfig::default() }).await;
@@ -456,7 +465,7 @@ fn throughput() {
 
 #[test]
 fn a_large_segment_counts_as_the_frames_it_is() {
-    with_lab("a_large_segment_counts_as_the_frames_it_is", async |mut lab| {
+    with_lab(async |mut lab| {
         lab.apply(link(2, Impairment::default())).await;
         // 20,000 bytes of TCP in one write, as from a guest with segmentation offload.
         let payload = 20_000;

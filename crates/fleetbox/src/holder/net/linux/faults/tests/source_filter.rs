@@ -114,7 +114,7 @@ fn frames() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
 
 #[test]
 fn a_guest_sends_as_itself_alone() {
-    in_network("senders::a_guest_sends_as_itself_alone", async |network, _gateway| {
+    in_network(async |network, _gateway| {
         let mut lab = Lab::new(network, &[]).await;
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
         // Frames pass directly over the bridge, then through relays at both ends.
@@ -140,7 +140,7 @@ fn a_guest_sends_as_itself_alone() {
 
 #[test]
 fn an_open_port_takes_any_sender_but_the_host() {
-    in_network("senders::an_open_port_takes_any_sender_but_the_host", async |network, _gateway| {
+    in_network(async |network, _gateway| {
         let mut lab = Lab::new(network, &[1]).await;
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
         for links in [BTreeMap::new(), BTreeMap::from([(1, vec![stage(1, late)])])] {
@@ -157,39 +157,35 @@ fn an_open_port_takes_any_sender_but_the_host() {
 
 #[test]
 fn a_relay_checks_senders_where_the_kernel_cannot() {
-    in_network(
-        "senders::a_relay_checks_senders_where_the_kernel_cannot",
-        async |mut network, _gateway| {
-            network.without_filter().await;
-            let mut lab = Lab::new(network, &[]).await;
-            lab.faults.kernel_cuts = Some(false);
-            assert_eq!(lab.faults.relays.len(), 3);
-            let (good, bad) = frames();
-            for frame in good {
-                assert!(lab.arrives(&frame), "{frame:02x?}");
-            }
-            for frame in bad {
-                assert!(!lab.arrives(&frame), "{frame:02x?}");
-            }
-            // Cuts by MAC hold, as no member can send with the MAC of another.
-            lab.apply(NetworkFaultConfig {
-                cuts: BTreeSet::from([(1, 2)]),
-                ..NetworkFaultConfig::default()
-            })
-            .await;
-            assert!(lab.loses(1, 2));
-            assert!(lab.passes(2, 1));
-            assert!(lab.passes(3, 2));
-            lab.send_raw(1, &ethernet(mac(2), STRANGER, [0x88, 0xb5], &[0, 0, 0, 7]));
-            assert!(lab.receive(2, LOSS_TIMEOUT).is_none());
-        },
-    );
+    in_network(async |mut network, _gateway| {
+        network.without_filter().await;
+        let mut lab = Lab::new(network, &[]).await;
+        lab.faults.kernel_cuts = Some(false);
+        assert_eq!(lab.faults.relays.len(), 3);
+        let (good, bad) = frames();
+        for frame in good {
+            assert!(lab.arrives(&frame), "{frame:02x?}");
+        }
+        for frame in bad {
+            assert!(!lab.arrives(&frame), "{frame:02x?}");
+        }
+        // Cuts by MAC hold, as no member can send with the MAC of another.
+        lab.apply(NetworkFaultConfig {
+            cuts: BTreeSet::from([(1, 2)]),
+            ..NetworkFaultConfig::default()
+        })
+        .await;
+        assert!(lab.loses(1, 2));
+        assert!(lab.passes(2, 1));
+        assert!(lab.passes(3, 2));
+        lab.send_raw(1, &ethernet(mac(2), STRANGER, [0x88, 0xb5], &[0, 0, 0, 7]));
+        assert!(lab.receive(2, LOSS_TIMEOUT).is_none());
+    });
 }
 
 #[test]
 fn nothing_comes_by_a_port_before_its_member_does_nor_after() {
-    let name = "senders::nothing_comes_by_a_port_before_its_member_does_nor_after";
-    in_network(name, async |network, _gateway| {
+    in_network(async |network, _gateway| {
         let lab = Lab::new(network.clone(), &[]).await;
         assert!(lab.passes(1, 2));
         let SourceAddresses { mac, address } = sender(1);
@@ -203,8 +199,7 @@ fn nothing_comes_by_a_port_before_its_member_does_nor_after() {
 
 #[test]
 fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
-    let name = "senders::cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses";
-    in_network(name, async |network, _gateway| {
+    in_network(async |network, _gateway| {
         // A new namespace routes packets if the host does.
         if let Err(e) = network.route_packets().await {
             crate::base::skip::skipped(&format!("only for a host that routes packets ({e})"));
@@ -253,8 +248,7 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
 
 #[test]
 fn a_request_for_the_host_carries_nothing_to_others() {
-    let name = "senders::a_request_for_the_host_carries_nothing_to_others";
-    in_network(name, async |network, _gateway| {
+    in_network(async |network, _gateway| {
         let mut lab = Lab::new(network, &[]).await;
         // A relay isolates if the kernel cannot.
         lab.faults.kernel_cuts = Some(false);
@@ -311,8 +305,7 @@ impl GatewayProbe {
 
 #[test]
 fn the_gateway_knows_a_member_by_its_port_whatever_it_says_it_is() {
-    let name = "senders::the_gateway_knows_a_member_by_its_port_whatever_it_says_it_is";
-    in_network(name, async |network, gateway| {
+    in_network(async |network, gateway| {
         const SYN: u8 = 2;
         let mut lab = Lab::new(network, &[1]).await;
         let mut probe = GatewayProbe::new(gateway).await;
@@ -341,8 +334,7 @@ fn the_gateway_knows_a_member_by_its_port_whatever_it_says_it_is() {
 
 #[test]
 fn no_frame_reaches_the_gateway_past_the_rules_of_the_bridge() {
-    let name = "senders::no_frame_reaches_the_gateway_past_the_rules_of_the_bridge";
-    in_network(name, async |network, gateway| {
+    in_network(async |network, gateway| {
         let mut lab = Lab::new(network, &[]).await;
         let mut probe = GatewayProbe::new(gateway).await;
         let query = |source, port| udp((source, port), (GATEWAY, 53), b"?");
