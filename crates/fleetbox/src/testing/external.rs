@@ -4,12 +4,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::breakpoint::PauseAt;
-use super::lifecycle::{
-    BodyRole, RunningTest, StartFailure, TestRuntime, with_start, write_bundle,
-};
+use super::lifecycle::{StartFailure, TestRuntime, with_start};
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
+use super::running::{BodyRole, RunningTest, write_bundle};
 use super::start::TestStart;
 use super::{Test, stderr};
 use crate::api::cluster::Cluster;

@@ -3,6 +3,7 @@
 use crate::api::cluster::Cluster;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::Result;
 
 /// The number of members in a test's [`Cluster`] if the test does not set it.
@@ -50,6 +51,12 @@ impl Fleet {
             Self::Cluster(cluster) => cluster.vms(),
         }
     }
+}
+
+/// Destroys the VMs concurrently.
+pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
+    let removals = vms.into_iter().map(|vm| async move { vm.destroy().await });
+    removals.collect::<TaskSet<_>>().join_all().await.into_iter().collect()
 }
 
 pub(super) mod sealed {

@@ -21,6 +21,8 @@ mod outcome;
 mod panic_location;
 pub(crate) mod parts;
 mod plan;
+mod required;
+mod running;
 pub(crate) mod search;
 mod setup;
 pub(crate) mod setup_call;
@@ -32,7 +34,6 @@ mod trial;
 mod stderr;
 mod verdict;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
 use std::path::PathBuf;
@@ -46,6 +47,7 @@ pub use self::crash::{
 use self::lifecycle::TestRuntime;
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
+use self::required::Required;
 pub use self::search::{
     Anomaly, Availability, FailingPlan, FaultScenario, FaultSearch, FaultTest, History, Operation,
     SearchCoverage, SearchOutcome, SearchReport, SearchWarning, SearchWarningKind,
@@ -53,11 +55,11 @@ pub use self::search::{
 pub use self::setup::Setup;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
+use crate::base::background;
 use crate::base::error::Result;
-use crate::base::{background, env};
 pub use crate::model::check::Requirement;
 pub use crate::model::crash::{CrashModel, InjectedFault, IoFault};
-use crate::model::machine::{Backend, Capability};
+use crate::model::machine::Backend;
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 
@@ -353,79 +355,4 @@ where
 /// [`Requirement`] or a [`Capability`].
 pub fn required(backend: Backend) -> Result<bool> {
     Ok(Required::from_env()?.backends.contains(&backend))
-}
-
-/// The backends and requirements that `FLEETBOX_REQUIRE` names.
-#[derive(Debug, Default)]
-struct Required {
-    backends: Vec<Backend>,
-    requirements: Vec<Requirement>,
-    capabilities: Vec<Capability>,
-    /// Whether `FLEETBOX_EMULATION` insists that every VM runs on KVM.
-    denies_emulation: bool,
-    is_strict: bool,
-}
-
-impl Required {
-    fn from_env() -> Result<Self> {
-        let mut required = Self::of(&env::text(env::REQUIRE)?.unwrap_or_default())?;
-        required.is_strict = env::is_strict();
-        if env::denies_emulation()? {
-            required.denies_emulation = true;
-            required.requirements.push(Requirement::Kvm);
-        }
-        Ok(required)
-    }
-
-    fn of(list: &str) -> Result<Self> {
-        let mut required = Self::default();
-        for word in list.split(',').map(str::trim).filter(|word| !word.is_empty()) {
-            if let Ok(requirement) = word.parse::<Requirement>() {
-                required.requirements.push(requirement);
-            } else if let Ok(capability) = word.parse::<Capability>() {
-                required.capabilities.push(capability);
-            } else {
-                required.backends.push(word.parse()?);
-            }
-        }
-        Ok(required)
-    }
-
-    /// Whether real guests are required, so that a test must not be skipped if they cannot boot.
-    fn needs_real_guests(&self) -> bool {
-        self.denies_emulation
-            || self.is_strict
-            || self.backends.iter().any(|backend| backend.capabilities().guest)
-    }
-
-    /// Whether one of these capabilities is required, or a backend that has it.
-    fn covers_any(&self, needs: &BTreeSet<Capability>) -> bool {
-        let backends = || self.backends.iter().map(|backend| backend.capabilities());
-        let is_required = |need: &Capability| {
-            self.capabilities.contains(need) || backends().any(|can| can.guest && can.has(*need))
-        };
-        needs.iter().any(is_required)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_required_is_a_list_of_backends_and_requirements() {
-        let required = Required::of("fake, qemu,nested").unwrap();
-        assert_eq!(required.backends, [Backend::Fake, Backend::Qemu]);
-        assert_eq!(required.requirements, [Requirement::Nested]);
-        assert!(
-            required.needs_real_guests() && !Required::of("fake,kvm").unwrap().needs_real_guests()
-        );
-        assert!(Required::of("qemu,qemo").is_err());
-        let lossy = BTreeSet::from([Capability::DiskLoss]);
-        for (list, is_named) in
-            [("qemu", true), ("cloud-hypervisor,kvm", false), ("disk_loss", true), ("fake", false)]
-        {
-            assert_eq!(Required::of(list).unwrap().covers_any(&lossy), is_named, "{list}");
-        }
-    }
 }

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
 use super::external::with_vms;
-use super::lifecycle::{BodyRole, RunningTest};
 use super::machines::sealed::Take;
+use super::running::{BodyRole, RunningTest};
 use super::{Test, trial};
 use crate::api::cluster::Cluster;
 use crate::api::health::Finding;

@@ -7,10 +7,11 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::lifecycle::{BodyRole, RunningTest, StartFailure, TestRuntime};
+use super::lifecycle::{StartFailure, TestRuntime};
 use super::machines::{Fleet, Machines};
 use super::outcome::FailureText;
 use super::plan::TestPlan;
+use super::running::{BodyRole, RunningTest};
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::{Outcome, stderr};
 use crate::api::inputs::{ProjectView, RecordedInputs, SetupEnvironment, SetupRead, TestSources};

@@ -1,8 +1,7 @@
 //! Owns starting the VMs of a test, as new ones or from a snapshot. It must not know what the test does with them.
 
-use super::machines::Fleet;
+use super::machines::{Fleet, destroy};
 use super::name::vm_name;
-use super::time_limit::destroy;
 use crate::api::cluster::Cluster;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;

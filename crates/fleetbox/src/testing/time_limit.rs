@@ -4,22 +4,14 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::breakpoint::time_paused;
-use super::machines::Fleet;
+use super::machines::{Fleet, destroy};
 use crate::api::health::hang::blocked_tasks;
 use crate::api::vm::Vm;
 use crate::base::background;
-use crate::base::erased::task::TaskSet;
-use crate::base::error::Result;
 use crate::model::spec::Name;
 
 /// How long the body of a test may take to yield after it was cancelled.
 const WATCHDOG_GRACE: Duration = Duration::from_secs(10);
-
-/// Destroys the VMs concurrently.
-pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
-    let removals = vms.into_iter().map(|vm| async move { vm.destroy().await });
-    removals.collect::<TaskSet<_>>().join_all().await.into_iter().collect()
-}
 
 /// The time limit of a body. The time at breakpoints does not count.
 #[derive(Clone)]
