@@ -39,19 +39,19 @@ const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
 /// What a caller has of the engine.
 const ENGINE_INTERFACE: [&str; 4] =
     ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
-/// No circle of imports may run through the children of these.
-const WITHOUT_CIRCLES: [&str; 5] =
-    ["api::", "disk::", "holder::", "engine::launch::", "engine::images::"];
+/// No cycle of imports may run through the children of these.
+const WITHOUT_CYCLES: [&str; 6] =
+    ["api::", "disk::", "holder::", "engine::launch::", "engine::images::", "testing::"];
 
 /// Finds imports from a higher module, and modules that are not in the list.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
     let library = root.join("crates/fleetbox/src/lib.rs");
     let imports = imports::of_crate(&library)?;
-    let circles = WITHOUT_CIRCLES.iter().filter_map(|parent| circle(&imports, parent));
-    Ok(judge(&imports, LAYERS, root).into_iter().chain(circles).collect())
+    let cycles = WITHOUT_CYCLES.iter().filter_map(|parent| cycle(&imports, parent));
+    Ok(judge(&imports, LAYERS, root).into_iter().chain(cycles).collect())
 }
 
-fn circle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
+fn cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
     let child = |module: &'a str| module.strip_prefix(parent)?.split("::").next();
     let edges = imports.iter().filter_map(|import| child(&import.from).zip(child(&import.to)));
     let mut edges: BTreeSet<_> = edges.filter(|(from, to)| from != to).collect();
@@ -62,7 +62,7 @@ fn circle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
         });
         if edges == before {
             return (!edges.is_empty())
-                .then(|| format!("{parent}* has a circle of imports: {edges:?}"));
+                .then(|| format!("{parent}* has a cycle of imports: {edges:?}"));
         }
     }
 }
@@ -160,14 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_reaches_no_store_and_files_form_no_circle() {
+    fn a_caller_reaches_no_store_and_files_form_no_cycle() {
         let text = "mod store { pub struct Lock; } mod api { use crate::store::Lock; }";
         assert_eq!(judge(&imports(&[("lib.rs", text)]), LAYERS, Path::new("/")).len(), 1);
-        for (back, is_circle) in [("", false), ("use super::a::A;", true)] {
+        for (back, is_cycle) in [("", false), ("use super::a::A;", true)] {
             let text = format!(
                 "mod x {{ mod a {{ struct A(super::b::B); }} mod b {{ {back} struct B; }} }}"
             );
-            assert_eq!(circle(&imports(&[("lib.rs", &text)]), "x::").is_some(), is_circle);
+            assert_eq!(cycle(&imports(&[("lib.rs", &text)]), "x::").is_some(), is_cycle);
         }
     }
 }

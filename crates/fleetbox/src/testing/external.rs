@@ -4,11 +4,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::breakpoint::PauseAt;
-use super::lifecycle::{StartFailure, TestRuntime, with_start};
+use super::lifecycle::with_start;
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::running::{BodyRole, RunningTest, write_bundle};
+use super::runtime::TestRuntime;
+use super::setup_runner::StartFailure;
 use super::start::TestStart;
 use super::{Test, stderr};
 use crate::api::cluster::Cluster;

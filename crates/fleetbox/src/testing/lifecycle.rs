@@ -1,53 +1,18 @@
 //! Owns running a test: it starts the VMs, limits the time, decides whether the test failed, and destroys the
 //! VMs. `bundle` writes the report of a failure. This module must not know how a test is described.
 
-use tokio::runtime::{Handle, Runtime};
-
 use super::bundle::TestRecord;
 use super::machines::Machines;
 use super::plan::{TestPlan, is_skippable};
 use super::running::{RunningTest, write_bundle};
+use super::runtime::TestRuntime;
+use super::setup_runner::StartFailure;
 use super::skipped::skip;
 use super::start::TestStart;
 use super::time_limit::BodyLimit;
 use super::{Outcome, Test, stderr};
 use crate::base::env;
-use crate::base::error::{Error, Result};
-
-/// The runtime that drives a test's VMs.
-pub(super) enum TestRuntime {
-    /// A runtime on the test's own thread, which makes progress only while the thread waits for it.
-    Own(Runtime),
-    /// The runtime behind blocking calls, which has a thread of its own.
-    Shared(&'static Handle),
-}
-
-impl TestRuntime {
-    pub(super) fn block_on<F: Future>(&self, future: F) -> F::Output {
-        match self {
-            Self::Own(runtime) => runtime.block_on(future),
-            Self::Shared(handle) => handle.block_on(future),
-        }
-    }
-
-    pub(super) fn handle(&self) -> &Handle {
-        match self {
-            Self::Own(runtime) => runtime.handle(),
-            Self::Shared(handle) => handle,
-        }
-    }
-
-    /// Drops the future, and returns nothing, if it takes too long.
-    pub(super) fn within<F: Future>(&self, limit: &BodyLimit, future: F) -> Option<F::Output> {
-        self.block_on(async {
-            tokio::select! {
-                biased;
-                outcome = future => Some(outcome),
-                () = limit.expired() => None,
-            }
-        })
-    }
-}
+use crate::base::error::Result;
 
 /// Starts the VMs and runs the test. Skips it if this host lacks a feature or cannot boot VMs. The body returns
 /// nothing if it exceeded the timeout.
@@ -86,19 +51,6 @@ pub(super) fn begin<M: Machines, T: Outcome>(
             write_bundle(driver, &record, &failure);
             panic!("{failure}");
         }
-    }
-}
-
-/// Why a test's body cannot run.
-pub(super) enum StartFailure {
-    /// The setup failed, and has left its own failure bundle.
-    Setup(String),
-    Vms(Error),
-}
-
-impl From<Error> for StartFailure {
-    fn from(error: Error) -> Self {
-        Self::Vms(error)
     }
 }
 

@@ -23,9 +23,11 @@ pub(crate) mod parts;
 mod plan;
 mod required;
 mod running;
+mod runtime;
 pub(crate) mod search;
 mod setup;
 pub(crate) mod setup_call;
+mod setup_runner;
 mod shrink;
 mod skipped;
 mod start;
@@ -44,10 +46,10 @@ pub use self::crash::{
     CrashWarningKind, DifferingFile, FaultCoverage, FileDifference, FileSystem, LostBlock,
     ModelCoverage, RecoveryCoverage, UnrepeatedFailure,
 };
-use self::lifecycle::TestRuntime;
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
 use self::required::Required;
+use self::runtime::TestRuntime;
 pub use self::search::{
     Anomaly, Availability, FailingPlan, FaultScenario, FaultSearch, FaultTest, History, Operation,
     SearchCoverage, SearchOutcome, SearchReport, SearchWarning, SearchWarningKind,

@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use super::breakpoint::{PauseAt, pause_test};
 use super::bundle::{self, TestRecord};
-use super::lifecycle::TestRuntime;
 use super::machines::{Fleet, Machines, destroy};
 use super::plan::TestPlan;
+use super::runtime::TestRuntime;
 use super::time_limit::{BodyLimit, TimeoutWatchdog};
 use super::{Outcome, panic_location, stderr};
 use crate::api::cluster::Cluster;

@@ -3,31 +3,19 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde_json::json;
 
-use super::lifecycle::{StartFailure, TestRuntime};
+use super::Outcome;
 use super::machines::{Fleet, Machines};
-use super::outcome::FailureText;
-use super::plan::TestPlan;
-use super::running::{BodyRole, RunningTest};
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
-use super::{Outcome, stderr};
-use crate::api::inputs::{ProjectView, RecordedInputs, SetupEnvironment, SetupRead, TestSources};
-use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
-use crate::api::snapshot::Snapshot;
-use crate::api::vm::Vm;
-use crate::api::vm::info::State;
+use crate::api::inputs::{ProjectView, SetupEnvironment, TestSources};
+use crate::api::setup_cache::SetupIdentity;
 use crate::base::env;
-use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::progress::ProgressSink;
-use crate::container;
 
 /// How long the setup of tests may take, unless they set a limit.
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(30);
-/// How often a test begins again if the inputs change while its setup runs, or if the snapshot goes away before its use.
-const ATTEMPTS_MAX: usize = 3;
 
 type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 
@@ -62,12 +50,12 @@ type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 /// members. In that case, the tests that were waiting for it also fail. Injected faults are not saved.
 #[must_use]
 pub struct Setup {
-    identity: SetupIdentity,
+    pub(super) identity: SetupIdentity,
     /// Whether the function is a closure that has captured something.
-    has_captures: bool,
+    pub(super) has_captures: bool,
     pub(super) takes: Option<usize>,
-    timeout: Duration,
-    function: SetupFunction,
+    pub(super) timeout: Duration,
+    pub(super) function: SetupFunction,
 }
 
 impl Setup {
@@ -114,7 +102,8 @@ impl Setup {
     }
 
     /// Adds host files and directories that the setup reads by itself, including the targets of their links. What it
-    /// passes to [`Vm::copy_to`] is tracked automatically. The test fails if any of them is missing.
+    /// passes to [`Vm::copy_to`](crate::Vm::copy_to) is tracked automatically. The test fails if any of them is
+    /// missing.
     pub fn inputs<I: IntoIterator<Item: Into<PathBuf>>>(mut self, paths: I) -> Self {
         self.identity.inputs.extend(paths.into_iter().map(Into::into));
         self
@@ -196,191 +185,6 @@ impl Setup {
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
-
-    async fn key(&self, plan: &TestPlan) -> Result<SetupKey> {
-        let mut identity = self.identity.clone();
-        let members = &plan.start.members;
-        Box::pin(container::launch::add_to_identity(members, &mut identity)).await?;
-        SetupKey::of(&identity, members, &plan.start.engine()?).await
-    }
-
-    /// Gives the snapshot to `use_it`. If there is none, it is made first.
-    pub(super) fn with_snapshot<T>(
-        &self,
-        plan: &TestPlan,
-        driver: &TestRuntime,
-        use_snapshot: impl Fn(Snapshot) -> Result<T>,
-    ) -> Result<T, StartFailure> {
-        let mut damaged = None;
-        let mut attempts_left = ATTEMPTS_MAX;
-        loop {
-            let key = driver.block_on(self.key(plan))?;
-            let attempt = match key.look_up(damaged.as_ref())? {
-                SetupLookup::Current(snapshot) => SetupAttempt::Saved(snapshot),
-                _ => self.make_under_lock(&key, damaged.as_ref(), plan, driver)?,
-            };
-            let error = match attempt {
-                SetupAttempt::InputChanged { changed } => {
-                    let name = &self.identity.name;
-                    let message = format!("{changed} changed while the setup {name} was running");
-                    stderr::say(&format!("{}: {message}", plan.name));
-                    Error::new(ErrorKind::Conflict, message).hint(
-                        "if the setup writes that file, exclude it with `setup_exclude` (--setup-exclude)",
-                    )
-                }
-                SetupAttempt::Saved(snapshot) => match use_snapshot(Snapshot::clone(&snapshot)) {
-                    Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
-                        damaged = Some(*snapshot);
-                        e
-                    }
-                    // Another version has replaced it.
-                    Err(e) if e.kind() == ErrorKind::NotFound => e,
-                    outcome => return Ok(outcome?),
-                },
-            };
-            attempts_left -= 1;
-            if attempts_left == 0 {
-                return Err(error.into());
-            }
-        }
-    }
-
-    fn make_under_lock(
-        &self,
-        key: &SetupKey,
-        damaged: Option<&Snapshot>,
-        plan: &TestPlan,
-        driver: &TestRuntime,
-    ) -> Result<SetupAttempt, StartFailure> {
-        let name = &self.identity.name;
-        let waiting_since = SystemTime::now();
-        let status = plan.status.clone();
-        let text = format!("waiting for another test to finish the setup {name}");
-        let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
-        let _lock = driver.block_on(key.turn(waiting))?;
-        if let Some(changed) = key.changed_part(&driver.block_on(self.key(plan))?) {
-            return Ok(SetupAttempt::InputChanged { changed });
-        }
-        let why = match key.look_up(damaged)? {
-            SetupLookup::Current(snapshot) => return Ok(SetupAttempt::Saved(snapshot)),
-            SetupLookup::New => "it has no snapshot for these VMs and values yet".to_owned(),
-            SetupLookup::Stale(why) => why,
-        };
-        if let Some(failure) = key.failure_since(waiting_since)? {
-            return Err(StartFailure::Setup(failure));
-        }
-        stderr::say(&format!("{}: running the setup {name} because {why}", plan.name));
-        self.make(key, plan, driver)
-    }
-
-    fn make(
-        &self,
-        key: &SetupKey,
-        plan: &TestPlan,
-        driver: &TestRuntime,
-    ) -> Result<SetupAttempt, StartFailure> {
-        let name = &self.identity.name;
-        let recorder = key.record()?;
-        if matches!(self.identity.projects.tests, TestSources::Rust) {
-            recorder.add(SetupRead::Unseen(
-                "fleetbox cannot see what a Rust function reads".to_owned(),
-            ));
-            if self.has_captures && self.identity.variant.is_empty() {
-                recorder.add(SetupRead::Unknowable(
-                    "its closure captures a value, and has no `Setup::value`".to_owned(),
-                ));
-            }
-        }
-        let record = plan.record();
-        let fleet = driver.block_on(plan.start.fleet(name))?;
-        recorder.attach(&fleet.vms()[0]);
-        plan.status.set(format!("running the setup {name}"), true);
-        let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
-        let (_, failure) =
-            running.run_and_judge(BodyRole::Setup, Some(self.timeout), None, |limit| {
-                // The function is called beside the runtime, so that it may block.
-                let (before, _context) = (fleet.vms(), driver.handle().enter());
-                let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
-                driver.within(limit, async {
-                    ended.map_err(FailureText)?;
-                    can_be_saved(&before, &fleet.vms()).await
-                })
-            });
-        if let Some(failure) = failure {
-            let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
-            // The setup's failure is the one to report.
-            drop(running.end(Some(&failure)));
-            key.note_failure(&failure)?;
-            return Err(StartFailure::Setup(failure));
-        }
-        if !running.record.warnings.is_empty() {
-            recorder.add(SetupRead::Strictness);
-        }
-        plan.status.set(format!("saving the setup {name}"), true);
-        let saved = recorder
-            .finish()
-            .and_then(|inputs| driver.block_on(self.save(key, inputs, &fleet, plan)));
-        running.end(None)?;
-        if let Err(e) = &saved {
-            // The disk may be too full for this, too.
-            drop(key.note_failure(&e.report()));
-        }
-        if let Ok(SetupAttempt::Saved(snapshot)) = &saved {
-            key.remove_others(snapshot)?;
-        }
-        Ok(saved?)
-    }
-
-    async fn save(
-        &self,
-        key: &SetupKey,
-        inputs: RecordedInputs,
-        fleet: &Fleet,
-        plan: &TestPlan,
-    ) -> Result<SetupAttempt> {
-        let changed_part = key.changed_part(&Box::pin(self.key(plan)).await?);
-        if let Some(changed) = inputs.changed_declared.clone().or(changed_part) {
-            return Ok(SetupAttempt::InputChanged { changed });
-        }
-        // A setup may write to files that it has not declared, so this one test may still use its result.
-        if let Some(why) = inputs.unsettled() {
-            let message = format!("the setup {} cannot be cached: {why}", self.identity.name);
-            if self.identity.is_strict {
-                return Err(Error::new(ErrorKind::Conflict, message));
-            }
-            stderr::say(&format!("warning: {message}"));
-        }
-        if let Some(notice) = &inputs.notice {
-            stderr::say(&format!(
-                "note: the setup {} {notice}; to avoid that, declare its inputs and set `setup_inputs_complete` \
-                 (--setup-inputs-complete)",
-                self.identity.name.lines().next().unwrap_or_default()
-            ));
-        }
-        let save = |name: String| async move { fleet.snapshot(&name).await };
-        Ok(SetupAttempt::Saved(Box::new(Box::pin(key.store(inputs, save)).await?)))
-    }
-}
-
-enum SetupAttempt {
-    Saved(Box<Snapshot>),
-    /// Something that the setup is declared to depend on changed meanwhile.
-    InputChanged {
-        changed: String,
-    },
-}
-
-async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
-    if before.iter().map(Vm::name).ne(now.iter().map(Vm::name)) {
-        return Err(FailureText("it added or removed cluster members".to_owned()));
-    }
-    for vm in now {
-        match vm.state().await.map_err(|e| FailureText(e.report()))? {
-            State::Running => {}
-            state => return Err(FailureText(format!("it left {} {state}", vm.label()))),
-        }
-    }
-    Ok(())
 }
 
 impl fmt::Debug for Setup {

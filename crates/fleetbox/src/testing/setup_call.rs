@@ -3,7 +3,7 @@
 #![expect(missing_docs, reason = "only `__private` has these")]
 
 use super::Outcome;
-use super::lifecycle::TestRuntime;
+use super::runtime::TestRuntime;
 use super::time_limit::BodyLimit;
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;

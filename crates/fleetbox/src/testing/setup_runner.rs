@@ -1,0 +1,226 @@
+//! Finds the snapshot of a [`Setup`], or runs the setup and saves one.
+//!
+//! Many tests in many processes may need the same setup at once. One of them runs it under a lock, and the others wait
+//! and then share its snapshot or its failure. `api::setup_cache` decides whether a snapshot is still current.
+
+use std::time::SystemTime;
+
+use super::machines::Fleet;
+use super::outcome::FailureText;
+use super::plan::TestPlan;
+use super::running::{BodyRole, RunningTest};
+use super::runtime::TestRuntime;
+use super::setup::Setup;
+use super::setup_call::SetupCall;
+use super::stderr;
+use crate::api::inputs::{RecordedInputs, SetupRead, TestSources};
+use crate::api::setup_cache::{SetupKey, SetupLookup};
+use crate::api::snapshot::Snapshot;
+use crate::api::vm::Vm;
+use crate::api::vm::info::State;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
+use crate::container;
+
+/// How often a test begins again if the inputs change while its setup runs, or if the snapshot goes away before its use.
+const ATTEMPTS_MAX: usize = 3;
+
+/// Why a test's body cannot run.
+pub(super) enum StartFailure {
+    /// The setup failed, and has left its own failure bundle.
+    Setup(String),
+    Vms(Error),
+}
+
+impl From<Error> for StartFailure {
+    fn from(error: Error) -> Self {
+        Self::Vms(error)
+    }
+}
+
+impl Setup {
+    async fn key(&self, plan: &TestPlan) -> Result<SetupKey> {
+        let mut identity = self.identity.clone();
+        let members = &plan.start.members;
+        Box::pin(container::launch::add_to_identity(members, &mut identity)).await?;
+        SetupKey::of(&identity, members, &plan.start.engine()?).await
+    }
+
+    /// Gives the snapshot to `use_it`. If there is none, it is made first.
+    pub(super) fn with_snapshot<T>(
+        &self,
+        plan: &TestPlan,
+        driver: &TestRuntime,
+        use_snapshot: impl Fn(Snapshot) -> Result<T>,
+    ) -> Result<T, StartFailure> {
+        let mut damaged = None;
+        let mut attempts_left = ATTEMPTS_MAX;
+        loop {
+            let key = driver.block_on(self.key(plan))?;
+            let attempt = match key.look_up(damaged.as_ref())? {
+                SetupLookup::Current(snapshot) => SetupAttempt::Saved(snapshot),
+                _ => self.make_under_lock(&key, damaged.as_ref(), plan, driver)?,
+            };
+            let error = match attempt {
+                SetupAttempt::InputChanged { changed } => {
+                    let name = &self.identity.name;
+                    let message = format!("{changed} changed while the setup {name} was running");
+                    stderr::say(&format!("{}: {message}", plan.name));
+                    Error::new(ErrorKind::Conflict, message).hint(
+                        "if the setup writes that file, exclude it with `setup_exclude` (--setup-exclude)",
+                    )
+                }
+                SetupAttempt::Saved(snapshot) => match use_snapshot(Snapshot::clone(&snapshot)) {
+                    Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
+                        damaged = Some(*snapshot);
+                        e
+                    }
+                    // Another version has replaced it.
+                    Err(e) if e.kind() == ErrorKind::NotFound => e,
+                    outcome => return Ok(outcome?),
+                },
+            };
+            attempts_left -= 1;
+            if attempts_left == 0 {
+                return Err(error.into());
+            }
+        }
+    }
+
+    fn make_under_lock(
+        &self,
+        key: &SetupKey,
+        damaged: Option<&Snapshot>,
+        plan: &TestPlan,
+        driver: &TestRuntime,
+    ) -> Result<SetupAttempt, StartFailure> {
+        let name = &self.identity.name;
+        let waiting_since = SystemTime::now();
+        let status = plan.status.clone();
+        let text = format!("waiting for another test to finish the setup {name}");
+        let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
+        let _lock = driver.block_on(key.turn(waiting))?;
+        if let Some(changed) = key.changed_part(&driver.block_on(self.key(plan))?) {
+            return Ok(SetupAttempt::InputChanged { changed });
+        }
+        let why = match key.look_up(damaged)? {
+            SetupLookup::Current(snapshot) => return Ok(SetupAttempt::Saved(snapshot)),
+            SetupLookup::New => "it has no snapshot for these VMs and values yet".to_owned(),
+            SetupLookup::Stale(why) => why,
+        };
+        if let Some(failure) = key.failure_since(waiting_since)? {
+            return Err(StartFailure::Setup(failure));
+        }
+        stderr::say(&format!("{}: running the setup {name} because {why}", plan.name));
+        self.make(key, plan, driver)
+    }
+
+    fn make(
+        &self,
+        key: &SetupKey,
+        plan: &TestPlan,
+        driver: &TestRuntime,
+    ) -> Result<SetupAttempt, StartFailure> {
+        let name = &self.identity.name;
+        let recorder = key.record()?;
+        if matches!(self.identity.projects.tests, TestSources::Rust) {
+            recorder.add(SetupRead::Unseen(
+                "fleetbox cannot see what a Rust function reads".to_owned(),
+            ));
+            if self.has_captures && self.identity.variant.is_empty() {
+                recorder.add(SetupRead::Unknowable(
+                    "its closure captures a value, and has no `Setup::value`".to_owned(),
+                ));
+            }
+        }
+        let record = plan.record();
+        let fleet = driver.block_on(plan.start.fleet(name))?;
+        recorder.attach(&fleet.vms()[0]);
+        plan.status.set(format!("running the setup {name}"), true);
+        let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
+        let (_, failure) =
+            running.run_and_judge(BodyRole::Setup, Some(self.timeout), None, |limit| {
+                // The function is called beside the runtime, so that it may block.
+                let (before, _context) = (fleet.vms(), driver.handle().enter());
+                let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
+                driver.within(limit, async {
+                    ended.map_err(FailureText)?;
+                    can_be_saved(&before, &fleet.vms()).await
+                })
+            });
+        if let Some(failure) = failure {
+            let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
+            // The setup's failure is the one to report.
+            drop(running.end(Some(&failure)));
+            key.note_failure(&failure)?;
+            return Err(StartFailure::Setup(failure));
+        }
+        if !running.record.warnings.is_empty() {
+            recorder.add(SetupRead::Strictness);
+        }
+        plan.status.set(format!("saving the setup {name}"), true);
+        let saved = recorder
+            .finish()
+            .and_then(|inputs| driver.block_on(self.save(key, inputs, &fleet, plan)));
+        running.end(None)?;
+        if let Err(e) = &saved {
+            // The disk may be too full for this, too.
+            drop(key.note_failure(&e.report()));
+        }
+        if let Ok(SetupAttempt::Saved(snapshot)) = &saved {
+            key.remove_others(snapshot)?;
+        }
+        Ok(saved?)
+    }
+
+    async fn save(
+        &self,
+        key: &SetupKey,
+        inputs: RecordedInputs,
+        fleet: &Fleet,
+        plan: &TestPlan,
+    ) -> Result<SetupAttempt> {
+        let changed_part = key.changed_part(&Box::pin(self.key(plan)).await?);
+        if let Some(changed) = inputs.changed_declared.clone().or(changed_part) {
+            return Ok(SetupAttempt::InputChanged { changed });
+        }
+        // A setup may write to files that it has not declared, so this one test may still use its result.
+        if let Some(why) = inputs.unsettled() {
+            let message = format!("the setup {} cannot be cached: {why}", self.identity.name);
+            if self.identity.is_strict {
+                return Err(Error::new(ErrorKind::Conflict, message));
+            }
+            stderr::say(&format!("warning: {message}"));
+        }
+        if let Some(notice) = &inputs.notice {
+            stderr::say(&format!(
+                "note: the setup {} {notice}; to avoid that, declare its inputs and set `setup_inputs_complete` \
+                 (--setup-inputs-complete)",
+                self.identity.name.lines().next().unwrap_or_default()
+            ));
+        }
+        let save = |name: String| async move { fleet.snapshot(&name).await };
+        Ok(SetupAttempt::Saved(Box::new(Box::pin(key.store(inputs, save)).await?)))
+    }
+}
+
+enum SetupAttempt {
+    Saved(Box<Snapshot>),
+    /// Something that the setup is declared to depend on changed meanwhile.
+    InputChanged {
+        changed: String,
+    },
+}
+
+async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
+    if before.iter().map(Vm::name).ne(now.iter().map(Vm::name)) {
+        return Err(FailureText("it added or removed cluster members".to_owned()));
+    }
+    for vm in now {
+        match vm.state().await.map_err(|e| FailureText(e.report()))? {
+            State::Running => {}
+            state => return Err(FailureText(format!("it left {} {state}", vm.label()))),
+        }
+    }
+    Ok(())
+}
