@@ -190,7 +190,7 @@ pub(super) async fn fit_to_image(
 }
 
 /// Stores which builds the VM gets at this start. A fork keeps those of its snapshot.
-pub(super) fn note_code(
+pub(super) fn record_kernel_builds(
     sources: Sources<'_>,
     record: &VmRecord,
     member: &MemberPaths,
@@ -224,7 +224,7 @@ async fn copy_kernel(
     let overrides = sources.staged.map(|it| it.overrides.clone()).unwrap_or_default();
     let state = sources.paths.clone();
     let image = record.image_path.clone();
-    let needs_one = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;
+    let needs_initramfs = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;
     work::run("copy a kernel", move |cancel| {
         let make = || {
             kernel::initramfs::for_kernel(
@@ -235,7 +235,13 @@ async fn copy_kernel(
                 &overrides,
             )
         };
-        given::copy(&state, &spec, &added, needs_one.then(make).transpose()?.flatten(), cancel)
+        given::copy(
+            &state,
+            &spec,
+            &added,
+            needs_initramfs.then(make).transpose()?.flatten(),
+            cancel,
+        )
     })
     .await
 }
@@ -253,7 +259,7 @@ pub(super) async fn renew(
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     copy_kernel(sources, (record, &member), &fresh).await?;
-    note_code(sources, record, &member)?;
+    record_kernel_builds(sources, record, &member)?;
     let mut pairs = given::copies(kernel, &fresh.added())
         .into_iter()
         .zip(given::copies(kernel, &member.added()));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::context::{AttemptFailure, FailedAt, Launch};
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
-use super::prepared::{PreparedLaunch, keys_for};
+use super::prepared::{PreparedLaunch, key_kind_for};
 use super::{additions, create, existing, fallback, fixtures, host_nic, ready, restore, spawn};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::Stage;
@@ -24,7 +24,7 @@ use crate::store::paths::ClusterPaths;
 use crate::store::{lock, optional};
 
 /// How long a holder without VMs may take to exit: usually it takes well under a second.
-const HOLDER_END: Duration = Duration::from_secs(5);
+const HOLDER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A VM whose VMM runs.
 pub(super) struct RunningVm {
@@ -60,17 +60,17 @@ pub(super) async fn boot(
     mut permit: StartPermit,
 ) -> Result<RunningVm, AttemptFailure> {
     let Launch { request, cluster, client, .. } = launch;
-    let (is_new, holder_lives) = (permit.known.is_none(), permit.holder.is_some());
+    let (is_new, holder_was_running) = (permit.known.is_none(), permit.holder.is_some());
     launch.progress.begin(Stage::Prepare);
     let booted = async {
         // The holder starts while the files are written.
         let network = prepared.start.choice.network;
-        let held = hold_or_spawn(cluster, client, &request.name, (holder_lives, network));
+        let held = hold_or_spawn(cluster, client, &request.name, (holder_was_running, network));
         let made = write_files(launch, &prepared, permit.known.take());
         let (held, made) = tokio::join!(biased; held, made);
         let ((mut record, restore), mut hold) = (made?, held?);
         // The holder lives and the member exists, so the caller's next start finds both.
-        permit.let_next();
+        permit.release_turn();
         route_to_host(request, &record, client).await?;
         let restored = restore.is_some();
         let (accel, backend) =
@@ -89,11 +89,11 @@ pub(super) async fn boot(
         }
         if error.kind() == ErrorKind::SnapshotUnusable
             && let Some(saved) = prepared.saved.filter(|saved| !saved.boots)
-            && (request.origin == Origin::Warm || saved.is_of_format_1)
+            && (request.origin == Origin::Warm || saved.is_format_1)
         {
             *at = FailedAt::Restore(saved.paths);
         }
-        holder_ended(cluster, holder_lives).await;
+        wait_for_holder_exit(cluster, holder_was_running).await;
     }
     booted
 }
@@ -110,7 +110,7 @@ async fn write_files(
     }
     if let Some(record) = known {
         if existing::was_never_up(&launch.member()) {
-            launch.undo_log.retries();
+            launch.undo_log.note_retry();
         }
         optional::remove_file(&launch.member().never_up())?;
         let Launch { cluster, siblings, .. } = launch;
@@ -127,7 +127,7 @@ async fn write_files(
     }
     let keys = match saved {
         Some(saved) => KeyKind::of(&saved.member.record.host_key),
-        None => keys_for(image, spec),
+        None => key_kind_for(image, spec),
     };
     let from = create::VmSource { image: &image.0, keys, saved: saved.as_ref() };
     create::create(launch, &start.choice, from).await
@@ -135,7 +135,7 @@ async fn write_files(
 
 /// Lets the host reach the VM directly, if the caller asks for that.
 async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Client) -> Result<()> {
-    if host_nic::is_asked(request, record.backend) {
+    if host_nic::is_requested(request, record.backend) {
         host_nic::check(request, Some(record))
     } else if request.host_routable {
         client.route_to_host().await
@@ -146,10 +146,12 @@ async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Clien
 
 /// Waits for the end of a holder that was started only for a VM that failed to start: its directory must not be removed
 /// while it lives. A holder that lived before has other members and goes on.
-async fn holder_ended(cluster: &ClusterPaths, lived_before: bool) {
-    if !lived_before {
+async fn wait_for_holder_exit(cluster: &ClusterPaths, was_running: bool) {
+    if !was_running {
         // If this takes longer, the holder's warden cleans up.
-        let _ = tokio::time::timeout(HOLDER_END, lock::lock(&cluster.holder_lock(), || ())).await;
+        let _ =
+            tokio::time::timeout(HOLDER_EXIT_TIMEOUT, lock::lock(&cluster.holder_lock(), || ()))
+                .await;
     }
 }
 
@@ -188,10 +190,10 @@ async fn boot_until_alive(
         let mut plan =
             BootPlan { restore: restore.take(), ..start.plan(record, &launch.member())? };
         if let Some(granted) = memory {
-            granted.give(&mut plan);
+            granted.apply_to(&mut plan);
         }
         threads::limit(&mut plan).await;
-        launch.undo_log.boots();
+        launch.undo_log.note_booting();
         let began = Instant::now();
         let (accel, backend, console) = (plan.accel, plan.backend, plan.console.clone());
         if restored {
@@ -199,9 +201,9 @@ async fn boot_until_alive(
         }
         match client.boot(plan).await {
             Ok(()) => {}
-            Err(error) if restored => return Err(restore::unusable(error).into()),
+            Err(error) if restored => return Err(restore::classify_error(error).into()),
             Err(error) => {
-                let next = start.give_way(paths, &record.spec, error, progress).await;
+                let next = start.fall_back(paths, &record.spec, error, progress).await;
                 start = next.map_err(|error| AttemptFailure(error, FailedAt::Vmm))?;
                 continue;
             }

@@ -34,9 +34,9 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
                 "remove bootcmd, boothooks, templates and includes, or turn off `lean`",
             ));
         }
-        let here = sources.spec(spec)?;
-        fixtures(paths, &here)?;
-        additions::check(paths, &here)?;
+        let resolved = sources.spec(spec)?;
+        fixtures(paths, &resolved)?;
+        additions::check(paths, &resolved)?;
         spec.disks.iter().try_for_each(|disk| additions::check_disk(sources, disk))?;
     }
     env::memory_limit()?;
@@ -44,11 +44,11 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
     if request.host_routable {
         net::check_host_routable()?;
     }
-    ready::limit(request.timeout, None).map(drop)
+    ready::boot_timeout(request.timeout, None).map(drop)
 }
 
 /// The same for a VM that exists and is to boot.
-pub(super) fn known(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
+pub(super) fn existing_vm(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
     let paths = sources.paths;
     if sources.sent.is_none() {
         let hint = format!(

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use super::admission;
 use super::context::{Launch, Siblings};
 use super::destroy::{destroy, stop};
-use super::start::{naming, run};
+use super::start::{error_labeller, run};
 use super::undo_log::UndoLog;
 use crate::base::erased::join::join_all;
 use crate::base::erased::task::TaskSet;
@@ -39,13 +39,13 @@ pub(crate) async fn start(
     mut plan: ClusterPlan,
     progress: &Listeners,
 ) -> Result<Vec<Launched>> {
-    settle(paths, &mut plan)?;
+    assign_indices(paths, &mut plan)?;
     let (siblings, mut launches) = (Siblings::default(), Vec::new());
-    for (place, request) in plan.requests.into_iter().enumerate() {
+    for (position, request) in plan.requests.into_iter().enumerate() {
         let name = request.name.to_string();
-        let launch = Launch::new(paths, request, progress.of(place)).map_err(|e| e.vm(name))?;
+        let launch = Launch::new(paths, request, progress.of(position)).map_err(|e| e.vm(name))?;
         launches.push(Launch {
-            undo_log: UndoLog::of_several(),
+            undo_log: UndoLog::all_or_none(),
             siblings: siblings.clone(),
             ..launch
         });
@@ -55,7 +55,7 @@ pub(crate) async fn start(
     // If the members waited for their memory one by one, two clusters could wait for each other.
     let requests: Vec<_> = asked.iter().map(|(request, _)| request).collect();
     let mut granted =
-        admission::all(paths, &requests, &plan.cluster, &progress.of(0), true).await?;
+        admission::admit_all(paths, &requests, &plan.cluster, &progress.of(0), true).await?;
     for launch in &mut launches {
         launch.memory = granted.remove(&launch.request.name);
     }
@@ -68,38 +68,38 @@ pub(crate) async fn start(
     match started {
         Ok(()) => Ok(members.up.into_values().collect()),
         Err(error) => {
-            members.give_up().await;
-            let mut undone = undo(paths, &plan.cluster, &asked).await;
+            members.abort().await;
+            let mut rollback = undo(paths, &plan.cluster, &asked).await;
             // The holds live until here, because a bound VM that nobody holds is killed instead of being
             // stopped politely.
             drop(members);
-            undone.retain(|error| error.kind() != ErrorKind::NotFound);
-            Err(explain(error, &asked, &undone))
+            rollback.retain(|error| error.kind() != ErrorKind::NotFound);
+            Err(explain(error, &asked, &rollback))
         }
     }
 }
 
 /// Gives each member its cluster and each new member an index. Refuses names that are in another cluster, and more
 /// members than fit.
-fn settle(paths: &Paths, plan: &mut ClusterPlan) -> Result<()> {
+fn assign_indices(paths: &Paths, plan: &mut ClusterPlan) -> Result<()> {
     let mut taken = record::indices(&paths.cluster(&plan.cluster))?;
 
-    let mut fresh = Vec::new();
+    let mut new_members = Vec::new();
     for request in &mut plan.requests {
         place::cluster_for(paths, &request.name, Some(&plan.cluster))?;
         request.cluster = Some(plan.cluster.clone());
 
         if place::find(paths, &request.name)?.is_none() {
-            fresh.push(request);
+            new_members.push(request);
         } else {
             // An existing member boots its own disk.
             request.origin = Origin::Boot;
         }
     }
-    if taken.len() + fresh.len() > MEMBERS_MAX {
-        return Err(too_many(&plan.cluster, taken.len() + fresh.len()));
+    if taken.len() + new_members.len() > MEMBERS_MAX {
+        return Err(too_many(&plan.cluster, taken.len() + new_members.len()));
     }
-    for request in fresh {
+    for request in new_members {
         let asked = request.index.filter(|index| !taken.contains(index));
         let index = asked.unwrap_or_else(|| record::lowest_free(&taken));
         taken.push(index);
@@ -129,29 +129,29 @@ impl MemberStarts {
     ) -> Result<Self> {
         let status = Client::new(cluster.socket()).find().await?;
         let members = status.into_iter().flat_map(|status| status.members);
-        let ran: Vec<Name> = members.filter(|vm| vm.running).map(|member| member.vm).collect();
+        let running: Vec<Name> = members.filter(|vm| vm.running).map(|member| member.vm).collect();
         let restored = launches.iter().all(|launch| launch.request.origin != Origin::Boot);
         let boots = boots.unwrap_or_else(|| boots_at_once(restored)).clamp(1, MEMBERS_MAX);
-        let room = Arc::new(Semaphore::new(boots));
+        let boot_slots = Arc::new(Semaphore::new(boots));
         let mut starts = TaskSet::new();
-        for (place, mut launch) in launches.into_iter().enumerate() {
+        for (position, mut launch) in launches.into_iter().enumerate() {
             // The first look at a turn joins the queue, so the members boot in the order of the plan.
-            let waits = !ran.contains(&launch.request.name);
-            let mut turn = waits.then(|| Box::pin(Arc::clone(&room).acquire_owned()));
-            let mut permit = turn.as_mut().and_then(FutureExt::now_or_never);
+            let waits = !running.contains(&launch.request.name);
+            let mut acquire = waits.then(|| Box::pin(Arc::clone(&boot_slots).acquire_owned()));
+            let mut permit = acquire.as_mut().and_then(FutureExt::now_or_never);
             // Members are detached only when all are up, so a start that is dropped leaves nothing running.
             launch.request.detached = false;
             starts.spawn(async move {
-                if let (Some(turn), None) = (turn, &permit) {
+                if let (Some(acquire), None) = (acquire, &permit) {
                     launch
                         .progress
                         .note(format!("waiting for another member: only {boots} can boot at once"));
-                    permit = Some(turn.await);
+                    permit = Some(acquire.await);
                 }
-                let named = naming(&launch.request);
-                let launched = run(launch).await.map_err(named);
+                let label_error = error_labeller(&launch.request);
+                let launched = run(launch).await.map_err(label_error);
                 drop(permit);
-                (place, launched)
+                (position, launched)
             });
         }
         Ok(Self { starts, up: BTreeMap::new() })
@@ -160,21 +160,21 @@ impl MemberStarts {
     /// Returns when all members are up or one has failed.
     async fn all_up(&mut self) -> Result<()> {
         while let Some(joined) = self.starts.join_next().await {
-            let (place, launched) = joined.map_err(|e| {
+            let (position, launched) = joined.map_err(|e| {
                 Error::new(ErrorKind::Internal, "the task that starts a member died").source(e)
             })?;
-            self.up.insert(place, launched?);
+            self.up.insert(position, launched?);
         }
         Ok(())
     }
 
     /// Ends the starts that are not finished. Members that are up keep running for now.
-    async fn give_up(&mut self) {
+    async fn abort(&mut self) {
         self.starts.abort_all();
         while let Some(joined) = self.starts.join_next().await {
             // The member may have come up just before its start was aborted.
-            if let Ok((place, Ok(launched))) = joined {
-                self.up.insert(place, launched);
+            if let Ok((position, Ok(launched))) = joined {
+                self.up.insert(position, launched);
             }
         }
     }
@@ -197,7 +197,7 @@ async fn finish(cluster: &ClusterPaths, asked: &[&StartRequest]) -> Result<()> {
 /// Destroys the members that this start created and stops those that it booted, all at the same time. Returns the
 /// errors.
 async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, UndoLog)]) -> Vec<Error> {
-    let undone = asked.iter().map(|(StartRequest { name, .. }, undo_log)| async move {
+    let rollback = asked.iter().map(|(StartRequest { name, .. }, undo_log)| async move {
         if undo_log.created() {
             let cluster = paths.cluster(cluster);
             destroy(&cluster, &Client::new(cluster.socket()), name).await
@@ -210,7 +210,7 @@ async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, UndoLog)]) 
         }
         .map_err(|e| e.vm(name.as_str()))
     });
-    join_all(undone).await.into_iter().filter_map(Result::err).collect()
+    join_all(rollback).await.into_iter().filter_map(Result::err).collect()
 }
 
 /// Adds to the failed member's error that its VM was removed, and what could not be undone.

@@ -82,7 +82,7 @@ impl Launch {
     pub(super) async fn admit(&mut self) -> Result<()> {
         if self.memory.is_none() {
             let (asks, cluster) = ([&self.request], self.cluster.name()?);
-            let granted = admission::all(&self.paths, &asks, &cluster, &self.progress, false);
+            let granted = admission::admit_all(&self.paths, &asks, &cluster, &self.progress, false);
             self.memory = granted.await?.remove(&self.request.name);
         }
         Ok(())

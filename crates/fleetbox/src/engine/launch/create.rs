@@ -42,14 +42,14 @@ pub(super) async fn create(
     check_size(image, request.spec.disk_gib)?;
     let mut record = new_record(request, cluster, choice, (image, saved), &host_key)?;
     if let Some(saved) = saved {
-        saved.describe(&mut record);
-        record.machine_id = Some(restore::machine_id()?);
+        saved.record_origin(&mut record);
+        record.machine_id = Some(restore::new_machine_id()?);
     }
     let half_made = half_made_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
     let client_key = keys::installation_key(paths, keys)?;
-    let packs = saved.is_none_or(|saved| !saved.has_fixtures());
-    let fixtures = if packs { record.spec.fixtures.clone() } else { Vec::new() };
+    let needs_packing = saved.is_none_or(|saved| !saved.has_fixtures());
+    let fixtures = if needs_packing { record.spec.fixtures.clone() } else { Vec::new() };
     let make_files = async {
         if let Some(saved) = saved {
             return saved.link_files(&member);
@@ -67,7 +67,7 @@ pub(super) async fn create(
     // removes their directory.
     let (made, packed) = tokio::join!(make_files, pack_fixtures);
     made.and(packed)?;
-    additions::note_code(launch.sources(), &record, &member)?;
+    additions::record_kernel_builds(launch.sources(), &record, &member)?;
     disk::create_for(&record, &member.disk())?;
     let boots = saved.is_some_and(|saved| saved.boots);
     write_seed(&record, &member, (&client_key, &host_key), boots)?;
@@ -80,13 +80,13 @@ pub(super) async fn create(
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
-    undo_log.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
+    undo_log.mark_unfinished(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
     let target = cluster.member(&record.name);
     let _claim = place::claim(paths, &record.name, &record.cluster)?;
     nofollow::rename(half_made.path(), target.dir())
         .map_err(|e| Error::io("make", target.dir(), e))?;
-    undo_log.creates();
-    if packs {
+    undo_log.note_created();
+    if needs_packing {
         siblings.packed.note(&launch.sources().staged_fixtures(&record.spec.fixtures), &target);
     }
     half_made.keep();
@@ -145,9 +145,9 @@ fn new_record(
         ..VmRecord::described(&request.spec, choice.backend)?
     };
     let own = macs(&record);
-    let twice = own.iter().enumerate().find(|(at, mac)| own[..*at].contains(mac));
+    let duplicate = own.iter().enumerate().find(|(at, mac)| own[..*at].contains(mac));
     let shared = members.iter().flat_map(macs).find(|mac| own.contains(mac));
-    match shared.or(twice.map(|(_, mac)| mac.clone())) {
+    match shared.or(duplicate.map(|(_, mac)| mac.clone())) {
         None => Ok(record),
         Some(mac) => Err(Error::new(
             ErrorKind::Conflict,
@@ -159,13 +159,13 @@ fn new_record(
 }
 
 fn macs(record: &VmRecord) -> Vec<String> {
-    let further = record.nics().into_iter().map(|nic| nic.mac);
-    std::iter::once(record.mac.clone()).chain(further).collect()
+    let extra = record.nics().into_iter().map(|nic| nic.mac);
+    std::iter::once(record.mac.clone()).chain(extra).collect()
 }
 
 /// The wanted index if it is free, else the lowest free one.
-fn free_index(taken: &[usize], asked: Option<usize>) -> usize {
-    asked.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
+fn free_index(taken: &[usize], preferred: Option<usize>) -> usize {
+    preferred.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
 /// `boots_a_copy` is whether the VM boots from the disk of a snapshot, which has another VM's id.
@@ -181,7 +181,7 @@ fn write_seed(
     let machine_id = record.machine_id.as_deref().filter(|_| boots_a_copy);
     let spec = seed_spec(record, &instance_id, &authorized_key, &private);
     if record.spec.kernel.lean && record.backend.capabilities().guest {
-        let id = record.machine_id.clone().map_or_else(restore::machine_id, Ok)?;
+        let id = record.machine_id.clone().map_or_else(restore::new_machine_id, Ok)?;
         let has_devices = record.spec.all_disk_slots() > 0
             || record.spec.hardware.is_special()
             || !record.spec.hardware.qemu_args.is_empty();

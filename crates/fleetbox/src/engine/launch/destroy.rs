@@ -17,14 +17,14 @@ use crate::store::{go_tool, lock, logs, optional};
 /// Cuts the power of the VM and deletes it with its disk. Does nothing if the VM is gone already.
 pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) -> Result<()> {
     go_tool::refuse(&cluster.member(vm))?;
-    let starter = match lock::lock(&cluster.lock(), || ()).await {
+    let cluster_lock = match lock::lock(&cluster.lock(), || ()).await {
         // Without the directory there is nothing to destroy.
         Err(_) if !cluster.dir().exists() => return Ok(()),
         lock => lock?,
     };
-    unless_gone(client.act(vm, MemberAction::POWER_CUT).await)?;
+    ignore_not_running(client.act(vm, MemberAction::POWER_CUT).await)?;
     optional::remove_whole_dir(cluster.member(vm).dir())?;
-    drop(starter);
+    drop(cluster_lock);
     // The holder may have ended meanwhile, and found the cluster's lock taken.
     cleanup::sweep_if_free(cluster).map(drop)
 }
@@ -32,21 +32,21 @@ pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) 
 /// Presses the power button, and cuts the power after the grace time. Does nothing if the VM is stopped.
 pub(crate) async fn stop(paths: &Paths, vm: &VmId, grace: Duration) -> Result<()> {
     let client = Client::new(paths.cluster(&vm.cluster).socket());
-    let asked = async {
-        if let Err(e) = power_off_if_deaf(paths, vm, &client, grace).await {
+    let ssh_fallback = async {
+        if let Err(e) = power_off_over_ssh(paths, vm, &client, grace).await {
             log::debug!("{} was not asked to power off: {}", vm.name, e.report());
         }
         std::future::pending().await
     };
     tokio::select! {
         biased;
-        never = Box::pin(asked), if !grace.is_zero() => never,
-        stopped = client.act(&vm.name, MemberAction::Stop { grace }) => unless_gone(stopped),
+        never = Box::pin(ssh_fallback), if !grace.is_zero() => never,
+        stopped = client.act(&vm.name, MemberAction::Stop { grace }) => ignore_not_running(stopped),
     }
 }
 
 /// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64. A lean init does not listen to it.
-async fn power_off_if_deaf(
+async fn power_off_over_ssh(
     paths: &Paths,
     vm: &VmId,
     client: &Client,
@@ -64,8 +64,8 @@ async fn power_off_if_deaf(
         .map(drop);
     }
     tokio::time::sleep((grace / 10).min(timeouts::STOP_GRACE)).await;
-    let said = logs::from(&member.console(), &mut offset, 1 << 20).unwrap_or_default();
-    if memchr::memmem::find(&said, b"Stopping ").is_none()
+    let console = logs::from(&member.console(), &mut offset, 1 << 20).unwrap_or_default();
+    if memchr::memmem::find(&console, b"Stopping ").is_none()
         && let Some(record) = VmRecord::read(&member)?.filter(|it| it.backend.capabilities().guest)
     {
         let session = session::session(paths, &record, client)?;
@@ -75,7 +75,7 @@ async fn power_off_if_deaf(
 }
 
 /// Without a holder no VM runs.
-fn unless_gone(stopped: Result<()>) -> Result<()> {
+fn ignore_not_running(stopped: Result<()>) -> Result<()> {
     match stopped {
         Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => Ok(()),
         stopped => stopped,

@@ -39,7 +39,7 @@ pub(super) async fn replace_failed(
         ));
         return Ok(());
     }
-    let _alone = lock::lock(&cluster.lock(), || ()).await?;
+    let _cluster_lock = lock::lock(&cluster.lock(), || ()).await?;
     if was_never_up(&member) {
         progress.note("recreating the VM with these options because its first boot failed");
         optional::remove_whole_dir(member.dir())?;
@@ -65,8 +65,11 @@ pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmReco
         let is_met = *key == "needs" || *key == "host_ports" && has_ports || **value == json!([]);
         request.given.contains(*key) && !is_met && Some(*value) != has.get(*key)
     };
-    let mut kept: Vec<String> =
-        asked.iter().filter(differs).map(|(key, value)| told(key, has.get(key), value)).collect();
+    let mut kept: Vec<String> = asked
+        .iter()
+        .filter(differs)
+        .map(|(key, value)| describe_difference(key, has.get(key), value))
+        .collect();
     if let Origin::Snapshot(of, _) = &request.origin {
         kept.push(format!("disk, not the disk from the snapshot {}", of.snapshot));
     }
@@ -117,7 +120,7 @@ fn settings(spec: &VmSpec) -> BTreeMap<String, Value> {
     all
 }
 
-fn told(key: &str, has: Option<&Value>, asked: &Value) -> String {
+fn describe_difference(key: &str, has: Option<&Value>, asked: &Value) -> String {
     let shown = |value: Option<&Value>| {
         value.filter(|it| !it.is_null()).map_or("none".to_owned(), Value::to_string)
     };

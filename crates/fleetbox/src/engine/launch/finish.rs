@@ -14,20 +14,20 @@ use crate::ssh::Session;
 use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
 
-/// Waits until the guest answers, has its fixtures, and has done its user data. `not_restored` is a golden snapshot that has
+/// Waits until the guest answers, has its fixtures, and has done its user data. `failed_restore` is a golden snapshot that has
 /// failed this start.
 pub(super) async fn wait(
     launch: &Launch,
     running: RunningVm,
-    not_restored: Option<&(SnapshotPaths, Error)>,
+    failed_restore: Option<&(SnapshotPaths, Error)>,
 ) -> Result<(VmRecord, Session, Hold)> {
     let Launch { paths, request, cluster, client, progress, .. } = launch;
     let RunningVm { record, mut hold, accel, restored } = running;
     let session = session::session_with(paths, &record, client, accel, None)?;
     if record.spec.hardware.gdb {
-        tell_gdb(launch).await?;
+        note_gdb_address(launch).await?;
     }
-    let limit = ready::limit(request.timeout, accel)?;
+    let limit = ready::boot_timeout(request.timeout, accel)?;
     let console = cluster.member(&record.name).console();
     let guest = ready::AwaitedGuest {
         record: &record,
@@ -38,37 +38,38 @@ pub(super) async fn wait(
     };
     let mut ready = ready::wait(guest, &mut hold, progress).await;
     if ready.is_ok() && accel.is_some() && !restored {
-        ready = fixtures::has_mounted(&session, &record).await;
+        ready = fixtures::wait_until_mounted(&session, &record).await;
     }
     let is_up = ready.is_ok();
     if is_up && !restored {
-        let late = limit.passed(&console);
-        ready = user_data::is_done(launch, (&record, &session, &mut hold), late).await;
+        let timeout = limit.passed(&console);
+        ready =
+            user_data::wait_until_applied(launch, (&record, &session, &mut hold), timeout).await;
     }
     // This comes after the user data, which may reboot the guest into another kernel.
     if ready.is_ok() && accel.is_some() && record.backend.capabilities().guest {
         super::mount_notes::note_missing_mmap(&session, &record.spec, progress).await;
     }
-    if let (true, Some((golden, error))) = (is_up, not_restored) {
+    if let (true, Some((golden, error))) = (is_up, failed_restore) {
         given_up::give_up(golden, error)?;
     }
     match ready {
         Ok(()) => Ok((record, session, hold)),
         Err(error) if accel.is_none() => Err(error),
-        Err(error) => Err(give_up(launch, error, is_up).await),
+        Err(error) => Err(clean_up_failed(launch, error, is_up).await),
     }
 }
 
 /// Ends the VM that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
 /// has failed in its user data.
-async fn give_up(
+async fn clean_up_failed(
     Launch { cluster, client, request, undo_log, .. }: &Launch,
     error: Error,
     is_up: bool,
 ) -> Error {
     let vm = &request.name;
     if request.keep_failed && client.act(vm, MemberAction::Detach).await.is_ok() {
-        undo_log.keeps(&cluster.member(vm));
+        undo_log.keep_failed_vm(&cluster.member(vm));
         return error.hint(format!(
             "the VM is still running: inspect it with `fleetbox console {vm}` or `fleetbox dump {vm} FILE`, and \
              remove it with `fleetbox rm -f {vm}`"
@@ -93,7 +94,7 @@ async fn give_up(
 }
 
 /// Notes how to connect gdb to the VM.
-async fn tell_gdb(Launch { request, client, progress, .. }: &Launch) -> Result<()> {
+async fn note_gdb_address(Launch { request, client, progress, .. }: &Launch) -> Result<()> {
     if let Some(address) =
         client.status().await?.running(&request.name).and_then(|member| member.gdb)
     {

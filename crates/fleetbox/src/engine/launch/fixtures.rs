@@ -26,12 +26,12 @@ use crate::sys::nofollow;
 
 /// How long a guest may take to tell whether its fixtures are mounted. An emulated guest answers in a second; this only
 /// bounds a guest that hangs.
-const FIXTURE_LOOK: Duration = Duration::from_mins(3);
+const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long after its first login a guest may take to mount its fixtures. They are mounted before anyone can log in,
 /// unless the image runs cloud-init later.
-const FIXTURE_MOUNT: Duration = Duration::from_secs(30);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between these questions.
-const FIXTURE_POLL: Backoff = Backoff::from_millis(20, 250);
+const MOUNT_POLL: Backoff = Backoff::from_millis(20, 250);
 
 /// The fixtures that were packed by the starts which share this. Other members of a cluster get links to them.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +49,7 @@ impl PackedFixtures {
 
     fn find(&self, fixtures: &[FixtureSpec]) -> Option<MemberPaths> {
         let packed = unpoisoned(&self.0);
-        let found = packed.iter().find(|(those, _)| those == fixtures);
+        let found = packed.iter().find(|(specs, _)| specs == fixtures);
         found.map(|(_, member)| member.clone())
     }
 }
@@ -65,13 +65,13 @@ pub(super) async fn pack(
     fixtures: &[FixtureSpec],
     member: &MemberPaths,
 ) -> Result<()> {
-    let mut places: Vec<_> = (0..fixtures.len()).collect();
+    let mut to_pack: Vec<_> = (0..fixtures.len()).collect();
     if let Some(drives) = sources.drives(fixtures)? {
         // A remote caller packs every drive, except one with modules that were fitted to the image on this host.
         let has_modules = sources.staged.is_some_and(|staged| staged.modules.is_some());
-        places.retain(|place| has_modules && fixtures[*place].guest == MODULES);
-        for (place, blob) in drives.iter().enumerate().filter(|it| !places.contains(&it.0)) {
-            nofollow::hard_link(blob, &member.fixture(place))
+        to_pack.retain(|index| has_modules && fixtures[*index].guest == MODULES);
+        for (index, blob) in drives.iter().enumerate().filter(|it| !to_pack.contains(&it.0)) {
+            nofollow::hard_link(blob, &member.fixture(index))
                 .map_err(|e| Error::io("link", blob, e))?;
         }
     } else if let Some(sibling) = packed.find(&sources.staged_fixtures(fixtures))
@@ -82,9 +82,9 @@ pub(super) async fn pack(
     let fixtures = sources.staged_fixtures(fixtures);
     let member = member.clone();
     work::run("pack fixtures", move |cancel| {
-        places
+        to_pack
             .into_iter()
-            .try_for_each(|place| fixture::pack(&fixtures, place, &member.fixture(place), cancel))
+            .try_for_each(|index| fixture::pack(&fixtures, index, &member.fixture(index), cancel))
     })
     .await
 }
@@ -103,8 +103,8 @@ pub(super) async fn renew(
     let fresh = MemberPaths::at(half_made.path().to_owned());
     pack((sources, packed), fixtures, &fresh).await?;
     let member = cluster.member(&record.name);
-    for place in 0..fixtures.len() {
-        let (from, to) = (fresh.fixture(place), member.fixture(place));
+    for index in 0..fixtures.len() {
+        let (from, to) = (fresh.fixture(index), member.fixture(index));
         nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))?;
     }
     packed.note(&sources.staged_fixtures(fixtures), &member);
@@ -113,9 +113,9 @@ pub(super) async fn renew(
 
 /// Links a sibling's drives into the member's directory; false if the sibling's drives are gone.
 fn link_all(count: usize, from: &MemberPaths, to: &MemberPaths) -> Result<bool> {
-    for place in 0..count {
-        if !optional::link(&from.fixture(place), &to.fixture(place))? {
-            for made in 0..place {
+    for index in 0..count {
+        if !optional::link(&from.fixture(index), &to.fixture(index))? {
+            for made in 0..index {
                 optional::remove_file(&to.fixture(made))?;
             }
             return Ok(false);
@@ -129,7 +129,7 @@ pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
     let mut mounts = fixture::mounts(&spec.fixtures);
     let live = spec.mounts.iter().enumerate();
     mounts.extend(
-        live.map(|(place, live)| Mount { serial: live.tag(place), path: live.guest.clone() }),
+        live.map(|(index, live)| Mount { serial: live.tag(index), path: live.guest.clone() }),
     );
     // A live mount may need one of the kernel's modules.
     mounts.order_by_key(|mount| (mount.path != MODULES, mount.path.clone()));
@@ -137,26 +137,26 @@ pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
 }
 
 /// Waits until a booted guest has mounted its fixtures. In nearly all guests nobody can log in before that.
-pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<()> {
+pub(super) async fn wait_until_mounted(session: &Session, record: &VmRecord) -> Result<()> {
     let mounts = all_mounts(&record.spec);
     // A lean init mounts before it starts sshd.
     if mounts.is_empty() || record.spec.kernel.lean {
         return Ok(());
     }
-    let deadline = Instant::now() + FIXTURE_MOUNT;
-    let mut backoff = FIXTURE_POLL;
+    let deadline = Instant::now() + MOUNT_TIMEOUT;
+    let mut backoff = MOUNT_POLL;
     loop {
         let paths = mounts.iter().map(|mount| mount.path.clone());
-        let mut look = Command::script(session, guest::ready::MOUNTS);
-        let output = look.args(paths).timeout(FIXTURE_LOOK).output().await?;
+        let mut check = Command::script(session, guest::ready::MOUNTS);
+        let output = check.args(paths).timeout(MOUNT_CHECK_TIMEOUT).output().await?;
         if output.status.success() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            let said = console::harmless(&output.stdout);
+            let stdout = console::harmless(&output.stdout);
             return Err(Error::new(ErrorKind::BootFailed, "the guest did not mount its fixtures")
                 .vm(record.name.as_str())
-                .detail(said)
+                .detail(stdout)
                 .hint(
                     "the guest needs ext4, Python 3, cloud-init and, for live mounts, virtiofs",
                 ));

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::context::{AttemptFailure, FailedAt, Launch};
 use super::destroy::destroy;
 use super::permit::StartPermit;
-use super::prepared::{PreparedLaunch, keys_for};
+use super::prepared::{PreparedLaunch, key_kind_for};
 use super::restore::SavedVm;
 use super::{additions, boot, boot_cache, create, finish, fixtures};
 use crate::base::digest::Sha256;
@@ -33,17 +33,17 @@ use crate::sys::random;
 
 /// How long a golden snapshot may take from its first login until it is idle. A booted system settles in a minute even
 /// under emulation. A system that does not settle is saved as it is.
-const GOLDEN_SETTLE: Duration = Duration::from_mins(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long it may be busy after the end of its boot, and the pause between looks at that.
-const GOLDEN_BUSY: Duration = Duration::from_secs(15);
-const GOLDEN_LOOK: Duration = Duration::from_millis(500);
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(15);
+const IDLE_POLL: Duration = Duration::from_millis(500);
 const SETTLE: &str = guest::ready::SETTLE.text;
 
 /// The outcome of looking for a golden snapshot.
-enum Golden {
+enum GoldenOutcome {
     Saved(Box<SavedVm>),
     /// There cannot be one: a note has told the reason, and the VM boots cold.
-    None,
+    Unavailable,
     /// The VMM failed before the golden snapshot's guest ran.
     VmmFailed(Error),
 }
@@ -53,11 +53,11 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
     let Launch { paths, request, progress, .. } = launch;
     let saved = loop {
         match Box::pin(find_or_make(launch, prepared)).await? {
-            Golden::Saved(saved) => break *saved,
-            Golden::None => return Ok(()),
-            Golden::VmmFailed(error) => {
+            GoldenOutcome::Saved(saved) => break *saved,
+            GoldenOutcome::Unavailable => return Ok(()),
+            GoldenOutcome::VmmFailed(error) => {
                 prepared.start =
-                    prepared.start.give_way(paths, &request.spec, error, progress).await?;
+                    prepared.start.fall_back(paths, &request.spec, error, progress).await?;
             }
         }
     };
@@ -72,30 +72,30 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
     Ok(())
 }
 
-async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Golden> {
+async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<GoldenOutcome> {
     let (Launch { paths, request, progress, .. }, start) = (launch, &prepared.start);
     if !start.choice.can_save() {
         let backend = start.choice.backend;
         progress.note(format!("using a cold boot because {backend} cannot save VMs on this host"));
-        return Ok(Golden::None);
+        return Ok(GoldenOutcome::Unavailable);
     }
     if let Some(what) = request.spec.unsavable(request.spec.disks.iter()) {
         progress.note(format!("using a cold boot because a VM with {what} cannot be saved"));
-        return Ok(Golden::None);
+        return Ok(GoldenOutcome::Unavailable);
     }
     if request.spec.user_data.has_scripts() && !request.spec.fixtures.is_empty() {
         progress
             .note("using a cold boot because the user data may need fixtures, which golden snapshots do not include");
-        return Ok(Golden::None);
+        return Ok(GoldenOutcome::Unavailable);
     }
     // The boot that may fail must be that of the caller's own VM.
     if request.keep_failed {
-        return Ok(Golden::None);
+        return Ok(GoldenOutcome::Unavailable);
     }
     let key = key(launch, prepared).await?;
     let dir = paths.golden(&key);
-    if let Some(known) = known(&dir, progress) {
-        return Ok(known);
+    if let Some(cached) = cached(&dir, progress) {
+        return Ok(cached);
     }
     crate::store::whole::make_private_dir(&paths.goldens())?;
     let waiting = || {
@@ -104,8 +104,8 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
         );
     };
     let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
-    if let Some(known) = known(&dir, progress) {
-        return Ok(known);
+    if let Some(cached) = cached(&dir, progress) {
+        return Ok(cached);
     }
     progress.begin(Stage::Golden);
     if let Some(reason) = miss_reason(launch, prepared)? {
@@ -117,38 +117,40 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
         // The golden snapshot is damaged, but other VMs still run on it.
         Err(e) if e.kind() == ErrorKind::Conflict => {
             progress.note(format!("using a cold boot: {}", e.report()));
-            return Ok(Golden::None);
+            return Ok(GoldenOutcome::Unavailable);
         }
         removed => removed?,
     }
-    let mut golden = described(launch, &prepared.start.choice)?;
+    let mut golden = new_launch(launch, &prepared.start.choice)?;
     let name = golden.request.name.to_string();
     let mut first_boot = prepared.for_golden();
     let _initrd = with_boot_caches(launch, &mut first_boot).await;
     let up = match bring_up(&mut golden, first_boot).await {
         Ok(up) => up,
-        Err(AttemptFailure(error, FailedAt::Vmm)) => return Ok(Golden::VmmFailed(error.vm(name))),
+        Err(AttemptFailure(error, FailedAt::Vmm)) => {
+            return Ok(GoldenOutcome::VmmFailed(error.vm(name)));
+        }
         Err(AttemptFailure(error, _)) => return Err(error.vm(name)),
     };
     if let Some(refusal) = save(golden, up, &dir).await? {
         progress.note(format!("using a cold boot: {}", refusal.report()));
         given_up::remember(&dir, &refusal);
-        return Ok(Golden::None);
+        return Ok(GoldenOutcome::Unavailable);
     }
     let spec = &request.spec;
     if !spec.kernel.is_fixed() && spec.disks.is_empty() && spec.hardware.firmware.is_none() {
         write_atomic(&dir.root_mark(&root_key(launch, prepared)?), b"")?;
     }
     // The golden snapshot is in use from here on, so it is not removed.
-    let made = usable(&dir, progress);
+    let made = open_usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
-    Ok(made.map_or(Golden::None, |made| Golden::Saved(made.into())))
+    Ok(made.map_or(GoldenOutcome::Unavailable, |made| GoldenOutcome::Saved(made.into())))
 }
 
 /// The caches only save time, so a boot goes ahead without them if they cannot be read.
 async fn with_boot_caches(launch: &Launch, prepared: &mut PreparedLaunch) -> Option<HalfMade> {
     let added = async {
-        let Some(source) = with_same_root(launch, prepared)? else { return Ok(None) };
+        let Some(source) = find_with_same_root(launch, prepared)? else { return Ok(None) };
         boot_cache::add(launch, prepared, source).await
     };
     added.await.unwrap_or_else(|e: Error| {
@@ -158,7 +160,7 @@ async fn with_boot_caches(launch: &Launch, prepared: &mut PreparedLaunch) -> Opt
 }
 
 /// Any golden snapshot whose first boot left the root file system that this start's would leave.
-pub(super) fn with_same_root(
+pub(super) fn find_with_same_root(
     launch: &Launch,
     prepared: &PreparedLaunch,
 ) -> Result<Option<SavedVm>> {
@@ -166,20 +168,20 @@ pub(super) fn with_same_root(
     let names = optional::subdirectories(&launch.paths.goldens())?;
     let goldens = names.iter().map(|name| launch.paths.golden(name));
     let mut marked = goldens.filter(|dir| dir.root_mark(&key).exists());
-    Ok(marked.find_map(|dir| usable(&dir, &launch.progress)))
+    Ok(marked.find_map(|dir| open_usable(&dir, &launch.progress)))
 }
 
 /// What earlier starts have left under this key, if anything.
-fn known(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Golden> {
+fn cached(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<GoldenOutcome> {
     if let Some(why) = given_up::why(dir) {
         progress.note(why);
-        return Some(Golden::None);
+        return Some(GoldenOutcome::Unavailable);
     }
-    usable(dir, progress).map(|saved| Golden::Saved(saved.into()))
+    open_usable(dir, progress).map(|saved| GoldenOutcome::Saved(saved.into()))
 }
 
 /// The golden snapshot in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
-pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedVm> {
+pub(super) fn open_usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedVm> {
     let opened = SnapshotRecord::read(dir).and_then(|record| {
         let Some(record) = record else { return Ok(None) };
         let Some(vm) = record.members.first().map(|member| member.record.name.clone()) else {
@@ -206,8 +208,8 @@ pub(super) async fn key(
 ) -> Result<String> {
     let Launch { paths, request, progress, .. } = launch;
     let stamps = additions::stamps(launch.sources(), &request.spec, progress).await?;
-    let client_key = keys::installation_key(paths, keys_for(image, &request.spec))?;
-    let told = json!({
+    let client_key = keys::installation_key(paths, key_kind_for(image, &request.spec))?;
+    let inputs = json!({
         "release": env!("CARGO_PKG_VERSION"),
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
@@ -221,7 +223,7 @@ pub(super) async fn key(
     });
     // The kernel and the VMM may be in the state directory, whose own location must not matter.
     let root = json!(paths.root().join("")).to_string();
-    let portable = told.to_string().replace(root.trim_end_matches('"'), "\"");
+    let portable = inputs.to_string().replace(root.trim_end_matches('"'), "\"");
     Ok(hex(&Sha256::digest(portable)[..16]))
 }
 
@@ -276,7 +278,7 @@ fn egress_of(spec: &VmSpec) -> Egress {
 }
 
 /// The start of the golden snapshot, under a name that no other VM has.
-pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
+pub(super) fn new_launch(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
     progress.note(format!(
         "booting {} once to save a snapshot that speeds up later starts",
@@ -317,14 +319,14 @@ pub(super) async fn bring_up(
 }
 
 /// Waits until the boot has ended, and its files are on the disk.
-pub(super) async fn until_idle(record: &VmRecord, session: &Session) -> Result<()> {
-    let looks = GOLDEN_BUSY.as_millis() / GOLDEN_LOOK.as_millis();
-    let pause = GOLDEN_LOOK.as_secs_f64();
+pub(super) async fn wait_until_idle(record: &VmRecord, session: &Session) -> Result<()> {
+    let looks = IDLE_WAIT_MAX.as_millis() / IDLE_POLL.as_millis();
+    let pause = IDLE_POLL.as_secs_f64();
     let script = format!("exec bash -c {} bash {looks} {pause}", shell_word(SETTLE));
-    settle(session, &script, GOLDEN_SETTLE).await?;
+    settle(session, &script, SETTLE_TIMEOUT).await?;
     if record.backend.capabilities().guest && !record.spec.kernel.lean {
         // Lean VMs boot from this disk. A freeze leaves them no journal to replay.
-        settle(session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", GOLDEN_SETTLE)
+        settle(session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", SETTLE_TIMEOUT)
             .await?;
     }
     Ok(())
@@ -338,15 +340,15 @@ async fn save(
 ) -> Result<Option<Error>> {
     let name = record.name.clone();
     let _held = WatchedHold::new(hold, name.clone(), &session)?;
-    until_idle(&record, &session).await?;
+    wait_until_idle(&record, &session).await?;
     let source = SaveSource { record, session: session.clone() };
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();
-    let holder_lives = matches!(client.find().await, Ok(Some(_)));
+    let holder_is_running = matches!(client.find().await, Ok(Some(_)));
     let destroyed = destroy(&cluster, &client, &name).await;
     match saved {
         Ok(_) => destroyed.map(|()| None),
-        Err(error) if holder_lives && is_refusal(&error) => Ok(Some(error)),
+        Err(error) if holder_is_running && is_refusal(&error) => Ok(Some(error)),
         Err(error) => Err(error),
     }
 }
@@ -364,9 +366,10 @@ pub(super) fn root_key(
     PreparedLaunch { image, .. }: &PreparedLaunch,
 ) -> Result<String> {
     let spec = &request.spec;
-    let seed = create::seed_shape(&*keys::installation_key(paths, keys_for(image, spec))?, spec)?;
-    let told = json!([image.0.digest, spec.disk_gib, seed, spec.ca_certificates, spec.proxy]);
-    Ok(hex(&Sha256::digest(told.to_string())[..16]))
+    let seed =
+        create::seed_shape(&*keys::installation_key(paths, key_kind_for(image, spec))?, spec)?;
+    let inputs = json!([image.0.digest, spec.disk_gib, seed, spec.ca_certificates, spec.proxy]);
+    Ok(hex(&Sha256::digest(inputs.to_string())[..16]))
 }
 
 #[cfg(test)]

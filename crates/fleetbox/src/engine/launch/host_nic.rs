@@ -10,7 +10,7 @@ use crate::model::request::{Origin, StartRequest};
 use crate::sys::random;
 
 /// Whether the request asks for such a NIC on that backend.
-pub(super) fn is_asked(request: &StartRequest, backend: Backend) -> bool {
+pub(super) fn is_requested(request: &StartRequest, backend: Backend) -> bool {
     request.host_routable && backend.capabilities().host_nic
 }
 
@@ -35,7 +35,7 @@ pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<
 
 /// A MAC address for the NIC of a new VM, if it gets one. All guests of the Mac share that network, so it is random.
 pub(super) fn mac(request: &StartRequest, choice: &Choice) -> Result<Option<String>> {
-    if !is_asked(request, choice.backend) {
+    if !is_requested(request, choice.backend) {
         return Ok(None);
     }
     let parts = (0..5).map(|_| random::hex::<1>()).collect::<Result<Vec<_>>>()?;
@@ -51,7 +51,7 @@ mod tests {
     fn a_nic_is_refused_where_it_would_break_a_promise() {
         let request = VmBuilder::new("web".to_owned()).egress(Egress::Allow).request().unwrap();
         let mut request = StartRequest { host_routable: true, ..request };
-        assert!(is_asked(&request, Backend::Vz) && !is_asked(&request, Backend::Qemu));
+        assert!(is_requested(&request, Backend::Vz) && !is_requested(&request, Backend::Qemu));
         check(&request, None).unwrap();
         let mut record = VmRecord::described(&request.spec, Backend::Vz).unwrap();
         assert!(check(&request, Some(&record)).unwrap_err().report().contains("created without"));

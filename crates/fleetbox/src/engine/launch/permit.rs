@@ -51,7 +51,7 @@ impl StartPermit {
     }
 
     /// Gives the turn to the caller's next start.
-    pub(super) fn let_next(&mut self) {
+    pub(super) fn release_turn(&mut self) {
         self.turn = None;
     }
 }

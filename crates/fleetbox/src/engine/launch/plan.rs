@@ -46,7 +46,7 @@ pub(super) struct PlannedStart {
 ///
 /// # Errors
 /// There is no firmware. The detail tells why one is needed.
-pub(super) fn start_of(
+pub(super) fn plan_start(
     choice: Choice,
     spec: &VmSpec,
     (_, source): &BootableImage,
@@ -93,9 +93,9 @@ fn with_firmware(
     let needed = |e: Error| e.detail(format!("firmware is needed because {why}"));
     match firmware_for(&choice, spec) {
         Ok(boot) => Ok((choice, boot)),
-        Err(lacking) if choice.only => Err(needed(lacking)),
-        Err(lacking) => {
-            let qemu = select::qemu(spec.arch).map_err(|_| needed(lacking))?;
+        Err(missing) if choice.only => Err(needed(missing)),
+        Err(missing) => {
+            let qemu = select::qemu(spec.arch).map_err(|_| needed(missing))?;
             let qemu = Choice { network: choice.network, ..qemu };
             let boot = firmware_for(&qemu, spec).map_err(needed)?;
             progress.note(format!(
@@ -137,8 +137,12 @@ impl PlannedStart {
     fn kernel_args(&self, spec: &VmSpec) -> String {
         let runs_scripts = spec.user_data.has_scripts() && !spec.kernel.lean;
         let is_decided = spec.kernel.args.contains("rand") || env::without_aslr() || runs_scripts;
-        let late = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
-        format!("{}{}", if late { " norandmaps fleetbox.aslr=late" } else { "" }, kernel_args(spec))
+        let defers_aslr = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
+        format!(
+            "{}{}",
+            if defers_aslr { " norandmaps fleetbox.aslr=late" } else { "" },
+            kernel_args(spec)
+        )
     }
 
     /// The path of the image's initrd, if the VMM boots the kernel directly.
@@ -261,33 +265,36 @@ impl PlannedStart {
             return None;
         }
         let qemu = select::emulated(spec.arch).ok()?;
-        self.on(Choice { network: self.choice.network, ..qemu }, spec).ok()
+        self.with_choice(Choice { network: self.choice.network, ..qemu }, spec).ok()
     }
 
     /// The same guest on the next backend, after this one's VMM failed with `error` before the guest ran. A note
     /// says so. If no other backend can run the guest, this returns the error.
-    pub(super) async fn give_way(
+    pub(super) async fn fall_back(
         &self,
         paths: &Paths,
         spec: &VmSpec,
         error: Error,
         progress: &ProgressSink,
     ) -> Result<Self> {
-        let is_vmms = matches!(error.kind(), ErrorKind::BootFailed | ErrorKind::MonitorUnusable);
+        let is_vmm_failure =
+            matches!(error.kind(), ErrorKind::BootFailed | ErrorKind::MonitorUnusable);
         // Another VMM would ignore these.
         let has_arguments =
             !(spec.hardware.cloud_hypervisor_args.is_empty() && spec.hardware.qemu_args.is_empty());
-        if !is_vmms || has_arguments {
+        if !is_vmm_failure || has_arguments {
             return Err(error);
         }
         let next = select::instead(paths, &self.choice, spec.arch).await;
-        let Some(next) = next.and_then(|next| self.on(next, spec).ok()) else { return Err(error) };
+        let Some(next) = next.and_then(|next| self.with_choice(next, spec).ok()) else {
+            return Err(error);
+        };
         let (taking, failed) = (next.choice.backend, self.choice.backend);
         progress.note(format!("using {taking} because {failed} failed: {}", error.report()));
         Ok(next)
     }
 
-    fn on(&self, choice: Choice, spec: &VmSpec) -> Result<Self> {
+    fn with_choice(&self, choice: Choice, spec: &VmSpec) -> Result<Self> {
         let boot = match &self.boot {
             Boot::Firmware(_) => firmware_for(&choice, spec)?,
             boot => boot.clone(),
@@ -310,7 +317,7 @@ impl PlannedStart {
 }
 
 fn drives(record: &VmRecord, member: &MemberPaths) -> Vec<Drive> {
-    let drive = |place| Drive { image: member.fixture(place), serial: fixture::label(place) };
+    let drive = |index| Drive { image: member.fixture(index), serial: fixture::label(index) };
     (0..record.spec.fixtures.len()).map(drive).collect()
 }
 

@@ -45,12 +45,12 @@ pub(super) async fn prepare(
     known: Option<&VmRecord>,
 ) -> Result<PreparedLaunch> {
     let mut saved = match &launch.request.origin {
-        Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(&launch.paths, of)?),
+        Origin::Snapshot(of, _) if known.is_none() => Some(restore::open_named(&launch.paths, of)?),
         _ => None,
     };
-    saved.iter().try_for_each(|saved| as_saved(&mut launch.request, saved))?;
+    saved.iter().try_for_each(|saved| adopt_saved_spec(&mut launch.request, saved))?;
     let choice = choose(launch, known.or(saved.as_ref().map(|saved| &saved.member.record))).await?;
-    if host_nic::is_asked(&launch.request, choice.backend) {
+    if host_nic::is_requested(&launch.request, choice.backend) {
         host_nic::check(&launch.request, known)?;
         if known.is_none() && launch.request.origin == Origin::Warm {
             launch.progress.note("using a cold boot because snapshots have no host-facing NIC");
@@ -64,16 +64,16 @@ pub(super) async fn prepare(
     {
         kernel::check_loader(&launch.paths, &image.0, firmware)?;
     }
-    let mut start = plan::start_of(choice, spec, &image, &launch.progress)?;
+    let mut start = plan::plan_start(choice, spec, &image, &launch.progress)?;
     start.lent_ports = launch.request.sent.as_ref().map(|sent| sent.ports.clone());
     start.is_new = known.is_none();
     start.may_retry_emulated = fallback::may_retry_emulated(&launch.request, spec);
-    if let (Some(machine), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
-        match (forking, machine.check(&start)) {
-            (Forking::Boot, _) => machine.boots = true,
+    if let (Some(saved), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
+        match (forking, saved.check(&start)) {
+            (Forking::Boot, _) => saved.boots = true,
             (Forking::RestoreOrBoot, Err(error)) => {
-                launch.progress.note(restore::boots_instead(&error));
-                machine.boots = true;
+                launch.progress.note(restore::cold_boot_note(&error));
+                saved.boots = true;
             }
             (_, checked) => checked?,
         }
@@ -82,7 +82,7 @@ pub(super) async fn prepare(
 }
 
 /// Gives the request the spec of the saved VM, because a restored VM is as it was saved.
-fn as_saved(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
+fn adopt_saved_spec(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
     let spec = &saved.member.record.spec;
     if !request.given.is_empty() && request.spec.machine() != spec.machine() {
         return Err(Error::new(
@@ -143,7 +143,7 @@ async fn choose(
 }
 
 /// The kind of the keys for a new VM that boots this image.
-pub(super) fn keys_for((_, source): &BootableImage, spec: &VmSpec) -> KeyKind {
+pub(super) fn key_kind_for((_, source): &BootableImage, spec: &VmSpec) -> KeyKind {
     match source {
         BootSource::Kernel(files) => {
             KeyKind::for_kernel(&(files.cmdline.clone() + &spec.kernel.args))
@@ -162,7 +162,7 @@ async fn image(
     choice: &Choice,
 ) -> Result<BootableImage> {
     let spec = &request.spec;
-    let on = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
+    let image_of = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
         known.map_or_else(|| record.check_base_image(), VmRecord::check_image)?;
         Ok(CachedImage {
             _in_use: None,
@@ -177,9 +177,9 @@ async fn image(
     let image = match (known, saved) {
         (Some(record), _) => {
             let member = paths.cluster(&record.cluster).member(&record.name);
-            on(record, record.layers.iter().map(|layer| member.layer(layer)).collect())?
+            image_of(record, record.layers.iter().map(|layer| member.layer(layer)).collect())?
         }
-        (None, Some(saved)) => on(&saved.member.record, saved.layers())?,
+        (None, Some(saved)) => image_of(&saved.member.record, saved.layers())?,
         (None, None) => {
             let backend = Some(choice.backend);
             images::resolve_for(backend, paths, &spec.image, spec.arch, progress).await?

@@ -22,7 +22,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
     if prepared.image.0.is_without_disk() {
         return Ok(());
     }
-    let root = match golden::with_same_root(launch, prepared)? {
+    let root = match golden::find_with_same_root(launch, prepared)? {
         Some(root) => root,
         None => make(launch).await?,
     };
@@ -88,22 +88,22 @@ async fn make_without_memory(stock: &Launch, prepared: &PreparedLaunch) -> Resul
     let key = golden::root_key(stock, prepared)?;
     let dir = paths.golden(&key);
     let _making = lock::lock(&paths.golden_lock(&key), || ()).await?;
-    if let Some(root) = golden::usable(&dir, progress) {
+    if let Some(root) = golden::open_usable(&dir, progress) {
         return Ok(root);
     }
     snapshot::remove(&dir)?;
 
     progress.begin(Stage::Golden);
-    let mut launch = golden::described(stock, &prepared.start.choice)?;
+    let mut launch = golden::new_launch(stock, &prepared.start.choice)?;
     let (record, session, _hold) =
         golden::bring_up(&mut launch, prepared.for_golden()).await.map_err(|failure| failure.0)?;
-    golden::until_idle(&record, &session).await?;
+    golden::wait_until_idle(&record, &session).await?;
     destroy::stop(paths, &record.id(), timeouts::STOP_GRACE).await?;
     snapshot::save_disk(&launch.member(), &record, prepared.start.maker(&record)?, &dir).await?;
     destroy::destroy(&launch.cluster, &launch.client, &record.name).await?;
 
     write_atomic(&dir.root_mark(&key), b"")?;
-    let root = golden::usable(&dir, progress);
+    let root = golden::open_usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     root.ok_or_else(|| {
         Error::new(ErrorKind::Conflict, "the lean boot disk was removed while it was being created")

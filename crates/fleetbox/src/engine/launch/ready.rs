@@ -29,15 +29,15 @@ const BOOT_SILENCE: Duration = Duration::from_secs(10);
 const BOOT_SILENCE_NESTED: Duration = Duration::from_mins(3);
 /// How long one attempt to log in may take during a boot. An emulated login takes seconds; this only bounds a guest
 /// that accepts and then hangs.
-const BOOT_LOGIN: Duration = Duration::from_mins(1);
+const LOGIN_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long the console is read on after a line that shows that the boot has failed: a kernel writes more lines after
 /// the one that announces its end.
-const BOOT_LAST_WORDS: Duration = Duration::from_millis(500);
+const PANIC_OUTPUT_WAIT: Duration = Duration::from_millis(500);
 /// A guest whose boot is over and whose console is silent for this long is given up if it still refuses logins. Under
 /// emulation on a busy host, sshd may take some seconds to start.
-const BOOT_REST: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same, if it is plain that no login can succeed: cloud-init has not run, or sshd refuses the user.
-const BOOT_REST_REFUSED: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT_REFUSED: Duration = Duration::from_secs(10);
 /// The last refused login counts only up to this age: tries that follow one another are closer together.
 const BOOT_REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
 /// The pauses after a refused key. sshd adds a penalty of 5 s for each, lets it run down, and locks the host out above 15 s.
@@ -47,8 +47,11 @@ const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// How long a guest may take to come up: the caller's limit, else `FLEETBOX_BOOT_TIMEOUT`, else a default for the
 /// way in which the guest runs.
-pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<BootTimeout> {
-    Ok(match asked.or(env::boot_timeout()?) {
+pub(super) fn boot_timeout(
+    requested: Option<Duration>,
+    accel: Option<Accel>,
+) -> Result<BootTimeout> {
+    Ok(match requested.or(env::boot_timeout()?) {
         Some(set) => BootTimeout::Set(set),
         None if accel == Some(hypervisor::ACCEL) && !nested::host_is_virtual() => {
             BootTimeout::Default(timeouts::BOOT)
@@ -96,13 +99,13 @@ pub(super) async fn wait(
     let vm = &record.name;
     let began = Instant::now();
     let mut follower = Follower::new(console.clone());
-    let refusal = LastTry::default();
-    let told = (!restored).then_some(progress);
+    let refusal = LastRefusal::default();
+    let stage_progress = (!restored).then_some(progress);
     let outcome = tokio::select! {
         outcome = log_in(session, &refusal) => outcome,
-        ended = machine_ended(vm, hold) => Err(ended),
-        why = follow(&mut follower, told, &refusal) => Err(Error::new(ErrorKind::BootFailed, why)),
-        time = limit.passed(&console) => Err(late(time)),
+        ended = wait_for_exit(vm, hold) => Err(ended),
+        why = watch_console(&mut follower, stage_progress, &refusal) => Err(Error::new(ErrorKind::BootFailed, why)),
+        time = limit.passed(&console) => Err(timeout_error(time)),
     };
     match outcome {
         Ok(()) => Ok(()),
@@ -124,21 +127,21 @@ pub(super) async fn wait(
 }
 
 /// Waits until a guest that runs already accepts a login. Ends early if the VM or its holder ends.
-pub(super) async fn answers(
+pub(super) async fn wait_for_login(
     vm: &Name,
     session: &Session,
     hold: &mut Hold,
     limit: Duration,
 ) -> Result<()> {
-    let refusal = LastTry::default();
+    let refusal = LastRefusal::default();
     let answered = async {
         tokio::select! {
             answered = log_in(session, &refusal) => answered,
-            ended = machine_ended(vm, hold) => Err(ended),
+            ended = wait_for_exit(vm, hold) => Err(ended),
         }
     };
     tokio::time::timeout(limit, answered).await.unwrap_or_else(|_| {
-        let error = late(limit);
+        let error = timeout_error(limit);
         Err(match &*unpoisoned(&refusal) {
             Some(LoginRefusal { last, .. }) => error.detail(format!("last attempt: {last}")),
             None => error,
@@ -158,7 +161,7 @@ struct LoginRefusal {
 impl LoginRefusal {
     /// Whether the guest refused the login recently, instead of just being slow. An sshd without host keys accepts
     /// connections and drops them.
-    fn is_plain(&self) -> bool {
+    fn is_recent_refusal(&self) -> bool {
         let is_refusal = matches!(
             self.kind,
             ErrorKind::Connect | ErrorKind::Authentication | ErrorKind::ConnectionLost
@@ -168,13 +171,13 @@ impl LoginRefusal {
 }
 
 /// The last refusal, if there was any.
-type LastTry = Mutex<Option<LoginRefusal>>;
+type LastRefusal = Mutex<Option<LoginRefusal>>;
 
-async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
+async fn log_in(session: &Session, refusal: &LastRefusal) -> Result<()> {
     let mut backoff = timeouts::READY_POLL;
     let mut key_backoff = REFUSED_KEY_POLL;
     loop {
-        match session.try_connect(BOOT_LOGIN).await {
+        match session.try_connect(LOGIN_TIMEOUT).await {
             Ok(()) => return Ok(()),
             // Another VM answers, or somebody intercepts the connection: waiting cannot help.
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
@@ -196,7 +199,7 @@ async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
     }
 }
 
-pub(super) async fn machine_ended(vm: &Name, hold: &mut Hold) -> Error {
+pub(super) async fn wait_for_exit(vm: &Name, hold: &mut Hold) -> Error {
     loop {
         match hold.next().await {
             Ok(ended) if ended.vm == *vm => return ended_early(&ended.why),
@@ -207,16 +210,16 @@ pub(super) async fn machine_ended(vm: &Name, hold: &mut Hold) -> Error {
 }
 
 /// Follows the console. Returns what is wrong as soon as it is certain that the guest will not come up.
-async fn follow(
+async fn watch_console(
     follower: &mut Follower,
-    told: Option<&ProgressSink>,
-    refusal: &LastTry,
+    stage_progress: Option<&ProgressSink>,
+    refusal: &LastRefusal,
 ) -> &'static str {
     let mut backoff = timeouts::READY_POLL;
     loop {
         match follower.advance() {
             Ok(Some(stage)) => {
-                if let Some(progress) = told {
+                if let Some(progress) = stage_progress {
                     progress.begin(stage);
                 }
                 backoff = timeouts::READY_POLL;
@@ -226,13 +229,15 @@ async fn follow(
         }
         if follower.is_over() {
             // A kernel writes more lines after the one that announces its end.
-            tokio::time::sleep(BOOT_LAST_WORDS).await;
+            tokio::time::sleep(PANIC_OUTPUT_WAIT).await;
             return "the VM did not come up";
         }
-        if let Some(refusal) = unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_plain()) {
+        if let Some(refusal) =
+            unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_recent_refusal())
+        {
             let is_sure = refusal.kind == ErrorKind::Authentication || follower.shown().is_some();
-            let rest = if is_sure { BOOT_REST_REFUSED } else { BOOT_REST };
-            if follower.rests_for(rest) {
+            let idle_timeout = if is_sure { IDLE_TIMEOUT_REFUSED } else { IDLE_TIMEOUT };
+            if follower.rests_for(idle_timeout) {
                 return "the guest finished booting but does not accept logins";
             }
         }
@@ -240,7 +245,7 @@ async fn follow(
     }
 }
 
-fn late(limit: Duration) -> Error {
+fn timeout_error(limit: Duration) -> Error {
     let message = format!("the VM did not come up within {} s", limit.as_secs());
     Error::new(ErrorKind::BootFailed, message)
 }
@@ -277,7 +282,7 @@ impl FailedStart<'_> {
             .map_or_else(String::new, |refusal| format!("last login attempt: {}\n", refusal.last));
         let tail = logs::tail(console);
         let detail = format!("{report}{last_try}last lines of the console:\n{tail}");
-        let words = logs::end(console, CONSOLE_BYTES_MAX).unwrap_or_else(|e| {
+        let console_log = logs::end(console, CONSOLE_BYTES_MAX).unwrap_or_else(|e| {
             log::debug!("the console cannot be read: {e}");
             Vec::new()
         });
@@ -285,7 +290,7 @@ impl FailedStart<'_> {
             .vm(self.record.name.as_str())
             .detail(detail)
             .hint(self.hint(error, stage, cause))
-            .with_boot(report, words);
+            .with_boot(report, console_log);
         if why.is_empty() { failed } else { failed.because(&why) }
     }
 

@@ -27,13 +27,13 @@ pub(crate) struct SavedVm {
     /// The snapshot's name, if it has one.
     pub of: Option<SnapshotOf>,
     /// Whether the snapshot has format 1. Only an attempt then shows whether the VMM builds the same VM.
-    pub is_of_format_1: bool,
+    pub is_format_1: bool,
     /// Whether a VM that is made of it boots from its disks, without its memory.
     pub boots: bool,
     fellows: Vec<Ipv4Addr>,
     /// The name that the VM had when it was saved. The other saved VMs know it by that name.
     alias: Option<Name>,
-    _used: Lock,
+    _memory_lock: Lock,
 }
 
 impl SavedVm {
@@ -58,7 +58,7 @@ impl SavedVm {
         let saved = paths.member(vm);
         member.check(&saved)?;
         check_login_key(&paths, &member)?;
-        let Some(used) = lock::try_share(&saved.memory())? else {
+        let Some(memory_lock) = lock::try_share(&saved.memory())? else {
             return Err(Error::new(
                 ErrorKind::SnapshotUnusable,
                 format!("the saved VM {} is being removed", saved.dir().display()),
@@ -66,21 +66,30 @@ impl SavedVm {
             .hint("save the snapshot again"));
         };
         snapshot::touch(&paths)?;
-        let is_of_format_1 = record.format == 1;
-        Ok(Self { paths, member, of, is_of_format_1, boots: false, fellows, alias, _used: used })
+        let is_format_1 = record.format == 1;
+        Ok(Self {
+            paths,
+            member,
+            of,
+            is_format_1,
+            boots: false,
+            fellows,
+            alias,
+            _memory_lock: memory_lock,
+        })
     }
 
     /// Refuses a VM that this VMM, machine type or host cannot restore.
     pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
-        let mut here = start.maker(&self.member.record)?;
-        if self.is_of_format_1 {
-            here.machine.clone_from(&self.member.maker.machine);
+        let mut current = start.maker(&self.member.record)?;
+        if self.is_format_1 {
+            current.machine.clone_from(&self.member.maker.machine);
             // That format says nothing about the host of an emulated VM.
             if start.choice.accel == Accel::Tcg {
-                here.host.clear();
+                current.host.clear();
             }
         }
-        let Some(why) = here.differs(&self.member.maker) else { return Ok(()) };
+        let Some(why) = current.differs(&self.member.maker) else { return Ok(()) };
         let name = self.of.as_ref().map_or("a snapshot", |of| of.snapshot.as_str());
         Err(Error::new(ErrorKind::SnapshotUnusable, format!("cannot restore {name}"))
             .because(&why)
@@ -88,7 +97,7 @@ impl SavedVm {
     }
 
     /// Records in a new VM's record which snapshot it comes from.
-    pub(super) fn describe(&self, record: &mut VmRecord) {
+    pub(super) fn record_origin(&self, record: &mut VmRecord) {
         record.layers.clone_from(&self.member.layers);
         record.placed_disks = self.disks();
         record.snapshot.clone_from(&self.of);
@@ -135,9 +144,9 @@ impl SavedVm {
         let saved = &self.member.record;
         let first =
             NicIdentity::primary((&record.mac, record.address), (&saved.mac, saved.address));
-        let further = record.nics().into_iter().zip(saved.nics());
+        let extra = record.nics().into_iter().zip(saved.nics());
         std::iter::once(first)
-            .chain(further.map(|(nic, saved)| NicIdentity::further(&nic, &saved)))
+            .chain(extra.map(|(nic, saved)| NicIdentity::further(&nic, &saved)))
             .collect()
     }
 
@@ -158,7 +167,7 @@ impl SavedVm {
                 host_key_public: record.host_key.clone(),
                 nics: self.nics(record),
                 fellows: self.fellows.clone(),
-                has_first_helper: self.is_of_format_1,
+                has_first_helper: self.is_format_1,
             },
             mounts: if self.has_fixtures() {
                 Vec::new()
@@ -183,7 +192,7 @@ fn check_login_key(paths: &SnapshotPaths, member: &SavedMember) -> Result<()> {
 
 /// The error of a VM whose restore has failed. Only a VMM that ran and refused, or a guest that did not go on, says
 /// something about the snapshot. Any other error, such as that of a holder or VMM that was killed, stays as it is.
-pub(super) fn unusable(error: Error) -> Error {
+pub(super) fn classify_error(error: Error) -> Error {
     if error.kind() != ErrorKind::BootFailed {
         return error;
     }
@@ -194,19 +203,20 @@ pub(super) fn unusable(error: Error) -> Error {
 }
 
 /// The note of a VM whose memory cannot be restored.
-pub(super) fn boots_instead(error: &Error) -> String {
-    let words =
-        error.detail_text().map(|words| format!("\n{}", words.trim_end())).unwrap_or_default();
-    format!("booting from the snapshot's disks, as if after a power cut: {}", error.line()) + &words
+pub(super) fn cold_boot_note(error: &Error) -> String {
+    let detail =
+        error.detail_text().map(|detail| format!("\n{}", detail.trim_end())).unwrap_or_default();
+    format!("booting from the snapshot's disks, as if after a power cut: {}", error.line())
+        + &detail
 }
 
 /// A new machine-id: a random UUID of version 4, as systemd makes one (machine-id(5)).
-pub(super) fn machine_id() -> Result<String> {
+pub(super) fn new_machine_id() -> Result<String> {
     Ok(crate::base::text::hex(&random::uuid()?.0))
 }
 
 /// The VM of a snapshot that has a name.
-pub(super) fn named(paths: &Paths, of: &SnapshotOf) -> Result<SavedVm> {
+pub(super) fn open_named(paths: &Paths, of: &SnapshotOf) -> Result<SavedVm> {
     let record = snapshot::find(paths, &of.snapshot)?;
     SavedVm::open(paths.snapshot(&of.snapshot), record, &of.vm, Some(of.clone()))
 }

@@ -37,19 +37,19 @@ pub(crate) async fn revert(
         return Err(Error::new(ErrorKind::NotFound, "the VM has no snapshot to revert to")
             .hint("save it first: `fleetbox snapshot save VM NAME`"));
     };
-    let saved = restore::named(paths, of)?;
+    let saved = restore::open_named(paths, of)?;
     launch.request.network = Some(launch.client.status().await?.network);
     let PreparedLaunch { start, .. } = prepare(&mut launch, Some(&record)).await?;
     let Launch { request, cluster, client, progress, .. } = &launch;
     let mut refusal = saved.check(&start).err();
 
-    let away = client.outage(&request.name, Outage::Off).await?;
+    let outage = client.outage(&request.name, Outage::Off).await?;
     // After a restore that failed, the holder has forgotten that the VM is away, and ends it unless it is held.
     let _kept = client.hold(Some(&request.name)).await.map_err(client::lost)?;
     let booted = async {
         // Other processes that start or remove the VM wait for this lock, and then find the VM running or stopped.
-        let _starter = lock::lock(&cluster.lock(), || ()).await?;
-        let record = swap(cluster, &member, &record, &saved)?;
+        let _cluster_lock = lock::lock(&cluster.lock(), || ()).await?;
+        let record = replace_member_dir(cluster, &member, &record, &saved)?;
         let key = seed::host_key_private_openssh(&member.seed())?;
         // The VM keeps its reservation of memory.
         let memory = paths.memory_of(&record.cluster, &record.name);
@@ -60,32 +60,35 @@ pub(crate) async fn revert(
         let accel = plan.accel;
         if refusal.is_none() {
             let restore = Some(Box::new(saved.restore(&record, key)));
-            match client.boot(BootPlan { restore, ..plan.clone() }).await.map_err(restore::unusable)
+            match client
+                .boot(BootPlan { restore, ..plan.clone() })
+                .await
+                .map_err(restore::classify_error)
             {
-                Err(e) if saved.is_of_format_1 && e.kind() == ErrorKind::SnapshotUnusable => {
+                Err(e) if saved.is_format_1 && e.kind() == ErrorKind::SnapshotUnusable => {
                     refusal = Some(e);
                 }
                 restored => restored?,
             }
         }
         if let Some(refusal) = &refusal {
-            progress.note(restore::boots_instead(refusal));
+            progress.note(restore::cold_boot_note(refusal));
             client.boot(plan).await?;
         }
         Ok::<_, Error>(accel)
     };
     let booted = booted.await;
     // If the VM could not be restored, it boots from its disk now.
-    let back = away.end().await;
+    let outage_ended = outage.end().await;
     let accel = booted?;
-    back?;
+    outage_ended?;
     let mut hold = client.hold(Some(&request.name)).await.map_err(client::lost)?;
-    let limit = ready::limit(request.timeout, Some(accel))?;
-    ready::answers(&request.name, &session, &mut hold, limit.least()).await
+    let limit = ready::boot_timeout(request.timeout, Some(accel))?;
+    ready::wait_for_login(&request.name, &session, &mut hold, limit.least()).await
 }
 
 /// Gives the member the snapshot's disk. The member's directory is replaced as a whole.
-fn swap(
+fn replace_member_dir(
     cluster: &ClusterPaths,
     member: &MemberPaths,
     record: &VmRecord,

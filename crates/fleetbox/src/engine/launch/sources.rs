@@ -47,7 +47,7 @@ impl Sources<'_> {
         let Some((sent, first)) = self.sent.zip(fixtures.iter().find(|it| !it.is_blank())) else {
             return Ok(None);
         };
-        let found = sent.drives.iter().find(|(those, _)| those == fixtures);
+        let found = sent.drives.iter().find(|(specs, _)| specs == fixtures);
         let (_, blobs) = found.ok_or_else(|| not_sent(&first.host))?;
         Ok(Some(blobs.iter().map(|blob| self.paths.blobs().join(&blob.0)).collect()))
     }

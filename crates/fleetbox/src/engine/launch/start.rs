@@ -26,12 +26,12 @@ pub(crate) async fn start(
     request: StartRequest,
     progress: ProgressSink,
 ) -> Result<Launched> {
-    let named = naming(&request);
-    run(Launch::new(paths, request, progress).map_err(&named)?).await.map_err(named)
+    let label_error = error_labeller(&request);
+    run(Launch::new(paths, request, progress).map_err(&label_error)?).await.map_err(label_error)
 }
 
 /// Names the request's VM in an error.
-pub(super) fn naming(request: &StartRequest) -> impl Fn(Error) -> Error + use<> {
+pub(super) fn error_labeller(request: &StartRequest) -> impl Fn(Error) -> Error + use<> {
     let (name, label) = (request.name.clone(), request.label.clone());
     move |error| error.labelled(name.as_str(), label.as_ref().unwrap_or(&name).as_str())
 }
@@ -41,13 +41,13 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
     launch.progress = clock.record(launch.progress);
     check::note_closed_ports(&launch.request, &launch.progress)?;
     existing::replace_failed(&launch).await?;
-    if let Some(there) = launch.client.find().await? {
+    if let Some(holder) = launch.client.find().await? {
         // New members join the network that the cluster has.
-        launch.request.network = Some(there.network);
+        launch.request.network = Some(holder.network);
     }
     launch.admit().await?;
-    let started = Box::pin(until_up(&mut launch)).await;
-    let ended = launch.undo_log.ends(&launch.member(), started.is_ok());
+    let started = Box::pin(retry_until_up(&mut launch)).await;
+    let ended = launch.undo_log.clear_unfinished(&launch.member(), started.is_ok());
     let (record, session, hold) = started?;
     ended?;
     let detached = launch.request.detached;
@@ -60,13 +60,13 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
 }
 
 /// Makes attempts, as long as a failure leaves another way.
-async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
-    let mut not_restored = None;
+async fn retry_until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
+    let mut failed_restore = None;
     loop {
         let AttemptFailure(error, at) = match boot_or_join(launch).await {
             Ok(running) => {
                 let at = if running.accel.is_none() { FailedAt::Join } else { FailedAt::Other };
-                match finish::wait(launch, running, not_restored.as_ref()).await {
+                match finish::wait(launch, running, failed_restore.as_ref()).await {
                     Ok(up) => return Ok(up),
                     Err(error) => AttemptFailure(error, at),
                 }
@@ -87,11 +87,11 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
                 progress.note(format!("using a cold boot: {}", error.report()));
                 request.origin = Origin::Boot;
                 if let FailedAt::Restore(golden) = at {
-                    not_restored = Some((golden, error));
+                    failed_restore = Some((golden, error));
                 }
             }
             (FailedAt::Restore(_), Origin::Snapshot(_, forking)) => {
-                progress.note(restore::boots_instead(&error));
+                progress.note(restore::cold_boot_note(&error));
                 *forking = Forking::Boot;
             }
             _ => return Err(error),
@@ -115,7 +115,7 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, AttemptFailure> 
                 let joined = boot::join(launch, record.clone(), member.paused).await;
                 return joined.map_err(|error| AttemptFailure(error, FailedAt::Join));
             }
-            check::known(launch.sources(), record)?;
+            check::existing_vm(launch.sources(), record)?;
         }
         let prepared = gather(launch, known.as_ref()).await?;
         let permit = match permit {

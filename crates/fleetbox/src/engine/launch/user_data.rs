@@ -18,13 +18,13 @@ use crate::model::spec::is_default;
 use crate::ssh::{Command, Session};
 
 /// The pause between a guest's looks for the result of its user data.
-const USER_DATA_LOOK: Duration = Duration::from_millis(250);
+const RESULT_POLL: Duration = Duration::from_millis(250);
 const DROPPED_KEYS: &str = guest::ready::DROPPED_KEYS.text;
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// The most warnings that are shown.
 const WARNINGS_MAX: usize = 20;
 /// The texts of warnings about a part, from cloud-init's `handlers/`, `user_data.py`, `util.py` and `config/modules.py`.
-const OF_A_PART: [&str; 12] = [
+const PART_WARNINGS: [&str; 12] = [
     "cloud_config.py[",
     "jinja_template.py[",
     "user_data.py[",
@@ -54,10 +54,10 @@ const HINT: &str =
     "fix the step; to inspect the guest, start it with `keep_failed` or `up --keep-failed`";
 
 /// Waits for cloud-init, which goes on after the first login.
-pub(super) async fn is_done(
+pub(super) async fn wait_until_applied(
     launch: &Launch,
     (record, session, hold): (&VmRecord, &Session, &mut Hold),
-    late: impl Future<Output = Duration>,
+    timeout: impl Future<Output = Duration>,
 ) -> Result<()> {
     if is_default(&record.spec.user_data)
         || record.spec.kernel.lean
@@ -68,12 +68,12 @@ pub(super) async fn is_done(
     launch.progress.note("waiting for cloud-init to apply the user data");
     let mut last_try = None;
     let mut outcome = tokio::select! {
-        outcome = ask(launch, session, &mut last_try) => outcome?,
-        ended = ready::machine_ended(&record.name, hold) => {
+        outcome = query_outcome(launch, session, &mut last_try) => outcome?,
+        ended = ready::wait_for_exit(&record.name, hold) => {
             return Err(ended.within("the user data did not finish")
                 .hint("a step may reboot the guest, but not power it off"));
         }
-        time = late => {
+        time = timeout => {
             let message = format!("the user data did not finish within {} s", time.as_secs());
             let error = Error::new(ErrorKind::BootFailed, message).hint("increase the start timeout");
             return Err(last_try.into_iter().fold(error, Error::detail));
@@ -93,16 +93,16 @@ pub(super) async fn is_done(
     Ok(())
 }
 
-async fn ask(
+async fn query_outcome(
     launch: &Launch,
     session: &Session,
     last_try: &mut Option<String>,
 ) -> Result<CloudInitOutcome> {
-    let (pause, mut backoff) = (USER_DATA_LOOK.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
+    let (pause, mut backoff) = (RESULT_POLL.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
     loop {
-        let mut asking =
+        let mut query =
             Command::hidden_script(session, guest::ready::USER_DATA, &[&pause, DROPPED_KEYS]);
-        let why = match asking.sudo().output_limit_bytes(ANSWER_BYTES_MAX).output().await {
+        let why = match query.sudo().output_limit_bytes(ANSWER_BYTES_MAX).output().await {
             Ok(answer) => {
                 let sections: Vec<_> =
                     answer.stdout.splitn(8, |byte| *byte == 0).map(console::harmless).collect();
@@ -165,9 +165,10 @@ impl CloudInitOutcome {
                 continue;
             }
             let said = line.split_once("]: ").map_or(line, |(_, said)| said);
-            let is_theirs = OF_A_PART.iter().any(|text| line.contains(text))
+            let is_about_user_data = PART_WARNINGS.iter().any(|text| line.contains(text))
                 || modules.iter().any(|module| line.contains(&format!("cc_{module}.py[")));
-            let list = if is_theirs && !is_harmless(said) { &mut failures } else { &mut notes };
+            let list =
+                if is_about_user_data && !is_harmless(said) { &mut failures } else { &mut notes };
             if list.len() < WARNINGS_MAX && !list.contains(&said) {
                 list.push(said);
             }

@@ -34,7 +34,7 @@ pub(crate) struct GrantedMemory {
 
 impl GrantedMemory {
     /// Adds the VM's reservation, and how its processors run, to the boot plan.
-    pub(super) fn give(&self, plan: &mut BootPlan) {
+    pub(super) fn apply_to(&self, plan: &mut BootPlan) {
         plan.memory = Some(self.reservation.path().to_owned());
         plan.turns = self.turns;
     }
@@ -52,33 +52,33 @@ struct MemoryRequest {
     memory_mib: u32,
     cpus: u32,
     /// Whether the VM runs already. It then needs no further memory, even if it has no reservation.
-    runs: bool,
+    is_running: bool,
 }
 
 /// Waits until all these starts may have their memory, and returns it by their names. `grows` says
 /// that they are starts of a cluster, whose running VMs will not end before these run.
-pub(crate) async fn all(
+pub(crate) async fn admit_all(
     paths: &Paths,
     requests: &[&StartRequest],
     cluster: &Name,
     progress: &ProgressSink,
     grows: bool,
 ) -> Result<BTreeMap<Name, GrantedMemory>> {
-    let asks = asks(paths, requests, cluster).await?;
-    let granted = admit(paths, cluster, &asks, progress, grows).await?;
-    Ok(asks.into_iter().map(|ask| ask.vm).zip(granted).collect())
+    let demands = memory_requests(paths, requests, cluster).await?;
+    let granted = admit(paths, cluster, &demands, progress, grows).await?;
+    Ok(demands.into_iter().map(|demand| demand.vm).zip(granted).collect())
 }
 
 /// The memory that these starts ask for. VMs of the fake backend need hardly any memory. They are only counted if
 /// a limit is set, which lets tests check the limit.
-async fn asks(
+async fn memory_requests(
     paths: &Paths,
     requests: &[&StartRequest],
     cluster: &Name,
 ) -> Result<Vec<MemoryRequest>> {
     let is_limited = env::memory_limit()?.is_some();
     let cluster = paths.cluster(cluster);
-    let mut asks = Vec::new();
+    let mut demands = Vec::new();
     for request in requests {
         let known = VmRecord::read(&cluster.member(&request.name))?;
         let recorded = known.as_ref().map(|known| known.backend);
@@ -94,56 +94,62 @@ async fn asks(
         if is_limited || has_guest {
             let spec = known.as_ref().map_or(&request.spec, |known| &known.spec);
             let VmSpec { memory_mib, cpus, .. } = *spec;
-            asks.push(MemoryRequest { vm: request.name.clone(), memory_mib, cpus, runs: false });
+            demands.push(MemoryRequest {
+                vm: request.name.clone(),
+                memory_mib,
+                cpus,
+                is_running: false,
+            });
         }
     }
-    if !asks.is_empty() {
+    if !demands.is_empty() {
         let status = Client::new(cluster.socket()).find().await?;
         for member in status.into_iter().flat_map(|status| status.members) {
-            if let Some(ask) = asks.iter_mut().find(|ask| ask.vm == member.vm) {
-                ask.runs = member.running;
+            if let Some(demand) = demands.iter_mut().find(|demand| demand.vm == member.vm) {
+                demand.is_running = member.running;
             }
         }
     }
-    Ok(asks)
+    Ok(demands)
 }
 
 async fn admit(
     paths: &Paths,
     cluster: &Name,
-    asks: &[MemoryRequest],
+    demands: &[MemoryRequest],
     progress: &ProgressSink,
     grows: bool,
 ) -> Result<Vec<GrantedMemory>> {
-    if asks.is_empty() {
+    if demands.is_empty() {
         return Ok(Vec::new());
     }
     let limit = env::memory_limit()?;
-    let mut turn: Option<QueueTurn> = None;
+    let mut ticket: Option<QueueTurn> = None;
     let mut backoff = ADMISSION_POLL;
     loop {
         {
             let ledger = Ledger::open(paths)?;
-            let case = AdmissionCase::of(&ledger, cluster, asks, limit, turn.as_ref(), grows);
+            let case = AdmissionCase::of(&ledger, cluster, demands, limit, ticket.as_ref(), grows);
             let verdict = case.verdict();
-            if let Some(why) = verdict.note(&case, turn.is_some()) {
+            if let Some(why) = verdict.note(&case, ticket.is_some()) {
                 progress.note(why);
             }
-            match (verdict, &turn) {
+            match (verdict, &ticket) {
                 (AdmissionVerdict::Wait { .. }, Some(_)) => {}
                 (AdmissionVerdict::Wait { .. }, None) => {
-                    turn = Some(ledger.queue_up(grows.then_some(cluster))?);
+                    ticket = Some(ledger.queue_up(grows.then_some(cluster))?);
                 }
                 (AdmissionVerdict::Fits | AdmissionVerdict::Anyway(_), _) => {
-                    let new = asks.iter().filter(|ask| !ledger.has(cluster, &ask.vm));
-                    let all = cpus(&ledger) + new.map(|ask| u64::from(ask.cpus)).sum::<u64>();
-                    let reserve = |ask: &MemoryRequest| {
+                    let new = demands.iter().filter(|demand| !ledger.has(cluster, &demand.vm));
+                    let all_cpus = reserved_cpus(&ledger)
+                        + new.map(|demand| u64::from(demand.cpus)).sum::<u64>();
+                    let reserve = |demand: &MemoryRequest| {
                         let reserved =
-                            ledger.reserve(cluster, &ask.vm, ask.memory_mib, ask.cpus)?;
-                        let turns = turns_of(cores(), ask.cpus.into(), all);
+                            ledger.reserve(cluster, &demand.vm, demand.memory_mib, demand.cpus)?;
+                        let turns = turns_of(cores(), demand.cpus.into(), all_cpus);
                         Ok(GrantedMemory { reservation: Arc::new(reserved), turns })
                     };
-                    return asks.iter().map(reserve).collect();
+                    return demands.iter().map(reserve).collect();
                 }
             }
         }
@@ -158,18 +164,19 @@ pub(crate) fn claim(paths: &Paths, memory_mib: u64) -> Result<Option<Reservation
         Name::new(&format!("claim-{}x", crate::sys::random::hex::<8>()?))?,
         memory_mib.try_into().unwrap_or(u32::MAX),
     );
-    let (ledger, asks) = (
+    let (ledger, demands) = (
         Ledger::open(paths)?,
-        [MemoryRequest { vm: vm.clone(), memory_mib, cpus: 0, runs: false }],
+        [MemoryRequest { vm: vm.clone(), memory_mib, cpus: 0, is_running: false }],
     );
-    let fits = AdmissionCase::of(&ledger, &vm, &asks, env::memory_limit()?, None, false).verdict()
+    let fits = AdmissionCase::of(&ledger, &vm, &demands, env::memory_limit()?, None, false)
+        .verdict()
         == AdmissionVerdict::Fits;
     fits.then(|| ledger.reserve(&vm, &vm, memory_mib, 0)).transpose()
 }
 
 /// All facts that the decision depends on.
 struct AdmissionCase<'a> {
-    wanted_mib: u64,
+    requested_mib: u64,
     machines: usize,
     limit: Option<MemoryLimit>,
     /// The memory that is free; `None` if there is no limit, or if the system does not tell.
@@ -202,29 +209,34 @@ impl<'a> AdmissionCase<'a> {
     fn of(
         ledger: &'a Ledger,
         cluster: &Name,
-        asks: &[MemoryRequest],
+        demands: &[MemoryRequest],
         limit: Option<MemoryLimit>,
-        turn: Option<&QueueTurn>,
+        ticket: Option<&QueueTurn>,
         grows: bool,
     ) -> Self {
         // A VM that a sibling start already has a reservation for is not counted again.
-        let new = || asks.iter().filter(|ask| !ask.runs && !ledger.has(cluster, &ask.vm));
+        let new = || {
+            demands.iter().filter(|demand| !demand.is_running && !ledger.has(cluster, &demand.vm))
+        };
         let mut queue = ledger.queue.clone();
-        let own_number = turn.map_or(u64::MAX, |turn| turn.number);
-        if turn.is_none() {
+        let own_number = ticket.map_or(u64::MAX, |ticket| ticket.number);
+        if ticket.is_none() {
             let cluster = grows.then(|| cluster.clone());
             queue.push(WaitingStart { number: own_number, cluster });
         }
         let available = if limit.is_none() { memory::available() } else { None };
         Self {
-            wanted_mib: new().map(|ask| u64::from(ask.memory_mib)).sum(),
+            requested_mib: new().map(|demand| u64::from(demand.memory_mib)).sum(),
             machines: new().count(),
             limit,
             free_mib: match limit {
                 Some(MemoryLimit::Unlimited) => None,
-                Some(MemoryLimit::Mib(mib)) => Some(mib.saturating_sub(promised(&ledger.promises))),
-                None => available
-                    .map(|now| free_of(now.mib, &ledger.promises, memory::children_resident_mib)),
+                Some(MemoryLimit::Mib(mib)) => {
+                    Some(mib.saturating_sub(reserved_mib(&ledger.promises)))
+                }
+                None => available.map(|now| {
+                    uncommitted_mib(now.mib, &ledger.promises, memory::children_resident_mib)
+                }),
             },
             of_group: available.is_some_and(|available| available.of_group),
             promises: &ledger.promises,
@@ -238,31 +250,33 @@ impl<'a> AdmissionCase<'a> {
         if self.machines == 0 || unlimited {
             return AdmissionVerdict::Fits;
         }
-        let fits = self.free_mib.is_none_or(|free_mib| free_mib >= self.wanted_mib);
+        let fits = self.free_mib.is_none_or(|free_mib| free_mib >= self.requested_mib);
         let ahead = self.queue.iter().filter(|waiting| waiting.number < self.own_number).count();
-        match self.hopeless(ahead) {
-            hopeless if fits && (ahead == 0 || hopeless.is_some()) => AdmissionVerdict::Fits,
+        match self.reason_not_to_wait(ahead) {
+            reason_not_to_wait if fits && (ahead == 0 || reason_not_to_wait.is_some()) => {
+                AdmissionVerdict::Fits
+            }
             Some(why) => AdmissionVerdict::Anyway(why),
             None => AdmissionVerdict::Wait { ahead },
         }
     }
 
     /// Why waiting would not help, if it is this start's turn to go on without free memory.
-    fn hopeless(&self, ahead: usize) -> Option<&'static str> {
+    fn reason_not_to_wait(&self, ahead: usize) -> Option<&'static str> {
         if self.promises.is_empty() {
             return (ahead == 0).then_some(ALONE);
         }
-        let has = |waiting: &WaitingStart, promise: &Promise| {
+        let owns = |waiting: &WaitingStart, promise: &Promise| {
             waiting.cluster.as_ref() == Some(&promise.cluster)
         };
         let all_wait =
-            self.promises.iter().all(|promise| self.queue.iter().any(|w| has(w, promise)));
-        let mut owners = self.queue.iter().filter(|w| self.promises.iter().any(|p| has(w, p)));
+            self.promises.iter().all(|promise| self.queue.iter().any(|w| owns(w, promise)));
+        let mut owners = self.queue.iter().filter(|w| self.promises.iter().any(|p| owns(w, p)));
         let first = owners.next().map(|waiting| waiting.number);
         (all_wait && first == Some(self.own_number)).then_some(ALL_WAIT)
     }
 
-    fn free(&self) -> String {
+    fn describe_free(&self) -> String {
         match (self.limit, self.free_mib) {
             (Some(MemoryLimit::Mib(mib)), Some(free_mib)) => {
                 format!("{free_mib} of the {mib} MiB that {} allows are free", env::MEMORY_MIB)
@@ -282,10 +296,10 @@ impl AdmissionVerdict {
     /// The note for the user. It is only given once.
     fn note(self, case: &AdmissionCase<'_>, waited: bool) -> Option<String> {
         let wanted = match case.machines {
-            0 | 1 => format!("{} MiB requested", case.wanted_mib),
-            machines => format!("{} MiB requested for {machines} VMs", case.wanted_mib),
+            0 | 1 => format!("{} MiB requested", case.requested_mib),
+            machines => format!("{} MiB requested for {machines} VMs", case.requested_mib),
         };
-        let free = case.free();
+        let free = case.describe_free();
         match self {
             AdmissionVerdict::Fits => None,
             AdmissionVerdict::Anyway(why) => {
@@ -309,11 +323,11 @@ impl AdmissionVerdict {
 
 /// How the processors of a VM run that has its memory already.
 pub(super) fn turns(paths: &Paths, spec: &VmSpec) -> Result<Turns> {
-    Ok(turns_of(cores(), spec.cpus.into(), cpus(&Ledger::open(paths)?)))
+    Ok(turns_of(cores(), spec.cpus.into(), reserved_cpus(&Ledger::open(paths)?)))
 }
 
 /// The number of processors of all VMs that run or start.
-fn cpus(ledger: &Ledger) -> u64 {
+fn reserved_cpus(ledger: &Ledger) -> u64 {
     ledger.promises.iter().map(|promise| promise.entry.cpus).sum()
 }
 
@@ -328,13 +342,13 @@ fn turns_of(cores: u64, cpus: u64, all_cpus: u64) -> Turns {
     if 2 * cores * cpus < 3 * all_cpus { Turns::InTurn } else { Turns::SideBySide }
 }
 
-fn promised(promises: &[Promise]) -> u64 {
+fn reserved_mib(promises: &[Promise]) -> u64 {
     promises.iter().map(|promise| promise.entry.memory_mib).sum()
 }
 
 /// The host's memory that would be left if each running VM had taken all that it was promised. The memory already
 /// taken is only known per holder, for all its VMs together.
-fn free_of(
+fn uncommitted_mib(
     available_mib: u64,
     promises: &[Promise],
     resident_mib: impl FnOnce() -> HashMap<u32, u64>,

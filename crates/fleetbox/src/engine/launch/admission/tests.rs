@@ -30,7 +30,7 @@ fn verdict(
         cluster: cluster.map(name),
     };
     let case = AdmissionCase {
-        wanted_mib: 1000,
+        requested_mib: 1000,
         machines: 1,
         limit: None,
         free_mib: Some(free_mib),
@@ -85,13 +85,13 @@ fn of_clusters_that_wait_for_each_other_the_first_goes_on() {
 #[test]
 fn what_machines_may_still_take_is_not_free() {
     let nobody = || -> HashMap<u32, u64> { panic!("nobody to look at") };
-    assert_eq!(free_of(8000, &promises(&[]), nobody), 8000);
-    assert_eq!(free_of(8000, &promises(&[("a", None), ("b", None)]), nobody), 5952);
+    assert_eq!(uncommitted_mib(8000, &promises(&[]), nobody), 8000);
+    assert_eq!(uncommitted_mib(8000, &promises(&[("a", None), ("b", None)]), nobody), 5952);
     // The VMs under 7 have taken 600 of 2048 MiB, the VM under 8 more than its 1024.
     let up = promises(&[("a", Some(7)), ("a", Some(7)), ("b", Some(8)), ("c", Some(9))]);
     let resident = || HashMap::from([(7, 600), (8, 1500)]);
-    assert_eq!(free_of(8000, &up, resident), 8000 - 1448 - 1024);
-    assert_eq!(free_of(100, &up, resident), 0);
+    assert_eq!(uncommitted_mib(8000, &up, resident), 8000 - 1448 - 1024);
+    assert_eq!(uncommitted_mib(100, &up, resident), 0);
 }
 
 #[test]
@@ -99,27 +99,31 @@ fn a_limit_counts_promises_and_none_lets_all_go() {
     let dir = tempfile::tempdir().unwrap();
     let paths = Paths::at(dir.path()).unwrap();
     let held = Ledger::open(&paths).unwrap().reserve(&name("a"), &name("a"), 1024, 2).unwrap();
-    let ask =
-        |vm: &str, memory_mib| MemoryRequest { vm: name(vm), memory_mib, cpus: 2, runs: false };
-    let verdict = |limit, asks: &[MemoryRequest]| {
+    let demand = |vm: &str, memory_mib| MemoryRequest {
+        vm: name(vm),
+        memory_mib,
+        cpus: 2,
+        is_running: false,
+    };
+    let verdict = |limit, demands: &[MemoryRequest]| {
         let ledger = Ledger::open(&paths).unwrap();
-        AdmissionCase::of(&ledger, &name("a"), asks, Some(limit), None, false).verdict()
+        AdmissionCase::of(&ledger, &name("a"), demands, Some(limit), None, false).verdict()
     };
     let (limit, waits) = (MemoryLimit::Mib(3000), AdmissionVerdict::Wait { ahead: 0 });
-    assert_eq!(verdict(limit, &[ask("b", 1976)]), AdmissionVerdict::Fits);
-    assert_eq!(verdict(limit, &[ask("b", 1977)]), waits);
-    assert_eq!(verdict(limit, &[ask("b", 1000), ask("c", 1000)]), waits, "together");
-    assert_eq!(verdict(limit, &[ask("a", 9999)]), AdmissionVerdict::Fits, "it has it already");
-    assert_eq!(verdict(MemoryLimit::Unlimited, &[ask("b", 9999)]), AdmissionVerdict::Fits);
+    assert_eq!(verdict(limit, &[demand("b", 1976)]), AdmissionVerdict::Fits);
+    assert_eq!(verdict(limit, &[demand("b", 1977)]), waits);
+    assert_eq!(verdict(limit, &[demand("b", 1000), demand("c", 1000)]), waits, "together");
+    assert_eq!(verdict(limit, &[demand("a", 9999)]), AdmissionVerdict::Fits, "it has it already");
+    assert_eq!(verdict(MemoryLimit::Unlimited, &[demand("b", 9999)]), AdmissionVerdict::Fits);
     drop(held);
-    assert_eq!(verdict(limit, &[ask("b", 3001)]), AdmissionVerdict::Anyway(ALONE));
+    assert_eq!(verdict(limit, &[demand("b", 3001)]), AdmissionVerdict::Anyway(ALONE));
 }
 
 #[test]
 fn a_note_says_what_is_wanted_what_is_there_and_what_to_set() {
     let up = promises(&[("a", None)]);
     let mut case = AdmissionCase {
-        wanted_mib: 4096,
+        requested_mib: 4096,
         machines: 1,
         limit: None,
         free_mib: Some(2100),
