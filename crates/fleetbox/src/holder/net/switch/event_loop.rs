@@ -12,9 +12,9 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use tokio::sync::mpsc::Sender;
 
 use super::mirror::Mirrors;
-use super::port::{GuestPort, has_datagrams};
+use super::port::{GuestPort, uses_datagram_sockets};
 use super::table::{ForwardingTable, FrameTarget};
-use super::{HostSocket, SwitchOrder};
+use super::{HostSocket, SwitchCommand};
 use crate::holder::net::gateway::{
     BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, GatewayRequest, GuestRoute, Outbox,
     OutgoingFrame,
@@ -30,7 +30,7 @@ use crate::sys::system::process::give_up_privileges;
 const FULL_PORT_RETRY: Duration = Duration::from_millis(5);
 const WAKE: Token = Token(0);
 /// The first token of lines. Those below it belong to ports.
-const FIRST_LINE: usize = 1 << 31;
+const FIRST_CHANNEL_TOKEN: usize = 1 << 31;
 /// How many frames of one port are carried before those of others.
 const BURST: usize = 64;
 const FRAME_BYTES_MAX: usize = 65_536 + 14;
@@ -39,8 +39,8 @@ const FIRST_LOCAL_PORT: u16 = 49_152;
 
 pub(super) struct SwitchLoop {
     poll: Poll,
-    orders: Receiver<SwitchOrder>,
-    began: Instant,
+    commands: Receiver<SwitchCommand>,
+    started: Instant,
     ports: BTreeMap<u32, GuestPort>,
     table: ForwardingTable,
     mirrors: Mirrors,
@@ -49,23 +49,23 @@ pub(super) struct SwitchLoop {
     merger: SegmentMerger,
     next_local_port: u16,
     /// Whether an event tells that a full port has room again.
-    hears_of_room: bool,
+    has_writable_events: bool,
 }
 
 impl SwitchLoop {
     pub(super) fn new(
         link: GatewayLink,
         bridge: Option<OwnedFd>,
-        orders: Receiver<SwitchOrder>,
-        asks: Sender<GatewayRequest>,
+        commands: Receiver<SwitchCommand>,
+        requests: Sender<GatewayRequest>,
     ) -> io::Result<(Self, Waker)> {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKE)?;
-        let gateway = Gateway::new(link, poll.registry().try_clone()?, asks);
-        let mut engine = Self {
+        let gateway = Gateway::new(link, poll.registry().try_clone()?, requests);
+        let mut switch_loop = Self {
             poll,
-            orders,
-            began: Instant::now(),
+            commands,
+            started: Instant::now(),
             ports: BTreeMap::new(),
             table: ForwardingTable::default(),
             mirrors: Mirrors::default(),
@@ -73,12 +73,12 @@ impl SwitchLoop {
             out: Outbox::default(),
             merger: SegmentMerger::default(),
             next_local_port: FIRST_LOCAL_PORT,
-            hears_of_room: !has_datagrams(),
+            has_writable_events: !uses_datagram_sockets(),
         };
         if let Some(tap) = bridge {
-            engine.add_port(BRIDGE, GuestPort::of_bridge(tap));
+            switch_loop.add_port(BRIDGE, GuestPort::of_bridge(tap));
         }
-        Ok((engine, waker))
+        Ok((switch_loop, waker))
     }
 
     /// Runs until nobody can give orders any more.
@@ -97,25 +97,25 @@ impl SwitchLoop {
                 }
                 _ => {}
             }
-            let now = self.began.elapsed();
+            let now = self.started.elapsed();
             for event in &events {
-                self.note(event, &mut buffer);
+                self.handle_event(event, &mut buffer);
             }
-            if !self.hears_of_room {
+            if !self.has_writable_events {
                 self.out.full.clone().into_iter().for_each(|number| self.drain(number));
             }
-            if !self.obey(now) {
+            if !self.run_commands(now) {
                 return;
             }
-            self.carry(now, &mut buffer);
-            while let Some((port, way, frame)) = self.table.leave(now) {
-                match way {
-                    FrameDirection::FromGuest => self.switch(now, port, &frame),
+            self.read_ports(now, &mut buffer);
+            while let Some((port, direction, frame)) = self.table.pop_due(now) {
+                match direction {
+                    FrameDirection::FromGuest => self.forward(now, port, &frame),
                     FrameDirection::ToGuest => self.deliver(port, &frame),
                 }
             }
             self.gateway.serve(now, &mut self.out);
-            self.flush(now);
+            self.flush_outbox(now);
         }
     }
 
@@ -123,13 +123,14 @@ impl SwitchLoop {
         if self.ports.values().any(|port| port.readable) {
             return Some(Duration::ZERO);
         }
-        let now = self.began.elapsed();
+        let now = self.started.elapsed();
         let due = self.table.next_due().map(|at| at.saturating_sub(now));
-        let retry = (!self.hears_of_room && !self.out.full.is_empty()).then_some(FULL_PORT_RETRY);
+        let retry =
+            (!self.has_writable_events && !self.out.full.is_empty()).then_some(FULL_PORT_RETRY);
         due.into_iter().chain(retry).chain(self.gateway.poll_timeout(now, &self.out)).min()
     }
 
-    fn note(&mut self, event: &mio::event::Event, buffer: &mut [u8]) {
+    fn handle_event(&mut self, event: &mio::event::Event, buffer: &mut [u8]) {
         let token = event.token();
         let readable = event.is_readable() || event.is_read_closed() || event.is_error();
         let writable = event.is_writable() || event.is_write_closed();
@@ -137,8 +138,10 @@ impl SwitchLoop {
             self.gateway.host_is_ready(token, (readable, writable));
             return;
         }
-        if let Some(line) = token.0.checked_sub(FIRST_LINE) {
-            while let Some((port, length)) = self.mirrors.read(line, GATEWAY_MAC, buffer) {
+        if let Some(channel) = token.0.checked_sub(FIRST_CHANNEL_TOKEN) {
+            while let Some((port, length)) =
+                self.mirrors.read_identity_frame(channel, GATEWAY_MAC, buffer)
+            {
                 self.write(port, VnetHeader::default(), &buffer[..length]);
             }
             return;
@@ -147,7 +150,7 @@ impl SwitchLoop {
         let Some(port) = self.ports.get_mut(&number) else { return };
         port.readable |= readable;
         port.hung_up |= event.is_read_closed();
-        if writable && self.hears_of_room {
+        if writable && self.has_writable_events {
             self.drain(number);
         }
     }
@@ -164,11 +167,11 @@ impl SwitchLoop {
     }
 
     /// Carries out all orders. Returns false if there can be no more.
-    fn obey(&mut self, now: Duration) -> bool {
+    fn run_commands(&mut self, now: Duration) -> bool {
         loop {
-            match self.orders.try_recv() {
-                Ok(order) => {
-                    if !self.obey_one(now, order) {
+            match self.commands.try_recv() {
+                Ok(command) => {
+                    if !self.run_command(now, command) {
                         return false;
                     }
                 }
@@ -179,22 +182,22 @@ impl SwitchLoop {
     }
 
     /// Carries out an order. Whoever gave it may not wait any more. Returns false if it is the last one.
-    fn obey_one(&mut self, now: Duration, order: SwitchOrder) -> bool {
-        match order {
-            SwitchOrder::Port(number, socket, apart) => {
-                self.add_port(number, GuestPort::new(socket, apart));
+    fn run_command(&mut self, now: Duration, command: SwitchCommand) -> bool {
+        match command {
+            SwitchCommand::Port(number, socket, detached) => {
+                self.add_port(number, GuestPort::new(socket, detached));
             }
-            SwitchOrder::Join(number, done) => {
+            SwitchCommand::Join(number, done) => {
                 if let Some(port) = self.ports.get_mut(&number) {
-                    port.apart = false;
+                    port.detached = false;
                 }
                 let _ = done.send(());
             }
-            SwitchOrder::Change(PortChange::Add, port, done) => {
+            SwitchCommand::Change(PortChange::Add, port, done) => {
                 self.table.add(port);
                 let _ = done.send(());
             }
-            SwitchOrder::Change(PortChange::Remove, port, done) => {
+            SwitchCommand::Change(PortChange::Remove, port, done) => {
                 self.close_port(port.tap);
                 self.table.remove(port.tap);
                 self.gateway.forget(port.tap);
@@ -202,13 +205,13 @@ impl SwitchLoop {
                 self.mirrors.forget(port.tap);
                 let _ = done.send(());
             }
-            SwitchOrder::Want(wanted, done) => {
-                self.gateway.set_impaired(wanted.links.keys().copied().collect());
-                self.table.set(wanted);
+            SwitchCommand::SetFaults(faults, done) => {
+                self.gateway.set_impaired(faults.links.keys().copied().collect());
+                self.table.set(faults);
                 let _ = done.send(());
             }
-            SwitchOrder::Answer(answer) => self.gateway.handle_answer(now, answer, &mut self.out),
-            SwitchOrder::Connect { guest, host, opened } => {
+            SwitchCommand::Answer(answer) => self.gateway.handle_answer(now, answer, &mut self.out),
+            SwitchCommand::Connect { guest, host, opened } => {
                 let outcome = self.connect(now, guest, host);
                 match outcome {
                     // The gateway tells the outcome when the guest has answered.
@@ -216,26 +219,26 @@ impl SwitchLoop {
                     Err(e) => drop(opened.send(Err(e))),
                 }
             }
-            SwitchOrder::Mirror(point, socket, lost) => self.mirrors.capture(point, socket, lost),
-            SwitchOrder::Count(number, told) => {
+            SwitchCommand::Mirror(point, socket, lost) => self.mirrors.capture(point, socket, lost),
+            SwitchCommand::Count(number, reply) => {
                 let counts = self.ports.get(&number).map(|port| port.counts);
                 let dropped = self.out.dropped.get(&number).copied().unwrap_or_default();
-                let _ = told.send(PortCounts { dropped, ..counts.unwrap_or_default() });
+                let _ = reply.send(PortCounts { dropped, ..counts.unwrap_or_default() });
             }
-            SwitchOrder::End => return false,
-            SwitchOrder::ClosePort(number) => self.close_port(number),
-            SwitchOrder::Send(port, frame) => self.write(port, VnetHeader::default(), &frame),
-            SwitchOrder::CloseLine(number) => self.mirrors.close_line(number),
-            SwitchOrder::Line(number, port, socket) => {
-                let raw = self.mirrors.add_line(number, port, socket);
-                self.listen(raw, Token(FIRST_LINE + number));
+            SwitchCommand::Stop => return false,
+            SwitchCommand::ClosePort(number) => self.close_port(number),
+            SwitchCommand::Send(port, frame) => self.write(port, VnetHeader::default(), &frame),
+            SwitchCommand::CloseIdentityChannel(number) => self.mirrors.close_channel(number),
+            SwitchCommand::OpenIdentityChannel(number, port, socket) => {
+                let raw = self.mirrors.add_channel(number, port, socket);
+                self.register(raw, Token(FIRST_CHANNEL_TOKEN + number));
             }
         }
         true
     }
 
     fn add_port(&mut self, number: u32, port: GuestPort) {
-        if self.listen(port.raw(), Token(number as usize + 1)) {
+        if self.register(port.raw(), Token(number as usize + 1)) {
             self.ports.insert(number, port);
         }
     }
@@ -246,13 +249,13 @@ impl SwitchLoop {
     }
 
     /// Asks the poller for news of a descriptor.
-    fn listen(&self, raw: i32, token: Token) -> bool {
+    fn register(&self, raw: i32, token: Token) -> bool {
         let interest = Interest::READABLE | Interest::WRITABLE;
-        let listening = self.poll.registry().register(&mut SourceFd(&raw), token, interest);
-        if let Err(e) = &listening {
+        let registered = self.poll.registry().register(&mut SourceFd(&raw), token, interest);
+        if let Err(e) = &registered {
             log::error!("wait for {token:?} of the switch: {e}");
         }
-        listening.is_ok()
+        registered.is_ok()
     }
 
     fn connect(
@@ -274,7 +277,7 @@ impl SwitchLoop {
     }
 
     /// Reads frames of all guests, and carries them on.
-    fn carry(&mut self, now: Duration, buffer: &mut [u8]) {
+    fn read_ports(&mut self, now: Duration, buffer: &mut [u8]) {
         let readable: Vec<u32> = self
             .ports
             .iter()
@@ -282,12 +285,12 @@ impl SwitchLoop {
             .map(|(number, _)| *number)
             .collect();
         for number in readable {
-            self.carry_burst(now, number, buffer);
+            self.read_burst(now, number, buffer);
             self.flush_merged(now, number);
         }
     }
 
-    fn carry_burst(&mut self, now: Duration, number: u32, buffer: &mut [u8]) {
+    fn read_burst(&mut self, now: Duration, number: u32, buffer: &mut [u8]) {
         let mut frames = 0;
         while frames < BURST {
             let Some(port) = self.ports.get_mut(&number) else { return };
@@ -302,11 +305,11 @@ impl SwitchLoop {
             };
             match read {
                 Ok(Some((length, is_checked))) if number == BRIDGE => {
-                    self.take_bridged(now, &buffer[..length], is_checked);
+                    self.handle_bridge_frame(now, &buffer[..length], is_checked);
                 }
                 Ok(Some((length, _))) => {
                     self.flush_merged(now, number);
-                    self.take(now, number, &mut buffer[..length]);
+                    self.handle_guest_frame(now, number, &mut buffer[..length]);
                 }
                 Ok(None) => return,
                 Err(_) => {
@@ -338,40 +341,43 @@ impl SwitchLoop {
     }
 
     /// Takes in a frame of a guest.
-    fn take(&mut self, now: Duration, number: u32, frame: &mut [u8]) {
-        let apart = self.ports.get(&number).is_none_or(|port| port.apart);
-        if self.mirrors.take(number, frame) || apart || !self.table.admit(number, frame) {
+    fn handle_guest_frame(&mut self, now: Duration, number: u32, frame: &mut [u8]) {
+        let detached = self.ports.get(&number).is_none_or(|port| port.detached);
+        if self.mirrors.divert_identity_frame(number, frame)
+            || detached
+            || !self.table.admit(number, frame)
+        {
             return;
         }
         let may_merge = ForwardingTable::is_for_gateway(number, frame) && self.is_direct(number);
         if may_merge && self.merger.begin(frame) {
             return;
         }
-        self.mirrors.show(number, frame);
-        if !self.table.delays(now, number, FrameDirection::FromGuest, frame) {
-            self.switch(now, number, frame);
+        self.mirrors.copy_for_port(number, frame);
+        if !self.table.try_delay(now, number, FrameDirection::FromGuest, frame) {
+            self.forward(now, number, frame);
         }
     }
 
     /// Takes in a frame that a bridge of the kernel passes to the gateway. Its destination tells which member it comes
     /// from. If the kernel cannot write that there, it is known by its sender, which was checked.
-    fn take_bridged(&mut self, now: Duration, frame: &[u8], is_checked: bool) {
+    fn handle_bridge_frame(&mut self, now: Duration, frame: &[u8], is_checked: bool) {
         let to = frame.first_chunk().copied().unwrap_or_default();
         let door = address::behind_door(to);
         // The bridge floods frames for whom it does not know yet.
         if door.is_none() && to != GATEWAY_MAC && to[0] & 1 == 0 {
             return;
         }
-        let from = door.map(IpAddr::V4).or_else(|| source(frame));
+        let from = door.map(IpAddr::V4).or_else(|| source_address(frame));
         let member = from.and_then(|from| self.table.member_at(from));
         let member = member.map_or((BRIDGE, Ipv4Addr::UNSPECIFIED), |m| (m.tap, m.address));
         self.gateway.handle_frame(now, member, (frame, is_checked), &mut self.out);
     }
 
     /// Sends a guest's frame to whom it is for.
-    fn switch(&mut self, now: Duration, from: u32, frame: &[u8]) {
+    fn forward(&mut self, now: Duration, from: u32, frame: &[u8]) {
         let network = address::network_of(from);
-        self.mirrors.show_all(network, frame);
+        self.mirrors.copy_for_network(network, frame);
         let member = self.table.member(from).filter(|_| network == 0);
         let member = member.map(|member| (from, member.address));
         match self.table.target(from, frame) {
@@ -380,11 +386,11 @@ impl SwitchLoop {
                     self.gateway.handle_frame(now, member, (frame, false), &mut self.out);
                 }
             }
-            FrameTarget::Port(to) => self.pass(now, from, to, frame),
+            FrameTarget::Port(to) => self.forward_to(now, from, to, frame),
             FrameTarget::All => {
                 let others: Vec<u32> = self.ports.keys().copied().collect();
                 for to in others {
-                    self.pass(now, from, to, frame);
+                    self.forward_to(now, from, to, frame);
                 }
                 if let Some(member) = member {
                     self.gateway.handle_frame(now, member, (frame, false), &mut self.out);
@@ -392,15 +398,15 @@ impl SwitchLoop {
             }
             FrameTarget::Open => {
                 for to in self.table.open_ports() {
-                    self.pass(now, from, to, frame);
+                    self.forward_to(now, from, to, frame);
                 }
             }
         }
     }
 
-    fn pass(&mut self, now: Duration, from: u32, to: u32, frame: &[u8]) {
-        if self.table.passes(from, to)
-            && !self.table.delays(now, to, FrameDirection::ToGuest, frame)
+    fn forward_to(&mut self, now: Duration, from: u32, to: u32, frame: &[u8]) {
+        if self.table.can_reach(from, to)
+            && !self.table.try_delay(now, to, FrameDirection::ToGuest, frame)
         {
             self.deliver(to, frame);
         }
@@ -408,8 +414,8 @@ impl SwitchLoop {
 
     /// Gives a guest a frame of the network, unless the guest is apart.
     fn deliver(&mut self, number: u32, frame: &[u8]) {
-        if self.ports.get(&number).is_some_and(|port| !port.apart) {
-            self.mirrors.show(number, frame);
+        if self.ports.get(&number).is_some_and(|port| !port.detached) {
+            self.mirrors.copy_for_port(number, frame);
             self.write(number, VnetHeader::default(), frame);
         }
     }
@@ -424,7 +430,7 @@ impl SwitchLoop {
     }
 
     /// Sends the gateway's frames.
-    fn flush(&mut self, now: Duration) {
+    fn flush_outbox(&mut self, now: Duration) {
         let mut frames = std::mem::take(&mut self.out.frames);
         let is_bridge = self.ports.contains_key(&BRIDGE);
         for OutgoingFrame { port, header, mut bytes } in frames.drain(..) {
@@ -444,8 +450,8 @@ impl SwitchLoop {
 
     /// Sends a frame of the gateway to a guest.
     fn send(&mut self, now: Duration, number: u32, frame: &[u8]) {
-        self.mirrors.show_all(0, frame);
-        if !self.table.delays(now, number, FrameDirection::ToGuest, frame) {
+        self.mirrors.copy_for_network(0, frame);
+        if !self.table.try_delay(now, number, FrameDirection::ToGuest, frame) {
             self.deliver(number, frame);
         }
     }
@@ -455,7 +461,7 @@ impl SwitchLoop {
         if !self.is_direct(number) {
             return split_segment(frame, segment_bytes, |part| self.send(now, number, part));
         }
-        let Some(port) = self.ports.get_mut(&number).filter(|port| !port.apart) else { return };
+        let Some(port) = self.ports.get_mut(&number).filter(|port| !port.detached) else { return };
         let header = VnetHeader::default();
         split_segment(frame, segment_bytes, |part| port.write(header, part));
         if port.is_full() {
@@ -468,7 +474,7 @@ impl SwitchLoop {
 const SPARE_MAX: usize = 512;
 
 /// The address that an IP packet in a frame comes from.
-fn source(frame: &[u8]) -> Option<IpAddr> {
+fn source_address(frame: &[u8]) -> Option<IpAddr> {
     let packet = frame.get(14..)?;
     match packet.first()? >> 4 {
         4 => packet.get(12..)?.first_chunk::<4>().map(|from| Ipv4Addr::from(*from).into()),

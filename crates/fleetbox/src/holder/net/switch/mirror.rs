@@ -18,7 +18,7 @@ const BROADCAST: Mac = [0xff; 6];
 #[derive(Debug, Default)]
 pub(super) struct Mirrors {
     captures: Vec<CaptureSocket>,
-    lines: Vec<LineSocket>,
+    channels: Vec<IdentityChannelEnd>,
 }
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ struct CaptureSocket {
 }
 
 #[derive(Debug)]
-struct LineSocket {
+struct IdentityChannelEnd {
     number: usize,
     port: u32,
     socket: OwnedFd,
@@ -50,12 +50,12 @@ impl Mirrors {
     }
 
     /// Copies a frame that a port sends or gets to the captures of that port.
-    pub(super) fn show(&mut self, port: u32, frame: &[u8]) {
+    pub(super) fn copy_for_port(&mut self, port: u32, frame: &[u8]) {
         self.copy(CapturePoint::Port(port), frame);
     }
 
     /// Copies a frame to the captures of a whole network. It is called once for each frame.
-    pub(super) fn show_all(&mut self, network: u8, frame: &[u8]) {
+    pub(super) fn copy_for_network(&mut self, network: u8, frame: &[u8]) {
         self.copy(CapturePoint::Network(network), frame);
     }
 
@@ -77,41 +77,46 @@ impl Mirrors {
     }
 
     /// Adds a line to the guest at that port. Returns the descriptor to wait for.
-    pub(super) fn add_line(&mut self, number: usize, port: u32, socket: OwnedFd) -> i32 {
+    pub(super) fn add_channel(&mut self, number: usize, port: u32, socket: OwnedFd) -> i32 {
         let raw = socket.as_raw_fd();
-        self.lines.push(LineSocket { number, port, socket });
+        self.channels.push(IdentityChannelEnd { number, port, socket });
         raw
     }
 
-    pub(super) fn close_line(&mut self, number: usize) {
-        self.lines.retain(|line| line.number != number);
+    pub(super) fn close_channel(&mut self, number: usize) {
+        self.channels.retain(|channel| channel.number != number);
     }
 
     /// Passes a guest's frame to its lines, if it is for them.
-    pub(super) fn take(&self, port: u32, frame: &[u8]) -> bool {
+    pub(super) fn divert_identity_frame(&self, port: u32, frame: &[u8]) -> bool {
         let Some((header, payload)) = frame.split_first_chunk::<ETHERNET_BYTES>() else {
             return false;
         };
         if header[12..] != ETHERTYPE.to_be_bytes() {
             return false;
         }
-        for line in self.lines.iter().filter(|line| line.port == port) {
+        for channel in self.channels.iter().filter(|channel| channel.port == port) {
             // A question without an answer is asked again.
-            let _ = rustix::io::write(&line.socket, payload);
+            let _ = rustix::io::write(&channel.socket, payload);
         }
         true
     }
 
     /// The next frame that a line sends, and its port.
-    pub(super) fn read(&self, number: usize, from: Mac, buffer: &mut [u8]) -> Option<(u32, usize)> {
-        let at = self.lines.iter().position(|line| line.number == number)?;
-        match rustix::io::read(&self.lines[at].socket, &mut buffer[ETHERNET_BYTES..]) {
+    pub(super) fn read_identity_frame(
+        &self,
+        number: usize,
+        from: Mac,
+        buffer: &mut [u8],
+    ) -> Option<(u32, usize)> {
+        let at = self.channels.iter().position(|channel| channel.number == number)?;
+        match rustix::io::read(&self.channels[at].socket, &mut buffer[ETHERNET_BYTES..]) {
             Ok(0) | Err(_) => None,
             Ok(length) => {
                 buffer[..6].copy_from_slice(&BROADCAST);
                 buffer[6..12].copy_from_slice(&from);
                 buffer[12..ETHERNET_BYTES].copy_from_slice(&ETHERTYPE.to_be_bytes());
-                Some((self.lines[at].port, ETHERNET_BYTES + length))
+                Some((self.channels[at].port, ETHERNET_BYTES + length))
             }
         }
     }

@@ -15,16 +15,16 @@ use crate::sys::system::sockets::{FRAME_SOCKET, SEND_BUFFER_DIVISOR};
 /// How much each end may send before the other has read it. The kernel lowers it to its own limit (`wmem_max`).
 const SOCKET_BYTES: usize = 4 << 20;
 /// How many bytes wait for a guest. More are lost, as in a real switch.
-const WAITING_BYTES_MAX: usize = 1 << 20;
+const BACKLOG_BYTES_MAX: usize = 1 << 20;
 
 /// Whether frames go over sockets as macOS has them: no event tells of a peer's end, or of room.
-pub(super) fn has_datagrams() -> bool {
+pub(super) fn uses_datagram_sockets() -> bool {
     FRAME_SOCKET == Type::DGRAM || crate::base::env::datagram_ports()
 }
 
 /// A pair of sockets that keep frames apart.
 pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    let kind = if has_datagrams() { Type::DGRAM } else { FRAME_SOCKET };
+    let kind = if uses_datagram_sockets() { Type::DGRAM } else { FRAME_SOCKET };
     let (ours, theirs) = Socket::pair(Domain::UNIX, kind, None)?;
     for end in [&ours, &theirs] {
         end.set_nonblocking(true)?;
@@ -42,28 +42,28 @@ pub(super) struct GuestPort {
     end: OwnedFd,
     /// Whether it is a tap, with a header before each frame.
     is_bridge: bool,
-    waiting: VecDeque<(VnetHeader, Vec<u8>)>,
-    waiting_bytes: usize,
+    backlog: VecDeque<(VnetHeader, Vec<u8>)>,
+    backlog_bytes: usize,
     pub counts: PortCounts,
     /// Whether a read may succeed.
     pub readable: bool,
     /// Whether the other end is closed. Until then a read of no bytes is an empty frame.
     pub hung_up: bool,
     /// Whether its guest is not connected to the others yet.
-    pub apart: bool,
+    pub detached: bool,
 }
 
 impl GuestPort {
-    pub(super) fn new(end: OwnedFd, apart: bool) -> Self {
+    pub(super) fn new(end: OwnedFd, detached: bool) -> Self {
         Self {
             end,
             is_bridge: false,
-            waiting: VecDeque::new(),
-            waiting_bytes: 0,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
             counts: PortCounts::default(),
             readable: true,
             hung_up: false,
-            apart,
+            detached,
         }
     }
 
@@ -103,36 +103,36 @@ impl GuestPort {
 
     /// Sends the frame, or lets it wait.
     pub(super) fn write(&mut self, header: VnetHeader, frame: &[u8]) {
-        if self.waiting.is_empty() && self.sends(header, frame) {
+        if self.backlog.is_empty() && self.try_send(header, frame) {
             self.counts.received += 1;
             return;
         }
-        if self.waiting_bytes + frame.len() > WAITING_BYTES_MAX {
+        if self.backlog_bytes + frame.len() > BACKLOG_BYTES_MAX {
             self.counts.lost += 1;
             return;
         }
-        self.waiting_bytes += frame.len();
-        self.waiting.push_back((header, frame.to_vec()));
+        self.backlog_bytes += frame.len();
+        self.backlog.push_back((header, frame.to_vec()));
     }
 
     /// Sends the frames that wait.
     pub(super) fn drain(&mut self) {
-        while let Some((header, frame)) = self.waiting.pop_front() {
-            if !self.sends(header, &frame) {
-                self.waiting.push_front((header, frame));
+        while let Some((header, frame)) = self.backlog.pop_front() {
+            if !self.try_send(header, &frame) {
+                self.backlog.push_front((header, frame));
                 return;
             }
             self.counts.received += 1;
-            self.waiting_bytes -= frame.len();
+            self.backlog_bytes -= frame.len();
         }
     }
 
     pub(super) fn is_full(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.backlog.is_empty()
     }
 
     /// Whether the frame is dealt with: it is sent, or its guest is gone.
-    fn sends(&self, header: VnetHeader, frame: &[u8]) -> bool {
+    fn try_send(&self, header: VnetHeader, frame: &[u8]) -> bool {
         let written = if self.is_bridge {
             let parts = [IoSlice::new(&header.0), IoSlice::new(frame)];
             rustix::io::writev(self.end.as_fd(), &parts)

@@ -18,7 +18,7 @@ pub(super) struct ForwardingTable {
     members: BTreeMap<u32, Port>,
     /// The port behind each MAC address of each network.
     ports: HashMap<(u8, Mac), u32>,
-    wanted: NetworkFaultConfig,
+    faults: NetworkFaultConfig,
     links: BTreeMap<u32, DelayQueue>,
 }
 
@@ -58,19 +58,19 @@ impl ForwardingTable {
     }
 
     /// Changes how frames are treated. Frames that a fault delays arrive when they are due, also after its end.
-    pub(super) fn set(&mut self, wanted: NetworkFaultConfig) {
-        for (port, plans) in &wanted.links {
+    pub(super) fn set(&mut self, faults: NetworkFaultConfig) {
+        for (port, stages) in &faults.links {
             let link = self.links.entry(*port).or_insert_with(|| DelayQueue::new(Vec::new()));
-            link.set(plans.clone());
+            link.set(stages.clone());
         }
         for (port, link) in &mut self.links {
-            if !wanted.links.contains_key(port) {
+            if !faults.links.contains_key(port) {
                 link.set(Vec::new());
             }
         }
         self.links
-            .retain(|port, link| wanted.links.contains_key(port) || link.next_due().is_some());
-        self.wanted = wanted;
+            .retain(|port, link| faults.links.contains_key(port) || link.next_due().is_some());
+        self.faults = faults;
     }
 
     /// Whether the guest at that port may send the frame. A request for an address of the host becomes one to the host
@@ -92,9 +92,9 @@ impl ForwardingTable {
             {
                 return false;
             }
-            let known = (network_of(port), from);
-            if self.ports.len() < LEARNED_MAX || self.ports.contains_key(&known) {
-                self.ports.insert(known, port);
+            let key = (network_of(port), from);
+            if self.ports.len() < LEARNED_MAX || self.ports.contains_key(&key) {
+                self.ports.insert(key, port);
             }
         } else if !sender.may_send(frame) {
             return false;
@@ -127,11 +127,11 @@ impl ForwardingTable {
     }
 
     /// Whether frames pass from one guest to the other.
-    pub(super) fn passes(&self, from: u32, to: u32) -> bool {
-        let isolated = &self.wanted.isolated;
+    pub(super) fn can_reach(&self, from: u32, to: u32) -> bool {
+        let isolated = &self.faults.isolated;
         from != to
             && network_of(from) == network_of(to)
-            && !self.wanted.cuts.contains(&(from, to))
+            && !self.faults.cuts.contains(&(from, to))
             && !isolated.contains(&from)
             && !isolated.contains(&to)
     }
@@ -142,14 +142,14 @@ impl ForwardingTable {
     }
 
     /// Whether the port's link keeps the frame for now. It leaves by [`ForwardingTable::leave`].
-    pub(super) fn delays(
+    pub(super) fn try_delay(
         &mut self,
         now: Duration,
         port: u32,
-        way: FrameDirection,
+        direction: FrameDirection,
         frame: &[u8],
     ) -> bool {
-        self.links.get_mut(&port).is_some_and(|link| link.take(now, way, frame))
+        self.links.get_mut(&port).is_some_and(|link| link.take(now, direction, frame))
     }
 
     pub(super) fn next_due(&self) -> Option<Duration> {
@@ -157,9 +157,11 @@ impl ForwardingTable {
     }
 
     /// The next frame that has passed its port's link.
-    pub(super) fn leave(&mut self, now: Duration) -> Option<(u32, FrameDirection, Vec<u8>)> {
+    pub(super) fn pop_due(&mut self, now: Duration) -> Option<(u32, FrameDirection, Vec<u8>)> {
         let mut links = self.links.iter_mut();
-        links.find_map(|(port, link)| link.leave(now).map(|(way, frame)| (*port, way, frame)))
+        links.find_map(|(port, link)| {
+            link.leave(now).map(|(direction, frame)| (*port, direction, frame))
+        })
     }
 }
 

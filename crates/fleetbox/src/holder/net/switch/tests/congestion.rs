@@ -10,7 +10,7 @@ fn download(impairment: Impairment, length: usize) -> Duration {
     let mut guest = lab.guest(1);
     let impairment = Impairment { direction: Some(Direction::In), ..impairment };
     let links = [(1, vec![LinkStageConfig { id: 1, from: None, impairment, seed: 7 }])].into();
-    lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() });
+    lab.set_faults(NetworkFaultConfig { links, ..NetworkFaultConfig::default() });
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let handle = guest.connect(outside(listener.local_addr().unwrap().port()));
     let bytes: Vec<u8> = (0..length).map(|index| (index % 251) as u8).collect();

@@ -11,27 +11,27 @@ use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{EthernetAddress, IpCidr};
 
-use super::{member, own};
+use super::{guest_ip, member};
 use crate::model::address::{self, GATEWAY, GATEWAY6};
 
 /// A guest's end of a port.
 pub(super) struct FrameDevice(pub OwnedFd);
 pub(super) struct Frame(Vec<u8>);
-pub(super) struct FrameRoom<'a>(&'a OwnedFd);
+pub(super) struct GuestTxToken<'a>(&'a OwnedFd);
 
 impl Device for FrameDevice {
     type RxToken<'a> = Frame;
-    type TxToken<'a> = FrameRoom<'a>;
+    type TxToken<'a> = GuestTxToken<'a>;
 
-    fn receive(&mut self, _: StackInstant) -> Option<(Frame, FrameRoom<'_>)> {
+    fn receive(&mut self, _: StackInstant) -> Option<(Frame, GuestTxToken<'_>)> {
         let mut frame = vec![0; 2048];
         let length = rustix::io::read(&self.0, &mut frame).ok()?;
         frame.truncate(length);
-        Some((Frame(frame), FrameRoom(&self.0)))
+        Some((Frame(frame), GuestTxToken(&self.0)))
     }
 
-    fn transmit(&mut self, _: StackInstant) -> Option<FrameRoom<'_>> {
-        Some(FrameRoom(&self.0))
+    fn transmit(&mut self, _: StackInstant) -> Option<GuestTxToken<'_>> {
+        Some(GuestTxToken(&self.0))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -48,7 +48,7 @@ impl RxToken for Frame {
     }
 }
 
-impl TxToken for FrameRoom<'_> {
+impl TxToken for GuestTxToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
         let mut frame = vec![0; len];
         let filled = f(&mut frame);
@@ -72,8 +72,8 @@ impl Guest {
         let config = Config::new(EthernetAddress(member(number).mac).into());
         let mut stack = Interface::new(config, &mut frames, StackInstant::ZERO);
         stack.update_ip_addrs(|all| {
-            all.push(IpCidr::new(own(number).into(), 24)).unwrap();
-            all.push(IpCidr::new(address::in_ipv6(own(number)).into(), 64)).unwrap();
+            all.push(IpCidr::new(guest_ip(number).into(), 24)).unwrap();
+            all.push(IpCidr::new(address::in_ipv6(guest_ip(number)).into(), 64)).unwrap();
         });
         stack.routes_mut().add_default_ipv4_route(GATEWAY).unwrap();
         stack.routes_mut().add_default_ipv6_route(GATEWAY6).unwrap();

@@ -32,13 +32,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a frame is waited for that must not come.
 const SILENCE: Duration = Duration::from_millis(300);
 
-fn own(number: u32) -> Ipv4Addr {
+fn guest_ip(number: u32) -> Ipv4Addr {
     Ipv4Addr::new(10, 213, 77, 10 + number as u8)
 }
 
 fn member(number: u32) -> Port {
     let mac = [0x52, 0x54, 0, 0, 0, number as u8];
-    Port { tap: number, mac, address: own(number), open: false }
+    Port { tap: number, mac, address: guest_ip(number), open: false }
 }
 
 /// A switch whose gateway reaches everything that listens on this host's loopback.
@@ -86,8 +86,8 @@ impl Lab {
         Guest::new(number, frames)
     }
 
-    fn want(&self, wanted: NetworkFaultConfig) {
-        self.runtime.block_on(self.switch.bring_about(wanted)).unwrap();
+    fn set_faults(&self, faults: NetworkFaultConfig) {
+        self.runtime.block_on(self.switch.bring_about(faults)).unwrap();
     }
 }
 
@@ -188,7 +188,7 @@ fn the_host_connects_to_a_guest() {
     let mut guest = lab.guest(1);
     let handle = guest.socket();
     guest.sockets.get_mut::<Socket<'_>>(handle).listen(22).unwrap();
-    let (switch, to) = (lab.switch.clone(), (own(1), 22).into());
+    let (switch, to) = (lab.switch.clone(), (guest_ip(1), 22).into());
     let connected = lab.runtime.spawn(async move { switch.connect(to).await });
     assert!(guest.until(handle, PATIENCE, |socket| socket.state() == State::Established));
     let stream = lab.runtime.block_on(connected).unwrap().unwrap().into_std().unwrap();
@@ -203,7 +203,7 @@ fn the_host_connects_to_a_guest() {
 
     let closed = lab.switch.clone();
     let refused =
-        lab.runtime.spawn(async move { closed.connect((own(1), 23).into()).await.map(drop) });
+        lab.runtime.spawn(async move { closed.connect((guest_ip(1), 23).into()).await.map(drop) });
     while !refused.is_finished() {
         guest.until(handle, Duration::from_millis(1), |_| false);
     }
@@ -265,7 +265,7 @@ fn frames_go_to_whom_they_are_for_unless_they_are_cut_or_have_another_sender() {
     sends(1, &frame(3, member(2).mac, 3));
     assert!(!arrives(&guests[1], 3, SILENCE), "a guest passed for another");
 
-    lab.want(NetworkFaultConfig {
+    lab.set_faults(NetworkFaultConfig {
         cuts: BTreeSet::from([(1, 2)]),
         ..NetworkFaultConfig::default()
     });
@@ -273,7 +273,10 @@ fn frames_go_to_whom_they_are_for_unless_they_are_cut_or_have_another_sender() {
     assert!(arrives(&guests[2], 4, PATIENCE) && !arrives(&guests[1], 4, SILENCE));
     sends(2, &frame(2, member(1).mac, 5));
     assert!(arrives(&guests[0], 5, PATIENCE));
-    lab.want(NetworkFaultConfig { isolated: BTreeSet::from([3]), ..NetworkFaultConfig::default() });
+    lab.set_faults(NetworkFaultConfig {
+        isolated: BTreeSet::from([3]),
+        ..NetworkFaultConfig::default()
+    });
     sends(1, &frame(1, [0xff; 6], 6));
     assert!(arrives(&guests[1], 6, PATIENCE) && !arrives(&guests[2], 6, SILENCE));
 }
@@ -296,8 +299,8 @@ fn a_guest_that_takes_nothing_does_not_hold_up_the_others() {
 /// A UDP datagram or an echo request in a frame to the gateway, from guest 1.
 fn packet(to: IpAddr, protocol: IpProtocol, payload: &[u8]) -> Vec<u8> {
     let from = match to {
-        IpAddr::V4(_) => IpAddr::V4(own(1)),
-        IpAddr::V6(_) => address::in_ipv6(own(1)).into(),
+        IpAddr::V4(_) => IpAddr::V4(guest_ip(1)),
+        IpAddr::V6(_) => address::in_ipv6(guest_ip(1)).into(),
     };
     let ip = IpRepr::new(from.into(), to.into(), protocol, payload.len(), 64);
     let mut frame = vec![0; 14 + ip.buffer_len()];
@@ -336,7 +339,7 @@ fn answer(guest: &Guest, from: IpAddr) -> Vec<u8> {
 fn echo_requests_are_answered_by_whom_they_are_for() {
     let lab = Lab::new();
     let guest = lab.guest(1);
-    let guest_address = address::in_ipv6(own(1));
+    let guest_address = address::in_ipv6(guest_ip(1));
     for to in [GATEWAY.into(), outside(0).ip(), GATEWAY6.into(), outside6(0).ip()] {
         let mut request = vec![8, 0, 0, 0, 0x12, 0x34, 0, 1, b'h', b'i'];
         let protocol = if let IpAddr::V6(to) = to {
@@ -365,7 +368,7 @@ fn a_datagram_that_is_larger_than_a_frame_comes_back_whole() {
     let udp = UdpRepr { src_port: 9, dst_port: 7 };
     udp.emit(
         &mut UdpPacket::new_unchecked(&mut datagram[..]),
-        &own(1).into(),
+        &guest_ip(1).into(),
         &to.ip().into(),
         payload.len(),
         |room| room.copy_from_slice(&payload),
@@ -425,7 +428,7 @@ fn a_connection_beyond_the_guests_share_is_counted() {
 fn a_guests_idle_connections_are_bounded_and_hinder_no_other() {
     // Of 256 descriptors a guest may have 4 queries and 16 connections.
     let budgets = Budgets::of(256);
-    let members = [(own(1), CheckedEgress::Allow), (own(2), CheckedEgress::Deny)];
+    let members = [(guest_ip(1), CheckedEgress::Allow), (guest_ip(2), CheckedEgress::Deny)];
     let lab = Lab::with_policies(&members, &budgets);
     let (mut one, mut other) = (lab.guest(1), lab.guest(2));
     let names = SocketAddr::from((GATEWAY, 53));
