@@ -1,5 +1,5 @@
-//! Owns the order of the library's modules, and the rule that a module imports only from lower ones. It must not know
-//! how imports are found; `imports` does that.
+//! Checks the library's layering: a module imports only from lower layers, and some directories must be free of import
+//! cycles. `imports` finds the imports.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,7 +28,7 @@ const LAYERS: &[&str] = &[
     "host",
     "__private",
 ];
-/// Lower modules that a module must not import from all the same: holder, engine and caller are three programs.
+/// Lower layers that a module still must not import, because the holder, engine and caller are separate programs.
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("holder", &["ssh"]),
     ("api", BEHIND_THE_ENGINE),
@@ -36,14 +36,14 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("testing", BEHIND_THE_ENGINE),
 ];
 const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
-/// What a caller has of the engine.
+/// The parts of the engine that a caller may import.
 const ENGINE_INTERFACE: [&str; 4] =
     ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
-/// No cycle of imports may run through the children of these.
+/// The modules whose direct children must not import each other in a cycle.
 const WITHOUT_CYCLES: [&str; 6] =
     ["api::", "disk::", "holder::", "engine::launch::", "engine::images::", "testing::"];
 
-/// Finds imports from a higher module, and modules that are not in the list.
+/// Finds upward and forbidden imports, modules without a layer, and cycles.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
     let library = root.join("crates/fleetbox/src/lib.rs");
     let imports = imports::of_crate(&library)?;
@@ -51,10 +51,13 @@ pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
     Ok(judge(&imports, LAYERS, root).into_iter().chain(cycles).collect())
 }
 
+/// Describes the import cycles among the children of `parent`, if any. Items defined in `parent` itself do not count.
 fn cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
     let child = |module: &'a str| module.strip_prefix(parent)?.split("::").next();
     let edges = imports.iter().filter_map(|import| child(&import.from).zip(child(&import.to)));
     let mut edges: BTreeSet<_> = edges.filter(|(from, to)| from != to).collect();
+    // An edge on a cycle has both a predecessor and a successor. Repeatedly removing all other edges leaves nothing
+    // exactly if the graph is acyclic.
     loop {
         let before = edges.clone();
         edges.retain(|(from, to)| {
@@ -70,10 +73,12 @@ fn cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
 fn judge(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
     let top = |module: &str| module.split("::").next().unwrap_or_default().to_owned();
     let layer = |module: &str| layers.iter().position(|layer| *layer == module);
-    let (mut violations, mut unlisted) = (Vec::new(), BTreeSet::new());
+    let mut violations = Vec::new();
+    let mut unlisted = BTreeSet::new();
     for import in imports {
+        let from = top(&import.from);
+        let to = top(&import.to);
         // The crate's root only exports items, so it may import from any module.
-        let (from, to) = (top(&import.from), top(&import.to));
         if from.is_empty() || from == to {
             continue;
         }

@@ -1,5 +1,6 @@
-//! Owns breakpoints: a test stands still until a person lets it go on, and its time limit stands still with it. It must
-//! not pause the VMs.
+//! Pauses a test until the user runs `fleetbox resume`. The VMs keep running, so that the user can log in.
+//!
+//! The time spent paused is tracked here, and `time_limit` adds it to the test's deadline.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -16,35 +17,41 @@ use crate::base::progress::ProgressSink;
 use crate::engine::now;
 use crate::model::spec::Name;
 
-/// When the test of each cluster has stood still.
+/// The pause clock of each test. The key is its cluster, because [`Vm::breakpoint`] knows only a VM and not its test.
 static PAUSE_CLOCKS: Mutex<BTreeMap<Name, PauseClock>> = Mutex::new(BTreeMap::new());
 
+/// Measures how long a test has been paused. Several tasks can be at breakpoints at once, and that time counts once.
 #[derive(Default)]
 struct PauseClock {
-    before: Duration,
-    /// The number of breakpoints at which it stands now, and since when it does.
-    now: Option<(usize, Instant)>,
+    /// The time paused, not including `active`.
+    accumulated: Duration,
+    active: Option<ActivePause>,
 }
 
-/// How long the test with this cluster has stood still so far.
+#[derive(Clone, Copy)]
+struct ActivePause {
+    breakpoints: usize,
+    since: Instant,
+}
+
+/// How long this cluster's test has been paused so far.
 pub(super) fn time_paused(cluster: &Name) -> Duration {
-    let all = |clock: &PauseClock| {
-        clock.before + clock.now.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    let total = |clock: &PauseClock| {
+        clock.accumulated + clock.active.map_or(Duration::ZERO, |pause| pause.since.elapsed())
     };
-    unpoisoned(&PAUSE_CLOCKS).get(cluster).map(all).unwrap_or_default()
+    unpoisoned(&PAUSE_CLOCKS).get(cluster).map(total).unwrap_or_default()
 }
 
-/// The test with this cluster stands still while the value lives.
+/// Counts this cluster's test as paused until it is dropped.
 struct PauseGuard<'a>(&'a Name);
 
 impl<'a> PauseGuard<'a> {
     fn begin(cluster: &'a Name) -> Self {
-        unpoisoned(&PAUSE_CLOCKS)
-            .entry(cluster.clone())
-            .or_default()
-            .now
-            .get_or_insert((0, Instant::now()))
-            .0 += 1;
+        let mut clocks = unpoisoned(&PAUSE_CLOCKS);
+        let clock = clocks.entry(cluster.clone()).or_default();
+        let pause =
+            clock.active.get_or_insert(ActivePause { breakpoints: 0, since: Instant::now() });
+        pause.breakpoints += 1;
         Self(cluster)
     }
 }
@@ -52,15 +59,16 @@ impl<'a> PauseGuard<'a> {
 impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
         if let Some(clock) = unpoisoned(&PAUSE_CLOCKS).get_mut(self.0)
-            && let Some((count, since)) = clock.now
+            && let Some(ActivePause { breakpoints, since }) = clock.active
         {
-            clock.before += since.elapsed();
-            clock.now = (count > 1).then(|| (count - 1, Instant::now()));
+            clock.accumulated += since.elapsed();
+            clock.active = (breakpoints > 1)
+                .then(|| ActivePause { breakpoints: breakpoints - 1, since: Instant::now() });
         }
     }
 }
 
-/// Where tests stand still. The last two include breakpoints.
+/// Where tests pause, according to `FLEETBOX_PAUSE`. `Start` and `Failure` also pause at breakpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PauseAt {
     Nowhere,
@@ -102,6 +110,7 @@ impl Vm {
     /// ```
     #[track_caller]
     pub fn breakpoint(&self) -> impl Future<Output = ()> + Send + '_ {
+        // `#[track_caller]` does not reach into a future, so this cannot be an `async fn`.
         let location = Location::caller();
         async move {
             let why = match PauseAt::from_env() {
@@ -129,7 +138,7 @@ impl Vm {
     }
 }
 
-/// Says how to reach the VMs, and waits until the test is resumed at any of them.
+/// Prints how to log in to the VMs, and waits until the test is resumed through any of them.
 pub(super) async fn pause_test(vms: &[Vm], headline: &str) {
     // The test may have destroyed some.
     let vms: Vec<&Vm> =
@@ -140,12 +149,15 @@ pub(super) async fn pause_test(vms: &[Vm], headline: &str) {
     let _paused = PauseGuard::begin(&first.record().cluster);
     let mut text = format!("\n{headline}\n");
     for vm in &vms {
-        let (label, name) = (vm.label(), vm.name());
+        let label = vm.label();
+        let name = vm.name();
         // Writing to a String cannot fail.
         let _ =
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
     let text = format!("{text}  to continue: fleetbox resume {}", first.record().cluster);
+    // The engine sends an event once the wait can be ended. Printing only then ensures that an immediate `fleetbox
+    // resume` finds the test paused.
     let engine = first.engine().telling([ProgressSink::new(move |_| stderr::alert(&text))]);
     if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
         stderr::say(&format!("cannot pause the test: {}", e.report()));

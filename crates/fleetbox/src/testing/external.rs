@@ -1,5 +1,5 @@
-//! Runs a [`Test`] whose body is another process, for `fleetbox test`. Unlike a Rust test, it returns its verdict instead
-//! of panicking, and it is never skipped.
+//! Runs a [`Test`] whose body is another process, for `fleetbox test`. Unlike a Rust test, it returns its verdict
+//! instead of panicking, and it is never skipped. Fault tests also start their VMs here, possibly on several hosts.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ pub struct TestVerdict {
     pub page: Option<std::path::PathBuf>,
     /// Whether the health check has found a kernel failure.
     pub has_failed_kernel: bool,
-    /// Whether it fails only because it has loaded none of its modules.
+    /// Whether the test failed only because it loaded none of its kernel modules.
     pub is_inconclusive: bool,
 }
 
@@ -57,13 +57,14 @@ pub fn run_external(
             has_failed_kernel,
             is_inconclusive: running.record.is_inconclusive,
         };
+        // The VMs are cleaned up even if the teardown fails.
         let torn_down = driver.block_on(teardown(&cluster, &verdict));
         running.clean_up(verdict.failure.is_some())?;
         torn_down.map(|()| verdict)
     })
 }
 
-/// Runs the setup if necessary, and starts the VMs for `lifecycle`.
+/// Runs the setup if necessary, starts the VMs on one host, and passes them to `run`.
 pub(super) fn with_vms<T>(
     test: Test,
     command_line: String,
@@ -76,14 +77,15 @@ pub(super) fn with_vms<T>(
     })
 }
 
-/// How far a test may spread over its pool.
+/// How many hosts of its pool a test may use, and whether it may create Kubernetes pods to get more.
 #[derive(Clone, Copy)]
 pub(super) struct HostSpread {
     pub hosts_max: usize,
     pub adds_pods: bool,
 }
 
-/// Also tells `lifecycle` how to start more such VMs, first on their own host and then on each further one.
+/// Runs the setup if necessary, starts the VMs, and passes them to `run`. For starting more such VMs, `run` also gets
+/// one [`TestStart`] per host, beginning with the host of the running VMs.
 pub(super) fn with_started<T>(
     test: Test,
     command_line: Option<String>,
@@ -106,14 +108,14 @@ pub(super) fn with_started<T>(
         StartFailure::Vms(error) => report_failed_boot(&plan, driver, error),
     })?;
     let mut starts = vec![start];
-    // A snapshot stays on its host.
+    // A user's snapshot exists on one host only, whereas a setup can be run again on the others.
     if spread.hosts_max > 1 && plan.start.from.is_none() {
         starts.extend(prepare_other_hosts(&mut plan, driver, spread)?);
     }
     run(RunningTest { driver, plan: &plan, fleet, record }, starts)
 }
 
-/// Runs the setup on the other hosts of the pool. The test does without a host where that fails.
+/// Runs the setup and fills the caches on the pool's other hosts. A host where that fails is left out.
 fn prepare_other_hosts(
     plan: &mut TestPlan,
     driver: &TestRuntime,
@@ -130,10 +132,12 @@ fn prepare_other_hosts(
     ));
     let mut starts = Vec::new();
     for host in hosts {
+        // The setup takes its host from the plan, so the plan points at each host in turn.
         plan.start = original.clone().on(&host);
-        match with_start(plan, driver, |start| {
+        let prepared = with_start(plan, driver, |start| {
             driver.block_on(start.make_ready()).map(|()| start.clone())
-        }) {
+        });
+        match prepared {
             Ok(start) => starts.push(start),
             Err(StartFailure::Setup(why)) => {
                 stderr::say(&format!("{}: leaving out {host}: {why}", plan.name));
@@ -147,7 +151,7 @@ fn prepare_other_hosts(
     Ok(starts)
 }
 
-/// Only a boot leaves evidence that is worth a failure page.
+/// Writes a failure bundle if the error contains a boot report. Other errors have no evidence worth a page.
 fn report_failed_boot(plan: &TestPlan, driver: &TestRuntime, error: Error) -> Error {
     if error.boot_report().is_none() {
         return error;
@@ -164,7 +168,7 @@ pub fn state_dir() -> Option<std::path::PathBuf> {
     crate::engine::Engine::own_state_dir()
 }
 
-/// Creates an error on behalf of the command.
+/// Lets the CLI create a library error.
 pub fn new_error(kind: ErrorKind, message: String, hint: Option<&str>) -> Error {
     hint.into_iter().fold(Error::new(kind, message), Error::hint)
 }

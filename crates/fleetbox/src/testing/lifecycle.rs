@@ -1,5 +1,5 @@
-//! Owns running a test: it starts the VMs, limits the time, decides whether the test failed, and destroys the
-//! VMs. `bundle` writes the report of a failure. This module must not know how a test is described.
+//! Drives a Rust test from its builder to its result: plans it, starts its VMs and hands them to `running`. It also
+//! decides whether a failed start skips the test or fails it.
 
 use super::bundle::TestRecord;
 use super::machines::Machines;
@@ -14,8 +14,8 @@ use super::{Outcome, Test, stderr};
 use crate::base::env;
 use crate::base::error::Result;
 
-/// Starts the VMs and runs the test. Skips it if this host lacks a feature or cannot boot VMs. The body returns
-/// nothing if it exceeded the timeout.
+/// Starts the VMs and runs the test, or skips it if this host lacks a feature or cannot boot VMs. `body` returns `None`
+/// if it timed out.
 pub(super) fn begin<M: Machines, T: Outcome>(
     test: Test,
     driver: &TestRuntime,
@@ -27,10 +27,14 @@ pub(super) fn begin<M: Machines, T: Outcome>(
         return skip(&name, &why);
     }
     let started = with_start(plan, driver, |start| {
+        // `fleetbox warm` runs the tests only to fill the caches.
         if env::is_on(env::WARM) {
             return driver.block_on(start.make_ready()).map(|()| None);
         }
-        Ok(Some((TestRecord::new(&name), driver.block_on(start.fleet(&name))?)))
+        // The record notes when the test began, which includes the start of its VMs.
+        let record = TestRecord::new(&name);
+        let fleet = driver.block_on(start.fleet(&name))?;
+        Ok(Some((record, fleet)))
     });
     match started {
         Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.run_to_end(body),
@@ -54,7 +58,10 @@ pub(super) fn begin<M: Machines, T: Outcome>(
     }
 }
 
-/// Gives `work` the VMs to start, once their setup is saved. The progress is shown meanwhile.
+/// Calls `work` with a description of the VMs to start, and shows the progress meanwhile.
+///
+/// If the test has a setup, the VMs are forks of its snapshot, which is made first if necessary. `work` is called again
+/// if that snapshot turns out to be damaged or gone.
 pub(super) fn with_start<T>(
     plan: &TestPlan,
     driver: &TestRuntime,

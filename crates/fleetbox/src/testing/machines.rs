@@ -1,4 +1,4 @@
-//! Owns the arguments of a test: one VM, several, or a cluster. It must not start VMs.
+//! A test's running VMs, and their conversion to the arguments of its body: one VM, a tuple or a cluster.
 
 use crate::api::cluster::Cluster;
 use crate::api::snapshot::Snapshot;
@@ -53,7 +53,7 @@ impl Fleet {
     }
 }
 
-/// Destroys the VMs concurrently.
+/// Destroys the VMs concurrently. An error is returned only after all of them have been tried.
 pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
     let removals = vms.into_iter().map(|vm| async move { vm.destroy().await });
     removals.collect::<TaskSet<_>>().join_all().await.into_iter().collect()

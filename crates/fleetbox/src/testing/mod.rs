@@ -9,6 +9,22 @@
 //! This is the only part of the library that writes to standard error, because a test has no other way to report that
 //! it was skipped, is waiting or has failed.
 
+// A test goes through the private files in this order, driven by `lifecycle`:
+//
+// 1. `plan` validates the `Test` and chooses a host. If that host cannot run the test, `skipped` reports it, unless
+//    `required` makes it a failure.
+// 2. If the test has a `Setup`, `setup_runner` finds its snapshot, or makes one by taking the setup function through
+//    steps 3 to 5.
+// 3. `start` boots or forks the VMs, while `status` shows the progress. `machines` converts them to the body's
+//    arguments.
+// 4. `running` calls the body, with a deadline from `time_limit` that a `breakpoint` suspends, and then checks the
+//    guests' health.
+// 5. After a failure, `bundle` writes the failure page. Finally, `running` destroys the VMs.
+//
+// These steps are synchronous, and wait for async work on the test's `runtime`. `external` drives them for
+// `fleetbox test`, and `parts` builds on that for pytest. `crash` and `search` have pipelines of their own, and share
+// `trial`, `shrink` and `verdict`.
+
 mod breakpoint;
 pub(crate) mod bundle;
 mod lifecycle;
@@ -86,7 +102,7 @@ type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 pub struct Test {
     name: String,
     options: Vec<Options>,
-    /// The options of single VMs, each with its place.
+    /// Options for individual VMs, each with the VM's index.
     member_options: Vec<(usize, Options)>,
     setup: Option<Setup>,
     from: Option<String>,
@@ -125,16 +141,15 @@ impl Test {
         }
     }
 
-    /// Creates a test of the attribute. One with cases has the name that libtest has given to its thread.
+    /// Creates a test for `#[fleetbox::test]`. The cases of a parameterized test share one function, so each takes its
+    /// name from its thread, which libtest names after the case.
     #[doc(hidden)]
     pub fn marked(marked: &'static str, has_cases: bool) -> Self {
-        // The whole text must stay in an optimised executable.
+        // `fleetbox warm` searches the executable for the marker, so the optimizer must not trim it away.
         let name = std::hint::black_box(marked).trim_start_matches(name::MARK).trim_end();
         let thread = std::thread::current();
-        match name
-            .split_once("::")
-            .zip(thread.name().filter(|case| has_cases && case.contains("::")))
-        {
+        let case = thread.name().filter(|case| has_cases && case.contains("::"));
+        match name.split_once("::").zip(case) {
             Some(((krate, _), case)) => Self::new(format!("{krate}::{case}")),
             None => Self::new(name),
         }
@@ -277,7 +292,8 @@ impl Test {
             .build()
             .unwrap_or_else(|e| panic!("failed to start a runtime for the test: {e}"));
         let driver = TestRuntime::Own(runtime);
-        // The body is called inside the runtime, and where its panic is caught.
+        // `body` may run code before it returns its future. The async block makes that code run inside the runtime too,
+        // and its panic is caught like any other.
         lifecycle::begin(self, &driver, |limit, machines| {
             driver.within(limit, async { body(machines).await })
         })
@@ -306,6 +322,7 @@ impl Test {
         let driver = TestRuntime::Shared(background::runtime());
         lifecycle::begin(self, &driver, |limit, machines| {
             let outcome = body(machines);
+            // A blocking body cannot be cancelled, so its deadline is checked afterwards.
             limit.left().map(|_| outcome)
         })
     }
@@ -355,6 +372,8 @@ where
 /// # Errors
 /// Returns [`ErrorKind::InvalidSetting`](crate::ErrorKind::InvalidSetting) if an entry is not a backend, a
 /// [`Requirement`] or a [`Capability`].
+///
+/// [`Capability`]: crate::Capability
 pub fn required(backend: Backend) -> Result<bool> {
     Ok(Required::from_env()?.backends.contains(&backend))
 }

@@ -1,4 +1,4 @@
-//! Owns the names of a test's VMs.
+//! Generates the names of a test's VMs, and defines the marker that identifies tests in an executable.
 
 use crate::base::error::Result;
 use crate::base::text::name_part;
@@ -15,8 +15,8 @@ pub(super) fn vm_name(test: &str) -> Result<String> {
     Ok(format!("{}-t{}", name_part(test, PART_LENGTH), random::hex::<3>()?))
 }
 
-/// The attribute puts this before the name of each test, and a line break after it. So `fleetbox warm` finds the tests
-/// with VMs in an executable.
+/// `#[fleetbox::test]` puts this before each test's name, and a newline after it, so that `fleetbox warm` can find the
+/// VM tests in an executable.
 pub const MARK: &str = "a fleetbox test is named ";
 
 #[cfg(test)]

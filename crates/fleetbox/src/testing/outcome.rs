@@ -1,4 +1,4 @@
-//! Owns the return types of tests. It must not run tests.
+//! The types that a test or setup can return, and how they become failure messages.
 
 use std::fmt::Debug;
 

@@ -1,4 +1,7 @@
-//! Owns finding out where and why a body has panicked. Only a panic hook learns the place.
+//! Finds the source location and message of a body's panic.
+//!
+//! `catch_unwind` returns only the payload. The location is passed only to the panic hook, so a hook saves it for each
+//! thread.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -8,13 +11,13 @@ thread_local! {
     static LAST: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// Notes the place of this thread's panics from now on. The hook that the process has goes on to print them.
+/// Starts recording panic locations, and forgets this thread's last one. The existing hook still prints each panic.
 pub(super) fn watch() {
     static HOOKED: Once = Once::new();
     HOOKED.call_once(|| {
         let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            // A thread that ends has no such variable any more.
+            // The thread-local may already be destroyed if the thread is exiting.
             let _ = LAST.try_with(|last| last.set(panic.location().map(ToString::to_string)));
             previous_hook(panic);
         }));

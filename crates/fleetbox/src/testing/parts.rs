@@ -1,6 +1,8 @@
-//! Lends VMs to a test framework that asks for many verdicts: after a test, after its teardown, and after each further
-//! test that shares the VMs. Each failed part gets a failure page of its own.
+//! Provides VMs to a test framework, such as pytest, that needs several verdicts on them: after a test, after its
+//! teardown, and after each later test that shares the VMs. Each of these is a *part*, and each failed part gets its
+//! own failure page.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -22,7 +24,7 @@ use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::answer::Leased;
 
-/// What the framework can ask.
+/// A request from the test framework.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PartRequest {
     /// Checks the VMs' health, and answers with the failure, the health problems and the page.
@@ -37,7 +39,7 @@ pub struct EndedPart {
     name: String,
     /// How to run it again.
     command_line: String,
-    /// Why the framework has failed it.
+    /// The framework's own failure message, if any.
     failure: Option<String>,
     duration_s: f64,
 }
@@ -52,10 +54,10 @@ struct PartCall {
 pub struct PartSender(mpsc::UnboundedSender<PartCall>);
 
 impl PartSender {
-    /// Waits for the answer.
+    /// Sends a request and waits for the reply.
     pub async fn ask(&self, request: PartRequest) -> Result<Value> {
         let (reply, answer) = oneshot::channel();
-        // If this fails, it drops `reply`.
+        // A failed send drops `reply`, which causes the error below.
         drop(self.0.send(PartCall { request, reply }));
         answer.await.map_err(|_| Error::new(ErrorKind::NotRunning, "the test has ended"))?
     }
@@ -75,22 +77,25 @@ pub fn run_in_parts(
         running.start_recording();
         let checks = driver.block_on(running.begin_health_checks(&vms))?;
         if let Some(report) = checks.iter().find_map(|check| check.crash_at_boot()) {
-            return running.end(Some(&report)).and(Err(Error::new(ErrorKind::BootFailed, report)));
+            running.end(Some(&report))?;
+            return Err(Error::new(ErrorKind::BootFailed, report));
         }
         let mut test = SharedVms { running, vms, checks, has_failed: false };
         let mut snapshots = Vec::new();
         let (sender, mut calls) = mpsc::unbounded_channel();
         let mut body = pin!(body(&cluster, PartSender(sender)));
         let ended = loop {
+            // Handling a request calls `block_on`, which cannot be nested. So the loop leaves the runtime for each
+            // request, and `body` is suspended until the reply is ready.
             let next = driver.block_on(async {
                 tokio::select! {
-                    Some(call) = calls.recv() => Ok(call),
-                    ended = &mut body => Err(ended),
+                    Some(call) = calls.recv() => ControlFlow::Continue(call),
+                    ended = &mut body => ControlFlow::Break(ended),
                 }
             });
             let PartCall { request, reply } = match next {
-                Ok(call) => call,
-                Err(ended) => break ended,
+                ControlFlow::Continue(call) => call,
+                ControlFlow::Break(ended) => break ended,
             };
             let answer = match request {
                 PartRequest::Judge(part) => Ok(test.judge(part)),
@@ -103,6 +108,7 @@ pub fn run_in_parts(
             drop(reply.send(answer));
         };
         test.running.clean_up(test.has_failed)?;
+        // A snapshot cannot be removed while VMs run from it, so this comes after the cleanup.
         for saved in &snapshots {
             trial::discard(&saved.snapshot);
         }
@@ -125,6 +131,7 @@ async fn save(cluster: &Cluster, vm: Option<String>) -> Result<TemporarySnapshot
     Ok(TemporarySnapshot { snapshot, _claim: claim })
 }
 
+/// The VMs and their health state, which carry over from one part to the next.
 struct SharedVms<'a> {
     running: RunningTest<'a>,
     vms: Vec<Vm>,
@@ -134,13 +141,16 @@ struct SharedVms<'a> {
 }
 
 impl SharedVms<'_> {
+    /// Decides whether a part failed, writes its failure page if so, and returns the reply for the framework.
     fn judge(&mut self, part: EndedPart) -> Value {
         let running = &mut self.running;
+        // The framework runs the part, so the timeout is checked here only after it has ended.
         let exceeded = running.plan.timeout.filter(|limit| part.duration_s > limit.as_secs_f64());
         let failure = part.failure.or(exceeded.map(|limit| trial::overdue("the test", limit)));
         running.record.test = part.name;
         running.record.command_line = Some(part.command_line);
         running.record.body_failure = failure.map(|why| (SystemTime::now(), why));
+        // `collect_findings` appends checks for added VMs, but `self.checks` must stay parallel to `self.vms`.
         let mut checks = self.checks.clone();
         let examined = running.driver.block_on(running.collect_findings(&self.vms, &mut checks));
         let old_warnings = running.record.warnings.len();
@@ -149,8 +159,8 @@ impl SharedVms<'_> {
             .or_else(|| running.judge_modules(&checks, BodyRole::Part));
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         self.has_failed |= failure.is_some();
-        let problems =
-            running.plan.allowed.unexpected(&std::mem::take(&mut running.record.findings));
+        let findings = std::mem::take(&mut running.record.findings);
+        let problems = running.plan.allowed.unexpected(&findings);
         self.reset_health_checks(&problems);
         json!({
             "failure": failure.unwrap_or_default(),
@@ -160,8 +170,8 @@ impl SharedVms<'_> {
         })
     }
 
-    /// Keeps a failed unit from also failing all later parts. A VM whose kernel has failed keeps its findings, because
-    /// nothing that runs on it can be trusted any more.
+    /// Restarts the health check of each VM with a reported problem, so that one failed systemd unit does not fail all
+    /// later parts. A VM whose kernel has failed keeps its findings, because nothing on it can be trusted any more.
     fn reset_health_checks(&mut self, reported: &[Finding]) {
         let RunningTest { driver, plan, .. } = &self.running;
         for (vm, check) in self.vms.iter().zip(&mut self.checks) {

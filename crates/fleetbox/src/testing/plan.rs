@@ -1,4 +1,5 @@
-//! Owns the checked form of a [`Test`], and whether this host can run it. It must not do any work.
+//! Validates a [`Test`], combines it with the environment's settings, and decides whether the host can run it. No VM
+//! starts here, so a mistake in a test is reported before any slow work.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ const MEMORY_MIB: u32 = 1024;
 pub(super) struct TestPlan {
     pub name: String,
     pub start: TestStart,
-    /// The hosts from which that of `start` was chosen, if there was a choice.
+    /// The pool from which the host of `start` was chosen, if there was a choice.
     pub pool: Option<HostPool>,
     pub setup: Option<Setup>,
     pub status: StartStatus,
@@ -40,13 +41,15 @@ pub(super) struct TestPlan {
     pub timeout: Option<Duration>,
     pub expected_panic: Option<String>,
     pub allowed: AllowedHealth,
+    /// Whether the VMs keep running after a failure (`FLEETBOX_KEEP`).
     pub keep: bool,
     pub pause: PauseAt,
     /// The `fleetbox test` command that runs this test, unless it is a Rust test.
     pub command_line: Option<String>,
 }
 
-/// The number of the test's VMs. Its body `takes` so many, or else a cluster.
+/// Determines the number of VMs, and checks that the test's options agree on it. `takes` is the number of VMs that the
+/// body takes, or `None` for a cluster.
 fn vm_count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<usize> {
     let saved = from.map(|snapshot| snapshot.members().len());
     let named = (!test.names.is_empty()).then_some(test.names.len());
@@ -55,8 +58,10 @@ fn vm_count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Resul
         (format!("`vms` is {other}"), "`vms` is for tests that take a Cluster")
     } else if let Some(other) = saved.filter(|other| *other != vms) {
         (format!("its snapshot contains {other}"), "take a Cluster, or as many VMs as were saved")
-    } else if let Some((place, _)) = test.member_options.iter().find(|(place, _)| *place >= vms) {
-        (format!("sets options for the VM at index {place}"), "indices start at 0")
+    } else if let Some((position, _)) =
+        test.member_options.iter().find(|(position, _)| *position >= vms)
+    {
+        (format!("sets options for the VM at index {position}"), "indices start at 0")
     } else if test.setup.as_ref().is_some_and(|setup| setup.takes != takes) {
         (
             "its setup takes different arguments".to_owned(),
@@ -68,12 +73,12 @@ fn vm_count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Resul
     Err(Error::refused(format!("the test takes {vms} VMs, but {problem}"), hint))
 }
 
-/// The label of each VM.
+/// The label of each VM. A missing or invalid name becomes `node-N`.
 fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
     let mut labels = Vec::new();
-    for place in 0..vms {
-        let given = names.get(place).and_then(|name| Name::new(&name.replace('_', "-")).ok());
-        let label = given.map_or_else(|| Name::new(&format!("node-{}", place + 1)), Ok)?;
+    for position in 0..vms {
+        let given = names.get(position).and_then(|name| Name::new(&name.replace('_', "-")).ok());
+        let label = given.map_or_else(|| Name::new(&format!("node-{}", position + 1)), Ok)?;
         if labels.contains(&label) {
             return Err(Error::refused(
                 format!("two VMs are named {label}"),
@@ -85,7 +90,7 @@ fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
     Ok(labels)
 }
 
-/// Refuses a label that another saved VM has: the members still know that VM by it.
+/// Rejects a label that belongs to a different VM in the snapshot, because the guests still know that VM by it.
 fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
     let mut pairs = labels.iter().map(Name::to_string).zip(saved);
     match pairs.find(|(label, own)| label != *own && saved.contains(label)) {
@@ -120,9 +125,9 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
     let count = takes.or(test.vms).unwrap_or(test.names.len());
     let mut service_options: Vec<(usize, Options)> = Vec::new();
     for (index, service) in services.iter().enumerate() {
-        let place =
+        let position =
             test.names.iter().position(|name| name == service).filter(|_| count == services.len());
-        let place = place.ok_or_else(|| {
+        let position = position.ok_or_else(|| {
             Error::refused(
                 "the test's VMs are not the services of its Compose file",
                 format!(
@@ -132,7 +137,7 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
             )
         })?;
         let compose = compose.clone();
-        service_options.push((place, Box::new(move |vm| compose.configure_one(index, vm))));
+        service_options.push((position, Box::new(move |vm| compose.configure_one(index, vm))));
     }
     // The test's own options come after the file's, so they win.
     test.member_options.splice(0..0, service_options);
@@ -155,18 +160,20 @@ impl TestPlan {
         }
         let status = StartStatus::of(&test.name);
         expand_compose(&mut test, takes, &status)?;
-        let (builder, heard) = (Vm::builder("test").ephemeral(true).warm(true), status.clone());
-        let builder = builder
+        let listener = status.clone();
+        let mut builder = Vm::builder("test")
+            .ephemeral(true)
+            .warm(true)
             .default_memory_mib(MEMORY_MIB)
-            .on_progress(move |event| heard.on_progress(event));
-        let builder = if test.requires.contains(&Requirement::Nested) {
-            builder.nested_virt(true)
-        } else {
-            builder
-        };
-        let builder = builder.allow_emulation(!test.requires.contains(&Requirement::Kvm));
-        let builder =
-            if test.setup.is_some() { builder.needs(Capability::Snapshot) } else { builder };
+            .on_progress(move |event| listener.on_progress(event));
+        if test.requires.contains(&Requirement::Nested) {
+            builder = builder.nested_virt(true);
+        }
+        builder = builder.allow_emulation(!test.requires.contains(&Requirement::Kvm));
+        if test.setup.is_some() {
+            builder = builder.needs(Capability::Snapshot);
+        }
+        // Later options win: first the defaults above, then the options for every VM, then those for one VM.
         let every = test.options.drain(..).fold(builder, |builder, option| option(builder));
         let find = |name| now(Snapshot::on(&every.hosts()?, name));
         let from = test.from.as_deref().map(find).transpose()?;
@@ -175,13 +182,14 @@ impl TestPlan {
         let names = if test.names.is_empty() { &saved } else { &test.names };
         let labels = labels(names, vm_count(&test, takes, from.as_ref())?)?;
         check_order(&labels, &saved)?;
-        let (required, keep, pause) =
-            (Required::from_env()?, env::keep_failed()?, PauseAt::from_env()?);
+        let required = Required::from_env()?;
+        let keep = env::keep_failed()?;
+        let pause = PauseAt::from_env()?;
         let Test { name, member_options, requires, expected_panic, setup, .. } = test;
         let mut members: Vec<_> =
             labels.into_iter().map(|label| every.clone().labelled(label)).collect();
-        for (place, options) in member_options {
-            members[place] = options(members[place].clone());
+        for (position, options) in member_options {
+            members[position] = options(members[position].clone());
         }
         let pool = every.hosts().ok().filter(|hosts| hosts.single().is_none());
         let start = TestStart { every: (takes != Some(1)).then_some(every), members, from }
@@ -203,7 +211,7 @@ impl TestPlan {
         })
     }
 
-    /// Begins the record of a run.
+    /// Creates the record from which a failure bundle is written.
     pub(super) fn record(&self) -> TestRecord {
         let mut record = TestRecord::new(&self.name);
         record.command_line.clone_from(&self.command_line);
@@ -215,7 +223,7 @@ impl TestPlan {
     /// # Panics
     /// If `FLEETBOX_REQUIRE` names what is missing.
     pub(super) fn skip_reason(&self) -> Option<String> {
-        // The start reports what is wrong with the host or the request itself.
+        // An error from the host or an invalid request is no reason to skip. Starting the VMs reports it.
         let engine = self.start.engine().ok()?;
         for requirement in &self.requires {
             let Some(why) = now(engine.why_unmet(*requirement)).ok()? else { continue };
@@ -233,15 +241,16 @@ impl TestPlan {
     }
 }
 
-/// Whether a failed start skips its test. The backend in `FLEETBOX_BACKEND` was chosen for this very host, so it must work.
+/// Whether a failed start may skip the test. A backend that the user selected with `FLEETBOX_BACKEND` is expected to
+/// work, so its absence is a failure.
 pub(super) fn is_skippable(error: &Error) -> bool {
     let was_selected =
         error.kind() == ErrorKind::BackendUnavailable && env::os(env::BACKEND).is_some();
     is_host_limitation(error) && !was_selected
 }
 
-/// Whether this host cannot run the test. That is also so if the image is missing and `FLEETBOX_OFFLINE` forbids
-/// fetching it.
+/// Whether the error means that this host cannot run the test. This includes a missing image that `FLEETBOX_OFFLINE`
+/// forbids downloading.
 pub(super) fn is_host_limitation(error: &Error) -> bool {
     use ErrorKind as K;
     matches!(error.kind(), K::HostUnsupported | K::BackendUnavailable | K::Offline)

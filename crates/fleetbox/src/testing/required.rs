@@ -51,7 +51,7 @@ impl Required {
             || self.backends.iter().any(|backend| backend.capabilities().guest)
     }
 
-    /// Whether one of these capabilities is required, or a backend that has it.
+    /// Whether any of these capabilities is required, directly or through a backend that boots real guests.
     pub(super) fn covers_any(&self, needs: &BTreeSet<Capability>) -> bool {
         let backends = || self.backends.iter().map(|backend| backend.capabilities());
         let is_required = |need: &Capability| {

@@ -26,7 +26,7 @@ use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::{HostPool, now};
 
-/// How long the removal of a test's VMs may take: each is a kill and the removal of a directory.
+/// The timeout for destroying a test's VMs, which only involves killing each VMM and removing a directory.
 const DESTROY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A test, or its setup, with running VMs.
@@ -37,7 +37,7 @@ pub(super) struct RunningTest<'a> {
     pub record: TestRecord,
 }
 
-/// What a body is, which decides whether it must load one of the caller's modules.
+/// The kind of body, which decides whether it is expected to load one of the user's kernel modules.
 #[derive(Clone, Copy)]
 pub(super) enum BodyRole {
     Setup,
@@ -50,7 +50,7 @@ pub(super) enum BodyRole {
 pub(super) enum BodyEnd<T> {
     Returned(T),
     Panicked(Box<dyn Any + Send>),
-    /// It took too long, could not begin, or did not panic as expected.
+    /// It timed out, could not begin, or did not panic as expected.
     Failed(String),
 }
 
@@ -59,14 +59,14 @@ impl<T: Outcome> BodyEnd<T> {
         match self {
             Self::Returned(outcome) => outcome.failure(),
             Self::Panicked(panic) => {
-                let place = panic_location::take().map(|place| place + ": ");
-                Some(place.unwrap_or_default() + &panic_location::message(panic.as_ref()))
+                let prefix = panic_location::take().map(|location| location + ": ");
+                Some(prefix.unwrap_or_default() + &panic_location::message(panic.as_ref()))
             }
             Self::Failed(why) => Some(why.clone()),
         }
     }
 
-    /// The end of a body that must panic with a message that contains `expected`.
+    /// Applies `should_panic`: only a panic whose message contains `expected` is a success.
     fn expecting_panic(self, expected: &str) -> Self {
         let BodyEnd::Panicked(panic) = self else {
             let why = "the test did not panic as expected".to_owned();
@@ -74,6 +74,7 @@ impl<T: Outcome> BodyEnd<T> {
         };
         let message = panic_location::message(panic.as_ref());
         if message.contains(expected) {
+            // The body returned no value, and `skipped` is the only way to make a passing one.
             return BodyEnd::Returned(T::skipped());
         }
         BodyEnd::Failed(format!(
@@ -83,11 +84,13 @@ impl<T: Outcome> BodyEnd<T> {
 }
 
 impl RunningTest<'_> {
+    /// Runs a Rust test's body, cleans up, and passes the result to the harness by returning or panicking.
     pub(super) fn run_to_end<M: Machines, T: Outcome>(
         mut self,
         body: impl FnOnce(&BodyLimit, M) -> Option<T>,
     ) -> T {
-        let (plan, machines) = (self.plan, M::take(self.fleet.clone()));
+        let plan = self.plan;
+        let machines = M::take(self.fleet.clone());
         self.pause_at(PauseAt::Start, "before its body");
         let (ending, failure) = self.run_and_judge(
             BodyRole::Test,
@@ -95,6 +98,7 @@ impl RunningTest<'_> {
             plan.expected_panic.as_deref(),
             |limit| body(limit, machines),
         );
+        // A cleanup error is only reported if the test passed, so that it never hides the real failure.
         let destroyed = self.end(failure.as_deref());
         match (ending, failure) {
             (BodyEnd::Panicked(panic), _) => resume_unwind(panic),
@@ -109,7 +113,8 @@ impl RunningTest<'_> {
         }
     }
 
-    /// Runs a body, which may be expected to panic with a text. Returns its end, and why it has failed, if it has.
+    /// Runs a body under the health check. Returns how the body ended, and the failure message if there is one. The
+    /// health check can produce a failure even though the body succeeded.
     pub(super) fn run_and_judge<T: Outcome>(
         &mut self,
         role: BodyRole,
@@ -122,6 +127,7 @@ impl RunningTest<'_> {
         let started = self.fleet.vms();
         let (ending, mut checks) = match self.driver.block_on(self.begin_health_checks(&started)) {
             Ok(checks) => match checks.iter().find_map(|check| check.crash_at_boot()) {
+                // A module crashed while loading, so a `modprobe` in the body would hang.
                 Some(report) => (BodyEnd::Failed(report), checks),
                 None => (self.run_body(timeout, body), checks),
             },
@@ -151,17 +157,20 @@ impl RunningTest<'_> {
         }
     }
 
+    /// Begins a health check for each VM. It is attached to the VM's handle, which saves the findings before a reboot,
+    /// stop or revert loses the logs.
     pub(super) async fn begin_health_checks(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
         let begin = async |vm| {
             let check = HealthCheck::begin(vm, &self.plan.allowed).await?;
-            // What happened before a user's snapshot is not this test's doing.
+            // The test is not responsible for what happened before a user's snapshot was taken.
             let is_new = self.plan.start.from.is_none();
-            Ok(if is_new { check.including_boot().await? } else { check }.attached())
+            let check = if is_new { check.including_boot().await? } else { check };
+            Ok(check.attached())
         };
         try_join_all(vms.iter().map(begin)).await
     }
 
-    /// The findings about the `started` VMs, and about those that the body has added.
+    /// Collects the health findings of the `started` VMs and of any that the body added, for which it extends `checks`.
     pub(super) async fn collect_findings(
         &self,
         started: &[Vm],
@@ -178,12 +187,13 @@ impl RunningTest<'_> {
             }
         }
         let findings = checks.iter().map(async |check| {
+            // A failed body has already decided the verdict, so an unresponsive guest is not worth a long wait.
             if has_failed { check.findings_at_hand().await } else { check.findings().await }
         });
         Ok(try_join_all(findings).await?.concat())
     }
 
-    /// Reports the failure, if there is one, and destroys the VMs unless they are kept for it.
+    /// Reports the failure, if there is one, and cleans up.
     pub(super) fn end(mut self, failure: Option<&str>) -> Result<()> {
         if let Some(failure) = failure {
             self.report(failure);
@@ -191,7 +201,7 @@ impl RunningTest<'_> {
         self.clean_up(failure.is_some())
     }
 
-    /// Writes the failure bundle, and returns the path of its page.
+    /// Writes the failure bundle, pauses if `FLEETBOX_PAUSE=failed`, and returns the path of the failure page.
     pub(super) fn report(&mut self, failure: &str) -> Option<PathBuf> {
         self.record.members = self.members();
         let page = write_bundle(self.driver, &self.record, failure);
@@ -199,6 +209,7 @@ impl RunningTest<'_> {
         page
     }
 
+    /// Destroys the VMs, unless the test failed and the user wants to keep them.
     pub(super) fn clean_up(self, has_failed: bool) -> Result<()> {
         if has_failed && self.keep_if_requested() {
             return Ok(());
@@ -231,6 +242,7 @@ impl RunningTest<'_> {
         body: impl FnOnce(&BodyLimit) -> Option<T>,
     ) -> BodyEnd<T> {
         let limit = BodyLimit::from_now(&self.fleet.vms()[0], timeout.unwrap_or(Duration::MAX));
+        // `body` enforces the deadline itself, but cannot do so while its thread is blocked.
         let _watchdog = timeout.map(|_| TimeoutWatchdog::start(self.fleet.clone(), limit.clone()));
         match catch_unwind(AssertUnwindSafe(|| body(&limit))) {
             Ok(Some(outcome)) => BodyEnd::Returned(outcome),
@@ -242,8 +254,9 @@ impl RunningTest<'_> {
         }
     }
 
-    /// Why the test failed, if it did.
-    #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
+    /// Combines the body's result with the health findings into a failure message, or `None` for a pass. The body's own
+    /// failure takes precedence.
+    #[expect(clippy::print_stderr, reason = "the harness shows this output")]
     pub(super) fn judge(
         &mut self,
         examined: Result<Vec<Finding>>,
@@ -289,7 +302,7 @@ impl RunningTest<'_> {
         body_failure.or_else(|| (!unexpected.is_empty()).then(problems))
     }
 
-    /// Warns if none of the caller's modules was loaded, or returns that as the failure of a strict test.
+    /// Warns if none of the user's kernel modules was loaded. A strict test fails as inconclusive instead.
     pub(super) fn judge_modules(
         &mut self,
         checks: &[Arc<HealthCheck>],
@@ -332,7 +345,7 @@ impl RunningTest<'_> {
 
     /// Keeps the VMs running if `FLEETBOX_KEEP` asks for it, and prints how to log in. Returns whether any is
     /// kept.
-    #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
+    #[expect(clippy::print_stderr, reason = "the harness shows this output")]
     fn keep_if_requested(&self) -> bool {
         if !self.plan.keep {
             return false;
@@ -354,35 +367,32 @@ impl RunningTest<'_> {
     }
 }
 
-#[expect(clippy::print_stderr, clippy::print_stdout, reason = "a failed test has no other voice")]
+/// Writes the failure bundle and returns the path of its page. An error is only printed, since the test has already
+/// failed.
+#[expect(clippy::print_stderr, clippy::print_stdout, reason = "the harness shows this output")]
 pub(super) fn write_bundle(
     driver: &TestRuntime,
     record: &TestRecord,
     failure: &str,
 ) -> Option<PathBuf> {
-    match driver.block_on(bundle::write(record, failure)) {
-        Ok(path) if record.is_quiet => Some(path.join(bundle::PAGE)),
-        Ok(path) => {
-            eprintln!("failure page: {}", path.join(bundle::PAGE).display());
-            if env::os(env::NEXTEST).is_some() {
-                // JUnit reports contain a test's output, and Jenkins, GitLab and Azure attach files that it names in
-                // this form. Not all of them look for it in standard error, so it goes to standard output.
-                println!(
-                    "[[ATTACHMENT|{}]]",
-                    attachment_path(
-                        &path.join(bundle::PAGE),
-                        env::path(env::CI_PROJECT_DIR).as_deref()
-                    )
-                    .display()
-                );
-            }
-            Some(path.join(bundle::PAGE))
-        }
+    let page = match driver.block_on(bundle::write(record, failure)) {
+        Ok(directory) => directory.join(bundle::PAGE),
         Err(e) => {
             eprintln!("failed to write the failure bundle: {}", e.report());
-            None
+            return None;
         }
+    };
+    if record.is_quiet {
+        return Some(page);
     }
+    eprintln!("failure page: {}", page.display());
+    if env::os(env::NEXTEST).is_some() {
+        // JUnit reports contain a test's output, and Jenkins, GitLab and Azure attach files that it names in this form.
+        // Not all of them look for it in standard error, so it goes to standard output.
+        let project = env::path(env::CI_PROJECT_DIR);
+        println!("[[ATTACHMENT|{}]]", attachment_path(&page, project.as_deref()).display());
+    }
+    Some(page)
 }
 
 /// GitLab needs the path relative to the project's directory.

@@ -27,10 +27,11 @@ impl TestRuntime {
         }
     }
 
-    /// Drops the future, and returns nothing, if it takes too long.
+    /// Runs the future until the deadline. On a timeout, drops it and returns `None`.
     pub(super) fn within<F: Future>(&self, limit: &BodyLimit, future: F) -> Option<F::Output> {
         self.block_on(async {
             tokio::select! {
+                // If both are ready, the result wins over the timeout.
                 biased;
                 outcome = future => Some(outcome),
                 () = limit.expired() => None,

@@ -1,5 +1,5 @@
-//! Owns [`Setup`], and making its snapshot once for all tests of all processes. `api::setup_cache` owns when it is made again. It
-//! must not run the body of a test.
+//! The public [`Setup`] builder: a function that prepares VMs, and the inputs that identify its cached snapshot.
+//! `setup_runner` runs it.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::api::inputs::{ProjectView, SetupEnvironment, TestSources};
 use crate::api::setup_cache::SetupIdentity;
 use crate::base::env;
 
-/// How long the setup of tests may take, unless they set a limit.
+/// The timeout for a setup function, unless [`Setup::timeout`] sets another.
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(30);
 
 type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
@@ -40,8 +40,8 @@ type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 /// ```
 ///
 /// The setup runs again, and prints why, when its version, a file that it copies, a declared input, a fixture, a
-/// container, the image or the VMM changes. `FLEETBOX_RERUN_SETUPS=1` forces that. The new snapshot replaces the old one,
-/// and setups that have not been used for a week are removed at the same time.
+/// container, the image or the VMM changes. `FLEETBOX_RERUN_SETUPS=1` forces that. The new snapshot replaces the old
+/// one, and setups that have not been used for a week are removed at the same time.
 ///
 /// fleetbox cannot see what else a Rust function reads. So the environment counts too, and every file of the project
 /// that git does not ignore, except for its test functions. [`Setup::inputs_complete`] turns that off.
@@ -53,6 +53,7 @@ pub struct Setup {
     pub(super) identity: SetupIdentity,
     /// Whether the function is a closure that has captured something.
     pub(super) has_captures: bool,
+    /// The number of VMs that the function takes, or `None` for a cluster.
     pub(super) takes: Option<usize>,
     pub(super) timeout: Duration,
     pub(super) function: SetupFunction,
@@ -76,7 +77,7 @@ impl Setup {
         })
     }
 
-    /// Describes a setup of the attribute.
+    /// Creates a setup for `#[fleetbox::test]`, whose function may be async or blocking.
     #[doc(hidden)]
     pub fn called<M: Machines>(
         name: &str,
@@ -94,6 +95,7 @@ impl Setup {
                 projects,
                 ..SetupIdentity::default()
             },
+            // Function items and closures without captures are zero-sized.
             has_captures: size_of_val(&function) > 0,
             takes: M::VMS,
             timeout: DEFAULT_TIMEOUT,
@@ -109,15 +111,16 @@ impl Setup {
         self
     }
 
-    /// States that the setup reads nothing except what it copies and what is declared. Changes to the rest of the project
-    /// or the environment then do not run it again.
+    /// States that the setup reads nothing except what it copies and what is declared. Changes to the rest of the
+    /// project or the environment then do not run it again.
     pub fn inputs_complete(mut self, are_complete: bool) -> Self {
         self.identity.may_read_unseen = !are_complete;
         self
     }
 
     /// Ignores changes to the paths that match these glob patterns. A pattern without a slash, such as `*.log`, matches
-    /// a name at any depth. Other patterns start at the working directory. A pattern such as `$AWS_*` matches variables.
+    /// a name at any depth. Other patterns start at the working directory. A pattern such as `$AWS_*` matches
+    /// variables.
     pub fn exclude<I: IntoIterator<Item: Into<String>>>(mut self, patterns: I) -> Self {
         self.identity.exclusions.extend(patterns.into_iter().map(Into::into));
         self
@@ -135,11 +138,13 @@ impl Setup {
     /// Makes the setup depend on a parameter, by its `Debug` form. Each value has a snapshot of its own, so tests with
     /// different values do not replace each other's snapshots. Can be called more than once.
     pub fn value(mut self, value: impl fmt::Debug) -> Self {
+        // JSON quoting keeps the values apart: 1 and 23 must differ from 12 and 3.
         self.identity.variant += &json!(format!("{value:?}")).to_string();
         self
     }
 
-    /// Ignores the snapshots of earlier test runs, like `FLEETBOX_RERUN_SETUPS=1`. The tests of this run still share one.
+    /// Ignores the snapshots of earlier test runs, like `FLEETBOX_RERUN_SETUPS=1`. The tests of this run still share
+    /// one.
     pub fn rerun(mut self, rerun: bool) -> Self {
         self.identity.is_forced = rerun;
         self
@@ -167,7 +172,8 @@ impl Setup {
         self
     }
 
-    /// Fails a test whose function is of none of these crates: the attribute has not seen its source.
+    /// Panics unless the function is defined in one of these crates. The macro cannot hash source code elsewhere, so it
+    /// would miss changes.
     #[doc(hidden)]
     pub fn of_crates(self, crates: [&str; 2]) -> Self {
         let is_own = crates

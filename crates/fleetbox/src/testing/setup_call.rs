@@ -1,5 +1,7 @@
-//! Owns calling a setup whose signature the attribute cannot see. The compiler infers whether it takes each VM by value
-//! or by reference, and whether it is `async`. Only the attribute's expansion may use this.
+//! Lets `#[fleetbox::test]` call a setup function whose signature the macro cannot see.
+//!
+//! Through these traits, the compiler infers whether the function takes each VM by value or by reference, and whether
+//! it is `async`. They are not meant for use outside the macro's expansion and `Setup`.
 #![expect(missing_docs, reason = "only `__private` has these")]
 
 use super::Outcome;
@@ -35,15 +37,17 @@ impl SetupArgument<'_, Self> for Cluster {
     }
 }
 
-/// One run of a setup.
+/// The runtime and deadline for one call of a setup function.
 pub struct SetupCall<'a> {
     pub(super) driver: &'a TestRuntime,
     pub(super) limit: &'a BodyLimit,
 }
 
-/// Why a setup has failed, if it has; `None` if it took too long.
+/// The result of a setup function, or `None` if it timed out.
 pub type SetupEnd = Option<Result<(), String>>;
 
+// Without `IS_ASYNC`, the two blanket implementations would overlap. Only one applies to a given return type, so the
+// compiler infers the parameter.
 #[diagnostic::on_unimplemented(
     message = "a setup cannot return `{Self}`",
     note = "return `()`, or `Result<(), E>` with `E: Debug`"

@@ -22,13 +22,14 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::container;
 
-/// How often a test begins again if the inputs change while its setup runs, or if the snapshot goes away before its use.
+/// The maximum number of attempts if inputs change while the setup runs, or if its snapshot is damaged or gone.
 const ATTEMPTS_MAX: usize = 3;
 
 /// Why a test's body cannot run.
 pub(super) enum StartFailure {
-    /// The setup failed, and has left its own failure bundle.
+    /// The setup failed, and has written its own failure bundle.
     Setup(String),
+    /// The VMs could not be prepared or started.
     Vms(Error),
 }
 
@@ -39,6 +40,7 @@ impl From<Error> for StartFailure {
 }
 
 impl Setup {
+    /// Computes the cache key from the current state of the setup, its containers and the VM options.
     async fn key(&self, plan: &TestPlan) -> Result<SetupKey> {
         let mut identity = self.identity.clone();
         let members = &plan.start.members;
@@ -46,7 +48,7 @@ impl Setup {
         SetupKey::of(&identity, members, &plan.start.engine()?).await
     }
 
-    /// Gives the snapshot to `use_it`. If there is none, it is made first.
+    /// Calls `use_snapshot` with the setup's snapshot, which is made first if there is no current one.
     pub(super) fn with_snapshot<T>(
         &self,
         plan: &TestPlan,
@@ -57,6 +59,7 @@ impl Setup {
         let mut attempts_left = ATTEMPTS_MAX;
         loop {
             let key = driver.block_on(self.key(plan))?;
+            // A cache hit takes no lock, so the snapshot can still disappear before it is forked.
             let attempt = match key.look_up(damaged.as_ref())? {
                 SetupLookup::Current(snapshot) => SetupAttempt::Saved(snapshot),
                 _ => self.make_under_lock(&key, damaged.as_ref(), plan, driver)?,
@@ -72,10 +75,11 @@ impl Setup {
                 }
                 SetupAttempt::Saved(snapshot) => match use_snapshot(Snapshot::clone(&snapshot)) {
                     Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
+                        // Its manifest still matches, so the next lookup has to be told to reject it.
                         damaged = Some(*snapshot);
                         e
                     }
-                    // Another version has replaced it.
+                    // Another version of the setup has replaced the snapshot since the lookup.
                     Err(e) if e.kind() == ErrorKind::NotFound => e,
                     outcome => return Ok(outcome?),
                 },
@@ -87,6 +91,7 @@ impl Setup {
         }
     }
 
+    /// Takes the setup's lock, and runs the setup unless another test did so during the wait.
     fn make_under_lock(
         &self,
         key: &SetupKey,
@@ -100,6 +105,7 @@ impl Setup {
         let text = format!("waiting for another test to finish the setup {name}");
         let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
         let _lock = driver.block_on(key.turn(waiting))?;
+        // The wait can last as long as a whole setup, so both the key and the lookup may be out of date.
         if let Some(changed) = key.changed_part(&driver.block_on(self.key(plan))?) {
             return Ok(SetupAttempt::InputChanged { changed });
         }
@@ -108,6 +114,8 @@ impl Setup {
             SetupLookup::New => "it has no snapshot for these VMs and values yet".to_owned(),
             SetupLookup::Stale(why) => why,
         };
+        // Tests that waited for a failing setup share its failure instead of each repeating it. An older failure does
+        // not count, so a later test tries again.
         if let Some(failure) = key.failure_since(waiting_since)? {
             return Err(StartFailure::Setup(failure));
         }
@@ -115,6 +123,7 @@ impl Setup {
         self.make(key, plan, driver)
     }
 
+    /// Runs the setup function on new VMs, records what it reads, and saves the VMs. The caller holds the lock.
     fn make(
         &self,
         key: &SetupKey,
@@ -140,8 +149,9 @@ impl Setup {
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
         let (_, failure) =
             running.run_and_judge(BodyRole::Setup, Some(self.timeout), None, |limit| {
-                // The function is called beside the runtime, so that it may block.
-                let (before, _context) = (fleet.vms(), driver.handle().enter());
+                let before = fleet.vms();
+                // The function runs in the runtime's context but outside `block_on`, so that it may block.
+                let _context = driver.handle().enter();
                 let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
                 driver.within(limit, async {
                     ended.map_err(FailureText)?;
@@ -150,12 +160,13 @@ impl Setup {
             });
         if let Some(failure) = failure {
             let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
-            // The setup's failure is the one to report.
+            // A cleanup error must not hide the setup's failure.
             drop(running.end(Some(&failure)));
             key.note_failure(&failure)?;
             return Err(StartFailure::Setup(failure));
         }
         if !running.record.warnings.is_empty() {
+            // Strict mode might have failed this setup, so a strict test must not reuse the snapshot.
             recorder.add(SetupRead::Strictness);
         }
         plan.status.set(format!("saving the setup {name}"), true);
@@ -164,7 +175,7 @@ impl Setup {
             .and_then(|inputs| driver.block_on(self.save(key, inputs, &fleet, plan)));
         running.end(None)?;
         if let Err(e) = &saved {
-            // The disk may be too full for this, too.
+            // Tell the waiting tests, if possible: the disk may be too full for the note as well.
             drop(key.note_failure(&e.report()));
         }
         if let Ok(SetupAttempt::Saved(snapshot)) = &saved {
@@ -173,6 +184,7 @@ impl Setup {
         Ok(saved?)
     }
 
+    /// Stores the snapshot, unless a declared input changed while the setup ran.
     async fn save(
         &self,
         key: &SetupKey,
@@ -212,6 +224,7 @@ enum SetupAttempt {
     },
 }
 
+/// Checks that the setup left the same VMs running that the tests expect to fork.
 async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
     if before.iter().map(Vm::name).ne(now.iter().map(Vm::name)) {
         return Err(FailureText("it added or removed cluster members".to_owned()));

@@ -1,4 +1,5 @@
-//! Owns the shrinker that crash tests and fault searches share. It does not know what it shrinks.
+//! Greedily reduces a failing input to a smaller one that still fails. Crash tests and fault searches each supply their
+//! own candidates and a way to try one.
 
 use crate::base::error::Result;
 
@@ -14,7 +15,7 @@ pub(super) struct ShrinkResult<T> {
     pub is_minimal: bool,
 }
 
-/// Lists the values that are a little smaller than one, the biggest reductions first.
+/// Lists the candidates that are one step smaller than a value, with the biggest reductions first.
 pub(super) type SmallerValues<T> = fn(&T) -> Box<dyn Iterator<Item = T> + '_>;
 
 /// Replaces the failing value with its first smaller candidate that also fails, until none does.
@@ -39,8 +40,8 @@ pub(super) async fn shrink<T: PartialEq>(
     }
 }
 
-/// The candidates of delta debugging: the list without all of its items, without each half, each quarter, and so on down to
-/// single items.
+/// The candidates for delta debugging: the empty list, then the list without each half, without each quarter, and so on
+/// down to single items.
 pub(super) fn without_runs<T: Clone>(items: Vec<T>) -> impl Iterator<Item = Vec<T>> {
     let count = items.len();
     let lengths = std::iter::successors(Some(count.max(1)), |length| {

@@ -1,5 +1,5 @@
-//! Owns telling which tests were skipped. libtest counts a test that was skipped as passed, so the process says at its end
-//! how many tests did not run. It must not decide whether a test is skipped.
+//! Reports skipped tests. libtest counts them as passed, so each one prints its reason, and the process prints a
+//! summary when it exits.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -10,13 +10,12 @@ use crate::base::env;
 use crate::base::mutex::unpoisoned;
 use crate::sys::at_exit;
 
-/// The tests that were skipped so far, by the reason.
+/// The tests skipped so far, grouped by reason.
 static SKIPPED: Mutex<BTreeMap<String, Vec<String>>> = Mutex::new(BTreeMap::new());
 
-/// Prints why the test is skipped, and returns the value of a test that passed. The harness does not capture this output,
-/// so it is always visible.
+/// Prints why the test is skipped, and returns a passing value.
 pub(super) fn skip<T: Outcome>(test: &str, why: &str) -> T {
-    // Writing fails if there is no standard error; then nobody could read it.
+    // Unlike `eprintln!`, a direct write is not captured by libtest. If it fails, there is nowhere to report that.
     let _ = writeln!(std::io::stderr(), "{test} skipped: {why}");
     let mut skipped = unpoisoned(&SKIPPED);
     // Under nextest each test has a process of its own, so a summary would only repeat the line above.

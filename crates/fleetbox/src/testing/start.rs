@@ -1,4 +1,4 @@
-//! Owns starting the VMs of a test, as new ones or from a snapshot. It must not know what the test does with them.
+//! Chooses a host for a test's VMs and starts them, either as new VMs or as forks of a snapshot.
 
 use super::machines::{Fleet, destroy};
 use super::name::vm_name;
@@ -16,7 +16,7 @@ pub(super) struct TestStart {
     /// The options of members that the test adds later; `None` for one VM without a cluster.
     pub every: Option<VmBuilder>,
     pub members: Vec<VmBuilder>,
-    /// The snapshot that has as many VMs, in the same order.
+    /// The snapshot to fork. It contains one VM for each of `members`, in the same order.
     pub from: Option<Snapshot>,
 }
 
@@ -38,12 +38,13 @@ impl TestStart {
     /// Chooses one host for the test's requirements, its setup and its VMs.
     pub(super) fn choose_host(self, requirements: &[Requirement]) -> Result<Self> {
         let requests: Result<Vec<_>> = self.members.iter().map(VmBuilder::request).collect();
-        // The start explains what is wrong with the test's own options.
+        // If the test's options are invalid, no host is chosen, and starting the VMs reports the error.
         let Ok(hosts) = self.hosts() else { return Ok(self) };
         if !self.members.iter().all(|member| member.hosts().is_ok_and(|own| own == hosts)) {
             return Ok(self);
         }
         let host = match (&self.from, requests) {
+            // A snapshot can only be forked on the host that stores it.
             (Some(snapshot), _) => snapshot.engine.clone(),
             (None, Ok(requests)) => now(hosts.place(&[], &requests, requirements))?,
             (None, Err(_)) => return Ok(self),
@@ -51,6 +52,7 @@ impl TestStart {
         Ok(self.on(&host))
     }
 
+    /// Assigns all VMs to this host.
     pub(super) fn on(self, host: &Engine) -> Self {
         Self {
             every: self.every.map(|it| it.on(host)),
@@ -59,17 +61,19 @@ impl TestStart {
         }
     }
 
-    /// The start of forks of these very VMs.
+    /// Describes forks of a snapshot of these same VMs. Their options are dropped, since the saved VMs were made with
+    /// them.
     pub(super) fn forked(&self, from: Snapshot) -> Self {
         let members = self.members.iter().cloned().map(VmBuilder::without_options).collect();
         Self { every: self.every.clone(), members, from: Some(from) }
     }
 
-    /// Does the work that later starts need not repeat.
+    /// Fills the caches that later starts use. Forks of a snapshot need no preparation.
     pub(super) async fn make_ready(&self) -> Result<()> {
         if self.from.is_none()
             && self.members.iter().any(|member| member.container_spec().is_some())
         {
+            // A container's snapshots are cached as part of a real start.
             return destroy(Box::pin(self.fleet("warm")).await?.vms()).await;
         }
         for member in self.members.iter().filter(|_| self.from.is_none()) {
@@ -78,7 +82,7 @@ impl TestStart {
         Ok(())
     }
 
-    /// Starts the VMs under new names, which begin with that of the test.
+    /// Starts the VMs under unique names derived from the test's name.
     pub(super) async fn fleet(&self, test: &str) -> Result<Fleet> {
         let name = vm_name(test)?;
         let Some(every) = &self.every else {
@@ -93,6 +97,7 @@ impl TestStart {
         cluster.start().await.map(Fleet::Cluster)
     }
 
+    /// The builder for one VM. A fork keeps the saved VM's index in the cluster, which determines its address.
     fn member(&self, index: usize, name: &str) -> Result<VmBuilder> {
         let builder = self.members[index].named(&Name::new(name)?);
         let Some(snapshot) = &self.from else { return Ok(builder) };

@@ -1,5 +1,5 @@
-//! Owns showing what the start of a test's VMs is busy with: in one line on a terminal, else in a line for each change.
-//! It must be silent about a start that is quick, because a suite has thousands.
+//! Shows the progress of starting a test's VMs: as one redrawn status line on a terminal, and otherwise as a new line
+//! for each change. A quick start shows no status, because a suite may have thousands of them.
 
 use std::collections::HashSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -10,17 +10,18 @@ use super::stderr;
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, Stage};
 
-/// How long the start of a test's VMs is silent, unless it has work that is known to be long.
+/// How long a start shows no status, unless it begins work that is known to be slow.
 const QUIET_PERIOD: Duration = Duration::from_secs(15);
-/// The pause between looks at that start, and between equal lines about it where there is no terminal.
+/// How often the status is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often an unchanged status is repeated when there is no terminal.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 const STARTING: &str = "starting VMs";
 
-/// The start that has the terminal's line: the one that has made progress last.
+/// The start that currently draws the status line. Parallel tests share one line.
 static LINE_OWNER: Mutex<Weak<Mutex<StatusState>>> = Mutex::new(Weak::new());
 
-/// What the start of one test does now.
+/// The current status of one test's start.
 #[derive(Clone)]
 pub(super) struct StartStatus(Arc<Mutex<StatusState>>);
 
@@ -28,9 +29,9 @@ pub(super) struct StartStatus(Arc<Mutex<StatusState>>);
 struct StatusState {
     test: String,
     activity: String,
-    /// How far that is, if it can be measured.
+    /// The activity's progress, if it can be measured.
     amount: String,
-    /// Whether it has begun work that is known to be long.
+    /// Whether any work that is known to be slow has begun, which ends the quiet period.
     is_long: bool,
     /// The notes that were printed. Several VMs may send the same one.
     printed_notes: HashSet<String>,
@@ -48,11 +49,12 @@ impl StartStatus {
 
     pub(super) fn set(&self, activity: String, is_long: bool) {
         let mut state = unpoisoned(&self.0);
-        (state.activity, state.amount) = (activity, String::new());
+        state.activity = activity;
+        state.amount = String::new();
         state.is_long |= is_long;
     }
 
-    /// Takes an event of one of the VMs. The harness shows the notes if the test fails.
+    /// Handles a progress event from one of the VMs. The harness captures the notes, and shows them if the test fails.
     #[expect(clippy::print_stderr, reason = "the harness captures only this way of printing")]
     pub(super) fn on_progress(&self, event: Progress) {
         match event {
@@ -77,10 +79,9 @@ impl StartStatus {
                     self.set(note.clone(), false);
                 }
                 let mut state = unpoisoned(&self.0);
-                if state
-                    .printed_notes
-                    .insert(note.split("; its boot takes").next().unwrap_or_default().to_owned())
-                {
+                // The note about emulation comes with or without a time estimate. Both forms count as one note.
+                let key = note.split("; its boot takes").next().unwrap_or_default();
+                if state.printed_notes.insert(key.to_owned()) {
                     eprintln!("{}: {note}", state.test);
                 }
             }
@@ -88,7 +89,7 @@ impl StartStatus {
         }
     }
 
-    /// The receiver for the boots of a VM during the test. It prints the notes, and the stages of a slow boot.
+    /// Returns a listener for a VM's boots during the test. It prints notes, and the stages of a slow boot.
     pub(super) fn reboot_listener(&self, vm: &str) -> impl Fn(Progress) + Send + Sync + use<> {
         let prefix = format!("{}: {vm}", unpoisoned(&self.0).test);
         let began = Mutex::new(None);
@@ -112,6 +113,8 @@ impl StartStatus {
     /// Shows the status while `work` runs.
     pub(super) fn show_during<T>(&self, work: impl FnOnce() -> T) -> T {
         std::thread::scope(|scope| {
+            // Nothing is ever sent. The sender is dropped when `work` returns or panics, which stops the thread before
+            // the scope joins it.
             let (_running, ended) = mpsc::channel();
             scope.spawn(move || self.show(&ended));
             work()
@@ -119,21 +122,26 @@ impl StartStatus {
     }
 
     fn show(&self, ended: &mpsc::Receiver<()>) {
-        let (began, this) = (Instant::now(), Arc::downgrade(&self.0));
-        let (mut last_activity, mut printed_at) = (String::new(), began);
+        let began = Instant::now();
+        let this = Arc::downgrade(&self.0);
+        let mut last_activity = String::new();
+        let mut printed_at = began;
         while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let state = unpoisoned(&self.0);
             let StatusState { test, activity, amount, is_long, .. } = &*state;
             if !is_long && began.elapsed() < QUIET_PERIOD {
                 continue;
             }
-            let is_new = std::mem::replace(&mut last_activity, activity.clone()) != *activity;
+            let is_new = last_activity != *activity;
+            last_activity.clone_from(activity);
             let line = format!("{activity} ({amount}{} s)", began.elapsed().as_secs());
             if stderr::can_redraw() {
                 let mut owner = unpoisoned(&LINE_OWNER);
+                // A start takes the line from another only when its slow work moves on, so the line shows the test that
+                // is making progress rather than those waiting for it.
                 if is_new && *is_long || owner.strong_count() == 0 || owner.ptr_eq(&this) {
                     owner.clone_from(&this);
-                    // A narrow terminal cuts off the line's end.
+                    // The test's name comes last, because a narrow terminal cuts off the end.
                     stderr::draw(&format!("{line} {test}"));
                 }
             } else if is_new || printed_at.elapsed() > REPEAT_INTERVAL {

@@ -1,4 +1,7 @@
-//! Owns what a test says while it runs, past the harness that captures its output. It must not decide when to speak.
+//! Prints messages that must be visible while a test runs.
+//!
+//! libtest captures `eprintln!`, but not direct writes to standard error. nextest captures those too, so under nextest
+//! a message is also written to `/dev/tty`. All text is sanitized, since it may come from a guest.
 
 use std::fs::File;
 use std::io::{IsTerminal, Write};
@@ -19,23 +22,23 @@ pub(super) fn terminal() -> Option<File> {
         .map(File::from)
 }
 
-/// Whether a line can be drawn again and again.
+/// Whether standard error is a terminal on which a status line can be redrawn.
 pub(super) fn can_redraw() -> bool {
     std::io::stderr().is_terminal() && env::os(env::TERM).is_some_and(|term| term != "dumb")
 }
 
-/// Writing fails if the reader is gone; then nobody could read an error either.
+/// Ignores errors: if the reader is gone, there is nowhere to report them.
 fn write(mut to: impl Write, text: &str) {
     drop(to.write_all(text.as_bytes()));
 }
 
-/// Prints lines at once.
+/// Prints a message immediately, bypassing the harness's capture.
 pub(super) fn say(text: &str) {
-    // nextest keeps all output until the test's end.
+    // nextest buffers all output until the test ends.
     print_lines(text, env::os(env::NEXTEST).is_some());
 }
 
-/// Prints lines that a person must see, wherever the output goes.
+/// Prints a message that the user must see, on the terminal too if standard error is redirected.
 pub(super) fn alert(text: &str) {
     print_lines(text, true);
 }
@@ -43,23 +46,25 @@ pub(super) fn alert(text: &str) {
 fn print_lines(text: &str, copy_to_terminal: bool) {
     let text = harmless(text.as_bytes()) + "\n";
     write(std::io::stderr(), &format!("{}{text}", if can_redraw() { ERASE } else { "" }));
-    // A progress bar may be in the cursor's line.
     if copy_to_terminal
         && !std::io::stderr().is_terminal()
         && let Some(terminal) = terminal()
     {
+        // Clear the current line first, since it may contain a progress bar.
         write(terminal, &format!("\r\x1b[K{text}"));
     }
 }
 
-/// Draws a line below the cursor, where the harness goes on writing. An empty text erases the line.
+/// Draws the status line below the cursor, and leaves the cursor where the harness will write next. An empty string
+/// erases the line.
 pub(super) fn draw(line: &str) {
-    // This goes down and up to make room, saves the cursor, writes without wrapping, and returns.
+    // `ESC D` and `ESC M` move down and back up, so that any scrolling happens before `ESC 7` saves the cursor. `?7l`
+    // and `?7h` turn wrapping off and on around the text, and `ESC 8` restores the cursor.
     let below = format!("\x1bD\x1bM\x1b7\r\n\x1b[?7l{}\x1b[?7h\x1b8", harmless(line.as_bytes()));
     write(std::io::stderr(), &format!("{ERASE}{}", if line.is_empty() { "" } else { &below }));
 }
 
-/// Prints a command that begins or ends.
+/// Prints the start or end of a guest command, for `FLEETBOX_TRACE`.
 pub(super) fn trace(test: &str, TranscriptEntry { vm, label, took, end, .. }: &TranscriptEntry) {
     let end = match end {
         End::None => return say(&format!("{test}: {vm}$ {label}")),

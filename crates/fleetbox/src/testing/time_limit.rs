@@ -1,4 +1,7 @@
-//! Owns the time limit of a test's body, and destroying its VMs: after the test, or by a watch if its body blocks its thread for too long.
+//! Enforces the timeout of a test's body.
+//!
+//! An async body is cancelled when its [`BodyLimit`] expires. That is impossible while a body blocks its thread, so a
+//! watchdog thread destroys the VMs a little later, which makes the body's calls to them fail.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -10,14 +13,15 @@ use crate::api::vm::Vm;
 use crate::base::background;
 use crate::model::spec::Name;
 
-/// How long the body of a test may take to yield after it was cancelled.
+/// How long after its deadline a body may take to yield before the watchdog destroys its VMs.
 const WATCHDOG_GRACE: Duration = Duration::from_secs(10);
 
-/// The time limit of a body. The time at breakpoints does not count.
+/// The deadline of a body. Time spent at breakpoints does not count.
 #[derive(Clone)]
 pub(super) struct BodyLimit {
     cluster: Name,
     began: Instant,
+    /// How long the test had been paused before the body began. This does not extend the deadline.
     paused_before: Duration,
     limit: Duration,
 }
@@ -28,22 +32,24 @@ impl BodyLimit {
         Self { paused_before: time_paused(&cluster), cluster, began: Instant::now(), limit }
     }
 
-    /// The time that the body still has; `None` once it has taken too long.
+    /// The remaining time, or `None` after the deadline.
     pub(super) fn left(&self) -> Option<Duration> {
         let elapsed = self.began.elapsed() + self.paused_before;
+        // A body without a timeout has a limit of `Duration::MAX`.
         self.limit.saturating_add(time_paused(&self.cluster)).checked_sub(elapsed)
     }
 
     pub(super) async fn expired(&self) {
+        // A breakpoint may move the deadline during the sleep.
         while let Some(left) = self.left() {
             tokio::time::sleep(left).await;
         }
     }
 }
 
-/// Destroys the VMs if the body exceeds its timeout and blocks its thread. Calls of the body to them then fail.
+/// A thread that destroys the VMs if the body is still running after its deadline and the grace period.
 pub(super) struct TimeoutWatchdog {
-    /// Dropping the sender ends the watch.
+    /// Dropping the sender stops the thread.
     _cancel: mpsc::Sender<()>,
 }
 
@@ -63,9 +69,11 @@ impl TimeoutWatchdog {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "a test that hangs has no other voice")]
+#[expect(clippy::print_stderr, reason = "a hung test cannot return an error")]
 fn destroy_hung_vms(fleet: &Fleet) {
     eprintln!("the test exceeded its timeout and is blocking its thread; destroying its VMs");
+    // The stacks of blocked guest tasks may explain the hang, and are lost with the VMs. This uses the background
+    // runtime, because the test's own may be stuck with its thread.
     for vm in fleet.vms() {
         let stacks = background::runtime().block_on(blocked_tasks(&vm)).unwrap_or_default();
         if !stacks.is_empty() {

@@ -1,4 +1,5 @@
-//! Owns what crash tests and fault searches share: a snapshot of their own, judging a user's closure, and their progress.
+//! Building blocks that crash tests and fault searches share: temporary snapshots, turning the result of a user's
+//! closure into a failure message, and progress reporting.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -17,28 +18,32 @@ use crate::engine::answer::Leased;
 use crate::model::spec::Name;
 use crate::sys::random;
 
-/// The least time between two lines of counts.
+/// The minimum interval between two progress counts.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A new name for a VM or a snapshot. Its last letter keeps it from being read as a cluster's member.
+/// Generates a name for a VM or snapshot. The final letter keeps an all-digit suffix from being read as the number of a
+/// cluster member.
 pub(super) fn unique(prefix: &str) -> Result<String> {
     Ok(format!("{prefix}-{}x", random::hex::<4>()?))
 }
 
-/// The name for a snapshot that is swept away after the lease, unless it has a finding.
+/// Reserves a name for a temporary snapshot. Once the lease is dropped, the next sweep removes the snapshot unless it
+/// contains a finding.
 pub(super) async fn claim(engine: &Engine, prefix: &str) -> Result<(Name, Leased<()>)> {
     let name = Name::new(&unique(prefix)?)?;
-    Ok((name.clone(), engine.claim_search(name).await?))
+    let lease = engine.claim_search(name.clone()).await?;
+    Ok((name, lease))
 }
 
-/// Removes such a snapshot now. If forks still end, the next sweep does it.
+/// Removes a temporary snapshot now. If its forks are still shutting down, the next sweep removes it instead.
 pub(super) fn discard(snapshot: &Snapshot) {
     if let Err(e) = snapshot.remove() {
         log::debug!("{}", e.report());
     }
 }
 
-/// Why the work has failed or panicked, if it has. A failure of the host says nothing about the program, and is the error.
+/// Runs the user's code, and returns a message if it fails or panics. A host failure says nothing about the program
+/// under test, so it is returned as an error instead.
 pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result<Option<String>> {
     use ErrorKind as K;
     match AssertUnwindSafe(work).catch_unwind().await {
@@ -59,11 +64,12 @@ pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result
     }
 }
 
+/// The failure message for a timeout.
 pub(super) fn overdue(what: &str, timeout: Duration) -> String {
     format!("{what} did not finish within {}", humantime::format_duration(timeout))
 }
 
-/// Gets the lines of progress.
+/// Passes progress messages to a listener.
 pub(super) struct ProgressReporter {
     listener: Box<dyn Fn(&str) + Send + Sync>,
     last_count_at: Mutex<Option<Instant>>,
@@ -74,7 +80,7 @@ impl ProgressReporter {
         Self { listener: Box::new(listener), last_count_at: Mutex::default() }
     }
 
-    /// Speaks as the test of this thread.
+    /// Prints to standard error, prefixed with the thread's name, which libtest sets to the test's name.
     pub(super) fn of_test() -> Self {
         let test = std::thread::current().name().unwrap_or("test").to_owned();
         Self::new(move |line| stderr::say(&format!("{test}: {line}")))
@@ -84,7 +90,7 @@ impl ProgressReporter {
         (self.listener)(line);
     }
 
-    /// Says the line, unless another count was said a moment ago.
+    /// Reports a progress count, at most once per [`COUNT_INTERVAL`].
     pub(super) fn count(&self, line: &str) {
         let mut last_count_at = unpoisoned(&self.last_count_at);
         if last_count_at.is_none_or(|at| at.elapsed() >= COUNT_INTERVAL) {
