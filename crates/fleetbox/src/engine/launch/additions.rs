@@ -1,5 +1,6 @@
-//! Owns the steps of a start for what a caller adds to a stock VM: a kernel, extra disks and live mounts.
-//! It must not know their formats; `prepare` does.
+//! Checks, fingerprints and copies what a caller adds to a stock VM: a kernel, extra disks and live mounts.
+//!
+//! The file formats are handled by `disk::kernel` and `engine::prepare`.
 
 use std::path::PathBuf;
 
@@ -27,7 +28,7 @@ use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::whole::{half_made_dir, make_private_dir, write_json};
 use crate::sys::{nofollow, user_file};
 
-/// Refuses files and directories that each start needs, and that cannot be used.
+/// Checks the kernel files and live mount directories, which must be usable at every start.
 pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
     user_file::check_links(spec)?;
     let is_tree = |path: &&PathBuf| path.is_dir() && spec.kernel.file.as_ref() == Some(path);
@@ -49,7 +50,7 @@ pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
     Ok(())
 }
 
-/// Refuses the file of a disk if it cannot be copied.
+/// Checks that an extra disk's source file can be copied.
 pub(super) fn check_disk(sources: Sources<'_>, disk: &Disk) -> Result<()> {
     let DiskSource::File(path) = &disk.source else { return Ok(()) };
     let path = sources.file(path)?;
@@ -58,7 +59,8 @@ pub(super) fn check_disk(sources: Sources<'_>, disk: &Disk) -> Result<()> {
     disk.check_size(file.size_bytes)
 }
 
-/// Texts that differ once a file or image was changed that the VM is made from.
+/// Fingerprints the VM's kernel files, initramfs additions and extra disk sources. The values and their order are part
+/// of the golden snapshot's key.
 pub(super) async fn stamps(
     sources: Sources<'_>,
     spec: &VmSpec,
@@ -112,7 +114,7 @@ async fn content_digest(paths: &Paths, path: PathBuf) -> Result<String> {
     .await
 }
 
-/// Makes the files of a VM that is not restored, and records its disks.
+/// Copies the kernel and creates the extra disks of a VM that is not a fork, and adds the disks to its record.
 pub(super) async fn make(
     sources: Sources<'_>,
     record: &mut VmRecord,
@@ -128,7 +130,7 @@ pub(super) async fn make(
     Ok(())
 }
 
-/// Makes the files of an extra disk of that VM. The caller has the cluster's lock.
+/// Creates the files of one extra disk. The caller must hold the cluster lock.
 pub(crate) async fn make_disk(
     sources: Sources<'_>,
     (record, member): (&VmRecord, &MemberPaths),
@@ -136,7 +138,7 @@ pub(crate) async fn make_disk(
     progress: &ProgressSink,
 ) -> Result<PlacedDisk> {
     check_disk(sources, &disk)?;
-    // The image cannot be removed while it is held here.
+    // Keeping `_image` alive prevents the image's removal until the disk has been created.
     let (source, _image) = match &disk.source {
         DiskSource::File(path) => (sources.file(path)?, None),
         DiskSource::Image(image) => {
@@ -165,7 +167,8 @@ pub(super) async fn stage(
     } else if !spec.has_own_kernel_code() {
         return Ok(StagedKernel::default());
     }
-    let (paths, spec) = (paths.clone(), spec.clone());
+    let paths = paths.clone();
+    let spec = spec.clone();
     work::run("find a kernel", move |cancel| StagedKernel::of(&paths, &spec, cancel)).await
 }
 
@@ -189,7 +192,8 @@ pub(super) async fn fit_to_image(
     .await
 }
 
-/// Stores which builds the VM gets at this start. A fork keeps those of its snapshot.
+/// Records which kernel and module builds this start gives the VM, for the health check to compare with the guest. A
+/// fork stages nothing, and keeps its snapshot's record.
 pub(super) fn record_kernel_builds(
     sources: Sources<'_>,
     record: &VmRecord,
@@ -205,6 +209,8 @@ pub(super) fn record_kernel_builds(
     }
 }
 
+/// Writes the VM's own kernel and initrd into `to`. If the caller gave no initrd, one is generated where needed.
+/// `member` is the directory with the VM's disk layers, from which the image's modules are read.
 async fn copy_kernel(
     sources: Sources<'_>,
     (record, member): (&VmRecord, &MemberPaths),
@@ -213,8 +219,9 @@ async fn copy_kernel(
     if !record.spec.kernel.is_fixed() {
         return Ok(());
     }
-    let (spec, added, early) =
-        (sources.spec(&record.spec)?, to.added(), sources.staged.and_then(|it| it.early.clone()));
+    let spec = sources.spec(&record.spec)?;
+    let added = to.added();
+    let early = sources.staged.and_then(|staged| staged.early.clone());
     let file = spec
         .kernel
         .file
@@ -226,22 +233,13 @@ async fn copy_kernel(
     let image = record.image_path.clone();
     let needs_initramfs = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;
     work::run("copy a kernel", move |cancel| {
-        let make = || {
-            kernel::initramfs::for_kernel(
-                &spec,
-                &file,
-                &DiskChain::open(state.root(), &image, &layers)?,
-                early,
-                &overrides,
-            )
+        let initramfs = if needs_initramfs {
+            let disk = DiskChain::open(state.root(), &image, &layers)?;
+            kernel::initramfs::for_kernel(&spec, &file, &disk, early, &overrides)?
+        } else {
+            None
         };
-        given::copy(
-            &state,
-            &spec,
-            &added,
-            needs_initramfs.then(make).transpose()?.flatten(),
-            cancel,
-        )
+        given::copy(&state, &spec, &added, initramfs, cancel)
     })
     .await
 }
@@ -252,10 +250,12 @@ pub(super) async fn renew(
     cluster: &ClusterPaths,
     record: &VmRecord,
 ) -> Result<()> {
-    let (kernel, member) = (&record.spec.kernel, cluster.member(&record.name));
+    let kernel = &record.spec.kernel;
+    let member = cluster.member(&record.name);
     if !record.spec.has_own_kernel_code() {
         return Ok(());
     }
+    // The old files may be hard links into a snapshot, so replace them by renaming instead of overwriting them.
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     copy_kernel(sources, (record, &member), &fresh).await?;
@@ -267,6 +267,7 @@ pub(super) async fn renew(
         if from.exists() {
             nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
         } else {
+            // The new kernel may need no initramfs, and the boot plan would pick up a leftover one.
             optional::remove_file(&to)
         }
     })

@@ -1,5 +1,6 @@
-//! Owns the part of a start that only one caller may do at a time: joining a VM that runs, or making and booting it
-//! until its VMM runs. It must not wait for the guest.
+//! The part of a start that runs under the cluster lock: joining a running VM, or creating and booting one.
+//!
+//! It ends once the VMM is running. The long wait for the guest happens in `finish`, without the lock.
 
 use std::time::{Duration, Instant};
 
@@ -26,17 +27,17 @@ use crate::store::{lock, optional};
 /// How long a holder without VMs may take to exit: usually it takes well under a second.
 const HOLDER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A VM whose VMM runs.
+/// A VM whose VMM is running. Its guest may still be booting.
 pub(super) struct RunningVm {
     pub record: VmRecord,
     pub hold: Hold,
-    /// How the VMM runs the guest; `None` if this call did not start the VM.
+    /// The accelerator in use, or `None` if this start joined a running VM.
     pub accel: Option<Accel>,
     /// Whether the VM was restored from a snapshot instead of booted.
     pub restored: bool,
 }
 
-/// Takes a hold on a VM that runs.
+/// Takes a hold on a running VM, and resumes it if it is paused.
 pub(super) async fn join(launch: &Launch, record: VmRecord, paused: bool) -> Result<RunningVm> {
     let Launch { request, client, .. } = launch;
     fallback::check_accel(request, record.backend, record.spec.arch)?;
@@ -53,30 +54,34 @@ pub(super) async fn join(launch: &Launch, record: VmRecord, paused: bool) -> Res
     Ok(RunningVm { record, hold, accel: None, restored: false })
 }
 
-/// Boots the VM, and makes it first if it does not exist. Afterwards another start of the same name finds it running.
+/// Boots the VM, creating it first if necessary. The permit is held throughout, so a concurrent start of the same VM
+/// finds it running.
 pub(super) async fn boot(
     launch: &Launch,
     prepared: PreparedLaunch,
     mut permit: StartPermit,
 ) -> Result<RunningVm, AttemptFailure> {
     let Launch { request, cluster, client, .. } = launch;
-    let (is_new, holder_was_running) = (permit.known.is_none(), permit.holder.is_some());
+    let is_new = permit.known.is_none();
+    let holder_was_running = permit.holder.is_some();
     launch.progress.begin(Stage::Prepare);
     let booted = async {
-        // The holder starts while the files are written.
+        // `biased` polls the holder's future first, so that its process starts up while the files are written.
         let network = prepared.start.choice.network;
-        let held = hold_or_spawn(cluster, client, &request.name, (holder_was_running, network));
+        let held = hold_or_spawn(cluster, client, &request.name, holder_was_running, network);
         let made = write_files(launch, &prepared, permit.known.take());
         let (held, made) = tokio::join!(biased; held, made);
-        let ((mut record, restore), mut hold) = (made?, held?);
-        // The holder lives and the member exists, so the caller's next start finds both.
+        let (mut record, restore) = made?;
+        let mut hold = held?;
+        // The next sibling will now find the holder and this member's record, so it can proceed while this VM boots.
         permit.release_turn();
         route_to_host(request, &record, client).await?;
         let restored = restore.is_some();
         let (accel, backend) =
             boot_until_alive(launch, &mut hold, &record, prepared.start.clone(), restore).await?;
-        // The record names the backend that runs the VM now: the VM's capabilities and its snapshots depend on it.
-        if std::mem::replace(&mut record.backend, backend) != backend {
+        // Record the backend that actually runs the VM, because its capabilities and snapshots depend on it.
+        if record.backend != backend {
+            record.backend = backend;
             record.write(&launch.member())?;
         }
         Ok(RunningVm { record, hold, accel: Some(accel), restored })
@@ -84,9 +89,10 @@ pub(super) async fn boot(
     let mut booted = booted.await;
     if let Err(AttemptFailure(error, at)) = &mut booted {
         if is_new {
-            // The VM never ran. It is removed, so that a second try may have other options.
+            // The VM never ran. Remove it, so that the next attempt can use different options.
             optional::remove_whole_dir(launch.member().dir())?;
         }
+        // Tell the retry loop if a boot may replace the failed restore.
         if error.kind() == ErrorKind::SnapshotUnusable
             && let Some(saved) = prepared.saved.filter(|saved| !saved.boots)
             && (request.origin == Origin::Warm || saved.is_format_1)
@@ -98,7 +104,7 @@ pub(super) async fn boot(
     booted
 }
 
-/// Makes a new VM, or renews what an existing one reads from the caller at each boot.
+/// Creates a new VM's files, or refreshes an existing VM's kernel and fixtures from the caller's files.
 async fn write_files(
     launch: &Launch,
     PreparedLaunch { image, start, saved, .. }: &PreparedLaunch,
@@ -144,25 +150,26 @@ async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Clien
     }
 }
 
-/// Waits for the end of a holder that was started only for a VM that failed to start: its directory must not be removed
-/// while it lives. A holder that lived before has other members and goes on.
+/// Waits for the exit of a holder that was only spawned for the failed VM, because the cluster directory must not be
+/// removed while it runs. A holder that was already running has other members and stays.
 async fn wait_for_holder_exit(cluster: &ClusterPaths, was_running: bool) {
     if !was_running {
-        // If this takes longer, the holder's warden cleans up.
+        // The holder keeps this lock until it exits. After a timeout, its warden cleans up instead.
         let _ =
             tokio::time::timeout(HOLDER_EXIT_TIMEOUT, lock::lock(&cluster.holder_lock(), || ()))
                 .await;
     }
 }
 
-/// Takes a hold on the living holder. If that holder has ended meanwhile, a new one is started.
+/// Takes a hold for the VM. Spawns a holder if there was none, or if it has exited since the permit was taken.
 async fn hold_or_spawn(
     cluster: &ClusterPaths,
     client: &Client,
     vm: &Name,
-    (alive, network): (bool, NetworkKind),
+    was_running: bool,
+    network: NetworkKind,
 ) -> Result<Hold> {
-    if alive {
+    if was_running {
         match client.hold(Some(vm)).await {
             Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => {}
             held => return held,
@@ -173,9 +180,10 @@ async fn hold_or_spawn(
     client.hold(Some(vm)).await.map_err(client::lost)
 }
 
-/// Boots or restores the VM, and returns how the VMM runs the guest, and which backend's VMM it is. A
-/// VMM that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
-/// emulation, where [`fallback`] allows that. A note says so.
+/// Boots or restores the VM, and returns the accelerator and backend that run it.
+///
+/// If the VMM fails to start, the next backend is tried. If the guest writes nothing on KVM, it is booted again under
+/// emulation, where [`fallback`] allows that. The user is told about either fallback.
 async fn boot_until_alive(
     launch: &Launch,
     hold: &mut Hold,
@@ -193,14 +201,18 @@ async fn boot_until_alive(
             granted.apply_to(&mut plan);
         }
         threads::limit(&mut plan).await;
+        // Log the boot first, since this future may be dropped while the request is in flight.
         launch.undo_log.note_booting();
         let began = Instant::now();
-        let (accel, backend, console) = (plan.accel, plan.backend, plan.console.clone());
+        let accel = plan.accel;
+        let backend = plan.backend;
+        let console = plan.console.clone();
         if restored {
             progress.begin(Stage::Restore);
         }
         match client.boot(plan).await {
             Ok(()) => {}
+            // No other backend could restore this snapshot.
             Err(error) if restored => return Err(restore::classify_error(error).into()),
             Err(error) => {
                 let next = start.fall_back(paths, &record.spec, error, progress).await;
@@ -208,7 +220,9 @@ async fn boot_until_alive(
                 continue;
             }
         }
-        memory.as_ref().map_or(Ok(()), |granted| granted.runs_under(hold))?;
+        if let Some(granted) = memory {
+            granted.runs_under(hold)?;
+        }
         progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
         // Without a second attempt, a silent guest gets its whole boot timeout and then fails with `BootCause::Silent`.
         let emulated = if restored { None } else { start.emulated(&record.spec) };

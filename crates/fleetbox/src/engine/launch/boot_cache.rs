@@ -1,4 +1,7 @@
 //! Speeds up the boot of a golden snapshot with the caches that another golden snapshot of the image has compiled.
+//!
+//! The caches are delivered in the initrd, because AppArmor runs before cloud-init can write anything, and the host
+//! cannot modify an ext4 file system.
 
 use super::context::Launch;
 use super::prepared::PreparedLaunch;
@@ -16,7 +19,8 @@ fn depends_only_on_image(spec: &VmSpec) -> bool {
     is_default(&spec.user_data) && is_default(&spec.kernel)
 }
 
-/// Gives the boot an initrd with the caches of `source`, if they suit it. The initrd lasts as long as the result.
+/// Switches the boot to an initrd with the caches of `source`, if they apply. Returns the temporary directory that
+/// contains the initrd, which the caller must keep during the boot.
 pub(super) async fn add(
     Launch { paths, request, .. }: &Launch,
     prepared: &mut PreparedLaunch,

@@ -1,4 +1,4 @@
-//! Owns refusing an impossible start before any work is done.
+//! Validates a start up front, so that a bad request fails before any download, wait or boot.
 
 use std::collections::BTreeSet;
 
@@ -20,12 +20,14 @@ use crate::model::user_data::UserPart;
 use crate::ssh::keys::KeyKind;
 use crate::store::paths::Paths;
 
+/// Checks the request, the host files that it names, and the environment variables that the start will read.
 pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
-    let (spec, sources) =
-        (&request.spec, Sources { paths, sent: request.sent.as_ref(), staged: None });
+    let spec = &request.spec;
+    let sources = Sources { paths, sent: request.sent.as_ref(), staged: None };
     spec.check()?;
     needs(request.backend, spec.arch, &spec.needed())?;
     CheckedEgress::try_from(&spec.egress)?;
+    // A fork gets its files from the snapshot, so the originals need not exist any more.
     if !matches!(request.origin, Origin::Snapshot(..)) {
         let parts = spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
         if spec.kernel.lean && parts.all().any(UserPart::runs_early) {
@@ -39,6 +41,7 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
         additions::check(paths, &resolved)?;
         spec.disks.iter().try_for_each(|disk| additions::check_disk(sources, disk))?;
     }
+    // These values are used later. Parsing them now reports a malformed variable early.
     env::memory_limit()?;
     env::cache_bytes()?;
     if request.host_routable {
@@ -47,7 +50,7 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
     ready::boot_timeout(request.timeout, None).map(drop)
 }
 
-/// The same for a VM that exists and is to boot.
+/// Checks that the host files which an existing VM needs for its next boot are still usable.
 pub(super) fn existing_vm(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
     let paths = sources.paths;
     if sources.sent.is_none() {
@@ -66,7 +69,7 @@ fn fixtures(paths: &Paths, spec: &VmSpec) -> Result<()> {
     spec.fixtures.iter().try_for_each(|it| fixture::check_host(it, paths.root()))
 }
 
-/// Refuses needs that no backend meets which may be used here.
+/// Fails if no backend that may be used on this host has all the required capabilities.
 pub(crate) fn needs(
     asked: Option<Backend>,
     arch: Arch,
@@ -75,9 +78,10 @@ pub(crate) fn needs(
     select::check_needs(WantedBackend { recorded: None, asked, network: None }, arch, needs)
 }
 
-/// Names the ports of the host that the caller opens, and that the egress policy closes again.
+/// Warns about host ports that the request opens but its egress policy blocks.
 pub(super) fn note_closed_ports(request: &StartRequest, progress: &ProgressSink) -> Result<()> {
-    let (policy, checked) = (&request.spec.egress, CheckedEgress::try_from(&request.spec.egress)?);
+    let policy = &request.spec.egress;
+    let checked = CheckedEgress::try_from(policy)?;
     for port in request.spec.host_ports.iter().filter(|port| !checked.allows_host_port(**port)) {
         progress.note(format!(
                 "egress {policy} also blocks host port {port}; add host.fleetbox.internal:{port} to the policy \

@@ -1,5 +1,6 @@
-//! Owns starting all members of a cluster or none: which may boot when, and what is undone if one fails. It must not
-//! know how one VM is started: `start` does.
+//! Starts several members of a cluster concurrently, and rolls all of them back if one fails.
+//!
+//! Each member goes through `start::run` in its own task. A semaphore limits how many boot at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,8 @@ pub(crate) async fn start(
     progress: &Listeners,
 ) -> Result<Vec<Launched>> {
     assign_indices(paths, &mut plan)?;
-    let (siblings, mut launches) = (Siblings::default(), Vec::new());
+    let siblings = Siblings::default();
+    let mut launches = Vec::new();
     for (position, request) in plan.requests.into_iter().enumerate() {
         let name = request.name.to_string();
         let launch = Launch::new(paths, request, progress.of(position)).map_err(|e| e.vm(name))?;
@@ -50,6 +52,7 @@ pub(crate) async fn start(
             ..launch
         });
     }
+    // The launches move into tasks that may be aborted, so keep what a rollback needs.
     let asked: Vec<_> =
         launches.iter().map(|it| (it.request.clone(), it.undo_log.clone())).collect();
     // If the members waited for their memory one by one, two clusters could wait for each other.
@@ -70,8 +73,8 @@ pub(crate) async fn start(
         Err(error) => {
             members.abort().await;
             let mut rollback = undo(paths, &plan.cluster, &asked).await;
-            // The holds live until here, because a bound VM that nobody holds is killed instead of being
-            // stopped politely.
+            // Release the holds only now. The holder kills a VM that is neither held nor detached, which would prevent
+            // a clean shutdown.
             drop(members);
             rollback.retain(|error| error.kind() != ErrorKind::NotFound);
             Err(explain(error, &asked, &rollback))
@@ -79,8 +82,8 @@ pub(crate) async fn start(
     }
 }
 
-/// Gives each member its cluster and each new member an index. Refuses names that are in another cluster, and more
-/// members than fit.
+/// Sets each request's cluster, and assigns indices to new members up front, so that their addresses do not depend on
+/// which starts first. Rejects names that belong to another cluster, and more members than fit.
 fn assign_indices(paths: &Paths, plan: &mut ClusterPlan) -> Result<()> {
     let mut taken = record::indices(&paths.cluster(&plan.cluster))?;
 
@@ -121,7 +124,7 @@ struct MemberStarts {
 }
 
 impl MemberStarts {
-    /// Begins the start of each member as soon as it may boot. Members that run already need not wait.
+    /// Spawns a start task for each member. The task waits for a boot slot, unless the member is already running.
     async fn begin(
         cluster: &ClusterPaths,
         launches: Vec<Launch>,
@@ -135,7 +138,8 @@ impl MemberStarts {
         let boot_slots = Arc::new(Semaphore::new(boots));
         let mut starts = TaskSet::new();
         for (position, mut launch) in launches.into_iter().enumerate() {
-            // The first look at a turn joins the queue, so the members boot in the order of the plan.
+            // The semaphore is fair, and a future joins its queue when first polled. Polling once here makes the
+            // members boot in plan order, however their tasks are scheduled.
             let waits = !running.contains(&launch.request.name);
             let mut acquire = waits.then(|| Box::pin(Arc::clone(&boot_slots).acquire_owned()));
             let mut permit = acquire.as_mut().and_then(FutureExt::now_or_never);
@@ -168,7 +172,7 @@ impl MemberStarts {
         Ok(())
     }
 
-    /// Ends the starts that are not finished. Members that are up keep running for now.
+    /// Aborts the unfinished starts and waits for their tasks. Members that are up keep running for now.
     async fn abort(&mut self) {
         self.starts.abort_all();
         while let Some(joined) = self.starts.join_next().await {
@@ -180,10 +184,10 @@ impl MemberStarts {
     }
 }
 
-/// Lets the members that are all up outlive this process, as far as that was asked for.
+/// Commits the start once all members are up: removes their unfinished markers, and detaches those that requested it.
 async fn finish(cluster: &ClusterPaths, asked: &[&StartRequest]) -> Result<()> {
     let client = Client::new(cluster.socket());
-    // The marks go first: a member that is detached and still marked would lose its disk when it is stopped.
+    // Remove the markers first: a detached member that is still marked would lose its disk when it stops.
     for member in asked {
         optional::remove_file(&cluster.member(&member.name).unfinished())?;
     }
@@ -202,7 +206,7 @@ async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, UndoLog)]) 
             let cluster = paths.cluster(cluster);
             destroy(&cluster, &Client::new(cluster.socket()), name).await
         } else if undo_log.booted() {
-            // This stops the member politely if it is up. One that was not up yet ended with its start.
+            // Shut the member down cleanly. If it was not up yet, aborting its start has already killed it.
             let vm = VmId { cluster: cluster.clone(), name: name.clone() };
             stop(paths, &vm, timeouts::STOP_GRACE).await
         } else {
@@ -213,7 +217,7 @@ async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, UndoLog)]) 
     join_all(rollback).await.into_iter().filter_map(Result::err).collect()
 }
 
-/// Adds to the failed member's error that its VM was removed, and what could not be undone.
+/// Extends the failed member's error with any rollback errors, and with a hint if its VM was removed.
 fn explain(mut error: Error, asked: &[(StartRequest, UndoLog)], failed: &[Error]) -> Error {
     let member = asked.iter().find(|(member, _)| {
         error.vm_name() == Some(member.label.as_ref().unwrap_or(&member.name).as_str())

@@ -1,4 +1,4 @@
-//! Owns what the steps of one start share.
+//! The state that the steps of one start share, and the error type of a failed attempt.
 
 use std::sync::{Arc, Weak};
 
@@ -17,7 +17,7 @@ use crate::store::lock::Lock;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SnapshotPaths};
 use crate::store::place;
 
-/// A start under way.
+/// A start in progress.
 pub(super) struct Launch {
     pub request: StartRequest,
     pub progress: ProgressSink,
@@ -26,15 +26,16 @@ pub(super) struct Launch {
     pub client: Client,
     pub undo_log: UndoLog,
     pub siblings: Siblings,
+    /// The caller's kernel and modules, once they have been staged. Forks of named snapshots have none.
     pub staged: Option<Arc<StagedKernel>>,
-    /// The memory that the start was given.
+    /// The VM's memory reservation, once it has been admitted.
     pub memory: Option<GrantedMemory>,
 }
 
-/// What the starts of one call share.
+/// State shared by the members that one call starts together.
 #[derive(Clone, Default)]
 pub(super) struct Siblings {
-    /// The cluster's lock, so that none waits for a sibling as for another process.
+    /// Lets siblings take turns and share the cluster lock, instead of competing for it. See `StartPermit`.
     pub queue: Arc<tokio::sync::Mutex<Weak<Lock>>>,
     pub packed: PackedFixtures,
 }
@@ -50,16 +51,16 @@ impl Launch {
         check::request(paths, &request)?;
         let cluster = place::cluster_for(paths, &request.name, request.cluster.as_ref())?;
         paths.prepare_root()?;
-        let (paths, cluster) = (paths.clone(), paths.cluster(&cluster));
-        let (client, (undo_log, siblings)) = (Client::new(cluster.socket()), <_>::default());
+        let cluster = paths.cluster(&cluster);
+        let client = Client::new(cluster.socket());
         Ok(Self {
             request,
             progress,
-            paths,
+            paths: paths.clone(),
             cluster,
             client,
-            undo_log,
-            siblings,
+            undo_log: UndoLog::default(),
+            siblings: Siblings::default(),
             memory: None,
             staged: None,
         })
@@ -77,12 +78,14 @@ impl Launch {
         }
     }
 
-    /// Waits for the VM's memory, unless the start has it. The caller has no lock: a start that waits must not keep
-    /// others from removing the VMs that have the memory.
+    /// Waits for a memory reservation, unless the start already has one. Do not call this under the cluster lock, which
+    /// others need in order to remove VMs and free their memory.
     pub(super) async fn admit(&mut self) -> Result<()> {
         if self.memory.is_none() {
-            let (asks, cluster) = ([&self.request], self.cluster.name()?);
-            let granted = admission::admit_all(&self.paths, &asks, &cluster, &self.progress, false);
+            let requests = [&self.request];
+            let cluster = self.cluster.name()?;
+            let granted =
+                admission::admit_all(&self.paths, &requests, &cluster, &self.progress, false);
             self.memory = granted.await?.remove(&self.request.name);
         }
         Ok(())
@@ -92,13 +95,13 @@ impl Launch {
 /// The failure of an attempt to start.
 pub(super) struct AttemptFailure(pub Error, pub FailedAt);
 
-/// Where an attempt has failed, as far as another attempt may do better.
+/// The step at which an attempt failed, which decides whether and how to retry.
 pub(super) enum FailedAt {
-    /// The VM was another start's.
+    /// Joining, or waiting for, a VM that another start had booted.
     Join,
-    /// The VMM, before the guest ran.
+    /// Starting the VMM, before the guest ran.
     Vmm,
-    /// The restore of this snapshot, whose VM may boot instead.
+    /// Restoring this snapshot. The VM may be booted instead.
     Restore(SnapshotPaths),
     Other,
 }

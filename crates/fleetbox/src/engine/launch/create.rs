@@ -1,5 +1,6 @@
-//! Owns making a VM that does not exist yet: its record, disk, seed and pinned host key, in a directory
-//! that appears whole or not at all. It must not start anything.
+//! Creates a new VM's directory, with its record, disks, cloud-init seed and pinned host key.
+//!
+//! The files are written to a temporary directory that is then renamed, so no process sees a partly created VM.
 
 use std::time::SystemTime;
 
@@ -23,7 +24,7 @@ use crate::store::whole::{half_made_dir, write_atomic};
 use crate::store::{place, record};
 use crate::sys::nofollow;
 
-/// The image or snapshot that a VM is made of.
+/// The image or snapshot from which a VM is created.
 #[derive(Clone, Copy)]
 pub(super) struct VmSource<'a> {
     pub image: &'a CachedImage,
@@ -31,7 +32,8 @@ pub(super) struct VmSource<'a> {
     pub saved: Option<&'a SavedVm>,
 }
 
-/// Makes the VM's directory, whole or not at all.
+/// Creates the VM's directory atomically. Returns its record and, if its memory is to be restored, the restore
+/// parameters.
 pub(super) async fn create(
     launch: &Launch,
     choice: &Choice,
@@ -48,6 +50,8 @@ pub(super) async fn create(
     let half_made = half_made_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
     let client_key = keys::installation_key(paths, keys)?;
+    // A guest that was saved with mounted fixtures must get the same drives back. A golden snapshot's drives are empty
+    // and unmounted, so its forks get freshly packed ones.
     let needs_packing = saved.is_none_or(|saved| !saved.has_fixtures());
     let fixtures = if needs_packing { record.spec.fixtures.clone() } else { Vec::new() };
     let make_files = async {
@@ -63,8 +67,8 @@ pub(super) async fn create(
         }
         fixtures::pack((launch.sources(), &siblings.packed), &fixtures, &member).await
     };
-    // Unpacking a kernel and packing its modules each take about a second. Both must have ended before a failure
-    // removes their directory.
+    // Unpacking a kernel and packing its modules each take about a second, so they run concurrently. This is not
+    // `try_join!`, because both must have finished before a failure removes their directory.
     let (made, packed) = tokio::join!(make_files, pack_fixtures);
     made.and(packed)?;
     additions::record_kernel_builds(launch.sources(), &record, &member)?;
@@ -80,8 +84,10 @@ pub(super) async fn create(
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
+    // Mark the VM before the rename makes it visible, in case this process dies right afterwards.
     undo_log.mark_unfinished(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
     let target = cluster.member(&record.name);
+    // VM names are unique across clusters, which the cluster lock alone cannot ensure.
     let _claim = place::claim(paths, &record.name, &record.cluster)?;
     nofollow::rename(half_made.path(), target.dir())
         .map_err(|e| Error::io("make", target.dir(), e))?;
@@ -96,8 +102,7 @@ pub(super) async fn create(
     Ok((record, restore.map(|restore| Restore { stays_in_past, ..restore })))
 }
 
-/// Refuses a disk that is smaller than the one a derived image was built on, because the image's file systems fill
-/// that.
+/// Rejects a disk that is smaller than the one a derived image was built on, which the image's file systems fill.
 fn check_size(image: &CachedImage, disk_gib: u32) -> Result<()> {
     if image.layers.is_empty() || u64::from(disk_gib) << 30 >= image.size_bytes {
         return Ok(());
@@ -113,6 +118,7 @@ fn check_size(image: &CachedImage, disk_gib: u32) -> Result<()> {
     .hint(format!("use a disk of {image_gib} GiB or more, or build the image on a smaller disk")))
 }
 
+/// Builds the record, assigning the VM's index, addresses and network numbers. Rejects duplicate MAC addresses.
 fn new_record(
     request: &StartRequest,
     cluster: &ClusterPaths,
@@ -163,12 +169,13 @@ fn macs(record: &VmRecord) -> Vec<String> {
     std::iter::once(record.mac.clone()).chain(extra).collect()
 }
 
-/// The wanted index if it is free, else the lowest free one.
+/// Returns the preferred index if it is free, else the lowest free one.
 fn free_index(taken: &[usize], preferred: Option<usize>) -> usize {
     preferred.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
-/// `boots_a_copy` is whether the VM boots from the disk of a snapshot, which has another VM's id.
+/// Writes the cloud-init seed, or the init script of a lean boot. `boots_a_copy` means that the VM boots from a
+/// snapshot's disk, so the seed must replace the other VM's machine-id.
 fn write_seed(
     record: &VmRecord,
     member: &MemberPaths,
@@ -219,7 +226,8 @@ fn seed_spec<'a>(
     }
 }
 
-/// The part of the seed that all VMs of this installation share which have this user data.
+/// Renders the seed for this login key and user data, with placeholders for everything specific to one VM. The text is
+/// hashed into the keys of golden snapshots and provisioned roots.
 pub(super) fn seed_shape(
     client_key: &KeyPair,
     VmSpec { user_data, .. }: &VmSpec,

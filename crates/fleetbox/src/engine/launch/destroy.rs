@@ -1,4 +1,4 @@
-//! Owns ending a VM, and removing all its files. It must not check whether anybody holds it.
+//! Stops and deletes VMs, regardless of whether anyone still holds them.
 
 use std::time::Duration;
 
@@ -14,7 +14,10 @@ use crate::ssh::Command;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{go_tool, lock, logs, optional};
 
-/// Cuts the power of the VM and deletes it with its disk. Does nothing if the VM is gone already.
+/// How much new console output is searched for signs of a shutdown.
+const SHUTDOWN_SCAN_BYTES: u64 = 1 << 20;
+
+/// Cuts the VM's power and deletes it with its disks. Does nothing if the VM is already gone.
 pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) -> Result<()> {
     go_tool::refuse(&cluster.member(vm))?;
     let cluster_lock = match lock::lock(&cluster.lock(), || ()).await {
@@ -25,7 +28,7 @@ pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) 
     ignore_not_running(client.act(vm, MemberAction::POWER_CUT).await)?;
     optional::remove_whole_dir(cluster.member(vm).dir())?;
     drop(cluster_lock);
-    // The holder may have ended meanwhile, and found the cluster's lock taken.
+    // If the holder exited while the cluster lock was held here, its cleanup was skipped.
     cleanup::sweep_if_free(cluster).map(drop)
 }
 
@@ -36,8 +39,10 @@ pub(crate) async fn stop(paths: &Paths, vm: &VmId, grace: Duration) -> Result<()
         if let Err(e) = power_off_over_ssh(paths, vm, &client, grace).await {
             log::debug!("{} was not asked to power off: {}", vm.name, e.report());
         }
+        // Never finish: only the holder's reply shows that the VM has stopped.
         std::future::pending().await
     };
+    // The fallback is polled first, so that it notes the console's length before the button is pressed.
     tokio::select! {
         biased;
         never = Box::pin(ssh_fallback), if !grace.is_zero() => never,
@@ -45,7 +50,8 @@ pub(crate) async fn stop(paths: &Paths, vm: &VmId, grace: Duration) -> Result<()
     }
 }
 
-/// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64. A lean init does not listen to it.
+/// Shuts down a guest that ignores the power button. Some kernels have no driver for it, such as Debian's cloud kernel
+/// for arm64, and a lean init does not listen for it.
 async fn power_off_over_ssh(
     paths: &Paths,
     vm: &VmId,
@@ -55,6 +61,7 @@ async fn power_off_over_ssh(
     let member = paths.member(vm);
     let mut offset = member.console().metadata().map_or(0, |file| file.len());
     if let Some(record) = VmRecord::read(&member)?.filter(VmRecord::is_lean) {
+        // The lean init powers off on SIGUSR2.
         return Command::shell(
             session::session(paths, &record, client)?,
             "sudo -n sh -c 'kill -USR2 1'",
@@ -63,8 +70,10 @@ async fn power_off_over_ssh(
         .await
         .map(drop);
     }
+    // Give the button time to work. If it does, systemd prints "Stopping ..." lines on the console.
     tokio::time::sleep((grace / 10).min(timeouts::STOP_GRACE)).await;
-    let console = logs::from(&member.console(), &mut offset, 1 << 20).unwrap_or_default();
+    let console =
+        logs::from(&member.console(), &mut offset, SHUTDOWN_SCAN_BYTES).unwrap_or_default();
     if memchr::memmem::find(&console, b"Stopping ").is_none()
         && let Some(record) = VmRecord::read(&member)?.filter(|it| it.backend.capabilities().guest)
     {
@@ -74,7 +83,7 @@ async fn power_off_over_ssh(
     Ok(())
 }
 
-/// Without a holder no VM runs.
+/// Treats a missing holder as success, since no VM can run without one.
 fn ignore_not_running(stopped: Result<()>) -> Result<()> {
     match stopped {
         Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => Ok(()),

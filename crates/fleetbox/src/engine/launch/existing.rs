@@ -1,4 +1,7 @@
-//! Owns what becomes of a caller's options if the VM exists already.
+//! Handles a request's options when the VM already exists.
+//!
+//! The VM keeps the options that it was created with, and the user is told which requested ones are ignored. There are
+//! two exceptions: a stricter egress policy is an error, and a VM whose first boot failed is recreated.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,21 +18,22 @@ use crate::model::spec::VmSpec;
 use crate::store::paths::MemberPaths;
 use crate::store::{lock, optional};
 
-/// A longer value is not shown.
+/// Longer values are left out of notes.
 const VALUE_BYTES_MAX: usize = 200;
 
 /// Whether the VM's first boot has failed, and nothing has used its disk since.
 pub(super) fn was_never_up(member: &MemberPaths) -> bool {
     let changed = |path: PathBuf| path.symlink_metadata().and_then(|file| file.modified()).ok();
-    // An earlier release would boot the VM without removing the mark.
+    // Older releases boot the VM without removing the marker, so it only counts if the disk is not newer.
     changed(member.never_up()).is_some_and(|marked| changed(member.disk()) <= Some(marked))
 }
 
-/// Removes a VM that was only kept for the console of its failed first boot, if the caller describes it anew.
+/// Removes a VM that was only kept for the console log of its failed first boot, if the request sets any options.
 pub(super) async fn replace_failed(
     Launch { cluster, request, progress, .. }: &Launch,
 ) -> Result<()> {
-    let (member, name) = (cluster.member(&request.name), &request.name);
+    let name = &request.name;
+    let member = cluster.member(name);
     if !was_never_up(&member) {
         return Ok(());
     }
@@ -40,6 +44,7 @@ pub(super) async fn replace_failed(
         return Ok(());
     }
     let _cluster_lock = lock::lock(&cluster.lock(), || ()).await?;
+    // Another start may have booted the VM while this one waited for the lock.
     if was_never_up(&member) {
         progress.note("recreating the VM with these options because its first boot failed");
         optional::remove_whole_dir(member.dir())?;
@@ -47,11 +52,13 @@ pub(super) async fn replace_failed(
     Ok(())
 }
 
-/// Names each option that the VM does not get. Refuses to start a VM that would reach more than the caller allows.
+/// Reports each requested option that is ignored. Fails if the VM's egress policy allows more than the requested one.
 pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmRecord) -> Result<()> {
-    let (name, has) = (&record.name, &record.spec);
+    let name = &record.name;
+    let has = &record.spec;
     if request.given.contains("egress") && !is_within(&has.egress, &request.spec.egress) {
-        let (has, asked) = (&has.egress, &request.spec.egress);
+        let has = &has.egress;
+        let asked = &request.spec.egress;
         let message =
             format!("the VM already exists with egress {has} and cannot start with egress {asked}");
         return Err(Error::new(ErrorKind::Conflict, message).hint(format!(
@@ -62,6 +69,8 @@ pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmReco
     let has_ports = request.spec.host_ports.iter().all(|port| has.host_ports.contains(port));
     let [has, asked] = [has, &request.spec].map(settings);
     let differs = |(key, value): &(&String, &Value)| {
+        // These differences need no note: `needs` is applied when the backend is chosen, a subset of the VM's host
+        // ports is already open, and an empty list requests nothing.
         let is_met = *key == "needs" || *key == "host_ports" && has_ports || **value == json!([]);
         request.given.contains(*key) && !is_met && Some(*value) != has.get(*key)
     };
@@ -81,7 +90,7 @@ pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmReco
     Ok(())
 }
 
-/// Whether `outer` plainly allows all that `inner` does.
+/// Whether `outer` allows everything that `inner` does. This is conservative: list entries are compared for equality.
 fn is_within(inner: &Egress, outer: &Egress) -> bool {
     match (inner, outer) {
         (Egress::Deny, _) | (_, Egress::Allow) => true,
@@ -90,7 +99,7 @@ fn is_within(inner: &Egress, outer: &Egress) -> bool {
     }
 }
 
-/// Each setting by its name in the record, such as `kernel.initrd`.
+/// Flattens a spec into a map with the same keys as `StartRequest::given`, such as `kernel.initrd`.
 fn settings(spec: &VmSpec) -> BTreeMap<String, Value> {
     let mut all: BTreeMap<String, Value> = json::from_value(&json!(spec)).unwrap_or_default();
     let groups = [
@@ -124,8 +133,9 @@ fn describe_difference(key: &str, has: Option<&Value>, asked: &Value) -> String 
     let shown = |value: Option<&Value>| {
         value.filter(|it| !it.is_null()).map_or("none".to_owned(), Value::to_string)
     };
-    let (has, asked) = (shown(has), shown(Some(asked)));
-    // User data may have passwords.
+    let has = shown(has);
+    let asked = shown(Some(asked));
+    // User data may contain passwords.
     if key.starts_with("user_data") || has.len().max(asked.len()) > VALUE_BYTES_MAX {
         return key.to_owned();
     }

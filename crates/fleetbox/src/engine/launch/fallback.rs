@@ -1,5 +1,5 @@
-//! Owns the rules for when a start may fall back to emulation or to another backend. A fallback may change how fast a test
-//! runs, but never what it tests.
+//! Decides when a start may fall back to emulation or to another backend. A fallback may change how fast a test runs,
+//! but never what it tests.
 
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -8,7 +8,7 @@ use crate::model::machine::{Accel, Backend};
 use crate::model::request::{Fallback, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
 
-/// Refuses a guest that would be emulated against the caller's will.
+/// Fails if the guest would be emulated although the caller requires hardware virtualization.
 ///
 /// The error's kind must not be one for which tests are skipped.
 pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) -> Result<()> {
@@ -24,7 +24,7 @@ pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) 
         .hint("`fleetbox doctor` shows how to enable it; the guest must have the same architecture as the host"))
 }
 
-/// Refuses a choice that the request forbids, and removes the takeover that it does not allow.
+/// Rejects a backend choice that the request forbids, and clears its fallback backend if the request allows none.
 pub(super) fn restrict(mut choice: Choice, request: &StartRequest, arch: Arch) -> Result<Choice> {
     check_accel(request, choice.backend, arch)?;
     let is_strict = request.fallback == Fallback::Never;
@@ -42,8 +42,8 @@ pub(super) fn restrict(mut choice: Choice, request: &StartRequest, arch: Arch) -
 
 /// Whether a guest that stays silent on KVM may be booted again under emulation.
 ///
-/// Silence only points to a broken KVM if the guest is known to work. With the caller's kernel or arguments it may be the very
-/// bug that the test is looking for.
+/// Silence only points to a broken KVM if the guest is known to work. With the caller's kernel or arguments it may be
+/// the very bug that the test is looking for.
 pub(super) fn may_retry_emulated(request: &StartRequest, spec: &VmSpec) -> bool {
     let names_backend = request.backend.is_some() || env::os(env::BACKEND).is_some();
     let is_stock = !spec.has_own_kernel_code()

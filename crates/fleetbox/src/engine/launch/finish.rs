@@ -1,4 +1,4 @@
-//! Owns the last step of a start: from a VMM that runs to a guest that a test can use, or to its end.
+//! The last step of a start: waits until the guest of a running VMM is usable, and cleans up if it never is.
 
 use super::boot::RunningVm;
 use super::context::Launch;
@@ -14,8 +14,9 @@ use crate::ssh::Session;
 use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
 
-/// Waits until the guest answers, has its fixtures, and has done its user data. `failed_restore` is a golden snapshot that has
-/// failed this start.
+/// Waits until the guest accepts a login, has mounted its fixtures, and has applied its user data.
+///
+/// `failed_restore` is a golden snapshot that an earlier attempt of this start could not restore, with the error.
 pub(super) async fn wait(
     launch: &Launch,
     running: RunningVm,
@@ -50,18 +51,20 @@ pub(super) async fn wait(
     if ready.is_ok() && accel.is_some() && record.backend.capabilities().guest {
         super::mount_notes::note_missing_mmap(&session, &record.spec, progress).await;
     }
-    if let (true, Some((golden, error))) = (is_up, failed_restore) {
+    // The same VM came up with a cold boot, so the golden snapshot was at fault. Keep later starts from trying it.
+    if is_up && let Some((golden, error)) = failed_restore {
         given_up::give_up(golden, error)?;
     }
     match ready {
         Ok(()) => Ok((record, session, hold)),
+        // This start only joined the VM, so it leaves the VM running.
         Err(error) if accel.is_none() => Err(error),
         Err(error) => Err(clean_up_failed(launch, error, is_up).await),
     }
 }
 
-/// Ends the VM that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
-/// has failed in its user data.
+/// Stops or removes a VM that this start booted, unless the caller wants to inspect it. `is_up` means that the boot
+/// succeeded and the user data failed.
 async fn clean_up_failed(
     Launch { cluster, client, request, undo_log, .. }: &Launch,
     error: Error,
@@ -82,9 +85,10 @@ async fn clean_up_failed(
         }
         return error;
     }
-    // The VM is removed with its hold in any case, but the caller must find it gone already. If the holder does not
-    // answer, there is nothing left to kill.
+    // Dropping the hold would also kill the VM, but it must be gone by the time the caller sees the error. If the
+    // holder does not reply, there is nothing left to kill.
     drop(client.act(vm, MemberAction::POWER_CUT).await);
+    // The directory stays for its console log. The marker lets the next start recreate the VM with other options.
     if undo_log.is_first_boot()
         && let Err(e) = write_atomic(&cluster.member(vm).never_up(), b"")
     {
@@ -93,7 +97,7 @@ async fn clean_up_failed(
     error
 }
 
-/// Notes how to connect gdb to the VM.
+/// Tells the user how to connect gdb to the VM.
 async fn note_gdb_address(Launch { request, client, progress, .. }: &Launch) -> Result<()> {
     if let Some(address) =
         client.status().await?.running(&request.name).and_then(|member| member.gdb)

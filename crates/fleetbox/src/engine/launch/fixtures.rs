@@ -1,5 +1,7 @@
-//! Owns getting the drives of a VM's fixtures, which are packed for each boot or linked from a sibling, and checking
-//! that the guest has mounted them. It must not know what the fixtures contain.
+//! Creates a VM's fixture drives, and checks that the guest has mounted them.
+//!
+//! Drives are packed anew for each start. Members that start together share them through hard links, and a remote
+//! caller uploads them already packed. `disk::fixture` writes the file systems.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -24,16 +26,15 @@ use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::half_made_dir;
 use crate::sys::nofollow;
 
-/// How long a guest may take to tell whether its fixtures are mounted. An emulated guest answers in a second; this only
-/// bounds a guest that hangs.
+/// The timeout for one mount check. Even an emulated guest replies in a second, so this only bounds a guest that hangs.
 const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long after its first login a guest may take to mount its fixtures. They are mounted before anyone can log in,
 /// unless the image runs cloud-init later.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pauses between these questions.
+/// The backoff between mount checks.
 const MOUNT_POLL: Backoff = Backoff::from_millis(20, 250);
 
-/// The fixtures that were packed by the starts which share this. Other members of a cluster get links to them.
+/// The drives that sibling starts have already packed, so that other members can link to them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PackedFixtures(Arc<Mutex<Vec<PackedMember>>>);
 
@@ -54,12 +55,12 @@ impl PackedFixtures {
     }
 }
 
-/// As many fixtures as the spec has, without any content.
+/// One empty placeholder for each fixture, which gives a golden snapshot the same number of drives as its forks.
 pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
     spec.fixtures.iter().map(|_| FixtureSpec::blank()).collect()
 }
 
-/// Packs the fixtures into the directory of a member that is being made.
+/// Puts the fixture drives into a temporary member directory, linking uploaded or already packed drives where possible.
 pub(super) async fn pack(
     (sources, packed): (Sources<'_>, &PackedFixtures),
     fixtures: &[FixtureSpec],
@@ -89,7 +90,8 @@ pub(super) async fn pack(
     .await
 }
 
-/// Packs the fixtures of an existing VM again before it boots. Each drive is replaced as a whole.
+/// Repacks an existing VM's fixtures before it boots. Each drive is replaced by a rename, because a running sibling may
+/// share the old file.
 pub(super) async fn renew(
     (sources, packed): (Sources<'_>, &PackedFixtures),
     cluster: &ClusterPaths,
@@ -104,7 +106,8 @@ pub(super) async fn renew(
     pack((sources, packed), fixtures, &fresh).await?;
     let member = cluster.member(&record.name);
     for index in 0..fixtures.len() {
-        let (from, to) = (fresh.fixture(index), member.fixture(index));
+        let from = fresh.fixture(index);
+        let to = member.fixture(index);
         nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))?;
     }
     packed.note(&sources.staged_fixtures(fixtures), &member);
@@ -115,6 +118,7 @@ pub(super) async fn renew(
 fn link_all(count: usize, from: &MemberPaths, to: &MemberPaths) -> Result<bool> {
     for index in 0..count {
         if !optional::link(&from.fixture(index), &to.fixture(index))? {
+            // The caller will pack new drives at these paths, so remove the links made so far.
             for made in 0..index {
                 optional::remove_file(&to.fixture(made))?;
             }
@@ -124,14 +128,14 @@ fn link_all(count: usize, from: &MemberPaths, to: &MemberPaths) -> Result<bool> 
     Ok(true)
 }
 
-/// What a guest mounts when it boots: its fixtures and its live mounts, each before those inside it.
+/// The fixtures and live mounts in the order in which the guest mounts them, with parents before nested paths.
 pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
     let mut mounts = fixture::mounts(&spec.fixtures);
     let live = spec.mounts.iter().enumerate();
     mounts.extend(
         live.map(|(index, live)| Mount { serial: live.tag(index), path: live.guest.clone() }),
     );
-    // A live mount may need one of the kernel's modules.
+    // The kernel modules come first, because a live mount may need one of them.
     mounts.order_by_key(|mount| (mount.path != MODULES, mount.path.clone()));
     mounts
 }

@@ -1,5 +1,11 @@
-//! Owns the golden snapshot of warm starts: it is booted once for all starts that want the same VM, saved when it
-//! is idle after its boot, and restored by each of these starts. It must not know what is restored from it.
+//! Finds or creates the golden snapshot that a warm start forks.
+//!
+//! The first start of a VM configuration boots a temporary VM, waits until it is idle, and saves it under a hash of
+//! that configuration. Concurrent starts wait on a lock for that key, and then use the same snapshot. If no snapshot
+//! can be saved, the start falls back to a cold boot.
+//!
+//! There are two cache keys: `key` identifies a whole snapshot, and `root_key` only its root disk, which lean boots and
+//! boot caches reuse. Any change to the hashed bytes invalidates users' caches.
 
 use std::time::Duration;
 
@@ -31,24 +37,25 @@ use crate::store::whole::{HalfMade, write_atomic};
 use crate::store::{lock, optional};
 use crate::sys::random;
 
-/// How long a golden snapshot may take from its first login until it is idle. A booted system settles in a minute even
-/// under emulation. A system that does not settle is saved as it is.
+/// How long the guest may take from its first login until it is idle. A booted system settles in a minute even under
+/// emulation. A system that does not settle is saved as it is.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(5);
-/// How long it may be busy after the end of its boot, and the pause between looks at that.
+/// How long to wait for idle vCPUs once the boot has finished.
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The interval at which the guest samples its CPU usage.
 const IDLE_POLL: Duration = Duration::from_millis(500);
 const SETTLE: &str = guest::ready::SETTLE.text;
 
 /// The outcome of looking for a golden snapshot.
 enum GoldenOutcome {
     Saved(Box<SavedVm>),
-    /// There cannot be one: a note has told the reason, and the VM boots cold.
+    /// No golden snapshot can be used, so the VM boots cold.
     Unavailable,
     /// The VMM failed before the golden snapshot's guest ran.
     VmmFailed(Error),
 }
 
-/// Gives a warm start its golden snapshot, which is made now if there is none. If there cannot be one, the VM boots.
+/// Sets `prepared.saved` to the golden snapshot, creating it if necessary. Leaves it unset if the VM must boot cold.
 pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> Result<()> {
     let Launch { paths, request, progress, .. } = launch;
     let saved = loop {
@@ -56,6 +63,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
             GoldenOutcome::Saved(saved) => break *saved,
             GoldenOutcome::Unavailable => return Ok(()),
             GoldenOutcome::VmmFailed(error) => {
+                // The next backend has a different key, so repeat the lookup.
                 prepared.start =
                     prepared.start.fall_back(paths, &request.spec, error, progress).await?;
             }
@@ -63,7 +71,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
     };
     match saved.check(&prepared.start) {
         Ok(()) => prepared.saved = Some(saved),
-        // It ran in another way than was planned, because the guest made no progress on KVM.
+        // The snapshot's VM made no progress on KVM and fell back to emulation, so it does not match this plan.
         Err(error) => {
             progress
                 .note(format!("using a cold boot instead of a warm start: {}", error.message()));
@@ -72,8 +80,10 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
     Ok(())
 }
 
+/// Looks up the golden snapshot for the planned backend. On a miss, boots a temporary VM and saves it.
 async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<GoldenOutcome> {
-    let (Launch { paths, request, progress, .. }, start) = (launch, &prepared.start);
+    let Launch { paths, request, progress, .. } = launch;
+    let start = &prepared.start;
     if !start.choice.can_save() {
         let backend = start.choice.backend;
         progress.note(format!("using a cold boot because {backend} cannot save VMs on this host"));
@@ -88,7 +98,7 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
             .note("using a cold boot because the user data may need fixtures, which golden snapshots do not include");
         return Ok(GoldenOutcome::Unavailable);
     }
-    // The boot that may fail must be that of the caller's own VM.
+    // The caller wants to inspect a failed boot, so that boot must happen in its own VM and not in a temporary one.
     if request.keep_failed {
         return Ok(GoldenOutcome::Unavailable);
     }
@@ -104,6 +114,7 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
         );
     };
     let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
+    // Another start may have created the snapshot, or given up on it, while this one waited for the lock.
     if let Some(cached) = cached(&dir, progress) {
         return Ok(cached);
     }
@@ -124,6 +135,7 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
     let mut golden = new_launch(launch, &prepared.start.choice)?;
     let name = golden.request.name.to_string();
     let mut first_boot = prepared.for_golden();
+    // Dropping this guard deletes the initrd, so it is kept during the boot.
     let _initrd = with_boot_caches(launch, &mut first_boot).await;
     let up = match bring_up(&mut golden, first_boot).await {
         Ok(up) => up,
@@ -134,14 +146,17 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
     };
     if let Some(refusal) = save(golden, up, &dir).await? {
         progress.note(format!("using a cold boot: {}", refusal.report()));
+        // Otherwise every later start would boot twice: once for the failing save, and once for its own VM.
         given_up::remember(&dir, &refusal);
         return Ok(GoldenOutcome::Unavailable);
     }
     let spec = &request.spec;
+    // Offer the disk to `find_with_same_root`, unless the boot used a custom kernel, extra disks or firmware. The root
+    // key covers none of those.
     if !spec.kernel.is_fixed() && spec.disks.is_empty() && spec.hardware.firmware.is_none() {
         write_atomic(&dir.root_mark(&root_key(launch, prepared)?), b"")?;
     }
-    // The golden snapshot is in use from here on, so it is not removed.
+    // Open it before trimming the cache, since an open snapshot cannot be removed.
     let made = open_usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     Ok(made.map_or(GoldenOutcome::Unavailable, |made| GoldenOutcome::Saved(made.into())))
@@ -159,7 +174,7 @@ async fn with_boot_caches(launch: &Launch, prepared: &mut PreparedLaunch) -> Opt
     })
 }
 
-/// Any golden snapshot whose first boot left the root file system that this start's would leave.
+/// Finds any golden snapshot whose root file system matches what this VM's first boot would produce.
 pub(super) fn find_with_same_root(
     launch: &Launch,
     prepared: &PreparedLaunch,
@@ -171,7 +186,7 @@ pub(super) fn find_with_same_root(
     Ok(marked.find_map(|dir| open_usable(&dir, &launch.progress)))
 }
 
-/// What earlier starts have left under this key, if anything.
+/// Returns what earlier starts left under this key: a snapshot, or a recent failure to save or restore one.
 fn cached(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<GoldenOutcome> {
     if let Some(why) = given_up::why(dir) {
         progress.note(why);
@@ -180,7 +195,7 @@ fn cached(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<GoldenOutcome>
     open_usable(dir, progress).map(|saved| GoldenOutcome::Saved(saved.into()))
 }
 
-/// The golden snapshot in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
+/// Opens the golden snapshot in `dir`, if there is one. A damaged snapshot is removed, and the user is told why.
 pub(super) fn open_usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedVm> {
     let opened = SnapshotRecord::read(dir).and_then(|record| {
         let Some(record) = record else { return Ok(None) };
@@ -201,7 +216,7 @@ pub(super) fn open_usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Optio
     }
 }
 
-/// The key of the golden snapshot: a hash of everything that shapes it.
+/// The golden snapshot's cache key: a hash of everything that affects the saved VM. The setup cache uses it too.
 pub(super) async fn key(
     launch: &Launch,
     PreparedLaunch { start, image, .. }: &PreparedLaunch,
@@ -213,7 +228,7 @@ pub(super) async fn key(
         "release": env!("CARGO_PKG_VERSION"),
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
-        // A test's listener has another port at each run.
+        // Host ports are left out, because a test's listener gets a different port in each run.
         "spec": VmSpec { host_ports: Vec::new(), ..spec_of(request) },
         "image": &image.0.digest,
         "files": stamps,
@@ -221,7 +236,8 @@ pub(super) async fn key(
         "helper": snapshot::helper_version(),
         "init": request.spec.kernel.lean.then(|| guest::digest(&[guest::boot::LEAN, guest::boot::LEAN_POWER])),
     });
-    // The kernel and the VMM may be in the state directory, whose own location must not matter.
+    // The kernel and the VMM may be in the state directory, which can move, so strip that prefix from all paths. It is
+    // JSON-encoded to match the text, and keeps its opening quote to match only at the start of a string.
     let root = json!(paths.root().join("")).to_string();
     let portable = inputs.to_string().replace(root.trim_end_matches('"'), "\"");
     Ok(hex(&Sha256::digest(portable)[..16]))
@@ -253,9 +269,11 @@ fn miss_reason(launch: &Launch, prepared: &PreparedLaunch) -> Result<Option<Stri
     Ok(Some(reason))
 }
 
-/// The spec of the golden snapshot, without the settings that each VM has for itself: whether a power cut loses writes,
-/// and which files and ports of the host the VM has. The golden snapshot has the same number of fixture drives, but they
-/// are empty and not mounted. It has the ports of the host only if its user data may need them, as for a proxy.
+/// The spec of the golden snapshot, without the settings that each fork applies for itself: disk durability, fixture
+/// contents and host ports.
+///
+/// It has the same number of fixture drives, but they are empty and unmounted. Host ports are only kept if the user
+/// data may need them, for example to reach a proxy.
 fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
     let connects = spec.user_data.has_scripts() || !spec.user_data.packages.is_empty();
     VmSpec {
@@ -267,8 +285,8 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
     }
 }
 
-/// The golden snapshot boots the image, so it must not reach more than its VMs may. A stock image needs no network to
-/// boot, so all lists of destinations share one golden snapshot with the policy that allows none.
+/// The egress policy for the golden snapshot's boot, which runs the image's code and so must not allow more than the
+/// request does. A stock image needs no network to boot, so all allowlists share the snapshot that denies everything.
 fn egress_of(spec: &VmSpec) -> Egress {
     let is_stock = images::is_in_catalog(&spec.image) && is_default(&spec.user_data);
     match &spec.egress {
@@ -277,7 +295,7 @@ fn egress_of(spec: &VmSpec) -> Egress {
     }
 }
 
-/// The start of the golden snapshot, under a name that no other VM has.
+/// Sets up the start of the temporary VM, which gets a random name and its own cluster.
 pub(super) fn new_launch(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
     progress.note(format!(
@@ -285,6 +303,7 @@ pub(super) fn new_launch(launch: &Launch, choice: &Choice) -> Result<Launch> {
         request.spec.image
     ));
     let name = Name::new(&format!("golden-{}x", random::hex::<4>()?))?;
+    // Report its stages as golden snapshot stages, to distinguish them from those of the caller's VM.
     let outer = progress.clone();
     let progress = move |event| match event {
         Progress::Begin(stage) => outer.send(Progress::GoldenStage(stage)),
@@ -306,9 +325,11 @@ pub(super) fn new_launch(launch: &Launch, choice: &Choice) -> Result<Launch> {
         ..request.clone()
     };
     let golden = Launch::new(&launch.paths, golden, ProgressSink::new(progress))?;
+    // The caller's VM is not running yet, so the temporary VM can use its memory reservation.
     Ok(Launch { memory: launch.memory.clone(), staged: launch.staged.clone(), ..golden })
 }
 
+/// Boots the temporary VM and waits until it is ready.
 pub(super) async fn bring_up(
     golden: &mut Launch,
     prepared: PreparedLaunch,
@@ -318,7 +339,7 @@ pub(super) async fn bring_up(
     Ok(finish::wait(golden, running, None).await?)
 }
 
-/// Waits until the boot has ended, and its files are on the disk.
+/// Waits until the guest has finished booting and is idle, and then flushes its root file system.
 pub(super) async fn wait_until_idle(record: &VmRecord, session: &Session) -> Result<()> {
     let looks = IDLE_WAIT_MAX.as_millis() / IDLE_POLL.as_millis();
     let pause = IDLE_POLL.as_secs_f64();
@@ -332,7 +353,10 @@ pub(super) async fn wait_until_idle(record: &VmRecord, session: &Session) -> Res
     Ok(())
 }
 
-/// Saves the golden snapshot and removes it. Returns the refusal of a host, VMM or guest that cannot save it.
+/// Saves the temporary VM to `dir`, and destroys the VM.
+///
+/// Returns `Ok(Some(error))` if the host, VMM or guest cannot save it, which the caller remembers for later starts.
+/// Other failures are returned as `Err`.
 async fn save(
     Launch { cluster, client, .. }: Launch,
     (record, session, hold): (VmRecord, Session, Hold),
@@ -344,6 +368,7 @@ async fn save(
     let source = SaveSource { record, session: session.clone() };
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();
+    // A save that failed because the holder died says nothing about the next attempt.
     let holder_is_running = matches!(client.find().await, Ok(Some(_)));
     let destroyed = destroy(&cluster, &client, &name).await;
     match saved {
@@ -353,14 +378,14 @@ async fn save(
     }
 }
 
-/// Whether another attempt to save would end in the same way. It would not if somebody killed the VM.
+/// Whether another save would fail in the same way. That is not the case if the VM was killed or became unreachable.
 fn is_refusal(error: &Error) -> bool {
     use ErrorKind as K;
     !error.is_of_ended_machine()
         && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
 }
 
-/// A hash of all that shapes the root which a first boot leaves.
+/// The cache key of a provisioned root: a hash of what determines the root file system after a first boot.
 pub(super) fn root_key(
     Launch { paths, request, .. }: &Launch,
     PreparedLaunch { image, .. }: &PreparedLaunch,

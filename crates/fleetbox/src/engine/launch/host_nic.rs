@@ -1,5 +1,6 @@
-//! Owns the rules for the NIC by which a Mac reaches a guest directly. The NIC is on the NAT of
-//! Virtualization.framework, outside the cluster's switch. This file must not look for the NIC's address.
+//! Decides whether a VM gets the NIC through which a Mac reaches the guest directly, and assigns its MAC address.
+//!
+//! That NIC is attached to the NAT of Virtualization.framework, outside the cluster's switch.
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::choose::select::Choice;
@@ -9,12 +10,12 @@ use crate::model::record::VmRecord;
 use crate::model::request::{Origin, StartRequest};
 use crate::sys::random;
 
-/// Whether the request asks for such a NIC on that backend.
+/// Whether the request needs a host-facing NIC on this backend.
 pub(super) fn is_requested(request: &StartRequest, backend: Backend) -> bool {
     request.host_routable && backend.capabilities().host_nic
 }
 
-/// Refuses a NIC that the VM cannot have.
+/// Fails if the VM cannot have a host-facing NIC. `known` is its record, if it already exists.
 pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<()> {
     let (why, hint) = match known {
         Some(record) if record.host_mac.is_none() => {
@@ -39,6 +40,7 @@ pub(super) fn mac(request: &StartRequest, choice: &Choice) -> Result<Option<Stri
         return Ok(None);
     }
     let parts = (0..5).map(|_| random::hex::<1>()).collect::<Result<Vec<_>>>()?;
+    // A first octet of 0x56 makes this a locally administered unicast address.
     Ok(Some(format!("56:{}", parts.join(":"))))
 }
 

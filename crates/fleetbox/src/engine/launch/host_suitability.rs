@@ -1,4 +1,4 @@
-//! Owns what a host tells a caller that chooses among several.
+//! Rates this host for a set of VMs, so that a host pool can choose where to start them.
 
 use super::check;
 use crate::base::error::Result;
@@ -9,7 +9,8 @@ use crate::model::spec::{Name, VmSpec};
 use crate::store::paths::Paths;
 use crate::store::place;
 
-/// The error says why the VMs cannot run here.
+/// Reports whether this host already has one of the VMs or their cluster, has a golden snapshot that probably fits, or
+/// would boot them cold. An error explains why they cannot run here.
 pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Result<HostOffer> {
     for name in names {
         if paths.cluster(name).dir().exists() || place::cluster_of(paths, name)?.is_some() {
@@ -18,12 +19,13 @@ pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Re
     }
     for StartRequest { spec, backend, .. } in requests {
         check::needs(*backend, spec.arch, &spec.needed())?;
-        // A name with a dot may be a file of the caller, who asks about it with `check_image` if it is not.
+        // A name with a dot may be a file on the caller's host. If it is not, the caller uses `check_image`.
         if !spec.image.contains('.') {
             images::check(paths, &spec.image, spec.arch)?;
         }
     }
-    // An image that the caller sends has another name here.
+    // This approximates the golden snapshot's key without fetching the image. An uploaded image has a different name on
+    // this host, so such names are not compared.
     let shape = |spec: &VmSpec| {
         (
             Some(spec.image.clone()).filter(|it| !it.contains('/') && !it.starts_with("sent-")),

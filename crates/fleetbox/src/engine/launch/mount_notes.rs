@@ -1,4 +1,4 @@
-//! Owns the warnings of a start about mounts, fixtures and files that may not work as their user expects.
+//! Warns about mounts, fixtures and files that may not work as the user expects.
 
 use std::time::Duration;
 
@@ -28,14 +28,14 @@ pub(super) fn note_colons(spec: &VmSpec, progress: &ProgressSink) {
     }
 }
 
-/// Warns if shared mappings will fail on the guest's live mounts. Programs only report "No such device" or an I/O error.
+/// Warns if shared mappings will fail on live mounts. Programs only report "No such device" or an I/O error.
 pub(super) async fn note_missing_mmap(session: &Session, spec: &VmSpec, progress: &ProgressSink) {
     if spec.mounts.is_empty() || env::mount_cache() {
         return;
     }
     let mut uname = Command::new(session.clone(), "uname");
     uname.arg("-r").timeout(UNAME_TIMEOUT).output_limit_bytes(UNAME_BYTES_MAX);
-    // A guest that does not tell its version gets the warning, too.
+    // Also warn if the kernel version cannot be read.
     if !uname.output().await.is_ok_and(|output| has_shared_mmap(&output.stdout_text())) {
         let [major, minor] = SHARED_MMAP_SINCE;
         progress.note(format!(

@@ -1,4 +1,4 @@
-//! Owns the right to create and boot members of a cluster. It must not do either.
+//! Serializes creating and booting the members of a cluster, across processes and within one cluster start.
 
 use std::sync::{Arc, Weak};
 
@@ -13,15 +13,18 @@ use crate::model::record::VmRecord;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::ClusterPaths;
 
-/// The right to create and boot members of a cluster. One process has it at a time: a second start of the same VM waits
-/// and then joins it. The starts of one caller share the right and take turns. Each keeps its turn until its member
-/// exists and the holder lives.
+/// Permission to create and boot members of a cluster. It consists of two locks:
+///
+/// - The cluster lock excludes other callers, so a second start of the same VM waits and then joins it. Siblings (the
+///   starts of one call) share this lock, so that they can boot concurrently.
+/// - The turn excludes siblings. Each keeps it until its member exists and the holder is running.
 pub(super) struct StartPermit {
     cluster: ClusterPaths,
     _lock: Arc<Lock>,
     turn: Option<OwnedMutexGuard<Weak<Lock>>>,
-    /// The cluster's holder and the VM's record, as they were when the permit was given.
+    /// The holder's status when the permit was taken, if a holder was running.
     pub holder: Option<HolderStatus>,
+    /// The VM's record when the permit was taken, if the VM existed.
     pub known: Option<VmRecord>,
 }
 
@@ -29,6 +32,8 @@ impl StartPermit {
     pub(super) async fn new(launch: &Launch) -> Result<Self> {
         let cluster = launch.paths.prepare(&launch.cluster.name()?)?;
         let mut turn = launch.siblings.queue.clone().lock_owned().await;
+        // Reuse the cluster lock if a sibling still holds it. The queue's reference is weak, so the lock is released
+        // with the last permit.
         let lock = if let Some(lock) = turn.upgrade() {
             lock
         } else {
@@ -41,16 +46,18 @@ impl StartPermit {
             Arc::new(lock::lock(&cluster.lock(), waiting).await?)
         };
         *turn = Arc::downgrade(&lock);
+        // Build the permit before the fallible steps, so that its `Drop` cleans up after them.
         let mut permit = Self { cluster, _lock: lock, turn: Some(turn), holder: None, known: None };
         permit.holder = launch.client.find().await?;
         if permit.holder.is_none() {
+            // A dead holder may have left ephemeral VMs behind. Remove them before checking whether this VM exists.
             cleanup::sweep(&permit.cluster)?;
         }
         permit.known = VmRecord::read(&launch.member())?;
         Ok(permit)
     }
 
-    /// Gives the turn to the caller's next start.
+    /// Lets the next sibling proceed, while keeping the cluster lock.
     pub(super) fn release_turn(&mut self) {
         self.turn = None;
     }

@@ -1,5 +1,8 @@
-//! Owns the boot plan that a backend gets. It is made from a VM's record, its image and the chosen backend. This file
-//! must not boot anything.
+//! Builds the `BootPlan` that the holder passes to a backend.
+//!
+//! `plan_start` first chooses between a direct kernel boot and firmware. Its result, a `PlannedStart`, does not depend
+//! on a VM's directory, so it can be used for snapshot keys and compatibility checks before the VM exists.
+//! `PlannedStart::plan` then adds one VM's record and files.
 
 use std::path::PathBuf;
 
@@ -22,30 +25,31 @@ use crate::model::spec::{VmSpec, is_default};
 use crate::model::user_data::UserPart;
 use crate::store::paths::{MemberPaths, Paths};
 
-/// A kernel cuts off a longer command line (`COMMAND_LINE_SIZE`).
+/// The kernel truncates a longer command line (`COMMAND_LINE_SIZE`).
 const COMMAND_LINE_BYTES_MAX: usize = 2047;
 
 /// The VMM that runs the guest, and the kernel or firmware that starts it.
 #[derive(Clone)]
 pub(super) struct PlannedStart {
     pub choice: Choice,
-    /// Whether the VM is made now, and so has a seed of this release.
+    /// Whether this start creates the VM, so that its seed is known to come from this release.
     pub is_new: bool,
     pub may_retry_emulated: bool,
+    /// A remote caller's ports, each paired with the port that stands in for it on this host.
     pub lent_ports: Option<Vec<(u16, u16)>>,
-    /// What starts the guest, without the files and arguments that only one VM has: the firmware's variables are
-    /// the template, and the kernel's command line is the image's.
+    /// The boot method, without per-VM files and arguments: the firmware variables are still the template, and the
+    /// kernel command line is the image's.
     boot: Boot,
     /// The programs that serve the VM's TPM and its live mounts, if it has any.
     swtpm: Option<PathBuf>,
     virtiofsd: Option<PathBuf>,
 }
 
-/// Decides what starts the guest. An image that only its own boot loader can boot needs a firmware. If there is none
-/// for the chosen backend, QEMU runs the guest, unless the caller asked for that backend.
+/// Chooses the boot method. An image that only its own boot loader can boot needs firmware. If there is none for the
+/// chosen backend, QEMU runs the guest, unless the caller asked for that backend.
 ///
 /// # Errors
-/// There is no firmware. The detail tells why one is needed.
+/// Fails if firmware is needed but missing. The error's detail explains why it is needed.
 pub(super) fn plan_start(
     choice: Choice,
     spec: &VmSpec,
@@ -64,6 +68,8 @@ pub(super) fn plan_start(
             with_firmware(choice, spec, why, progress)?
         }
         (BootSource::Loader { why }, None) => {
+            // Kernel options require a direct boot. The image provides neither a kernel nor a command line for that, so
+            // the caller must supply the kernel and the root device.
             let Some(kernel) =
                 spec.kernel.file.clone().filter(|_| spec.kernel.args.contains(" root="))
             else {
@@ -84,6 +90,7 @@ pub(super) fn plan_start(
     Ok(PlannedStart { swtpm, virtiofsd, ..PlannedStart::plain(choice, boot) })
 }
 
+/// Finds firmware for the chosen backend, or else switches to QEMU. `why` is the reason for needing firmware.
 fn with_firmware(
     choice: Choice,
     spec: &VmSpec,
@@ -113,28 +120,30 @@ fn firmware_for(choice: &Choice, spec: &VmSpec) -> Result<Boot> {
         .map(Boot::Firmware)
 }
 
-/// The end of the kernel's command line. A debugger needs the kernel at the addresses that its file has.
+/// The arguments that the spec appends to the kernel command line. They are part of the golden snapshot's key.
 fn kernel_args(spec: &VmSpec) -> String {
     // With `ds=nocloud` alone, cloud-init runs its stage `init` before the network is up (`DataSourceNoCloud.py`).
     let needs_network = spec.user_data.read_stored().all().any(UserPart::runs_early);
     let network = if needs_network { " ds=nocloud;dsmode=net" } else { "" };
-    // The seed is the second drive.
+    // A lean boot's init is a shell script on the seed, which is the second drive. The kernel passes everything after
+    // `--` to init, so that part must follow the caller's arguments.
     let (before, after) = if spec.kernel.lean {
         (" rw devtmpfs.mount=1 net.ifnames=0 random.trust_cpu=on", " init=/bin/sh -- /dev/vdb")
     } else {
         (network, "")
     };
-    format!(
-        "{}{before}{}{after}",
-        if spec.hardware.gdb { " nokaslr" } else { "" },
-        spec.kernel.args
-    )
+    // A debugger needs the kernel at the addresses in its symbol file.
+    let nokaslr = if spec.hardware.gdb { " nokaslr" } else { "" };
+    format!("{nokaslr}{before}{}{after}", spec.kernel.args)
 }
 
 impl PlannedStart {
-    /// QEMU translates a library's code again for each address at which a process maps it. So an emulated guest randomizes
-    /// addresses only from the moment that its seed says so, which is before anyone can log in.
+    /// The spec's kernel arguments, plus those that defer address space randomization (ASLR) in an emulated guest.
+    ///
+    /// QEMU translates a library's code again for each address at which a process maps it. An emulated guest therefore
+    /// boots without ASLR, and its seed turns ASLR on before anyone can log in.
     fn kernel_args(&self, spec: &VmSpec) -> String {
+        // Leave ASLR alone if the user has configured it, or if user data scripts could observe the difference.
         let runs_scripts = spec.user_data.has_scripts() && !spec.kernel.lean;
         let is_decided = spec.kernel.args.contains("rand") || env::without_aslr() || runs_scripts;
         let defers_aslr = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
@@ -164,9 +173,10 @@ impl PlannedStart {
         self.maker(&VmRecord::described(spec, self.choice.backend)?)
     }
 
-    /// The kernel or firmware that starts the guest, without the files of one VM.
+    /// The boot method with the complete kernel command line, but without per-VM files.
     pub(super) fn shape(&self, spec: &VmSpec) -> Result<Boot> {
-        let (mut boot, Choice { backend, accel, .. }) = (self.boot.clone(), &self.choice);
+        let mut boot = self.boot.clone();
+        let Choice { backend, accel, .. } = &self.choice;
         if let Boot::Kernel { cmdline, .. } = &mut boot {
             let added = self.kernel_args(spec);
             *cmdline = kernel::command_line(cmdline, &added, *backend, spec.arch, *accel);
@@ -179,8 +189,10 @@ impl PlannedStart {
         Ok(boot)
     }
 
-    /// The plan with everything that the backend needs to know.
+    /// Builds the complete boot plan for one VM. This may also write its firmware variables and update a disk header.
     pub(super) fn plan(&self, record: &VmRecord, member: &MemberPaths) -> Result<BootPlan> {
+        // cloud-hypervisor reads the image's path from the lowest layer's header, which is stale if the state directory
+        // has moved.
         let lowest =
             record.layers.last().map_or_else(|| member.disk(), |layer| member.layer(layer));
         if self.choice.backend == Backend::CloudHypervisor && lowest.exists() {
@@ -189,17 +201,15 @@ impl PlannedStart {
         let boot = match self.shape(&record.spec)? {
             Boot::Firmware(files) => Boot::Firmware(firmware::of_machine(files, member)?),
             Boot::Kernel { kernel, initrd, cmdline } => {
-                let (given, copies) = (&record.spec.kernel, member.added());
-                // The image's initrd has the modules of the image's kernel.
+                let given = &record.spec.kernel;
+                let copies = member.added();
+                // The image's initrd contains modules for the image's kernel, so it is not used with the caller's.
                 let (kernel, initrd) =
                     if given.file.is_some() { (copies.kernel(), None) } else { (kernel, initrd) };
-                Boot::Kernel {
-                    kernel,
-                    initrd: Some(copies.initrd())
-                        .filter(|it| given.initrd.is_some() || it.exists())
-                        .or(initrd),
-                    cmdline,
-                }
+                // Prefer the VM's own initrd, whether the caller supplied it or it was generated.
+                let has_own_initrd = given.initrd.is_some() || copies.initrd().exists();
+                let initrd = if has_own_initrd { Some(copies.initrd()) } else { initrd };
+                Boot::Kernel { kernel, initrd, cmdline }
             }
             boot => boot,
         };
@@ -259,7 +269,7 @@ impl PlannedStart {
         }
     }
 
-    /// The same guest under QEMU's emulation, in case it makes no progress on KVM. `None` if that is not allowed or possible.
+    /// Plans the same guest under emulation, in case it hangs on KVM. `None` if that is not allowed or possible.
     pub(super) fn emulated(&self, spec: &VmSpec) -> Option<Self> {
         if !self.may_retry_emulated || self.choice.accel != Accel::Kvm {
             return None;
@@ -268,8 +278,8 @@ impl PlannedStart {
         self.with_choice(Choice { network: self.choice.network, ..qemu }, spec).ok()
     }
 
-    /// The same guest on the next backend, after this one's VMM failed with `error` before the guest ran. A note
-    /// says so. If no other backend can run the guest, this returns the error.
+    /// Plans the same guest on the next backend, after this VMM failed with `error` before the guest ran, and tells the
+    /// user. Returns `error` if no other backend can run the guest.
     pub(super) async fn fall_back(
         &self,
         paths: &Paths,
@@ -289,11 +299,13 @@ impl PlannedStart {
         let Some(next) = next.and_then(|next| self.with_choice(next, spec).ok()) else {
             return Err(error);
         };
-        let (taking, failed) = (next.choice.backend, self.choice.backend);
+        let taking = next.choice.backend;
+        let failed = self.choice.backend;
         progress.note(format!("using {taking} because {failed} failed: {}", error.report()));
         Ok(next)
     }
 
+    /// Switches to another backend or accelerator. Firmware is specific to a backend, so it is looked up again.
     fn with_choice(&self, choice: Choice, spec: &VmSpec) -> Result<Self> {
         let boot = match &self.boot {
             Boot::Firmware(_) => firmware_for(&choice, spec)?,
@@ -302,7 +314,7 @@ impl PlannedStart {
         Ok(Self { choice, boot, ..self.clone() })
     }
 
-    /// A start of that boot, without further programs.
+    /// A minimal start, without device servers or a retry under emulation.
     pub(super) fn plain(choice: Choice, boot: Boot) -> Self {
         Self {
             choice,

@@ -1,5 +1,4 @@
-//! Owns the facts that are needed before a VM is made or booted: the backend that runs it, its image and kernel,
-//! and the snapshot it is restored from. It must not make or boot the VM.
+//! Resolves what a VM needs before it can be created or booted: its backend, image, kernel and source snapshot.
 
 use std::path::PathBuf;
 
@@ -19,13 +18,13 @@ use crate::model::request::{Forking, Origin, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
 use crate::ssh::keys::KeyKind;
 
-/// The facts that are needed before a VM is made or booted.
+/// The resolved inputs of a boot or restore.
 pub(super) struct PreparedLaunch {
     pub image: BootableImage,
     pub start: PlannedStart,
-    /// The snapshot that the VM is restored from, if it is made now.
+    /// The snapshot from which a new VM is forked.
     pub saved: Option<SavedVm>,
-    /// The golden snapshot whose disk is among the layers of the image.
+    /// The golden snapshot that provides a lean boot's root disk. Keeping it open prevents the removal of its layers.
     pub root: Option<SavedVm>,
 }
 
@@ -33,13 +32,17 @@ impl PreparedLaunch {
     /// The same image and VMM, for the boot of a golden snapshot.
     pub(super) fn for_golden(&self) -> Self {
         let mut start = self.start.clone();
-        // On another backend it would have another key.
+        // The snapshot's key depends on the backend, so this boot must not switch backends. `golden::provide` handles
+        // that fallback, with a new key.
         start.choice.next = None;
         Self { image: self.image.clone(), start, saved: None, root: None }
     }
 }
 
-/// Decides what runs the VM and what it is made from, and fetches or makes what is missing for that.
+/// Chooses the backend and boot method, and fetches or extracts whatever is missing. `known` is the VM's record if it
+/// already exists, and takes precedence over the request.
+///
+/// This may change the request: a fork adopts its snapshot's spec, and a warm start may become a cold boot.
 pub(super) async fn prepare(
     launch: &mut Launch,
     known: Option<&VmRecord>,
@@ -48,7 +51,9 @@ pub(super) async fn prepare(
         Origin::Snapshot(of, _) if known.is_none() => Some(restore::open_named(&launch.paths, of)?),
         _ => None,
     };
-    saved.iter().try_for_each(|saved| adopt_saved_spec(&mut launch.request, saved))?;
+    if let Some(saved) = &saved {
+        adopt_saved_spec(&mut launch.request, saved)?;
+    }
     let choice = choose(launch, known.or(saved.as_ref().map(|saved| &saved.member.record))).await?;
     if host_nic::is_requested(&launch.request, choice.backend) {
         host_nic::check(&launch.request, known)?;
@@ -81,7 +86,7 @@ pub(super) async fn prepare(
     Ok(PreparedLaunch { image, start, saved, root: None })
 }
 
-/// Gives the request the spec of the saved VM, because a restored VM is as it was saved.
+/// Makes a fork use the saved VM's spec, and rejects options that would change the VM itself.
 fn adopt_saved_spec(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
     let spec = &saved.member.record.spec;
     if !request.given.is_empty() && request.spec.machine() != spec.machine() {
@@ -91,13 +96,14 @@ fn adopt_saved_spec(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
         )
         .hint("remove these options"));
     }
-    // The settings for the network around the VM may differ.
+    // Otherwise keep the caller's spec, which matches except for network settings and backend requirements.
     if request.given.is_empty() {
         request.spec = spec.clone();
     }
     Ok(())
 }
 
+/// Selects the backend and accelerator, and warns about their limitations. `known` is an existing or saved VM's record.
 async fn choose(
     Launch { paths, request, progress, .. }: &Launch,
     known: Option<&VmRecord>,
@@ -109,7 +115,7 @@ async fn choose(
     };
     let spec = known.map_or(&request.spec, |record| &record.spec);
     let arch = spec.arch;
-    // What the caller needs now counts for an existing VM, too: its next start may use another backend.
+    // The request's requirements also apply to an existing VM, since each start may use a different backend.
     let mut needs = spec.needed();
     needs.extend(&request.spec.needs);
     // Release 0d87953 made such VMs, and no other backend runs them.
@@ -127,7 +133,7 @@ async fn choose(
             progress.note(doubts);
         }
     }
-    // No VM starts for the key of a golden snapshot.
+    // With `Origin::Golden`, the caller may only be computing a key, without starting a VM.
     if let Some(note) = choice.note.as_ref().filter(|_| request.origin != Origin::Golden) {
         let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
@@ -142,7 +148,7 @@ async fn choose(
     Ok(choice)
 }
 
-/// The kind of the keys for a new VM that boots this image.
+/// The SSH key type for a new VM that boots this image.
 pub(super) fn key_kind_for((_, source): &BootableImage, spec: &VmSpec) -> KeyKind {
     match source {
         BootSource::Kernel(files) => {
@@ -154,7 +160,8 @@ pub(super) fn key_kind_for((_, source): &BootableImage, spec: &VmSpec) -> KeyKin
     }
 }
 
-/// The VM's image: of an existing VM or a saved VM the one that its disk is based on, else the requested one.
+/// Resolves the image and extracts its kernel. An existing or saved VM uses the image that backs its disk, and a new VM
+/// uses the requested one.
 async fn image(
     Launch { paths, request, progress, .. }: &Launch,
     known: Option<&VmRecord>,

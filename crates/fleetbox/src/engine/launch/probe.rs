@@ -1,5 +1,5 @@
-//! Owns trying a holder and VMMs on this host, the way a start runs them, but without a guest. It must leave nothing
-//! behind.
+//! Lets `fleetbox doctor` test a holder and VMMs on this host. They run as in a real start, but without a guest, and in
+//! a temporary directory so that nothing is left behind.
 
 use tempfile::TempDir;
 
@@ -23,7 +23,7 @@ const MEMORY_MIB: u32 = 128;
 /// The content of the VM's image and seed.
 const SECTOR: [u8; 512] = [0; 512];
 
-/// A holder of its own, in a temporary directory.
+/// A dedicated holder in a temporary cluster directory.
 pub(crate) struct Probe {
     paths: Paths,
     cluster: ClusterPaths,
@@ -49,7 +49,7 @@ impl Probe {
         Ok((Self { paths, cluster, client, network, _hold: hold, _dir: dir }, status))
     }
 
-    /// Runs that VMM in its sandbox, with a VM that does nothing, and ends it.
+    /// Starts the chosen VMM in its sandbox with an idle VM, and then kills it.
     pub(crate) async fn vmm(&self, choice: Choice) -> Result<()> {
         let spec = VmSpec { cpus: 1, memory_mib: MEMORY_MIB, disk_gib: 1, ..VmSpec::default() };
         let mut record = VmRecord::described(&spec, choice.backend)?;
@@ -60,7 +60,7 @@ impl Probe {
         write_atomic(&record.image_path, &SECTOR)?;
         write_atomic(&member.seed(), &SECTOR)?;
         disk::create_for(&record, &member.disk())?;
-        // QEMU starts its own BIOS, and so shows whether it finds its files.
+        // With nothing to boot, QEMU runs its own BIOS, which shows whether it can find its data files.
         let mut boot = Boot::Nothing;
         if choice.backend == Backend::CloudHypervisor {
             let kernel = member.dir().join("kernel");

@@ -1,5 +1,7 @@
-//! Owns the root that a lean VM boots: the disk of a golden snapshot, on which cloud-init has done its work. One
-//! serves every kernel, and any vCPUs, memory and devices.
+//! Provides the root disk for a lean boot.
+//!
+//! A lean boot skips cloud-init, so it needs a disk on which cloud-init has already created the user and grown the file
+//! system. A golden snapshot's disk is exactly that. One such disk serves any kernel, vCPUs, memory and devices.
 
 use super::context::Launch;
 use super::prepared::{PreparedLaunch, prepare};
@@ -14,10 +16,10 @@ use crate::model::spec::VmSpec;
 use crate::store::lock;
 use crate::store::whole::write_atomic;
 
-/// A stock system needs so much for its boot.
+/// The memory that a stock system needs for a full boot. The lean VM itself may have less.
 const MEMORY_MIB_MIN: u32 = 512;
 
-/// Puts the provisioned root on top of the image. It is made now if there is none.
+/// Layers the provisioned root on top of the image, creating it first if none is cached.
 pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> Result<()> {
     if prepared.image.0.is_without_disk() {
         return Ok(());
@@ -31,6 +33,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> R
     Ok(())
 }
 
+/// Provisions a root with a full boot of the image, without the request's kernel, fixtures or extra devices.
 async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Result<SavedVm> {
     let VmSpec {
         image,
@@ -60,7 +63,7 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
         user_data,
         ..VmSpec::default()
     };
-    // This decides the kind of keys.
+    // Keep `fips`, because it decides which type of SSH key is installed.
     spec.kernel.args =
         kernel.argument("fips").map(|mode| format!(" fips={mode}")).unwrap_or_default();
     let request = StartRequest {
@@ -81,13 +84,14 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
     }
 }
 
-/// Where memory cannot be saved, this keeps the disk of a stopped VM. It is stored like a golden snapshot, so that the same
-/// budget and cleanup apply, but under a key that no warm start looks up.
+/// Saves only the disk of a stopped VM, for when no golden snapshot can be made. It is stored like a golden snapshot,
+/// so that the same budget and cleanup apply, but under a key that no warm start looks up.
 async fn make_without_memory(stock: &Launch, prepared: &PreparedLaunch) -> Result<SavedVm> {
     let Launch { paths, progress, .. } = stock;
     let key = golden::root_key(stock, prepared)?;
     let dir = paths.golden(&key);
     let _making = lock::lock(&paths.golden_lock(&key), || ()).await?;
+    // Another start may have created it while this one waited for the lock.
     if let Some(root) = golden::open_usable(&dir, progress) {
         return Ok(root);
     }
@@ -103,6 +107,7 @@ async fn make_without_memory(stock: &Launch, prepared: &PreparedLaunch) -> Resul
     destroy::destroy(&launch.cluster, &launch.client, &record.name).await?;
 
     write_atomic(&dir.root_mark(&key), b"")?;
+    // Open it before trimming the cache, since an open snapshot cannot be removed.
     let root = golden::open_usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     root.ok_or_else(|| {

@@ -1,5 +1,7 @@
-//! Owns waiting for a booted guest: the stages that its console shows, the first SSH login, and the error if the guest
-//! does not come up. It must not boot anything.
+//! Waits for a guest's first SSH login, and explains the failure if the guest does not come up.
+//!
+//! Login attempts race against the VM's exit, the boot timeout and a console watcher. The watcher reports boot stages,
+//! and detects a failed boot without waiting for the timeout.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -21,8 +23,8 @@ use crate::ssh::Session;
 use crate::store::logs;
 use crate::sys::hypervisor;
 
-/// How long the console of a guest on KVM may stay empty before the KVM is taken for broken: a kernel writes its first
-/// line well within a second.
+/// How long a guest's console may stay empty before KVM is assumed to be broken. A kernel writes its first line well
+/// within a second.
 const BOOT_SILENCE: Duration = Duration::from_secs(10);
 /// The same on nested KVM, where the kernel unpacks itself first, as fast as the outer machine allows. This is a
 /// generous guess, not yet measured.
@@ -30,23 +32,23 @@ const BOOT_SILENCE_NESTED: Duration = Duration::from_mins(3);
 /// How long one attempt to log in may take during a boot. An emulated login takes seconds; this only bounds a guest
 /// that accepts and then hangs.
 const LOGIN_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long the console is read on after a line that shows that the boot has failed: a kernel writes more lines after
-/// the one that announces its end.
+/// How long to wait for more console output after a fatal line. A kernel keeps writing after it announces a panic.
 const PANIC_OUTPUT_WAIT: Duration = Duration::from_millis(500);
-/// A guest whose boot is over and whose console is silent for this long is given up if it still refuses logins. Under
-/// emulation on a busy host, sshd may take some seconds to start.
+/// How long a guest that has finished booting may refuse logins with a silent console. Under emulation on a busy host,
+/// sshd may take several seconds to start.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same, if it is plain that no login can succeed: cloud-init has not run, or sshd refuses the user.
+/// The same limit when there is evidence that no login can succeed: cloud-init has not run, or sshd rejects the user.
 const IDLE_TIMEOUT_REFUSED: Duration = Duration::from_secs(10);
-/// The last refused login counts only up to this age: tries that follow one another are closer together.
+/// Older refusals are ignored. Retries come faster than this, so an older refusal means that an attempt is still in
+/// flight.
 const BOOT_REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
-/// The pauses after a refused key. sshd adds a penalty of 5 s for each, lets it run down, and locks the host out above 15 s.
+/// The backoff after a rejected key. sshd adds a decaying penalty of 5 s for each, and locks the host out above 15 s.
 const REFUSED_KEY_POLL: Backoff = Backoff::from_millis(1_000, 5_000);
-/// The maximum of the console's output that the error of a failed boot keeps, in bytes.
+/// How much console output is attached to the error of a failed boot.
 const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// How long a guest may take to come up: the caller's limit, else `FLEETBOX_BOOT_TIMEOUT`, else a default for the
-/// way in which the guest runs.
+/// Returns the caller's timeout, else `FLEETBOX_BOOT_TIMEOUT`, else a default. The shorter default only applies to
+/// hardware virtualization that is not nested.
 pub(super) fn boot_timeout(
     requested: Option<Duration>,
     accel: Option<Accel>,
@@ -60,7 +62,7 @@ pub(super) fn boot_timeout(
     })
 }
 
-/// Whether the guest has written nothing to its console for too long.
+/// Waits for the guest's first console output. Returns true if none arrives in time.
 pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
     let mut backoff = timeouts::READY_POLL;
     let silence = if nested::host_is_virtual() { BOOT_SILENCE_NESTED } else { BOOT_SILENCE };
@@ -70,7 +72,7 @@ pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
             return Ok(false);
         }
         tokio::select! {
-            // If the VM has ended, the following wait reports it, because the holder refuses to dial.
+            // Discarding an exit event is safe: the holder refuses to connect to a stopped VM, so `log_in` reports it.
             event = hold.next() => drop(event?),
             () = backoff.pause() => {}
         }
@@ -84,7 +86,7 @@ pub(super) struct AwaitedGuest<'a> {
     pub session: &'a Session,
     pub console: PathBuf,
     pub limit: BootTimeout,
-    /// Whether the guest was restored. Its console then does not show how far it is.
+    /// Whether the guest was restored from a snapshot, in which case its console shows no boot stages.
     pub restored: bool,
 }
 
@@ -126,7 +128,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Waits until a guest that runs already accepts a login. Ends early if the VM or its holder ends.
+/// Waits until a running guest accepts a login, without watching its console. Fails early if the VM or holder exits.
 pub(super) async fn wait_for_login(
     vm: &Name,
     session: &Session,
@@ -170,9 +172,10 @@ impl LoginRefusal {
     }
 }
 
-/// The last refusal, if there was any.
+/// The most recent login failure, which the login loop shares with the console watcher and the error report.
 type LastRefusal = Mutex<Option<LoginRefusal>>;
 
+/// Retries until a login succeeds or can no longer succeed. The caller enforces the deadline.
 async fn log_in(session: &Session, refusal: &LastRefusal) -> Result<()> {
     let mut backoff = timeouts::READY_POLL;
     let mut key_backoff = REFUSED_KEY_POLL;
@@ -181,12 +184,13 @@ async fn log_in(session: &Session, refusal: &LastRefusal) -> Result<()> {
             Ok(()) => return Ok(()),
             // Another VM answers, or somebody intercepts the connection: waiting cannot help.
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
-            // If the holder is gone instead, the connection to it tells that.
+            // This only covers the VM's exit. `wait_for_exit` notices a dead holder.
             Err(e) if e.is_of_ended_machine() => return Err(ended_early(&e.causes().join(": "))),
             Err(e) => {
                 log::debug!("not yet: {}", e.report());
-                let (kind, os_error) = (e.kind(), e.os_error());
-                // The hint of this error is no hint for a boot that fails.
+                let kind = e.kind();
+                let os_error = e.os_error();
+                // Leave out the SSH error's hint, which does not apply to a failed boot.
                 let last = [vec![e.to_string()], e.causes()].concat().join(": ");
                 *unpoisoned(refusal) =
                     Some(LoginRefusal { kind, os_error, last, at: Instant::now() });
@@ -199,6 +203,7 @@ async fn log_in(session: &Session, refusal: &LastRefusal) -> Result<()> {
     }
 }
 
+/// Waits until the VM exits or the connection to its holder fails, and returns that as an error.
 pub(super) async fn wait_for_exit(vm: &Name, hold: &mut Hold) -> Error {
     loop {
         match hold.next().await {
@@ -209,7 +214,8 @@ pub(super) async fn wait_for_exit(vm: &Name, hold: &mut Hold) -> Error {
     }
 }
 
-/// Follows the console. Returns what is wrong as soon as it is certain that the guest will not come up.
+/// Reports boot stages from the console. Returns an error message as soon as it is clear that the guest will not come
+/// up.
 async fn watch_console(
     follower: &mut Follower,
     stage_progress: Option<&ProgressSink>,
@@ -228,10 +234,11 @@ async fn watch_console(
             Err(e) => log::debug!("the console cannot be read: {e}"),
         }
         if follower.is_over() {
-            // A kernel writes more lines after the one that announces its end.
             tokio::time::sleep(PANIC_OUTPUT_WAIT).await;
             return "the VM did not come up";
         }
+        // Refusals are normal until sshd is configured, so they only count once the boot has finished and the console
+        // has gone quiet.
         if let Some(refusal) =
             unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_recent_refusal())
         {
@@ -254,7 +261,7 @@ fn ended_early(why: &str) -> Error {
     Error::new(ErrorKind::BootFailed, "the VM stopped before it finished booting").because(why)
 }
 
-/// The facts about a guest that did not come up.
+/// What is known about a guest that did not come up.
 struct FailedStart<'a> {
     record: &'a VmRecord,
     restored: bool,
@@ -263,7 +270,7 @@ struct FailedStart<'a> {
 }
 
 impl FailedStart<'_> {
-    /// The error with the stage that the guest reached, the likely cause, and the console's last lines.
+    /// Builds an error with the stage that the guest reached, the likely cause, and the console's last lines.
     fn explain(self, error: &Error, follower: &Follower, console: &Path) -> Error {
         let stage = if self.restored { Stage::Ssh } else { follower.stage() };
         let (cause, line) = match follower.shown() {
@@ -303,7 +310,7 @@ impl FailedStart<'_> {
             return Some(BootCause::Silent);
         }
         match self.refusal.as_ref()?.kind {
-            // The guest may still be on its way to that point.
+            // Logins are expected to fail this early in a boot, so the refusal says nothing.
             _ if stage < Stage::CloudInit && !self.restored && !follower.has_finished() => None,
             // A guest whose port is closed or silent has an address; a guest that cannot be reached at all has none.
             ErrorKind::Connect if self.is_unreachable() => Some(BootCause::NoAddress),

@@ -1,5 +1,6 @@
-//! Owns the saved VM that a new VM is restored from: finding it, refusing it if it cannot be restored here, and
-//! the data that the backend and the guest get. It must not save or boot.
+//! Opens a VM in a snapshot, checks that this host can restore it, and provides a fork's files and new identity.
+//!
+//! The holder performs the restore itself, from the `Restore` parameters that are built here.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -20,16 +21,17 @@ use crate::store::lock::{self, Lock};
 use crate::store::paths::{MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::sys::random;
 
-/// A VM of a snapshot. Its files cannot be removed while this value exists.
+/// One VM in a snapshot. A shared lock on its memory file prevents the snapshot's removal while this value exists.
 pub(crate) struct SavedVm {
     pub paths: SnapshotPaths,
     pub member: SavedMember,
     /// The snapshot's name, if it has one.
     pub of: Option<SnapshotOf>,
-    /// Whether the snapshot has format 1. Only an attempt then shows whether the VMM builds the same VM.
+    /// Whether the snapshot uses format 1, where only attempting a restore shows whether the virtual hardware matches.
     pub is_format_1: bool,
-    /// Whether a VM that is made of it boots from its disks, without its memory.
+    /// Whether the fork boots from the saved disks instead of restoring the saved memory.
     pub boots: bool,
+    /// The addresses of the snapshot's other members. The guest keeps its connections to them open.
     fellows: Vec<Ipv4Addr>,
     /// The name that the VM had when it was saved. The other saved VMs know it by that name.
     alias: Option<Name>,
@@ -79,10 +81,11 @@ impl SavedVm {
         })
     }
 
-    /// Refuses a VM that this VMM, machine type or host cannot restore.
+    /// Checks that the planned VMM, virtual hardware and host match those that saved the VM.
     pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
         let mut current = start.maker(&self.member.record)?;
         if self.is_format_1 {
+            // Leave the hardware hash out of the comparison.
             current.machine.clone_from(&self.member.maker.machine);
             // That format says nothing about the host of an emulated VM.
             if start.choice.accel == Accel::Tcg {
@@ -96,7 +99,7 @@ impl SavedVm {
             .hint("restore it on the host where it was saved, or save it again on this host"))
     }
 
-    /// Records in a new VM's record which snapshot it comes from.
+    /// Adds the snapshot's name, layers and extra disks to a fork's record, and the saved VM's names as aliases.
     pub(super) fn record_origin(&self, record: &mut VmRecord) {
         record.layers.clone_from(&self.member.layers);
         record.placed_disks = self.disks();
@@ -115,7 +118,7 @@ impl SavedVm {
         self.member.layers.iter().map(|layer| saved.layer(layer)).collect()
     }
 
-    /// The extra disks of a VM that is restored from this machine.
+    /// The extra disks that a fork of this VM gets.
     pub(super) fn disks(&self) -> Vec<PlacedDisk> {
         self.member.record.placed_disks.iter().map(extra_disk::restored).collect()
     }
@@ -124,11 +127,12 @@ impl SavedVm {
         self.paths.member(&self.member.record.name)
     }
 
-    /// Links the layers below the VM's disks, its kernel, and the drives that the guest has mounted, into the VM's directory.
+    /// Puts the saved disk layers, kernel and mounted fixture drives into a fork's directory.
     pub(super) fn link_files(&self, member: &MemberPaths) -> Result<()> {
         let saved = self.member_paths();
         snapshot::link_into_member(&self.member.layers, &saved, member)?;
-        let (from, to) = (saved.added(), member.added());
+        let from = saved.added();
+        let to = member.added();
         given::link(&self.member.record.spec.kernel, &from, &to)?;
         self.disks().iter().try_for_each(|placed| extra_disk::restore(placed, &from, &to))?;
         snapshot::restore_fixtures(&self.member, &saved, member)
@@ -139,7 +143,7 @@ impl SavedVm {
         self.member.record.spec.mounted_fixtures().next().is_some()
     }
 
-    /// The new identity of each NIC of the saved VM, in a VM with this record.
+    /// Pairs each NIC's saved addresses with its new addresses from `record`.
     fn nics(&self, record: &VmRecord) -> Vec<NicIdentity> {
         let saved = &self.member.record;
         let first =
@@ -190,8 +194,8 @@ fn check_login_key(paths: &SnapshotPaths, member: &SavedMember) -> Result<()> {
         .hint("restore the `keys` directory together with it, or save another snapshot"))
 }
 
-/// The error of a VM whose restore has failed. Only a VMM that ran and refused, or a guest that did not go on, says
-/// something about the snapshot. Any other error, such as that of a holder or VMM that was killed, stays as it is.
+/// Turns the error of a failed restore into `SnapshotUnusable` if the VMM rejected the snapshot or the guest did not
+/// resume. Other errors, such as a killed holder or VMM, say nothing about the snapshot and are returned unchanged.
 pub(super) fn classify_error(error: Error) -> Error {
     if error.kind() != ErrorKind::BootFailed {
         return error;
@@ -202,7 +206,7 @@ pub(super) fn classify_error(error: Error) -> Error {
         .hint("run `fleetbox doctor` to check the VMM; if it works, save another snapshot")
 }
 
-/// The note of a VM whose memory cannot be restored.
+/// The progress note for a VM that boots because its memory cannot be restored.
 pub(super) fn cold_boot_note(error: &Error) -> String {
     let detail =
         error.detail_text().map(|detail| format!("\n{}", detail.trim_end())).unwrap_or_default();
@@ -215,7 +219,7 @@ pub(super) fn new_machine_id() -> Result<String> {
     Ok(crate::base::text::hex(&random::uuid()?.0))
 }
 
-/// The VM of a snapshot that has a name.
+/// Opens a VM in a named snapshot.
 pub(super) fn open_named(paths: &Paths, of: &SnapshotOf) -> Result<SavedVm> {
     let record = snapshot::find(paths, &of.snapshot)?;
     SavedVm::open(paths.snapshot(&of.snapshot), record, &of.vm, Some(of.clone()))

@@ -1,5 +1,7 @@
-//! Owns taking a running VM back to a snapshot of it: the VM keeps its identity, and gets the disk and memory that it
-//! had then. It must not make a VM.
+//! Reverts a running VM to its snapshot. The VM keeps its identity, and gets back the saved disks and memory.
+//!
+//! The VM is powered off, its directory is replaced, and a new VMM restores the memory. If this host or VMM is
+//! incompatible with the saved memory, the VM boots from the saved disks instead.
 
 use super::context::Launch;
 use super::prepared::{PreparedLaunch, prepare};
@@ -22,7 +24,7 @@ use crate::store::whole::half_made_dir;
 use crate::store::{lock, optional};
 use crate::sys::nofollow;
 
-/// Takes the VM of the request back to the snapshot that its record names, and waits until it answers.
+/// Reverts the VM to the snapshot named in its record, and waits until it accepts a login.
 pub(crate) async fn revert(
     paths: &Paths,
     request: StartRequest,
@@ -44,14 +46,15 @@ pub(crate) async fn revert(
     let mut refusal = saved.check(&start).err();
 
     let outage = client.outage(&request.name, Outage::Off).await?;
-    // After a restore that failed, the holder has forgotten that the VM is away, and ends it unless it is held.
+    // A failed restore makes the holder forget the outage, and it then ends the VM unless someone holds it.
     let _kept = client.hold(Some(&request.name)).await.map_err(client::lost)?;
+    // The block catches early returns, so that the outage is ended before any error is reported.
     let booted = async {
         // Other processes that start or remove the VM wait for this lock, and then find the VM running or stopped.
         let _cluster_lock = lock::lock(&cluster.lock(), || ()).await?;
         let record = replace_member_dir(cluster, &member, &record, &saved)?;
         let key = seed::host_key_private_openssh(&member.seed())?;
-        // The VM keeps its reservation of memory.
+        // The VM keeps its memory reservation, so it skips admission.
         let memory = paths.memory_of(&record.cluster, &record.name);
         let memory = memory.exists().then_some(memory);
         let turns = admission::turns(paths, &record.spec)?;
@@ -60,11 +63,9 @@ pub(crate) async fn revert(
         let accel = plan.accel;
         if refusal.is_none() {
             let restore = Some(Box::new(saved.restore(&record, key)));
-            match client
-                .boot(BootPlan { restore, ..plan.clone() })
-                .await
-                .map_err(restore::classify_error)
-            {
+            let restored = client.boot(BootPlan { restore, ..plan.clone() }).await;
+            match restored.map_err(restore::classify_error) {
+                // Format 1 cannot be fully checked in advance, so treat this like a failed check.
                 Err(e) if saved.is_format_1 && e.kind() == ErrorKind::SnapshotUnusable => {
                     refusal = Some(e);
                 }
@@ -78,7 +79,7 @@ pub(crate) async fn revert(
         Ok::<_, Error>(accel)
     };
     let booted = booted.await;
-    // If the VM could not be restored, it boots from its disk now.
+    // If the VM is still off, ending the outage boots it from its disk.
     let outage_ended = outage.end().await;
     let accel = booted?;
     outage_ended?;
@@ -87,7 +88,7 @@ pub(crate) async fn revert(
     ready::wait_for_login(&request.name, &session, &mut hold, limit.least()).await
 }
 
-/// Gives the member the snapshot's disk. The member's directory is replaced as a whole.
+/// Builds a new member directory with the snapshot's disks and the VM's identity, and swaps it in atomically.
 fn replace_member_dir(
     cluster: &ClusterPaths,
     member: &MemberPaths,
@@ -110,6 +111,7 @@ fn replace_member_dir(
         optional::link(&from, &to)?;
     }
     record.write(&fresh)?;
+    // The old directory ends up under the temporary name, and is removed when `half_made` is dropped.
     nofollow::exchange(fresh.dir(), member.dir())
         .map_err(|e| Error::io("make", member.dir(), e))?;
     Ok(record)

@@ -1,4 +1,6 @@
-//! Owns where a start finds the caller's files: at their paths, or as the blobs that were sent for them.
+//! Maps the caller's paths to files on this host.
+//!
+//! A local caller's files are used in place. A remote caller's paths only resolve to the blobs that it has uploaded.
 
 use std::path::{Path, PathBuf};
 
@@ -9,10 +11,13 @@ use crate::model::request::SentFiles;
 use crate::model::spec::VmSpec;
 use crate::store::paths::Paths;
 
+/// Where a start finds the caller's files.
 #[derive(Clone, Copy)]
 pub(crate) struct Sources<'a> {
     pub paths: &'a Paths,
+    /// The uploads of a remote caller. `None` for a local caller.
     pub sent: Option<&'a SentFiles>,
+    /// The caller's kernel and modules, once they have been located and unpacked.
     pub staged: Option<&'a StagedKernel>,
 }
 
@@ -22,7 +27,8 @@ impl Sources<'_> {
         Ok(self.paths.blobs().join(&sent.files.get(path).ok_or_else(|| not_sent(path))?.0))
     }
 
-    /// The spec with the kernel's files where they are, and with only the fixtures that are packed here.
+    /// Returns the spec with the kernel paths resolved. A remote caller's fixtures are left out, since it packs them
+    /// itself.
     pub(super) fn spec(self, spec: &VmSpec) -> Result<VmSpec> {
         let mut spec = self.staged.map_or_else(|| spec.clone(), |staged| staged.applied_to(spec));
         for path in spec.kernel.file.iter_mut().chain(&mut spec.kernel.initrd) {
@@ -32,17 +38,19 @@ impl Sources<'_> {
         Ok(spec)
     }
 
-    /// The fixtures with the directories to pack. The same modules give another directory with another kernel or image.
+    /// Returns the fixtures with the directories to pack. The staged modules directory depends on the kernel and the
+    /// image, even for the same modules.
     pub(super) fn staged_fixtures(self, fixtures: &[FixtureSpec]) -> Vec<FixtureSpec> {
         let spec = VmSpec { fixtures: fixtures.to_vec(), ..VmSpec::default() };
         self.staged.map(|staged| staged.applied_to(&spec)).unwrap_or(spec).fixtures
     }
 
+    /// Whether the spec's kernel files and fixtures can be resolved. Only false if a remote caller did not upload them.
     pub(super) fn has_all(self, spec: &VmSpec) -> bool {
         self.spec(spec).is_ok() && self.drives(&spec.fixtures).is_ok()
     }
 
-    /// The drives of these fixtures, if the caller packs them.
+    /// Returns the drives that a remote caller packed for these fixtures, or `None` if this host must pack them.
     pub(super) fn drives(self, fixtures: &[FixtureSpec]) -> Result<Option<Vec<PathBuf>>> {
         let Some((sent, first)) = self.sent.zip(fixtures.iter().find(|it| !it.is_blank())) else {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Owns starting a holder: choosing its executable, and the handshake with it. It must not know what the holder boots.
+//! Starts a cluster's holder process: chooses the executable, spawns it, and completes the handshake.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::sys::{nofollow, system};
 /// How long a new holder may take to answer. Namespaces and network take some 20 ms; the rest is for a busy VM.
 const HOLDER_HANDSHAKE: Duration = Duration::from_mins(2);
 
-/// Starts a holder for the cluster and waits until it serves.
+/// Starts a holder for the cluster and waits until it accepts requests. The returned hold keeps it alive.
 pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Result<Hold> {
     let name = cluster.dir().file_name().unwrap_or_default().to_string_lossy();
     let executable = executable()?;

@@ -1,4 +1,4 @@
-//! Owns the order of a start's steps, and when they are tried again. It must not do a step's work itself.
+//! Runs the steps of a start in order, and retries when a failed attempt has a fallback.
 
 use std::sync::Arc;
 
@@ -30,19 +30,21 @@ pub(crate) async fn start(
     run(Launch::new(paths, request, progress).map_err(&label_error)?).await.map_err(label_error)
 }
 
-/// Names the request's VM in an error.
+/// Returns a function that adds the VM's name and label to an error.
 pub(super) fn error_labeller(request: &StartRequest) -> impl Fn(Error) -> Error + use<> {
-    let (name, label) = (request.name.clone(), request.label.clone());
+    let name = request.name.clone();
+    let label = request.label.clone();
     move |error| error.labelled(name.as_str(), label.as_ref().unwrap_or(&name).as_str())
 }
 
+/// Runs one start to completion, either alone or as part of a cluster start.
 pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
     let clock = StageClock::start();
     launch.progress = clock.record(launch.progress);
     check::note_closed_ports(&launch.request, &launch.progress)?;
     existing::replace_failed(&launch).await?;
     if let Some(holder) = launch.client.find().await? {
-        // New members join the network that the cluster has.
+        // New members must use the same kind of network as the running cluster.
         launch.request.network = Some(holder.network);
     }
     launch.admit().await?;
@@ -59,7 +61,7 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
     Ok(Launched { record, timings: clock.finish(), detached, login, live: Some((session, hold)) })
 }
 
-/// Makes attempts, as long as a failure leaves another way.
+/// Tries to bring the VM up. It tries again if a joined VM stops, or if a boot can replace a failed restore.
 async fn retry_until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
     let mut failed_restore = None;
     loop {
@@ -76,6 +78,7 @@ async fn retry_until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)
         let Launch { request, client, progress, .. } = &mut *launch;
         match (at, &mut request.origin) {
             (FailedAt::Join, _) => {
+                // A VM that is still running has really failed. One that has stopped can be booted by this start.
                 if matches!(client.find().await, Ok(Some(it)) if it.running(&request.name).is_some())
                 {
                     return Err(error);
@@ -83,13 +86,16 @@ async fn retry_until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)
                 progress
                     .note("the VM stopped while this start was waiting for it; starting it again");
             }
+            // Both fallbacks change the request, so neither is taken twice.
             (at, Origin::Warm) if error.kind() == ErrorKind::SnapshotUnusable => {
                 progress.note(format!("using a cold boot: {}", error.report()));
                 request.origin = Origin::Boot;
                 if let FailedAt::Restore(golden) = at {
+                    // `finish::wait` only blames the golden snapshot if the cold boot succeeds.
                     failed_restore = Some((golden, error));
                 }
             }
+            // Among named snapshots, only format 1 gets here, because it cannot be fully checked in advance.
             (FailedAt::Restore(_), Origin::Snapshot(_, forking)) => {
                 progress.note(restore::cold_boot_note(&error));
                 *forking = Forking::Boot;
@@ -99,11 +105,11 @@ async fn retry_until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)
     }
 }
 
-/// Returns when the VM's VMM runs.
+/// Joins the VM if it is running, and otherwise boots or restores it. Returns once its VMM is running.
 async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, AttemptFailure> {
     loop {
-        // A golden snapshot takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
-        // nothing behind if it is killed.
+        // `gather` may have to create a golden snapshot, which is slow. A warm start therefore takes its permit
+        // afterwards, so that it blocks nobody and leaves nothing behind if it is killed.
         let is_warm = launch.request.origin == Origin::Warm
             && place::find(&launch.paths, &launch.request.name)?.is_none();
         let permit = if is_warm { None } else { Some(StartPermit::new(launch).await?) };
@@ -122,15 +128,16 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, AttemptFailure> 
             Some(permit) => permit,
             None => StartPermit::new(launch).await?,
         };
-        // Otherwise another process has made the VM meanwhile.
+        // Another process may have created the VM before a warm start got its permit. In that case, start over.
         if permit.known == known {
             return boot::boot(launch, prepared, permit).await;
         }
     }
 }
 
-/// Gets what the VM is made of: backend, image, kernel, and the snapshot or golden snapshot.
+/// Collects everything that the boot needs: the backend, image, kernel, and the snapshot or golden snapshot.
 async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<PreparedLaunch> {
+    // A fork uses the kernel in its snapshot, so there is nothing to stage.
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {
         let spec = known.map_or(&launch.request.spec, |record| &record.spec);
@@ -162,14 +169,15 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
                 .await?;
         launch.staged = Some(staged.into());
     }
+    // This comes last, because the golden snapshot boots the root disk and the staged kernel from above.
     if known.is_none() && launch.request.origin == Origin::Warm {
         golden::provide(launch, &mut prepared).await?;
     }
     Ok(prepared)
 }
 
-/// Does what all starts with this request share. Returns a text that differs once the request would lead to another
-/// VM: with another image, VMM or kernel.
+/// Does the work that all starts with this request share, such as fetching the image, without starting the VM. Returns
+/// a key that changes whenever the request would produce a different VM: with another image, VMM or kernel.
 pub(crate) async fn make_ready(
     paths: &Paths,
     request: StartRequest,

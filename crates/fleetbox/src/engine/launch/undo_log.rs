@@ -1,4 +1,7 @@
-//! Owns the trail of a start, which tells its caller what to undo.
+//! Records whether a start created or booted its VM, so that a failed or cancelled start can be rolled back.
+//!
+//! In case the process dies, a new VM can also be marked as unfinished with a locked file in its directory.
+//! `holder::cleanup` removes a stopped VM whose marker is no longer locked.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,7 +12,7 @@ use crate::store::lock::{self, Lock};
 use crate::store::optional;
 use crate::store::paths::MemberPaths;
 
-/// The steps that a start has done so far. The caller can undo them, even if the start was dropped.
+/// What a start has done so far. Clones share their state, so the caller can read it after the start was dropped.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UndoLog(Arc<UndoState>);
 
@@ -17,22 +20,22 @@ pub(crate) struct UndoLog(Arc<UndoState>);
 struct UndoState {
     created: AtomicBool,
     booted: AtomicBool,
-
+    /// Whether this start repeats a failed first boot.
     retried: AtomicBool,
-    /// Whether the VM is one of several that all start or none.
+    /// Whether the VM belongs to a group that is rolled back if any member fails to start.
     is_all_or_none: bool,
-    /// Marks the VM as unfinished, until this is dropped.
+    /// The lock on the unfinished marker, which shows that the start is still in progress.
     unfinished: Mutex<Option<Lock>>,
 }
 
 impl UndoLog {
-    /// The trail of one of several VMs that all start or none.
+    /// Creates the log for a member of an all-or-none cluster start.
     pub(crate) fn all_or_none() -> Self {
         Self(Arc::new(UndoState { is_all_or_none: true, ..UndoState::default() }))
     }
 
-    /// Marks a VM that is being made as unfinished, if others start with it, or if its first boot runs user data: cloud-init
-    /// tries each step once, so a second start would succeed without the step that was interrupted.
+    /// Marks a new VM as unfinished if it starts in a group, or if its first boot runs user data. cloud-init tries each
+    /// step once, so a second start would succeed without the step that was interrupted.
     pub(super) fn mark_unfinished(&self, member: &MemberPaths, runs_user_data: bool) -> Result<()> {
         if self.0.is_all_or_none || runs_user_data {
             *unpoisoned(&self.0.unfinished) = lock::try_lock(&member.unfinished())?;
@@ -40,8 +43,8 @@ impl UndoLog {
         Ok(())
     }
 
-    /// Takes the mark off a VM whose start was not interrupted. A VM in a group keeps its mark until all are up. A start that
-    /// succeeds also takes off the mark of another start, whose VM it has joined.
+    /// Removes the marker after a start that was not interrupted. A VM in a group keeps it until all members are up. A
+    /// start that joined another start's VM only removes the marker if it succeeded.
     pub(super) fn clear_unfinished(&self, member: &MemberPaths, is_up: bool) -> Result<()> {
         if self.0.is_all_or_none || !(is_up || self.created()) {
             return Ok(());
@@ -66,7 +69,7 @@ impl UndoLog {
         self.0.booted.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that nothing is to be undone, although the start has failed.
+    /// Cancels the rollback of a failed start, so that the user can inspect the VM.
     pub(super) fn keep_failed_vm(&self, member: &MemberPaths) {
         self.0.created.store(false, Ordering::Relaxed);
         self.0.booted.store(false, Ordering::Relaxed);
@@ -75,7 +78,7 @@ impl UndoLog {
         }
     }
 
-    /// Whether the start made the VM.
+    /// Whether the start created the VM.
     pub(crate) fn created(&self) -> bool {
         self.0.created.load(Ordering::Relaxed)
     }

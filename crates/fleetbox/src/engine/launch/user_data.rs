@@ -1,4 +1,7 @@
-//! Owns waiting until cloud-init has done the caller's user data, also across reboots, and judging what it came to.
+//! Waits until cloud-init has applied the caller's user data, even across reboots, and decides whether it succeeded.
+//!
+//! cloud-init only logs a warning for some input that it skips, such as invalid YAML. Its result file is therefore not
+//! enough, and its warnings and schema violations are examined too.
 
 use std::time::Duration;
 
@@ -17,13 +20,14 @@ use crate::model::request::Origin;
 use crate::model::spec::is_default;
 use crate::ssh::{Command, Session};
 
-/// The pause between a guest's looks for the result of its user data.
+/// How often the guest script checks whether cloud-init has finished.
 const RESULT_POLL: Duration = Duration::from_millis(250);
 const DROPPED_KEYS: &str = guest::ready::DROPPED_KEYS.text;
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
-/// The most warnings that are shown.
+/// The maximum number of warnings to show.
 const WARNINGS_MAX: usize = 20;
-/// The texts of warnings about a part, from cloud-init's `handlers/`, `user_data.py`, `util.py` and `config/modules.py`.
+/// Substrings of warnings about a user data part, from cloud-init's `handlers/`, `user_data.py`, `util.py` and
+/// `config/modules.py`.
 const PART_WARNINGS: [&str; 12] = [
     "cloud_config.py[",
     "jinja_template.py[",
@@ -38,7 +42,7 @@ const PART_WARNINGS: [&str; 12] = [
     "Running module ",
     "Applying SSH credentials",
 ];
-/// The texts of warnings after which cloud-init has still done all that it was asked to, from its `config/cc_*.py`.
+/// Substrings of warnings that do not mean that any work was skipped, from cloud-init's `config/cc_*.py`.
 const HARMLESS: [&str; 8] = [
     // A part with invalid YAML gets this, too, but also "Failed loading yaml".
     ": empty cloud config",
@@ -53,7 +57,7 @@ const HARMLESS: [&str; 8] = [
 const HINT: &str =
     "fix the step; to inspect the guest, start it with `keep_failed` or `up --keep-failed`";
 
-/// Waits for cloud-init, which goes on after the first login.
+/// Waits for cloud-init, which keeps running after the first login succeeds, and fails if the user data failed.
 pub(super) async fn wait_until_applied(
     launch: &Launch,
     (record, session, hold): (&VmRecord, &Session, &mut Hold),
@@ -79,7 +83,8 @@ pub(super) async fn wait_until_applied(
             return Err(last_try.into_iter().fold(error, Error::detail));
         }
     };
-    // The logs of a VM that has been up are no news, and must not keep it from starting.
+    // If the disk has booted before, its logs contain old warnings, which must not fail this start. The result file is
+    // in `/run`, so it always describes this boot.
     if !launch.undo_log.is_first_boot() || matches!(launch.request.origin, Origin::Snapshot(..)) {
         outcome = CloudInitOutcome {
             result: outcome.result,
@@ -93,17 +98,22 @@ pub(super) async fn wait_until_applied(
     Ok(())
 }
 
+/// Runs the guest script that waits for cloud-init. The user data may reboot the guest, so this reconnects until it
+/// gets a complete reply. `last_try` keeps the latest failure for the caller's timeout error.
 async fn query_outcome(
     launch: &Launch,
     session: &Session,
     last_try: &mut Option<String>,
 ) -> Result<CloudInitOutcome> {
-    let (pause, mut backoff) = (RESULT_POLL.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
+    let pause = RESULT_POLL.as_secs_f64().to_string();
+    let mut backoff = timeouts::REBOOT_POLL;
     loop {
         let mut query =
             Command::hidden_script(session, guest::ready::USER_DATA, &[&pause, DROPPED_KEYS]);
         let why = match query.sudo().output_limit_bytes(ANSWER_BYTES_MAX).output().await {
             Ok(answer) => {
+                // Six NUL-terminated sections split into seven pieces. A truncated reply has fewer, and an eighth piece
+                // is enough to detect too many.
                 let sections: Vec<_> =
                     answer.stdout.splitn(8, |byte| *byte == 0).map(console::harmless).collect();
                 if let Ok([result, warnings, schema, dropped_keys, failed_commands, output, _]) =
@@ -123,7 +133,9 @@ async fn query_outcome(
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
             Err(e) => e.line(),
         };
-        if last_try.replace(format!("last attempt to query the guest: {why}")).is_none() {
+        let is_first_failure = last_try.is_none();
+        *last_try = Some(format!("last attempt to query the guest: {why}"));
+        if is_first_failure {
             launch.progress.note("waiting for the guest, which is rebooting or not responding");
         }
         session.reset();
@@ -131,22 +143,25 @@ async fn query_outcome(
     }
 }
 
-/// The sections that the script prints.
+/// The sections that the guest script prints, in order.
 #[derive(Default)]
 struct CloudInitOutcome {
+    /// The contents of cloud-init's `result.json`.
     result: String,
+    /// The warning and error lines of cloud-init's log.
     warnings: String,
     /// All violations of the schema.
     schema: String,
     /// The violations that make cloud-init ignore or misread something.
     dropped_keys: String,
     failed_commands: String,
+    /// The last lines of `cloud-init-output.log`.
     output: String,
 }
 
 impl CloudInitOutcome {
-    /// Fails if cloud-init has failed, or has dropped a part, a key, or the work of one of the caller's `modules`. Otherwise
-    /// returns what the caller should know.
+    /// Fails if cloud-init reported an error, or skipped a part, a key, or work in one of the `modules` that the user
+    /// data invokes. Otherwise returns the warnings to show to the user.
     fn judge(&self, modules: &[&str]) -> Result<Vec<String>> {
         let result: Value = serde_json::from_str(&self.result).unwrap_or_default();
         let mut failures = match result["v1"]["errors"].as_array() {
@@ -160,11 +175,12 @@ impl CloudInitOutcome {
             notes.push(violations);
         }
         for line in self.warnings.lines() {
-            // The log only says that there are violations.
+            // This log line only says that there are violations, and the details are already in `notes`.
             if !violations.is_empty() && line.contains("schema.py[") {
                 continue;
             }
             let said = line.split_once("]: ").map_or(line, |(_, said)| said);
+            // Warnings from modules that the user data does not invoke are shown, but do not fail the start.
             let is_about_user_data = PART_WARNINGS.iter().any(|text| line.contains(text))
                 || modules.iter().any(|module| line.contains(&format!("cc_{module}.py[")));
             let list =
@@ -259,7 +275,8 @@ mod tests {
             ("cc_disk_setup.py[WARNING]: Destroying filesystem on /dev/vdb", false),
             ("cc_resizefs.py[WARNING]: Not resizing unknown filesystem type", false),
         ] {
-            let (result, warnings) = (r#"{"v1": {"errors": []}}"#.to_owned(), line.to_owned());
+            let result = r#"{"v1": {"errors": []}}"#.to_owned();
+            let warnings = line.to_owned();
             let judged = CloudInitOutcome { result, warnings, ..CloudInitOutcome::default() }
                 .judge(&["set_passwords", "disk_setup"]);
             assert_eq!(judged.is_err(), fails, "{line}");

@@ -1,8 +1,11 @@
-//! Owns deciding whether VMs may have their memory now, beside all other VMs of the state directory in any
-//! process, and waiting until they may. `store::memory` records what was promised. This file must not start anything.
+//! Makes starts wait until the host has enough memory for their VMs.
 //!
-//! The first start in the queue is served first. Members of a cluster that are started together get their memory
-//! together, so that no two clusters wait for each other half started.
+//! All processes that use a state directory share a ledger of reservations and a queue (`store::memory`). A start locks
+//! the ledger, collects the facts in an `AdmissionCase`, and either reserves its memory or queues and polls.
+//!
+//! The queue is first come, first served, so that small VMs cannot starve a large one. Members that start together are
+//! admitted together, so that two half-started clusters cannot deadlock. When waiting could not free any memory, one
+//! start proceeds without enough.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,10 +25,10 @@ use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart
 use crate::store::paths::Paths;
 use crate::sys::memory;
 
-/// The pauses between looks at whether there is memory for a VM that waits for it.
+/// The backoff between checks for free memory. Polling is necessary because unrelated programs free memory too.
 const ADMISSION_POLL: Backoff = Backoff::from_millis(20, 500);
 
-/// The memory that a start was given, until the start is over. The VM's holder has a share of its own.
+/// Keeps a VM's memory reserved until its start is over. The holder locks the same reservation while the VM runs.
 #[derive(Debug, Clone)]
 pub(crate) struct GrantedMemory {
     reservation: Arc<Reservation>,
@@ -33,30 +36,33 @@ pub(crate) struct GrantedMemory {
 }
 
 impl GrantedMemory {
-    /// Adds the VM's reservation, and how its processors run, to the boot plan.
+    /// Adds the reservation and the vCPU threading mode to the boot plan.
     pub(super) fn apply_to(&self, plan: &mut BootPlan) {
         plan.memory = Some(self.reservation.path().to_owned());
         plan.turns = self.turns;
     }
 
-    /// Records the holder's process in the reservation, which shows how much of the memory its VMs have taken.
+    /// Records the holder's PID in the reservation, so that other starts can measure how much memory its VMMs already
+    /// use.
     pub(super) fn runs_under(&self, hold: &Hold) -> Result<()> {
         hold.holder_pid().map_or(Ok(()), |pid| self.reservation.runs_under(pid))
     }
 }
 
-/// A VM that is to be started, and the memory it will have.
+/// The memory and vCPUs that one VM needs.
 #[derive(Debug, Clone)]
 struct MemoryRequest {
     vm: Name,
     memory_mib: u32,
     cpus: u32,
-    /// Whether the VM runs already. It then needs no further memory, even if it has no reservation.
+    /// A running VM needs no additional memory, even if it has no reservation.
     is_running: bool,
 }
 
-/// Waits until all these starts may have their memory, and returns it by their names. `grows` says
-/// that they are starts of a cluster, whose running VMs will not end before these run.
+/// Waits until there is memory for all the requests, and returns the reservations by VM name.
+///
+/// `grows` marks a cluster start. The cluster's running VMs will not exit before the new ones are up, so waiting for
+/// their memory would deadlock.
 pub(crate) async fn admit_all(
     paths: &Paths,
     requests: &[&StartRequest],
@@ -69,8 +75,8 @@ pub(crate) async fn admit_all(
     Ok(demands.into_iter().map(|demand| demand.vm).zip(granted).collect())
 }
 
-/// The memory that these starts ask for. VMs of the fake backend need hardly any memory. They are only counted if
-/// a limit is set, which lets tests check the limit.
+/// Works out how much memory each start needs. VMs on the fake backend need hardly any, so they only count if a limit
+/// is set, which lets tests exercise the limit.
 async fn memory_requests(
     paths: &Paths,
     requests: &[&StartRequest],
@@ -85,9 +91,9 @@ async fn memory_requests(
         let named =
             select::named(WantedBackend { recorded, asked: request.backend, network: None })?;
         let has_guest = named.is_none_or(|backend| backend.capabilities().guest);
-        // A fork has the file of its snapshot, whatever has become of the name.
+        // A fork uses its snapshot's image file, even if the image's name no longer resolves.
         if has_guest && known.is_none() && !matches!(request.origin, Origin::Snapshot(..)) {
-            // An unknown image is an error before the wait for memory, not after it.
+            // Report an unknown image now, rather than after a long wait for memory.
             images::check(paths, &request.spec.image, request.spec.arch)
                 .map_err(|e| e.vm(request.name.as_str()))?;
         }
@@ -113,6 +119,7 @@ async fn memory_requests(
     Ok(demands)
 }
 
+/// Polls until the VMs are admitted, and returns their reservations in the order of `demands`.
 async fn admit(
     paths: &Paths,
     cluster: &Name,
@@ -124,9 +131,12 @@ async fn admit(
         return Ok(Vec::new());
     }
     let limit = env::memory_limit()?;
+    // This start's position in the queue. Returning or being cancelled drops it, which leaves the queue.
     let mut ticket: Option<QueueTurn> = None;
     let mut backoff = ADMISSION_POLL;
     loop {
+        // The ledger stays locked from the verdict to the reservation, so two starts cannot take the same memory.
+        // The block releases the lock before the pause.
         {
             let ledger = Ledger::open(paths)?;
             let case = AdmissionCase::of(&ledger, cluster, demands, limit, ticket.as_ref(), grows);
@@ -157,35 +167,35 @@ async fn admit(
     }
 }
 
-/// Reserves memory for a start that is yet to come, if it is free now. So callers that choose at once do not all choose this host.
+/// Reserves memory for an upcoming start if it is free right now. This keeps concurrent callers of a host pool from all
+/// choosing this host.
 pub(crate) fn claim(paths: &Paths, memory_mib: u64) -> Result<Option<Reservation>> {
     paths.prepare_root()?;
-    let (vm, memory_mib) = (
-        Name::new(&format!("claim-{}x", crate::sys::random::hex::<8>()?))?,
-        memory_mib.try_into().unwrap_or(u32::MAX),
-    );
-    let (ledger, demands) = (
-        Ledger::open(paths)?,
-        [MemoryRequest { vm: vm.clone(), memory_mib, cpus: 0, is_running: false }],
-    );
+    let vm = Name::new(&format!("claim-{}x", crate::sys::random::hex::<8>()?))?;
+    let memory_mib = memory_mib.try_into().unwrap_or(u32::MAX);
+    let ledger = Ledger::open(paths)?;
+    let demands = [MemoryRequest { vm: vm.clone(), memory_mib, cpus: 0, is_running: false }];
     let fits = AdmissionCase::of(&ledger, &vm, &demands, env::memory_limit()?, None, false)
         .verdict()
         == AdmissionVerdict::Fits;
     fits.then(|| ledger.reserve(&vm, &vm, memory_mib, 0)).transpose()
 }
 
-/// All facts that the decision depends on.
+/// The inputs of an admission decision, which is a pure function of them.
 struct AdmissionCase<'a> {
     requested_mib: u64,
+    /// The number of VMs that still need memory.
     machines: usize,
     limit: Option<MemoryLimit>,
-    /// The memory that is free; `None` if there is no limit, or if the system does not tell.
+    /// The free memory, or `None` if the limit is turned off or the system does not report it.
     free_mib: Option<u64>,
-    /// Whether that is what a control group leaves, and not what the host has.
+    /// Whether `free_mib` is bounded by a cgroup rather than by the host's memory.
     of_group: bool,
+    /// The reservations of all running and starting VMs.
     promises: &'a [Promise],
-    /// The waiting starts, including the one to decide about.
+    /// The waiting starts in order of arrival, including this one.
     queue: Vec<WaitingStart>,
+    /// This start's number in `queue`.
     own_number: u64,
 }
 
@@ -219,6 +229,7 @@ impl<'a> AdmissionCase<'a> {
             demands.iter().filter(|demand| !demand.is_running && !ledger.has(cluster, &demand.vm))
         };
         let mut queue = ledger.queue.clone();
+        // A start that has not queued yet is judged as if it were last in the queue.
         let own_number = ticket.map_or(u64::MAX, |ticket| ticket.number);
         if ticket.is_none() {
             let cluster = grows.then(|| cluster.clone());
@@ -252,16 +263,18 @@ impl<'a> AdmissionCase<'a> {
         }
         let fits = self.free_mib.is_none_or(|free_mib| free_mib >= self.requested_mib);
         let ahead = self.queue.iter().filter(|waiting| waiting.number < self.own_number).count();
-        match self.reason_not_to_wait(ahead) {
-            reason_not_to_wait if fits && (ahead == 0 || reason_not_to_wait.is_some()) => {
-                AdmissionVerdict::Fits
-            }
+        let reason_not_to_wait = self.reason_not_to_wait(ahead);
+        // A start only jumps the queue to break a deadlock.
+        if fits && (ahead == 0 || reason_not_to_wait.is_some()) {
+            return AdmissionVerdict::Fits;
+        }
+        match reason_not_to_wait {
             Some(why) => AdmissionVerdict::Anyway(why),
             None => AdmissionVerdict::Wait { ahead },
         }
     }
 
-    /// Why waiting would not help, if it is this start's turn to go on without free memory.
+    /// Returns a reason if waiting cannot free any memory and this start is the one that should proceed.
     fn reason_not_to_wait(&self, ahead: usize) -> Option<&'static str> {
         if self.promises.is_empty() {
             return (ahead == 0).then_some(ALONE);
@@ -269,6 +282,8 @@ impl<'a> AdmissionCase<'a> {
         let owns = |waiting: &WaitingStart, promise: &Promise| {
             waiting.cluster.as_ref() == Some(&promise.cluster)
         };
+        // If every reservation belongs to a cluster that is itself waiting for more, none will ever be released. The
+        // first of those clusters in the queue breaks the deadlock.
         let all_wait =
             self.promises.iter().all(|promise| self.queue.iter().any(|w| owns(w, promise)));
         let mut owners = self.queue.iter().filter(|w| self.promises.iter().any(|p| owns(w, p)));
@@ -293,7 +308,7 @@ impl<'a> AdmissionCase<'a> {
 }
 
 impl AdmissionVerdict {
-    /// The note for the user. It is only given once.
+    /// The progress note for this verdict. A wait is only announced once.
     fn note(self, case: &AdmissionCase<'_>, waited: bool) -> Option<String> {
         let wanted = match case.machines {
             0 | 1 => format!("{} MiB requested", case.requested_mib),
@@ -321,12 +336,12 @@ impl AdmissionVerdict {
     }
 }
 
-/// How the processors of a VM run that has its memory already.
+/// The vCPU threading mode for a VM that already has a reservation.
 pub(super) fn turns(paths: &Paths, spec: &VmSpec) -> Result<Turns> {
     Ok(turns_of(cores(), spec.cpus.into(), reserved_cpus(&Ledger::open(paths)?)))
 }
 
-/// The number of processors of all VMs that run or start.
+/// The total number of vCPUs of all running and starting VMs.
 fn reserved_cpus(ledger: &Ledger) -> u64 {
     ledger.promises.iter().map(|promise| promise.entry.cpus).sum()
 }
@@ -335,10 +350,12 @@ fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// Decides how a VM's processors run. They take turns if the VM's share of the host's cores, with all
-/// processors busy, is nearer to one core than to two: a processor that waits for another one without a core would keep
-/// its own core busy.
+/// Decides whether an emulated VM's vCPUs share one thread or get a thread each.
+///
+/// They share one if, with all vCPUs on the host busy, the VM would get closer to one core than to two. A vCPU that
+/// waits for a descheduled vCPU would otherwise waste its core by spinning.
 fn turns_of(cores: u64, cpus: u64, all_cpus: u64) -> Turns {
+    // This is `cores * cpus / all_cpus < 1.5` in integers.
     if 2 * cores * cpus < 3 * all_cpus { Turns::InTurn } else { Turns::SideBySide }
 }
 
@@ -346,8 +363,10 @@ fn reserved_mib(promises: &[Promise]) -> u64 {
     promises.iter().map(|promise| promise.entry.memory_mib).sum()
 }
 
-/// The host's memory that would be left if each running VM had taken all that it was promised. The memory already
-/// taken is only known per holder, for all its VMs together.
+/// The host memory that would remain if every VM used its whole reservation.
+///
+/// `available_mib` already excludes resident memory, so only the unused part of each reservation is subtracted.
+/// Resident memory is only known per holder, for all its VMs together.
 fn uncommitted_mib(
     available_mib: u64,
     promises: &[Promise],

@@ -1,4 +1,4 @@
-//! Tests of the rule by which VMs get their memory.
+//! Tests of the admission rules: queue order, deadlock avoidance, memory accounting and vCPU threading.
 
 use super::*;
 use crate::store::memory::MemoryEntry;
@@ -7,7 +7,7 @@ fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 
-/// Promises of 1024 MiB each, for one VM of each cluster, whose holder has the given pid.
+/// One reservation of 1024 MiB for each pair of cluster name and holder PID.
 fn promises(clusters: &[(&str, Option<u32>)]) -> Vec<Promise> {
     let promise = |(cluster, holder): &(&str, Option<u32>)| {
         let entry = MemoryEntry { memory_mib: 1024, cpus: 2, holder: *holder };
@@ -16,8 +16,8 @@ fn promises(clusters: &[(&str, Option<u32>)]) -> Vec<Promise> {
     clusters.iter().map(promise).collect()
 }
 
-/// The verdict for a start that wants 1000 MiB. `queue` has the waiting starts, numbered from 1, with the cluster that
-/// each belongs to if it starts the whole cluster.
+/// The verdict for a start that requests 1000 MiB. `up` names the cluster of each running VM. `queue` lists the waiting
+/// starts, numbered from 1, with the cluster's name for a cluster start.
 fn verdict(
     free_mib: u64,
     up: &[&str],
@@ -76,7 +76,8 @@ fn a_cluster_does_not_wait_for_itself() {
 
 #[test]
 fn of_clusters_that_wait_for_each_other_the_first_goes_on() {
-    let (up, queue) = (["a", "b"], [Some("c"), Some("b"), Some("a")]);
+    let up = ["a", "b"];
+    let queue = [Some("c"), Some("b"), Some("a")];
     assert_eq!(verdict(0, &up, &queue, 2), AdmissionVerdict::Anyway(ALL_WAIT));
     assert_eq!(verdict(0, &up, &queue, 3), AdmissionVerdict::Wait { ahead: 2 });
     assert_eq!(verdict(0, &up, &queue, 1), AdmissionVerdict::Wait { ahead: 0 });
@@ -87,7 +88,7 @@ fn what_machines_may_still_take_is_not_free() {
     let nobody = || -> HashMap<u32, u64> { panic!("nobody to look at") };
     assert_eq!(uncommitted_mib(8000, &promises(&[]), nobody), 8000);
     assert_eq!(uncommitted_mib(8000, &promises(&[("a", None), ("b", None)]), nobody), 5952);
-    // The VMs under 7 have taken 600 of 2048 MiB, the VM under 8 more than its 1024.
+    // The VMs of holder 7 use 600 of their 2048 MiB, and the VM of holder 8 uses more than its 1024.
     let up = promises(&[("a", Some(7)), ("a", Some(7)), ("b", Some(8)), ("c", Some(9))]);
     let resident = || HashMap::from([(7, 600), (8, 1500)]);
     assert_eq!(uncommitted_mib(8000, &up, resident), 8000 - 1448 - 1024);
@@ -109,7 +110,8 @@ fn a_limit_counts_promises_and_none_lets_all_go() {
         let ledger = Ledger::open(&paths).unwrap();
         AdmissionCase::of(&ledger, &name("a"), demands, Some(limit), None, false).verdict()
     };
-    let (limit, waits) = (MemoryLimit::Mib(3000), AdmissionVerdict::Wait { ahead: 0 });
+    let limit = MemoryLimit::Mib(3000);
+    let waits = AdmissionVerdict::Wait { ahead: 0 };
     assert_eq!(verdict(limit, &[demand("b", 1976)]), AdmissionVerdict::Fits);
     assert_eq!(verdict(limit, &[demand("b", 1977)]), waits);
     assert_eq!(verdict(limit, &[demand("b", 1000), demand("c", 1000)]), waits, "together");
@@ -143,7 +145,8 @@ fn a_note_says_what_is_wanted_what_is_there_and_what_to_set() {
     let note = waits.note(&case, false).unwrap();
     assert!(note.contains("2100 MiB of this cgroup's memory are free"), "{note}");
     assert_eq!(AdmissionVerdict::Fits.note(&case, true), None);
-    (case.machines, case.limit) = (3, Some(MemoryLimit::Mib(5500)));
+    case.machines = 3;
+    case.limit = Some(MemoryLimit::Mib(5500));
     let note = AdmissionVerdict::Wait { ahead: 2 }.note(&case, false).unwrap();
     let words = ["for 3 VMs", "2100 of the 5500 MiB", ", and 2 starts are ahead in the queue;"];
     for word in words {
@@ -158,7 +161,7 @@ fn processors_take_turns_where_their_machine_has_one_core_to_itself() {
     let turns = |cores, cpus, all| turns_of(cores, cpus, all) == Turns::InTurn;
     // The VM is alone on two cores; it is one of two; it is one of three that start together.
     assert!(!turns(2, 2, 2) && turns(2, 2, 4) && turns(2, 2, 6));
-    // One core has no room for two processors anyway, and eight cores have room for all.
+    // One core cannot run two vCPUs in parallel anyway, and eight cores are enough for all.
     assert!(turns(1, 2, 2) && !turns(8, 2, 10));
     // A small VM does not make a large one take turns.
     assert!(!turns(8, 8, 10) && turns(2, 3, 5));
