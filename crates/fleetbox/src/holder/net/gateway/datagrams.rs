@@ -1,7 +1,9 @@
-//! Owns the guests' datagrams and echo requests to the gateway and through it: a socket of the host for each pair of
-//! ends, for as long as it is used. It must not decide where a guest may send.
+//! Relays guests' UDP datagrams and pings, through one connected host socket for each pair of endpoints.
 //!
-//! The port of an echo request's sender is its identifier, and that of its destination is 0.
+//! The first packet creates a flow and a request to the holder, which applies the egress policy and opens the socket.
+//! Packets are queued until it answers. UDP has no close, so flows expire when idle, and are evicted at the limits.
+//!
+//! A ping is treated as a datagram whose source port is the echo identifier and whose destination port is 0.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -22,20 +24,20 @@ use super::wire::Outbox;
 use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, is_name_server};
 use crate::sys::system::sockets::forget_errors;
 
-/// How long a guest's datagrams to one place are remembered without an answer.
+/// How long a flow lives after a datagram from the guest, if there is no reply.
 const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a destination that refuses a guest's datagrams is remembered: after that, the next one is tried again.
+/// How long a failure to open a socket is cached. The next datagram after that tries again.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the gateway looks whether a caller's socket for a guest still exists.
+/// How often the gateway checks that the caller's socket of an idle flow still exists.
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// How long a guest's datagrams to one place are remembered after an answer (RFC 4787, REQ-5).
+/// How long a flow lives after a reply (RFC 4787, REQ-5).
 const ANSWERED_TIMEOUT: Duration = Duration::from_mins(2);
-/// The most flows of all guests together, and of one of them.
+/// The flow limits, in total and per guest.
 const FLOWS_MAX: usize = 4096;
 const FLOWS_PER_GUEST_MAX: usize = 1024;
-/// How many datagrams wait while it is decided whether they may be sent.
+/// How many datagrams a flow queues while it waits for its socket.
 const WAITING_MAX: usize = 16;
-/// How many datagrams of one socket are carried before those of others.
+/// How many datagrams are read from one socket before the others get a turn.
 const BURST: usize = 64;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 const UDP_HEADER_BYTES: usize = 8;
@@ -45,37 +47,39 @@ pub(super) struct Datagrams {
     flows: HashMap<FlowKey, DatagramFlow>,
     tokens: HashMap<Token, FlowKey>,
     next_token: usize,
-    /// For each port, the first token after room was last made there. Flows before it were refused before that.
+    /// For each port, the value of `next_token` at its last eviction. Flows with lower tokens predate that eviction.
     first_token_after_eviction: HashMap<u32, usize>,
-    /// Sockets of the host that may have more datagrams.
+    /// Host sockets that may have a datagram or an error to read.
     ready: BTreeSet<Token>,
-    /// No flow ends before this.
+    /// No flow expires before this. It may be too early, because extending a flow does not update it.
     next_expiry: Option<Duration>,
     buffer: Vec<u8>,
 }
 
 struct DatagramFlow {
     route: GuestRoute,
-    /// No other flow has had it, so an answer that comes late does not reach a newer flow.
+    /// The poll token, which is also the request id. It is never reused, so a late answer cannot reach a newer flow.
     token: Token,
     end: DatagramEnd,
-    /// The first packet's beginning, which an error message quotes.
+    /// The start of the first packet, to quote in an ICMP error.
     quote: Vec<u8>,
     /// When the last datagram passed.
     last_used: Duration,
     expires_at: Duration,
-    /// The error that a send has returned. The socket reports each error once, to a send or to a receive.
+    /// An error from `send`, kept for `receive` to handle. The socket reports each error only once, to either call.
     send_error: Option<io::Error>,
-    /// Dropped when the flow ends.
+    /// Dropping this tells the holder that the flow has ended.
     guard: Option<oneshot::Sender<()>>,
 }
 
+/// The host side of a flow.
 enum DatagramEnd {
+    /// The datagrams that are waiting for the holder to open a socket.
     Pending(Vec<Vec<u8>>),
     Open(UdpSocket),
-    /// It belongs to a caller on this host.
+    /// The flow was opened from the host, and this socket is connected to the caller's.
     Caller(UdpSocket),
-    /// The guest may not send there, or cannot.
+    /// The policy forbids the destination, or the socket could not be opened.
     Refused,
 }
 
@@ -87,9 +91,10 @@ impl DatagramFlow {
         }
     }
 
-    /// Whether the flow goes on at this time, and until when.
+    /// Returns whether the flow is still alive. A caller's flow is renewed for as long as the caller's socket exists.
     fn check_alive(&mut self, now: Duration) -> bool {
-        // A port that is bound still belongs to the caller.
+        // Closing a UDP socket does not notify its peer, so try to bind the caller's address. That fails while it is in
+        // use.
         if self.expires_at <= now
             && let DatagramEnd::Caller(socket) = &self.end
             && let Ok(caller) = socket.peer_addr()
@@ -115,7 +120,7 @@ impl Datagrams {
         }
     }
 
-    /// Takes in a guest's UDP packet.
+    /// Handles a UDP packet from a guest. Returns a request for the holder if it is a DNS query or starts a flow.
     pub(super) fn handle_udp(
         &mut self,
         now: Duration,
@@ -124,9 +129,10 @@ impl Datagrams {
         is_checked: bool,
         out: &mut Outbox,
     ) -> Option<(ReplyAddress, GatewayRequestKind)> {
-        let (from, to) = (ip_payload.from, ip_payload.to);
+        let IpPayload { from, to, .. } = *ip_payload;
         let packet = UdpPacket::new_checked(ip_payload.payload).ok()?;
         let checksum_ok = is_checked || packet.verify_checksum(&from.into(), &to.into());
+        // Destination port 0 would be mistaken for a ping flow.
         if !checksum_ok || packet.dst_port() == 0 {
             return None;
         }
@@ -135,7 +141,7 @@ impl Datagrams {
             FlowKey { port: route.port, guest, other: SocketAddr::new(to, packet.dst_port()) };
         let payload = packet.payload();
         if is_name_server(flow.other) {
-            // Each query is a question of its own.
+            // The holder answers each DNS query directly, so it needs no flow and no id.
             return Some((
                 ReplyAddress { route, flow, id: 0 },
                 GatewayRequestKind::Dns(payload.to_vec()),
@@ -144,7 +150,7 @@ impl Datagrams {
         self.forward(now, route, flow, ip_payload, payload, out)
     }
 
-    /// Passes a datagram or an echo request on, or keeps it until there is a socket for it.
+    /// Sends a datagram or an echo request, or queues it until its socket is open. Returns the request for a new flow.
     pub(super) fn forward(
         &mut self,
         now: Duration,
@@ -162,7 +168,7 @@ impl Datagrams {
                 DatagramEnd::Open(socket) | DatagramEnd::Caller(socket) => {
                     flow.expires_at = flow.expires_at.max(now + UNANSWERED_TIMEOUT);
                     flow.last_used = now;
-                    // What cannot be sent now is lost, as on any network.
+                    // A datagram that cannot be sent now is dropped, as on any network.
                     if let Err(e) = socket.send(payload) {
                         flow.send_error = Some(e);
                         self.ready.insert(flow.token);
@@ -173,7 +179,9 @@ impl Datagrams {
             }
             return None;
         }
+        // An expired flow may not have been swept yet.
         self.remove(&key);
+        // Counting scans the table, so it is skipped while even the total is below one guest's limit.
         let port_flows = || self.flows.keys().filter(|other| other.port == key.port).count();
         if self.flows.len() >= FLOWS_MAX
             || (self.flows.len() >= FLOWS_PER_GUEST_MAX && port_flows() >= FLOWS_PER_GUEST_MAX)
@@ -191,8 +199,8 @@ impl Datagrams {
         Some((ReplyAddress { route, flow: key, id }, kind))
     }
 
-    /// Ends the quarter of a guest's flows that it has not used for the longest time. Nothing tells when a flow is over, and
-    /// most flows are a single question and its answer.
+    /// Evicts the least recently used quarter of a guest's flows, sparing those that a caller opened. Nothing signals
+    /// the end of a flow, and most are a single request and reply.
     fn evict_oldest(&mut self, port: u32) {
         self.first_token_after_eviction.insert(port, self.next_token);
         let candidates = self
@@ -206,7 +214,7 @@ impl Datagrams {
         }
     }
 
-    /// The socket for a pair of ends is there, or cannot be.
+    /// Handles the holder's answer to a request for a socket: sends the queued datagrams, or reports the error.
     pub(super) fn complete_open(
         &mut self,
         registry: &Registry,
@@ -223,9 +231,12 @@ impl Datagrams {
         match socket {
             Ok(socket) => {
                 if let DatagramEnd::Pending(waiting) = &flow.end {
-                    let failures =
-                        waiting.iter().filter_map(|datagram| socket.send(datagram).err());
-                    flow.send_error = failures.reduce(|first, _| first);
+                    let mut first_error = None;
+                    for datagram in waiting {
+                        let error = socket.send(datagram).err();
+                        first_error = first_error.or(error);
+                    }
+                    flow.send_error = first_error;
                 }
                 flow.end = DatagramEnd::Open(socket);
                 self.ready.insert(flow.token);
@@ -237,6 +248,8 @@ impl Datagrams {
                     }
                 }
                 self.remove(key);
+                // Evicting returns sockets to the guest's quota. A burst of requests fails together, so evict only for
+                // a request made since the last eviction. Otherwise each failure would remove another quarter.
                 if self.first_token_after_eviction.get(&key.port).is_none_or(|first| id >= first) {
                     self.evict_oldest(key.port);
                 }
@@ -244,7 +257,7 @@ impl Datagrams {
             Err(e) => {
                 let reason = match Refusal::of(&e) {
                     Refusal::Unreachable(reason) => Some(reason),
-                    // Echo requests go to no port that could be closed. A host that sends none says nothing.
+                    // A ping has no port that could be closed. If the host cannot send it, it gets no reply.
                     Refusal::Reset if !key.is_echo() => Some(Unreachable::Port),
                     Refusal::Silence | Refusal::Reset => None,
                 };
@@ -258,7 +271,7 @@ impl Datagrams {
         }
     }
 
-    /// Carries datagrams between a guest and a socket of the host, until the socket's peer is gone.
+    /// Starts relaying datagrams between a guest and a caller on the host, until the caller closes its socket.
     pub(super) fn connect(
         &mut self,
         registry: &Registry,
@@ -268,27 +281,29 @@ impl Datagrams {
         socket: std::net::UdpSocket,
     ) -> io::Result<FlowKey> {
         let key = FlowKey { port: route.port, guest, other: from };
+        // `insert` assigns this same token below.
         let end = DatagramEnd::Caller(register(registry, Token(self.next_token), socket)?);
         self.insert(key, route, end, (now, CALLER_CHECK_INTERVAL), Vec::new());
         Ok(key)
     }
 
-    /// Ends a flow that the guest may not have any more.
+    /// Removes a flow, unless a newer one has replaced it.
     pub(super) fn close(&mut self, ReplyAddress { flow: key, id, .. }: &ReplyAddress) {
         if self.flows.get(key).is_some_and(|flow| flow.token.0 == *id) {
             self.remove(key);
         }
     }
 
-    /// Notes that a socket of the host has news.
+    /// Records a readiness event for a host socket.
     pub(super) fn host_is_ready(&mut self, token: Token) {
         self.ready.insert(token);
     }
 
-    /// Passes on what has arrived at sockets of the host, as far as there is room, and forgets what is over.
+    /// Forwards datagrams from host sockets while the outbox has room, and removes expired flows.
     pub(super) fn serve(&mut self, now: Duration, out: &mut Outbox) {
         for token in std::mem::take(&mut self.ready) {
             let Some(key) = self.tokens.get(&token) else { continue };
+            // The poller is edge-triggered, so a socket stays in the set until it has been drained.
             if out.is_full(key.port) || self.receive(now, *key, out) {
                 self.ready.insert(token);
             }
@@ -307,7 +322,7 @@ impl Datagrams {
         self.next_expiry = self.flows.values().map(|flow| flow.expires_at).min();
     }
 
-    /// Passes on some datagrams. Returns whether there may be more.
+    /// Forwards up to [`BURST`] datagrams or errors to the guest. Returns whether there may be more.
     fn receive(&mut self, now: Duration, key: FlowKey, out: &mut Outbox) -> bool {
         let Some(flow) = self.flows.get_mut(&key) else { return false };
         for _ in 0..BURST {
@@ -320,9 +335,11 @@ impl Datagrams {
                     flow.expires_at = flow.expires_at.max(now + ANSWERED_TIMEOUT);
                     deliver(self.link, flow.route, &key, &self.buffer[..length], out);
                 }
+                // `WouldBlock` from an earlier send does not mean that there is nothing to read.
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock && is_receiving => return false,
-                // An error is reported once, and what comes after it can be read.
+                // An error is reported once, and datagrams may follow it, so keep reading.
                 Err(e) => {
+                    // Linux also queues a report for each error, which takes up receive buffer space.
                     forget_errors(socket.as_fd());
                     let reason = match Refusal::of(&e) {
                         Refusal::Unreachable(reason) => reason,
@@ -336,7 +353,7 @@ impl Datagrams {
         true
     }
 
-    /// How long nothing has to be served.
+    /// How long until [`Datagrams::serve`] has work. Sockets whose port is full do not count as ready.
     pub(super) fn poll_timeout(&self, now: Duration, out: &Outbox) -> Option<Duration> {
         let ports = self.ready.iter().filter_map(|token| Some(self.tokens.get(token)?.port));
         if ports.into_iter().any(|port| !out.is_full(port)) {
@@ -359,7 +376,7 @@ impl Datagrams {
         self.flows.is_empty() && self.tokens.is_empty()
     }
 
-    /// Returns the number that no other flow has had.
+    /// Adds a flow, and returns its unique id.
     fn insert(
         &mut self,
         key: FlowKey,
@@ -419,7 +436,7 @@ fn send_unreachable(
     local::send_unreachable(link, flow.route, ends, &flow.quote, reason, out);
 }
 
-/// Sends a datagram or the answer to an echo request from the other end to the guest.
+/// Sends a datagram or an echo reply to the guest, from the flow's remote address.
 pub(super) fn deliver(
     link: GatewayLink,
     route: GuestRoute,
@@ -427,7 +444,8 @@ pub(super) fn deliver(
     payload: &[u8],
     out: &mut Outbox,
 ) {
-    let (from, to) = (key.other, key.guest);
+    let from = key.other;
+    let to = key.guest;
     if key.is_echo() {
         if let Some(reply) = local::echo_reply(payload, to) {
             local::send_echo_reply(link, route, (from.ip(), to), reply, out);

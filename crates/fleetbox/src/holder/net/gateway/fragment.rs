@@ -1,5 +1,6 @@
-//! Owns splitting packets that are larger than the link, and joining those of guests (RFC 791, RFC 8200, 4.5). It must
-//! not trust what a guest says about its fragments.
+//! IP fragmentation of packets to guests, and reassembly of packets from guests (RFC 791; RFC 8200, 4.5).
+//!
+//! Fragments are untrusted, so reassembly rejects inconsistent offsets and limits the memory that each guest can use.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -10,15 +11,15 @@ use smoltcp::wire::{IpProtocol, IpRepr, Ipv4Packet};
 
 use super::segment::IpPayload;
 
-/// How long the rest of a packet may take that a guest sends in parts (RFC 791 and RFC 8200 allow 15 and 60 seconds).
+/// How long to wait for a packet's remaining fragments (RFC 791 and RFC 8200 allow 15 and 60 seconds).
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many packets of one guest may be incomplete. Each takes at most 64 KiB.
 const PACKETS_MAX: usize = 16;
 const PACKET_BYTES_MAX: usize = 65_535;
-/// The header of a fragment in IPv6.
+/// The size of the IPv6 fragment header: next header (1), reserved (1), offset and flags (2), identification (4).
 pub(super) const HEADER6_BYTES: usize = 8;
 
-/// What a packet says of itself as a part of a larger one.
+/// The fragmentation fields of an IP packet. `offset` is in bytes, and `more` is set on all but the last fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fragment {
     pub id: u32,
@@ -26,6 +27,7 @@ pub(super) struct Fragment {
     pub more: bool,
 }
 
+/// Identifies the packet that a fragment belongs to. The switch port keeps guests out of each other's packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct ReassemblyKey {
     port: u32,
@@ -38,19 +40,19 @@ struct ReassemblyKey {
 #[derive(Debug)]
 struct PartialPacket {
     bytes: Vec<u8>,
-    /// The parts that are there: where each begins, and its length.
+    /// The offset and length of each fragment received so far. They never overlap.
     parts: BTreeMap<usize, usize>,
-    /// The length of the whole, once the last part has come.
+    /// The length of the whole payload, known once the final fragment has arrived.
     length: Option<usize>,
     expires_at: Duration,
 }
 
-/// The packets of guests of which parts are still to come.
+/// The packets that are being reassembled.
 #[derive(Debug, Default)]
 pub(super) struct Fragments(HashMap<ReassemblyKey, PartialPacket>);
 
 impl Fragments {
-    /// Takes in a part. Returns the whole that it completes.
+    /// Adds a fragment. Returns the whole payload if this fragment completes it.
     pub(super) fn join(
         &mut self,
         now: Duration,
@@ -61,13 +63,14 @@ impl Fragments {
         let IpPayload { from, to, protocol, payload, .. } = *ip_payload;
         let whole = ReassemblyKey { port, from, to, protocol: protocol.into(), id: part.id };
         let end = part.offset + payload.len();
-        // All parts but the last end where the next can begin.
+        // Offsets are multiples of 8, so every fragment but the last must end on one.
         if payload.is_empty() || end > PACKET_BYTES_MAX || (part.more && !end.is_multiple_of(8)) {
             return None;
         }
         self.0.retain(|_, incomplete| incomplete.expires_at > now);
         let same_port = self.0.iter().filter(|(whole, _)| whole.port == port);
-        // On a link that loses parts, the packets that never become whole must not keep out all others.
+        // Evict the oldest packet rather than reject the new one. On a lossy link, packets that never complete would
+        // otherwise block all others.
         if !self.0.contains_key(&whole)
             && same_port.clone().count() >= PACKETS_MAX
             && let Some((&oldest, _)) =
@@ -83,12 +86,13 @@ impl Fragments {
             expires_at,
         };
         let partial = self.0.entry(whole).or_insert_with(new);
+        // Stored fragments are disjoint, so if any overlaps this one, the last that starts before `end` does.
         let previous = partial.parts.range(..end).next_back();
         let overlaps = previous.is_some_and(|(at, length)| at + length > part.offset);
         let ends_early = !part.more && partial.bytes.len() > end;
-        if overlaps || ends_early || partial.length.is_some_and(|length| !part.more || end > length)
-        {
-            // Overlapping parts are an attack on whoever reads one or the other (RFC 5722).
+        let contradicts_length = partial.length.is_some_and(|length| !part.more || end > length);
+        if overlaps || ends_early || contradicts_length {
+            // Overlaps let an attacker show different data to different readers (RFC 5722).
             return None;
         }
         if partial.bytes.len() < end {
@@ -99,12 +103,16 @@ impl Fragments {
         if !part.more {
             partial.length = Some(end);
         }
+        // No fragment overlaps another or lies past the end, so a matching sum means that there are no holes.
         let is_whole = partial.length == Some(partial.parts.values().sum());
-        is_whole.then(|| self.0.remove(&whole)).flatten().map(|partial| partial.bytes)
+        if !is_whole {
+            return None;
+        }
+        self.0.remove(&whole).map(|partial| partial.bytes)
     }
 }
 
-/// Splits what a packet carries into packets that fit, and passes each to `send`.
+/// Splits a payload into IP fragments of at most `mtu` bytes, and passes each to `send`.
 pub(super) fn split(ip: &IpRepr, payload: &[u8], mtu: usize, mut send: impl FnMut(&[u8])) {
     let id: u16 = crate::sys::random::bytes().map_or(0, u16::from_ne_bytes);
     let protocol = ip.next_header();
@@ -113,9 +121,11 @@ pub(super) fn split(ip: &IpRepr, payload: &[u8], mtu: usize, mut send: impl FnMu
         IpRepr::Ipv4(_) => (false, 0),
         IpRepr::Ipv6(_) => (true, HEADER6_BYTES),
     };
+    // Round down, because the header stores offsets in units of 8 bytes.
     let chunk_bytes = (mtu - ip.header_len() - extension_bytes) & !7;
     for (number, part) in payload.chunks(chunk_bytes).enumerate() {
-        let (offset, more) = (number * chunk_bytes, (number + 1) * chunk_bytes < payload.len());
+        let offset = number * chunk_bytes;
+        let more = offset + chunk_bytes < payload.len();
         let mut fragment_ip = ip.clone();
         fragment_ip.set_payload_len(extension_bytes + part.len());
         if let IpRepr::Ipv6(six) = &mut fragment_ip {
@@ -126,6 +136,7 @@ pub(super) fn split(ip: &IpRepr, payload: &[u8], mtu: usize, mut send: impl FnMu
         let ip_bytes = fragment_ip.header_len();
         if is_ipv6 {
             packet[ip_bytes] = protocol.into();
+            // The upper 13 bits hold `offset / 8`, so the byte offset needs no shift.
             let offset_and_flag = (offset | usize::from(more)) as u16;
             packet[ip_bytes + 2..ip_bytes + 4].copy_from_slice(&offset_and_flag.to_be_bytes());
             packet[ip_bytes + 6..ip_bytes + 8].copy_from_slice(&id.to_be_bytes());
@@ -202,7 +213,7 @@ mod tests {
             fragments.join(Duration::ZERO, 1, &part, Fragment { id, offset, more })
         };
         assert_eq!((join(2000, 0, true), join(2000, 8, false)), (None, Some(vec![0; 16])));
-        // These parts are as long as the last one says, but the first is missing.
+        // The lengths add up to the total that the final fragment implies, but the first fragment is missing.
         assert_eq!((join(3000, 16, true), join(3000, 8, false)), (None, None));
         fragments.join(REASSEMBLY_TIMEOUT, 1, &part, first_fragment(5000));
         assert_eq!(fragments.0.len(), 1);

@@ -1,5 +1,7 @@
-//! Owns what the gateway answers for itself: who has its addresses (ARP, neighbour discovery), echo requests, and that
-//! something cannot be reached. It must not answer for anybody else.
+//! Builds the packets that the gateway sends itself: ARP and neighbour discovery replies, echo replies, and ICMP
+//! "destination unreachable" errors.
+//!
+//! The gateway only answers for its own addresses. An echo reply from any other address relays a real one.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,16 +16,16 @@ use super::wire::Outbox;
 use super::{GatewayLink, GuestRoute};
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac};
 
-/// The types of echo messages (RFC 792, RFC 4443).
+/// The ICMP types of an echo request and an echo reply (RFC 792, RFC 4443).
 const ECHO4: [u8; 2] = [8, 0];
 const ECHO6: [u8; 2] = [128, 129];
 /// The identifier in an echo message.
 const ECHO_IDENT: std::ops::Range<usize> = 4..6;
 const ECHO_BYTES_MIN: usize = 8;
-/// Neighbour discovery accepts only packets that no router has passed on (RFC 4861, 7.1).
+/// Neighbour discovery requires this hop limit, which proves that no router forwarded the packet (RFC 4861, 7.1).
 const NDP_HOP_LIMIT: u8 = 255;
 
-/// Why something cannot be reached.
+/// The reason in an ICMP "destination unreachable" error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unreachable {
     Net,
@@ -32,7 +34,7 @@ pub(super) enum Unreachable {
 }
 
 impl GatewayLink {
-    /// The MAC address behind an address, if the gateway is the one to tell.
+    /// The MAC address for `address`, if the gateway answers for it.
     fn mac_for(self, address: IpAddr) -> Option<Mac> {
         if address::is_gateway(address) {
             Some(GATEWAY_MAC)
@@ -41,7 +43,8 @@ impl GatewayLink {
         }
     }
 
-    /// Whether the address is one of the gateway's own. On a bridge of the kernel, the host has addresses of its own.
+    /// Whether the gateway answers for `address`. That includes the host's addresses, except on a kernel bridge, where
+    /// the host answers for itself.
     pub(super) fn is_own(self, address: IpAddr) -> bool {
         address::is_gateway(address) || (!self.is_bridge && address::is_host_side(address))
     }
@@ -73,7 +76,8 @@ pub(super) fn answer_arp(link: GatewayLink, route: GuestRoute, packet: &[u8], ou
     out.push(route, reply.buffer_len(), |bytes| reply.emit(&mut ArpPacket::new_unchecked(bytes)));
 }
 
-/// Answers a neighbour solicitation for an address of the gateway. Returns whether the message was one at all.
+/// Answers a neighbour solicitation for one of the gateway's addresses. Returns whether the packet was a solicitation,
+/// answered or not.
 pub(super) fn answer_solicitation(
     link: GatewayLink,
     route: GuestRoute,
@@ -86,8 +90,8 @@ pub(super) fn answer_solicitation(
     let Ok(Icmpv6Repr::Ndisc(NdiscRepr::NeighborSolicit { target_addr, .. })) = request else {
         return false;
     };
-    // A sender without an address probes whether it may take one; the gateway's addresses are never free.
     let Some(mac) = link.mac_for(target_addr.into()) else { return true };
+    // This is duplicate address detection. The sender has no address to reply to yet, and gets no reply.
     if from.is_unspecified() {
         return true;
     }
@@ -108,7 +112,7 @@ pub(super) fn answer_solicitation(
     true
 }
 
-/// The identifier of an echo request with a right checksum.
+/// The identifier of an echo request, or `None` for another message or a bad checksum.
 pub(super) fn echo_ident(ip_payload: &IpPayload<'_>) -> Option<u16> {
     let message = ip_payload.payload;
     let checksum_ok = match (ip_payload.from, ip_payload.to) {
@@ -124,20 +128,23 @@ pub(super) fn echo_ident(ip_payload: &IpPayload<'_>) -> Option<u16> {
     Some(u16::from_be_bytes([message[4], message[5]]))
 }
 
-/// The echo reply for that guest in what a ping socket has received. Linux passes on only the replies to that socket's
-/// requests, under an identifier of its own. macOS passes on every message from the other end, in IPv4 with the packet's
-/// header, and leaves the guest's identifier as it is (icmp(4)).
+/// Extracts the echo reply for `guest` from the data that a ping socket received.
+///
+/// Linux delivers only the replies to that socket's requests, and substitutes its own identifier. macOS delivers every
+/// ICMP message from the peer, includes the IP header for IPv4, and keeps the guest's identifier (icmp(4)).
 pub(super) fn echo_reply(received: &[u8], guest: SocketAddr) -> Option<&[u8]> {
     let first = *received.first()?;
+    // An IPv4 header starts with the version and its length in 32-bit words, whereas an echo reply starts with 0.
     let has_header = guest.is_ipv4() && first >> 4 == 4;
-    let message = received.get(if has_header { usize::from(first & 15) * 4 } else { 0 }..)?;
+    let header_bytes = if has_header { usize::from(first & 15) * 4 } else { 0 };
+    let message = received.get(header_bytes..)?;
     let [_, reply_type] = if guest.is_ipv4() { ECHO4 } else { ECHO6 };
     let is_own = !has_header || message.get(ECHO_IDENT)? == guest.port().to_be_bytes();
     (is_own && message.first() == Some(&reply_type)).then_some(message)
 }
 
-/// Answers an echo request. `message` is the request, or an answer to it that came by a socket of the host, which has
-/// an identifier of its own.
+/// Sends an echo reply to a guest. `message` is either the guest's request or a reply from a ping socket. The latter
+/// may have a different identifier, so the guest's is restored from the port of `to`.
 pub(super) fn send_echo_reply(
     link: GatewayLink,
     route: GuestRoute,
@@ -173,11 +180,12 @@ pub(super) fn send_unreachable(
         (IpAddr::V6(_), Unreachable::Host) => (1, 3, address::GATEWAY6.into()),
         (IpAddr::V6(_), Unreachable::Port) => (1, 4, to),
     };
+    // The header consists of the type, the code, the checksum and four unused bytes.
     let message = [&[kind, code, 0, 0, 0, 0, 0, 0], quote].concat();
     send(link, route, (gateway, guest), message, out);
 }
 
-/// Sends an ICMP message, whose checksum is still missing.
+/// Fills in an ICMP message's checksum, and sends it.
 fn send(
     link: GatewayLink,
     route: GuestRoute,

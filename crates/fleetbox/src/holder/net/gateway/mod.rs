@@ -1,5 +1,17 @@
-//! Owns what guests reach at the gateway's address and through it: ARP, echo, names, and connections to the outside. It
-//! must not decide what a guest may reach: it asks, and it must not know how frames travel.
+//! The guests' default gateway: a userspace NAT that turns their packets into operations on host sockets.
+//!
+//! It runs on the switch's thread, which reads and writes the frames. Egress policy is up to the holder
+//! (`gateway_service`), from which the gateway requests every outbound socket.
+//!
+//! 1. [`Gateway::handle_frame`] receives a frame. `segment` parses the packet, and `fragment` reassembles it if needed.
+//! 2. `local` answers ARP, neighbour discovery and pings to the gateway itself. TCP goes to `tcp`, which keeps one
+//!    `flow` per connection. UDP and other pings go to `datagrams`.
+//! 3. A DNS query, or the first packet of a flow, produces a [`GatewayRequest`]. The holder's response arrives later,
+//!    in [`Gateway::handle_answer`].
+//! 4. [`Gateway::serve`] relays data for the flows that are ready, and runs timers.
+//! 5. Frames for guests collect in an [`Outbox`] (`wire`), which the switch sends.
+//!
+//! A `port: u32` is always a switch port, which identifies a guest. It is not a TCP or UDP port.
 
 mod datagrams;
 mod flow;
@@ -31,7 +43,7 @@ pub(crate) use self::wire::{BRIDGE, Outbox, OutgoingFrame};
 use self::wire::{ETHERNET_BYTES, TYPE_ARP};
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac};
 
-/// The way to a guest: its port, its address on the wire, and the gateway's.
+/// How to address a frame to a guest: its switch port, and the destination and source MAC addresses.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct GuestRoute {
     pub port: u32,
@@ -39,33 +51,33 @@ pub(crate) struct GuestRoute {
     pub gateway: Mac,
 }
 
-/// What the gateway asks of the holder, which knows the policies.
+/// A request to the holder, which applies the member's egress policy.
 #[derive(Debug)]
 pub(crate) struct GatewayRequest {
-    /// The address of the member behind the port that it comes from, whatever address the guest sent from.
+    /// The address of the member that owns the ingress port, whatever source address the guest put in the packet.
     pub member: Ipv4Addr,
     pub asker: ReplyAddress,
     pub wanted: GatewayRequestKind,
 }
 
-/// The recipient of an answer.
+/// Identifies the flow that an answer is for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplyAddress {
     pub flow: FlowKey,
     route: GuestRoute,
-    /// Tells the flow from a later one between the same ends.
+    /// Distinguishes the flow from a later one between the same endpoints.
     id: usize,
 }
 
 #[derive(Debug)]
 pub(crate) enum GatewayRequestKind {
-    /// A TCP connection from the host to the other end.
+    /// A TCP connection from the host to the destination.
     Stream,
-    /// A datagram socket that is connected to the other end.
+    /// A UDP socket that is connected to the destination.
     Datagrams,
-    /// A socket for echo requests to the other end.
+    /// A ping socket that is connected to the destination.
     Echo,
-    /// The answer to a name query.
+    /// The response to this DNS query.
     Dns(Vec<u8>),
 }
 
@@ -77,18 +89,18 @@ pub(crate) struct GatewayAnswer {
 
 #[derive(Debug)]
 pub(crate) enum GatewayAnswerKind {
-    /// The connection, and a guard that is dropped with it.
+    /// The connection, and a guard. Dropping the guard tells the holder that the flow has ended.
     Stream(io::Result<(std::net::TcpStream, oneshot::Sender<()>)>),
-    /// The socket, for datagrams or for echo requests. `QuotaExceeded` says that the guest has too many.
+    /// The UDP or ping socket, and its guard. `QuotaExceeded` means that the guest has too many sockets.
     Datagrams(io::Result<(std::net::UdpSocket, oneshot::Sender<()>)>),
     Dns(Vec<u8>),
-    /// The guest may not reach the other end any more.
+    /// The policy no longer allows this flow. It can follow a successful answer at any time.
     Nothing,
 }
 
-/// How a guest is told that something cannot be reached.
+/// How a host socket's error is reported to the guest.
 enum Refusal {
-    /// Nobody answers there, and nobody does here.
+    /// No reply, so the guest retries or times out.
     Silence,
     Unreachable(Unreachable),
     Reset,
@@ -99,7 +111,7 @@ impl Refusal {
         let lacks_family = Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);
         match error.kind() {
             io::ErrorKind::TimedOut | io::ErrorKind::QuotaExceeded => Self::Silence,
-            // A host whose IPv6 is switched off has no address to send from, or no such sockets.
+            // A host with IPv6 disabled has no source address, or cannot create IPv6 sockets at all.
             io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => {
                 Self::Unreachable(Unreachable::Net)
             }
@@ -115,12 +127,12 @@ impl Refusal {
 pub(crate) struct GatewayLink {
     /// The largest IP packet.
     pub mtu: usize,
-    /// Whether a bridge of the kernel is in between. It splits large segments and fills in their checksums.
+    /// Whether the guests are behind a kernel bridge, which splits large segments and fills in their checksums.
     pub is_bridge: bool,
 }
 
 const DNS_PORT: u16 = 53;
-/// How many questions wait for the holder. The packet that would cause a further one is lost.
+/// The capacity of the request queue. When it is full, a packet that needs a request is dropped.
 pub(crate) const PENDING_REQUESTS_MAX: usize = 2048;
 
 pub(crate) struct Gateway {
@@ -132,8 +144,9 @@ pub(crate) struct Gateway {
     fragments: Fragments,
 }
 
-/// The first token of the gateway's sockets. Those below it belong to the switch.
+/// The first poll token of the gateway's sockets. Lower tokens belong to the switch.
 pub(crate) const FIRST_TOKEN: usize = 1 << 32;
+/// The first poll token of UDP and ping sockets. The range below it is for TCP.
 const FIRST_DATAGRAM_TOKEN: usize = 1 << 48;
 
 impl Gateway {
@@ -152,8 +165,8 @@ impl Gateway {
         }
     }
 
-    /// Takes in a frame that a member sent to the gateway or to all. `is_checked` says that the kernel or the switch
-    /// has verified the checksum of what it carries.
+    /// Handles a frame that a member sent to the gateway, or to a broadcast or multicast address. `is_checked` means
+    /// that the kernel or the switch has already verified its TCP or UDP checksum.
     pub(crate) fn handle_frame(
         &mut self,
         now: Duration,
@@ -163,14 +176,16 @@ impl Gateway {
     ) {
         let Some((header, packet)) = frame.split_first_chunk::<ETHERNET_BYTES>() else { return };
         let guest = [header[6], header[7], header[8], header[9], header[10], header[11]];
+        // Without a kernel bridge the gateway also acts as the host, so reply from the MAC address that the guest used.
         let gateway = if header.starts_with(&HOST_MAC) { HOST_MAC } else { GATEWAY_MAC };
         let route = GuestRoute { port, guest, gateway };
         if header[12..] == TYPE_ARP {
             return local::answer_arp(self.link, route, packet, out);
         }
         let Some(mut ip_payload) = IpPayload::parse(packet) else { return };
-        if header[0] & 1 == 1 {
-            // Of what is sent to all, only questions for the gateway's addresses are for it.
+        let is_multicast = header[0] & 1 == 1;
+        if is_multicast {
+            // Multicast is not routed. Only neighbour solicitations concern the gateway.
             local::answer_solicitation(self.link, route, &ip_payload, out);
             return;
         }
@@ -182,7 +197,8 @@ impl Gateway {
             ip_payload = IpPayload { payload: &reassembled, part: None, ..ip_payload };
         }
         let request = match ip_payload.protocol {
-            // TCP makes segments that fit, and the stack reads the packet as it came.
+            // Fragmented TCP is dropped: senders size their segments to fit, and smoltcp is handed the original packet
+            // rather than the reassembled payload.
             IpProtocol::Tcp if is_whole => {
                 Segment::parse(packet, ip_payload, is_checked).and_then(|segment| {
                     self.connections.handle_segment(instant(now), route, &segment, out)
@@ -195,6 +211,8 @@ impl Gateway {
         if let Some((asker, wanted)) = request
             && let Err(rejected) = self.requests.try_send(GatewayRequest { member, asker, wanted })
         {
+            // No answer will come, so silently remove the flow that was just created. The guest's next attempt then
+            // makes a new request.
             out.count_drop(port);
             match rejected.into_inner().wanted {
                 GatewayRequestKind::Stream => {
@@ -202,14 +220,14 @@ impl Gateway {
                     self.connections.complete_connect(&self.registry, &asker, silence, out);
                 }
                 GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
-                    self.datagrams.close(&asker)
+                    self.datagrams.close(&asker);
                 }
                 GatewayRequestKind::Dns(_) => {}
             }
         }
     }
 
-    /// Takes in an ICMP message.
+    /// Handles neighbour solicitations and echo requests. Other ICMP messages are dropped.
     fn handle_icmp(
         &mut self,
         now: Duration,
@@ -236,11 +254,12 @@ impl Gateway {
         self.datagrams.forward(now, route, flow, ip_payload, ip_payload.payload, out)
     }
 
+    /// Applies the holder's answer to an earlier request.
     pub(crate) fn handle_answer(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {
         let GatewayAnswer { asker, given } = answer;
         match given {
             GatewayAnswerKind::Stream(stream) => {
-                self.connections.complete_connect(&self.registry, &asker, stream, out)
+                self.connections.complete_connect(&self.registry, &asker, stream, out);
             }
             GatewayAnswerKind::Datagrams(socket) => {
                 self.datagrams.complete_open(&self.registry, now, &asker, socket, out);
@@ -249,13 +268,14 @@ impl Gateway {
                 datagrams::deliver(self.link, asker.route, &asker.flow, &answer, out);
             }
             GatewayAnswerKind::Nothing => {
+                // The two tables draw their ids from separate ranges, so at most one of these calls matches.
                 self.connections.reset(&asker);
                 self.datagrams.close(&asker);
             }
         }
     }
 
-    /// Opens a connection from the host to a guest. `stream` is the caller's end of it on the host.
+    /// Opens a TCP connection to a guest, and relays it to `stream`, which is connected to the caller.
     pub(crate) fn connect(
         &mut self,
         route: GuestRoute,
@@ -266,7 +286,7 @@ impl Gateway {
         self.connections.connect(&self.registry, route, (from, guest), stream)
     }
 
-    /// Carries datagrams between a socket of the host and a guest.
+    /// Starts relaying datagrams between a host socket and a guest.
     pub(crate) fn connect_datagrams(
         &mut self,
         now: Duration,
@@ -278,19 +298,19 @@ impl Gateway {
         self.datagrams.connect(&self.registry, now, route, (from, guest), socket)
     }
 
-    /// Tells `opened` how a connection to a guest went, once that is known.
+    /// Sends the outcome of a connection to a guest to `opened`, once the handshake has succeeded or failed.
     pub(crate) fn notify_when_open(
         &mut self,
         flow: FlowKey,
         opened: oneshot::Sender<io::Result<()>>,
     ) {
         if let Some(opened) = self.connections.notify_when_open(flow, opened) {
-            // Datagrams need no answer, and the caller may not wait any more.
+            // A UDP flow has no handshake, so it is open already. The caller may have stopped waiting.
             drop(opened.send(Ok(())));
         }
     }
 
-    /// Notes that a socket of the host has news.
+    /// Records a readiness event for a host socket. The I/O happens in [`Gateway::serve`].
     pub(crate) fn host_is_ready(&mut self, token: Token, (readable, writable): (bool, bool)) {
         if token.0 >= FIRST_DATAGRAM_TOKEN {
             self.datagrams.host_is_ready(token);
@@ -299,32 +319,32 @@ impl Gateway {
         }
     }
 
-    /// Does what has become possible or due.
+    /// Relays data for the flows that are ready, and runs expired timers.
     pub(crate) fn serve(&mut self, now: Duration, out: &mut Outbox) {
         self.connections.serve(instant(now), out);
         self.datagrams.serve(now, out);
     }
 
-    /// How long nothing has to be served.
+    /// How long the event loop may sleep before it calls [`Gateway::serve`]. `None` means until the next event.
     pub(crate) fn poll_timeout(&self, now: Duration, out: &Outbox) -> Option<Duration> {
         let connections = self.connections.poll_timeout(instant(now), out);
         let datagrams = self.datagrams.poll_timeout(now, out);
         connections.into_iter().chain(datagrams).min()
     }
 
-    /// Notes the ports whose links are impaired.
+    /// Sets the ports that have a link fault. Their TCP connections use congestion control.
     pub(crate) fn set_impaired(&mut self, ports: BTreeSet<u32>) {
         self.connections.set_impaired(ports);
     }
 
-    /// Ends everything of a port whose guest is gone.
+    /// Removes all flows of a port whose guest is gone.
     pub(crate) fn forget(&mut self, port: u32) {
         self.connections.forget(port);
         self.datagrams.forget(port);
     }
 }
 
-/// Whether guests ask for names there.
+/// Whether this is the address of the gateway's DNS server.
 pub(crate) fn is_name_server(destination: SocketAddr) -> bool {
     destination.port() == DNS_PORT && address::is_gateway(destination.ip())
 }
@@ -342,8 +362,11 @@ pub(crate) fn fuzz(data: &[u8]) {
     let poll = mio::Poll::new().expect("a poller");
     let registry = poll.registry().try_clone().expect("its registry");
     let link = GatewayLink { mtu: MTU, is_bridge: mode & 1 == 1 };
-    let (mut gateway, mut out) = (Gateway::new(link, registry, requests), Outbox::default());
+    let mut gateway = Gateway::new(link, registry, requests);
+    let mut out = Outbox::default();
     let mut now = Duration::ZERO;
+    // Each frame follows its length and a control byte. Bit 0 of that byte selects the port, bit 1 skips the checksum,
+    // bits 2 and 3 advance the clock, and the rest select the holder's answer.
     while let Some(([high, low, control], more)) = rest.split_first_chunk::<3>() {
         let length = usize::from(u16::from_be_bytes([high & 7, *low]));
         let (frame, more) = more.split_at(more.len().min(length));
@@ -382,7 +405,7 @@ fn fuzzed_answer(wanted: GatewayRequestKind, choice: u8) -> GatewayAnswerKind {
     };
     let given = error.map_or(Ok(OwnedFd::from(ours)), |kind| Err(kind.into()));
     if choice & 4 == 0 {
-        // The other end answers, and is gone.
+        // The peer sends some data before it closes.
         drop(io::Write::write(&mut &theirs, b"hello"));
     }
     match wanted {

@@ -1,5 +1,6 @@
-//! Owns reading what a guest's IP packet is, and refusing a TCP segment that belongs to no connection. It must not trust
-//! any length or field: packets come from guests.
+//! Parses the IP and TCP headers of a guest's packets, and builds the reset for a segment without a connection.
+//!
+//! Guests are untrusted, so every length is checked, and a malformed packet parses to `None`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,24 +13,26 @@ use super::fragment::{Fragment, HEADER6_BYTES};
 use super::wire::Outbox;
 use super::{GatewayLink, GuestRoute};
 
-/// What an IP packet carries.
+/// The payload of an IPv4 or IPv6 packet, with the header fields that the gateway needs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct IpPayload<'a> {
     pub from: IpAddr,
     pub to: IpAddr,
     pub protocol: IpProtocol,
-    /// Set if the packet is a part of a larger one.
+    /// Set if the packet is a fragment.
     pub part: Option<Fragment>,
     pub payload: &'a [u8],
 }
 
 impl<'a> IpPayload<'a> {
-    /// Reads the header. An IPv6 packet with other extensions than that of a fragment is refused.
+    /// Parses an IP packet. The only supported IPv6 extension is the fragment header. Any other ends up in `protocol`,
+    /// which makes the gateway drop the packet.
     pub(super) fn parse(packet: &'a [u8]) -> Option<Self> {
         match packet.first()? >> 4 {
             4 => {
                 let header = Ipv4Packet::new_checked(packet).ok()?;
-                let (offset, more) = (usize::from(header.frag_offset()), header.more_frags());
+                let offset = usize::from(header.frag_offset());
+                let more = header.more_frags();
                 let id = u32::from(header.ident());
                 header.verify_checksum().then(|| Self {
                     from: header.src_addr().into(),
@@ -54,7 +57,9 @@ impl<'a> IpPayload<'a> {
                 let (extension, payload) = whole.payload.split_first_chunk::<HEADER6_BYTES>()?;
                 let [protocol, _, high, low, id @ ..] = *extension;
                 let offset_and_flag = u16::from_be_bytes([high, low]);
-                let (offset, more) = (usize::from(offset_and_flag & !7), offset_and_flag & 1 == 1);
+                // The upper 13 bits count units of 8 bytes, so masking the rest yields the offset in bytes.
+                let offset = usize::from(offset_and_flag & !7);
+                let more = offset_and_flag & 1 == 1;
                 let part = Some(Fragment { id: u32::from_be_bytes(id), offset, more });
                 Some(Self { protocol: protocol.into(), part, payload, ..whole })
             }
@@ -62,8 +67,7 @@ impl<'a> IpPayload<'a> {
         }
     }
 
-    /// The packet's beginning, with its IP header and the first eight bytes of what it carries: an error message
-    /// quotes it (RFC 792).
+    /// Rebuilds the part of the packet that an ICMP error quotes: the IP header and eight payload bytes (RFC 792).
     pub(super) fn quote(&self) -> Vec<u8> {
         let ip =
             IpRepr::new(self.from.into(), self.to.into(), self.protocol, self.payload.len(), 1);
@@ -74,24 +78,24 @@ impl<'a> IpPayload<'a> {
     }
 }
 
-/// A TCP segment of a guest.
+/// A TCP segment from a guest.
 pub(super) struct Segment<'a> {
     pub from: SocketAddr,
     pub to: SocketAddr,
-    /// Whether it opens a connection.
+    /// Whether this is a connection's first segment: SYN without ACK.
     pub is_syn: bool,
     pub is_reset: bool,
-    /// Whether its sender's window is open.
+    /// Whether the guest advertises a nonzero receive window.
     pub window_open: bool,
-    /// The number of its first byte.
+    /// The sequence number.
     pub sequence: u32,
-    /// The whole packet.
+    /// The whole IP packet, for smoltcp.
     pub packet: &'a [u8],
     pub ip_payload: IpPayload<'a>,
 }
 
 impl<'a> Segment<'a> {
-    /// Reads the header, and checks the checksum unless somebody else has.
+    /// Parses the TCP header, and verifies the checksum unless `is_checked` says that this has been done.
     pub(super) fn parse(
         packet: &'a [u8],
         ip_payload: IpPayload<'a>,
@@ -104,6 +108,7 @@ impl<'a> Segment<'a> {
                 ip_payload.payload.len(),
             )
         };
+        // The sum includes the checksum field, so it is all ones for an intact segment. smoltcp does not check again.
         let checksum_ok = is_checked
             || match (ip_payload.from, ip_payload.to) {
                 (IpAddr::V4(from), IpAddr::V4(to)) => sum(&from.octets(), &to.octets()) == u16::MAX,
@@ -147,7 +152,8 @@ impl<'a> Segment<'a> {
             timestamp: None,
             payload: &[],
         };
-        let (from, to) = (self.ip_payload.to, self.ip_payload.from);
+        let from = self.ip_payload.to;
+        let to = self.ip_payload.from;
         let mut reset = vec![0; repr.buffer_len()];
         repr.emit(
             &mut TcpPacket::new_unchecked(&mut reset[..]),

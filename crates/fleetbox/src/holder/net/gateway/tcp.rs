@@ -1,5 +1,8 @@
-//! Owns all TCP connections of the guests with the gateway and through it: which packet belongs to which, and when each
-//! must be served. It must not decide where a guest may connect.
+//! The gateway's TCP connection table. It matches segments to connections, and schedules their I/O and timers.
+//!
+//! A guest's SYN creates a [`Flow`] and a request to the holder, which applies the egress policy and connects to the
+//! destination. Segments, socket events and timers put a connection in its port's ready queue, and
+//! [`Connections::serve`] works through those queues, so idle connections are never visited.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -18,10 +21,11 @@ use super::segment::Segment;
 use super::wire::{FlowDevice, Outbox};
 use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, local};
 
-/// An ended connection is dropped if its next timer is further away than this: that timer only waits for late packets.
+/// A connection in TIME-WAIT is dropped if its next timer is further away than this. Such a timer only waits for late
+/// packets, whereas a nearer one may still send the final ACK.
 const FINAL_ACK_WAIT: Duration = Duration::from_secs(1);
 
-/// A connection, as the guest at that port sees it.
+/// Identifies a TCP, UDP or ping flow by the guest's switch port and the two endpoints as the guest sees them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct FlowKey {
     pub port: u32,
@@ -30,14 +34,13 @@ pub(crate) struct FlowKey {
 }
 
 impl FlowKey {
-    /// Whether it is about echo requests, which have no destination port.
+    /// Whether this is a ping flow, which has no destination port.
     pub(super) fn is_echo(&self) -> bool {
         self.other.port() == 0
     }
 }
 
-/// The most connections that all guests together may open, and one of them. A further one gets no answer, as from a router
-/// whose table is full.
+/// The connection limits, in total and per guest. Further SYNs are dropped, as by a router whose table is full.
 const FLOWS_MAX: usize = 16_384;
 const FLOWS_PER_GUEST_MAX: usize = 4096;
 /// How many connections of one guest have large buffers.
@@ -57,42 +60,45 @@ pub(super) struct Connections {
     counts: HashMap<u32, FlowCount>,
     tokens: HashMap<Token, FlowKey>,
     next_token: usize,
-    /// When each connection must be served without any news.
+    /// The next deadline of each connection, earliest first.
     due: BTreeSet<(Instant, FlowKey)>,
-    /// For each port, the connections that have news, or more to send than there was room for.
+    /// For each port, the connections that have had an event, or have more to send than the outbox could take.
     ready: BTreeMap<u32, VecDeque<FlowKey>>,
-    /// The port that is served first next time, so that a busy guest does not keep others waiting.
+    /// The port that the next round starts with. It rotates, so that a busy guest cannot starve the others.
     next_port: u32,
     /// The ports whose links are impaired. Their connections have congestion control from the start.
     impaired: BTreeSet<u32>,
 }
 
+/// A connection and its scheduling state.
 struct TcpEntry {
     flow: Flow,
     route: GuestRoute,
-    /// No other connection has had it, so an answer that comes late does not reach a newer connection.
+    /// The poll token, which is also the request id. It is never reused, so a late answer cannot reach a newer
+    /// connection.
     token: Token,
-    /// The number in the packet by which the guest opened it.
+    /// The sequence number of the guest's SYN, or `None` if the host opened the connection.
     initial_sequence: Option<u32>,
+    /// Whether the connection is in its port's ready queue.
     is_ready: bool,
     due: Option<Instant>,
-    /// Tells whoever opened the connection to the guest how it went.
+    /// Reports the outcome of the handshake, if the host opened the connection.
     opened: Option<oneshot::Sender<io::Result<()>>>,
-    /// Dropped when the connection ends.
+    /// Dropping this tells the holder that the connection has ended.
     guard: Option<oneshot::Sender<()>>,
-    /// The beginning of the packet that opened it, which an error message quotes.
+    /// The start of the guest's SYN, to quote in an ICMP error.
     quote: Vec<u8>,
 }
 
 impl Connections {
     pub(super) fn new(link: GatewayLink, first_token: usize) -> Self {
-        // The stack answers for every address: a guest's packet is for the gateway, whichever destination it has.
         let mut out = Outbox::default();
         let mut device =
             FlowDevice { packet: None, route: GuestRoute::default(), link, out: &mut out };
         let mut config = Config::new(HardwareAddress::Ip);
         config.random_seed = crate::sys::random::bytes::<8>().map_or(0, u64::from_le_bytes);
         let mut stack = Interface::new(config, &mut device, Instant::ZERO);
+        // The gateway terminates every connection, whatever its destination address.
         stack.set_any_ip(true);
         Self {
             stack,
@@ -108,7 +114,7 @@ impl Connections {
         }
     }
 
-    /// Takes in a segment of a guest. A new connection makes a question, and gets its answer by
+    /// Handles a segment from a guest. For a new connection it returns a request for the holder, whose answer goes to
     /// [`Connections::complete_connect`].
     pub(super) fn handle_segment(
         &mut self,
@@ -124,7 +130,8 @@ impl Connections {
                 .initial_sequence
                 .is_some_and(|initial_sequence| initial_sequence != segment.sequence)
         {
-            // The guest has forgotten the old connection, for example because it was reset.
+            // A retransmitted SYN would have the same sequence number. The guest has forgotten the old connection, for
+            // example because it was reset, and is reusing the endpoints.
             self.remove(&key);
         }
         let mut request = None;
@@ -137,6 +144,7 @@ impl Connections {
             }
             let flow = || Flow::from_guest(key.other, self.buffer_bytes(key.port));
             let Some(flow) = segment.is_syn.then(flow).flatten() else {
+                // A reset is never answered with a reset (RFC 9293, 3.10.7.1).
                 if !segment.is_reset {
                     segment.refuse(route, self.link, out);
                 }
@@ -150,6 +158,7 @@ impl Connections {
         let mut device = FlowDevice { packet: Some(segment.packet), route, link: self.link, out };
         connection.flow.handle_packet(&mut self.stack, now, &mut device);
         connection.flow.note_window(now, segment.window_open);
+        // If smoltcp rejected the SYN, there is no reason to connect to the destination.
         if request.is_some() && connection.flow.state() == FlowState::Closed {
             self.remove(&key);
             return None;
@@ -158,7 +167,7 @@ impl Connections {
         request
     }
 
-    /// The host's side of a connection that a guest opens is there, or cannot be.
+    /// Accepts or refuses a guest's pending connection, according to the outcome of the holder's connection attempt.
     pub(super) fn complete_connect(
         &mut self,
         registry: &Registry,
@@ -203,7 +212,7 @@ impl Connections {
         self.mark_ready(key);
     }
 
-    /// Ends a connection that the guest may not have any more.
+    /// Resets a connection that the policy no longer allows.
     pub(super) fn reset(&mut self, ReplyAddress { flow: key, id, .. }: &ReplyAddress) {
         if let Some(connection) =
             self.flows.get_mut(key).filter(|connection| connection.token.0 == *id)
@@ -225,6 +234,7 @@ impl Connections {
         if self.flows.contains_key(&key) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
+        // `insert` assigns this same token below.
         let stream = register(registry, Token(self.next_token), stream)?;
         let buffer_bytes = self.buffer_bytes(key.port);
         let flow = Flow::to_guest(&mut self.stack, from, guest, stream, buffer_bytes);
@@ -233,7 +243,7 @@ impl Connections {
         Ok(key)
     }
 
-    /// Tells `opened` once the guest has answered. Returns it if there is no such connection.
+    /// Stores `opened`, to notify it when the handshake ends. Returns it if there is no such connection.
     pub(super) fn notify_when_open(
         &mut self,
         key: FlowKey,
@@ -244,7 +254,7 @@ impl Connections {
         None
     }
 
-    /// Notes that the host's side of a connection has news.
+    /// Records a readiness event for a host socket.
     pub(super) fn host_is_ready(&mut self, token: Token, readable: bool, writable: bool) {
         if let Some(key) = self.tokens.get(&token).copied()
             && let Some(connection) = self.flows.get_mut(&key)
@@ -258,7 +268,7 @@ impl Connections {
         self.counts.get(&port).copied().unwrap_or_default()
     }
 
-    /// The memory for each direction of the guest's next connection.
+    /// The buffer size for the guest's next connection.
     fn buffer_bytes(&self, port: u32) -> usize {
         if self.count(port).large < LARGE_FLOWS_PER_GUEST_MAX {
             LARGE_BUFFER_BYTES
@@ -276,7 +286,7 @@ impl Connections {
         }
     }
 
-    /// Serves the connections that have news or are due, each port in turn, as far as there is room.
+    /// Serves the connections that are ready or due, port by port, while the outbox has room.
     pub(super) fn serve(&mut self, now: Instant, out: &mut Outbox) {
         while let Some((at, key)) = self.due.first().copied()
             && at <= now
@@ -291,8 +301,9 @@ impl Connections {
         let before = self.ready.range(..self.next_port).map(|(port, _)| *port);
         let ports: Vec<u32> = after.chain(before).collect();
         for port in ports {
+            // The port that comes last in this round comes first in the next.
             self.next_port = port;
-            // Connections that wake up again meanwhile are served next time.
+            // A connection that is queued again during this loop waits for the next round.
             let count = self.ready.get(&port).map_or(0, VecDeque::len);
             for _ in 0..count {
                 if out.is_full(port) {
@@ -309,6 +320,7 @@ impl Connections {
         }
     }
 
+    /// Runs one connection's I/O, and then removes or reschedules it.
     fn serve_one(&mut self, now: Instant, key: &FlowKey, out: &mut Outbox) {
         let Some(connection) = self.flows.get_mut(key) else { return };
         connection.is_ready = false;
@@ -331,11 +343,13 @@ impl Connections {
             };
             drop(opened.send(outcome));
         }
-        // Without room, whatever it has to send waits for the port and not for a time.
+        // With unsent data, smoltcp's deadline would be immediate and the event loop would spin. So while the port is
+        // full, the connection waits in the ready queue instead of on a timer.
         let is_full = out.is_full(key.port);
         let due = if is_full { None } else { connection.flow.next_deadline(&mut self.stack, now) };
         let final_ack_wait = StackDuration::from_millis(FINAL_ACK_WAIT.as_millis() as u64);
-        // A late copy of the guest's last packet is answered by a reset, which harms nobody.
+        // Skip the rest of TIME-WAIT once the final ACK is out. If the guest retransmits its FIN, it gets a harmless
+        // reset.
         let has_acknowledged = !is_full && due.is_none_or(|due| due > now + final_ack_wait);
         if state == FlowState::Closed || (state == FlowState::TimeWait && has_acknowledged) {
             return self.remove(key);
@@ -352,7 +366,7 @@ impl Connections {
         }
     }
 
-    /// How long the connections can be left alone.
+    /// How long until [`Connections::serve`] has work. Connections on a full port do not count as ready.
     pub(super) fn poll_timeout(&self, now: Instant, out: &Outbox) -> Option<Duration> {
         if self.ready.keys().any(|port| !out.is_full(*port)) {
             return Some(Duration::ZERO);
@@ -385,7 +399,7 @@ impl Connections {
         self.flows.is_empty() && self.tokens.is_empty() && self.due.is_empty()
     }
 
-    /// Returns the number that no other connection has had.
+    /// Adds a connection, and returns its unique id.
     fn insert(
         &mut self,
         key: FlowKey,

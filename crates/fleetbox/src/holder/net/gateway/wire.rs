@@ -1,5 +1,6 @@
-//! Owns the frames that the gateway sends, and the device through which the TCP stack takes in and sends packets. It
-//! must not know any connection.
+//! The queue of frames from the gateway to guests, and the smoltcp device that writes into it.
+//!
+//! smoltcp only sees IP packets. The Ethernet header is added here, from the route that the caller supplies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ use smoltcp::wire::{IpProtocol, IpRepr};
 use super::{GatewayLink, GuestRoute, fragment};
 use crate::holder::net::vnet::VnetHeader;
 
-/// The most frames that are sent before anything else is done.
+/// With this many frames queued, flows pause until the switch has flushed the outbox.
 const BURST: usize = 256;
 /// The largest packet that the stack sends, for a kernel bridge or the switch to split.
 const SEGMENT_BYTES_MAX: usize = 65_000;
@@ -25,47 +26,47 @@ const TYPE_IPV4: [u8; 2] = [0x08, 0x00];
 pub(super) const TYPE_ARP: [u8; 2] = [0x08, 0x06];
 const TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
-/// A frame that is to be sent.
+/// A frame from the gateway to a guest.
 #[derive(Debug)]
 pub(crate) struct OutgoingFrame {
-    /// The port of the guest that it is for.
+    /// The guest's switch port.
     pub port: u32,
-    /// How it must be split, and what else a kernel bridge is to do with it.
+    /// The segmentation and checksum work that is left to the kernel bridge or the switch.
     pub header: VnetHeader,
     pub bytes: Vec<u8>,
 }
 
-/// The frames that are to be sent.
+/// The frames that the switch has yet to send, and the backpressure that it reports to the gateway.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub frames: Vec<OutgoingFrame>,
     /// How many more frames there will be once the switch has split the large ones.
     pub extra_frames: usize,
-    /// Ports that take no more now. With [`BRIDGE`] no guest does.
+    /// The ports that have a backlog. If [`BRIDGE`] is among them, all guests are blocked.
     pub full: BTreeSet<u32>,
-    /// Buffers of frames that were sent.
+    /// The buffers of sent frames, for reuse.
     pub spare: Vec<Vec<u8>>,
-    /// For each port, how many of its packets the gateway had no room for.
+    /// For each port, how many of its packets the gateway dropped because of a limit.
     pub dropped: BTreeMap<u32, u64>,
 }
 
-/// The number that no guest's port has: that of the port to a bridge of the kernel.
+/// The number of the port to the kernel bridge. No guest's port has this number.
 pub(crate) const BRIDGE: u32 = 0;
 
 impl Outbox {
-    /// Counts a packet of that port for which the gateway has no room.
+    /// Counts a packet from `port` that was dropped because of a limit.
     pub(super) fn count_drop(&mut self, port: u32) {
         *self.dropped.entry(port).or_default() += 1;
     }
 
-    /// Whether the port takes nothing more until these frames are sent.
+    /// Whether flows should stop producing frames for `port`. This is advisory: [`Outbox::push`] always succeeds.
     pub(super) fn is_full(&self, port: u32) -> bool {
         self.frames.len() + self.extra_frames >= BURST
             || self.full.contains(&port)
             || self.full.contains(&BRIDGE)
     }
 
-    /// Adds a frame with `bytes` after the Ethernet header, which `fill` writes.
+    /// Queues a frame with a payload of length `bytes`. `fill` must write all of it, since buffers are reused.
     pub(super) fn push<T>(
         &mut self,
         route: GuestRoute,
@@ -73,7 +74,7 @@ impl Outbox {
         fill: impl FnOnce(&mut [u8]) -> T,
     ) -> T {
         let mut frame = self.spare.pop().unwrap_or_default();
-        // Without optimisation `resize` adds byte by byte.
+        // Allocate rather than `resize`, which appends byte by byte in an unoptimized build.
         if frame.len() < ETHERNET_BYTES + bytes {
             frame = vec![0; ETHERNET_BYTES + bytes];
         }
@@ -81,6 +82,7 @@ impl Outbox {
         frame[..6].copy_from_slice(&route.guest);
         frame[6..12].copy_from_slice(&route.gateway);
         let filled = fill(&mut frame[ETHERNET_BYTES..]);
+        // Infer the frame type from the IP version. The only other payload is ARP, whose first byte is 0.
         let version = frame.get(ETHERNET_BYTES).map_or(0, |byte| byte >> 4);
         frame[12..14].copy_from_slice(match version {
             4 => &TYPE_IPV4,
@@ -95,7 +97,7 @@ impl Outbox {
         filled
     }
 
-    /// Sends what an IP packet carries, in as many packets as it takes.
+    /// Queues an IP packet, in fragments if it exceeds `mtu`.
     pub(super) fn send(
         &mut self,
         route: GuestRoute,
@@ -117,9 +119,9 @@ impl Outbox {
     }
 }
 
-/// The way to one guest, for packets of one connection.
+/// A short-lived smoltcp device for one connection. It receives at most one packet, and transmits into the outbox.
 pub(super) struct FlowDevice<'a> {
-    /// The packet that the stack is to take in.
+    /// The packet for smoltcp to receive.
     pub packet: Option<&'a [u8]>,
     pub route: GuestRoute,
     pub link: GatewayLink,
@@ -162,6 +164,7 @@ impl Device for FlowDevice<'_> {
     }
 
     fn transmit(&mut self, _: Instant) -> Option<TransmitToken<'_>> {
+        // Without a token, smoltcp keeps the data in its send buffer, so a full port causes no packet loss.
         (!self.out.is_full(self.route.port)).then(|| self.transmit_token())
     }
 
@@ -169,10 +172,10 @@ impl Device for FlowDevice<'_> {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ip;
         capabilities.max_transmission_unit = self.link.mtu;
-        // What comes in was checked before.
+        // Incoming checksums were verified during parsing. `TransmitToken::consume` deals with outgoing TCP checksums.
         capabilities.checksum.ipv4 = Checksum::Tx;
         capabilities.checksum.tcp = Checksum::None;
-        // smoltcp 0.14 drops IPv6 packets above the MTU, also those that are to be split.
+        // Only IPv4 uses segmentation offload: smoltcp 0.14 drops IPv6 packets above the MTU even when it is enabled.
         capabilities.segmentation.tcpv4 = NonZeroUsize::new(SEGMENT_BYTES_MAX);
         capabilities
     }
@@ -189,6 +192,8 @@ impl TxToken for TransmitToken<'_> {
         let filled = self.out.push(self.route, len, f);
         if let Some(frame) = self.out.frames.last_mut() {
             frame.header = VnetHeader::of_tcp(&mut frame.bytes, self.segment_bytes);
+            // A kernel bridge does the work that the header describes. Without one, the switch splits and checksums
+            // large segments, and a segment that fits gets its checksum here.
             if !self.is_bridge {
                 match frame.header.segment_bytes() {
                     Some(segment_bytes) => self.out.extra_frames += len / segment_bytes,

@@ -1,5 +1,12 @@
-//! Owns one TCP connection of a guest: smoltcp's state machine on the guest's side, a socket of the host on the other
-//! side, and the bytes between them. It must not know where its packets go.
+//! Relays one TCP connection between a guest and a host socket.
+//!
+//! ```text
+//! guest ◄─ packets ─► smoltcp socket ◄─ bytes ─► host socket ◄─► peer
+//! ```
+//!
+//! Bytes are only read from one side when the other has room for them, so backpressure works end to end. The way a
+//! connection ends is relayed too: a FIN as a FIN after all data, and a reset as a reset. The caller supplies the
+//! device that carries the packets.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -14,24 +21,25 @@ use smoltcp::socket::tcp::{CongestionControl, RecvError, Socket, SocketBuffer, S
 use smoltcp::time::{Duration as StackDuration, Instant};
 use smoltcp::wire::IpEndpoint;
 
-/// How long a guest's connection through the gateway may be silent before the guest is probed.
+/// How long a connection may be idle before the guest gets a keepalive probe.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
-/// How long a guest may acknowledge nothing before its connection gets congestion control. It is shorter than the second
-/// after which smoltcp sends again.
+/// How long data may go unacknowledged before congestion control is enabled. It is shorter than smoltcp's
+/// retransmission timeout of one second.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
-/// How long the guest may be silent then. It may stand still for minutes, for example while its VMM is stopped.
+/// How long the guest may be unresponsive before the connection is aborted. A guest can be paused for minutes, for
+/// example while its VMM is stopped.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
-/// The memory for each direction of a connection. It bounds how much is under way, and is only used as data passes. With
-/// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the
-/// scale.
+/// The buffer size for each direction. It limits the data in flight, and its pages are only touched as data passes.
+/// With one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows
+/// the scale.
 pub(super) const LARGE_BUFFER_BYTES: usize = 512 * 1024 - 1;
-/// An IPv4 connection with large buffers has this much memory towards the guest, because an emulated guest takes megabytes
-/// in one turn. IPv6 sends each segment as a frame, and so many frames would not fit into a tap's queue of 1,000.
+/// The send buffer size of an IPv4 connection with large buffers, because an emulated guest receives megabytes at a
+/// time. IPv6 needs a frame for each segment, and that many frames would overflow a tap's queue of 1,000.
 const LONG_SEND_BYTES: usize = 2 * 1024 * 1024;
-/// The memory for each direction if the guest has many connections. A hostile guest fills each of them, and leaves it full.
+/// The buffer size for each direction once a guest has many connections. A hostile guest can keep all of them full.
 pub(super) const SMALL_BUFFER_BYTES: usize = 32 * 1024;
 
-/// One connection. It has its own set of sockets, so that a packet is compared with this connection only.
+/// One connection. It has a socket set of its own, because smoltcp compares each packet with every socket in a set.
 pub(super) struct Flow {
     sockets: SocketSet<'static>,
     handle: SocketHandle,
@@ -43,7 +51,7 @@ pub(super) struct Flow {
 
 /// The host's side of a connection.
 enum HostEnd {
-    /// It is not connected yet.
+    /// The holder is still connecting to the destination.
     Pending,
     Open(HostStream),
     Gone,
@@ -52,35 +60,35 @@ enum HostEnd {
 #[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own about one direction")]
 struct HostStream {
     stream: TcpStream,
-    /// Whether a read or a write may succeed: the poller reports only changes.
+    /// Whether a read or a write may succeed. The poller is edge-triggered, so these stay set until `WouldBlock`.
     readable: bool,
     writable: bool,
-    /// Whether the guest was told that nothing more comes, and the host's peer likewise.
+    /// Whether each side's end of stream has been passed on to the other.
     eof_sent_to_guest: bool,
     eof_sent_to_host: bool,
-    /// Whether the host's side has failed. The guest still gets what came before.
+    /// Whether the host socket has failed. The guest still receives the data that was read before.
     failed: bool,
-    /// Whether the guest has ended its direction in an orderly way, and not by a reset.
+    /// Whether the guest closed its direction with a FIN rather than a reset. smoltcp forgets this after TIME-WAIT.
     guest_finished: bool,
-    /// The guest's last bytes. smoltcp empties its buffer ten seconds after both sides have ended (TIME-WAIT), whether the
-    /// host's peer has taken them or not.
+    /// Data from the guest that was still unwritten when the connection entered TIME-WAIT.
     final_bytes: VecDeque<u8>,
 }
 
-/// How a connection stands.
+/// The state of a connection, taking both sides into account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlowState {
-    /// The guest has not answered yet, or waits for an answer.
+    /// The handshake with the guest is not complete.
     Opening,
     Open,
-    /// Both sides have ended it. Only late copies of the guest's packets may still come.
+    /// Both sides have closed, and all data is delivered. Only retransmissions from the guest may still arrive.
     TimeWait,
-    /// There is nothing left of it.
+    /// The flow can be dropped.
     Closed,
 }
 
 impl Flow {
-    /// A connection that the guest opens to `to`. It gets no answer before [`Flow::accept`].
+    /// A connection that the guest opens to `to`. The SYN-ACK is withheld until [`Flow::accept`], so the guest's
+    /// `connect` only succeeds if the destination accepts.
     pub(super) fn from_guest(to: SocketAddr, buffer_bytes: usize) -> Option<Self> {
         Self::new(buffer_bytes, to.is_ipv4(), |socket| {
             socket.pause_synack(true);
@@ -115,7 +123,7 @@ impl Flow {
         let buffer = |bytes| SocketBuffer::new(vec![0; bytes]);
         let mut socket = Socket::new(buffer(buffer_bytes), buffer(send_bytes));
         socket.set_nagle_enabled(false);
-        // Until `Flow::control_congestion`, only the guest's window limits what is under way.
+        // Until `Flow::enable_congestion_control`, only the guest's window limits the data in flight.
         socket.set_congestion_control(CongestionControl::None);
         // Without probes a connection whose guest has vanished would stay for ever.
         let stack = |duration: Duration| StackDuration::from_millis(duration.as_millis() as u64);
@@ -139,7 +147,7 @@ impl Flow {
         self.sockets.get::<Socket<'_>>(self.handle).recv_capacity() > SMALL_BUFFER_BYTES
     }
 
-    /// Answers the guest that the connection is open.
+    /// Attaches the connected host socket, and releases the SYN-ACK.
     pub(super) fn accept(&mut self, stream: TcpStream) {
         self.host = HostEnd::Open(HostStream::new(stream));
         self.socket().pause_synack(false);
@@ -152,7 +160,7 @@ impl Flow {
         self.socket().abort();
     }
 
-    /// Notes that the host's side can be read from or written to again.
+    /// Records a readiness event for the host socket.
     pub(super) fn host_is_ready(&mut self, readable: bool, writable: bool) {
         if let HostEnd::Open(host) = &mut self.host {
             host.readable |= readable;
@@ -160,7 +168,7 @@ impl Flow {
         }
     }
 
-    /// Takes in the packet that the device has, and sends the answer if there is one.
+    /// Feeds the device's packet to smoltcp, which may send an immediate reply.
     pub(super) fn handle_packet(
         &mut self,
         stack: &mut Interface,
@@ -171,12 +179,13 @@ impl Flow {
         while stack.poll_ingress_single(now, device, &mut self.sockets)
             != PollIngressSingleResult::None
         {}
+        // Bytes leave the send queue when the guest acknowledges them.
         if self.socket().send_queue() < unacknowledged {
             self.last_progress = now;
         }
     }
 
-    /// Carries bytes both ways and sends packets, until either side has to wait.
+    /// Relays bytes in both directions and sends packets, until no more progress is possible.
     pub(super) fn serve(&mut self, stack: &mut Interface, now: Instant, device: &mut impl Device) {
         self.detect_stall(now);
         loop {
@@ -191,15 +200,16 @@ impl Flow {
         }
     }
 
-    /// Turns congestion control on for good. A healthy link needs none, and smoltcp's is slow there: its window grows by one
-    /// segment for each acknowledgement, and Linux sends only one for hundreds of segments that arrive together.
+    /// Enables congestion control permanently. A healthy link needs none, and smoltcp's is slow there: its window grows
+    /// by one segment per ACK, and Linux sends only one ACK for hundreds of segments that arrive together.
     pub(super) fn enable_congestion_control(&mut self) {
         if self.socket().congestion_control() == CongestionControl::None {
             self.socket().set_congestion_control(CongestionControl::Cubic);
         }
     }
 
-    /// Notes the window in the guest's latest packet. A program that reads slowly is no sign of a bad link.
+    /// Records whether the guest's latest segment advertised an open window. Time with a closed window does not count
+    /// as a stall, because it indicates a slow reader rather than a bad link.
     pub(super) fn note_window(&mut self, now: Instant, window_open: bool) {
         if !self.guest_window_open {
             self.last_progress = now;
@@ -207,7 +217,8 @@ impl Flow {
         self.guest_window_open = window_open;
     }
 
-    /// A stall shows a bad link that the gateway knows nothing of, such as one that the guest shapes itself.
+    /// Enables congestion control if ACKs have stopped. That reveals a bad link that the gateway was not told about,
+    /// such as one that the guest shapes itself.
     fn detect_stall(&mut self, now: Instant) {
         if self.socket().send_queue() == 0 {
             self.last_progress = now;
@@ -216,9 +227,9 @@ impl Flow {
         }
     }
 
-    /// When [`Flow::serve`] must be called again without any news.
+    /// When [`Flow::serve`] must next be called if no event arrives.
     pub(super) fn next_deadline(&mut self, stack: &mut Interface, now: Instant) -> Option<Instant> {
-        // While its answer is held back, smoltcp always has something to send.
+        // While the SYN-ACK is withheld, smoltcp always has something to send, which would make the event loop spin.
         if matches!(self.host, HostEnd::Pending) { None } else { stack.poll_at(now, &self.sockets) }
     }
 
@@ -229,10 +240,11 @@ impl Flow {
             HostEnd::Pending | HostEnd::Gone => true,
         };
         match socket.state() {
-            // The guest gave up before the connection was open, or its first packet was none.
+            // The guest reset the connection during the handshake, or smoltcp rejected its SYN.
             State::Listen => FlowState::Closed,
             State::SynSent | State::SynReceived => FlowState::Opening,
             State::TimeWait if is_drained => FlowState::TimeWait,
+            // An aborted socket is `Closed` at once, but keeps its remote endpoint until it has sent the reset.
             State::Closed if is_drained && socket.remote_endpoint().is_none() => FlowState::Closed,
             _ => FlowState::Open,
         }
@@ -242,7 +254,7 @@ impl Flow {
         self.sockets.get_mut(self.handle)
     }
 
-    /// Carries bytes between both sides. Returns whether anything changed.
+    /// Copies bytes between the smoltcp socket and the host socket. Returns whether anything changed.
     fn relay(&mut self) -> bool {
         let HostEnd::Open(host) = &mut self.host else { return false };
         let socket: &mut Socket<'static> = self.sockets.get_mut(self.handle);
@@ -252,20 +264,21 @@ impl Flow {
                 if !host.guest_finished
                     && receive_error(socket) == Some(RecvError::InvalidState) =>
             {
-                // The guest has reset the connection, or is gone.
+                // Closed without a FIN: the guest sent a reset or timed out. Dropping the stream resets the peer.
                 self.host = HostEnd::Gone;
                 return true;
             }
             _ => {}
         }
         if !host.failed {
-            let progressed =
-                host.read_into(socket).and_then(|read| Ok(host.write_from(socket)? || read));
-            if let Ok(progressed) = progressed {
-                return progressed;
+            if let Ok(read) = host.read_into(socket)
+                && let Ok(written) = host.write_from(socket)
+            {
+                return read || written;
             }
             host.failed = true;
         }
+        // The host socket has failed. Delay the reset until the guest has acknowledged the data that was read before.
         if socket.send_queue() > 0 && socket.may_send() {
             return false;
         }
@@ -275,7 +288,8 @@ impl Flow {
     }
 }
 
-/// How the guest has ended its direction, once all of its bytes are taken.
+/// How the guest closed its direction: `Finished` after a FIN, and `InvalidState` otherwise. Returns `None` while it is
+/// open or data remains. Nothing is consumed.
 fn receive_error(socket: &mut Socket<'_>) -> Option<RecvError> {
     socket.recv(|_| (0, ())).err()
 }
@@ -294,6 +308,7 @@ impl HostStream {
         }
     }
 
+    /// Reads from the host socket into smoltcp's send buffer. Returns whether it made progress.
     fn read_into(&mut self, socket: &mut Socket<'_>) -> io::Result<bool> {
         let mut progressed = false;
         while self.readable && !self.eof_sent_to_guest && socket.can_send() {
@@ -317,8 +332,11 @@ impl HostStream {
         Ok(progressed)
     }
 
+    /// Writes the guest's data to the host socket, followed by its end of stream. Returns whether it made progress.
     fn write_from(&mut self, socket: &mut Socket<'_>) -> io::Result<bool> {
         let mut progressed = false;
+        // smoltcp clears its buffer after ten seconds in TIME-WAIT, even if a slow peer has not read the data yet. Move
+        // the data out before that.
         while socket.state() == State::TimeWait && socket.can_recv() {
             self.final_bytes.reserve_exact(socket.recv_queue());
             let _ = socket.recv(|bytes| (bytes.len(), self.final_bytes.extend(&*bytes)));
@@ -352,11 +370,11 @@ impl HostStream {
     }
 }
 
-/// An end before the guest has finished is a reset for the host's peer, which must not take a part for the whole.
+/// Resets the peer's connection unless the guest's stream was complete, so that the peer can detect the truncation.
 impl Drop for HostStream {
     fn drop(&mut self) {
         if !self.eof_sent_to_host {
-            // Without it the peer sees an orderly end instead.
+            // With a linger time of zero, closing sends a reset instead of a FIN.
             let _ = sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
         }
     }

@@ -1,4 +1,4 @@
-//! Owns the tests of how a connection stalls and ends. The guest is a second TCP stack, and the clock is the test's own.
+//! Tests how a connection stalls and closes. The guest is a second smoltcp stack, and time is simulated.
 
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -29,7 +29,7 @@ struct OpenConnection {
     now: Instant,
     flow: Flow,
     gateway: Interface,
-    /// A flow without a host's end is a plain socket.
+    /// A flow without a host socket acts as a plain smoltcp socket.
     guest: Flow,
     guest_stack: Interface,
     peer: std::net::TcpStream,
@@ -45,7 +45,8 @@ impl OpenConnection {
         let (peer, _) = listener.accept().unwrap();
         peer.set_nonblocking(true).unwrap();
 
-        let (to, from) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2));
+        let to = Ipv4Addr::new(192, 0, 2, 1);
+        let from = Ipv4Addr::new(192, 0, 2, 2);
         let mut flow = Flow::from_guest((to, 80).into(), LARGE_BUFFER_BYTES).unwrap();
         flow.accept(TcpStream::from_std(ours));
         let mut guest_stack = stack(from);
@@ -58,10 +59,11 @@ impl OpenConnection {
         new
     }
 
-    /// Carries all that the guest has to send, and then all that the gateway has.
+    /// Delivers the guest's pending packets, and then the gateway's.
     fn turn(&mut self) {
         self.now += StackDuration::from_millis(1);
-        let (mut there, mut back) = (Outbox::default(), Outbox::default());
+        let mut there = Outbox::default();
+        let mut back = Outbox::default();
         self.guest.serve(&mut self.guest_stack, self.now, &mut wire(None, &mut there));
         for frame in there.frames {
             let packet = Some(&frame.bytes[ETHERNET_BYTES..]);
@@ -70,7 +72,8 @@ impl OpenConnection {
         self.flow.host_is_ready(true, true);
         self.flow.serve(&mut self.gateway, self.now, &mut wire(None, &mut back));
         for frame in back.frames {
-            let (packet, mut lost) = (Some(&frame.bytes[ETHERNET_BYTES..]), Outbox::default());
+            let packet = Some(&frame.bytes[ETHERNET_BYTES..]);
+            let mut lost = Outbox::default();
             self.guest.handle_packet(&mut self.guest_stack, self.now, &mut wire(packet, &mut lost));
         }
     }
@@ -85,7 +88,8 @@ impl OpenConnection {
 
     /// How many bytes the peer reads until the connection ends, and how it ends.
     fn read_to_end(&mut self) -> (usize, Result<(), ErrorKind>) {
-        let (mut heard, mut end) = (Vec::new(), Ok(()));
+        let mut heard = Vec::new();
+        let mut end = Ok(());
         self.until(|this| {
             end = this.peer.read_to_end(&mut heard).map(drop).map_err(|e| e.kind());
             end != Err(ErrorKind::WouldBlock)
@@ -126,7 +130,7 @@ fn a_guest_that_has_closed_and_forgotten_the_connection_has_sent_all_the_same() 
     open.guest.socket().close();
     open.until(|open| open.flow.socket().state() == State::CloseWait);
     open.guest.socket().abort();
-    // The gateway drops a flow that is over, while the kernel still has its last bytes.
+    // The gateway drops a closed flow while its last bytes are still in the kernel's send buffer.
     let mut heard = Vec::new();
     open.until(|open| {
         let is_over = open.flow.state() == FlowState::Closed;
@@ -146,7 +150,7 @@ fn a_guest_that_has_closed_and_forgotten_the_connection_has_sent_all_the_same() 
 fn only_a_connection_that_has_stalled_holds_bytes_back() {
     const BYTES: usize = 60_000;
     let mut open = OpenConnection::new();
-    // The frames are lost. Before them the connection was idle, which is no stall.
+    // These frames are never delivered. The idle time before them must not count as a stall.
     let mut sent_after = |seconds, bytes| {
         let mut lost = Outbox::default();
         open.now += StackDuration::from_secs(seconds);
