@@ -1,5 +1,7 @@
-//! Owns who gets copies of frames: captures, and the lines by which a guest is told its identity. It must not change or
-//! route frames.
+//! The holder's sockets into the switch's traffic: packet captures, and the channels that give a fork its identity.
+//!
+//! A capture receives copies of frames. An identity channel exchanges frames of a dedicated Ethernet type with one
+//! guest, and those frames never reach the network. Neither can block the switch: a full socket misses the frame.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use crate::model::address::Mac;
 const ETHERNET_BYTES: usize = 14;
 const BROADCAST: Mac = [0xff; 6];
 
-/// The sockets that get copies.
+/// The open captures and identity channels.
 #[derive(Debug, Default)]
 pub(super) struct Mirrors {
     captures: Vec<CaptureSocket>,
@@ -49,7 +51,7 @@ impl Mirrors {
         self.captures.retain(|capture| capture.point != CapturePoint::Port(port));
     }
 
-    /// Copies a frame that a port sends or gets to the captures of that port.
+    /// Copies a frame that a port sends or receives to that port's captures.
     pub(super) fn copy_for_port(&mut self, port: u32, frame: &[u8]) {
         self.copy(CapturePoint::Port(port), frame);
     }
@@ -59,6 +61,7 @@ impl Mirrors {
         self.copy(CapturePoint::Network(network), frame);
     }
 
+    /// Writes a frame to the captures at `point`, and removes those whose reader has closed.
     fn copy(&mut self, point: CapturePoint, frame: &[u8]) {
         self.captures.retain(|capture| {
             if capture.point != point {
@@ -76,7 +79,7 @@ impl Mirrors {
         });
     }
 
-    /// Adds a line to the guest at that port. Returns the descriptor to wait for.
+    /// Adds an identity channel to the guest at `port`. Returns the descriptor to poll.
     pub(super) fn add_channel(&mut self, number: usize, port: u32, socket: OwnedFd) -> i32 {
         let raw = socket.as_raw_fd();
         self.channels.push(IdentityChannelEnd { number, port, socket });
@@ -87,7 +90,8 @@ impl Mirrors {
         self.channels.retain(|channel| channel.number != number);
     }
 
-    /// Passes a guest's frame to its lines, if it is for them.
+    /// Passes the payload of an identity frame to the port's channels. Returns whether it was an identity frame, even
+    /// if no channel is open.
     pub(super) fn divert_identity_frame(&self, port: u32, frame: &[u8]) -> bool {
         let Some((header, payload)) = frame.split_first_chunk::<ETHERNET_BYTES>() else {
             return false;
@@ -96,13 +100,14 @@ impl Mirrors {
             return false;
         }
         for channel in self.channels.iter().filter(|channel| channel.port == port) {
-            // A question without an answer is asked again.
+            // Losing a reply is harmless, because the holder repeats its request.
             let _ = rustix::io::write(&channel.socket, payload);
         }
         true
     }
 
-    /// The next frame that a line sends, and its port.
+    /// Reads a channel's next payload, and builds a broadcast frame from it in `buffer`. Returns the guest's port and
+    /// the frame's length.
     pub(super) fn read_identity_frame(
         &self,
         number: usize,

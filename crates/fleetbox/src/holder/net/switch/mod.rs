@@ -1,5 +1,16 @@
-//! Owns a network without any privilege: a thread that carries frames between guests, each of which is one end of a pair
-//! of sockets, and the gateway. It must not decide what guests may reach.
+//! A userspace Ethernet switch that needs no privileges. Each port is a socket pair that carries one frame per message,
+//! and the guest's VMM holds the other end.
+//!
+//! One thread (`event_loop`) owns all state, including the gateway. [`Switch`] is the handle that sends it commands. A
+//! frame from a guest takes this path:
+//!
+//! 1. `port` reads it from the socket.
+//! 2. `mirror` diverts it if it belongs to an identity channel. Otherwise `table` checks its source addresses.
+//! 3. `table` applies link faults and cuts, and looks up the destination. `mirror` copies it to captures on the way.
+//! 4. It goes to the gateway, or `port` writes it to another guest.
+//!
+//! The kernel network also runs a switch, but only to host the gateway: its single port is a tap on the bridge. In both
+//! cases, the holder decides what guests may reach outside the cluster.
 
 mod event_loop;
 mod mirror;
@@ -34,15 +45,16 @@ use crate::base::mutex::unpoisoned;
 
 const THREAD_NAME: &str = "gateway";
 
-/// A running switch. Its thread ends with the last clone of this.
+/// A handle to a running switch. The thread stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct Switch {
     commands: Arc<SwitchCommandSender>,
-    /// The guests that are processes of the holder: the address of the host at which each of their ports is.
+    /// For the fake backend: maps a guest's socket address to the loopback address that stands in for it.
     #[cfg(feature = "unstable-fake")]
     processes: Arc<std::sync::Mutex<std::collections::HashMap<SocketAddr, SocketAddr>>>,
 }
 
+/// Queues commands and wakes the thread, which blocks on its poller rather than on the channel.
 #[derive(Debug)]
 struct SwitchCommandSender {
     sender: mpsc::Sender<SwitchCommand>,
@@ -58,34 +70,42 @@ impl SwitchCommandSender {
 
 impl Drop for SwitchCommandSender {
     fn drop(&mut self) {
-        // The thread may have ended already.
+        // Closing the channel would not wake the thread. Sending fails if it has stopped already.
         drop(self.send(SwitchCommand::Stop));
     }
 }
 
-/// Takes answers to a switch's gateway, and does not keep the switch running.
+/// Sends answers to the gateway, without keeping the switch alive.
 #[derive(Debug, Clone)]
 pub(crate) struct AnswerSender(Weak<SwitchCommandSender>);
 
 impl AnswerSender {
     pub(crate) fn give(&self, answer: GatewayAnswer) {
-        // If the thread has ended, there is no guest that waits.
-        self.0.upgrade().map(|commands| commands.send(SwitchCommand::Answer(answer)));
+        // If the switch has stopped, no guest is waiting for the answer.
+        if let Some(commands) = self.0.upgrade() {
+            drop(commands.send(SwitchCommand::Answer(answer)));
+        }
     }
 }
 
-/// Dropping this closes the switch's end of a line.
+/// Dropping this closes the switch's end of an identity channel.
 #[derive(Debug)]
-pub(crate) struct IdentityChannelGuard(Weak<SwitchCommandSender>, usize);
+pub(crate) struct IdentityChannelGuard {
+    commands: Weak<SwitchCommandSender>,
+    number: usize,
+}
 
 impl Drop for IdentityChannelGuard {
     fn drop(&mut self) {
-        self.0.upgrade().map(|commands| commands.send(SwitchCommand::CloseIdentityChannel(self.1)));
+        if let Some(commands) = self.commands.upgrade() {
+            // A switch that has stopped has closed the channel already.
+            drop(commands.send(SwitchCommand::CloseIdentityChannel(self.number)));
+        }
     }
 }
 
 enum SwitchCommand {
-    /// Connects a port; the flag says whether it is apart from the others.
+    /// Adds a port. If the flag is set, the port is detached from the network until `Join`.
     Port(u32, OwnedFd, bool),
     Join(u32, oneshot::Sender<()>),
     Change(PortChange, Port, oneshot::Sender<()>),
@@ -96,11 +116,11 @@ enum SwitchCommand {
         host: HostSocket,
         opened: oneshot::Sender<io::Result<()>>,
     },
-    /// Copies the frames of one port, or of one network.
+    /// Starts a capture of one port or one network. The counter is for frames that the capture misses.
     Mirror(CapturePoint, OwnedFd, Arc<AtomicU64>),
-    /// Opens the line with this number to a port.
+    /// Opens the identity channel with this number to a port.
     OpenIdentityChannel(usize, u32, OwnedFd),
-    /// The switch's end of a datagram socket never learns that the other one is closed.
+    /// Closing is explicit, because a datagram socket gets no event when its peer closes.
     CloseIdentityChannel(usize),
     ClosePort(u32),
     /// Sends a frame to the guest at a port.
@@ -116,8 +136,8 @@ enum HostSocket {
 }
 
 impl Switch {
-    /// Starts the thread. What its gateway asks must be answered by [`Switch::answers`]. With the tap of a bridge, all
-    /// guests are behind that bridge, and the switch only carries frames between it and the gateway.
+    /// Starts the thread, and returns the gateway's requests, which must be answered through [`Switch::answers`]. If
+    /// `bridge` is a tap, all guests are behind its bridge, and the switch only connects that tap to the gateway.
     pub(crate) fn start(bridge: Option<OwnedFd>) -> io::Result<(Self, Receiver<GatewayRequest>)> {
         let (sender, commands) = mpsc::channel();
         let (request_sender, request_receiver) = tokio::sync::mpsc::channel(PENDING_REQUESTS_MAX);
@@ -132,46 +152,48 @@ impl Switch {
         Ok((switch, request_receiver))
     }
 
-    /// Makes a port. Returns the guest's end, a socket whose messages are frames.
+    /// Creates a port, and returns the guest's end. A `detached` port is cut off from the network until
+    /// [`Switch::join`], but its identity channel works.
     pub(crate) fn port(&self, number: u32, detached: bool) -> io::Result<OwnedFd> {
         let (ours, theirs) = frame_pair()?;
         self.send(SwitchCommand::Port(number, ours, detached))?;
         Ok(theirs)
     }
 
-    /// Makes a port whose end is that descriptor.
+    /// Creates a port from an existing descriptor.
     #[cfg(feature = "unstable-bench")]
     pub(crate) fn attach(&self, number: u32, end: OwnedFd) -> io::Result<()> {
         self.send(SwitchCommand::Port(number, end, false))
     }
 
-    /// Closes a port that no member was admitted at.
+    /// Closes a port for which no member was added.
     pub(crate) fn close_port(&self, number: u32) {
         // A switch that is gone has no ports.
         drop(self.send(SwitchCommand::ClosePort(number)));
     }
 
-    /// Connects a port that was apart.
+    /// Connects a detached port to the network.
     pub(crate) async fn join(&self, number: u32) -> io::Result<()> {
         self.send_and_wait(|done| SwitchCommand::Join(number, done)).await
     }
 
+    /// Adds or removes a port's member. Removing it also closes the port, its flows and its captures.
     pub(crate) async fn change_port(&self, change: PortChange, port: Port) -> io::Result<()> {
         self.send_and_wait(|done| SwitchCommand::Change(change, port, done)).await
     }
 
-    /// Treats frames in this way. Every frame that a guest sends after this returns is treated so.
+    /// Replaces the active faults. They apply to every frame that a guest sends after this returns.
     pub(crate) async fn bring_about(&self, faults: NetworkFaultConfig) -> io::Result<()> {
         self.send_and_wait(|done| SwitchCommand::SetFaults(faults, done)).await
     }
 
-    /// The sender for answers to the gateway's questions.
+    /// The sender for answers to the gateway's requests.
     pub(crate) fn answers(&self) -> AnswerSender {
         AnswerSender(Arc::downgrade(&self.commands))
     }
 
-    /// Connects to a guest, from the host's address. The other end of the returned stream is this process, so that
-    /// it is a TCP connection like any other.
+    /// Connects to a guest from the host's address. The result is a loopback connection that the gateway relays, so
+    /// that the caller gets a real TCP socket.
     pub(crate) async fn connect(&self, guest: SocketAddr) -> io::Result<TcpStream> {
         #[cfg(feature = "unstable-fake")]
         if self.is_process(guest.ip()) {
@@ -183,7 +205,7 @@ impl Switch {
         Ok(ours)
     }
 
-    /// Makes a datagram socket that reaches the guest.
+    /// Returns a loopback UDP socket whose datagrams the gateway relays to and from the guest.
     pub(crate) async fn connect_udp(&self, guest: SocketAddr) -> io::Result<OwnedFd> {
         let ours = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         #[cfg(feature = "unstable-fake")]
@@ -207,7 +229,8 @@ impl Switch {
             .map_err(|_| stopped_error())?
     }
 
-    /// A socket that gets a copy of each frame, and the number of frames that it had no room for.
+    /// Starts a capture. Returns a socket that receives a copy of each frame, and a counter of the frames that were
+    /// missed because that socket was full.
     pub(crate) fn mirror(&self, point: CapturePoint) -> io::Result<(OwnedFd, Arc<AtomicU64>)> {
         let (ours, theirs) = frame_pair()?;
         let lost = Arc::new(AtomicU64::new(0));
@@ -222,22 +245,23 @@ impl Switch {
         counts.await.map_err(|_| stopped_error())
     }
 
+    /// Sends an ARP message from the host to one port, in a broadcast frame that bypasses faults and captures.
     pub(crate) fn send_arp(&self, port: u32, message: &[u8]) -> io::Result<()> {
         let arp = u16::from(smoltcp::wire::EthernetProtocol::Arp).to_be_bytes();
         let frame = [&[0xff; 6][..], &address::HOST_MAC, &arp, message].concat();
         self.send(SwitchCommand::Send(port, frame))
     }
 
-    /// A socket for the payloads of identity frames to and from the guest at that port.
+    /// Opens an identity channel: a socket that exchanges the payloads of identity frames with the guest at `port`.
     pub(crate) fn line(&self, port: u32) -> io::Result<(OwnedFd, IdentityChannelGuard)> {
         static NEXT_CHANNEL: AtomicUsize = AtomicUsize::new(0);
-        let ((ours, theirs), number) =
-            (frame_pair()?, NEXT_CHANNEL.fetch_add(1, Ordering::Relaxed));
+        let (ours, theirs) = frame_pair()?;
+        let number = NEXT_CHANNEL.fetch_add(1, Ordering::Relaxed);
         self.send(SwitchCommand::OpenIdentityChannel(number, port, ours))?;
-        Ok((theirs, IdentityChannelGuard(Arc::downgrade(&self.commands), number)))
+        Ok((theirs, IdentityChannelGuard { commands: Arc::downgrade(&self.commands), number }))
     }
 
-    /// Gives an order, and waits until the thread has carried it out.
+    /// Sends a command, and waits until the thread has run it.
     async fn send_and_wait(
         &self,
         command: impl FnOnce(oneshot::Sender<()>) -> SwitchCommand,
@@ -252,7 +276,7 @@ impl Switch {
     }
 }
 
-/// For guests that are processes of the holder.
+/// Support for the fake backend, whose guests use loopback sockets instead of sending frames.
 #[cfg(feature = "unstable-fake")]
 impl Switch {
     pub(crate) fn listen_at(&self, address: SocketAddrV4) -> io::Result<std::net::TcpListener> {

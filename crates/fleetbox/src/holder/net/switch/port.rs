@@ -1,5 +1,7 @@
-//! Owns the switch's end of a port, a socket to one guest or a tap of a bridge, and the frames that have no room there
-//! yet. It must not know where frames go.
+//! Non-blocking frame I/O on one switch port, which is a socket to a guest's VMM or a tap on a kernel bridge.
+//!
+//! Frames that the descriptor cannot take yet wait in a bounded backlog, so a guest that stops reading loses only its
+//! own frames and never blocks the switch.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -12,17 +14,17 @@ use crate::holder::net::port::PortCounts;
 use crate::holder::net::vnet::{VNET_HEADER_BYTES, VnetHeader};
 use crate::sys::system::sockets::{FRAME_SOCKET, SEND_BUFFER_DIVISOR};
 
-/// How much each end may send before the other has read it. The kernel lowers it to its own limit (`wmem_max`).
+/// The socket buffer size to request. The kernel caps it at its own limit (`wmem_max`).
 const SOCKET_BYTES: usize = 4 << 20;
-/// How many bytes wait for a guest. More are lost, as in a real switch.
+/// The size of a port's backlog. Further frames are dropped, as in a real switch.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;
 
-/// Whether frames go over sockets as macOS has them: no event tells of a peer's end, or of room.
+/// Whether ports use datagram sockets, as on macOS. Those report neither a closed peer nor that there is room again.
 pub(super) fn uses_datagram_sockets() -> bool {
     FRAME_SOCKET == Type::DGRAM || crate::base::env::datagram_ports()
 }
 
-/// A pair of sockets that keep frames apart.
+/// Creates a non-blocking socket pair that preserves frame boundaries.
 pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let kind = if uses_datagram_sockets() { Type::DGRAM } else { FRAME_SOCKET };
     let (ours, theirs) = Socket::pair(Domain::UNIX, kind, None)?;
@@ -40,16 +42,16 @@ pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
 #[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(super) struct GuestPort {
     end: OwnedFd,
-    /// Whether it is a tap, with a header before each frame.
+    /// Whether this is a tap, which has a virtio-net header before each frame.
     is_bridge: bool,
     backlog: VecDeque<(VnetHeader, Vec<u8>)>,
     backlog_bytes: usize,
     pub counts: PortCounts,
-    /// Whether a read may succeed.
+    /// Whether a read may succeed. The poller is edge-triggered, so this stays set until `EAGAIN`.
     pub readable: bool,
-    /// Whether the other end is closed. Until then a read of no bytes is an empty frame.
+    /// Whether the poller has reported that the peer closed. Until then, a zero-length read is an empty frame, not EOF.
     pub hung_up: bool,
-    /// Whether its guest is not connected to the others yet.
+    /// Whether the port has yet to join the network.
     pub detached: bool,
 }
 
@@ -67,7 +69,7 @@ impl GuestPort {
         }
     }
 
-    /// The port to a bridge of the kernel.
+    /// The port to a kernel bridge.
     pub(super) fn of_bridge(tap: OwnedFd) -> Self {
         Self { is_bridge: true, ..Self::new(tap, false) }
     }
@@ -76,7 +78,7 @@ impl GuestPort {
         self.end.as_raw_fd()
     }
 
-    /// The length of the next frame, and whether the kernel vouches for its checksum. `None` if there is no frame now.
+    /// Reads a frame, if there is one. Returns its length, and whether the kernel vouches for its checksum.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<Option<(usize, bool)>> {
         let mut header = VnetHeader::default();
         let read = if self.is_bridge {
@@ -90,6 +92,7 @@ impl GuestPort {
             Ok(0) if self.hung_up => Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(0) | Err(Errno::INTR) => Ok(None),
             Ok(length) => {
+                // The counters are from the guest's point of view.
                 self.counts.sent += 1;
                 Ok(Some((length, header.is_checked())))
             }
@@ -101,8 +104,9 @@ impl GuestPort {
         }
     }
 
-    /// Sends the frame, or lets it wait.
+    /// Sends the frame, queues it, or drops it if the backlog is full.
     pub(super) fn write(&mut self, header: VnetHeader, frame: &[u8]) {
+        // A new frame must not overtake the backlog.
         if self.backlog.is_empty() && self.try_send(header, frame) {
             self.counts.received += 1;
             return;
@@ -115,7 +119,7 @@ impl GuestPort {
         self.backlog.push_back((header, frame.to_vec()));
     }
 
-    /// Sends the frames that wait.
+    /// Sends as much of the backlog as the descriptor takes.
     pub(super) fn drain(&mut self) {
         while let Some((header, frame)) = self.backlog.pop_front() {
             if !self.try_send(header, &frame) {
@@ -127,11 +131,12 @@ impl GuestPort {
         }
     }
 
+    /// Whether the descriptor is full. The backlog may still have room.
     pub(super) fn is_full(&self) -> bool {
         !self.backlog.is_empty()
     }
 
-    /// Whether the frame is dealt with: it is sent, or its guest is gone.
+    /// Writes a frame. Returns false if it must be retried. Other errors, such as a closed peer, discard the frame.
     fn try_send(&self, header: VnetHeader, frame: &[u8]) -> bool {
         let written = if self.is_bridge {
             let parts = [IoSlice::new(&header.0), IoSlice::new(frame)];
@@ -139,6 +144,7 @@ impl GuestPort {
         } else {
             rustix::io::write(self.end.as_fd(), frame)
         };
+        // macOS reports a full datagram socket with `ENOBUFS`.
         !matches!(written, Err(Errno::AGAIN | Errno::NOBUFS))
     }
 }

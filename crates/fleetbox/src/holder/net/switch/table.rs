@@ -1,4 +1,9 @@
-//! Owns where a frame may go: the port behind each address, cuts, and impaired links. It must not do any I/O.
+//! The switch's forwarding decisions: source checks, the MAC table, cuts, and the queues of impaired links. It does no
+//! I/O.
+//!
+//! Members' addresses are known in advance, and a normal port may only send from its own. An *open* port
+//! (`allow_foreign_senders`) may use others too. So addresses are only learned on open ports, and unknown unicast is
+//! only flooded to them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -9,10 +14,10 @@ use crate::holder::net::impairment::{DelayQueue, FrameDirection, SourceAddresses
 use crate::holder::net::port::Port;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac, network_of};
 
-/// How many addresses of others are remembered behind members that may send for others.
+/// The size at which the MAC table stops learning new addresses.
 const LEARNED_MAX: usize = 4096;
 
-/// Where frames go now.
+/// The members, their MAC addresses and the active faults.
 #[derive(Debug, Default)]
 pub(super) struct ForwardingTable {
     members: BTreeMap<u32, Port>,
@@ -29,7 +34,7 @@ pub(super) enum FrameTarget {
     Port(u32),
     /// All other ports and the gateway.
     All,
-    /// The ports whose members may send for others: the address may be behind one of them.
+    /// All open ports, because the destination is unknown and may be behind one of them.
     Open,
 }
 
@@ -57,12 +62,14 @@ impl ForwardingTable {
         self.members.values().rev().find(is_at)
     }
 
-    /// Changes how frames are treated. Frames that a fault delays arrive when they are due, also after its end.
+    /// Replaces the active faults. Frames that are already delayed still arrive when due, even if their fault has
+    /// ended.
     pub(super) fn set(&mut self, faults: NetworkFaultConfig) {
         for (port, stages) in &faults.links {
             let link = self.links.entry(*port).or_insert_with(|| DelayQueue::new(Vec::new()));
             link.set(stages.clone());
         }
+        // A healed link accepts no new frames, but its queue is kept if it still holds some.
         for (port, link) in &mut self.links {
             if !faults.links.contains_key(port) {
                 link.set(Vec::new());
@@ -73,8 +80,10 @@ impl ForwardingTable {
         self.faults = faults;
     }
 
-    /// Whether the guest at that port may send the frame. A request for an address of the host becomes one to the host
-    /// alone.
+    /// Checks that the guest at `port` may send the frame, and learns its source address if the port is open.
+    ///
+    /// An ARP request or neighbour solicitation for the host or gateway is rewritten to unicast, so that other guests
+    /// do not receive it.
     pub(super) fn admit(&mut self, port: u32, frame: &mut [u8]) -> bool {
         let Some(member) = self.members.get(&port) else { return false };
         let sender = SourceAddresses { mac: member.mac, address: member.address };
@@ -82,8 +91,8 @@ impl ForwardingTable {
             let Some(from) = frame.get(6..12).and_then(|from| Mac::try_from(from).ok()) else {
                 return false;
             };
-            // Nobody may pass for the host, or for a member that only sends as itself. The address of another open port
-            // moves to this one, as it does when a bond changes its NIC.
+            // Even an open port may not impersonate the host, the gateway or a member on a normal port. It may take
+            // over an address from another open port, which happens when a bond fails over.
             let is_taken = |other: &u32| {
                 *other != port && self.members.get(other).is_some_and(|member| !member.open)
             };
@@ -93,6 +102,7 @@ impl ForwardingTable {
                 return false;
             }
             let key = (network_of(port), from);
+            // A known address can still move when the table is full.
             if self.ports.len() < LEARNED_MAX || self.ports.contains_key(&key) {
                 self.ports.insert(key, port);
             }
@@ -103,7 +113,7 @@ impl ForwardingTable {
         true
     }
 
-    /// Only the first network has a gateway.
+    /// Whether the frame is addressed to the gateway or the host, which exist only on the first network.
     pub(super) fn is_for_gateway(from: u32, frame: &[u8]) -> bool {
         network_of(from) == 0 && (frame.starts_with(&GATEWAY_MAC) || frame.starts_with(&HOST_MAC))
     }
@@ -115,18 +125,19 @@ impl ForwardingTable {
         if Self::is_for_gateway(from, frame) {
             return FrameTarget::Gateway;
         }
-        if to[0] & 1 == 1 {
+        let is_multicast = to[0] & 1 == 1;
+        if is_multicast {
             return FrameTarget::All;
         }
         self.ports.get(&(network, *to)).map_or(FrameTarget::Open, |port| FrameTarget::Port(*port))
     }
 
-    /// The members that may send for others.
+    /// The ports that may send from addresses other than their own.
     pub(super) fn open_ports(&self) -> Vec<u32> {
         self.members.values().filter(|member| member.open).map(|member| member.tap).collect()
     }
 
-    /// Whether frames pass from one guest to the other.
+    /// Whether frames may pass from one port to another. Cuts are directional.
     pub(super) fn can_reach(&self, from: u32, to: u32) -> bool {
         let isolated = &self.faults.isolated;
         from != to
@@ -136,12 +147,13 @@ impl ForwardingTable {
             && !isolated.contains(&to)
     }
 
-    /// Whether the port's link has a fault, or still holds frames from one.
+    /// Whether the port's link has a fault, or still held delayed frames when the faults last changed.
     pub(super) fn is_impaired(&self, port: u32) -> bool {
         self.links.contains_key(&port)
     }
 
-    /// Whether the port's link keeps the frame for now. It leaves by [`ForwardingTable::leave`].
+    /// Offers the frame to the port's link faults, and returns whether they took it. Unless they drop it, it comes back
+    /// from [`ForwardingTable::pop_due`].
     pub(super) fn try_delay(
         &mut self,
         now: Duration,
@@ -156,7 +168,7 @@ impl ForwardingTable {
         self.links.values().filter_map(DelayQueue::next_due).min()
     }
 
-    /// The next frame that has passed its port's link.
+    /// Removes a frame whose delay has elapsed, and returns it with its port and direction.
     pub(super) fn pop_due(&mut self, now: Duration) -> Option<(u32, FrameDirection, Vec<u8>)> {
         let mut links = self.links.iter_mut();
         links.find_map(|(port, link)| {

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use super::SwitchLoop;
+use super::{ETHERNET_BYTES, SwitchLoop};
 use crate::holder::net::gateway::{BRIDGE, OutgoingFrame};
 use crate::holder::net::impairment::FrameDirection;
 use crate::holder::net::offload::split_segment;
@@ -14,13 +14,13 @@ use crate::holder::net::switch::table::{ForwardingTable, FrameTarget};
 use crate::holder::net::vnet::VnetHeader;
 use crate::model::address::{self, GATEWAY_MAC};
 
-/// How many frames of one port are carried before those of others.
+/// How many frames are read from one port before the others get a turn.
 const BURST: usize = 64;
 /// How many buffers are kept for later frames.
 const SPARE_MAX: usize = 512;
 
 impl SwitchLoop {
-    /// Reads frames of all guests, and carries them on.
+    /// Reads and forwards a burst of frames from each readable port.
     pub(super) fn read_ports(&mut self, now: Duration, buffer: &mut [u8]) {
         let readable: Vec<u32> = self
             .ports
@@ -30,6 +30,7 @@ impl SwitchLoop {
             .collect();
         for number in readable {
             self.read_burst(now, number, buffer);
+            // All ports share the merger, so it must be empty before the next port is read.
             self.flush_merged(now, number);
         }
     }
@@ -38,7 +39,8 @@ impl SwitchLoop {
         let mut frames = 0;
         while frames < BURST {
             let Some(port) = self.ports.get_mut(&number) else { return };
-            // This inner loop carries nearly all frames of a bulk transfer, so it looks nothing up.
+            // Nearly all frames of a bulk transfer stay in this inner loop, so it does no lookups. It can skip the
+            // source check, because the merger only appends frames with the same addresses as the first, which passed.
             let read = loop {
                 frames += 1;
                 match port.read(buffer) {
@@ -52,12 +54,14 @@ impl SwitchLoop {
                     self.handle_bridge_frame(now, &buffer[..length], is_checked);
                 }
                 Ok(Some((length, _))) => {
+                    // The merged segments arrived first, and this frame must not overtake them.
                     self.flush_merged(now, number);
                     self.handle_guest_frame(now, number, &mut buffer[..length]);
                 }
                 Ok(None) => return,
                 Err(_) => {
-                    // The holder tells the VM's end first, and then removes the member. Its connections end with that.
+                    // The VMM is gone, but its connections stay for now. The holder first reports the VM's exit, and
+                    // then removes the member, which closes them.
                     self.ports.remove(&number);
                     return;
                 }
@@ -70,8 +74,9 @@ impl SwitchLoop {
         !self.mirrors.is_capturing() && !self.table.is_impaired(number)
     }
 
-    /// Gives the gateway the segments that were merged from that port.
+    /// Passes the merged segment, if there is one, to the gateway.
     fn flush_merged(&mut self, now: Duration, number: u32) {
+        // The frame is marked as checked: its TCP checksum is stale, but the merger verified each part's.
         self.merger.flush(|frame| {
             if let Some(member) = self.table.member(number) {
                 self.gateway.handle_frame(
@@ -84,13 +89,14 @@ impl SwitchLoop {
         });
     }
 
-    /// Takes in a frame of a guest.
+    /// Checks a frame from a guest, and then merges, delays or forwards it.
     fn handle_guest_frame(&mut self, now: Duration, number: u32, frame: &mut [u8]) {
         let detached = self.ports.get(&number).is_none_or(|port| port.detached);
-        if self.mirrors.divert_identity_frame(number, frame)
-            || detached
-            || !self.table.admit(number, frame)
-        {
+        // Identity frames come first, because they must work while a fork's port is still detached.
+        if self.mirrors.divert_identity_frame(number, frame) {
+            return;
+        }
+        if detached || !self.table.admit(number, frame) {
             return;
         }
         let may_merge = ForwardingTable::is_for_gateway(number, frame) && self.is_direct(number);
@@ -103,12 +109,15 @@ impl SwitchLoop {
         }
     }
 
-    /// Takes in a frame that a bridge of the kernel passes to the gateway. Its destination tells which member it comes
-    /// from. If the kernel cannot write that there, it is known by its sender, which was checked.
+    /// Passes a frame from the kernel bridge to the gateway.
+    ///
+    /// All guests share this tap, so a bridge rule encodes the sending member in the destination MAC address
+    /// (`address::door`). If the kernel cannot do that, the source IP address, which was checked, identifies the
+    /// member.
     fn handle_bridge_frame(&mut self, now: Duration, frame: &[u8], is_checked: bool) {
         let to = frame.first_chunk().copied().unwrap_or_default();
         let door = address::behind_door(to);
-        // The bridge floods frames for whom it does not know yet.
+        // The bridge floods unicast frames whose destination it has not learned yet. Those are not for the gateway.
         if door.is_none() && to != GATEWAY_MAC && to[0] & 1 == 0 {
             return;
         }
@@ -118,10 +127,11 @@ impl SwitchLoop {
         self.gateway.handle_frame(now, member, (frame, is_checked), &mut self.out);
     }
 
-    /// Sends a guest's frame to whom it is for.
+    /// Forwards a guest's frame according to its destination MAC address.
     pub(super) fn forward(&mut self, now: Duration, from: u32, frame: &[u8]) {
         let network = address::network_of(from);
         self.mirrors.copy_for_network(network, frame);
+        // Only the first network has a gateway.
         let member = self.table.member(from).filter(|_| network == 0);
         let member = member.map(|member| (from, member.address));
         match self.table.target(from, frame) {
@@ -148,6 +158,7 @@ impl SwitchLoop {
         }
     }
 
+    /// Forwards a frame to one port, subject to cuts and to that port's link faults.
     fn forward_to(&mut self, now: Duration, from: u32, to: u32, frame: &[u8]) {
         if self.table.can_reach(from, to)
             && !self.table.try_delay(now, to, FrameDirection::ToGuest, frame)
@@ -156,7 +167,7 @@ impl SwitchLoop {
         }
     }
 
-    /// Gives a guest a frame of the network, unless the guest is apart.
+    /// Delivers a frame to a guest and its captures, unless the port is detached.
     pub(super) fn deliver(&mut self, number: u32, frame: &[u8]) {
         if self.ports.get(&number).is_some_and(|port| !port.detached) {
             self.mirrors.copy_for_port(number, frame);
@@ -164,6 +175,7 @@ impl SwitchLoop {
         }
     }
 
+    /// Writes a frame to a port. If that leaves a backlog, the gateway stops producing frames for the port.
     pub(super) fn write(&mut self, number: u32, header: VnetHeader, frame: &[u8]) {
         if let Some(port) = self.ports.get_mut(&number) {
             port.write(header, frame);
@@ -187,12 +199,13 @@ impl SwitchLoop {
             }
             self.out.spare.push(bytes);
         }
+        // Put the empty vector back to reuse its allocation.
         self.out.frames = frames;
         self.out.extra_frames = 0;
         self.out.spare.truncate(SPARE_MAX);
     }
 
-    /// Sends a frame of the gateway to a guest.
+    /// Sends a frame from the gateway to a guest, through captures and link faults.
     fn send(&mut self, now: Duration, number: u32, frame: &[u8]) {
         self.mirrors.copy_for_network(0, frame);
         if !self.table.try_delay(now, number, FrameDirection::ToGuest, frame) {
@@ -200,11 +213,12 @@ impl SwitchLoop {
         }
     }
 
-    /// The same for a segment that does not fit the link.
+    /// Splits a TCP segment that exceeds the MTU, and sends the parts.
     fn send_split(&mut self, now: Duration, number: u32, frame: &mut [u8], segment_bytes: usize) {
         if !self.is_direct(number) {
             return split_segment(frame, segment_bytes, |part| self.send(now, number, part));
         }
+        // Fast path: look up the port once for all parts.
         let Some(port) = self.ports.get_mut(&number).filter(|port| !port.detached) else { return };
         let header = VnetHeader::default();
         split_segment(frame, segment_bytes, |part| port.write(header, part));
@@ -214,9 +228,9 @@ impl SwitchLoop {
     }
 }
 
-/// The address that an IP packet in a frame comes from.
+/// The source address of the IP packet in a frame.
 fn source_address(frame: &[u8]) -> Option<IpAddr> {
-    let packet = frame.get(14..)?;
+    let packet = frame.get(ETHERNET_BYTES..)?;
     match packet.first()? >> 4 {
         4 => packet.get(12..)?.first_chunk::<4>().map(|from| Ipv4Addr::from(*from).into()),
         _ => packet.get(8..)?.first_chunk::<16>().map(|from| Ipv6Addr::from(*from).into()),

@@ -1,4 +1,9 @@
-//! Owns the switch's thread: what it waits for, and in which order it does what has come. It must not look into frames.
+//! The switch's thread. This file polls for events and runs commands, and `forwarding` moves the frames.
+//!
+//! Each iteration records readiness, runs commands, reads a burst from each port, releases delayed frames that are due,
+//! serves the gateway, and sends the gateway's frames. Only the poll blocks, so a slow guest cannot stall the others.
+//!
+//! Poll tokens are assigned in ranges: the waker, ports (their number plus one), identity channels, and the gateway.
 
 mod forwarding;
 
@@ -27,13 +32,16 @@ use crate::holder::net::vnet::VnetHeader;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC};
 use crate::sys::system::process::give_up_privileges;
 
-/// How soon the switch tries again to send to a VMM that has not read its frames, where no event tells that.
+/// How often to retry a full port if its socket produces no writable events.
 const FULL_PORT_RETRY: Duration = Duration::from_millis(5);
 const WAKE: Token = Token(0);
-/// The first token of lines. Those below it belong to ports.
+/// The first poll token of identity channels. Lower tokens belong to ports.
 const FIRST_CHANNEL_TOKEN: usize = 1 << 31;
-const FRAME_BYTES_MAX: usize = 65_536 + 14;
-/// The ports of the gateway's own connections (IANA's dynamic ports).
+const EVENTS_PER_POLL: usize = 1024;
+const ETHERNET_BYTES: usize = 14;
+/// A tap delivers unsplit segments of up to 64 KiB.
+const FRAME_BYTES_MAX: usize = 65_536 + ETHERNET_BYTES;
+/// The first source port for connections from the host to guests (the start of IANA's dynamic range).
 const FIRST_LOCAL_PORT: u16 = 49_152;
 
 pub(super) struct SwitchLoop {
@@ -47,7 +55,7 @@ pub(super) struct SwitchLoop {
     out: Outbox,
     merger: SegmentMerger,
     next_local_port: u16,
-    /// Whether an event tells that a full port has room again.
+    /// Whether the poller reports when a full port has room again.
     has_writable_events: bool,
 }
 
@@ -80,13 +88,14 @@ impl SwitchLoop {
         Ok((switch_loop, waker))
     }
 
-    /// Runs until nobody can give orders any more.
+    /// Runs until the last handle is dropped, or polling fails.
     pub(super) fn run(mut self) {
-        // It has all sockets that it needs. A failure leaves it with the rights of the holder's other threads.
+        // The thread is handed every socket that it needs. On failure it keeps the privileges of the holder's other
+        // threads.
         if let Err(e) = give_up_privileges() {
             log::warn!("the switch keeps its privileges: {e}");
         }
-        let mut events = Events::with_capacity(1024);
+        let mut events = Events::with_capacity(EVENTS_PER_POLL);
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         loop {
             match self.poll.poll(&mut events, self.poll_timeout()) {
@@ -101,7 +110,9 @@ impl SwitchLoop {
                 self.handle_event(event, &mut buffer);
             }
             if !self.has_writable_events {
-                self.out.full.clone().into_iter().for_each(|number| self.drain(number));
+                for number in self.out.full.clone() {
+                    self.drain(number);
+                }
             }
             if !self.run_commands(now) {
                 return;
@@ -119,6 +130,7 @@ impl SwitchLoop {
     }
 
     fn poll_timeout(&self) -> Option<Duration> {
+        // The poller is edge-triggered, so frames left over from a burst will not cause another event.
         if self.ports.values().any(|port| port.readable) {
             return Some(Duration::ZERO);
         }
@@ -131,6 +143,7 @@ impl SwitchLoop {
 
     fn handle_event(&mut self, event: &mio::event::Event, buffer: &mut [u8]) {
         let token = event.token();
+        // Errors and hangups count as readiness, so that the next read or write discovers them.
         let readable = event.is_readable() || event.is_read_closed() || event.is_error();
         let writable = event.is_writable() || event.is_write_closed();
         if token.0 >= FIRST_TOKEN {
@@ -141,10 +154,12 @@ impl SwitchLoop {
             while let Some((port, length)) =
                 self.mirrors.read_identity_frame(channel, GATEWAY_MAC, buffer)
             {
+                // Write directly, because `deliver` skips detached ports, and a fork gets its identity while detached.
                 self.write(port, VnetHeader::default(), &buffer[..length]);
             }
             return;
         }
+        // The waker's token wraps around to a number that no port has.
         let number = token.0.wrapping_sub(1) as u32;
         let Some(port) = self.ports.get_mut(&number) else { return };
         port.readable |= readable;
@@ -154,7 +169,7 @@ impl SwitchLoop {
         }
     }
 
-    /// Sends the frames that wait at a port.
+    /// Sends a port's backlog. Once it is empty, the gateway may send to that port again.
     fn drain(&mut self, number: u32) {
         if let Some(port) = self.ports.get_mut(&number) {
             port.drain();
@@ -165,7 +180,7 @@ impl SwitchLoop {
         self.out.full.remove(&number);
     }
 
-    /// Carries out all orders. Returns false if there can be no more.
+    /// Runs all queued commands. Returns false if the thread should stop.
     fn run_commands(&mut self, now: Duration) -> bool {
         loop {
             match self.commands.try_recv() {
@@ -180,7 +195,7 @@ impl SwitchLoop {
         }
     }
 
-    /// Carries out an order. Whoever gave it may not wait any more. Returns false if it is the last one.
+    /// Runs one command, and returns false for `Stop`. A reply may fail, because its receiver may have stopped waiting.
     fn run_command(&mut self, now: Duration, command: SwitchCommand) -> bool {
         match command {
             SwitchCommand::Port(number, socket, detached) => {
@@ -213,7 +228,7 @@ impl SwitchLoop {
             SwitchCommand::Connect { guest, host, opened } => {
                 let outcome = self.connect(now, guest, host);
                 match outcome {
-                    // The gateway tells the outcome when the guest has answered.
+                    // The gateway reports the outcome once the guest has answered.
                     Ok(flow) => self.gateway.notify_when_open(flow, opened),
                     Err(e) => drop(opened.send(Err(e))),
                 }
@@ -247,7 +262,7 @@ impl SwitchLoop {
         self.out.full.remove(&number);
     }
 
-    /// Asks the poller for news of a descriptor.
+    /// Registers a descriptor with the poller. Returns whether that succeeded.
     fn register(&self, raw: i32, token: Token) -> bool {
         let interest = Interest::READABLE | Interest::WRITABLE;
         let registered = self.poll.registry().register(&mut SourceFd(&raw), token, interest);

@@ -1,10 +1,10 @@
-//! Owns the tests of the gateway's TCP on an impaired link.
+//! Tests the gateway's TCP on an impaired link.
 
 use super::*;
 use crate::holder::net::impairment::LinkStageConfig;
 use crate::model::impairment::{Direction, Impairment};
 
-/// Lets a guest download so many bytes over such a link, and checks them. Returns the time from the first to the last.
+/// Downloads and verifies `length` bytes over an impaired link. Returns the time from the first byte to the last.
 fn download(impairment: Impairment, length: usize) -> Duration {
     let lab = Lab::new();
     let mut guest = lab.guest(1);
@@ -16,7 +16,8 @@ fn download(impairment: Impairment, length: usize) -> Duration {
     let bytes: Vec<u8> = (0..length).map(|index| (index % 251) as u8).collect();
     let sent = bytes.clone();
     let served = thread::spawn(move || listener.accept()?.0.write_all(&sent));
-    let (mut heard, mut first) = (Vec::new(), None);
+    let mut heard = Vec::new();
+    let mut first = None;
     let ended = guest.until(handle, 2 * PATIENCE, |socket| {
         while socket.can_recv() {
             first.get_or_insert_with(Instant::now);
@@ -32,11 +33,15 @@ fn download(impairment: Impairment, length: usize) -> Duration {
 #[test]
 fn a_download_over_a_bad_link_arrives_whole() {
     let latency = Duration::from_millis(2);
-    let (loss, duplicate, reorder, corrupt) = (0.02, 0.02, 0.02, 0.02);
-    download(
-        Impairment { latency, loss, duplicate, reorder, corrupt, ..Impairment::default() },
-        200_000,
-    );
+    let impairment = Impairment {
+        latency,
+        loss: 0.02,
+        duplicate: 0.02,
+        reorder: 0.02,
+        corrupt: 0.02,
+        ..Impairment::default()
+    };
+    download(impairment, 200_000);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Owns a guest for the tests: a TCP stack at a port of the switch. It must not know what is tested.
+//! A simulated guest for tests: a smoltcp stack attached to a switch port.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -94,7 +94,7 @@ impl Guest {
         handle
     }
 
-    /// Runs the stack until there is an answer. Returns whether there was one in time.
+    /// Polls the stack until `done` returns true. Returns false on timeout.
     pub(super) fn until(
         &mut self,
         handle: SocketHandle,

@@ -1,5 +1,4 @@
-//! Owns the tests of the switch and its gateway: guests with a TCP stack of their own at both ends, real sockets on the
-//! host, and a real clock. No VM runs.
+//! Tests the switch and its gateway without VMs, using simulated guests, real host sockets and a real clock.
 
 mod congestion;
 mod guest;
@@ -29,7 +28,7 @@ use crate::model::address::{self, GATEWAY, GATEWAY6};
 use crate::model::policy::{CheckedEgress, Reach, RuleSet};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a frame is waited for that must not come.
+/// How long to wait before concluding that a frame was not delivered.
 const SILENCE: Duration = Duration::from_millis(300);
 
 fn guest_ip(number: u32) -> Ipv4Addr {
@@ -49,12 +48,12 @@ struct Lab {
 
 impl Lab {
     fn new() -> Self {
-        let lab = Self::start();
-        lab.0.runtime.spawn(answer_all(lab.1, lab.0.switch.answers()));
-        lab.0
+        let (lab, requests) = Self::start();
+        lab.runtime.spawn(answer_all(requests, lab.switch.answers()));
+        lab
     }
 
-    /// A switch whose questions are answered as the holder answers them.
+    /// A switch whose requests go to the holder's real gateway service.
     fn with_policies(members: &[(Ipv4Addr, CheckedEgress)], budgets: &Budgets) -> Self {
         let (lab, asks) = Self::start();
         let reach = |egress: &CheckedEgress| Reach {
@@ -64,7 +63,8 @@ impl Lab {
         };
         let members = members.iter().map(|(member, egress)| (*member, reach(egress))).collect();
         let (_, rules) = tokio::sync::watch::channel(RuleSet { members });
-        let (names, known) = (MemberAddresses::default(), ResolvedNames::default());
+        let names = MemberAddresses::default();
+        let known = ResolvedNames::default();
         let budget = budgets.queries.clone();
         let resolver = Resolver { names, rules, known, budget, host_proxy: None };
         let proxy = EgressProxy { resolver, budget: budgets.outgoing.clone() };
@@ -101,7 +101,7 @@ async fn answer_all(mut asks: Receiver<GatewayRequest>, answers: AnswerSender) {
                 GatewayAnswerKind::Stream(stream.map(|stream| (stream, oneshot::channel().0)))
             }
             GatewayRequestKind::Dns(query) => GatewayAnswerKind::Dns(query),
-            // A socket that answers as the other end would.
+            // A local echo server stands in for the destination.
             GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
                 let echo = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
                 let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -188,7 +188,8 @@ fn the_host_connects_to_a_guest() {
     let mut guest = lab.guest(1);
     let handle = guest.socket();
     guest.sockets.get_mut::<Socket<'_>>(handle).listen(22).unwrap();
-    let (switch, to) = (lab.switch.clone(), (guest_ip(1), 22).into());
+    let switch = lab.switch.clone();
+    let to = (guest_ip(1), 22).into();
     let connected = lab.runtime.spawn(async move { switch.connect(to).await });
     assert!(guest.until(handle, PATIENCE, |socket| socket.state() == State::Established));
     let stream = lab.runtime.block_on(connected).unwrap().unwrap().into_std().unwrap();
@@ -254,7 +255,7 @@ fn frames_go_to_whom_they_are_for_unless_they_are_cut_or_have_another_sender() {
     let sends = |from: usize, bytes: &[u8]| {
         assert_eq!(rustix::io::write(&guests[from - 1].frames.0, bytes), Ok(bytes.len()));
     };
-    // Frames that are empty, too short or as long as they can be do not end the port.
+    // Empty, truncated and oversized frames do not close the port.
     for length in [0, 1, 13, 70_000] {
         sends(1, &vec![0; length]);
     }
@@ -288,7 +289,7 @@ fn a_guest_that_takes_nothing_does_not_hold_up_the_others() {
     let mut other = lab.guest(2);
     let busy = lab.guest(3);
     for _ in 0..20_000 {
-        // What does not fit is lost.
+        // Frames that do not fit are dropped.
         let _ = rustix::io::write(&busy.frames.0, &frame(3, member(1).mac, 1));
     }
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -395,7 +396,7 @@ fn a_datagram_that_is_larger_than_a_frame_comes_back_whole() {
 
 #[test]
 fn datagrams_that_the_gateway_has_no_room_for_are_counted() {
-    // Nobody answers the gateway's question for a socket, for which 16 datagrams may wait.
+    // The gateway's request for a socket is never answered, and it queues only 16 datagrams meanwhile.
     let (lab, _asks) = Lab::start();
     let guest = lab.guest(1);
     // The ports, the length, and no checksum.
@@ -430,7 +431,8 @@ fn a_guests_idle_connections_are_bounded_and_hinder_no_other() {
     let budgets = Budgets::of(256);
     let members = [(guest_ip(1), CheckedEgress::Allow), (guest_ip(2), CheckedEgress::Deny)];
     let lab = Lab::with_policies(&members, &budgets);
-    let (mut one, mut other) = (lab.guest(1), lab.guest(2));
+    let mut one = lab.guest(1);
+    let mut other = lab.guest(2);
     let names = SocketAddr::from((GATEWAY, 53));
     let handles: Vec<_> = (0..40).map(|_| one.connect(names)).collect();
     let is_settled = |state| matches!(state, State::Established | State::Closed);
