@@ -136,8 +136,8 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
 fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
     let asked = matches!(error.kind(), Usage::DisplayHelp | Usage::DisplayVersion);
     if asked || error.kind() == Usage::DisplayHelpOnMissingArgumentOrSubcommand {
-        let short_help = args::short_help::requested(error, words);
-        let code = commands::printed(short_help.as_ref().unwrap_or(error).print());
+        let help = args::help(error, words);
+        let code = commands::printed(help.as_ref().unwrap_or(error).print());
         return if asked { code } else { 2 };
     }
     report::wrong(&args::usage::wrong(error, words));

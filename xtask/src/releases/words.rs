@@ -38,7 +38,7 @@ fn grammar(fleetbox: &Path, path: &[&str], words: &mut BTreeSet<String>) -> Outc
     let line = |kind: &str, rest: &[&str]| [&[kind], path, rest].concat().join(" ");
     for (heading, entry) in entries(&String::from_utf8_lossy(&help)) {
         let (names, _) = entry.split_once("  ").unwrap_or((&entry, ""));
-        if heading == "Commands:" && names != "help" {
+        if heading.to_lowercase().ends_with("commands:") && names != "help" {
             for name in [names].into_iter().chain(list(&entry, "[alias")) {
                 words.insert(line("command", &[name]));
             }

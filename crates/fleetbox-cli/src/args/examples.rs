@@ -1,5 +1,10 @@
 //! Owns the last part of each command's help: examples, exit codes, the syntax of values. It must not describe options.
 
+pub(super) const PURPOSES: &str = "
+  fleetbox test         Run any test against disposable VMs
+  fleetbox crash test   Check that a program's data survives a power cut
+  fleetbox fault test   Check that a replicated system survives partitions, kills and pauses";
+
 pub(super) const FLEETBOX: &str = "\
 Examples:
   fleetbox up web                  Start a VM named web
@@ -14,11 +19,11 @@ Values:
 
 Exit codes:
   0      Success
-  1      The command failed, or the named VM, image or snapshot does not exist
+  1      A test or command failed, or the named VM, image or snapshot does not exist
   2      The request is invalid
   3      The host is missing a requirement; run `fleetbox doctor` for details
   4      The guest failed
-  5      A crash test or a strict test is inconclusive
+  5      A crash test, a fault test or a strict test is inconclusive
   70     A bug in fleetbox
   130    Interrupted
 

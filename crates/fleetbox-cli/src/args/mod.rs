@@ -1,6 +1,7 @@
 //! Owns the grammar of the command line. It must not run commands.
 
 pub(crate) mod additions;
+mod command_groups;
 pub(crate) mod container;
 pub(crate) mod crash;
 pub(crate) mod disk;
@@ -16,16 +17,17 @@ pub(crate) mod process;
 mod reference;
 #[cfg(test)]
 mod released;
-pub(crate) mod short_help;
+mod short_help;
 pub(crate) mod snapshot;
 pub(crate) mod start;
 pub(crate) mod test;
 pub(crate) mod usage;
 pub(crate) mod value;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
+use clap::{Args as ClapArgs, CommandFactory, Parser, Subcommand, ValueEnum};
 
 use self::existing::{
     Console, Cp, Down, Dump, Inspect, Logs, Ls, Names, Port, Restart, Resume, Rm,
@@ -36,7 +38,21 @@ use self::start::{Run, Runner, Up};
 /// Lists the global options after a command's own options, and before clap's `--help` (999).
 const GLOBAL_ORDER: usize = 900;
 
-/// Disposable Linux VMs with real kernels, booted from stock cloud images.
+/// Returns the help to print in place of clap's own, which is in `error`.
+pub(crate) fn help(error: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
+    // A man page needs a summary of one line, so the definition itself lacks the purposes.
+    let root = Args::command();
+    let about = format!("{}\n{}", root.get_about()?, examples::PURPOSES);
+    let root = root.about(about);
+    let root = if short_help::is_requested(error, words) {
+        short_help::shorten(root, "fleetbox")
+    } else {
+        command_groups::grouped(root)
+    };
+    root.try_get_matches_from(words).err()
+}
+
+/// Real Linux VMs as test fixtures.
 #[derive(Debug, Parser)]
 #[command(name = "fleetbox", version, propagate_version = true, subcommand_required = true)]
 #[command(max_term_width = 100, after_help = examples::FLEETBOX)]
@@ -135,7 +151,7 @@ pub(crate) enum Command {
     /// Inject and heal network faults, manage NICs and capture packets
     #[command(after_help = examples::NET)]
     Net(net::Net),
-    /// Inject faults into running VMs: power cut, reset, pause, memory, disk, clock
+    /// Test a replicated system under faults, or inject one: power cut, pause, disk, clock
     #[command(after_help = examples::FAULT)]
     Fault(fault::Fault),
     /// Test crash consistency by checking the disk states that a power cut could leave

@@ -7,9 +7,7 @@
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
-use clap::{Arg, Command, CommandFactory};
-
-use super::Args;
+use clap::{Arg, Command};
 
 const EXAMPLES_SHOWN: usize = 2;
 
@@ -17,7 +15,7 @@ const EXAMPLES_SHOWN: usize = 2;
 const COMMON: &[(&str, &str)] = &[
     (
         "fleetbox",
-        "up down ls run test ssh exec cp wait logs port net fault crash rm snapshot image doctor",
+        "test crash fault run up down rm ls snapshot net ssh exec cp wait logs image doctor",
     ),
     (
         "fleetbox up",
@@ -41,17 +39,14 @@ const COMMON: &[(&str, &str)] = &[
     ("fleetbox image build", "file as arch include"),
 ];
 
-/// Returns the short help to print instead of `error`, if `words` asked for help with `-h`.
-pub(crate) fn requested(error: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
+/// Whether `words` asked for help with `-h`.
+pub(super) fn is_requested(error: &clap::Error, words: &[OsString]) -> bool {
     let has_flag = |flag: &str| words.iter().any(|word| word == flag);
-    if error.kind() != ErrorKind::DisplayHelp || !has_flag("-h") || has_flag("--help") {
-        return None;
-    }
-    shorten(Args::command(), "fleetbox").try_get_matches_from(words).err()
+    error.kind() == ErrorKind::DisplayHelp && has_flag("-h") && !has_flag("--help")
 }
 
 /// Shortens the help of a command and its subcommands. `path` is its full name, such as `fleetbox crash test`.
-fn shorten(command: Command, path: &str) -> Command {
+pub(super) fn shorten(command: Command, path: &str) -> Command {
     let command = command.mut_subcommands(|subcommand| {
         let path = format!("{path} {}", subcommand.get_name());
         shorten(subcommand, &path)
@@ -62,9 +57,9 @@ fn shorten(command: Command, path: &str) -> Command {
     let common: Vec<&str> = common.split(' ').collect();
     let footer = footer(&command, path);
     command.after_help(footer).mut_args(|arg| show_if_common(arg, &common)).mut_subcommands(
-        |subcommand| {
-            let is_common = common.contains(&subcommand.get_name());
-            subcommand.hide(!is_common)
+        |subcommand| match common.iter().position(|name| *name == subcommand.get_name()) {
+            Some(position) => subcommand.display_order(position),
+            None => subcommand.hide(true),
         },
     )
 }
@@ -93,7 +88,10 @@ fn footer(command: &Command, path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::args::Args;
 
     #[test]
     fn every_common_name_exists() {

@@ -25,7 +25,7 @@ pub(crate) struct TestArgs {
     pub name: Option<String>,
     #[command(flatten)]
     pub setup: SetupOptions,
-    /// Host shell command to run after the verdict, before the VMs are removed
+    /// Host shell command to run after the verdict, before the VMs are removed. --setup-timeout limits it too
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub teardown: Option<String>,
     /// Timeout for the command [default: `FLEETBOX_TEST_TIMEOUT`, or none]
@@ -88,7 +88,7 @@ pub(crate) struct SetupOptions {
     /// Name of the setup in messages. A changed command then replaces the old snapshot [default: the command]
     #[arg(long, value_name = "NAME", requires = "setup", help_heading = "Test")]
     pub setup_name: Option<String>,
-    /// Timeout for the setup, and for the teardown
+    /// Timeout for the setup
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "30m", help_heading = "Test")]
     pub setup_timeout: Duration,
 }

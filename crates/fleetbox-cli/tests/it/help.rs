@@ -26,8 +26,8 @@ fn run(home: &Home, words: &[&str]) -> Ran {
 
 /// The commands that a help text lists.
 fn listed(help: &str) -> Vec<String> {
-    let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let lines = lines.take_while(|line| !line.is_empty());
+    let lists = help.split("\n\n").filter(|part| part.to_lowercase().contains("commands:\n"));
+    let lines = lists.flat_map(str::lines);
     let names = lines.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names = names.filter_map(|line| line.split_whitespace().next());
     names.filter(|name| *name != "help").map(str::to_owned).collect()
