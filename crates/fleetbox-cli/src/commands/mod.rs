@@ -280,6 +280,7 @@ struct VersionReport {
     engine_protocol: u32,
     build: &'static str,
     image_tag: &'static str,
+    commit: Option<&'static str>,
 }
 
 fn version(args: &Output) -> Outcome {
@@ -289,11 +290,13 @@ fn version(args: &Output) -> Outcome {
         engine_protocol: ENGINE_PROTOCOL,
         build: BUILD,
         image_tag: IMAGE_TAG,
+        commit: Some(env!("SOURCE_COMMIT")).filter(|commit| !commit.is_empty()),
     };
+    let origin = version.commit.map(|commit| format!(" from commit {commit}")).unwrap_or_default();
     Ok(printed(match args.output {
         Format::Text => writeln!(
             std::io::stdout(),
-            "fleetbox {} (engine protocol {ENGINE_PROTOCOL}, build {BUILD})",
+            "fleetbox {} (engine protocol {ENGINE_PROTOCOL}, build {BUILD}){origin}",
             version.version
         ),
         Format::Json => render::json(&version),

@@ -1,5 +1,7 @@
 //! Owns the tests of usage, help, versions, completion, manual pages and `doctor`.
 
+use std::process::Command;
+
 use crate::home::Home;
 
 const COMMANDS: &[&str] = &[
@@ -82,9 +84,20 @@ fn versions_are_told_in_words_and_in_json() {
     assert_eq!(json["version"], version);
     assert_eq!(json["protocol"], fleetbox::PROTOCOL);
     let build = json["build"].as_str().unwrap();
+    let commit = json["commit"].as_str();
+    let origin = commit.map(|commit| format!(" from commit {commit}")).unwrap_or_default();
+    let repository = concat!("--git-dir=", env!("CARGO_MANIFEST_DIR"), "/../../.git");
+    let git_knows = |revision: &str| {
+        let output =
+            Command::new("git").args([repository, "cat-file", "commit", revision]).output();
+        output.is_ok_and(|output| output.status.success())
+    };
+    if git_knows("HEAD") {
+        assert!(git_knows(commit.unwrap().trim_end_matches("-modified")), "{json}");
+    }
     assert_eq!(
         home.ok(["version"]),
-        format!("fleetbox {version} (engine protocol 4, build {build})\n")
+        format!("fleetbox {version} (engine protocol 4, build {build}){origin}\n")
     );
     assert_eq!(json["image_tag"], format!("{version}-p4-{build}"));
 }
