@@ -203,7 +203,7 @@ async fn break_until_hung_up(
     if frames.send(&Reply::Fault { id, seed }, None).await.is_ok() {
         hung_up(frames, &mut None).await;
     }
-    state.let_fault_go(id).await;
+    state.heal_unless_kept(id).await;
     Ok(())
 }
 

@@ -48,7 +48,7 @@ pub(super) async fn serve(
     caller.set_nonblocking(true).map_err(internal)?;
     let mut caller = Frames::new(UnixStream::from_std(caller).map_err(internal)?);
     task::spawn(reap_orphans());
-    let mut life = state.life.subscribe();
+    let mut keep_alive = state.keep_alive.subscribe();
     let mut terminate = signal(SignalKind::terminate()).map_err(internal)?;
     // The connection of the process that started this holder holds it from the start.
     if let Some(holding) = state.hold(None) {
@@ -67,7 +67,7 @@ pub(super) async fn serve(
                     tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
                 }
             },
-            _ = life.wait_for(|life| life.is_over()) => break,
+            _ = keep_alive.wait_for(|keep_alive| keep_alive.is_over()) => break,
             _ = terminate.recv() => break,
         }
     }

@@ -44,10 +44,10 @@ pub fn run_external(
     teardown: impl AsyncFnOnce(&Cluster, &TestVerdict) -> Result<()>,
 ) -> Result<TestVerdict> {
     with_vms(test, command_line, |mut running| {
-        let RunningTest { driver, plan, .. } = running;
+        let RunningTest { runtime, plan, .. } = running;
         let cluster = Cluster::take(running.fleet.clone());
         let (_, failure) = running.run_and_judge(BodyRole::Test, plan.timeout, None, |limit| {
-            driver.within(limit, body(&cluster))
+            runtime.within(limit, body(&cluster))
         });
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         let has_failed_kernel = running.record.findings.iter().any(Finding::is_kernel_failure);
@@ -58,7 +58,7 @@ pub fn run_external(
             is_inconclusive: running.record.is_inconclusive,
         };
         // The VMs are cleaned up even if the teardown fails.
-        let torn_down = driver.block_on(teardown(&cluster, &verdict));
+        let torn_down = runtime.block_on(teardown(&cluster, &verdict));
         running.clean_up(verdict.failure.is_some())?;
         torn_down.map(|()| verdict)
     })
@@ -94,37 +94,37 @@ pub(super) fn with_started<T>(
 ) -> Result<T> {
     // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
-    let driver =
+    let runtime =
         &TestRuntime::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let mut plan = TestPlan::of(test, Cluster::VMS)?;
     plan.command_line = command_line;
-    let started = with_start(&plan, driver, |start| {
+    let started = with_start(&plan, runtime, |start| {
         let record = plan.record();
-        let fleet = driver.block_on(start.fleet(&plan.name))?;
+        let fleet = runtime.block_on(start.fleet(&plan.name))?;
         Ok((fleet, record, start.clone()))
     });
     let (fleet, record, start) = started.map_err(|failure| match failure {
         StartFailure::Setup(why) => Error::new(ErrorKind::CommandFailed, why),
-        StartFailure::Vms(error) => report_failed_boot(&plan, driver, error),
+        StartFailure::Vms(error) => report_failed_boot(&plan, runtime, error),
     })?;
     let mut starts = vec![start];
     // A user's snapshot exists on one host only, whereas a setup can be run again on the others.
     if spread.hosts_max > 1 && plan.start.from.is_none() {
-        starts.extend(prepare_other_hosts(&mut plan, driver, spread)?);
+        starts.extend(prepare_other_hosts(&mut plan, runtime, spread)?);
     }
-    run(RunningTest { driver, plan: &plan, fleet, record }, starts)
+    run(RunningTest { runtime, plan: &plan, fleet, record }, starts)
 }
 
 /// Runs the setup and fills the caches on the pool's other hosts. A host where that fails is left out.
 fn prepare_other_hosts(
     plan: &mut TestPlan,
-    driver: &TestRuntime,
+    runtime: &TestRuntime,
     spread: HostSpread,
 ) -> Result<Vec<TestStart>> {
     let Some(pool) = plan.pool.clone() else { return Ok(Vec::new()) };
     let original = plan.start.clone();
     let requests = original.members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?;
-    let hosts = driver.block_on(pool.further_hosts(
+    let hosts = runtime.block_on(pool.further_hosts(
         original.engine()?,
         &requests,
         spread.hosts_max,
@@ -134,8 +134,8 @@ fn prepare_other_hosts(
     for host in hosts {
         // The setup takes its host from the plan, so the plan points at each host in turn.
         plan.start = original.clone().on(&host);
-        let prepared = with_start(plan, driver, |start| {
-            driver.block_on(start.make_ready()).map(|()| start.clone())
+        let prepared = with_start(plan, runtime, |start| {
+            runtime.block_on(start.make_ready()).map(|()| start.clone())
         });
         match prepared {
             Ok(start) => starts.push(start),
@@ -152,14 +152,14 @@ fn prepare_other_hosts(
 }
 
 /// Writes a failure bundle if the error contains a boot report. Other errors have no evidence worth a page.
-fn report_failed_boot(plan: &TestPlan, driver: &TestRuntime, error: Error) -> Error {
+fn report_failed_boot(plan: &TestPlan, runtime: &TestRuntime, error: Error) -> Error {
     if error.boot_report().is_none() {
         return error;
     }
     let failure = error.report();
     let mut record = plan.record();
     record.boot = Some(error);
-    write_bundle(driver, &record, &failure);
+    write_bundle(runtime, &record, &failure);
     record.boot.expect("it was set above")
 }
 

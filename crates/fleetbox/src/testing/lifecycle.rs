@@ -18,7 +18,7 @@ use crate::base::error::Result;
 /// if it timed out.
 pub(super) fn begin<M: Machines, T: Outcome>(
     test: Test,
-    driver: &TestRuntime,
+    runtime: &TestRuntime,
     body: impl FnOnce(&BodyLimit, M) -> Option<T>,
 ) -> T {
     let name = test.name.clone();
@@ -26,18 +26,18 @@ pub(super) fn begin<M: Machines, T: Outcome>(
     if let Some(why) = plan.skip_reason() {
         return skip(&name, &why);
     }
-    let started = with_start(plan, driver, |start| {
+    let started = with_start(plan, runtime, |start| {
         // `fleetbox warm` runs the tests only to fill the caches.
         if env::is_on(env::WARM) {
-            return driver.block_on(start.make_ready()).map(|()| None);
+            return runtime.block_on(start.make_ready()).map(|()| None);
         }
         // The record notes when the test began, which includes the start of its VMs.
         let record = TestRecord::new(&name);
-        let fleet = driver.block_on(start.fleet(&name))?;
+        let fleet = runtime.block_on(start.fleet(&name))?;
         Ok(Some((record, fleet)))
     });
     match started {
-        Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.run_to_end(body),
+        Ok(Some((record, fleet))) => RunningTest { runtime, plan, fleet, record }.run_to_end(body),
         Ok(None) => {
             stderr::say(&format!("{name}: VMs prepared; the test itself was not run"));
             T::skipped()
@@ -52,7 +52,7 @@ pub(super) fn begin<M: Machines, T: Outcome>(
             let failure = format!("failed to start the test's VMs: {}", error.report());
             let mut record = TestRecord::new(&name);
             record.boot = Some(error);
-            write_bundle(driver, &record, &failure);
+            write_bundle(runtime, &record, &failure);
             panic!("{failure}");
         }
     }
@@ -64,12 +64,12 @@ pub(super) fn begin<M: Machines, T: Outcome>(
 /// if that snapshot turns out to be damaged or gone.
 pub(super) fn with_start<T>(
     plan: &TestPlan,
-    driver: &TestRuntime,
+    runtime: &TestRuntime,
     work: impl Fn(&TestStart) -> Result<T>,
 ) -> Result<T, StartFailure> {
     plan.status.show_during(|| match &plan.setup {
         Some(setup) => {
-            setup.with_snapshot(plan, driver, |snapshot| work(&plan.start.forked(snapshot)))
+            setup.with_snapshot(plan, runtime, |snapshot| work(&plan.start.forked(snapshot)))
         }
         None => Ok(work(&plan.start)?),
     })

@@ -291,11 +291,11 @@ impl Test {
             .enable_all()
             .build()
             .unwrap_or_else(|e| panic!("failed to start a runtime for the test: {e}"));
-        let driver = TestRuntime::Own(runtime);
+        let runtime = TestRuntime::Own(runtime);
         // `body` may run code before it returns its future. The async block makes that code run inside the runtime too,
         // and its panic is caught like any other.
-        lifecycle::begin(self, &driver, |limit, machines| {
-            driver.within(limit, async { body(machines).await })
+        lifecycle::begin(self, &runtime, |limit, machines| {
+            runtime.within(limit, async { body(machines).await })
         })
     }
 
@@ -319,8 +319,8 @@ impl Test {
         M: Machines,
         T: Outcome,
     {
-        let driver = TestRuntime::Shared(background::runtime());
-        lifecycle::begin(self, &driver, |limit, machines| {
+        let runtime = TestRuntime::Shared(background::runtime());
+        lifecycle::begin(self, &runtime, |limit, machines| {
             let outcome = body(machines);
             // A blocking body cannot be cancelled, so its deadline is checked afterwards.
             limit.left().map(|_| outcome)

@@ -71,11 +71,11 @@ pub fn run_in_parts(
 ) -> Result<()> {
     with_vms(test, command_line, |mut running| {
         running.record.is_quiet = true;
-        let driver = running.driver;
+        let runtime = running.runtime;
         let cluster = Cluster::take(running.fleet.clone());
         let vms = cluster.vms();
         running.start_recording();
-        let checks = driver.block_on(running.begin_health_checks(&vms))?;
+        let checks = runtime.block_on(running.begin_health_checks(&vms))?;
         if let Some(report) = checks.iter().find_map(|check| check.crash_at_boot()) {
             running.end(Some(&report))?;
             return Err(Error::new(ErrorKind::BootFailed, report));
@@ -87,7 +87,7 @@ pub fn run_in_parts(
         let ended = loop {
             // Handling a request calls `block_on`, which cannot be nested. So the loop leaves the runtime for each
             // request, and `body` is suspended until the reply is ready.
-            let next = driver.block_on(async {
+            let next = runtime.block_on(async {
                 tokio::select! {
                     Some(call) = calls.recv() => ControlFlow::Continue(call),
                     ended = &mut body => ControlFlow::Break(ended),
@@ -99,7 +99,7 @@ pub fn run_in_parts(
             };
             let answer = match request {
                 PartRequest::Judge(part) => Ok(test.judge(part)),
-                PartRequest::Snapshot(vm) => driver.block_on(save(&cluster, vm)).map(|saved| {
+                PartRequest::Snapshot(vm) => runtime.block_on(save(&cluster, vm)).map(|saved| {
                     snapshots.push(saved);
                     Value::Null
                 }),
@@ -152,7 +152,7 @@ impl SharedVms<'_> {
         running.record.body_failure = failure.map(|why| (SystemTime::now(), why));
         // `collect_findings` appends checks for added VMs, but `self.checks` must stay parallel to `self.vms`.
         let mut checks = self.checks.clone();
-        let examined = running.driver.block_on(running.collect_findings(&self.vms, &mut checks));
+        let examined = running.runtime.block_on(running.collect_findings(&self.vms, &mut checks));
         let old_warnings = running.record.warnings.len();
         let failure = running
             .judge(examined, &checks)
@@ -173,13 +173,13 @@ impl SharedVms<'_> {
     /// Restarts the health check of each VM with a reported problem, so that one failed systemd unit does not fail all
     /// later parts. A VM whose kernel has failed keeps its findings, because nothing on it can be trusted any more.
     fn reset_health_checks(&mut self, reported: &[Finding]) {
-        let RunningTest { driver, plan, .. } = &self.running;
+        let RunningTest { runtime, plan, .. } = &self.running;
         for (vm, check) in self.vms.iter().zip(&mut self.checks) {
             let own: Vec<_> = reported.iter().filter(|finding| finding.vm == vm.label()).collect();
             let can_reset = !own.is_empty() && !own.into_iter().any(fails_kernel_check);
             if can_reset
-                && driver.block_on(vm.state()).is_ok_and(|state| state == State::Running)
-                && let Ok(fresh) = driver.block_on(HealthCheck::begin(vm, &plan.allowed))
+                && runtime.block_on(vm.state()).is_ok_and(|state| state == State::Running)
+                && let Ok(fresh) = runtime.block_on(HealthCheck::begin(vm, &plan.allowed))
             {
                 *check = fresh.attached();
             }

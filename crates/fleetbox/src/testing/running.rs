@@ -31,7 +31,7 @@ const DESTROY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A test, or its setup, with running VMs.
 pub(super) struct RunningTest<'a> {
-    pub driver: &'a TestRuntime,
+    pub runtime: &'a TestRuntime,
     pub plan: &'a TestPlan,
     pub fleet: Fleet,
     pub record: TestRecord,
@@ -125,7 +125,7 @@ impl RunningTest<'_> {
         self.start_recording();
         panic_location::watch();
         let started = self.fleet.vms();
-        let (ending, mut checks) = match self.driver.block_on(self.begin_health_checks(&started)) {
+        let (ending, mut checks) = match self.runtime.block_on(self.begin_health_checks(&started)) {
             Ok(checks) => match checks.iter().find_map(|check| check.crash_at_boot()) {
                 // A module crashed while loading, so a `modprobe` in the body would hang.
                 Some(report) => (BodyEnd::Failed(report), checks),
@@ -141,7 +141,7 @@ impl RunningTest<'_> {
             None => ending,
         };
         self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
-        let examined = self.driver.block_on(self.collect_findings(&started, &mut checks));
+        let examined = self.runtime.block_on(self.collect_findings(&started, &mut checks));
         let failure = self.judge(examined, &checks).or_else(|| self.judge_modules(&checks, role));
         (ending, failure)
     }
@@ -204,7 +204,7 @@ impl RunningTest<'_> {
     /// Writes the failure bundle, pauses if `FLEETBOX_PAUSE=failed`, and returns the path of the failure page.
     pub(super) fn report(&mut self, failure: &str) -> Option<PathBuf> {
         self.record.members = self.members();
-        let page = write_bundle(self.driver, &self.record, failure);
+        let page = write_bundle(self.runtime, &self.record, failure);
         self.pause_at(PauseAt::Failure, &format!("after its failure: {failure}"));
         page
     }
@@ -220,7 +220,7 @@ impl RunningTest<'_> {
                 format!("the VMs still exist after {DESTROY_TIMEOUT:?}"),
             )
         };
-        self.driver.block_on(async {
+        self.runtime.block_on(async {
             tokio::time::timeout(DESTROY_TIMEOUT, destroy(self.members()))
                 .await
                 .map_err(timed_out)?
@@ -229,7 +229,7 @@ impl RunningTest<'_> {
 
     pub(super) fn pause_at(&self, place: PauseAt, when: &str) {
         if self.plan.pause == place {
-            self.driver.block_on(pause_test(
+            self.runtime.block_on(pause_test(
                 &self.members(),
                 &format!("{} is paused {when}", self.plan.name),
             ));
@@ -352,7 +352,7 @@ impl RunningTest<'_> {
         }
         let mut kept = Vec::new();
         for vm in self.members() {
-            match self.driver.block_on(vm.detach()) {
+            match self.runtime.block_on(vm.detach()) {
                 Ok(()) => kept.push(vm.name().to_owned()),
                 Err(e) => eprintln!("failed to keep {}: {}", vm.name(), e.report()),
             }
@@ -371,11 +371,11 @@ impl RunningTest<'_> {
 /// failed.
 #[expect(clippy::print_stderr, clippy::print_stdout, reason = "the harness shows this output")]
 pub(super) fn write_bundle(
-    driver: &TestRuntime,
+    runtime: &TestRuntime,
     record: &TestRecord,
     failure: &str,
 ) -> Option<PathBuf> {
-    let page = match driver.block_on(bundle::write(record, failure)) {
+    let page = match runtime.block_on(bundle::write(record, failure)) {
         Ok(directory) => directory.join(bundle::PAGE),
         Err(e) => {
             eprintln!("failed to write the failure bundle: {}", e.report());

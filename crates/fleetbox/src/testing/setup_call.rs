@@ -39,7 +39,7 @@ impl SetupArgument<'_, Self> for Cluster {
 
 /// The runtime and deadline for one call of a setup function.
 pub struct SetupCall<'a> {
-    pub(super) driver: &'a TestRuntime,
+    pub(super) runtime: &'a TestRuntime,
     pub(super) limit: &'a BodyLimit,
 }
 
@@ -64,6 +64,6 @@ impl<T: Outcome> SetupReturn<false> for T {
 
 impl<F: Future<Output: Outcome>> SetupReturn<true> for F {
     fn finish(self, call: &SetupCall<'_>) -> SetupEnd {
-        call.driver.within(call.limit, self).map(|outcome| outcome.failure().map_or(Ok(()), Err))
+        call.runtime.within(call.limit, self).map(|outcome| outcome.failure().map_or(Ok(()), Err))
     }
 }

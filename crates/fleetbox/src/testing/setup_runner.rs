@@ -52,17 +52,17 @@ impl Setup {
     pub(super) fn with_snapshot<T>(
         &self,
         plan: &TestPlan,
-        driver: &TestRuntime,
+        runtime: &TestRuntime,
         use_snapshot: impl Fn(Snapshot) -> Result<T>,
     ) -> Result<T, StartFailure> {
         let mut damaged = None;
         let mut attempts_left = ATTEMPTS_MAX;
         loop {
-            let key = driver.block_on(self.key(plan))?;
+            let key = runtime.block_on(self.key(plan))?;
             // A cache hit takes no lock, so the snapshot can still disappear before it is forked.
             let attempt = match key.look_up(damaged.as_ref())? {
                 SetupLookup::Current(snapshot) => SetupAttempt::Saved(snapshot),
-                _ => self.make_under_lock(&key, damaged.as_ref(), plan, driver)?,
+                _ => self.make_under_lock(&key, damaged.as_ref(), plan, runtime)?,
             };
             let error = match attempt {
                 SetupAttempt::InputChanged { changed } => {
@@ -97,16 +97,16 @@ impl Setup {
         key: &SetupKey,
         damaged: Option<&Snapshot>,
         plan: &TestPlan,
-        driver: &TestRuntime,
+        runtime: &TestRuntime,
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
         let waiting_since = SystemTime::now();
         let status = plan.status.clone();
         let text = format!("waiting for another test to finish the setup {name}");
         let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
-        let _lock = driver.block_on(key.turn(waiting))?;
+        let _lock = runtime.block_on(key.turn(waiting))?;
         // The wait can last as long as a whole setup, so both the key and the lookup may be out of date.
-        if let Some(changed) = key.changed_part(&driver.block_on(self.key(plan))?) {
+        if let Some(changed) = key.changed_part(&runtime.block_on(self.key(plan))?) {
             return Ok(SetupAttempt::InputChanged { changed });
         }
         let why = match key.look_up(damaged)? {
@@ -120,7 +120,7 @@ impl Setup {
             return Err(StartFailure::Setup(failure));
         }
         stderr::say(&format!("{}: running the setup {name} because {why}", plan.name));
-        self.make(key, plan, driver)
+        self.make(key, plan, runtime)
     }
 
     /// Runs the setup function on new VMs, records what it reads, and saves the VMs. The caller holds the lock.
@@ -128,7 +128,7 @@ impl Setup {
         &self,
         key: &SetupKey,
         plan: &TestPlan,
-        driver: &TestRuntime,
+        runtime: &TestRuntime,
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
         let recorder = key.record()?;
@@ -143,17 +143,17 @@ impl Setup {
             }
         }
         let record = plan.record();
-        let fleet = driver.block_on(plan.start.fleet(name))?;
+        let fleet = runtime.block_on(plan.start.fleet(name))?;
         recorder.attach(&fleet.vms()[0]);
         plan.status.set(format!("running the setup {name}"), true);
-        let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
+        let mut running = RunningTest { runtime, plan, fleet: fleet.clone(), record };
         let (_, failure) =
             running.run_and_judge(BodyRole::Setup, Some(self.timeout), None, |limit| {
                 let before = fleet.vms();
                 // The function runs in the runtime's context but outside `block_on`, so that it may block.
-                let _context = driver.handle().enter();
-                let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
-                driver.within(limit, async {
+                let _context = runtime.handle().enter();
+                let ended = (self.function)(fleet.clone(), &SetupCall { runtime, limit })?;
+                runtime.within(limit, async {
                     ended.map_err(FailureText)?;
                     can_be_saved(&before, &fleet.vms()).await
                 })
@@ -172,7 +172,7 @@ impl Setup {
         plan.status.set(format!("saving the setup {name}"), true);
         let saved = recorder
             .finish()
-            .and_then(|inputs| driver.block_on(self.save(key, inputs, &fleet, plan)));
+            .and_then(|inputs| runtime.block_on(self.save(key, inputs, &fleet, plan)));
         running.end(None)?;
         if let Err(e) = &saved {
             // Tell the waiting tests, if possible: the disk may be too full for the note as well.

@@ -96,7 +96,7 @@ async fn guest_ends(
     for number in ports {
         ends.push(match plan.restore {
             None => network.port(*number).await?,
-            Some(_) => network.port_apart(*number).await?,
+            Some(_) => network.detached_port(*number).await?,
         });
     }
     Ok(ends)

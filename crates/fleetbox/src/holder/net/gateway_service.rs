@@ -31,17 +31,17 @@ pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
     // Datagram flows linger long after their last use. A separate budget keeps them from crowding out TCP connections.
     let datagram_proxy = EgressProxy { budget: proxy.budget.with_same_limits(), ..proxy.clone() };
     while let Some(request) = asks.recv().await {
-        let is_stream = matches!(request.wanted, GatewayRequestKind::Stream);
+        let is_stream = matches!(request.kind, GatewayRequestKind::Stream);
         let handler = GatewayRequestHandler {
             answers: answers.clone(),
             proxy: if is_stream { &proxy } else { &datagram_proxy }.clone(),
-            reply_to: request.asker,
+            reply_to: request.reply_to,
             member: request.member,
         };
         task::spawn(async move {
-            match request.wanted {
+            match request.kind {
                 GatewayRequestKind::Dns(query) => handler.serve_dns_query(&query).await,
-                GatewayRequestKind::Stream if is_name_server(request.asker.flow.other) => {
+                GatewayRequestKind::Stream if is_name_server(request.reply_to.flow.other) => {
                     handler.serve_dns_stream().await;
                 }
                 GatewayRequestKind::Stream => {
@@ -71,8 +71,8 @@ struct GatewayRequestHandler {
 }
 
 impl GatewayRequestHandler {
-    fn reply(&self, given: GatewayAnswerKind) {
-        self.answers.give(GatewayAnswer { asker: self.reply_to, given });
+    fn reply(&self, outcome: GatewayAnswerKind) {
+        self.answers.give(GatewayAnswer { reply_to: self.reply_to, outcome });
     }
 
     async fn serve_dns_query(&self, query: &[u8]) {
@@ -114,7 +114,7 @@ impl GatewayRequestHandler {
         self.reply(make_answer(result.map(|socket| (socket, guard))));
         if is_open {
             tokio::select! {
-                () = self.proxy.wait_until_refused(member, to, &names) => self.reply(GatewayAnswerKind::Nothing),
+                () = self.proxy.wait_until_refused(member, to, &names) => self.reply(GatewayAnswerKind::Revoked),
                 _ = guard_dropped => {}
             }
         }

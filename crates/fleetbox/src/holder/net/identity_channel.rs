@@ -22,7 +22,7 @@ pub(crate) const ETHERTYPE: u16 = 0x88b5;
 /// The largest payload. A request is never split across frames.
 const FRAME_BYTES_MAX: usize = 1500;
 /// The largest request body. The rest of the frame is reserved for the token and the request number.
-pub(crate) const QUESTION_BYTES_MAX: usize = FRAME_BYTES_MAX - 80;
+pub(crate) const IDENTITY_REQUEST_BYTES_MAX: usize = FRAME_BYTES_MAX - 80;
 
 /// A socket that exchanges the payloads of [`ETHERTYPE`] frames with one guest.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct IdentityChannel {
 impl IdentityChannel {
     /// Opens a channel to the guest at port `tap`.
     pub(crate) async fn open(network: &Network, tap: u32, token: &str) -> io::Result<Self> {
-        let IdentitySocket { socket, send, port, guard } = network.line(tap).await?;
+        let IdentitySocket { socket, send, port, guard } = network.identity_socket(tap).await?;
         let socket = fd::waited_for(socket)?;
         // All forks of a snapshot share the token, and a channel can receive the replies of all of them. Starting each
         // channel at a random number tells those replies apart.

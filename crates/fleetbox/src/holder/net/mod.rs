@@ -55,7 +55,7 @@ pub(crate) use self::egress::EgressProxy;
 pub(crate) use self::fault_config::NetworkFaultConfig;
 pub(crate) use self::gateway_service::serve as serve_gateway;
 pub(crate) use self::host_proxy::HostProxy;
-pub(crate) use self::identity_channel::{IdentityChannel, QUESTION_BYTES_MAX};
+pub(crate) use self::identity_channel::{IDENTITY_REQUEST_BYTES_MAX, IdentityChannel};
 pub(crate) use self::impairment::{LinkStageConfig, SourceAddresses};
 pub(crate) use self::leases::leased_address;
 pub(crate) use self::linux::{

@@ -90,9 +90,9 @@ impl Network {
 
     /// Creates a disconnected port. Until [`Network::join`], its guest only receives the frames of an
     /// [`IdentityChannel`](super::IdentityChannel).
-    pub(crate) async fn port_apart(&self, number: u32) -> Result<OwnedFd> {
+    pub(crate) async fn detached_port(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
-            Some(kernel) => kernel.tap_apart(number).await,
+            Some(kernel) => kernel.detached_tap(number).await,
             None => self.switch.port(number, true).map_err(port_error),
         }
     }
@@ -180,15 +180,15 @@ impl Network {
     }
 
     /// Opens the socket for an identity channel to the guest at `port`.
-    pub(super) async fn line(&self, port: u32) -> io::Result<IdentitySocket> {
+    pub(super) async fn identity_socket(&self, port: u32) -> io::Result<IdentitySocket> {
         if let Some(kernel) = &self.kernel {
-            return kernel.line(port).await;
+            return kernel.identity_socket(port).await;
         }
         // The switch's socket belongs to one port, so sending needs no port number.
         let send = |socket: BorrowedFd<'_>, _, payload: &[u8]| {
             rustix::io::write(socket, payload).map(drop).map_err(io::Error::from)
         };
-        let (socket, guard) = self.switch.line(port)?;
+        let (socket, guard) = self.switch.identity_socket(port)?;
         Ok(IdentitySocket { socket, send, port, guard: Some(guard) })
     }
 
@@ -280,12 +280,12 @@ impl NetworkFaults {
     }
 
     /// Makes the network match `config`. An error can leave it partly applied; the next call retries the rest.
-    pub(crate) async fn bring_about(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
+    pub(crate) async fn apply(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
         // On the kernel network the switch applies no faults, but the gateway must still know which links are impaired,
         // to turn on congestion control for them.
-        self.switch.bring_about(config.clone()).await?;
+        self.switch.apply(config.clone()).await?;
         match &mut self.kernel {
-            Some(kernel) => kernel.bring_about(config).await,
+            Some(kernel) => kernel.apply(config).await,
             None => Ok(()),
         }
     }

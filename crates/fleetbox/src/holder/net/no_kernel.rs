@@ -49,7 +49,7 @@ impl KernelFaults {
     pub(crate) fn new(network: KernelNetwork) -> Self {
         match network {}
     }
-    pub(crate) async fn bring_about(&mut self, _config: &NetworkFaultConfig) -> io::Result<()> {
+    pub(crate) async fn apply(&mut self, _config: &NetworkFaultConfig) -> io::Result<()> {
         match *self {}
     }
 }
@@ -61,7 +61,7 @@ impl KernelNetwork {
     pub(crate) async fn tap(&self, _: u32) -> Result<OwnedFd> {
         match *self {}
     }
-    pub(crate) async fn tap_apart(&self, _: u32) -> Result<OwnedFd> {
+    pub(crate) async fn detached_tap(&self, _: u32) -> Result<OwnedFd> {
         match *self {}
     }
     pub(crate) async fn join(&self, _: u32) -> io::Result<()> {
@@ -88,7 +88,7 @@ impl KernelNetwork {
     pub(crate) async fn send_arp(&self, _: u32, _: Vec<u8>) -> io::Result<()> {
         match *self {}
     }
-    pub(crate) async fn line(&self, _: u32) -> io::Result<IdentitySocket> {
+    pub(crate) async fn identity_socket(&self, _: u32) -> io::Result<IdentitySocket> {
         match *self {}
     }
     pub(crate) async fn route_to_host(&self, _: String, _: u8, _: PathBuf) -> Result<HostSubnet> {

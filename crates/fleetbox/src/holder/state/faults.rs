@@ -147,7 +147,7 @@ impl HolderState {
     }
 
     /// Heals a fault whose connection has closed, unless the fault is kept.
-    pub(in crate::holder) async fn let_fault_go(&self, id: u64) {
+    pub(in crate::holder) async fn heal_unless_kept(&self, id: u64) {
         if let Err(e) = self.heal_matching(|other, active| other == id && !active.kept).await {
             log::warn!("heal fault {id}: {}", e.report());
         }
@@ -217,15 +217,14 @@ impl HolderState {
             *current = rules;
             differs
         });
-        let mut network = network_faults.bring_about(&network_config(active(), &placements)).await;
+        let mut network = network_faults.apply(&network_config(active(), &placements)).await;
         // An exiting VM's tap disappears before its end is recorded. Retry with fresh placements until they no longer
         // include that member.
         let mut backoff = timeouts::GONE_POLL;
         let began = Instant::now();
         while is_gone(&network) && began.elapsed() < timeouts::GONE {
             backoff.pause().await;
-            network =
-                network_faults.bring_about(&network_config(active(), &self.placements())).await;
+            network = network_faults.apply(&network_config(active(), &self.placements())).await;
         }
         // The devices are set even if the network failed.
         let devices =
@@ -438,7 +437,7 @@ mod tests {
         let open = FaultKind::Egress { vm: None, policy: Egress::Allow };
         let (fault, _) = state.fault(open, None).await.unwrap();
         assert_eq!(policy(), Some(CheckedEgress::Allow));
-        state.let_fault_go(fault).await;
+        state.heal_unless_kept(fault).await;
         assert_eq!(policy(), Some(CheckedEgress::Deny));
     }
 }

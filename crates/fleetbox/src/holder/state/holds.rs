@@ -38,18 +38,18 @@ impl Drop for HoldGuard {
         if let Some(vm) = &self.vm {
             self.state.release_hold(vm);
         }
-        self.state.life.send_modify(|life| life.holds -= 1);
+        self.state.keep_alive.send_modify(|keep_alive| keep_alive.holds -= 1);
     }
 }
 
 impl HolderState {
     /// Keeps the holder alive, and the member if one is named. `None` if the holder is exiting already.
     pub(in crate::holder) fn hold(self: &Arc<Self>, vm: Option<Name>) -> Option<HoldGuard> {
-        let held = self.life.send_if_modified(|life| {
-            if !life.closing {
-                life.holds += 1;
+        let held = self.keep_alive.send_if_modified(|keep_alive| {
+            if !keep_alive.closing {
+                keep_alive.holds += 1;
             }
-            !life.closing
+            !keep_alive.closing
         });
         if !held {
             return None;
@@ -106,7 +106,7 @@ impl HolderState {
             Some(Member { phase: Phase::Running(_), detached, .. }) => {
                 if !*detached {
                     *detached = true;
-                    self.life.send_modify(|life| life.detached += 1);
+                    self.keep_alive.send_modify(|keep_alive| keep_alive.detached += 1);
                 }
                 Ok(())
             }
@@ -115,6 +115,6 @@ impl HolderState {
     }
 
     pub(in crate::holder) fn close(&self) {
-        self.life.send_modify(|life| life.closing = true);
+        self.keep_alive.send_modify(|keep_alive| keep_alive.closing = true);
     }
 }

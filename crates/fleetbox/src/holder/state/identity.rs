@@ -8,7 +8,7 @@
 use serde_json::{Value, json};
 
 use crate::base::error::Result;
-use crate::holder::net::QUESTION_BYTES_MAX;
+use crate::holder::net::IDENTITY_REQUEST_BYTES_MAX;
 use crate::model::saved::Identity;
 use crate::sys::random;
 
@@ -21,7 +21,7 @@ const NETWORK_STEP: usize = 4;
 const CONNECTIONS_STEP: usize = 5;
 
 fn fits(request: &Value) -> bool {
-    request.to_string().len() <= QUESTION_BYTES_MAX
+    request.to_string().len() <= IDENTITY_REQUEST_BYTES_MAX
 }
 
 /// Whether the guest was saved together with its peers, and keeps all its addresses.

@@ -77,7 +77,7 @@ impl HolderState {
             Err(error) => {
                 self.lock().members.remove(&vm);
                 // Wake the tasks in `wait_while_booting`.
-                self.life.send_modify(|_| ());
+                self.keep_alive.send_modify(|_| ());
                 self.remove_ports(&ports).await;
                 self.reapply_faults_or_warn().await;
                 Err(error.vm(vm.as_str()))
@@ -89,8 +89,8 @@ impl HolderState {
     pub(super) async fn wait_while_booting(&self, vm: &Name) {
         let is_booting =
             || matches!(self.lock().members.get(vm), Some(Member { phase: Phase::Booting, .. }));
-        let mut life = self.life.subscribe();
-        drop(life.wait_for(|_| !is_booting()).await);
+        let mut keep_alive = self.keep_alive.subscribe();
+        drop(keep_alive.wait_for(|_| !is_booting()).await);
     }
 
     /// Registers ports with the network, so that it accepts their frames. Their taps need not exist yet.
@@ -175,7 +175,7 @@ impl HolderState {
             member.phase = Phase::Running(machine);
         }
         // Wake the tasks in `wait_while_booting`.
-        self.life.send_modify(|_| ());
+        self.keep_alive.send_modify(|_| ());
         self.update_dns_names(vm, true);
         log::info!("{vm} runs");
         let state = self.clone();
@@ -212,7 +212,7 @@ impl HolderState {
     /// Removes the files of an ephemeral or abandoned member that has ended. A member that is held or away is kept,
     /// because it may be started again.
     pub(super) async fn remove_if_done(&self, vm: &Name) {
-        if self.life.borrow().is_over() {
+        if self.keep_alive.borrow().is_over() {
             // The exiting holder sweeps these members itself. Taking the lock now could recreate the cluster directory
             // after the sweep has removed it.
             return;
@@ -253,7 +253,7 @@ impl HolderState {
         // There may be no receiver.
         drop(self.ends.send(MemberEnded { vm: vm.clone(), why }));
         // Even if the count is unchanged, this wakes the tasks in `wait_until_end_recorded`.
-        self.life.send_modify(|life| life.detached -= usize::from(was_detached));
+        self.keep_alive.send_modify(|keep_alive| keep_alive.detached -= usize::from(was_detached));
     }
 
     /// Adds or removes the DNS records for the member's name and aliases: `NAME` on the main network, `NAME.NETWORK` on

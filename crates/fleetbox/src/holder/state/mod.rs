@@ -88,7 +88,7 @@ pub(super) struct HolderState {
     host_subnet: tokio::sync::OnceCell<HostSubnet>,
     /// The counts that decide whether the holder stays alive. Receivers are also woken when a boot finishes or a member
     /// ends, so tasks use this channel to wait for those phase changes.
-    pub(super) life: watch::Sender<KeepAlive>,
+    pub(super) keep_alive: watch::Sender<KeepAlive>,
 }
 
 #[derive(Default)]
@@ -164,7 +164,7 @@ impl HolderState {
             incoming,
             inner: Mutex::default(),
             ends: broadcast::channel(END_EVENTS_BUFFERED).0,
-            life: watch::channel(KeepAlive::default()).0,
+            keep_alive: watch::channel(KeepAlive::default()).0,
         })
     }
 

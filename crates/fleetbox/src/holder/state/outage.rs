@@ -134,7 +134,7 @@ impl HolderState {
         let Some(record) = VmRecord::read(&member)? else { return Ok(()) };
         // A caller that has since died may have begun to restore the member. Let that finish first.
         self.wait_while_booting(vm).await;
-        if self.life.borrow().closing {
+        if self.keep_alive.borrow().closing {
             return Ok(());
         }
         // If nobody needs the member any more, do the cleanup that was skipped while it was away.

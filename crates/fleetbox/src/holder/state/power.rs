@@ -70,8 +70,8 @@ impl HolderState {
 
     /// Waits until the end is recorded, so that the caller sees it in the next status.
     async fn wait_until_end_recorded(&self, vm: &Name) {
-        let mut life = self.life.subscribe();
-        drop(life.wait_for(|_| self.machine(vm).is_err()).await);
+        let mut keep_alive = self.keep_alive.subscribe();
+        drop(keep_alive.wait_for(|_| self.machine(vm).is_err()).await);
     }
 
     /// Presses the reset button. This also resumes a paused VM.

@@ -128,7 +128,7 @@ impl HolderState {
         let saved = async {
             let mut spares = Vec::new();
             for number in &numbers {
-                spares.push(self.network.port_apart(*number).await?);
+                spares.push(self.network.detached_port(*number).await?);
             }
             match (is_early, self.is_paused(&plan.vm)) {
                 (false, paused) => machine.save(plan, paused, spares, barrier).await.map(Some),

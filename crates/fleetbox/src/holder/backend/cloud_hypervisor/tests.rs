@@ -134,7 +134,7 @@ impl Lab {
             token: String::new(),
         };
         std::fs::write(&plan.disk, "").unwrap();
-        let tap = self.network.port_apart(spare()).await.unwrap();
+        let tap = self.network.detached_port(spare()).await.unwrap();
         match machine.save(&plan, false, vec![tap], &SaveBarrier::of(1)).await {
             Err(e) if e.report().contains("GetNestedState") => {
                 skip(&e.report());
@@ -259,7 +259,7 @@ async fn one_that_cannot_be_saved_runs_on() {
         vmm_log: to.join("log"),
         token: String::new(),
     };
-    let tap = lab.network.port_apart(spare()).await.unwrap();
+    let tap = lab.network.detached_port(spare()).await.unwrap();
     let together = SaveBarrier::of(2);
     let (saved, fellow) =
         tokio::join!(machine.save(&save, false, vec![tap], &together), together.wait());

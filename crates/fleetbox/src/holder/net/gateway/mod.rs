@@ -56,8 +56,8 @@ pub(crate) struct GuestRoute {
 pub(crate) struct GatewayRequest {
     /// The address of the member that owns the ingress port, whatever source address the guest put in the packet.
     pub member: Ipv4Addr,
-    pub asker: ReplyAddress,
-    pub wanted: GatewayRequestKind,
+    pub reply_to: ReplyAddress,
+    pub kind: GatewayRequestKind,
 }
 
 /// Identifies the flow that an answer is for.
@@ -83,8 +83,8 @@ pub(crate) enum GatewayRequestKind {
 
 #[derive(Debug)]
 pub(crate) struct GatewayAnswer {
-    pub asker: ReplyAddress,
-    pub given: GatewayAnswerKind,
+    pub reply_to: ReplyAddress,
+    pub outcome: GatewayAnswerKind,
 }
 
 #[derive(Debug)]
@@ -95,7 +95,7 @@ pub(crate) enum GatewayAnswerKind {
     Datagrams(io::Result<(std::net::UdpSocket, oneshot::Sender<()>)>),
     Dns(Vec<u8>),
     /// The policy no longer allows this flow. It can follow a successful answer at any time.
-    Nothing,
+    Revoked,
 }
 
 /// How a host socket's error is reported to the guest.
@@ -208,19 +208,19 @@ impl Gateway {
             IpProtocol::Icmp | IpProtocol::Icmpv6 => self.handle_icmp(now, route, &ip_payload, out),
             _ => None,
         };
-        if let Some((asker, wanted)) = request
-            && let Err(rejected) = self.requests.try_send(GatewayRequest { member, asker, wanted })
+        if let Some((reply_to, kind)) = request
+            && let Err(rejected) = self.requests.try_send(GatewayRequest { member, reply_to, kind })
         {
             // No answer will come, so silently remove the flow that was just created. The guest's next attempt then
             // makes a new request.
             out.count_drop(port);
-            match rejected.into_inner().wanted {
+            match rejected.into_inner().kind {
                 GatewayRequestKind::Stream => {
                     let silence = Err(io::ErrorKind::TimedOut.into());
-                    self.connections.complete_connect(&self.registry, &asker, silence, out);
+                    self.connections.complete_connect(&self.registry, &reply_to, silence, out);
                 }
                 GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
-                    self.datagrams.close(&asker);
+                    self.datagrams.close(&reply_to);
                 }
                 GatewayRequestKind::Dns(_) => {}
             }
@@ -256,21 +256,21 @@ impl Gateway {
 
     /// Applies the holder's answer to an earlier request.
     pub(crate) fn handle_answer(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {
-        let GatewayAnswer { asker, given } = answer;
-        match given {
+        let GatewayAnswer { reply_to, outcome } = answer;
+        match outcome {
             GatewayAnswerKind::Stream(stream) => {
-                self.connections.complete_connect(&self.registry, &asker, stream, out);
+                self.connections.complete_connect(&self.registry, &reply_to, stream, out);
             }
             GatewayAnswerKind::Datagrams(socket) => {
-                self.datagrams.complete_open(&self.registry, now, &asker, socket, out);
+                self.datagrams.complete_open(&self.registry, now, &reply_to, socket, out);
             }
             GatewayAnswerKind::Dns(answer) => {
-                datagrams::deliver(self.link, asker.route, &asker.flow, &answer, out);
+                datagrams::deliver(self.link, reply_to.route, &reply_to.flow, &answer, out);
             }
-            GatewayAnswerKind::Nothing => {
+            GatewayAnswerKind::Revoked => {
                 // The two tables draw their ids from separate ranges, so at most one of these calls matches.
-                self.connections.reset(&asker);
-                self.datagrams.close(&asker);
+                self.connections.reset(&reply_to);
+                self.datagrams.close(&reply_to);
             }
         }
     }
@@ -372,10 +372,10 @@ pub(crate) fn fuzz(data: &[u8]) {
         let (frame, more) = more.split_at(more.len().min(length));
         let port = 1 + u32::from(control & 1);
         gateway.handle_frame(now, (port, Ipv4Addr::LOCALHOST), (frame, control & 2 != 0), &mut out);
-        while let Ok(GatewayRequest { asker, wanted, .. }) = receiver.try_recv() {
-            assert_eq!(asker.flow.port, port);
-            let given = fuzzed_answer(wanted, control >> 4);
-            gateway.handle_answer(now, GatewayAnswer { asker, given }, &mut out);
+        while let Ok(GatewayRequest { reply_to, kind, .. }) = receiver.try_recv() {
+            assert_eq!(reply_to.flow.port, port);
+            let outcome = fuzzed_answer(kind, control >> 4);
+            gateway.handle_answer(now, GatewayAnswer { reply_to, outcome }, &mut out);
         }
         now += Duration::from_millis(u64::from(control & 0b1100) * 100);
         gateway.serve(now, &mut out);
@@ -393,7 +393,7 @@ pub(crate) fn fuzz(data: &[u8]) {
 }
 
 #[cfg(feature = "unstable-fuzz")]
-fn fuzzed_answer(wanted: GatewayRequestKind, choice: u8) -> GatewayAnswerKind {
+fn fuzzed_answer(kind: GatewayRequestKind, choice: u8) -> GatewayAnswerKind {
     use std::os::fd::OwnedFd;
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("two sockets");
     let error = match choice % 4 {
@@ -403,19 +403,19 @@ fn fuzzed_answer(wanted: GatewayRequestKind, choice: u8) -> GatewayAnswerKind {
         2 => Some(io::ErrorKind::HostUnreachable),
         _ => Some(io::ErrorKind::ConnectionRefused),
     };
-    let given = error.map_or(Ok(OwnedFd::from(ours)), |kind| Err(kind.into()));
+    let outcome = error.map_or(Ok(OwnedFd::from(ours)), |kind| Err(kind.into()));
     if choice & 4 == 0 {
         // The peer sends some data before it closes.
         drop(io::Write::write(&mut &theirs, b"hello"));
     }
-    match wanted {
-        _ if choice == 15 => GatewayAnswerKind::Nothing,
+    match kind {
+        _ if choice == 15 => GatewayAnswerKind::Revoked,
         GatewayRequestKind::Dns(query) => GatewayAnswerKind::Dns(query),
         GatewayRequestKind::Stream => {
-            GatewayAnswerKind::Stream(given.map(|fd| (fd.into(), oneshot::channel().0)))
+            GatewayAnswerKind::Stream(outcome.map(|fd| (fd.into(), oneshot::channel().0)))
         }
         GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
-            GatewayAnswerKind::Datagrams(given.map(|fd| (fd.into(), oneshot::channel().0)))
+            GatewayAnswerKind::Datagrams(outcome.map(|fd| (fd.into(), oneshot::channel().0)))
         }
     }
 }

@@ -98,7 +98,7 @@ pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
 ///
 /// These requests must be exempt from faults, like all traffic with the host. As broadcasts, they could then carry a
 /// guest's data to members that it is cut off from.
-pub(crate) fn take_request(frame: &mut [u8]) {
+pub(crate) fn unicast_host_request(frame: &mut [u8]) {
     let Some(to) = mac_at(frame, 0) else { return };
     let target = if to == BROADCAST && has_type(frame, TYPE_ARP) {
         address_at(frame, ARP_TARGET).map(IpAddr::V4)
@@ -187,7 +187,7 @@ fn address6_at(frame: &[u8], offset: usize) -> Option<Ipv6Addr> {
 /// Fuzzes the functions that parse a guest's frames.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
-    take_request(&mut data.to_vec());
+    unicast_host_request(&mut data.to_vec());
     for direction in [FrameDirection::FromGuest, FrameDirection::ToGuest] {
         peer(data, direction);
     }
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn a_request_for_an_address_of_the_host_goes_to_the_host_alone() {
         let sent_to = |mut ask: Vec<u8>| {
-            take_request(&mut ask);
+            unicast_host_request(&mut ask);
             mac_at(&ask, 0).unwrap()
         };
         let ask = |to, address: Ipv4Addr| frame(to, GUEST, TYPE_ARP, ARP_TARGET, &address.octets());
@@ -334,7 +334,7 @@ mod tests {
         for length in 0..90 {
             let whole = frame(GATEWAY_MAC, GUEST, TYPE_IPV4, IPV4_DESTINATION, &[9, 9, 9, 9]);
             peer(&whole[..length], FrameDirection::FromGuest);
-            take_request(&mut vec![0xff; length]);
+            unicast_host_request(&mut vec![0xff; length]);
         }
     }
 }

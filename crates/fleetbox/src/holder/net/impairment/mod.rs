@@ -9,7 +9,7 @@ mod frame;
 mod queue;
 mod stage;
 
-pub(crate) use self::frame::{FrameDirection, SourceAddresses, take_request};
+pub(crate) use self::frame::{FrameDirection, SourceAddresses, unicast_host_request};
 pub(crate) use self::queue::DelayQueue;
 pub(crate) use self::stage::LinkStageConfig;
 #[cfg(feature = "unstable-fuzz")]

@@ -74,7 +74,7 @@ impl DelayQueue {
 
     /// Offers a frame to the queue. Returns true if it was queued or dropped, and false if no stage applies to it, in
     /// which case the caller should deliver it immediately.
-    pub(crate) fn take(&mut self, now: Duration, direction: FrameDirection, bytes: &[u8]) -> bool {
+    pub(crate) fn offer(&mut self, now: Duration, direction: FrameDirection, bytes: &[u8]) -> bool {
         let peer = peer(bytes, direction);
         if !self.stages.iter().any(|stage| stage.config.applies(direction, peer)) {
             return false;
@@ -205,7 +205,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         }
         let direction =
             if order & 16 == 0 { FrameDirection::FromGuest } else { FrameDirection::ToGuest };
-        queue.take(now, direction, frame);
+        queue.offer(now, direction, frame);
         while queue.leave(now).is_some() {}
         let sum: usize = queue.frames.values().map(|frame| cost(&frame.bytes)).sum();
         assert_eq!(queue.bytes, sum);
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn delays_of_several_faults_add_up() {
         let mut queue = DelayQueue::new(vec![config(2, late(ms(20))), config(1, late(ms(30)))]);
-        assert!(queue.take(ms(5), FrameDirection::ToGuest, &frame_from(PEER, 1)));
+        assert!(queue.offer(ms(5), FrameDirection::ToGuest, &frame_from(PEER, 1)));
         assert!(queue.leave(ms(54)).is_none());
         assert!(queue.leave(ms(55)).is_some());
     }
@@ -274,16 +274,16 @@ mod tests {
     fn the_hosts_frames_and_those_of_other_pairs_go_at_once() {
         let only = LinkStageConfig { from: Some(PEER), ..config(1, late(ms(10))) };
         let mut queue = DelayQueue::new(vec![only]);
-        assert!(!queue.take(ms(0), FrameDirection::ToGuest, &frame_from(HOST_MAC, 1)));
-        assert!(!queue.take(ms(0), FrameDirection::ToGuest, &frame_from([8; 6], 1)));
-        assert!(queue.take(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1)));
-        assert!(!queue.take(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1)));
+        assert!(!queue.offer(ms(0), FrameDirection::ToGuest, &frame_from(HOST_MAC, 1)));
+        assert!(!queue.offer(ms(0), FrameDirection::ToGuest, &frame_from([8; 6], 1)));
+        assert!(queue.offer(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1)));
+        assert!(!queue.offer(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1)));
     }
 
     #[test]
     fn a_fault_that_ends_delivers_what_is_under_way() {
         let mut queue = DelayQueue::new(vec![config(1, late(ms(30))), config(2, late(ms(500)))]);
-        queue.take(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1));
+        queue.offer(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1));
         queue.set(vec![]);
         assert_eq!(drain(&mut queue), [(ms(30), 1)]);
     }
@@ -297,7 +297,7 @@ mod tests {
                 if disturb && n == 50 {
                     queue.set(vec![lossy.clone(), config(2, Impairment::default())]);
                 }
-                queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
+                queue.offer(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
             }
             drain(&mut queue).into_iter().map(|(_, n)| n).collect::<Vec<_>>()
         };
@@ -309,7 +309,7 @@ mod tests {
         let reorder = config(1, Impairment { reorder: 0.3, ..late(ms(5)) });
         let mut queue = DelayQueue::new(vec![reorder]);
         for n in 0..100 {
-            queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
+            queue.offer(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
         }
         let left = drain(&mut queue);
         assert_eq!(left.len(), 100);
@@ -325,7 +325,7 @@ mod tests {
     fn duplicates_are_there_twice() {
         let twice = config(1, Impairment { duplicate: 1.0, ..Impairment::default() });
         let mut queue = DelayQueue::new(vec![twice]);
-        queue.take(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1));
+        queue.offer(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1));
         assert_eq!(drain(&mut queue), [(ms(0), 1), (ms(0), 1)]);
     }
 
@@ -334,7 +334,7 @@ mod tests {
         let mut queue = DelayQueue::new(vec![config(1, late(ms(3_600_000)))]);
         let frame = vec![0; 1_000_000];
         for _ in 0..100 {
-            queue.take(ms(0), FrameDirection::FromGuest, &frame);
+            queue.offer(ms(0), FrameDirection::FromGuest, &frame);
         }
         assert!(queue.bytes <= BYTES_MAX);
     }
@@ -345,7 +345,7 @@ mod tests {
         let mut queue = DelayQueue::new((1..=5).map(twice).collect());
         let frame = vec![0; 1_000_000];
         for _ in 0..100 {
-            queue.take(ms(0), FrameDirection::FromGuest, &frame);
+            queue.offer(ms(0), FrameDirection::FromGuest, &frame);
         }
         while let Some(at) = queue.next_due() {
             queue.leave(at);
@@ -358,7 +358,7 @@ mod tests {
         let mut queue =
             DelayQueue::new(vec![config(1, Impairment { reorder: 1.0, ..late(ms(1)) })]);
         for n in 0..100 {
-            queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
+            queue.offer(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
         }
         assert_eq!(drain(&mut queue).len(), 100);
         assert!(queue.held.is_empty());

@@ -129,7 +129,7 @@ impl KernelNetwork {
     pub(crate) async fn tap(&self, number: u32) -> Result<OwnedFd> {
         // Without the source filter, a relay has to check the frames. The tap stays detached until that relay runs.
         if !self.filters {
-            return self.tap_apart(number).await;
+            return self.detached_tap(number).await;
         }
         self.run(move |netlink| {
             let name = address::tap_name(number);
@@ -147,7 +147,7 @@ impl KernelNetwork {
 
     /// Creates a tap that is up but detached from the bridge. Until [`KernelNetwork::join`], its guest only receives
     /// the frames of an [`IdentityChannel`](crate::holder::net::IdentityChannel). The host kernel sends nothing on it.
-    pub(crate) async fn tap_apart(&self, number: u32) -> Result<OwnedFd> {
+    pub(crate) async fn detached_tap(&self, number: u32) -> Result<OwnedFd> {
         self.run(move |netlink| {
             let name = address::tap_name(number);
             let tap = tun::tap(&name)?;

@@ -148,7 +148,7 @@ impl KernelNetwork {
 
     /// Opens the socket for an identity channel to tap `number`. It also receives frames of that ethertype from the
     /// bridge that the tap is attached to.
-    pub(crate) async fn line(&self, number: u32) -> io::Result<IdentitySocket> {
+    pub(crate) async fn identity_socket(&self, number: u32) -> io::Result<IdentitySocket> {
         self.run(move |netlink| {
             Ok(IdentitySocket {
                 guard: None,

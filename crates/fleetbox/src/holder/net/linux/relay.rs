@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::holder::net::impairment::{
-    DelayQueue, FrameDirection, LinkStageConfig, SourceAddresses, take_request,
+    DelayQueue, FrameDirection, LinkStageConfig, SourceAddresses, unicast_host_request,
 };
 use crate::holder::net::wake::ThreadWaker;
 
@@ -209,9 +209,9 @@ impl RelayWorker {
                 if self.source.is_some_and(|source| !source.may_send(frame)) {
                     continue;
                 }
-                take_request(frame);
+                unicast_host_request(frame);
             }
-            if !self.queue.take(self.started.elapsed(), direction, frame) {
+            if !self.queue.offer(self.started.elapsed(), direction, frame) {
                 self.write(direction, frame);
             }
         }

@@ -183,7 +183,7 @@ impl Switch {
     }
 
     /// Replaces the active faults. They apply to every frame that a guest sends after this returns.
-    pub(crate) async fn bring_about(&self, faults: NetworkFaultConfig) -> io::Result<()> {
+    pub(crate) async fn apply(&self, faults: NetworkFaultConfig) -> io::Result<()> {
         self.send_and_wait(|done| SwitchCommand::SetFaults(faults, done)).await
     }
 
@@ -253,7 +253,7 @@ impl Switch {
     }
 
     /// Opens an identity channel: a socket that exchanges the payloads of identity frames with the guest at `port`.
-    pub(crate) fn line(&self, port: u32) -> io::Result<(OwnedFd, IdentityChannelGuard)> {
+    pub(crate) fn identity_socket(&self, port: u32) -> io::Result<(OwnedFd, IdentityChannelGuard)> {
         static NEXT_CHANNEL: AtomicUsize = AtomicUsize::new(0);
         let (ours, theirs) = frame_pair()?;
         let number = NEXT_CHANNEL.fetch_add(1, Ordering::Relaxed);

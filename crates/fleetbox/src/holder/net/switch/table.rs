@@ -10,7 +10,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::holder::net::fault_config::NetworkFaultConfig;
-use crate::holder::net::impairment::{DelayQueue, FrameDirection, SourceAddresses, take_request};
+use crate::holder::net::impairment::{
+    DelayQueue, FrameDirection, SourceAddresses, unicast_host_request,
+};
 use crate::holder::net::port::Port;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac, network_of};
 
@@ -109,7 +111,7 @@ impl ForwardingTable {
         } else if !sender.may_send(frame) {
             return false;
         }
-        take_request(frame);
+        unicast_host_request(frame);
         true
     }
 
@@ -161,7 +163,7 @@ impl ForwardingTable {
         direction: FrameDirection,
         frame: &[u8],
     ) -> bool {
-        self.links.get_mut(&port).is_some_and(|link| link.take(now, direction, frame))
+        self.links.get_mut(&port).is_some_and(|link| link.offer(now, direction, frame))
     }
 
     pub(super) fn next_due(&self) -> Option<Duration> {

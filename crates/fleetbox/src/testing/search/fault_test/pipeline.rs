@@ -37,7 +37,7 @@ pub fn run_fault_test(
     with_started(vms, command_line, spread, |running, starts| {
         let sources: Vec<_> = starts.into_iter().map(ForkSource::of).collect();
         sources[0].unused.set(Some(Cluster::take(running.fleet)));
-        running.driver.block_on(test.run_on(sources, check))
+        running.runtime.block_on(test.run_on(sources, check))
     })
 }
 

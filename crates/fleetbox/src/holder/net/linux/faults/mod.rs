@@ -38,7 +38,7 @@ impl KernelFaults {
     }
 
     /// Makes the network match `config`. An error can leave it partly applied, and the next call retries the rest.
-    pub(crate) async fn bring_about(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
+    pub(crate) async fn apply(&mut self, config: &NetworkFaultConfig) -> io::Result<()> {
         let cuts = !(config.cuts.is_empty() && config.isolated.is_empty());
         let kernel_cuts = cuts && self.kernel_can_cut().await;
         let mut links = config.links.clone();

@@ -87,14 +87,14 @@ impl Lab {
     }
 
     fn set_faults(&self, faults: NetworkFaultConfig) {
-        self.runtime.block_on(self.switch.bring_about(faults)).unwrap();
+        self.runtime.block_on(self.switch.apply(faults)).unwrap();
     }
 }
 
 async fn answer_all(mut asks: Receiver<GatewayRequest>, answers: AnswerSender) {
-    while let Some(GatewayRequest { asker, wanted, .. }) = asks.recv().await {
-        let to = (Ipv4Addr::LOCALHOST, asker.flow.other.port());
-        let given = match wanted {
+    while let Some(GatewayRequest { reply_to, kind, .. }) = asks.recv().await {
+        let to = (Ipv4Addr::LOCALHOST, reply_to.flow.other.port());
+        let outcome = match kind {
             GatewayRequestKind::Stream => {
                 let stream = tokio::net::TcpStream::connect(to).await;
                 let stream = stream.and_then(tokio::net::TcpStream::into_std);
@@ -109,15 +109,15 @@ async fn answer_all(mut asks: Receiver<GatewayRequest>, answers: AnswerSender) {
                 thread::spawn(move || {
                     let mut bytes = vec![0; 65_535];
                     let (length, from) = echo.recv_from(&mut bytes).unwrap();
-                    if asker.flow.other.port() == 0 {
-                        bytes[0] = if asker.flow.other.is_ipv4() { 0 } else { 129 };
+                    if reply_to.flow.other.port() == 0 {
+                        bytes[0] = if reply_to.flow.other.is_ipv4() { 0 } else { 129 };
                     }
                     echo.send_to(&bytes[..length], from).unwrap();
                 });
                 GatewayAnswerKind::Datagrams(Ok((socket, oneshot::channel().0)))
             }
         };
-        answers.give(GatewayAnswer { asker, given });
+        answers.give(GatewayAnswer { reply_to, outcome });
     }
 }
 
@@ -415,9 +415,9 @@ fn a_connection_beyond_the_guests_share_is_counted() {
     let mut guest = lab.guest(1);
     let handle = guest.connect(outside(80));
     let is_counted = |_: &mut Socket<'_>| {
-        if let Ok(GatewayRequest { asker, .. }) = asks.try_recv() {
-            let given = GatewayAnswerKind::Stream(Err(io::ErrorKind::QuotaExceeded.into()));
-            lab.switch.answers().give(GatewayAnswer { asker, given });
+        if let Ok(GatewayRequest { reply_to, .. }) = asks.try_recv() {
+            let outcome = GatewayAnswerKind::Stream(Err(io::ErrorKind::QuotaExceeded.into()));
+            lab.switch.answers().give(GatewayAnswer { reply_to, outcome });
         }
         lab.runtime.block_on(lab.switch.counts(1)).unwrap().dropped > 0
     };
@@ -463,7 +463,7 @@ fn a_guests_idle_connections_are_bounded_and_hinder_no_other() {
 #[test]
 fn ports_and_lines_are_closed_without_an_event_of_their_peers() {
     let Lab { runtime, switch } = Lab::new();
-    let (line, guard) = switch.line(1).unwrap();
+    let (line, guard) = switch.identity_socket(1).unwrap();
     let ends = [switch.port(1, false).unwrap(), switch.port(2, true).unwrap(), line];
     drop(guard);
     switch.close_port(2);

@@ -104,7 +104,7 @@ impl Lab {
 
     async fn apply(&mut self, config: NetworkFaultConfig) {
         let senders = (1..=3).map(|number| (number, sender(number))).collect();
-        self.faults.bring_about(&NetworkFaultConfig { senders, ..config }).await.unwrap();
+        self.faults.apply(&NetworkFaultConfig { senders, ..config }).await.unwrap();
         // The kernel sends frames of its own when a tap comes up; a guest's frames are recognized by their type.
         for number in 1..=3 {
             self.drain(number);
@@ -362,7 +362,7 @@ fn what_is_under_way_arrives_when_a_fault_ends() {
             lab.send(1, mac(2), number, 60);
         }
         assert!(lab.receive(2, Duration::from_millis(50)).is_none());
-        lab.faults.bring_about(&NetworkFaultConfig::default()).await.unwrap();
+        lab.faults.apply(&NetworkFaultConfig::default()).await.unwrap();
         for number in 0..10 {
             assert_eq!(lab.receive(2, ARRIVAL_TIMEOUT).unwrap().number, number);
         }

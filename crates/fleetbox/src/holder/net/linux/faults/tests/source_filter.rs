@@ -319,14 +319,14 @@ fn the_gateway_knows_a_member_by_its_port_whatever_it_says_it_is() {
                 let query = udp((*address, port), (GATEWAY, 53), b"?");
                 let query = ethernet(GATEWAY_MAC, STRANGER, [8, 0], &query);
                 let ask = probe.request_for(&lab, &query).await;
-                assert!(matches!(ask.wanted, GatewayRequestKind::Dns(_)));
+                assert!(matches!(ask.kind, GatewayRequestKind::Dns(_)));
                 assert_eq!(ask.member, sender(1).address, "{address}");
                 let world = (Ipv4Addr::new(9, 9, 9, 9), 443);
                 let opens = tcp((*address, port), world, [7, 0], SYN);
                 let opens = ethernet(GATEWAY_MAC, mac(1), [8, 0], &opens);
                 let ask = probe.request_for(&lab, &opens).await;
                 assert_eq!(ask.member, sender(1).address, "{address}");
-                assert_eq!(ask.asker.flow.other, SocketAddr::from(world));
+                assert_eq!(ask.reply_to.flow.other, SocketAddr::from(world));
             }
         }
     });
