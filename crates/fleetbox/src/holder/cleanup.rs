@@ -50,7 +50,7 @@ pub(crate) fn sweep(dir: &ClusterPaths) -> Result<()> {
 /// alive, and with it the link. A failure is only logged: a process that may not remove the link did not make it.
 fn remove_links(dir: &ClusterPaths) {
     if let Err(e) = crate::holder::net::remove_host_links(&dir.link_label()) {
-        log::warn!("remove the host's links to {}: {e}", dir.dir().display());
+        log::warn!("cannot remove the host's links to {}: {e}", dir.dir().display());
     }
 }
 

@@ -243,9 +243,9 @@ async fn stay_away(
     for (vm, away) in outages {
         let ended = state.end_outage(&vm, away).await;
         // The caller may not read the reply any more.
-        outcome = outcome.and(
-            ended.inspect_err(|error| log::warn!("end the outage of {vm}: {}", error.report())),
-        );
+        outcome = outcome.and(ended.inspect_err(|error| {
+            log::warn!("cannot end the outage of {vm}: {}", error.report());
+        }));
     }
     outcome
 }

@@ -63,7 +63,7 @@ pub(super) async fn serve(
                     task::spawn(connection(Frames::new(socket), state.clone()));
                 }
                 Err(e) => {
-                    log::warn!("accept: {e}");
+                    log::warn!("cannot accept: {e}");
                     tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
                 }
             },
@@ -71,7 +71,7 @@ pub(super) async fn serve(
             _ = terminate.recv() => break,
         }
     }
-    log::info!("ends");
+    log::info!("exiting");
     // From here on no new caller finds this holder, and a caller that just did cannot hold it any more.
     state.close();
     drop(listener);
@@ -84,7 +84,7 @@ pub(super) async fn serve(
     // that removes the last member the later one finds both locks free.
     drop(lock);
     if let Err(e) = cleanup::sweep_if_free(dir) {
-        log::warn!("remove what is left: {}", e.report());
+        log::warn!("cannot remove what is left: {}", e.report());
     }
     Ok(())
 }

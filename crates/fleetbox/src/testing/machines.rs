@@ -92,7 +92,7 @@ pub(super) mod sealed {
     fn all<const N: usize>(fleet: &Fleet) -> [Vm; N] {
         match fleet.vms().try_into() {
             Ok(vms) => vms,
-            Err(vms) => unreachable!("{N} machines were asked for: {vms:?}"),
+            Err(vms) => unreachable!("expected {N} VMs: {vms:?}"),
         }
     }
 

@@ -92,7 +92,7 @@ impl Budget {
             let (stream, from) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(e) => {
-                    log::warn!("accept a connection: {e}");
+                    log::warn!("cannot accept a connection: {e}");
                     // If descriptors have run out, the connection stays queued, and retrying at once would spin.
                     tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
                     continue;

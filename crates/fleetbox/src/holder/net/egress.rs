@@ -105,7 +105,7 @@ impl EgressProxy {
             // If the proxy fails too, keep the first error. Its kind decides whether the guest sees a reset, an ICMP
             // error or silence.
             Err(e) => proxy.connect(&host, port).await.map_err(|why| {
-                log::debug!("no way to {destination} through the host's proxy: {why}");
+                log::debug!("cannot connect to {destination} through the host's proxy: {why}");
                 e
             }),
         }

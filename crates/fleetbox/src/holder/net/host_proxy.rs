@@ -56,7 +56,7 @@ impl HostProxy {
             // loopback.
             Ok(proxy) if is_loopback(proxy.host()) => {
                 log::warn!(
-                    "guests do not use the host's proxy, because it runs on the host itself; give them its port by `host_port` and its address by `proxy`"
+                    "guests do not use the host's proxy, because it runs on the host itself; expose its port with `host_port`, and set its address with `proxy`"
                 );
                 None
             }

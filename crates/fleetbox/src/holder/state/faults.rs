@@ -120,7 +120,7 @@ impl HolderState {
             // The fault may be partly applied. Another pass without it rolls that back.
             faults.active.remove(&id);
             if let Err(e) = self.apply_faults(&mut faults).await {
-                log::warn!("undo what fault {id} did: {}", e.report());
+                log::warn!("cannot undo what fault {id} did: {}", e.report());
             }
             return Err(e);
         }
@@ -149,7 +149,7 @@ impl HolderState {
     /// Heals a fault whose connection has closed, unless the fault is kept.
     pub(in crate::holder) async fn heal_unless_kept(&self, id: u64) {
         if let Err(e) = self.heal_matching(|other, active| other == id && !active.kept).await {
-            log::warn!("heal fault {id}: {}", e.report());
+            log::warn!("cannot heal fault {id}: {}", e.report());
         }
     }
 
@@ -195,7 +195,7 @@ impl HolderState {
     pub(super) async fn reapply_faults_or_warn(&self) {
         let mut faults = self.faults.lock().await;
         if let Err(e) = self.apply_faults(&mut faults).await {
-            log::warn!("apply the faults to the current members: {}", e.report());
+            log::warn!("cannot apply the faults to the current members: {}", e.report());
         }
     }
 

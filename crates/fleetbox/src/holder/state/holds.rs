@@ -91,11 +91,11 @@ impl HolderState {
                 _ => return,
             }
         };
-        log::info!("nobody holds {vm} any more");
+        log::info!("{vm} is no longer in use");
         self.note(Some(vm), TimelineEvent::LetGo);
         task::spawn(async move {
             if let Err(e) = machine.kill().await {
-                log::warn!("kill a machine that nobody holds: {}", e.report());
+                log::warn!("cannot kill an unused VM: {}", e.report());
             }
         });
     }

@@ -44,7 +44,10 @@ impl HolderState {
         change(self.lock().lent.entry(vm.clone()).or_default());
         // A warning is enough, because the gateway gets its rules before any step that can fail.
         if let Err(e) = self.apply_faults(&mut *self.faults.lock().await).await {
-            log::warn!("apply the faults after a change of lent ports: {}", e.report());
+            log::warn!(
+                "cannot apply the faults after a change of a remote caller's host ports: {}",
+                e.report()
+            );
         }
     }
 }

@@ -184,7 +184,7 @@ impl HolderState {
             let why = loop {
                 let end = async {
                     let why = ended.wait_for(Option::is_some).await;
-                    why.map_or_else(|_| Some("its monitor was lost".to_owned()), |why| why.clone())
+                    why.map_or_else(|_| Some("its VMM was lost".to_owned()), |why| why.clone())
                 };
                 tokio::select! {
                     why = end => break why.unwrap_or_default(),
@@ -231,7 +231,7 @@ impl HolderState {
             if is_needed { Ok(false) } else { cleanup::remove_if_done(&self.dir.member(vm)) }
         };
         if let Err(e) = removed.await {
-            log::warn!("remove {vm}, which has ended: {}", e.report());
+            log::warn!("cannot remove {vm}, which has ended: {}", e.report());
         }
     }
 

@@ -205,7 +205,7 @@ impl HolderState {
         if self.host_subnet.initialized()
             && let Err(e) = self.network.leave_host().await
         {
-            log::warn!("remove the link to the host: {e}");
+            log::warn!("cannot remove the link to the host: {e}");
         }
     }
 

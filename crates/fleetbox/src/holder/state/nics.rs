@@ -64,7 +64,7 @@ impl HolderState {
         // it is still there.
         let is_registered = self.read_running(vm, |member| member.attached.iter().any(is_this_nic));
         if plugged.is_ok() && matches!(is_registered, Ok(true)) {
-            log::info!("{vm} got the network card {} on {}", nic.mac, nic.network);
+            log::info!("{vm} got the NIC {} on {}", nic.mac, nic.network);
             return Ok(nic);
         }
         self.unregister_nic(vm, port).await;

@@ -59,7 +59,7 @@ impl HolderState {
                 && !has_warned
             {
                 has_warned = true;
-                log::warn!("{vm} cannot be asked to stop: {}", e.report());
+                log::warn!("cannot request a shutdown of {vm}: {}", e.report());
             }
             let ended = ended.wait_for(Option::is_some);
             if tokio::time::timeout(POWER_BUTTON_INTERVAL, ended).await.is_ok() {

@@ -58,7 +58,7 @@ impl HolderState {
         old: Arc<dyn BackendVm>,
         memory: Option<Reservation>,
     ) {
-        log::info!("{} asked for another kernel, and gets a new monitor", plan.vm);
+        log::info!("{} rebooted into another kernel, so its VMM is replaced", plan.vm);
         let was_held = self.is_held(&plan.vm);
         let (old_ports, ports) = {
             let mut inner = self.lock();

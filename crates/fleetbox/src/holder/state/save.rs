@@ -105,7 +105,7 @@ impl HolderState {
             return Ok(());
         }
         if !barrier.prepared().await {
-            return Err(Error::new(ErrorKind::Conflict, "the caller gave up the save"));
+            return Err(Error::new(ErrorKind::Conflict, "the caller cancelled the save"));
         }
         self.try_save(plan, false, barrier).await.map(drop)
     }
@@ -184,10 +184,7 @@ impl HolderState {
             }
             // The helper exits by itself later, or with its VM.
             Err(e) => {
-                log::warn!(
-                    "the helper in {} was not told that the machine was saved: {e}",
-                    plan.vm
-                );
+                log::warn!("the helper in {} was not told that the VM was saved: {e}", plan.vm);
             }
         }
     }

@@ -13,7 +13,7 @@ impl HolderState {
     pub(in crate::holder) fn note(&self, vm: Option<&Name>, event: TimelineEvent) {
         let mut timeline = unpoisoned(&self.timeline);
         if let Err(e) = timeline.append(vm, event) {
-            log::warn!("write the timeline: {e}");
+            log::warn!("cannot write the timeline: {e}");
         }
     }
 

@@ -104,7 +104,7 @@ impl BundleDir {
     /// If this fails, the next failure of the test tries again.
     pub(super) fn remove(&self, bundle: &CString) {
         if let Err(e) = remove_below(&self.dir, bundle) {
-            log::warn!("remove {bundle:?} in {}: {e}", self.path.display());
+            log::warn!("cannot remove {bundle:?} in {}: {e}", self.path.display());
         }
     }
 
@@ -129,7 +129,7 @@ impl Drop for UnfinishedBundle<'_> {
             .map_err(std::io::Error::from)
             .and_then(|name| remove_below(&self.place.dir, &name));
         if let Err(e) = removed {
-            log::warn!("remove {} in {}: {e}", self.name, self.place.path.display());
+            log::warn!("cannot remove {} in {}: {e}", self.name, self.place.path.display());
         }
     }
 }

@@ -91,7 +91,7 @@ impl DurableDisk {
         std::thread::Builder::new().name("disk".into()).spawn(move || {
             let outcome = served.run(&ours, size_bytes);
             if let Err(e) = &outcome {
-                log::warn!("serve {}: {e}", served.overlay.display());
+                log::warn!("cannot serve {}: {e}", served.overlay.display());
             }
             report.send_replace(Some(outcome));
         })?;

@@ -112,7 +112,7 @@ pub(super) async fn boot(
         serving.abort();
         *serving = serve(&ssh, &guest);
         if let Err(e) = write_console(&console) {
-            log::warn!("write the fake console: {e}");
+            log::warn!("cannot write the fake console: {e}");
         }
     });
     Ok(FakeVm { end, ended, reboot, paused, home, state_dir: plan.state_dir.clone() })

@@ -52,7 +52,7 @@ impl KernelNetwork {
             Err(e) => {
                 // This removes the other end of the veth, too.
                 if let Err(e) = self.run(|netlink| link::remove(netlink, INNER)).await {
-                    log::warn!("remove {INNER}: {e}");
+                    log::warn!("cannot remove {INNER}: {e}");
                 }
                 Err(failed(e))
             }

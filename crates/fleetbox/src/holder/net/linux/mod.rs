@@ -138,7 +138,7 @@ impl KernelNetwork {
             let bridge = port::bridge(netlink, number)?;
             let tap_index = link::index(netlink, &name)?;
             link::enslave_up(netlink, tap_index, bridge)?;
-            log::info!("the tap {name} is there after {} us", began.elapsed().as_micros());
+            log::info!("the tap {name} is ready after {} us", began.elapsed().as_micros());
             Ok(tap)
         })
         .await
@@ -256,7 +256,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
     set_bridge_mtu(netlink).map_err(|e| failed("set the MTU of a bridge", e))?;
     let filters = source_filter::create(netlink);
     if let Err(e) = &filters {
-        log::warn!("no nftables for bridges, so a relay checks who sends: {e}");
+        log::warn!("no nftables for bridges, so a relay filters source addresses: {e}");
     }
     Ok((gateway, filters.is_ok()))
 }
@@ -282,7 +282,7 @@ fn disable_bridge_netfilter() {
     for kind in ["iptables", "ip6tables", "arptables"] {
         let path = format!("/proc/sys/net/bridge/bridge-nf-call-{kind}");
         if let Err(e) = absent_is_none(std::fs::write(&path, "0")) {
-            log::warn!("write {path}: {e}");
+            log::warn!("cannot write {path}: {e}");
         }
     }
 }

@@ -44,7 +44,11 @@ impl Drop for PendingFile {
             return;
         }
         if let Err(e) = fs::unlinkat(&self.target.dir, &self.temporary, AtFlags::empty()) {
-            log::warn!("remove {} beside {}: {e}", self.temporary, self.target.path.display());
+            log::warn!(
+                "cannot remove {} beside {}: {e}",
+                self.temporary,
+                self.target.path.display()
+            );
         }
     }
 }

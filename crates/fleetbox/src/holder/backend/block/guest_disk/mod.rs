@@ -129,7 +129,7 @@ async fn listen(
         std::thread::Builder::new().name("disk".into()).spawn(move || {
             let _serving = serving;
             if let Err(e) = protocol::serve(&socket, &mut &*shared, size_bytes) {
-                log::warn!("serve a disk: {e}");
+                log::warn!("cannot serve a disk: {e}");
             }
             // The client may wait for this. It fails only if the client is gone.
             drop(socket.shutdown(Shutdown::Both));

@@ -75,7 +75,7 @@ impl KernelFaults {
         if self.kernel_cuts.is_none() {
             let created = self.network.create_cut_table().await;
             if let Err(e) = &created {
-                log::warn!("no nftables for bridges, so a relay cuts: {e}");
+                log::warn!("no nftables for bridges, so a relay enforces partitions: {e}");
             }
             self.kernel_cuts = Some(created.is_ok());
         }
@@ -147,7 +147,7 @@ impl KernelFaults {
 
     async fn remove_relay_bridge(&self, tap: u32) {
         if let Err(e) = self.network.remove_relay(tap).await {
-            log::warn!("remove the relay of tap {tap}: {e}");
+            log::warn!("cannot remove the relay of tap {tap}: {e}");
         }
     }
 }

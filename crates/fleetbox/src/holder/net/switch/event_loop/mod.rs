@@ -93,14 +93,14 @@ impl SwitchLoop {
         // The thread is handed every socket that it needs. On failure it keeps the privileges of the holder's other
         // threads.
         if let Err(e) = give_up_privileges() {
-            log::warn!("the switch keeps its privileges: {e}");
+            log::warn!("cannot drop the switch's privileges: {e}");
         }
         let mut events = Events::with_capacity(EVENTS_PER_POLL);
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         loop {
             match self.poll.poll(&mut events, self.poll_timeout()) {
                 Err(e) if e.kind() != io::ErrorKind::Interrupted => {
-                    log::error!("the switch ends: {e}");
+                    log::error!("the switch failed: {e}");
                     return;
                 }
                 _ => {}
@@ -267,7 +267,7 @@ impl SwitchLoop {
         let interest = Interest::READABLE | Interest::WRITABLE;
         let registered = self.poll.registry().register(&mut SourceFd(&raw), token, interest);
         if let Err(e) = &registered {
-            log::error!("wait for {token:?} of the switch: {e}");
+            log::error!("the switch cannot poll {token:?}: {e}");
         }
         registered.is_ok()
     }
