@@ -179,11 +179,11 @@ fn check_source(source: &Source, findings: &mut Findings) {
     let Source { path, text } = source;
     let mut violation = |what: String| findings.violations.push(format!("{path}{what}"));
     if !text.starts_with("//!") {
-        violation(": does not open with `//!`, what it owns and must not do".to_owned());
+        violation(": does not open with a `//!` comment that says what it does".to_owned());
     }
     let name = path.rsplit('/').next().unwrap_or(path);
     if let Some(word) = VAGUE_WORDS.iter().find(|word| name.contains(**word)) {
-        violation(format!(": \"{word}\" in a file's name says nothing about what it owns"));
+        violation(format!(": \"{word}\" in a file's name says nothing about its contents"));
     }
     for (number, line) in code(text) {
         if !path.starts_with(SYSTEM_DIR) && has_unsafe(line) {
