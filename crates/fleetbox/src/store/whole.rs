@@ -87,7 +87,7 @@ impl Drop for HalfMade {
 /// Makes a directory in `parent`, under a temporary name.
 pub(crate) fn half_made_dir(parent: &Path) -> Result<HalfMade> {
     let path = parent.join(half_made_name()?);
-    nofollow::make_dir(&path).map_err(|e| Error::io("make", &path, e))?;
+    nofollow::make_dir(&path).map_err(|e| Error::io("create", &path, e))?;
     Ok(HalfMade { path, kept: false })
 }
 

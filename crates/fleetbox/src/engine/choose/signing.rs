@@ -85,7 +85,7 @@ pub(super) fn copy(
         Ok(()) => new.keep(),
         // Another process was faster.
         Err(_) if signed.is_file() => {}
-        Err(e) => return Err(Error::io("make", &dir, e)),
+        Err(e) => return Err(Error::io("create", &dir, e)),
     }
     Ok(signed)
 }

@@ -265,7 +265,7 @@ pub(super) async fn renew(
         .zip(given::copies(kernel, &member.added()));
     pairs.try_for_each(|(from, to)| {
         if from.exists() {
-            nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
+            nofollow::rename(&from, &to).map_err(|e| Error::io("create", &to, e))
         } else {
             // The new kernel may need no initramfs, and the boot plan would pick up a leftover one.
             optional::remove_file(&to)

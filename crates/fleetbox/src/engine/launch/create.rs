@@ -90,7 +90,7 @@ pub(super) async fn create(
     // VM names are unique across clusters, which the cluster lock alone cannot ensure.
     let _claim = place::claim(paths, &record.name, &record.cluster)?;
     nofollow::rename(half_made.path(), target.dir())
-        .map_err(|e| Error::io("make", target.dir(), e))?;
+        .map_err(|e| Error::io("create", target.dir(), e))?;
     undo_log.note_created();
     if needs_packing {
         siblings.packed.note(&launch.sources().staged_fixtures(&record.spec.fixtures), &target);

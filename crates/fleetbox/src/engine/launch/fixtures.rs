@@ -108,7 +108,7 @@ pub(super) async fn renew(
     for index in 0..fixtures.len() {
         let from = fresh.fixture(index);
         let to = member.fixture(index);
-        nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))?;
+        nofollow::rename(&from, &to).map_err(|e| Error::io("create", &to, e))?;
     }
     packed.note(&sources.staged_fixtures(fixtures), &member);
     Ok(())

@@ -113,6 +113,6 @@ fn replace_member_dir(
     record.write(&fresh)?;
     // The old directory ends up under the temporary name, and is removed when `half_made` is dropped.
     nofollow::exchange(fresh.dir(), member.dir())
-        .map_err(|e| Error::io("make", member.dir(), e))?;
+        .map_err(|e| Error::io("create", member.dir(), e))?;
     Ok(record)
 }

@@ -51,7 +51,7 @@ pub(crate) fn make(
 
 /// Makes the file of a shared disk, unless another member has.
 fn share(name: &Name, path: &Path, size_bytes: u64) -> Result<()> {
-    let io = |e| Error::io("make", path, e);
+    let io = |e| Error::io("create", path, e);
     let file = nofollow::open_file(path, OFlags::RDWR | OFlags::CREATE).map_err(io)?;
     match file.metadata().map_err(io)?.len() {
         0 => file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(io),

@@ -184,7 +184,7 @@ fn appear(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
             Ok(())
         }
         Err(_) if target.dir().exists() => Err(exists(target)),
-        Err(e) => Err(Error::io("make", target.dir(), e)),
+        Err(e) => Err(Error::io("create", target.dir(), e)),
     }
 }
 

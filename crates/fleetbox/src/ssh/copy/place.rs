@@ -54,7 +54,7 @@ pub(super) fn prepare_exact(host: &Path) -> Result<()> {
     for dir in missing.into_iter().rev() {
         match fs::mkdir(dir, Mode::from_raw_mode(0o777)) {
             Ok(()) | Err(Errno::EXIST) => {}
-            Err(e) => return Err(Error::io("make", dir, e.into())),
+            Err(e) => return Err(Error::io("create", dir, e.into())),
         }
     }
     if host.canonicalize().is_ok_and(|path| path.parent().is_none()) {
@@ -118,7 +118,7 @@ pub(super) fn for_dir(host: &Path, base: Option<&OsStr>) -> Result<TargetDir> {
     let made = match fs::mkdirat(&dir, &name, Mode::RWXU) {
         Ok(()) => true,
         Err(Errno::EXIST) => false,
-        Err(e) => return Err(Error::io("make", &path, e.into())),
+        Err(e) => return Err(Error::io("create", &path, e.into())),
     };
     match fs::openat(&dir, &name, DIR_FLAGS, Mode::empty()) {
         Ok(dir) => Ok(TargetDir { dir, made, path }),

@@ -327,7 +327,7 @@ impl PlannedFault {
                 Some(("has no members".to_owned(), "name at least one"))
             }
             Self::CutAtFlush { nth: 0, .. } => {
-                Some(("is aimed at no flush".to_owned(), "count flushes from 1"))
+                Some(("has the flush number 0".to_owned(), "count flushes from 1"))
             }
             Self::Damage { pattern, .. } if pattern.contains(char::is_whitespace) => {
                 Some(("has white space in its pattern".to_owned(), "write `?` in its place"))

@@ -132,7 +132,7 @@ impl FaultPlan {
         };
         match self.steps.iter().find(needs_servers) {
             Some(step) => Err(Error::refused(
-                format!("the fault `{step}` needs to know the cluster's servers"),
+                format!("the fault `{step}` requires a fault test"),
                 "run this plan with `fleetbox fault test --plan` or `FaultTest::plan`",
             )),
             None => Ok(()),

@@ -43,7 +43,7 @@ pub(in crate::disk::kernel) fn cached(
     }
     let used = File::open(&dir)
         .and_then(|dir| dir.set_times(std::fs::FileTimes::new().set_accessed(SystemTime::now())));
-    used.map_err(|e| Error::io("make", &dir, e)).map(|()| dir)
+    used.map_err(|e| Error::io("create", &dir, e)).map(|()| dir)
 }
 
 /// The same for a value. `kind` tells the values of one source apart.

@@ -47,7 +47,9 @@ fn mirror(set: &ModuleSet, dir: &Path, cancel: &Cancel) -> Result<()> {
         let to = dir.join(file);
         make_private_dir(to.parent().unwrap_or(dir))?;
         match from.read_link() {
-            Ok(target) => nofollow::symlink(&target, &to).map_err(|e| Error::io("make", &to, e))?,
+            Ok(target) => {
+                nofollow::symlink(&target, &to).map_err(|e| Error::io("create", &to, e))?;
+            }
             Err(_) => link_or_copy(&from, &to, cancel)?,
         }
     }

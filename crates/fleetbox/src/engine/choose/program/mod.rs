@@ -251,7 +251,7 @@ fn install(half: &Path, target: &Path) -> Result<()> {
     nofollow::open_file(half, OFlags::RDONLY)
         .and_then(|file| file.sync_all())
         .and_then(|()| nofollow::rename(half, target))
-        .map_err(|e| Error::io("make", target, e))
+        .map_err(|e| Error::io("create", target, e))
 }
 
 /// Lets every user run the file, because root's VMMs run as other users. Its directory is private.

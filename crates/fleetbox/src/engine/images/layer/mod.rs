@@ -164,7 +164,7 @@ impl Layer {
         // An existing layer is unusable, or this one would not have been made.
         remove::clear(paths, &dir)?;
         nofollow::rename(&half_made_dir(paths, &self.key), &dir)
-            .map_err(|e| Error::io("make", &dir, e))
+            .map_err(|e| Error::io("create", &dir, e))
     }
 }
 

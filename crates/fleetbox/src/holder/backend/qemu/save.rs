@@ -194,7 +194,7 @@ async fn extra_disks(machine: &QemuVm, plan: &SavePlan) -> Result<Vec<(DiskPlan,
 }
 
 fn create_memory_file(machine: &QemuVm, plan: &SavePlan) -> Result<File> {
-    let failed = |e| Error::io("make", &plan.memory, e);
+    let failed = |e| Error::io("create", &plan.memory, e);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
     let memory = nofollow::open_file(&plan.memory, flags).map_err(failed)?;
     memory.set_len(args::memory_kib(&machine.plan) << 10).map_err(failed)?;

@@ -83,7 +83,7 @@ fn what_is_wrong_is_said_with_its_line() {
         ("1s +2s clock a --by 120years", "jump by"),
         ("1s +2s damage a", "invalid arguments for damage"),
         ("1s +2s damage a log --kind melt", "not a kind of damage"),
-        ("1s +2s cut-at-flush a --nth 0", "aimed at no flush"),
+        ("1s +2s cut-at-flush a --nth 0", "flush number 0"),
         ("1s +2s cut-at-flush --nth 1", "has no members"),
         ("1s +2s cut-after-ack a --nth 1", "unknown cut-after-ack option"),
         ("1s +2s isolate ../a", "../a"),
