@@ -16,6 +16,8 @@ pub(super) struct LoadPlans<'a> {
     pub members: &'a [String],
     /// The roles if the leader is known, and otherwise the members.
     pub cast: &'a [String],
+    /// Only the leader answers reads, but another member can take its place.
+    pub hides_followers: bool,
     /// Long enough for a failover.
     pub length: Duration,
     pub start_time: Duration,
@@ -83,12 +85,33 @@ impl LoadPlans<'_> {
         plan.0
     }
 
+    fn needs_handover(&self) -> bool {
+        self.hides_followers && self.members.len() > 2
+    }
+
+    fn then_read_a_follower(&self, plan: StepSequence) -> Vec<PlanStep> {
+        if self.needs_handover() { self.favour_first_follower(plan) } else { plan.0 }
+    }
+
+    /// Makes the last member lead, whichever leads now. Half of the others fall behind, and then the other half is cut off.
+    fn favour_last_member(&self, mut plan: StepSequence) -> Vec<PlanStep> {
+        let minority = (self.members.len() - 1) / 2;
+        let mut at = plan.end() + self.rest();
+        for group in self.members.chunks(minority).take(2) {
+            // The overlap keeps the first group from catching up.
+            let length = self.length + MOMENT / 10;
+            plan.0.extend(group.iter().map(|vm| PlanStep::new(at, length, isolate(vm))));
+            at += self.length;
+        }
+        plan.0
+    }
+
     pub(super) fn repeated_kills(&self) -> Vec<PlanStep> {
         let mut plan = StepSequence::default();
         for vm in self.cast.iter().cycle().take(KILLS) {
             plan.then(self.rest(), MOMENT, kill(vm));
         }
-        plan.0
+        self.then_read_a_follower(plan)
     }
 
     /// This names a member, because a role would only be resolved after the recovery.
@@ -103,7 +126,7 @@ impl LoadPlans<'_> {
                 kill(vm),
             );
         }
-        plan.0
+        if self.needs_handover() { self.favour_last_member(plan) } else { plan.0 }
     }
 
     /// The delays are below, near and above the time after which the system gives up on a leader.
@@ -116,7 +139,7 @@ impl LoadPlans<'_> {
                 PlannedFault::SlowFlush { vm: self.cast[0].clone(), by: by.min(FLUSH_DELAY_MAX) },
             );
         }
-        plan.0
+        self.then_read_a_follower(plan)
     }
 
     pub(super) fn packet_loss(&self) -> Vec<PlanStep> {
@@ -129,7 +152,7 @@ impl LoadPlans<'_> {
                 PlannedFault::Link { vm: self.cast[0].clone(), peer: None, impairment, seed: None },
             );
         }
-        plan.0
+        self.then_read_a_follower(plan)
     }
 
     /// The leader runs each step once without a follower, and once without all of them.

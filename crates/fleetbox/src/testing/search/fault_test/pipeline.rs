@@ -113,6 +113,7 @@ impl FaultTest {
         let maker = PlanMaker {
             members: &profile.members,
             has_leader: profile.leader.is_some(),
+            hides_followers: !profile.all_answer_reads && profile.failover.is_some(),
             kinds: &profile.kinds,
             length: profile.fault_length(),
             start_time: profile.start_time,

@@ -63,7 +63,7 @@ impl SystemProfile {
             gaps.push("writes during faults, as no failover was seen; --availability majority requires them".to_owned());
         }
         if !self.all_answer_reads {
-            gaps.push("reads on every member, as some refuse them without faults; --require-all-reads requires them".to_owned());
+            gaps.push("reads on every member, as some refuse them without faults, so their data was only checked while they led; --require-all-reads requires them".to_owned());
         }
         if let Some(why) = self.why_no_proof() {
             gaps.push(format!("whether each member takes part in writes again, as {why}"));

@@ -211,6 +211,8 @@ impl FaultScenario {
 pub(super) struct PlanMaker<'a> {
     pub members: &'a [String],
     pub has_leader: bool,
+    /// Only the leader answers reads, but another member can take its place.
+    pub hides_followers: bool,
     pub kinds: &'a [PlanKind],
     /// How long a fault lasts.
     pub length: Duration,
@@ -255,6 +257,7 @@ impl PlanMaker<'_> {
     fn load_plans<'a>(&'a self, cast: &'a [String]) -> LoadPlans<'a> {
         LoadPlans {
             members: self.members,
+            hides_followers: self.hides_followers,
             cast,
             length: self.length,
             start_time: self.start_time,
@@ -338,6 +341,7 @@ mod tests {
                 let maker = PlanMaker {
                     members: &members,
                     has_leader,
+                    hides_followers: has_leader,
                     kinds: &kinds,
                     length: Duration::from_secs(if has_leader { 7 } else { 121 }),
                     start_time: Duration::ZERO,
@@ -358,11 +362,37 @@ mod tests {
     }
 
     #[test]
+    fn followers_that_refuse_reads_get_to_lead_after_their_faults() {
+        let maker = PlanMaker {
+            members: &["a", "b", "c"].map(String::from),
+            has_leader: true,
+            hides_followers: true,
+            kinds: &[],
+            length: Duration::from_secs(4),
+            start_time: Duration::ZERO,
+            storage: &StorageProfile::default(),
+            steps: &[],
+        };
+        let isolated_by = |scenario| {
+            let plan = maker.plans(scenario).unwrap().remove(0);
+            let isolations = plan.steps().iter().filter(|it| it.fault.kind() == PlanKind::Isolate);
+            isolations.map(|it| it.fault.members().concat()).collect::<Vec<_>>()
+        };
+        assert_eq!(isolated_by(FaultScenario::KillInRecovery), ["a", "b"]);
+        for scenario in
+            [FaultScenario::RepeatedKills, FaultScenario::SlowDisk, FaultScenario::PacketLoss]
+        {
+            assert_eq!(isolated_by(scenario), [2, 0].map(|place| MemberRole(place).to_string()));
+        }
+    }
+
+    #[test]
     fn without_a_known_leader_each_member_has_its_turn() {
         let members = ["a", "b"].map(String::from);
         let maker = PlanMaker {
             members: &members,
             has_leader: false,
+            hides_followers: false,
             kinds: &[],
             length: Duration::from_secs(4),
             start_time: Duration::ZERO,
