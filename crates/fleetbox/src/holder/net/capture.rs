@@ -23,6 +23,8 @@ use crate::sys::fd::ReceivedFrame;
 pub(crate) const CAPTURE_BYTES_MAX: u64 = 1 << 30;
 /// A batch is written once it reaches this size, or earlier if no more frames are waiting.
 const BATCH_BYTES: usize = 1024 * 1024;
+/// Enough to empty a full packet socket, whose 16 MiB the kernel doubles.
+const FINAL_BATCHES_MAX: usize = 32;
 
 /// The number of frames in a capture, and of frames that were lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -107,7 +109,7 @@ impl FrameCapture {
         }
     }
 
-    /// Writes a last batch of waiting frames, and ends the capture.
+    /// Writes the waiting frames, and ends the capture.
     pub(crate) async fn stop(mut self) -> io::Result<CaptureTotals> {
         self.stop.wake();
         let result = (&mut self.result).await;
@@ -145,9 +147,10 @@ fn run(
             Err(e) => return Err(e.into()),
         }
         let stopping = !fds[1].revents().is_empty();
-        // Read even when stopping, to include the frames that were queued before the request.
+        // Under a flood the socket is never empty, so look for a stop request after each batch, and limit what follows it.
+        let mut batches_left = if stopping { FINAL_BATCHES_MAX } else { 1 };
         let mut may_have_more = !source_closed;
-        while may_have_more {
+        while may_have_more && batches_left > 0 {
             let mut batch_bytes = 0;
             while batch_bytes < BATCH_BYTES {
                 match source.receive(&mut frame) {
@@ -185,8 +188,7 @@ fn run(
             }
             write_or_roll_back(&mut file, &records)?;
             records.clear();
-            // When stopping, write only one batch: under a flood, the socket might never be empty.
-            may_have_more &= !stopping;
+            batches_left -= 1;
         }
         if stopping {
             totals.lost += source.lost()?;
@@ -216,6 +218,56 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
+
+    /// Delivers `frames_left` frames, and requests the stop with each of them.
+    struct Backlog {
+        frames_left: std::cell::Cell<u64>,
+        readable: ThreadWaker,
+        stop: Arc<ThreadWaker>,
+    }
+
+    impl Backlog {
+        fn of(frames: u64) -> Self {
+            let readable = ThreadWaker::new().unwrap();
+            readable.wake();
+            Self { frames_left: frames.into(), readable, stop: ThreadWaker::new().unwrap().into() }
+        }
+
+        fn capture(&self, bytes_max: u64) -> CaptureTotals {
+            run(self, &self.stop, tempfile::tempfile().unwrap(), bytes_max).unwrap()
+        }
+    }
+
+    impl FrameSource for Backlog {
+        fn socket(&self) -> BorrowedFd<'_> {
+            self.readable.as_fd()
+        }
+
+        fn receive(&self, _: &mut [u8]) -> io::Result<ReceivedFrame> {
+            let left = self.frames_left.get().checked_sub(1).ok_or(io::ErrorKind::WouldBlock)?;
+            self.frames_left.set(left);
+            self.stop.wake();
+            Ok(ReceivedFrame { bytes: 60_000, length: 60_000, at: std::time::Duration::ZERO })
+        }
+
+        fn lost(&self) -> io::Result<u64> {
+            Ok(0)
+        }
+    }
+
+    #[test]
+    fn a_stop_keeps_more_than_one_batch_of_queued_frames() {
+        let backlog = Backlog::of(100);
+        backlog.stop.wake();
+        assert_eq!(backlog.capture(u64::MAX), CaptureTotals { frames: 100, lost: 0 });
+    }
+
+    #[test]
+    fn a_flood_cannot_hold_up_a_stop() {
+        let flood = Backlog::of(10_000);
+        flood.capture(0);
+        assert!(flood.frames_left.get() > 0);
+    }
 
     #[tokio::test]
     async fn a_reset_is_the_end_and_loses_no_frame() {
