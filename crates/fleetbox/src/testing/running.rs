@@ -244,13 +244,15 @@ impl RunningTest<'_> {
         let limit = BodyLimit::from_now(&self.fleet.vms()[0], timeout.unwrap_or(Duration::MAX));
         // `body` enforces the deadline itself, but cannot do so while its thread is blocked.
         let _watchdog = timeout.map(|_| TimeoutWatchdog::start(self.fleet.clone(), limit.clone()));
+        let expects_panic = self.plan.expected_panic.is_some();
         match catch_unwind(AssertUnwindSafe(|| body(&limit))) {
             Ok(Some(outcome)) => BodyEnd::Returned(outcome),
-            Ok(None) => {
+            // A body that hangs usually panics once the watchdog destroys its VMs. That must not satisfy `should_panic`.
+            Err(panic) if !expects_panic || limit.left().is_some() => BodyEnd::Panicked(panic),
+            Ok(None) | Err(_) => {
                 let limit = humantime::format_duration(timeout.unwrap_or_default());
                 BodyEnd::Failed(format!("the test did not finish within {limit}"))
             }
-            Err(panic) => BodyEnd::Panicked(panic),
         }
     }
 

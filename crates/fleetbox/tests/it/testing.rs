@@ -105,6 +105,19 @@ fn a_body_may_block() {
 }
 
 #[test]
+fn a_panic_after_the_timeout_does_not_satisfy_should_panic() {
+    use fleetbox::blocking::Block;
+
+    let late = test("late_panic").timeout(Duration::from_millis(50)).should_panic("");
+    let said = failure(|| {
+        late.run_blocking(|vm: Vm| {
+            vm.shell("timeout 0.2 tail -f /dev/null").run().block().unwrap();
+        });
+    });
+    assert_eq!(said, "the test did not finish within 50ms");
+}
+
+#[test]
 fn a_failure_leaves_all_that_is_known_of_it() {
     let said = failure(|| {
         test("a_failure_leaves").vms(2).run(async |nodes: Cluster| -> Result<(), String> {
