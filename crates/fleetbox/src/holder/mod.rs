@@ -194,7 +194,6 @@ async fn make_ready(
     )??;
     let (network, requests) = Network::start(network)?;
     privileges::limit_thread()?;
-    // `xtask bench` reads this line, and that of a tap.
     ::log::info!("the network is ready after {} us", began.elapsed().as_micros());
     let listener = bind(&dir.socket()).map_err(|e| Error::io("listen on", &dir.socket(), e))?;
     let timeline = Appender::open(dir)?;

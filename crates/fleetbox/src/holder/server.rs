@@ -63,7 +63,7 @@ pub(super) async fn serve(
                     task::spawn(connection(Frames::new(socket), state.clone()));
                 }
                 Err(e) => {
-                    log::warn!("cannot accept: {e}");
+                    log::warn!("cannot accept a connection: {e}");
                     tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
                 }
             },

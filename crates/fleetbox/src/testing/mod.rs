@@ -27,10 +27,9 @@
 
 mod breakpoint;
 pub(crate) mod bundle;
-mod lifecycle;
 pub(crate) mod crash;
-mod time_limit;
 pub(crate) mod external;
+mod lifecycle;
 mod machines;
 pub(crate) mod name;
 mod outcome;
@@ -48,8 +47,9 @@ mod shrink;
 mod skipped;
 mod start;
 mod status;
-mod trial;
 mod stderr;
+mod time_limit;
+mod trial;
 mod verdict;
 
 use std::fmt;

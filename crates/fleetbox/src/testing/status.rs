@@ -137,8 +137,8 @@ impl StartStatus {
             let line = format!("{activity} ({amount}{} s)", began.elapsed().as_secs());
             if stderr::can_redraw() {
                 let mut owner = unpoisoned(&LINE_OWNER);
-                // A start takes the line from another only when its slow work moves on, so the line shows the test that
-                // is making progress rather than those waiting for it.
+                // A start that has had slow work takes the line whenever its activity changes. So the line shows the
+                // test that is making progress rather than those waiting for it.
                 if is_new && *is_long || owner.strong_count() == 0 || owner.ptr_eq(&this) {
                     owner.clone_from(&this);
                     // The test's name comes last, because a narrow terminal cuts off the end.

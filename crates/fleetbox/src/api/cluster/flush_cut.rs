@@ -113,7 +113,7 @@ impl FlushCut {
     ) -> Result<StallHold> {
         if self.members.is_empty() || self.aim.nth == 0 {
             return Err(Error::refused(
-                "the power cut is aimed at no flush",
+                "the power cut has no members, or has the flush number 0",
                 "name a member, and count its flushes from 1",
             ));
         }

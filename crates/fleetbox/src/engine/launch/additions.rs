@@ -193,7 +193,7 @@ pub(super) async fn fit_to_image(
 }
 
 /// Records which kernel and module builds this start gives the VM, for the health check to compare with the guest. A
-/// fork stages nothing, and keeps its snapshot's record.
+/// fork of a named snapshot stages nothing, and keeps its snapshot's record.
 pub(super) fn record_kernel_builds(
     sources: Sources<'_>,
     record: &VmRecord,

@@ -27,7 +27,7 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
     spec.check()?;
     needs(request.backend, spec.arch, &spec.needed())?;
     CheckedEgress::try_from(&spec.egress)?;
-    // A fork gets its files from the snapshot, so the originals need not exist any more.
+    // A fork of a named snapshot gets the saved files, so the originals need not exist any more.
     if !matches!(request.origin, Origin::Snapshot(..)) {
         let parts = spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
         if spec.kernel.lean && parts.all().any(UserPart::runs_early) {

@@ -1,6 +1,7 @@
 //! Creates a VM's fixture drives, and checks that the guest has mounted them.
 //!
-//! Drives are packed anew for each start. Members that start together share them through hard links, and a remote
+//! Drives are packed anew for each boot or warm start, but a fork of a named snapshot gets the saved ones.
+//! Members that start together share them through hard links, and a remote
 //! caller uploads them already packed. `disk::fixture` writes the file systems.
 
 use std::sync::{Arc, Mutex};

@@ -151,8 +151,8 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
         return Ok(GoldenOutcome::Unavailable);
     }
     let spec = &request.spec;
-    // Offer the disk to `find_with_same_root`, unless the boot used a custom kernel, extra disks or firmware. The root
-    // key covers none of those.
+    // Offer the disk to `find_with_same_root`, unless the boot was lean, or used a custom kernel, extra disks or
+    // firmware. The root key covers none of those.
     if !spec.kernel.is_fixed() && spec.disks.is_empty() && spec.hardware.firmware.is_none() {
         write_atomic(&dir.root_mark(&root_key(launch, prepared)?), b"")?;
     }
@@ -339,7 +339,7 @@ pub(super) async fn bring_up(
     Ok(finish::wait(golden, running, None).await?)
 }
 
-/// Waits until the guest has finished booting and is idle, and then flushes its root file system.
+/// Waits until the guest has finished booting and is idle. After a full boot, also flushes its root file system.
 pub(super) async fn wait_until_idle(record: &VmRecord, session: &Session) -> Result<()> {
     let looks = IDLE_WAIT_MAX.as_millis() / IDLE_POLL.as_millis();
     let pause = IDLE_POLL.as_secs_f64();

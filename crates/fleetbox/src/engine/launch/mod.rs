@@ -20,7 +20,6 @@
 
 pub(crate) mod additions;
 pub(crate) mod admission;
-mod finish;
 mod boot;
 mod boot_cache;
 pub(crate) mod check;
@@ -30,11 +29,12 @@ mod create;
 pub(crate) mod destroy;
 mod existing;
 mod fallback;
+mod finish;
 mod fixtures;
 mod golden;
 mod host_nic;
-mod mount_notes;
 pub(crate) mod host_suitability;
+mod mount_notes;
 mod permit;
 mod plan;
 mod prepared;

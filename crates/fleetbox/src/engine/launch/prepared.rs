@@ -96,7 +96,7 @@ fn adopt_saved_spec(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
         )
         .hint("remove these options"));
     }
-    // Otherwise keep the caller's spec, which matches except for network settings and backend requirements.
+    // A caller that set options keeps its spec, which can differ only in network settings and backend requirements.
     if request.given.is_empty() {
         request.spec = spec.clone();
     }

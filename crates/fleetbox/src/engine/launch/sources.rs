@@ -38,8 +38,8 @@ impl Sources<'_> {
         Ok(spec)
     }
 
-    /// Returns the fixtures with the directories to pack. The staged modules directory depends on the kernel and the
-    /// image, even for the same modules.
+    /// Returns the fixtures with the directories to pack. Members only share their drives if these match, since
+    /// the staged modules directory depends on the kernel and the image.
     pub(super) fn staged_fixtures(self, fixtures: &[FixtureSpec]) -> Vec<FixtureSpec> {
         let spec = VmSpec { fixtures: fixtures.to_vec(), ..VmSpec::default() };
         self.staged.map(|staged| staged.applied_to(&spec)).unwrap_or(spec).fixtures
@@ -52,9 +52,9 @@ impl Sources<'_> {
 
     /// Returns the drives that a remote caller packed for these fixtures, or `None` if this host must pack them.
     pub(super) fn drives(self, fixtures: &[FixtureSpec]) -> Result<Option<Vec<PathBuf>>> {
-        let Some((sent, first)) = self.sent.zip(fixtures.iter().find(|it| !it.is_blank())) else {
-            return Ok(None);
-        };
+        let Some(sent) = self.sent else { return Ok(None) };
+        // A blank drive has no files, so it needs no upload.
+        let Some(first) = fixtures.iter().find(|it| !it.is_blank()) else { return Ok(None) };
         let found = sent.drives.iter().find(|(specs, _)| specs == fixtures);
         let (_, blobs) = found.ok_or_else(|| not_sent(&first.host))?;
         Ok(Some(blobs.iter().map(|blob| self.paths.blobs().join(&blob.0)).collect()))

@@ -137,7 +137,7 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, AttemptFailure> 
 
 /// Collects everything that the boot needs: the backend, image, kernel, and the snapshot or golden snapshot.
 async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<PreparedLaunch> {
-    // A fork uses the kernel in its snapshot, so there is nothing to stage.
+    // A fork of a named snapshot uses the saved kernel, so there is nothing to stage.
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {
         let spec = known.map_or(&launch.request.spec, |record| &record.spec);

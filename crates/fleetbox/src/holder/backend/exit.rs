@@ -29,7 +29,7 @@ pub(super) fn describe(
         (Some(0), _) => ASKED_TO_QUIT.to_owned(),
         (Some(code), _) => format!("its VMM failed with status {code}"),
         (None, Some(libc::SIGKILL)) if memory_ran_out => format!(
-            "{KILLED_BY} 9, and the host ran out of memory while it was running: start fewer or smaller VMs"
+            "{KILLED_BY} 9, and the host or a cgroup ran out of memory while it was running: start fewer or smaller VMs"
         ),
         (None, Some(signal)) => format!("{KILLED_BY} {signal}"),
         (None, None) => "its VMM ended".to_owned(),

@@ -17,33 +17,33 @@
 //! helper in a guest, `liveness` probes a guest with ARP, and `leases` finds a guest's DHCP address on macOS. `wake`
 //! interrupts a polling thread, and `lab` runs the network without VMs.
 
-mod gateway_service;
 mod budget;
 mod capture;
 mod dns;
 mod egress;
+mod fault_config;
 mod gateway;
+mod gateway_service;
 mod host_proxy;
+mod identity_channel;
 mod impairment;
 #[cfg(all(feature = "unstable-bench", target_os = "linux"))]
 pub(crate) mod lab;
 mod leases;
-mod identity_channel;
 #[cfg(target_os = "linux")]
 mod linux;
 mod liveness;
-mod resolved_names;
 mod network;
 #[cfg(not(target_os = "linux"))]
 mod no_kernel;
 mod offload;
 mod pcapng;
 mod port;
+mod resolved_names;
 mod switch;
 mod upstream;
 mod vnet;
 mod wake;
-mod fault_config;
 
 #[cfg(not(target_os = "linux"))]
 use self::no_kernel as linux;

@@ -1,6 +1,7 @@
 //! Counts the holds that keep members and the holder alive.
 //!
-//! A caller's connection has a hold until it closes. A member is killed when its last hold is released, unless it is
+//! The connection that started the holder has a hold until it closes, as does any that requests one.
+//! A member is killed when its last hold is released, unless it is
 //! detached. The holder exits once there are neither holds nor detached members.
 
 use std::sync::Arc;

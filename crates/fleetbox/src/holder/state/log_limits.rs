@@ -41,7 +41,7 @@ pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
                         file.display()
                     );
                 }
-                Err(e) => log::warn!("cannot bound {}: {e}", file.display()),
+                Err(e) => log::warn!("cannot trim {}: {e}", file.display()),
             }
         }
     }

@@ -120,7 +120,7 @@ impl HolderState {
         Ok((machine, guard))
     }
 
-    /// Records the pause state that was set under `guard`. Returns an error if the VM has ended meanwhile.
+    /// Records the pause state that was set under `guard`. Returns an error if the member is no longer running.
     fn record_paused(&self, vm: &Name, guard: &VmOperationGuard, paused: bool) -> Result<()> {
         if let Some(member) = self.lock().members.get_mut(vm)
             // A member that was booted again meanwhile has another lock, and is left alone.

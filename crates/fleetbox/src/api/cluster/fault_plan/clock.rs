@@ -101,8 +101,8 @@ impl ClockSetter {
 }
 
 impl PlanClock {
-    /// Starts the clock program if the plan needs it. Called before the plan and after each reboot. A failure is only
-    /// logged, because an unresponsive guest can still be paused.
+    /// Starts the clock program if the plan needs it. Called before the plan and after each of its power cuts. A failure
+    /// is only logged, because an unresponsive guest can still be paused.
     pub(super) async fn prepare(&self, vm: &Vm, servers: Option<&dyn PlanServers>) {
         if (self.has_pauses || self.has_jumps) && vm.is_able(|can| can.clock) {
             let started = ClockSetter::start(vm, self.has_jumps, servers);

@@ -197,7 +197,7 @@ impl PlanKind {
     /// Returns every kind that can be generated for [`Cluster::run_plan`](crate::Cluster::run_plan), including the
     /// opt-in kinds that are not in [`PlanKind::ALL`].
     pub fn every() -> impl Iterator<Item = Self> {
-        // The generator picks kinds by index, so reordering them here or in `ALL` changes the plan for a seed.
+        // The generator picks kinds by index, so reordering them here, in `ALL` or in `OF_SERVER` changes a seed's plan.
         Self::ALL.into_iter().chain([Self::SlowFlush, Self::TornCut, Self::Blackout])
     }
 
@@ -218,8 +218,8 @@ impl PlanKind {
         matches!(self, Self::Cut | Self::Partition | Self::Blackout)
     }
 
-    /// Whether the fault stops, pauses or restarts a VM or its server, or moves its clock. A plan can schedule only one
-    /// such fault at a time for each member.
+    /// Whether the fault stops, pauses or restarts a VM or its server, damages its files, or moves its clock. A plan
+    /// can schedule only one such fault at a time for each member.
     pub(super) fn is_vm_level(self) -> bool {
         self.restarts_server() || matches!(self, Self::Pause | Self::ClockJump | Self::PauseProcess)
     }

@@ -10,13 +10,13 @@
 //! 5. The caller receives the events and the final report that `report` defines.
 
 mod clock;
-mod random;
 mod fault;
+mod inject;
+mod random;
 mod report;
 mod run;
 mod servers;
 mod storage;
-mod inject;
 mod text;
 
 use std::collections::BTreeMap;

@@ -11,7 +11,7 @@
 //! 4. [`Gateway::serve`] relays data for the flows that are ready, and runs timers.
 //! 5. Frames for guests collect in an [`Outbox`] (`wire`), which the switch sends.
 //!
-//! A `port: u32` is always a switch port, which identifies a guest. It is not a TCP or UDP port.
+//! A `port: u32` is always a switch port, not a TCP or UDP port. It identifies a guest, except for [`BRIDGE`].
 
 mod datagrams;
 mod flow;
@@ -77,7 +77,7 @@ pub(crate) enum GatewayRequestKind {
     Datagrams,
     /// A ping socket that is connected to the destination.
     Echo,
-    /// The response to this DNS query.
+    /// A DNS query to resolve.
     Dns(Vec<u8>),
 }
 
@@ -332,7 +332,8 @@ impl Gateway {
         connections.into_iter().chain(datagrams).min()
     }
 
-    /// Sets the ports that have a link fault. Their TCP connections use congestion control.
+    /// Sets the ports that have a link fault. Their TCP connections use congestion control, which would only slow down a
+    /// healthy link.
     pub(crate) fn set_impaired(&mut self, ports: BTreeSet<u32>) {
         self.connections.set_impaired(ports);
     }

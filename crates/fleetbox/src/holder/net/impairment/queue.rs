@@ -111,6 +111,7 @@ impl DelayQueue {
     }
 
     /// Runs the frame through its next stage, which it reaches at time `at`, and queues the resulting copies.
+    /// Copies that would exceed [`BYTES_MAX`] are dropped.
     fn enter_next_stage(&mut self, mut frame: Frame, at: Duration) {
         let Some(stage) = self.next_stage(&frame) else {
             self.insert(frame, at);

@@ -10,9 +10,9 @@
 //! }
 //! ```
 //!
-//! Cuts and isolation are bridge rules, so guests must only reach each other over the bridge. However, a new namespace
+//! Partitions are bridge rules, so guests must only reach each other over the bridge. However, a new namespace
 //! inherits the host's forwarding setting (`devinet_init_net` in the kernel), which Docker and libvirt enable. Without
-//! these rules, a guest could bypass a cut by using the host's interface as a router.
+//! these rules, a guest could bypass a partition by using the host's interface as a router.
 
 use std::io;
 
@@ -32,8 +32,8 @@ const REPLY: u8 = 1;
 const SETTINGS: [&str; 2] =
     ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"];
 
-/// Restricts forwarding to connections that arrive on `link`, and their replies. If the kernel does not support the
-/// rules, this disables forwarding altogether.
+/// Restricts forwarding to connections that arrive on `link`, and their replies. If the rules cannot be
+/// installed, this disables forwarding altogether.
 pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
     let Err(e) = create(netlink, link) else { return Ok(()) };
     log::warn!("no nftables for routed packets, so routing is turned off: {e}");

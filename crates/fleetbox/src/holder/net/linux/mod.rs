@@ -17,13 +17,13 @@
 //! configured over netlink: `link` handles interfaces, and `rule` and `nft` handle nftables. Functions that take a
 //! netlink socket act only on the calling thread's network namespace.
 
+mod abstract_socket;
 mod cut;
+mod faults;
 mod forward;
 mod host;
 mod link;
-mod abstract_socket;
 mod nft;
-mod faults;
 mod port;
 mod relay;
 mod rule;

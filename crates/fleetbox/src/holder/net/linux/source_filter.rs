@@ -93,7 +93,7 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     }
     TABLE.add_chain(&mut batch, SENDERS);
     let mut add = |rule: fn(Rule<'_>) -> Rule<'_>| TABLE.add_rule(&mut batch, SENDERS.name, rule);
-    // The other ports belong to the gateway and to relays, whose frames were already checked at the member's tap.
+    // The other ports belong to the gateway, which is trusted, and to relays, whose frames were already accepted.
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).compare(CmpOps::Neq, TAP_PREFIX).accept());
     // An unregistered tap is not in the map, so its frames keep mark 0 and are dropped.
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).map(MEMBERS).set_mark());

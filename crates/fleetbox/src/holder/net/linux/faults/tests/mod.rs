@@ -62,7 +62,10 @@ fn in_network(test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
                     let report = String::from_utf8_lossy(&output.stdout);
                     print!("{report}");
                     // A filter that matches no test also exits with 0.
-                    assert!(report.contains("ok. 1 passed"), "it did not pass in a user namespace");
+                    assert!(
+                        output.status.success() && report.contains("ok. 1 passed"),
+                        "it did not pass in a user namespace"
+                    );
                 }
                 Err(_) => {
                     crate::base::skip::skipped(&format!("no network namespace ({})", e.report()));
