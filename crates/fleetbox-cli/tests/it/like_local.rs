@@ -60,6 +60,11 @@ fn the_kept_login_is_shared_until_it_is_stale(vm: Vm) {
     assert_eq!(run("for i in 1 2 3; do $X id -Gn & done | grep -c probe"), "3\n");
     run("echo 'fleetbox - nofile 777' | $X sudo tee /etc/security/limits.d/probe.conf");
     assert_eq!(run("$X sh -c 'ulimit -n'"), "777\n");
+    // The inode, the size and the modification time all stay the same.
+    run(
+        "$X sudo sh -ec 'f=/etc/security/limits.d/probe.conf; sed s/777/778/ $f >new; touch -r $f new; cp -p new $f'",
+    );
+    assert_eq!(run("$X sh -c 'ulimit -n'"), "778\n");
 
     assert_eq!(run("seq 3 | while read -r n; do $X -n echo $n; done"), "1\n2\n3\n");
     let logins: usize = run(TOGETHER).trim().parse().unwrap();

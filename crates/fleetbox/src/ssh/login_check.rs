@@ -1,8 +1,9 @@
 //! Makes a command on a kept connection see what it would see after a new login.
 //!
 //! sshd sets a user's groups, limits and environment once for each connection, so after `usermod -aG` a kept one lacks
-//! the new group. The command's own shell therefore first prints the files behind those settings, and waits. If they
-//! have changed, the command starts over on a new connection. Commands that still run keep their old login.
+//! the new group. The command's own shell therefore first prints the status of the files behind those settings, and
+//! waits. If they have changed, the command starts over on a new connection.
+//! Commands that still run keep their old login.
 
 use std::time::Duration;
 
