@@ -204,8 +204,8 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for entry in optional::entries(dir)? {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_old = optional::is_older(&entry.path(), timeouts::SNAPSHOT_LEFT);
-        if name.starts_with(GONE) || (name.starts_with(HALF_MADE) && is_old) {
+        let is_old = || optional::is_older(&entry.path(), timeouts::SNAPSHOT_LEFT);
+        if name.starts_with(GONE) || (name.starts_with(HALF_MADE) && is_old()) {
             optional::remove_dir(&entry.path())?;
             removed.push(entry.path());
         }
