@@ -63,10 +63,10 @@ class Agent:
 
         spare.end(self.spare_pid)
 
-    def begin_workload(self, options: str, model: str) -> None:
+    def begin_workload(self, options: str, model: str, tracks_files: bool) -> None:
         from .recorder import Recorder
 
-        self.recorder = Recorder(self.disk, options, model)
+        self.recorder = Recorder(self.disk, options, model, tracks_files)
         self.marks = self.recorder.marks
 
     def open_output(self) -> "dict[str, object]":

@@ -28,6 +28,11 @@ class Stream:
         os.set_blocking(fd, False)
         channel.readers[fd] = self.drain
 
+    def close(self) -> None:
+        del channel.readers[self.fd]
+        os.close(self.fd)
+        self.fd = -1
+
     def drain(self, is_last: bool = False) -> None:
         data = self.unfinished
         while self.fd >= 0 and len(data) < DRAIN_BYTES:
@@ -40,9 +45,7 @@ class Stream:
                 piece = b""
             data += piece
             if not piece:
-                del channel.readers[self.fd]
-                os.close(self.fd)
-                self.fd = -1
+                self.close()
         lines = data.split(self.separator)
         self.unfinished = b"" if is_last else lines.pop()[:LINE_BYTES_MAX]
         self.on_lines([line[:LINE_BYTES_MAX].decode(errors="replace") for line in lines if line])
@@ -96,7 +99,7 @@ class MarkCollector:
         os.mkdir(REPLIES)
         # Not sticky: that would keep other users' shells from opening the FIFOs (fs.protected_fifos).
         os.chmod(REPLIES, 0o777)
-        Stream(os.open(make_fifo("requests"), os.O_RDWR), b"\0", self.take_calls)
+        self.calls = Stream(os.open(make_fifo("requests"), os.O_RDWR), b"\0", self.take_calls)
         self.installed = [path for path in COMMANDS if install_command(path)]
 
     def open_output(self) -> "dict[str, object]":

@@ -18,10 +18,11 @@ OUTSIDE_FILES_MAX = 10
 
 
 class Recorder:
-    def __init__(self, disk: Disk, options: str, model: str) -> None:
+    def __init__(self, disk: Disk, options: str, model: str, tracks_files: bool) -> None:
+        """A recovery does not track files. Many share one agent, and a user only gets 128 fanotify groups."""
         self.disk = disk
         self.marks = MarkCollector(self.send_marks)
-        self.outside = watch.OutsideWatch()
+        self.outside = watch.OutsideWatch() if tracks_files else None
         open(STAMP, "w").close()
         disk.mount(options)
         self.writers = writeback.start(disk.mount_point) if model == "reordered" else []
@@ -35,7 +36,7 @@ class Recorder:
         self.change_count = 0
         self.path_chars = 0
         try:
-            self.watch: "watch.Watch | None" = watch.Watch(disk.mount_point)
+            self.watch: "watch.Watch | None" = watch.Watch(disk.mount_point) if tracks_files else None
         except OSError:
             self.watch = None
 
@@ -61,6 +62,7 @@ class Recorder:
 
     def finish(self, allowed_outside: "list[str]") -> "dict[str, object]":
         self.marks.close()
+        self.marks.calls.close()
         self.send_changes()
         for writer in self.writers:
             os.kill(writer, signal.SIGKILL)
@@ -69,7 +71,8 @@ class Recorder:
         mapped = self.mappings.finish() if self.mappings else []
         has_written = bool(run("find", self.disk.mount_point, "-cnewer", STAMP, "-print", "-quit", check=False))
         self.disk.settle()
-        written = {it.path for it in self.outside.changes() if it.events & (watch.WRITTEN | watch.MOVED_TO)}
+        changes = self.outside.changes() if self.outside else []
+        written = {it.path for it in changes if it.events & (watch.WRITTEN | watch.MOVED_TO)}
         allowed = [os.path.realpath(path) for path in allowed_outside]
         outside = [path for path in written if may_be_data(path) and not any(is_within(path, it) for it in allowed)]
         return {

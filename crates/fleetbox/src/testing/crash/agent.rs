@@ -34,7 +34,7 @@ pub(super) enum AgentRequest {
     OtherMounts,
     StartSpare { user: String },
     EndSpare,
-    BeginWorkload { options: String, model: &'static str },
+    BeginWorkload { options: String, model: &'static str, tracks_files: bool },
     OpenOutput,
     CloseOutput { number: usize },
     AcknowledgeMarks,

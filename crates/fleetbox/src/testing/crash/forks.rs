@@ -162,15 +162,38 @@ impl<'a, 'c> ForkPool<'a, 'c> {
 
     /// The fork that was used last, or else a new one. A new one may wait for memory while other forks become idle.
     pub(super) async fn any(&self) -> Result<CheckFork> {
+        let fork = self.any_unless(std::future::pending()).await?;
+        Ok(fork.expect("the wait never ends"))
+    }
+
+    /// Like [`ForkPool::any`], but stops waiting for a VM once it is `unneeded`. One that has started is worth keeping.
+    pub(super) async fn any_unless(
+        &self,
+        unneeded: impl Future<Output = ()>,
+    ) -> Result<Option<CheckFork>> {
         let idle = self.idle.borrow_mut().pop();
-        match idle {
+        if idle.is_some() {
+            return Ok(idle);
+        }
+        let vm = tokio::select! {
+            biased;
+            () = unneeded => return Ok(None),
+            vm = Box::pin(self.saved.fork()?.start()) => vm?,
+        };
+        self.equip(vm).await.map(Some)
+    }
+
+    /// A fork that has not seen any state.
+    pub(super) async fn fresh(&self) -> Result<CheckFork> {
+        let unused = self.idle.borrow_mut().extract_if(.., |fork| !fork.is_used).next();
+        match unused {
             Some(fork) => Ok(fork),
-            None => self.equip(Box::pin(self.saved.fork()?.start()).await?).await,
+            None => self.equip(self.start_vm().await?).await,
         }
     }
 
-    pub(super) async fn fresh(&self) -> Result<CheckFork> {
-        self.equip(self.start_vm().await?).await
+    pub(super) fn has_unused(&self) -> bool {
+        self.idle.borrow().iter().any(|fork| !fork.is_used)
     }
 
     /// Starts a fork. If the host is short of memory, the idle forks give up theirs.
@@ -206,8 +229,11 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         })
     }
 
+    /// Unused forks are handed out last, so that they stay available for [`ForkPool::fresh`].
     pub(super) fn put_back(&self, fork: CheckFork) {
-        self.idle.borrow_mut().push(fork);
+        let mut idle = self.idle.borrow_mut();
+        let index = if fork.is_used { idle.len() } else { 0 };
+        idle.insert(index, fork);
     }
 
     /// Mounts and checks the state, and keeps the fork for another one if that is safe.
@@ -218,12 +244,23 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         timing: HealthTiming,
     ) -> Result<Option<CheckFailure>> {
         let failure = self.run_check(&mut fork, input, timing).await?;
+        self.reuse_or_retire(fork).await?;
+        Ok(failure)
+    }
+
+    /// Takes back a fork in which the check has run while it was recorded.
+    pub(super) async fn after_recording(&self, mut fork: CheckFork) -> Result<()> {
+        fork.is_used = true;
+        fork.owes_health_check = true;
+        self.reuse_or_retire(fork).await
+    }
+
+    async fn reuse_or_retire(&self, mut fork: CheckFork) -> Result<()> {
         if !fork.is_broken && self.reuses_forks() && self.clean_up(&mut fork).await? {
             self.put_back(fork);
-        } else {
-            self.retire(fork).await?;
+            return Ok(());
         }
-        Ok(failure)
+        self.retire(fork).await
     }
 
     /// Checks the disk without a crash. Whatever the fork remembers of it could hide every loss, so it is never used again.

@@ -240,7 +240,10 @@ impl CrashPipeline<'_, '_, '_> {
         let mut coverage = RecoveryCoverage::default();
         let mut unusable = None;
         let mut attempts = 0;
-        for crash in recovery::in_order(std::mem::take(&mut self.passed)) {
+        let mut announced = None;
+        let crashes = recovery::in_order(std::mem::take(&mut self.passed));
+        let crash_count = crashes.len();
+        for (index, crash) in crashes.into_iter().enumerate() {
             if attempts == test.recoveries_max
                 || began.elapsed() >= test.time_max
                 || !self.goes_on()
@@ -248,7 +251,14 @@ impl CrashPipeline<'_, '_, '_> {
                 break;
             }
             let Some(run) = runs.iter().find(|run| run.id == crash.recording) else { continue };
-            test.progress.count("recording the recovery from a crash state");
+            let left = (test.recoveries_max - attempts).min(crash_count - index);
+            let line = recovery::progress(attempts, left, began.elapsed(), test.time_max);
+            // States on which the check writes nothing follow each other quickly, and have the same number.
+            if announced.replace(attempts) == Some(attempts) {
+                test.progress.count(&line);
+            } else {
+                test.progress.say(&line);
+            }
             let crash = CheckInput::of(run, crash.state);
             match Box::pin(recovery::record(test, self.pool, run, &crash)).await? {
                 RecoveryRecording::WritesNothing => {

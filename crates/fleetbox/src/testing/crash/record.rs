@@ -143,12 +143,12 @@ impl WorkloadRecorder<'_, '_> {
         &self,
         id: RecordingId,
         vm: &Vm,
-        mut agent: GuestAgent,
+        agent: &mut GuestAgent,
         health: &HealthCheck,
         start: RecordingStart<'_>,
     ) -> Result<Option<WorkloadRun>> {
         let mut relay = MarkRelay::new(vm, self.saved.settings.mount_point());
-        let work = Box::pin(self.run_workload(id.model, vm, &mut agent, &mut relay, start));
+        let work = Box::pin(self.run_workload(id.model, vm, agent, &mut relay, start));
         let summary = self.saved.record(vm, id, self.test.limit_mib, work).await?;
         if !summary.has_written {
             return self.saved.forget(id).await.map(|()| None);
@@ -176,7 +176,8 @@ impl WorkloadRecorder<'_, '_> {
                 .await?;
         }
         let options = mount_options(model, self.test.file_system, &self.test.mount_options);
-        let begin = AgentRequest::BeginWorkload { options, model: model.as_str() };
+        let tracks_files = matches!(start, RecordingStart::Setup);
+        let begin = AgentRequest::BeginWorkload { options, model: model.as_str(), tracks_files };
         agent
             .ask::<()>(begin, AGENT_TIMEOUT)
             .await

@@ -4,8 +4,10 @@
 //! state, the recording begins with that state. So a second crash is an ordinary state of an ordinary recording, and a
 //! stored finding contains both crashes.
 
+use std::time::Duration;
+
 use super::explain::describe_moment;
-use super::forks::{self, CheckInput, ForkPool, HealthTiming};
+use super::forks::{CheckInput, ForkPool, HealthTiming};
 use super::record::{RecordingStart, WorkloadRecorder, WorkloadRun};
 use super::search::PassedState;
 use super::{CrashTest, CrashWarning, CrashWarningKind, CrashWorkload, RecoveryCoverage, shell};
@@ -28,6 +30,14 @@ pub(super) enum RecoveryRecording {
 pub(super) fn in_order(mut states: Vec<PassedState>) -> Vec<PassedState> {
     states.order_by_key(|state| state.priority.spread());
     states
+}
+
+/// The line that announces the next recovery, after `done` of them have taken `elapsed`.
+pub(super) fn progress(done: usize, left: usize, elapsed: Duration, time_max: Duration) -> String {
+    let line = format!("recording recovery {} of at most {}", done + 1, done + left);
+    let Some(mean) = elapsed.checked_div(done as u32) else { return line };
+    let time_left = mean.saturating_mul(left as u32).min(time_max.saturating_sub(elapsed));
+    format!("{line}, about {} min left", time_left.as_secs().div_ceil(60).max(1))
 }
 
 pub(super) async fn record(
@@ -71,7 +81,7 @@ pub(super) async fn record(
     Ok(RecoveryRecording::Recorded(runs))
 }
 
-/// Returns `None` if the check writes nothing.
+/// Returns `None` if the check writes nothing. This is one more run of the check, so it can share a fork like any other.
 async fn record_under(
     test: &CrashTest,
     pool: &ForkPool<'_, '_>,
@@ -80,18 +90,25 @@ async fn record_under(
     first_cut: &str,
 ) -> Result<Option<WorkloadRun>> {
     let saved = pool.saved;
-    let vm = pool.start_vm().await?;
+    let mut fork = pool.any().await?;
+    let vm = fork.vm.clone();
     let recover: CrashWorkload<'_> = &|vm, _| pool.call_check(vm, crash.marks.clone());
     let recorder = WorkloadRecorder { test, saved, workload: recover, expected_flushes: 0 };
     let recorded = async {
         let health = HealthCheck::of_kernel(&vm, &saved.allowed).await?;
-        let agent = saved.start_agent(&vm).await?;
         saved.show(&vm, crash.recording, &crash.state).await?;
         let start = RecordingStart::Recovery { first_cut, marks: &shell::as_lines(&crash.marks) };
-        recorder.record_recovery(saved.new_recording(model), &vm, agent, &health, start).await
+        recorder
+            .record_recovery(saved.new_recording(model), &vm, &mut fork.agent, &health, start)
+            .await
     };
     let recorded = Box::pin(recorded).await;
-    forks::destroy(&vm).await;
+    if recorded.is_ok() {
+        pool.after_recording(fork).await?;
+    } else {
+        // The agent may be in the middle of a request.
+        fork.destroy().await;
+    }
     recorded
 }
 

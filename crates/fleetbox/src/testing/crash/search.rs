@@ -221,11 +221,12 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let mut remaining = queue.subscribe();
         loop {
             // Get the fork first: a worker that waits for memory holds no case, so the others can finish without it.
-            let fork = tokio::select! {
-                biased;
-                _ = remaining.wait_for(VecDeque::is_empty) => return Ok(()),
-                fork = self.pool.any() => fork?,
-            };
+            let queue_ends = async { drop(remaining.wait_for(VecDeque::is_empty).await) };
+            let Some(fork) = self.pool.any_unless(queue_ends).await? else { return Ok(()) };
+            if !fork.is_used && self.needs_fork_for_confirmation() {
+                self.pool.put_back(fork);
+                return Ok(());
+            }
             if self.began.get_or_init(Instant::now).elapsed() >= self.test.time_max {
                 queue.send_modify(VecDeque::clear);
             }
@@ -252,6 +253,14 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             let number = self.begun_states.get();
             self.test.progress.count(&format!("checked {number} of {} states", self.cases.len()));
         }
+    }
+
+    /// Whether a failure will need an unused fork, while another worker can finish the sweep.
+    fn needs_fork_for_confirmation(&self) -> bool {
+        let has_other_worker =
+            self.statuses.borrow().iter().any(|it| matches!(it, CaseStatus::Running));
+        let is_ending = self.earliest_failure().is_some() && !self.test.finds_all;
+        is_ending && has_other_worker && self.pool.reuses_forks() && !self.pool.has_unused()
     }
 
     /// Repeats a failure in a new fork. If the result is `None`, the case no longer counts as failed.
