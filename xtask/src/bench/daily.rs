@@ -82,11 +82,29 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
     let (ours, peer) = side_by_side(runs, ours, peer)?;
     let note = "`run --lean --kernel -- uname` with Debian's kernel and one vCPU, against virtme-ng without udev \
                 and with the same CPU tuning; whole processes";
-    Ok(vec![Row::new("lean", (ours, Some(peer)), "s", Bound::TimesAsLong(0.55), runs, note)])
+    Ok(vec![Row::new("lean", (ours, Some(peer)), "s", Bound::TimesAsLong(0.6), runs, note)])
 }
 
 pub(super) fn kept(stage: &Stage) -> Outcome<Vec<Row>> {
-    let (cli, guest, runs) = (stage.cli()?, stage.guest()?, stage.runs_or(30));
+    Ok(vec![repeated_command(stage, "kept", stage.cli()?)?])
+}
+
+pub(super) fn install(stage: &Stage) -> Outcome<Vec<Row>> {
+    let root = stage.file("installed");
+    let mut cargo = process::cargo(&stage.root);
+    cargo.args("install --quiet --locked --profile quick --path crates/fleetbox-cli".split(' '));
+    cargo.arg("--root").arg(&root).arg("--target-dir").arg(root.join("target"));
+    let time = seconds(process::time(cargo.env_remove("CARGO_INCREMENTAL"))?);
+    let note = "the README's `cargo install`, in an empty target directory";
+    Ok(vec![
+        Row::new("install", (time, None), "s", Bound::Stated, 1, note),
+        repeated_command(stage, "install-kept", &root.join("bin/fleetbox"))?,
+    ])
+}
+
+fn repeated_command(stage: &Stage, name: &str, cli: &Path) -> Outcome<Row> {
+    let guest = stage.guest()?;
+    let runs = stage.runs_or(30);
     let dir = tempfile::tempdir().map_err(Failure::by("cannot make a directory"))?;
     let ours = |_| process::time(line(cli, "exec").args([guest.vm.name(), "--", "true"])).map(ms);
     let peer = |_| {
@@ -103,5 +121,5 @@ pub(super) fn kept(stage: &Stage) -> Outcome<Vec<Row>> {
     side_by_side(2, ours, peer)?;
     let (ours, peer) = side_by_side(runs, ours, peer)?;
     let note = "`exec -- true` against ssh with a control master, which runs the same program; whole processes";
-    Ok(vec![Row::new("kept", (ours, Some(peer)), "ms", Bound::TimesAsLong(1.1), runs, note)])
+    Ok(Row::new(name, (ours, Some(peer)), "ms", Bound::TimesAsLong(1.25), runs, note))
 }

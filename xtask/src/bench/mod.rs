@@ -69,6 +69,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         "a warm start with a container, against one without",
         container::warm_start,
     ),
+    ("install", "the README's install, and a second `exec` with that build", daily::install),
     ("kept", "a second `exec`, against ssh with a control master", daily::kept),
     (
         "own-devices",
@@ -90,6 +91,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("languages-project", "the check of a project of 20,000 files", languages::whole_project),
     ("languages-cache", "the first test after a CI cache is restored", languages::restored_cache),
     ("crash-bugs", "the textbook bugs that crash tests find", crash::bugs),
+    ("crash-waits", "two whole crash tests, against a release", crash::waits),
     ("crash-speed", "the speed of crash tests", crash::speed),
     (
         "crash-costs",
@@ -135,11 +137,13 @@ pub(crate) const KVM: &str = "kvm";
 const HOST: &str = "host";
 
 /// These measurements only run other programs, which they build themselves. They need no release build of this one.
-const WHOLE_PROGRAMS: [&str; 8] = [
+const WHOLE_PROGRAMS: [&str; 10] = [
     "container",
     "crates",
     "test-build",
     "lean",
+    "install",
+    "crash-waits",
     "scale",
     "net-debug",
     "overhead",

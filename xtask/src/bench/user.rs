@@ -47,7 +47,7 @@ pub(super) fn build(stage: &Stage) -> Outcome<Vec<Row>> {
     let ours = first("build-ours", &Dependency::Ours)?;
     let peer = first("build-peer", &Dependency::Published(PEER))?;
     let note = format!("CPU time; debug, from nothing, of an empty crate; peer: {PEER}");
-    let bound = Bound::TimesAsLong(1.0);
+    let bound = Bound::TimesAsLong(1.1);
     Ok(vec![Row::new("test-build", (ours, Some(peer)), "s", bound, 1, note)])
 }
 

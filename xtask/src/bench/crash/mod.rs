@@ -2,17 +2,17 @@
 
 mod costs;
 pub(super) mod faults;
+mod waits;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
 use serde_json::Value;
 
 pub(super) use self::costs::costs;
+pub(super) use self::waits::waits;
 use super::report::{self, Bound, Row};
-use super::sample::{alone, seconds};
 use super::stage::{self, Stage};
 use crate::failure::{Failure, Outcome};
 use crate::process;
@@ -149,15 +149,6 @@ pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
         ]);
         command
     };
-    let example_s = |cli: &Path| {
-        stage.check_interrupted()?;
-        let began = Instant::now();
-        let report = report_of(&mut sqlite_test(cli, &workload("", 3)))?;
-        if report["finding"].is_null() {
-            return Err(Failure::new("SQLite's last commit is not lost"));
-        }
-        Ok(seconds(began.elapsed()))
-    };
     let states_per_minute = |cli: &Path| {
         stage.check_interrupted()?;
         let report = report_of(sqlite_test(cli, &workload(EXTRA, 20)).arg("--max-states=150"))?;
@@ -166,27 +157,13 @@ pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
             .map(|ms| 150.0 * 60_000.0 / ms)
             .ok_or_else(|| Failure::new(format!("too few states: {report}")))
     };
-    // This may have to make the golden snapshot.
-    example_s(&ours)?;
-    let runs = stage.runs_or(5);
-    let example = alone(runs, |_| example_s(&ours))?;
     let rate = states_per_minute(&ours)?;
-    Ok(vec![
-        Row::new(
-            "crash-example",
-            (example, None),
-            "s",
-            Bound::Stated,
-            runs,
-            "the README's example, in a debug build",
-        ),
-        Row::new(
-            "crash-states",
-            (rate, None),
-            "/min",
-            Bound::Stated,
-            1,
-            "150 states and the controls",
-        ),
-    ])
+    Ok(vec![Row::new(
+        "crash-states",
+        (rate, None),
+        "/min",
+        Bound::Stated,
+        1,
+        "150 states and the controls",
+    )])
 }
