@@ -329,7 +329,7 @@ impl RandomNumbers {
 
     /// Draws a number between half and one and a half times `mean`, at least 1.
     fn around(&mut self, mean: u64) -> u64 {
-        (mean / 2 + self.below(mean + 1)).max(1)
+        (mean / 2).saturating_add(self.below(mean.saturating_add(1))).max(1)
     }
 
     /// Removes and returns a random element.
@@ -404,6 +404,13 @@ mod tests {
         assert!(kinds.iter().all(|kind| plan.steps().iter().any(|s| s.fault.kind() == *kind)));
         assert!((170..=230).contains(&plan.steps().len()), "{}", plan.steps().len());
         assert!(plan.steps().iter().all(|step| step.length >= s(1) && step.length <= s(3)));
+    }
+
+    #[test]
+    fn faults_of_the_greatest_length_last_to_the_end_of_the_plan() {
+        let over = Duration::from_secs(50);
+        let plan = three(5).over(over).mean_length(Duration::MAX).build().unwrap();
+        assert_eq!(plan.steps().iter().map(PlanStep::end).min(), Some(over));
     }
 
     #[test]
