@@ -17,6 +17,8 @@ pub const TARGETS: &[Target] = &[
     ("block_server", crate::holder::backend::fuzz_block_server),
     ("boot_files", crate::disk::kernel::fuzz_boot_files),
     ("bundle", crate::testing::bundle::fuzz),
+    ("client_replies", crate::testing::search::fault_test::fuzz_replies),
+    ("cluster_agent", crate::testing::search::fuzz::cluster_agent),
     ("console", crate::engine::diagnose::fuzz),
     ("container_archive", crate::container::fuzz),
     ("control", crate::control::frame::fuzz),
@@ -24,7 +26,7 @@ pub const TARGETS: &[Target] = &[
     ("dns", crate::holder::net::fuzz::dns),
     ("frame", crate::holder::net::fuzz::frame),
     ("gateway", crate::holder::net::fuzz::gateway),
-    ("health", crate::api::health::fuzz),
+    ("health", crate::api::health::fuzz::logs),
     ("http", crate::base::http::fuzz),
     ("identity_line", crate::holder::net::fuzz::identity_line),
     ("image", crate::disk::kernel::fuzz_image),
@@ -36,6 +38,7 @@ pub const TARGETS: &[Target] = &[
     ("saved_machine", crate::holder::backend::fuzz_saved_machine),
     ("segments", crate::holder::net::fuzz::segments),
     ("serve", crate::engine::remote::fuzz::dispatcher),
+    ("shell", crate::api::inputs::shell::fuzz),
     ("user_data", user_data),
     ("words", words),
 ];
@@ -124,6 +127,7 @@ mod tests {
     const PIECES: [&str; 3] = [
         "from debian-12\n|from |run |copy |copy a /b\n|env |A=|/x |'|\\\n|# |é |\u{1b}[2J|\n",
         "1s +1s isolate web\n|1s +1s link web |1s +1s |2h |+0.5ms |999999999999999999999|cut web db|partition |web |\
+         kill |blackout |@leader |@follower-|\
          / |,|clock db --by=|-|--loss |--latency |--bandwidth |--seed |10% |9mbit |7 |\u{301}|\u{1b}[2J|# |\n",
         "*.|example.org|web|10.0.0.0|192.0.2.7|/8|/32|:443|:|.|-|é|\u{1b}[2J| |\n",
     ];

@@ -184,6 +184,7 @@ pub mod __private {
     pub use crate::api::health::hang::blocked_tasks;
     #[cfg(feature = "unstable-bench")]
     pub use crate::api::health::is_known_heading;
+    pub use crate::api::inputs::shell::{ShellScript, ShellWord, SimpleCommand, parse_shell};
     pub use crate::api::inputs::{
         InputExtent, InputPath, InputRecorder, SetupEnvironment, SetupInput, SetupRead,
         TestSources, note_test_run,

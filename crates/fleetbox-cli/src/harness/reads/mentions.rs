@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use fleetbox::__private::{InputExtent, InputPath, SetupEnvironment, SetupRead};
-
-use super::syntax::{SimpleCommand, parse};
+use fleetbox::__private::{
+    InputExtent, InputPath, SetupEnvironment, SetupRead, SimpleCommand, parse_shell,
+};
 
 pub(super) const SCRIPT_BYTES_MAX: u64 = 1 << 20;
 /// How deeply scripts and quoted commands may be nested.
@@ -73,7 +73,7 @@ impl MentionSearch {
         }
         let names = text.split('$').skip(1).map(|rest| split_variable(rest).0);
         self.variables.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
-        let script = parse(text);
+        let script = parse_shell(text);
         for command in &script.commands {
             self.command(command, depth);
         }

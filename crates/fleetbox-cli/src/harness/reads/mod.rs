@@ -1,10 +1,9 @@
 //! Learns what a setup's command reads, or that it cannot know.
 //!
-//! Nested `fleetbox` calls and Python programs (`sitecustomize.py`) report their own reads. For shell code, `syntax` finds
+//! Nested `fleetbox` calls and Python programs (`sitecustomize.py`) report their own reads. For shell code, `parse_shell` finds
 //! the commands, `mentions` the files and variables that they name, and `visibility` whether that can be all.
 
 mod mentions;
-mod syntax;
 mod visibility;
 
 use std::collections::HashMap;

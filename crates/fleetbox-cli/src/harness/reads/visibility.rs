@@ -6,10 +6,9 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use fleetbox::__private::SetupEnvironment;
+use fleetbox::__private::{SetupEnvironment, ShellWord, SimpleCommand, parse_shell};
 
 use super::mentions::{DEPTH_MAX, SCRIPT_BYTES_MAX, read_script};
-use super::syntax::{ShellWord, SimpleCommand, parse};
 
 /// What these do depends on no file.
 const WITHOUT_READS: &str = ": basename break continue dirname echo exit false for mkdir mktemp printf pwd read return rm seq \
@@ -80,7 +79,7 @@ struct ScriptReview<'a> {
 
 impl ScriptReview<'_> {
     fn text(&mut self, text: &str, depth: usize) {
-        let script = parse(text);
+        let script = parse_shell(text);
         self.has_loop |= script.has_loop;
         if let Some(what) = script.unknown_syntax {
             self.found.unseen.get_or_insert(format!("its shell code uses {what}"));

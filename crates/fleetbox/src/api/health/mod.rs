@@ -7,6 +7,8 @@
 mod builds;
 pub(crate) mod check;
 mod console;
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) mod fuzz;
 mod guest;
 pub(crate) mod hang;
 mod kmsg;
@@ -191,17 +193,4 @@ impl Vm {
 #[must_use]
 pub fn is_known_heading(message: &str) -> bool {
     signs::sign(message).is_some()
-}
-
-/// Fuzzes the search for problems in the lines of a console or journal.
-#[cfg(feature = "unstable-fuzz")]
-pub(crate) fn fuzz(data: &[u8]) {
-    let mut scan = HealthScan::new("fuzz", AllowedHealth::default());
-    guest::scan_answer(&[b"0\n", data].concat(), &GuestPosition::default(), &mut scan);
-    for line in String::from_utf8_lossy(data).lines() {
-        scan.look(line);
-        if let Some((_, essence)) = signs::sign(line) {
-            assert!(line.contains(essence));
-        }
-    }
 }

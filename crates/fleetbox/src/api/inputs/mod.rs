@@ -3,7 +3,8 @@
 //! While the setup runs, `recorder` notes what it reads, much as a compiler writes a dependency file. `setup_cache` stores
 //! that `manifest` beside the snapshot, and compares it with the host's files (`scan`) before each reuse.
 //!
-//! If anything may have been read unseen, `doubts` adds the whole `project` and `environment`.
+//! If anything may have been read unseen, `doubts` adds the whole `project` and `environment`. The CLI uses `shell` to
+//! find out what a setup command reads.
 
 pub(super) mod doubts;
 mod environment;
@@ -13,6 +14,7 @@ pub(super) mod memo;
 pub(super) mod recorder;
 mod project;
 pub(super) mod scan;
+pub(crate) mod shell;
 mod summary;
 
 use std::path::Path;

@@ -35,6 +35,12 @@ pub fn harmless(bytes: &[u8]) -> String {
     text
 }
 
+/// Panics if printing the text could control a terminal.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn assert_harmless(text: &str) {
+    assert_eq!(harmless(text.as_bytes()), text);
+}
+
 /// Removes the colours and the other escape sequences of a line (ECMA-48), so that its text can be searched and read.
 /// systemd also moves the cursor while it waits for a unit, and resets the terminal.
 pub(crate) fn uncoloured(line: &str) -> Cow<'_, str> {

@@ -310,18 +310,29 @@ async fn dispatch(
     };
     loop {
         match messages.receive().await {
-            Ok(MemberEvent::Answer(answer)) => deliver(answer),
-            Ok(MemberEvent::Replies(lines)) => {
-                if let Err(line) =
-                    lines.lines().try_for_each(|line| parse_reply(line).map(deliver).ok_or(line))
-                {
-                    on_event(MemberEvent::BadClient(format!(
-                        "printed '{line:.100}', which is no reply"
-                    )));
-                }
-            }
-            Ok(event) => on_event(event),
+            Ok(event) => deliver_answers(event, &deliver).into_iter().for_each(on_event),
             Err(error) => return error,
         }
     }
+}
+
+/// Returns the event that remains for the server's state, if any.
+pub(super) fn deliver_answers(
+    event: MemberEvent,
+    deliver: &dyn Fn(MemberAnswer),
+) -> Option<MemberEvent> {
+    match event {
+        MemberEvent::Answer(answer) => deliver(answer),
+        MemberEvent::Replies(lines) => {
+            for line in lines.lines() {
+                let Some(answer) = parse_reply(line) else {
+                    let what = format!("printed '{line:.100}', which is no reply");
+                    return Some(MemberEvent::BadClient(what));
+                };
+                deliver(answer);
+            }
+        }
+        event => return Some(event),
+    }
+    None
 }

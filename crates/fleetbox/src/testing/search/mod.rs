@@ -13,6 +13,8 @@ mod fault_search;
 pub(crate) mod fault_test;
 mod fork_clock;
 mod forks;
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) mod fuzz;
 mod history;
 mod page;
 mod parallel;

@@ -21,6 +21,10 @@ use std::time::Duration;
 use self::load::LoadSettings;
 pub use self::pipeline::run_fault_test;
 pub use self::scenarios::FaultScenario;
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::{
+    clients::fuzz::replies as fuzz_replies, witness::fuzz::observations as fuzz_observations,
+};
 use super::check::set::SetRules;
 use super::check::{ADD, WRITE};
 use super::explore::SearchSettings;

@@ -2,6 +2,8 @@
 //!
 //! The loops here decide when a client works, at the speed that `pace` allows. `operations` does the work.
 
+#[cfg(feature = "unstable-fuzz")]
+pub(super) mod fuzz;
 mod operations;
 mod pace;
 

@@ -211,7 +211,7 @@ impl Clients<'_> {
 
     fn parse(&self, output: &str) -> ReadResult {
         if self.test.load.client.is_some() {
-            parse_read(&output.replace([' ', '\t'], "\n"), self.test.has_register())
+            parse_read_reply(output, self.test.has_register())
         } else {
             parse_read(output, self.test.has_register())
         }
@@ -270,7 +270,7 @@ pub(super) fn exit_code(code: i32) -> String {
     format!("exit code {code}")
 }
 
-fn reply_word(code: i32) -> String {
+pub(super) fn reply_word(code: i32) -> String {
     if code == NO_EFFECT { "fail" } else { "unknown" }.to_owned()
 }
 
@@ -290,6 +290,11 @@ pub(super) fn output_of(
         None => said,
     };
     Err(ClientError { code: answer.code, text })
+}
+
+/// A long-lived client puts all values on one line.
+pub(super) fn parse_read_reply(values: &str, is_register: bool) -> ReadResult {
+    parse_read(&values.replace([' ', '\t'], "\n"), is_register)
 }
 
 /// Output that is not a list of numbers becomes a JSON string, which the checkers report as unexpected.

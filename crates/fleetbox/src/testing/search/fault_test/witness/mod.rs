@@ -4,6 +4,8 @@
 //! samples, as a pure function. All times are the host's, on the clock of the run's history.
 
 mod effect;
+#[cfg(feature = "unstable-fuzz")]
+pub(super) mod fuzz;
 #[cfg(test)]
 mod tests;
 

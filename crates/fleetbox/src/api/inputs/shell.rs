@@ -8,8 +8,8 @@ const KEYWORDS: [&str; 11] =
     ["!", "{", "}", "if", "then", "elif", "else", "fi", "do", "done", "exec"];
 const LOOPS: [&str; 3] = ["for", "while", "until"];
 
-#[derive(Default)]
-pub(super) struct ShellWord {
+#[derive(Debug, Default)]
+pub struct ShellWord {
     /// Without its quotes. Variables stay as they were written, and a command substitution becomes `$()`.
     pub text: String,
     /// The shell may turn it into another text.
@@ -17,8 +17,8 @@ pub(super) struct ShellWord {
     is_quoted: bool,
 }
 
-#[derive(Default)]
-pub(super) struct SimpleCommand {
+#[derive(Debug, Default)]
+pub struct SimpleCommand {
     /// Without the keywords before it, except for `for`.
     pub words: Vec<ShellWord>,
     /// The words after `<`.
@@ -27,8 +27,8 @@ pub(super) struct SimpleCommand {
     pub outputs: Vec<ShellWord>,
 }
 
-#[derive(Default)]
-pub(super) struct ShellScript {
+#[derive(Debug, Default)]
+pub struct ShellScript {
     pub commands: Vec<SimpleCommand>,
     pub here_documents: Vec<String>,
     pub has_loop: bool,
@@ -36,7 +36,8 @@ pub(super) struct ShellScript {
     pub unknown_syntax: Option<&'static str>,
 }
 
-pub(super) fn parse(text: &str) -> ShellScript {
+#[must_use]
+pub fn parse_shell(text: &str) -> ShellScript {
     let mut parser =
         ShellParser { rest: text, script: ShellScript::default(), nesting: 0, pending: Vec::new() };
     parser.commands(None);
@@ -185,7 +186,9 @@ impl<'a> ShellParser<'a> {
                 '\\' => word.text.extend(self.next().filter(|c| *c != '\n')),
                 '\'' => {
                     word.text.push_str(self.take_until('\''));
-                    self.next();
+                    if self.next().is_none() {
+                        self.unknown("an unclosed quote");
+                    }
                 }
                 '"' => self.double_quoted(&mut word),
                 '$' if self.rest.starts_with('\'') => self.unknown("$'…'"),
@@ -244,8 +247,26 @@ impl<'a> ShellParser<'a> {
         self.unknown("backquotes");
         word.is_computed = true;
         word.text.push_str("$()");
-        let inner = parse(self.take_until('`'));
+        let inner = parse_shell(self.take_until('`'));
         self.next();
         self.script.commands.extend(inner.commands);
     }
+}
+
+/// Fuzzes the parser. A command that it misses without a doubt could leave a setup's snapshot stale.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    const LAST: &str = "last-command";
+    let text = String::from_utf8_lossy(data);
+    // The empty line ends a continued one.
+    let script = parse_shell(&format!("{text}\n\n{LAST} "));
+    let last_word = script.commands.last().and_then(|command| command.words.first());
+    let is_command = last_word.is_some_and(|word| word.text == LAST);
+    let is_document = script.here_documents.iter().any(|document| document.contains(LAST));
+    assert!(is_command || is_document || script.unknown_syntax.is_some() || text.contains(LAST));
+
+    let quoted = parse_shell(&format!("echo {}", crate::ssh::shell_word(&text)));
+    let words = quoted.commands.iter().flat_map(|command| &command.words);
+    assert!(words.map(|word| word.text.as_str()).eq(["echo", &text]));
+    assert_eq!(quoted.unknown_syntax, None);
 }

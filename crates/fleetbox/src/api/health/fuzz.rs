@@ -1,0 +1,34 @@
+//! Fuzzes the health check, with one input as the console, the journal and the kernel log in turn.
+
+use super::check::{AllowedHealth, health_report};
+use super::guest::{GuestPosition, scan_answer};
+use super::scan::{FINDINGS_MAX, HealthScan};
+use super::{Finding, signs};
+use crate::base::untrusted::console::assert_harmless;
+
+pub(crate) fn logs(data: &[u8]) {
+    let new_scan = || HealthScan::new("fuzz", AllowedHealth::default());
+    let mut console = new_scan();
+    for line in String::from_utf8_lossy(data).lines() {
+        console.look(line);
+        if let Some((_, essence)) = signs::sign(line) {
+            assert!(line.contains(essence));
+        }
+    }
+    check_end(console);
+
+    for head in ["0\n", "0\n==> log <==\n"] {
+        let mut scan = new_scan();
+        scan_answer(&[head.as_bytes(), data].concat(), &GuestPosition::default(), &mut scan);
+        check_end(scan);
+    }
+}
+
+/// No earlier text may hide a later failure of the kernel, or make the report unsafe to print.
+fn check_end(mut scan: HealthScan) {
+    scan.look("[   99.000000] kernel BUG at mm/slub.c:1!");
+    let findings = scan.findings();
+    assert!(findings.iter().any(Finding::is_kernel_failure));
+    assert!(findings.len() <= FINDINGS_MAX);
+    assert_harmless(&health_report(&findings));
+}

@@ -1,0 +1,48 @@
+//! Fuzzes the way from a long-lived client's reply to the verdict of a checker.
+
+use std::time::{Duration, Instant};
+
+use super::operations::{output_of, parse_read_reply, reply_word};
+use crate::base::untrusted::console::assert_harmless;
+use crate::testing::search::History;
+use crate::testing::search::check::register::{self, RegisterVerdict};
+use crate::testing::search::check::set::{self, SetRules};
+use crate::testing::search::check::{ADD, READ, WRITE};
+use crate::testing::search::replies::parse_reply;
+
+const WRITTEN: [u32; 3] = [1, 2, 3];
+
+/// The input answers a read that follows three acknowledged writes. Only the right values may pass.
+pub(crate) fn replies(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    let line = text.lines().next().unwrap_or_default();
+    let Some(answer) = parse_reply(line) else { return };
+    let output = match output_of(Ok(answer), reply_word) {
+        Ok(output) => output,
+        Err(error) => return assert_harmless(&error.text),
+    };
+    let words: Vec<&str> = line.split_whitespace().collect();
+    assert_eq!(words[1], "ok");
+    let mut values: Vec<Option<u32>> = words[2..].iter().map(|word| word.parse().ok()).collect();
+    values.sort_unstable();
+
+    match set::check(&history(ADD, &output).log(), 0, SetRules::default()) {
+        Ok(()) => assert_eq!(values, WRITTEN.map(Some)),
+        Err(failure) => assert_harmless(&failure.message),
+    }
+    let deadline = Instant::now() + Duration::from_mins(1);
+    match register::check(&history(WRITE, &output).log().operations, deadline) {
+        RegisterVerdict::Linearizable => assert_eq!(values, [WRITTEN.last().copied()]),
+        RegisterVerdict::Violation(failure) => assert_harmless(&failure.message),
+        RegisterVerdict::Undecided => panic!("four operations were too many for the checker"),
+    }
+}
+
+fn history(write_function: &str, read_output: &str) -> History {
+    let history = History::new();
+    for value in WRITTEN {
+        history.invoke(0, write_function, value).ok();
+    }
+    history.invoke(0, READ, ()).returns(parse_read_reply(read_output, write_function == WRITE));
+    history
+}
