@@ -243,7 +243,7 @@ SUITES = [
     ]),
     Suite("fresh", "installation and first use", part="root", minutes=40, needs=["root", "x86-64"], steps=[
         *(Tests(image, within("user_path", "a_stock_system_* slow repeated_saves_*"), ignored="all",
-                prefix=f"FLEETBOX_EGRESS= with_stand_in {image}", uses=[f"{image}-stand-in"])
+                prefix=f"with_stand_in {image} with_default_egress", uses=[f"{image}-stand-in"])
           for image in ("debian-12", "debian-13")),
         Script("crates", "scripts/user-path crates"),
         Script("project", "FLEETBOX_EGRESS= scripts/user-path project", uses=["debian-12-stand-in"]),
@@ -300,8 +300,8 @@ SUITES = [
         Tests("callers", ["remote::two_hundred_callers_spread_over_twenty_engines"], ignored="all"),
         Script("kills", '"$xtask" campaign', uses=GUESTS),
     ]),
-    Suite("fuzz", "each fuzz target for two minutes", part="hours", minutes=40, needs=["nightly"], steps=[
-        Script("targets", '"$xtask" fuzz --minutes 2'),
+    Suite("fuzz", "each fuzz target for five minutes", part="hours", minutes=90, needs=["nightly"], steps=[
+        Script("targets", '"$xtask" fuzz --minutes 5'),
     ]),
 ]  # fmt: skip
 

@@ -10,6 +10,9 @@ with_plugin() { PYTHONPATH=$PWD/python:$tools/linters "$@"; }
 
 with_empty_state() { FLEETBOX_HOME=$scratch/state "$@"; }
 
+# Guests get a user's egress policy, in a network namespace from which they reach nobody.
+with_default_egress() { FLEETBOX_EGRESS='' unshare --net sh -ec 'ip link set lo up; exec "$@"' sh "$@"; }
+
 served() { scripts/served "$fleetbox" "$@"; }
 
 # on_host KIND: uses scripts/KIND-host, where KIND is ssh or kubernetes.
