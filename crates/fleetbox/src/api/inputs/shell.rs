@@ -8,6 +8,7 @@ const KEYWORDS: [&str; 11] =
     ["!", "{", "}", "if", "then", "elif", "else", "fi", "do", "done", "exec"];
 const LOOPS: [&str; 3] = ["for", "while", "until"];
 
+/// A program, an argument or the target of a redirection.
 #[derive(Debug, Default)]
 pub struct ShellWord {
     /// Without its quotes. Variables stay as they were written, and a command substitution becomes `$()`.
@@ -17,6 +18,7 @@ pub struct ShellWord {
     is_quoted: bool,
 }
 
+/// One program with its arguments and redirections.
 #[derive(Debug, Default)]
 pub struct SimpleCommand {
     /// Without the keywords before it, except for `for`.
@@ -27,15 +29,20 @@ pub struct SimpleCommand {
     pub outputs: Vec<ShellWord>,
 }
 
+/// The result of [`parse_shell`].
 #[derive(Debug, Default)]
 pub struct ShellScript {
+    /// A substitution comes before the command that contains it.
     pub commands: Vec<SimpleCommand>,
+    /// Their texts, without the closing lines.
     pub here_documents: Vec<String>,
+    /// Whether a command may run more than once.
     pub has_loop: bool,
     /// The first construct that makes the shell do something that `commands` does not show.
     pub unknown_syntax: Option<&'static str>,
 }
 
+/// Accepts any text. What it cannot follow sets [`ShellScript::unknown_syntax`].
 #[must_use]
 pub fn parse_shell(text: &str) -> ShellScript {
     let mut parser =
