@@ -3,13 +3,14 @@
 . "$(dirname "$0")/expect.sh"
 
 cc -O1 -static -o aged "$JOURNEYS/aged.c"
+CLIENT='./aged client'
 COMPACT='compact=echo 1 compact | ./aged client'
 REPLACE='replace=echo 1 replace 2 | ./aged client'
 
 # test_aged BUG OPTION...
 test_aged() {
     fleetbox fault test --backend qemu --lean --durable --cpus 1 --memory 256 --strict --shrink-runs 0 --repeats 0 --max-plans 0 \
-        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp aged $vm:; done' --start "./aged serve $1" --client './aged client' \
+        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp aged $vm:; done' --start "./aged serve $1" --client "$CLIENT" \
         --leader '[ $FLEETBOX_NUMBER = 1 ]' --allow-stale --availability healed --recovery-timeout 15s "${@:2}"
 }
 
@@ -23,10 +24,12 @@ preloaded_forks() {
     page_shows 'step replace has succeeded'
     exits 0 test_aged "correct $AFRAID_OF_JUMPS" --preload 1100 --interval 100ms --step "$REPLACE" \
         --scenarios step-rolling,lagging-follower --jobs 2
-    prints 'writes preloaded: 1' 'runs forked from the running cluster: 2'
+    prints 'writes preloaded: 1' 'runs forked from the running cluster: 2' 'not tested: a follower that falls more than'
 }
 
+# The clients are as slow as on a busy host, where the planned outage is too short for a snapshot transfer.
 snapshot_transfer() {
+    CLIENT='while read -r line; do sleep 0.15; echo "$line"; done | ./aged client'
     exits 1 test_aged short-snapshot --step "$COMPACT" --scenarios lagging-follower
     prints 'lost writes in scenario lagging-follower'
 }

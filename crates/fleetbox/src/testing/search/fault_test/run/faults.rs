@@ -68,6 +68,8 @@ impl TestRun<'_> {
             unpoisoned(&self.state).needs_progress = self.profile.needs_majority_progress
                 && self.damaged_members().is_empty()
                 && spares_a_majority(&plan, members);
+            let lets_follower_lag = self.lets_follower_lag(&plan);
+            unpoisoned(&self.state).lets_follower_lag = lets_follower_lag;
             self.prepare_cuts(&plan).await?;
             late = missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(self)).await?);
             Ok(())
@@ -123,6 +125,9 @@ impl TestRun<'_> {
             let mut state = unpoisoned(&self.state);
             state.latest_fault = Some(Instant::now());
             state.affected.extend(self.members_of(step));
+            if state.lets_follower_lag && step.fault.kind() == PlanKind::Kill {
+                state.writes_before_lag = Some(self.clients.progress.borrow().acknowledged);
+            }
         } else {
             self.witness.healed(step);
         }
@@ -160,6 +165,7 @@ impl TestRun<'_> {
 
     async fn prolong(&self, step: &PlanStep) {
         self.hold_fault(step.length).await;
+        self.await_lag().await;
         self.outlast_earlier_faults(step).await;
         self.witness.await_evidence(step).await;
         self.quiet_round(Some(step)).await;

@@ -1,12 +1,13 @@
 //! One run of a fault test, on a fork of its own.
 //!
 //! The servers are `saved` ones, or they start and get their `preload`. `formation` waits until they work. `faults` injects the
-//! plan under load, with the user's `steps` and the `quiet` rounds that a register needs. Then come the `recovery` and the
-//! `proof` that each member is back. `judge` gathers what happened, and `verdict` decides.
+//! plan under load, with the user's `steps`, a follower's `lag` and the `quiet` rounds that a register needs. Then come the
+//! `recovery` and the `proof` that each member is back. `judge` gathers what happened, and `verdict` decides.
 
 mod faults;
 mod formation;
 mod judge;
+mod lag;
 mod preload;
 mod proof;
 mod quiet;
@@ -60,6 +61,9 @@ struct RunState {
     leader: Option<usize>,
     /// Whether writes must succeed during the current phase.
     needs_progress: bool,
+    lets_follower_lag: bool,
+    /// How many writes had been acknowledged when that follower was killed.
+    writes_before_lag: Option<usize>,
     latest_fault: Option<Instant>,
     unavailable: Option<RunFailure>,
     /// The members that a fault has named.

@@ -17,6 +17,7 @@ pub(super) struct FailedStep {
 
 impl TestRun<'_> {
     pub(super) async fn run_step(&self, vm: &str, name: &str) {
+        self.await_lag().await;
         if let Err(why) = self.try_step(vm, name).await {
             unpoisoned(&self.state).failed_steps.push(FailedStep {
                 vm: vm.to_owned(),
