@@ -250,11 +250,11 @@ impl FaultTest {
             for (number, plan) in (1..).zip(plans) {
                 let part =
                     if count > 1 { format!(", run {number} of {count}") } else { String::new() };
-                named.push(NamedPlan {
+                named.extend((0..scenario.attempts()).map(|_| NamedPlan {
                     origin: format!("scenario {scenario}{part}"),
                     scenario: Some(scenario.as_str()),
-                    plan,
-                });
+                    plan: plan.clone(),
+                }));
             }
         }
         Ok(named)

@@ -143,6 +143,12 @@ impl FaultScenario {
         self.needs_steps() || self == Self::LaggingFollower
     }
 
+    /// After a pause, a read races with the rest of the leader's lease, and a slow guest may lose. Each attempt has its own
+    /// fork, because some systems only fail over once.
+    pub(super) fn attempts(self) -> usize {
+        if self == Self::PauseIsolated { 3 } else { 1 }
+    }
+
     /// `cast` begins with the leader.
     fn steps(self, cast: &[String], length: Duration) -> Vec<PlanStep> {
         let leader = || cast[0].clone();
