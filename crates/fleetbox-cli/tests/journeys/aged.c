@@ -157,6 +157,7 @@ static int client(void) {
     int ok = 0, value = 0;
     for (char line[99], id[32], verb[32]; fgets(line, sizeof line, stdin); fflush(stdout)) {
         sscanf(line, "%31s %31s %d", id, verb, &value), count = 0;
+        if (getenv("SLOW")) usleep(250000);
         ok = !strcmp(verb, "read") ? read_all() : ask(0, *verb == 'w' ? WRITE : *verb == 'c' ? COMPACT : REPLACE, value);
         printf("%s %s", id, ok ? "ok" : "unknown");
         for (int i = 0; ok && i < count; i++)

@@ -24,12 +24,12 @@ preloaded_forks() {
     page_shows 'step replace has succeeded'
     exits 0 test_aged "correct $AFRAID_OF_JUMPS" --preload 1100 --interval 100ms --step "$REPLACE" \
         --scenarios step-rolling,lagging-follower --jobs 2
-    prints 'writes preloaded: 1' 'runs forked from the running cluster: 2' 'not tested: a follower that falls more than'
+    prints 'writes preloaded: 1' 'runs forked from the running cluster: 2' 'lagging-follower, a follower that falls more than'
 }
 
 # The clients are as slow as on a busy host, where the planned outage is too short for a snapshot transfer.
 snapshot_transfer() {
-    CLIENT='while read -r line; do sleep 0.15; echo "$line"; done | ./aged client'
+    CLIENT='SLOW=1 ./aged client'
     exits 1 test_aged short-snapshot --step "$COMPACT" --scenarios lagging-follower
     prints 'lost writes in scenario lagging-follower'
 }
