@@ -58,6 +58,6 @@ jobs:
           chmod o+x "$HOME"
       # Several parts need root. Ubuntu 26.04 has sudo-rs, which ignores a bare --preserve-env.
       - run: |
-          if [ -n "$PART" ]; then set -- ./check --yes --part "$PART"; else set -- .ci/run; fi
+          if [ -n "$PART" ]; then set -- ./check --yes --part "$PART"; else set -- CHECK_FETCH_ADVISORIES=1 .ci/run; fi
           sudo --preserve-env=CI,CARGO_INCREMENTAL,RUSTUP_TOOLCHAIN,MAMBA_ROOT_PREFIX \
             env -u SUDO_UID -u SUDO_GID -u SUDO_USER HOME="$HOME" PATH="$PATH" "$@"

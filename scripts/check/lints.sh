@@ -67,13 +67,13 @@ check_dependencies() {
     get_cargo_tool deny 0.20.2
     cargo deny --all-features check bans licenses sources
     # The advisories are on GitHub, which not every host reaches. An old copy is better than none.
-    if cargo deny fetch db; then
+    if [ "${CHECK_FETCH_ADVISORIES:-1}" = 1 ] && cargo deny fetch db; then
         cargo deny --all-features check advisories
     elif compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/*/crates" >/dev/null; then
-        left_out 'new advisories' 'they cannot be fetched'
+        left_out 'new advisories' 'they were not fetched'
         cargo deny --offline --all-features check advisories
     else
-        left_out advisories 'they cannot be fetched, and none are here'
+        left_out advisories 'they were not fetched, and none are here'
     fi
 }
 
