@@ -89,6 +89,22 @@ fn compare_and_set_must_recover_too() {
 }
 
 #[test]
+fn no_write_hides_what_a_register_lost_in_a_restart() {
+    // A restarted server accepts writes before it answers reads, so that a write always wins the race.
+    let register = "if [ $verb = read ]; then
+        if [ ! -e starting ] && kill -0 $(<pid); then echo $id ok $(tail -n 1 data); else echo $id fail; fi
+        continue
+    fi";
+    let options = format!("{ONE_KILL} --register --interval 50ms --operation-timeout 2s");
+    let loses = "touch starting; rm data; { sleep 2; rm starting; exec sleep 999; } & :";
+    says(&test(loses, register, &options), 1, &["found no value in the register"]);
+
+    let reads_need_a_write = format!("{register}; rm -f starting");
+    let options = format!("{options} --recovery-timeout 8s --strict");
+    says(&test("touch starting", &reads_need_a_write, &options), 0, &[]);
+}
+
+#[test]
 fn a_client_that_breaks_its_protocol_never_passes() {
     for (on_request, why) in [
         ("echo $id fail", "was due"),

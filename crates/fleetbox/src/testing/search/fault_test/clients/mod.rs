@@ -66,6 +66,8 @@ pub(super) struct ClientProgress {
     /// Of the operations that succeeded.
     pub slowest: Duration,
     pub has_swapped: bool,
+    /// When the latest successful read began.
+    read: Option<Instant>,
     /// How many writes of the writers are under way.
     pub writing: usize,
     reading: usize,
@@ -79,6 +81,8 @@ pub(super) struct MemberProgress {
     /// When the latest acknowledged write began.
     pub written: Option<Instant>,
     pub has_read: bool,
+    /// When its server last went down, or any server was started.
+    pub interrupted: Option<Instant>,
     /// Its clients start no operation.
     pub is_resting: bool,
     /// Its VM is paused, so its operations do not time out.
@@ -236,6 +240,11 @@ impl<'a> Clients<'a> {
                 self.run(client, ClientCommand::Read).await;
             }
             self.wait_for(Duration::MAX, |progress| !progress.is_quiet).await;
+            if self.must_read_first(client.member) {
+                has_succeeded = false;
+                sleep_until(began + self.retry_interval()).await;
+                continue;
+            }
             self.progress.send_modify(|progress| progress.writing += 1);
             has_succeeded = self.run_batch(client, ClientCommand::Write, batch).await;
             self.progress.send_modify(|progress| progress.writing -= 1);
@@ -252,6 +261,26 @@ impl<'a> Clients<'a> {
             };
             sleep_until(began + pause).await;
         }
+    }
+
+    /// Whether nobody has read the register since a restart. One attempt is not enough, because the server may come back
+    /// between a failed read and the write. The wait is limited, as some systems cannot read until they have written.
+    fn must_read_first(&self, member: usize) -> bool {
+        let progress = self.progress.borrow();
+        let (Some(read), Some(interrupted)) = (progress.read, progress.members[member].interrupted)
+        else {
+            return false;
+        };
+        self.test.has_register()
+            && read < interrupted
+            && interrupted.elapsed() < self.test.recovery_timeout / 2
+    }
+
+    /// This concerns all members, since any of them may forward its writes to that server.
+    pub(super) fn note_server_start(&self) {
+        self.progress.send_modify(|progress| {
+            progress.members.iter_mut().for_each(|it| it.interrupted = Some(Instant::now()));
+        });
     }
 
     async fn keep_reading(&self, client: ClientId) {

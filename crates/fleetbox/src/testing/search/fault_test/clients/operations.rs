@@ -231,7 +231,10 @@ impl Clients<'_> {
         self.progress.send_modify(|progress| {
             let member = &mut progress.members[client.member];
             member.errors[command as usize] = error.map(|error| error.text);
-            member.has_read |= has_succeeded && command == ClientCommand::Read;
+            if has_succeeded && command == ClientCommand::Read {
+                member.has_read = true;
+                progress.read = progress.read.max(Some(began));
+            }
             progress.operations += 1;
             if has_succeeded {
                 progress.slowest = progress.slowest.max(began.elapsed());

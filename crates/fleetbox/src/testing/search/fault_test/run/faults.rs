@@ -133,6 +133,11 @@ impl TestRun<'_> {
         }
         let kind = step.fault.kind();
         for member in self.members_of(step) {
+            if has_begun && kind.restarts_server() {
+                self.clients.progress.send_modify(|progress| {
+                    progress.members[member].interrupted = Some(Instant::now());
+                });
+            }
             if kind == PlanKind::Pause {
                 self.clients
                     .progress
@@ -237,6 +242,9 @@ impl TestRun<'_> {
 
 impl PlanServers for TestRun<'_> {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>> {
+        if matches!(action, ServerAction::Restart | ServerAction::StartAfterBoot) {
+            self.clients.note_server_start();
+        }
         self.clients.servers.act(vm, action)
     }
 
