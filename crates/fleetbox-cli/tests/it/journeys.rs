@@ -208,6 +208,12 @@ mod with_witnesses {
 
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
+    fn a_service_cannot_crash_between_two_scans() {
+        super::run_with_arguments("fault-cases.sh", &["exit_between_scans"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
     fn a_fault_that_is_undone_never_passes() {
         super::run_with_arguments("fault-cases.sh", &["undone_faults"]);
     }

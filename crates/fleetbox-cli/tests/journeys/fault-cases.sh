@@ -61,6 +61,16 @@ hidden_exits() {
     prints 'the server on node-3 has exited'
 }
 
+# As on a busy host, the agent does not run while the service starts and aborts.
+exit_between_scans() {
+    mkdir -p units/store@.service.d
+    printf '%s\n' '[Service]' \
+        'ExecStartPre=-sh -c "if [ -s entries ] && [ ! -e aborted ]; then pkill -STOP python3; else pkill -CONT python3; fi"' \
+        >units/store@.service.d/stall.conf
+    exits 1 under_systemd abort-once --scenarios kill-leader --operation-timeout 3s
+    prints 'a crash in scenario kill-leader' 'died of signal 6;'
+}
+
 partial_returns() {
     plan '0s +1s kill node-1'
     exits 1 lean './quorum serve worker-exits' --vms 1 --plan plan

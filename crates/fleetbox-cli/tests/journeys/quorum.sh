@@ -26,7 +26,7 @@ write_units() {
 under_systemd() {
     write_units
     test_quorum "sudo systemctl start store@$1" "${@:2}" --vms one --image debian-12-small --memory 1G --disk-slots 1 \
-        --setup 'fleetbox cp quorum one:; fleetbox cp units one:; fleetbox ssh one "sudo cp units/* /etc/systemd/system"'
+        --setup 'fleetbox cp quorum one:; fleetbox cp units one:; fleetbox ssh one "sudo cp -r units/* /etc/systemd/system"'
 }
 
 plan() { printf '%s\n' "$@" >plan; }

@@ -1,7 +1,7 @@
 """Starts, kills and pauses the user's server, and explains each of its exits to the host.
 
 If the start command succeeds and leaves no process below its supervisor, the server is a systemd service or the VM's
-container. An exit may become known in three ways: from the kernel, from the supervisor, or by a scan that misses the process.
+container. An exit may become known from the kernel, the supervisor, the journal, or a scan that misses the process.
 """
 
 import os
@@ -63,6 +63,7 @@ class Server:
         self.supervisor: "Supervisor | None" = None
         self.services_before: "set[str]" = set()
         self.main_pids: "list[int]" = []
+        self.stray_exits = units.StrayExits()
         self.hidden_deaths: "units.HiddenDeaths | None" = None
         # While the server should be dead or paused, the processes that existed when that began.
         self.pids_before_fault: "set[int] | None" = None
@@ -83,8 +84,8 @@ class Server:
             units.follow_journal(self.units, self.output.child_end)
         if self.units and settings["has_booted"]:
             self.scan()
-            code = units.failure_during_boot(self.units)
-            if code is not None:
+            # An enabled service starts long before the agent does.
+            for code in units.failures_since(self.units, 0)[:1]:
                 self.report(code, self.units[0], "allowed" if code in self.allowed_exits else "crash")
 
     def start(self) -> None:
@@ -155,10 +156,14 @@ class Server:
             self.scan()
         process = self.family.members.get(pid)
         relative = process or self.family.members.get(parent)
-        if relative is None:
-            return
         code = processes.exit_code(status)
         is_fatal = os.WIFSIGNALED(status) and os.WTERMSIG(status) in FATAL_SIGNALS
+        if relative is None:
+            # The journal also has the test's own kills.
+            is_expected = code in (*ORDERLY_CODES, *self.allowed_exits, 128 + signal.SIGKILL)
+            if (parent == 1 or is_fatal) and not is_expected:
+                self.stray_exits.note(code)
+            return
         is_server = process is not None and (pid in self.main_pids or self.family.is_program(process))
         if is_fatal and not is_server and code not in self.allowed_exits:
             # The test may allow this one, so the server is still watched.
@@ -268,9 +273,17 @@ class Server:
         self.scan()
         if self.revive_at is not None and time.monotonic() > self.revive_at and self.pids_before_fault is None:
             self.revive()
+        if time.monotonic() > self.stray_exits.due_at:
+            self.explain_stray_exits()
+
+    def explain_stray_exits(self) -> None:
+        code = self.stray_exits.take_failure(self.units) if self.units else None
+        if code is not None:
+            self.on_server_exit(code, "")
 
     def require_whole(self) -> None:
         self.tick()
+        self.explain_stray_exits()
         missing = self.family.missing_program()
         # A server that may exit may also be starting again right now.
         if missing and not self.has_failed and not self.allowed_exits and self.revive_at is None:

@@ -14,6 +14,8 @@ CONTAINER_PID = "/run/fleetbox-container/pid"
 SERVICE_ROOTS = "/sys/fs/cgroup/system.slice", "/sys/fs/cgroup/systemd/system.slice"
 PTRACE_SEIZE = 0x4206
 STOP_POLL_S = 0.1
+# systemd usually logs an exit within this time.
+JOURNAL_DELAY_S = 2
 
 
 def running_services(only: "list[str] | None" = None) -> "dict[str, list[int]]":
@@ -63,7 +65,7 @@ def follow_journal(units: "list[str]", output: int) -> None:
 
 
 def systemd_messages(units: "list[str]") -> str:
-    return output_of("journalctl", "-qb", "-n50", "-ocat", "_PID=1", *(f"UNIT={unit}" for unit in units))
+    return output_of("journalctl", "-qb", "-n50", "-oshort-monotonic", "_PID=1", *(f"UNIT={unit}" for unit in units))
 
 
 def has_watchdog_fired(units: "list[str]") -> bool:
@@ -72,10 +74,42 @@ def has_watchdog_fired(units: "list[str]") -> bool:
     return bool(found) and later.count("Main process exited") <= 1
 
 
-def failure_during_boot(units: "list[str]") -> "int | None":
-    """An enabled service starts long before the agent does. Returns its exit code as a shell would."""
-    found = re.search(r"Main process exited, code=(\w+), status=(\d+)", systemd_messages(units))
-    return int(found[2]) + (0 if found[1] == "exited" else 128) if found else None
+def failures_since(units: "list[str]", since: float) -> "list[int]":
+    """The exit codes of the main processes that failed after this monotonic time, as a shell would report them."""
+    pattern = r"(?m)^\[ *([\d.]+)\].* Main process exited, code=(\w+), status=(\d+)"
+    return [
+        int(status) + (0 if how == "exited" else 128)
+        for at, how, status in re.findall(pattern, systemd_messages(units))
+        if float(at) >= since
+    ]
+
+
+class StrayExits:
+    """A service may start and fail between two scans. Then only the journal can tell whose exit the kernel has reported."""
+
+    def __init__(self) -> None:
+        self.codes: "set[int]" = set()
+        # Older failures in the journal are the setup's, or have been judged.
+        self.since = time.monotonic()
+        self.due_at = float("inf")
+
+    def note(self, code: int) -> None:
+        # Reading the journal is slow, so a helper that keeps failing only causes one early look.
+        if code not in self.codes:
+            self.due_at = time.monotonic() + JOURNAL_DELAY_S
+        self.codes.add(code)
+
+    def take_failure(self, units: "list[str]") -> "int | None":
+        """Returns a noted code that a main process of these units has failed with."""
+        self.due_at = float("inf")
+        if not self.codes:
+            return None
+        for code in failures_since(units, self.since):
+            if code in self.codes:
+                self.codes.clear()
+                self.since = time.monotonic()
+                return code
+        return None
 
 
 class HiddenDeaths:
