@@ -117,14 +117,8 @@ fn a_fault_test_misses_a_member_that_never_rejoins() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_finds_the_lost_writes_of_a_register() {
+fn a_fault_test_of_a_broken_and_a_correct_register() {
     run_with_arguments("fault-cases.sh", &["register"]);
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_passes_a_correct_register() {
-    run_with_arguments("fault-cases.sh", &["correct_register"]);
 }
 
 #[test]
@@ -135,20 +129,14 @@ fn a_fault_test_sees_and_can_allow_an_exit() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_with_a_long_lived_client_on_preloaded_forks() {
-    run_with_arguments("fault-load.sh", &["preloaded_forks"]);
+fn a_fault_test_with_a_long_lived_client_kills_and_slow_disks() {
+    run_with_arguments("fault-load.sh", &["one_member"]);
 }
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_finds_bugs_with_kills_slow_disks_packet_loss_and_steps() {
-    run_with_arguments("fault-load.sh", &["scenarios_find_bugs"]);
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_passes_a_correct_store_with_kills_slow_disks_packet_loss_and_steps() {
-    run_with_arguments("fault-load.sh", &["scenarios_pass"]);
+fn a_fault_test_with_packet_loss_and_steps_on_preloaded_forks() {
+    run_with_arguments("fault-load.sh", &["two_members"]);
 }
 
 #[test]
@@ -158,6 +146,12 @@ fn clients_in_a_correct_and_a_broken_container() {
 }
 
 mod with_witnesses {
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_correct_register_passes_on_forks() {
+        super::run_with_arguments("fault-cases.sh", &["correct_register"]);
+    }
+
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
     fn a_member_that_is_only_partly_back_is_found() {
@@ -272,6 +266,12 @@ mod with_modules {
     #[ignore = "./check --part kernel prepares it"]
     fn hangs_explain_themselves() {
         super::run_with_arguments("kernel-cases.sh", &["hangs"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn a_full_boot_does_not_load_the_stock_module() {
+        super::run_with_arguments("kernel-cases.sh", &["cold_start"]);
     }
 
     #[test]

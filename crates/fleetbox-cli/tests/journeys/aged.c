@@ -1,6 +1,6 @@
 /* A fixed primary and its replicas, with bugs that need a compaction, a membership change or a particular fault.
  *
- *   aged serve BUG    the first member is the primary; a write needs one replica, and a read is local
+ *   aged serve BUG    the first member is the primary; a write needs one replica if there is any, and a read is local
  *   aged client       a long-lived client; it also takes `ID compact`, and `ID replace N` for a new, empty member N
  *
  *   correct
@@ -29,7 +29,7 @@ typedef struct { int index, value; } Record;
 /* The first `compacted` values are in the snapshot, and the others in the log. The value 0 is a hole. */
 static struct { int generations[MEMBERS], compacted, values[ROOM]; } state;
 static struct { struct sockaddr_in client; int number; } waiting[ROOM];
-static int count, committed, progress[MEMBERS], me, sock, log_file;
+static int count, committed, progress[MEMBERS], size, me, sock, log_file;
 static struct sockaddr_in members[MEMBERS];
 static const char *bug;
 static Packet packet;
@@ -118,7 +118,8 @@ static void handle(struct sockaddr_in from) {
     case WRITE:
         waiting[count].client = from, waiting[count].number = packet.number;
         append(&packet.index, 1);
-        for (int replica = 1; replica < MEMBERS; replica++) replicate(replica, count - 1);
+        for (int replica = 1; replica < size; replica++) replicate(replica, count - 1);
+        if (size == 1) send_packet(from);
         return;
     case READ: return fill(packet.index), send_packet(from);
     case REPLACE:
@@ -169,7 +170,8 @@ static int client(void) {
 
 int main(int argc, char **argv) {
     char *addresses = getenv("FLEETBOX_ADDRESSES");
-    for (int i = 0; i < MEMBERS; i++) members[i] = (struct sockaddr_in){AF_INET, htons(PORT), {inet_addr(strsep(&addresses, " "))}, {0}};
+    while (addresses && size < MEMBERS)
+        members[size++] = (struct sockaddr_in){AF_INET, htons(PORT), {inet_addr(strsep(&addresses, " "))}, {0}};
     me = atoi(getenv("FLEETBOX_NUMBER")) - 1;
     sock = socket(AF_INET, SOCK_DGRAM, 0);
     if (argc == 3) bug = argv[2], serve();

@@ -23,14 +23,21 @@ faults_that_work() {
 }
 
 lost_member() {
-    exits 1 lean './quorum serve gateway,stays-out' --scenarios isolate-leader --recovery-timeout 20s
+    exits 1 lean './quorum serve gateway,stays-out' --scenarios isolate-leader --recovery-timeout 20s --fresh-servers
     prints 'node-1 had to take part' 'control: a bare majority' 'node-2 leads'
     page_shows 'class="leader"'
 }
 
 register() {
-    READ=last exits 1 lean './quorum serve wall-clock' --register --scenarios clock-back
+    local options=(--register --fresh-servers --recovery-timeout 20s --leader '[ $FLEETBOX_NUMBER = 1 ]')
+    READ=last exits 1 lean './quorum serve wall-clock' "${options[@]}" --scenarios clock-back
     prints 'linearizability violation in scenario clock-back'
+    # The correct store gets the same faults, and then those of `pause-isolated` in the same run.
+    cp "$(sed -n 's/^to test a fix, add: --plan //p' output)" plan
+    end=$(sed -n 's/.* +\([0-9]*\).* clock .*/\1/p' plan)
+    printf '%s\n' "$((end + 1))s +6s isolate @leader" "$((end + 1))s +4s pause @leader" >>plan
+    READ=last exits 0 lean './quorum serve correct' "${options[@]}" --plan plan
+    prints 'faults: 4'
 }
 
 correct_register() {
@@ -123,11 +130,11 @@ lease_across_a_pause() {
     prints 'a stale read in scenario pause-isolated'
 }
 
-# in_container BUG SCENARIOS OPTION...
+# in_container SCENARIOS OPTION...
 in_container() {
-    BUG=$1 fleetbox fault test --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --cpus 1 --image debian-12-small \
+    fleetbox fault test --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --cpus 1 --image debian-12-small \
         --disk-slots 1 --compose compose.yaml --setup 'fleetbox cp quorum store:' \
-        --write 'in-container /quorum put $FLEETBOX_VALUE' --read 'in-container /quorum all' --scenarios "${@:2}"
+        --write 'in-container /quorum put $FLEETBOX_VALUE' --read 'in-container /quorum all' --scenarios "$@"
 }
 
 # compose SCENARIOS RUNS
@@ -136,20 +143,21 @@ compose() {
 services:
   store:
     image: $TEST_ARCHIVES/tools.tar
-    command: sh -c '/quorum serve \$BUG & wait \$\$!'
+    command: sh -c '/quorum serve abort-once & wait \$\$!'
     restart: always
     environment: {FLEETBOX_NUMBER: 1, FLEETBOX_ADDRESSES: 127.0.0.1}
     volumes: ["./quorum:/quorum:ro"]
 END
     same_machine='fleetbox ssh store "cmp first-id /etc/machine-id && logger mark && sudo journalctl --sync && sudo journalctl -qb -g ^mark"'
-    # A client must see what it would see under `podman exec`.
-    exits 0 in_container correct "$1" --check "$same_machine" --preload-command '
+    # A client must see what it would see under `podman exec`. The file `aborted` turns the bug off, so one setup serves both tests.
+    exits 0 in_container "$1" --check "$same_machine" --preload-command '
+        in-container sh -c ": >aborted"
         cp /etc/machine-id first-id; sync
         look="cat; id -u; id -G; pwd; umask; env | sort | grep -v ^FLEETBOX_COMMAND; grep ^Cap /proc/self/status; cat /proc/1/comm; exit 7"
         [ "$(type -t in-container)" = function ]
         diff <(echo input | in-container sh -c "$look" || echo $?) <(echo input | command in-container sh -c "$look" || echo $?)'
     prints "runs forked from the running cluster: $2"
-    exits 1 in_container abort-once kill-leader
+    exits 1 in_container kill-leader --fresh-servers
     prints 'died of signal 6'
 }
 

@@ -18,13 +18,33 @@ test_aged() {
 AFRAID_OF_JUMPS='& lead() { read -rd . up </proc/uptime; lead=$((EPOCHSECONDS - up)); }; lead; first=$lead
     while sleep 1; do lead; [ $((lead - first)) -lt 15 ] || exit 3; done'
 
-preloaded_forks() {
-    exits 1 test_aged skipped-record --preload 1100 --interval 100ms --step "$REPLACE" --scenarios step-rolling
+# Each scenario finds a bug of its own, and passes the correct store. They get as few members as they need.
+one_member() {
+    local options=(--vms 1 --interval 300ms --fresh-servers)
+    exits 1 test_aged unsaved-recovery "${options[@]}" --scenarios repeated-kills
+    prints 'in scenario repeated-kills' 'a gap in the log'
+    exits 1 test_aged stale-lock "${options[@]}" --scenarios kill-in-recovery
+    prints 'in scenario kill-in-recovery' 'lock: File exists'
+    exits 1 test_aged watchdog "${options[@]}" --scenarios slow-disk
+    prints 'in scenario slow-disk' 'signal 14'
+    exits 0 test_aged correct "${options[@]}" --jobs 3 --scenarios repeated-kills,kill-in-recovery,slow-disk
+    prints 'none of the 3 fault plans failed'
+
+    exits 1 test_aged skipped-record --vms 1 --preload 1100 --interval 100ms --step "$REPLACE" --scenarios step-rolling
     prints 'lost writes' 'runs forked from the running cluster: 1'
     page_shows 'step replace has succeeded'
-    exits 0 test_aged "correct $AFRAID_OF_JUMPS" --preload 1100 --interval 100ms --step "$REPLACE" \
-        --scenarios step-rolling,lagging-follower --jobs 2
-    prints 'writes preloaded: 1' 'runs forked from the running cluster: 2' 'lagging-follower, a follower that falls more than'
+}
+
+two_members() {
+    exits 1 test_aged skipped-packet --vms 2 --interval 100ms --fresh-servers --scenarios packet-loss
+    prints 'lost writes in scenario packet-loss'
+    exits 1 test_aged stale-progress --vms 2 --interval 300ms --step "$REPLACE" --scenarios step-partition \
+        --preload-command 'seq -f "1 write %g" 500 | ./aged client >/dev/null'
+    prints 'lost writes in scenario step-partition' 'the final read lacks 1, 2, 3,'
+    exits 0 test_aged "correct $AFRAID_OF_JUMPS" --vms 2 --preload 1100 --interval 300ms --step "$REPLACE" --jobs 3 \
+        --scenarios lagging-follower,step-rolling,packet-loss,step-partition
+    prints 'none of the 5 fault plans failed' 'writes preloaded: 1' 'runs forked from the running cluster: 5' \
+        'lagging-follower, a follower that falls more than'
 }
 
 # The clients are as slow as on a busy host, where the planned outage is too short for a snapshot transfer.
@@ -32,27 +52,6 @@ snapshot_transfer() {
     CLIENT='SLOW=1 ./aged client'
     exits 1 test_aged short-snapshot --step "$COMPACT" --scenarios lagging-follower
     prints 'lost writes in scenario lagging-follower'
-}
-
-# Each of these scenarios finds a bug of its own. `scenarios_pass` is their control.
-scenarios_find_bugs() {
-    exits 1 test_aged unsaved-recovery --interval 300ms --scenarios repeated-kills
-    prints 'in scenario repeated-kills' 'a gap in the log'
-    exits 1 test_aged stale-lock --interval 300ms --scenarios kill-in-recovery
-    prints 'in scenario kill-in-recovery' 'lock: File exists'
-    exits 1 test_aged watchdog --interval 300ms --scenarios slow-disk
-    prints 'in scenario slow-disk' 'signal 14'
-    exits 1 test_aged skipped-packet --interval 100ms --scenarios packet-loss
-    prints 'lost writes in scenario packet-loss'
-    exits 1 test_aged stale-progress --interval 300ms --step "$REPLACE" --scenarios step-partition \
-        --preload-command 'seq -f "1 write %g" 500 | ./aged client >/dev/null'
-    prints 'lost writes in scenario step-partition' 'the final read lacks 1, 2, 3,'
-}
-
-scenarios_pass() {
-    exits 0 test_aged correct --interval 300ms --step "$REPLACE" --jobs 2 \
-        --scenarios repeated-kills,kill-in-recovery,slow-disk,packet-loss,step-partition
-    prints 'none of the 6 fault plans failed'
 }
 
 load_scenarios() {

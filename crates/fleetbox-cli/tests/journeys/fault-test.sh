@@ -4,10 +4,10 @@
 
 cc -O1 -static -o kv "$JOURNEYS/kv.c"
 
-# test_kv BUG OPTION...
+# test_kv BUG OPTION...: on a busy host, a fork makes this Raft elect again, and would be discarded.
 test_kv() {
     fleetbox fault test --lean --durable --cpus 1 --memory 256 --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --recovery-timeout 2m \
-        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' \
+        --fresh-servers --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' \
         --start "STORAGE=${STORAGE:-plain} ./kv serve $1" --write "./kv add $1 \$FLEETBOX_VALUE" --read "./kv list $1" "${@:2}"
 }
 

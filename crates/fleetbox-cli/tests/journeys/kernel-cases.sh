@@ -124,6 +124,13 @@ hangs() {
     prints 'its NIC is down'
 }
 
+cold_start() {
+    # systemd loads this module long before cloud-init runs.
+    build replacement loop 'BUG()'
+    exits 4 fleetbox run -n -u root "${small[@]}" --cold --modules replacement --command-timeout 3m modprobe loop
+    prints 'kernel BUG at' replacement/loop.c
+}
+
 warm_start() {
     build driver loop 'BUG()'
     exits 4 fleetbox run -n -u root "${small[@]}" --kernel "$package" --modules driver --command-timeout 3m modprobe loop

@@ -8,9 +8,9 @@ is_quiet
 KCFLAGS=-DBROKEN exits 4 example
 prints 'Redzone overwritten' '[greeting]'
 
-# systemd loads this module long before cloud-init runs.
 build replacement loop 'BUG()'
-exits 4 fleetbox run -n -u root "${small[@]}" --cold --modules replacement --command-timeout 3m modprobe loop
+# The kernel's report must fail the run by itself, so this hides the death of modprobe.
+exits 4 run --modules replacement --command-timeout 3m 'modprobe loop || true'
 prints 'kernel BUG at' replacement/loop.c
 
 exits 0 run --modules replacement --kernel-args 'virtio-blk.queue_depth=8 modules_load=dummy' 'set -e
