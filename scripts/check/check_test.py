@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import table
 from count import Count, print_details
+from jobs import Job, run_jobs
 from passes import current_commit
 from rust_tests import RustJob
 from selection import RustTest, lint
@@ -87,6 +88,16 @@ def test_a_run_goes_on_after_a_failure_and_only_resumes_when_asked(tmp_path):
     resumed = SmallCheck(tmp_path, "--full", "--resume").ends(0, ["second", "after", "partly"])
     assert (resumed["first"], resumed["second"]) == (f"{passed}, in an earlier run", passed)
     SmallCheck(tmp_path, "--full").ends(0, ALL_STEPS)
+
+
+@on_linux
+@pytest.mark.parametrize("waiter", [0, 1])
+def test_a_step_that_mostly_waits_runs_beside_the_others(tmp_path, monkeypatch, waiter):
+    monkeypatch.chdir(ROOT)
+    os.mkfifo(tmp_path / "meeting")
+    jobs = [Job(name, f"timeout 20 {name} {tmp_path}/meeting </dev/null", [], tmp_path) for name in ("cat", "tee")]
+    jobs[waiter].mostly_waits = True
+    assert [job.failure for job in run_jobs(jobs, 1, tmp_path)] == [None, None]
 
 
 @on_linux

@@ -31,6 +31,7 @@ class Job:
         self.after = after
         self.log = reports / f"{name}.log"
         self.junit = reports / f"{name}.xml"
+        self.mostly_waits = False
         self.has_ended = False
         self.failure: str | None = None
         self.seconds = 0.0
@@ -86,11 +87,12 @@ def run_jobs(jobs: Sequence[Job], at_once: int, scratch: Path) -> Iterator[Job]:
     running: list[RunningJob] = []
     while waiting or running:
         for job in list(waiting):
+            has_room = job.mostly_waits or sum(not it.job.mostly_waits for it in running) < at_once
             if failed := [earlier.name for earlier in job.after if earlier.failure]:
                 waiting.remove(job)
                 job.end(f"it cannot run without {failed[0]}")
                 yield job
-            elif len(running) < at_once and all(earlier.has_ended for earlier in job.after):
+            elif has_room and all(earlier.has_ended for earlier in job.after):
                 waiting.remove(job)
                 running.append(RunningJob(job, scratch))
         time.sleep(POLL_S)

@@ -148,6 +148,7 @@ class Run:
                     job = RustJob(
                         name, after, self.reports, step=step, table=self.table, only=only, in_ci=run.suite.in_ci
                     )
+                job.mostly_waits = step.mostly_waits
                 run.jobs.append(job)
         jobs_for(self.prefetched)
         return [*jobs.values(), *(job for run in runs for job in run.jobs)]

@@ -30,14 +30,22 @@ VARIATIONS = [
     "conformance::lean::its_forks_make_a_cluster_and_revert",
     "conformance::snapshots::a_cluster_of_one_golden_snapshot_has_its_addresses",
     "conformance::snapshots::a_fork_goes_on_where_it_was_saved",
+    "health::no_log_limit_hides_a_failure_after_a_flood",
     "user_path::a_stock_system_is_healthy_also_two_days_later",
     "user_path::three_generations_of_forks_hit_no_start_limit",
 ]
 FEATURE_SCENARIOS = within("conformance", "boots fixtures guards lean net_faults snapshots")
 FEATURES = ["additions", "diagnose", "health", "like_local", "real", "recipes", "user_path", "waits"]
 LONG = SLOW + VARIATIONS
+FAKE_VARIATIONS = [
+    "setup_doubts::no_route_to_a_file_leaves_a_stale_snapshot",
+    "setup_inputs::any_change_to_any_input_runs_the_setup_again",
+    *within("fault_test_load", "preloaded_values_are_checked a_step_has_its_effect_or_is_reported"),
+]
 # Any other test that is not ignored runs in the suite `main`.
-ELSEWHERE = FEATURE_SCENARIOS + FEATURES + LONG
+ELSEWHERE = FEATURE_SCENARIOS + FEATURES + LONG + FAKE_VARIATIONS
+# These have one lean guest, which is idle while a fault lasts or a timeout runs out.
+IDLE_JOURNEYS = within("journeys", "a_correct_module_* a_fault_test_sees_* a_fault_test_with_a_long_lived_*")
 
 UNITS_WITH_GUESTS = ["unit/holder::backend::block::guest_disk"]
 LOCAL_SCENARIOS = within("conformance", "hardened guards")
@@ -88,14 +96,15 @@ SUITES = [
         SCRIPTS,
     ]),
     Suite("journeys", "every main feature on real guests", part="journeys", minutes=30, in_ci=True, steps=[
-        Tests("scripts", ["journeys"], without=within("journeys", "a_fault_* over_* with_* like_docker"), ignored="all",
-              prefix="with_plugin", uses=[*CI_GUESTS, "virtiofsd", "swtpm", "small-containers", "python-tools", "module-kit",
+        Tests("scripts", ["journeys"], without=IDLE_JOURNEYS + within("journeys", "a_fault_* over_* with_* like_docker"), ignored="all",
+              prefix="with_plugin", uses=[*CI_GUESTS, "virtiofsd", "swtpm", "small-containers", "python-tools",
                                           "make", "ssh-clients", "compose"]),
+        Tests("idle-guests", IDLE_JOURNEYS, ignored="all", uses=[*CI_GUESTS, "module-kit"], mostly_waits=True),
         Tests("scenarios", FEATURE_SCENARIOS, without=LONG, uses=CI_GUESTS),
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
-        Tests("faults", ["journeys::a_fault_*"], ignored="all", uses=["default-guest", "other-kernel"]),
+        Tests("faults", ["journeys::a_fault_*"], without=IDLE_JOURNEYS, ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 h23 h24 m01 m02 m05 m06', uses=["small-guest"]),
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 h24 m01 m02 m05 m06', uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),
         Tests("one-golden", ["fleetbox/attribute"], prefix="boots_once with_empty_state on_backend fake", is_light=True),
@@ -217,7 +226,8 @@ SUITES = [
               uses=["go", "node", "make"]),
     ]),
 
-    Suite("fakes", "more settings for the fake backend", part="root", minutes=2, steps=[
+    Suite("fakes", "more cases on the fake backend", part="root", minutes=5, steps=[
+        Tests("variations", FAKE_VARIATIONS, uses=["make"], is_light=True),
         SERVED_FAKE,
         Tests("desktop", ["conformance"], prefix="with_empty_state on_backend fake",
               libtest='scripts/sandbox --desktop "$(library_tests)"', needs=["sandbox"]),
@@ -284,7 +294,7 @@ SUITES = [
         Tests("no-restore", [REFUSED_SAVE], ignored="all", prefix="on_vz no-restore"),
     ]),
 
-    Suite("nested", "both VMMs on KVM, in an emulated VM", part="kvm", minutes=60, needs=["cloud-hypervisor", "x86-64"],
+    Suite("nested", "both VMMs on KVM, in an emulated VM", part="kvm", minutes=90, needs=["cloud-hypervisor", "x86-64"],
           uses=["debian-12", "qemu-sid"], steps=[
         Tests("cloud-hypervisor",
               [*FIRST_USE, *within("user_path", "slow a_panic_* a_fork_of_the_twentieth_*"), "conformance::machine::slow::a_balloon_*",

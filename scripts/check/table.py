@@ -34,6 +34,8 @@ class Step:
     needs: Sequence[str] = ()
     uses: Sequence[str] = ()
     uses_build: bool = True
+    # It leaves its core idle for most of its time, so it does not count among the steps that run at once.
+    mostly_waits: bool = False
 
 
 @dataclass
