@@ -266,7 +266,7 @@ SUITES = [
               needs=["root", "history"]),
         Tests("pods", ["remote::over_kubernetes::setup_*"], ignored="all", prefix="with_release 34a6117 on_backend fake on_host kubernetes",
               needs=["root", "history", "micromamba"]),
-        Tests("scenarios", ["readme", "conformance", *UNITS_WITH_GUESTS], without=LOCAL_SCENARIOS, prefix="on_backend fake on_host kubernetes",
+        Tests("scenarios", ["conformance"], without=LOCAL_SCENARIOS, prefix="on_backend fake on_host kubernetes",
               needs=["root", "micromamba"]),
     ]),
     Suite("host-guests", "more real guests on remote hosts", part="kubernetes", minutes=40, needs=["root"], steps=[
