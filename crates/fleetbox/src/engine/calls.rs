@@ -86,7 +86,7 @@ calls! {
     fn unusable() -> Vec<UnusableEntry> = call;
     fn client_key(kind: KeyKind) -> KeyPair = call;
     fn offer(names: Vec<Name>, requests: Vec<StartRequest>) -> HostOffer = call;
-    fn claim_memory(mib: u64) -> Leased<bool> = call_leased;
+    fn claim_memory(mib: u64, #[serde(default, skip_serializing_if = "Option::is_none")] name: Option<Name>) -> Leased<bool> = call_leased;
     fn idle_cores() -> usize = call;
 
     fn list() -> Vec<ListedVm> = call;

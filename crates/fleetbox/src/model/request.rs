@@ -1,5 +1,6 @@
 //! Owns what a caller asks of an engine, as plain data.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,9 +47,27 @@ pub(crate) struct StartRequest {
     pub keep_failed: bool,
     pub timeout: Option<Duration>,
     pub sent: Option<SentFiles>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<MemoryClaim>,
     /// The files and ports that the caller has named, which are all that a remote host may get.
     #[serde(skip)]
     pub named: Arc<CallerSpec>,
+}
+
+/// The memory that a host keeps free between placement and start. The start exchanges it for its own reservations in one
+/// step, so that no other caller can take it in between.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct MemoryClaim {
+    pub name: Name,
+    /// The host frees an unused claim when the caller drops this.
+    #[serde(skip)]
+    _lease: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+impl MemoryClaim {
+    pub(crate) fn new(name: Name, lease: impl Any + Send + Sync) -> Self {
+        Self { name, _lease: Some(Arc::new(lease)) }
+    }
 }
 
 /// What may run a VM when the best way does not work, from lenient to strict.

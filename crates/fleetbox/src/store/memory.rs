@@ -146,6 +146,14 @@ impl Ledger {
         hold(&self.paths.memory_of(cluster, vm), memory_mib, cpus)
     }
 
+    /// Ends the reservation of a claim, although its owner still has a share. Returns its MiB, or 0 if it is gone.
+    pub(crate) fn take_claim(&mut self, name: &Name) -> Result<u64> {
+        let is_claim = |promise: &Promise| promise.cluster == *name && promise.vm == *name;
+        let Some(position) = self.promises.iter().position(is_claim) else { return Ok(0) };
+        optional::remove_file(&self.paths.memory_of(name, name))?;
+        Ok(self.promises.remove(position).entry.memory_mib)
+    }
+
     /// Takes the last place in the queue, for a VM, or for a cluster that wants to add members.
     pub(crate) fn queue_up(&self, cluster: Option<&Name>) -> Result<QueueTurn> {
         let number = self.queue.last().map_or(1, |last| last.number + 1);

@@ -136,6 +136,33 @@ fn a_host_that_dies_between_placement_and_start_is_named_and_keeps_its_vms() {
 }
 
 #[test]
+fn nobody_takes_the_memory_between_placement_and_start() {
+    for (operation, size) in [("start", "--memory 512"), ("start_cluster", "-n 2 --memory 256")] {
+        let caller = Home::new();
+        let far = Home::new();
+        let up = |host: &str, words: &str| {
+            let mut command = on(&caller, host, &format!("up {words}"));
+            command.env("FLEETBOX_MEMORY_MIB", "512").spawn().unwrap()
+        };
+        let held = caller.path().join("held");
+        let slow_host = mocked(&far, &format!("hold {operation} {}", held.display()));
+        let mut placed = up(&format!("exec:false,{slow_host}"), &format!("placed {size}"));
+        until("the start is on its way", GONE, || held.exists());
+
+        let mut rival = up(&fake_host(&far), "rival --memory 512");
+        let mut notes = BufReader::new(rival.stderr.take().unwrap()).lines();
+        assert!(notes.any(|note| note.unwrap().contains("queued for memory")), "{operation}");
+        std::fs::remove_file(held).unwrap();
+        until("the placed start is over", GONE, || placed.try_wait().unwrap().is_some());
+        Ran::from(placed.wait_with_output().unwrap()).ok();
+
+        assert!(!far.ok(["ls", "-q"]).contains("rival"));
+        far.ok(["rm", "-f", "placed"]);
+        assert!(rival.wait().unwrap().success());
+    }
+}
+
+#[test]
 fn ctrl_c_ends_the_wait_for_a_silent_host_and_its_transport() {
     let caller = Home::new();
     for (number, words) in ["ls", "exec web true", "up web", "run -- true"].into_iter().enumerate()

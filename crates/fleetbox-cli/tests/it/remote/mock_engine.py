@@ -2,6 +2,7 @@
 
 mock_engine.py FLEETBOX answer OPERATION JSON    replaces the answers to one operation
 mock_engine.py FLEETBOX die OPERATION            ends when that operation is requested
+mock_engine.py FLEETBOX hold OPERATION FILE      creates FILE, and delays that request until FILE is gone
 mock_engine.py FLEETBOX canary INDEX TEXT FILE   replaces the INDEXth kind of string, and then creates FILE
 """
 
@@ -11,6 +12,7 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 
 FAREWELL = 0xFFFFFFFF
 HTTP2_PREFACE_BYTES = 24
@@ -28,6 +30,10 @@ def note_request(stream, kind, message):
         if mode == "die" and operation == arguments[0]:
             engine.kill()
             os._exit(1)
+        if mode == "hold" and operation == arguments[0]:
+            open(arguments[1], "w").close()
+            while os.path.exists(arguments[1]):
+                time.sleep(0.02)
     return message
 
 

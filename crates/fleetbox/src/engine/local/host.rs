@@ -68,9 +68,14 @@ impl LocalEngine {
         host_suitability::of(&self.paths.open()?, &names, &requests)
     }
 
-    /// Reserves memory for the life of the lease. Returns false if not enough is free.
-    pub(in crate::engine) async fn claim_memory(&self, mib: u64) -> Result<Leased<bool>> {
-        let claim = admission::claim(&self.paths.open()?, mib)?;
+    /// Reserves memory for the life of the lease, or until a start names the claim. Returns false if not enough is free.
+    pub(in crate::engine) async fn claim_memory(
+        &self,
+        mib: u64,
+        name: Option<Name>,
+    ) -> Result<Leased<bool>> {
+        let name = name.map_or_else(admission::new_claim_name, Ok)?;
+        let claim = admission::claim(&self.paths.open()?, &name, mib)?;
         Ok(Leased::new(claim.is_some(), claim))
     }
 

@@ -13,11 +13,12 @@ use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::answer::{HostOffer, Leased};
 use crate::engine::handle::Engine;
+use crate::engine::launch::admission;
 use crate::engine::remote::pod::group::PodGroup;
 use crate::engine::remote::pod::resources::PodDemand;
 use crate::engine::remote::send;
 use crate::model::check::Requirement;
-use crate::model::request::{Fallback, StartRequest};
+use crate::model::request::{Fallback, MemoryClaim, StartRequest};
 use crate::model::spec::Name;
 
 /// How well a host suits a start, the best first.
@@ -229,19 +230,26 @@ impl<'a> StartNeeds<'a> {
                 passed.hosts.push(host);
                 continue;
             }
-            match host.engine.claim_memory(memory_mib).await {
-                Ok(Leased { value: true, lease }) => {
+            match claim_memory(&host.engine, memory_mib).await {
+                Ok(Some(claim)) => {
                     if let Engine::Remote(remote) = &mut host.engine {
-                        remote.claim = Arc::new(Mutex::new(lease));
+                        remote.claim = Arc::new(Mutex::new(Some(claim)));
                     }
                     return Some(host.engine);
                 }
-                Ok(_) => passed.hosts.push(host),
+                Ok(None) => passed.hosts.push(host),
                 Err(error) => passed.failures.push(error),
             }
         }
         None
     }
+}
+
+async fn claim_memory(engine: &Engine, memory_mib: u64) -> Result<Option<MemoryClaim>> {
+    let name = admission::new_claim_name()?;
+    let Leased { value: has_room, lease } =
+        engine.claim_memory(memory_mib, Some(name.clone())).await?;
+    Ok(has_room.then(|| MemoryClaim::new(name, lease)))
 }
 
 pub(super) async fn meets(engine: &Engine, requirements: &[Requirement]) -> Result<bool> {

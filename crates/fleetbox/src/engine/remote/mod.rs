@@ -43,7 +43,7 @@ use serde::de::DeserializeOwned;
 
 use self::link::HostLink;
 use self::route::HostRoute;
-use super::answer::{EngineLease, Leased};
+use super::answer::Leased;
 use super::calls::EngineCall;
 use super::keys;
 use super::ssh_config::ssh_config;
@@ -54,6 +54,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Listeners;
 use crate::base::text::hex;
 use crate::model::record::VmRecord;
+use crate::model::request::MemoryClaim;
 use crate::model::spec::Name;
 use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::store::paths::Paths;
@@ -64,8 +65,8 @@ use crate::store::whole::{make_private_dir, write_atomic};
 pub(crate) struct RemoteEngine {
     pub(super) link: Arc<HostLink>,
     pub(super) listeners: Listeners,
-    /// The memory that the host keeps free between placement and start.
-    pub(super) claim: Arc<Mutex<EngineLease>>,
+    /// The first start takes it.
+    pub(super) claim: Arc<Mutex<Option<MemoryClaim>>>,
 }
 
 impl RemoteEngine {

@@ -37,9 +37,8 @@ impl RemoteEngine {
         let sent = Box::pin(self.send_all(&mut request)).await;
         let label = request.label.as_ref().unwrap_or(&request.name);
         let sent = sent.map_err(|e| e.vm(label.as_str()))?;
-        // The start reserves its own memory, and would wait for this claim.
-        unpoisoned(&self.claim).take();
-        Ok(StartRequest { sent: Some(sent), ..request })
+        let claim = unpoisoned(&self.claim).take();
+        Ok(StartRequest { sent: Some(sent), claim, ..request })
     }
 
     async fn send_all(&self, request: &mut StartRequest) -> Result<SentFiles> {

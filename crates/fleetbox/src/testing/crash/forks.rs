@@ -201,7 +201,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         let snapshot = &self.saved.snapshot;
         let memory_mib =
             snapshot.record().members.iter().map(|it| u64::from(it.record.spec.memory_mib)).sum();
-        let has_room = snapshot.engine.claim_memory(memory_mib).await?.value;
+        let has_room = snapshot.engine.claim_memory(memory_mib, None).await?.value;
         let mut start = Box::pin(self.saved.fork()?.start());
         if has_room && let Ok(started) = tokio::time::timeout(SLOW_START, &mut start).await {
             return started;

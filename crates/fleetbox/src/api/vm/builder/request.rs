@@ -27,7 +27,10 @@ impl VmBuilder {
         let mut request = self.request()?;
         let engine = self.hosts()?.place(&[], std::slice::from_ref(&request), &[]).await?;
         request.origin = origin.unwrap_or(request.origin);
-        engine.make_ready(engine.send_files(request).await?).await
+        let mut request = engine.send_files(request).await?;
+        // This may wait for another caller's boot, which could need the claimed memory.
+        request.claim = None;
+        engine.make_ready(request).await
     }
 
     /// Turns the options into a request. Only the name and the links in paths are checked here.
@@ -90,6 +93,7 @@ impl VmBuilder {
             keep_failed: self.keep_failed,
             timeout: self.timeout,
             sent: None,
+            claim: None,
             named: FromCaller::argument(named).into(),
         })
     }

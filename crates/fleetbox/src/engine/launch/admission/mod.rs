@@ -19,7 +19,7 @@ use crate::engine::choose::select::{self, WantedBackend};
 use crate::engine::images;
 use crate::model::plan::{BootPlan, Turns};
 use crate::model::record::VmRecord;
-use crate::model::request::{Origin, StartRequest};
+use crate::model::request::{MemoryClaim, Origin, StartRequest};
 use crate::model::spec::{Name, VmSpec};
 use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
 use crate::store::paths::Paths;
@@ -71,7 +71,8 @@ pub(crate) async fn admit_all(
     grows: bool,
 ) -> Result<BTreeMap<Name, GrantedMemory>> {
     let demands = memory_requests(paths, requests, cluster).await?;
-    let granted = admit(paths, cluster, &demands, progress, grows).await?;
+    let claim = requests.iter().find_map(|request| request.claim.as_ref());
+    let granted = admit(paths, cluster, &demands, claim, progress, grows).await?;
     Ok(demands.into_iter().map(|demand| demand.vm).zip(granted).collect())
 }
 
@@ -124,6 +125,7 @@ async fn admit(
     paths: &Paths,
     cluster: &Name,
     demands: &[MemoryRequest],
+    claim: Option<&MemoryClaim>,
     progress: &ProgressSink,
     grows: bool,
 ) -> Result<Vec<GrantedMemory>> {
@@ -138,9 +140,15 @@ async fn admit(
         // The ledger stays locked from the verdict to the reservation, so two starts cannot take the same memory.
         // The block releases the lock before the pause.
         {
-            let ledger = Ledger::open(paths)?;
+            let mut ledger = Ledger::open(paths)?;
+            let claimed_mib = claim.map_or(Ok(0), |claim| ledger.take_claim(&claim.name))?;
             let case = AdmissionCase::of(&ledger, cluster, demands, limit, ticket.as_ref(), grows);
-            let verdict = case.verdict();
+            // A claim is only granted while the queue is empty, so it is older than all who wait.
+            let verdict = if case.requested_mib <= claimed_mib {
+                AdmissionVerdict::Fits
+            } else {
+                case.verdict()
+            };
             if let Some(why) = verdict.note(&case, ticket.is_some()) {
                 progress.note(why);
             }
@@ -167,18 +175,21 @@ async fn admit(
     }
 }
 
+pub(crate) fn new_claim_name() -> Result<Name> {
+    Name::new(&format!("claim-{}x", crate::sys::random::hex::<8>()?))
+}
+
 /// Reserves memory for an upcoming start if it is free right now. This keeps concurrent callers of a host pool from all
 /// choosing this host.
-pub(crate) fn claim(paths: &Paths, memory_mib: u64) -> Result<Option<Reservation>> {
+pub(crate) fn claim(paths: &Paths, name: &Name, memory_mib: u64) -> Result<Option<Reservation>> {
     paths.prepare_root()?;
-    let vm = Name::new(&format!("claim-{}x", crate::sys::random::hex::<8>()?))?;
     let memory_mib = memory_mib.try_into().unwrap_or(u32::MAX);
     let ledger = Ledger::open(paths)?;
-    let demands = [MemoryRequest { vm: vm.clone(), memory_mib, cpus: 0, is_running: false }];
-    let fits = AdmissionCase::of(&ledger, &vm, &demands, env::memory_limit()?, None, false)
+    let demands = [MemoryRequest { vm: name.clone(), memory_mib, cpus: 0, is_running: false }];
+    let fits = AdmissionCase::of(&ledger, name, &demands, env::memory_limit()?, None, false)
         .verdict()
         == AdmissionVerdict::Fits;
-    fits.then(|| ledger.reserve(&vm, &vm, memory_mib, 0)).transpose()
+    fits.then(|| ledger.reserve(name, name, memory_mib, 0)).transpose()
 }
 
 /// The inputs of an admission decision, which is a pure function of them.
