@@ -5,9 +5,11 @@
 //! waits. If they have changed, the command starts over on a new connection.
 //! Commands that still run keep their old login.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use russh::ChannelMsg;
+use tokio::io::AsyncWriteExt;
 
 use super::begin::{OpenChannel, close, uncancelled};
 use super::session::{Channel, ChannelUse, Session};
@@ -17,14 +19,14 @@ use crate::guest;
 /// The check arrives on standard input. In the shell's arguments, its file names would match a user's `pgrep -f`.
 pub(super) const PREFIX: &[u8] = b"read -r _check && eval \"$_check\" || exit 255; ";
 /// The input that lets a held command run.
-pub(super) const RELEASE: &[u8] = b"\n";
+const RELEASE: &[u8] = b"\n";
 const INPUTS_BEGIN: &[u8] = b"\0login\0";
 const INPUTS_END: &[u8] = b"\0checked\0";
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 const MESSAGES_MAX: usize = 100;
 const SILENCE: Duration = Duration::from_mins(1);
 
-/// Starts the shell for `text`, which then waits for [`RELEASE`]. Returns `None` if the login is stale or cannot be
+/// Starts the shell for `text`, which then waits for [`release`]. Returns `None` if the login is stale or cannot be
 /// checked. Nothing has run then, and the session's next channel gets a new login.
 pub(super) async fn hold(
     session: &Session,
@@ -48,17 +50,29 @@ pub(super) async fn hold(
     .await
 }
 
+/// Lets a held command run. Returns false if the connection is lost or takes no input.
+pub(super) async fn release(channel: &Channel) -> bool {
+    matches!(tokio::time::timeout(SILENCE, channel.data_bytes(RELEASE)).await, Ok(Ok(())))
+}
+
 /// Messages that belong to the command go to `received`.
-async fn login_inputs(
+pub(super) async fn login_inputs(
     channel: &mut Channel,
     text: Vec<u8>,
     received: &mut Vec<ChannelMsg>,
 ) -> Option<Vec<u8>> {
     channel.exec(true, text).await.ok()?;
-    channel
-        .data_bytes(guest::commands::LOGIN_CHECK.code().replace('\n', "; ") + "\n")
-        .await
-        .ok()?;
+    let check = guest::commands::LOGIN_CHECK.code().replace('\n', "; ") + "\n";
+    let mut input = pin!(channel.make_writer());
+    // sshd only opens the window once the shell runs, and russh waits for it even after the connection has ended.
+    // Only the reader notices that.
+    tokio::select! {
+        Err(_) = input.write_all(check.as_bytes()) => None,
+        inputs = read_inputs(channel, received) => inputs,
+    }
+}
+
+async fn read_inputs(channel: &mut Channel, received: &mut Vec<ChannelMsg>) -> Option<Vec<u8>> {
     let mut output = Vec::new();
     while !output.ends_with(INPUTS_END) {
         match tokio::time::timeout(SILENCE, channel.wait()).await.ok()?? {

@@ -191,12 +191,12 @@ async fn run(
             return Err(Error::new(ErrorKind::ConnectionLost, "the command did not start"));
         }
     };
-    let sent = if is_held {
-        channel.data_bytes(login_check::RELEASE).await
+    let is_sent = if is_held {
+        login_check::release(&channel).await
     } else {
-        channel.exec(true, request.text).await
+        channel.exec(true, request.text).await.is_ok()
     };
-    if sent.is_err() {
+    if !is_sent {
         let text = format!("`{label}` lost its connection");
         return Err(Error::new(ErrorKind::ConnectionLost, text)
             .vm(session.vm())

@@ -9,6 +9,8 @@ use tokio::net::TcpListener;
 use super::lab::Lab;
 use crate::ErrorKind;
 use crate::ssh::keys::{KeyKind, KeyPair};
+use crate::ssh::login_check::login_inputs;
+use crate::ssh::session::ChannelUse;
 use crate::ssh::{Session, SshTarget, Stdio};
 
 const ATTEMPT: Duration = Duration::from_secs(10);
@@ -170,4 +172,16 @@ fn a_connection_outlives_the_runtime_that_made_it() {
         assert_eq!(lab.ssh("echo on").await, "on");
     });
     assert_eq!(lab.connections(), 1);
+}
+
+#[tokio::test]
+async fn a_login_check_ends_if_the_connection_is_lost_before_its_shell_runs() {
+    let Some(lab) = Lab::openssh().await else { return };
+    // A new connection runs on this thread, so it only notices its end once the check waits.
+    lab.session.reset();
+    let (mut channel, lease) = lab.session.open(ChannelUse::Shared).await.unwrap();
+    lease.connection.abort();
+    let mut received = Vec::new();
+    let check = login_inputs(&mut channel, b"true".to_vec(), &mut received);
+    assert_eq!(tokio::time::timeout(Duration::from_secs(20), check).await, Ok(None));
 }
