@@ -15,7 +15,7 @@ NEEDS = {
     "micromamba": Need("micromamba", "command -v micromamba"),
     "history": Need("the git history", '[ "$(git rev-parse --is-shallow-repository)" = false ]'),
     "nightly": Need("a nightly compiler", "rustup toolchain list | grep ^nightly"),
-    "arm64-libc": Need("the package libc6:arm64", "[ -e /lib/ld-linux-aarch64.so.1 ]"),
+    "arm64-libc": Need("libc6:arm64, and qemu-user-static in binfmt_misc", "/lib/ld-linux-aarch64.so.1 --version"),
     "cloud-hypervisor": Need("a binary in FLEETBOX_CLOUD_HYPERVISOR", '[ -x "$FLEETBOX_CLOUD_HYPERVISOR" ]'),
     "porcupine": Need(
         "a checkout of github.com/anishathalye/porcupine in target/tools/porcupine",
