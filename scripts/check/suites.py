@@ -110,6 +110,9 @@ SUITES = [
         Tests("one-golden", ["fleetbox/attribute"], prefix="boots_once with_empty_state on_backend fake", is_light=True),
         Tests("sandbox", ["conformance"], prefix="with_empty_state on_backend fake", libtest='scripts/sandbox "$(library_tests)"',
               needs=["sandbox"]),
+        # The kernel allows root nftables rules that it refuses in an ordinary user's namespace.
+        Tests("user-network", ["unit/holder::net::linux::faults"], prefix="unshare --user --map-root-user", needs=["sandbox"],
+              is_light=True),
     ]),
     Suite("hosts", "an SSH host and Kubernetes", part="remote", minutes=10, in_ci=True, needs=["root"], steps=[
         Tests("ssh-guests", ["journeys::over_ssh", "conformance::snapshots::a_fork_goes_on_where_it_was_saved"], ignored="all",

@@ -106,10 +106,10 @@ impl HolderState {
         if ports.iter().any(|port| port.open) && !self.network.filters() {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
-                "cannot allow foreign senders: the host kernel lacks nftables support for bridges, so members are \
-                 identified by their addresses",
+                "cannot allow foreign senders or a NIC without an address: the host kernel lacks nftables support for \
+                 bridges, so members are identified by their addresses",
             )
-            .hint("use a kernel with CONFIG_NF_TABLES_BRIDGE, or omit the option"));
+            .hint("use a kernel with CONFIG_NF_TABLES_BRIDGE, or start the cluster with FLEETBOX_NETWORK=switch"));
         }
         for port in ports {
             self.network.change_port(PortChange::Add, *port).await.map_err(failed)?;

@@ -32,9 +32,10 @@ mod source_filter;
 mod tests;
 mod translate;
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::sync::mpsc;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -44,6 +45,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
 use self::cut::Cut;
+use self::source_filter::FilterSupport;
 use crate::base::absent::absent_is_none;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
@@ -79,8 +81,9 @@ type Job = Box<dyn FnOnce(&mut NetlinkSocket) + Send>;
 #[derive(Debug, Clone)]
 pub(crate) struct KernelNetwork {
     jobs: mpsc::Sender<Job>,
-    /// Whether the source filter is installed, which requires nftables support for bridges.
-    filters: bool,
+    filter: FilterSupport,
+    /// The registered taps that accept any source address.
+    open_taps: Arc<Mutex<BTreeSet<u32>>>,
 }
 
 impl KernelNetwork {
@@ -105,10 +108,10 @@ impl KernelNetwork {
                 }
             })
             .map_err(|e| failed("start the network thread", e))?;
-        let (gateway, filters) = setup_result
+        let (gateway, filter) = setup_result
             .recv()
             .map_err(|_| Error::new(ErrorKind::Internal, "the network thread died"))??;
-        Ok((Self { jobs, filters }, gateway))
+        Ok((Self { jobs, filter, open_taps: Arc::default() }, gateway))
     }
 
     /// Runs `job` on the network thread, inside the namespace. Jobs run one at a time, in order.
@@ -127,8 +130,8 @@ impl KernelNetwork {
     /// Creates a tap, attaches it to its network's bridge and brings it up. The tap exists until every copy of the
     /// descriptor is closed. Its frames are dropped unless [`KernelNetwork::change_port`] has added the port.
     pub(crate) async fn tap(&self, number: u32) -> Result<OwnedFd> {
-        // Without the source filter, a relay has to check the frames. The tap stays detached until that relay runs.
-        if !self.filters {
+        // No frame may reach the bridge before that relay runs.
+        if self.needs_relay(number) {
             return self.detached_tap(number).await;
         }
         self.run(move |netlink| {
@@ -219,8 +222,8 @@ impl KernelNetwork {
     }
 }
 
-/// Configures a new namespace. Returns the gateway's tap, and whether the source filter could be installed.
-fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
+/// Configures a new namespace. Returns the gateway's tap, and how much of the source filter could be installed.
+fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, FilterSupport)> {
     forward::restrict(netlink, host::INNER)
         .map_err(|e| failed("disable packet routing between guests", e))?;
     let bridge_up = |netlink: &mut NetlinkSocket| -> io::Result<()> {
@@ -254,11 +257,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
         link::set_mtu(netlink, bridge, address::MTU)
     };
     set_bridge_mtu(netlink).map_err(|e| failed("set the MTU of a bridge", e))?;
-    let filters = source_filter::create(netlink);
-    if let Err(e) = &filters {
-        log::warn!("no nftables for bridges, so a relay filters source addresses: {e}");
-    }
-    Ok((gateway, filters.is_ok()))
+    Ok((gateway, source_filter::install(netlink)))
 }
 
 /// Creates the gateway's tap and attaches it to the bridge.

@@ -12,10 +12,12 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use netlink_socket2::NetlinkSocket;
 
-use super::{Cut, GATEWAY_TAP, KernelNetwork, cut, link, source_filter};
+use super::{Cut, FilterSupport, GATEWAY_TAP, KernelNetwork, cut, link, source_filter};
+use crate::base::mutex::unpoisoned;
 use crate::holder::net::capture::FrameSource;
 use crate::holder::net::identity_channel::{ETHERTYPE, IdentitySocket};
 use crate::holder::net::linux::relay::Taps;
@@ -32,6 +34,11 @@ pub(super) fn bridge(netlink: &mut NetlinkSocket, number: u32) -> io::Result<u32
         Err(e) if e.raw_os_error() == Some(libc::ENODEV) => link::add_silent_bridge(netlink, &name),
         found => found,
     }
+}
+
+/// Only the main network has a gateway.
+fn has_gateway(tap: u32) -> bool {
+    address::network_of(tap) == 0
 }
 
 /// An `AF_PACKET` socket for a capture. The kernel timestamps its frames.
@@ -116,15 +123,25 @@ impl KernelNetwork {
         .await
     }
 
-    /// Attaches a detached tap to its bridge. If [`KernelNetwork::filters`] is false, this does nothing, because the
-    /// tap is attached when its relay starts.
+    /// Attaches a detached tap to its bridge. A tap that needs a relay is only attached when that relay starts.
     pub(crate) async fn join(&self, number: u32) -> io::Result<()> {
-        if self.filters() { self.leave_relay(number).await } else { Ok(()) }
+        if self.needs_relay(number) { Ok(()) } else { self.leave_relay(number).await }
     }
 
     /// Whether the kernel checks the source addresses at each port. If not, each port needs a relay that does.
     pub(crate) fn filters(&self) -> bool {
-        self.filters
+        self.filter != FilterSupport::Missing
+    }
+
+    /// Whether tap `number` needs a relay even without a fault, to do a part of the source filter's work.
+    pub(super) fn needs_relay(&self, number: u32) -> bool {
+        match self.filter {
+            FilterSupport::Full => false,
+            FilterSupport::NoRewrite => {
+                has_gateway(number) && unpoisoned(&self.open_taps).contains(&number)
+            }
+            FilterSupport::Missing => true,
+        }
     }
 
     /// Registers a port with the source filter before its tap is created, or unregisters it after the tap is gone.
@@ -132,10 +149,15 @@ impl KernelNetwork {
         if !self.filters() {
             return Ok(());
         }
+        let open_taps = Arc::clone(&self.open_taps);
         self.run(move |netlink| {
             source_filter::change(netlink, change, port)?;
-            // Only the main network has a gateway.
-            if change == PortChange::Add && address::network_of(port.tap) == 0 {
+            if change == PortChange::Add && port.open {
+                unpoisoned(&open_taps).insert(port.tap);
+            } else {
+                unpoisoned(&open_taps).remove(&port.tap);
+            }
+            if change == PortChange::Add && has_gateway(port.tap) {
                 // The source filter readdresses this member's frames to the gateway, so the bridge needs an entry for
                 // that MAC address. The member's next boot uses the same address, so the entry is never removed.
                 let gateway = link::index(netlink, GATEWAY_TAP)?;

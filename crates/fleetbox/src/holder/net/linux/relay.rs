@@ -1,10 +1,11 @@
 //! A relay is a thread that copies a member's frames between two taps, passing them through a [`DelayQueue`].
 //!
 //! It applies link faults in userspace, because many kernels lack netem, and netem cannot be seeded before Linux 6.6.
-//! If the kernel has no nftables for bridges, it also drops spoofed frames. `port` connects the taps, and `faults`
+//! It also does what the kernel's source filter cannot ([`SenderDuty`]). `port` connects the taps, and `faults`
 //! decides which members need a relay.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
@@ -18,6 +19,7 @@ use crate::holder::net::impairment::{
     DelayQueue, FrameDirection, LinkStageConfig, SourceAddresses, unicast_host_request,
 };
 use crate::holder::net::wake::ThreadWaker;
+use crate::model::address::{self, GATEWAY_MAC};
 
 /// The largest frame that a tap delivers.
 const FRAME_BYTES_MAX: usize = 65_536;
@@ -29,6 +31,16 @@ const BURST: usize = 64;
 pub(crate) struct Taps {
     pub guest: OwnedFd,
     pub bridge: OwnedFd,
+}
+
+/// The part of the source filter's work that the kernel leaves to a relay.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SenderDuty {
+    Nothing,
+    /// Drop the guest's frames that have other source addresses.
+    Check(SourceAddresses),
+    /// Encode this member in the destination of the guest's frames to the gateway.
+    Name(Ipv4Addr),
 }
 
 /// A handle to a running relay. Dropping it delivers the queued frames and stops the thread.
@@ -48,10 +60,9 @@ enum RelayCommand {
 }
 
 impl Relay {
-    /// Starts a relay. If `source` is given, the relay drops the guest's frames that have other source addresses.
     pub(crate) fn start(
         taps: Taps,
-        source: Option<SourceAddresses>,
+        duty: SenderDuty,
         stages: Vec<LinkStageConfig>,
     ) -> io::Result<Self> {
         let wake = Arc::new(ThreadWaker::new()?);
@@ -59,7 +70,7 @@ impl Relay {
         let worker = RelayWorker {
             taps,
             inbox,
-            source,
+            duty,
             wake: wake.clone(),
             started: Instant::now(),
             queue: DelayQueue::new(stages),
@@ -113,7 +124,7 @@ struct ReadableTaps {
 struct RelayWorker {
     taps: Taps,
     inbox: Receiver<RelayCommand>,
-    source: Option<SourceAddresses>,
+    duty: SenderDuty,
     wake: Arc<ThreadWaker>,
     /// The origin of the queue's timestamps.
     started: Instant,
@@ -206,8 +217,12 @@ impl RelayWorker {
             };
             let frame = &mut buffer[..length];
             if direction == FrameDirection::FromGuest {
-                if self.source.is_some_and(|source| !source.may_send(frame)) {
-                    continue;
+                match self.duty {
+                    SenderDuty::Check(source) if !source.may_send(frame) => continue,
+                    SenderDuty::Name(member) if frame.starts_with(&GATEWAY_MAC) => {
+                        frame[..GATEWAY_MAC.len()].copy_from_slice(&address::door(member));
+                    }
+                    _ => {}
                 }
                 unicast_host_request(frame);
             }

@@ -84,8 +84,29 @@ const REDIRECT: u8 = 137;
 /// The first byte of all link-local IPv6 addresses, which guests choose for themselves.
 const LINK_LOCAL6: u8 = 0xfe;
 
-/// Creates the table with no members. Fails if the kernel has no nftables for bridges.
-pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
+/// How much of the filter the kernel accepts. Relays do the rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FilterSupport {
+    Full,
+    /// Linux 7.3 lets no rule in a user namespace change a frame. The gateway then knows a member by its checked source
+    /// address, so only open ports need a relay.
+    NoRewrite,
+    /// The kernel has no nftables for bridges.
+    Missing,
+}
+
+/// Creates the table with no members, as far as the kernel allows.
+pub(super) fn install(netlink: &mut NetlinkSocket) -> FilterSupport {
+    let Err(refusal) = create(netlink, FilterSupport::Full) else { return FilterSupport::Full };
+    if let Err(e) = create(netlink, FilterSupport::NoRewrite) {
+        log::warn!("no nftables for bridges, so a relay filters source addresses: {e}");
+        return FilterSupport::Missing;
+    }
+    log::info!("nftables cannot rewrite frames, so open ports get a relay: {refusal}");
+    FilterSupport::NoRewrite
+}
+
+fn create(netlink: &mut NetlinkSocket, support: FilterSupport) -> io::Result<()> {
     let mut batch = begin(netlink, 40)?;
     TABLE.create(&mut batch);
     for set in [MEMBERS, OPEN, MACS, ADDRESSES, ADDRESSES6] {
@@ -102,13 +123,9 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     add(|rule| ethernet(rule, ETHERNET_SOURCE, 5, FIRST).equal(&HOST_MAC_PREFIX).drop());
     add(|rule| ethernet(rule, 0, 2, FIRST).equal(&DOOR_PREFIX).drop());
     add(|rule| ethernet(rule, ETHERNET_SOURCE, 2, FIRST).equal(&DOOR_PREFIX).drop());
-    add(|rule| {
-        // Tell the gateway who sent the frame: replace the destination with the prefix, followed by the mark.
-        let rule = ethernet(rule, 0, 6, FIRST).equal(&GATEWAY_MAC);
-        let rule =
-            rule.immediate(FIRST, &DOOR_PREFIX).overwrite(PayloadBase::LinkLayerHeader, 0, 2);
-        rule.meta(MetaKeys::Mark, FIRST).overwrite(PayloadBase::LinkLayerHeader, 2, 4)
-    });
+    if support == FilterSupport::Full {
+        add(name_sender);
+    }
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).in_set(OPEN).accept());
     add(|rule| {
         let rule = rule.meta(MetaKeys::Iifname, FIRST);
@@ -131,6 +148,13 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     add(|rule| neighbour_discovery(rule, REDIRECT).drop());
     add(|rule| drop_spoofed6(neighbour_discovery(rule, ADVERTISEMENT), NEIGHBOUR_TARGET));
     commit(netlink, batch)
+}
+
+/// Tells the gateway who sent the frame, by replacing the destination with the prefix and the mark.
+fn name_sender(rule: Rule<'_>) -> Rule<'_> {
+    let rule = ethernet(rule, 0, 6, FIRST).equal(&GATEWAY_MAC);
+    let rule = rule.immediate(FIRST, &DOOR_PREFIX).overwrite(PayloadBase::LinkLayerHeader, 0, 2);
+    rule.meta(MetaKeys::Mark, FIRST).overwrite(PayloadBase::LinkLayerHeader, 2, 4)
 }
 
 /// Matches neighbour discovery messages of type `kind`.

@@ -17,7 +17,7 @@ impl KernelNetwork {
             nft::commit(netlink, batch)
         });
         removed.await.unwrap();
-        self.filters = false;
+        self.filter = source_filter::FilterSupport::Missing;
     }
 
     /// The MAC of an interface, which a guest could guess.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::relay::Relay;
+use super::relay::{Relay, SenderDuty};
 use super::{Cut, KernelNetwork};
 use crate::holder::net::fault_config::NetworkFaultConfig;
 use crate::holder::net::impairment::{LinkStageConfig, SourceAddresses};
@@ -45,12 +45,9 @@ impl KernelFaults {
         if cuts && !kernel_cuts {
             emulate_cuts_with_loss(config, &mut links);
         }
-        if !self.network.filters() {
-            // Without the kernel's source filter, every tap needs a relay to check its frames, even with no stages.
-            let existing = config.senders.keys().filter(|tap| !config.booting.contains(tap));
-            for tap in existing {
-                links.entry(*tap).or_default();
-            }
+        let existing = config.senders.keys().filter(|tap| !config.booting.contains(tap));
+        for tap in existing.filter(|tap| self.network.needs_relay(**tap)) {
+            links.entry(*tap).or_default();
         }
         let target_cuts =
             if kernel_cuts { cut_elements(config, &links, &self.relays) } else { BTreeSet::new() };
@@ -114,9 +111,13 @@ impl KernelFaults {
         }
         let taps = self.network.relay_taps(tap).await?;
         let entered = async {
-            let sender = sender.copied().filter(|_| !self.network.filters());
+            let duty = match sender.filter(|_| self.network.needs_relay(tap)) {
+                Some(sender) if self.network.filters() => SenderDuty::Name(sender.address),
+                Some(sender) => SenderDuty::Check(*sender),
+                None => SenderDuty::Nothing,
+            };
             // Start the thread first, so that the guest's frames are carried as soon as its tap moves.
-            let relay = Relay::start(taps, sender, stages.to_vec())?;
+            let relay = Relay::start(taps, duty, stages.to_vec())?;
             self.network.enter_relay(tap).await?;
             Ok(relay)
         };
