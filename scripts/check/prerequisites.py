@@ -60,7 +60,7 @@ IMAGES = {
         "debian-12 --arch aarch64",
         packages="/usr/bin/qemu-system-aarch64:qemu-system-arm /usr/bin/qemu-aarch64-static:qemu-user-static",
     ),
-    **built("debian-13", "debian-13"),
+    "debian-13": Prerequisite('has_image "$fleetbox" debian-13 || "$fleetbox" image build debian-13', uses=[BUILD]),
     **built("debian-13-podman", "debian-13 --include podman,crun,catatonit,apparmor"),
     **built("debian-13-redis", "debian-13 --include redis-server"),
     **built(
