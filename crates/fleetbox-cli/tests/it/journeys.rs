@@ -166,6 +166,12 @@ mod with_witnesses {
 
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
+    fn a_replayed_plan_leaves_the_follower_as_far_behind() {
+        super::run_with_arguments("fault-load.sh", &["replayed_snapshot_transfer"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
     fn a_correct_store_passes_the_scenarios_for_load_in_parallel() {
         super::run_with_arguments("fault-load.sh", &["load_scenarios"]);
     }

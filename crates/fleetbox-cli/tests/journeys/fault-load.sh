@@ -54,6 +54,14 @@ snapshot_transfer() {
     prints 'lost writes in scenario lagging-follower'
 }
 
+# The plan is from a test that measured a faster failover than this one does.
+replayed_snapshot_transfer() {
+    CLIENT='SLOW=1 ./aged client'
+    printf '%s\n' '0s +20s kill @follower-1' '8s +1s run @leader compact' >plan
+    exits 1 test_aged short-snapshot --step "$COMPACT" --plan plan
+    prints 'lost writes'
+}
+
 load_scenarios() {
     exits 0 test_aged correct --preload 3000 --step "$REPLACE" --jobs 2 \
         --scenarios lagging-follower,repeated-kills,kill-in-recovery,slow-disk,packet-loss,step-partition,step-rolling

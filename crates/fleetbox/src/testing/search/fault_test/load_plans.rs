@@ -7,6 +7,9 @@ use crate::api::cluster::{PlanKind, PlanStep, PlannedFault};
 use crate::base::splitmix;
 use crate::model::impairment::Impairment;
 
+/// A follower's kill of this length lasts until it has missed many writes. The limit does not follow the measured failover,
+/// which varies, because a finding's plan must mean the same in a later test.
+pub(super) const LAGGING_KILL_MIN: Duration = Duration::from_secs(20);
 const MOMENT: Duration = Duration::from_secs(1);
 const KILLS: usize = 6;
 /// A disk allows no longer delay.
@@ -61,7 +64,8 @@ impl LoadPlans<'_> {
     pub(super) fn lagging_follower(&self) -> Vec<Vec<PlanStep>> {
         let plan_with = |step: Option<&UserStep>| {
             let mut plan = StepSequence::default();
-            plan.then(Duration::ZERO, self.length * 3, kill(&self.cast[1]));
+            let outage = LAGGING_KILL_MIN.max(self.length * 3);
+            plan.then(Duration::ZERO, outage, kill(&self.cast[1]));
             plan.0.extend(
                 step.map(|step| PlanStep::new(self.length * 2, MOMENT, run(&self.cast[0], step))),
             );

@@ -10,19 +10,29 @@ use tokio::time::{Instant, timeout};
 use super::TestRun;
 use crate::api::cluster::{FaultPlan, PlanKind};
 use crate::base::mutex::unpoisoned;
+use crate::testing::search::fault_test::load_plans::LAGGING_KILL_MIN;
 
 const WRITES_WANTED: usize = 1000;
 const WAIT_MAX: Duration = Duration::from_mins(2);
 
 impl TestRun<'_> {
-    /// Whether the only fault of this phase is a follower's kill that lasts longer than any in a random plan.
+    /// Whether the only fault of this phase is a follower's long kill.
     pub(super) fn lets_follower_lag(&self, phase: &FaultPlan) -> bool {
         let faults = phase.steps().iter().filter(|step| step.fault.kind() != PlanKind::Run);
         let [step] = faults.collect::<Vec<_>>()[..] else { return false };
         let leader = unpoisoned(&self.state).leader;
+        // Other clients only get a line in the report, which a random plan's kill should not cause.
+        let is_long = step.length >= LAGGING_KILL_MIN
+            && (self.is_unthrottled() || step.length >= self.profile.fault_length() * 2);
         step.fault.kind() == PlanKind::Kill
-            && step.length >= self.profile.fault_length() * 2
+            && is_long
+            && self.vms.len() > 1
             && self.members_of(step).iter().any(|member| Some(*member) != leader)
+    }
+
+    fn is_unthrottled(&self) -> bool {
+        self.test.load.client.is_some()
+            && self.test.interval.is_none_or(|interval| interval.is_zero())
     }
 
     /// Delays the first step during such a kill, which may be the compaction, or else the restart.
@@ -39,8 +49,7 @@ impl TestRun<'_> {
             }
         };
         // Commands and throttled clients would only use up the time.
-        let is_unthrottled = self.test.load.client.is_some()
-            && self.test.interval.is_none_or(|interval| interval.is_zero());
+        let is_unthrottled = self.is_unthrottled();
         if is_unthrottled {
             drop(timeout(WAIT_MAX, keep_writing).await);
         }
