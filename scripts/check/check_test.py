@@ -195,6 +195,14 @@ def test_exit_code_0_is_not_enough_for_rust_tests(tmp_path):
         assert job.missing_evidence() == verdict
 
 
+def test_a_kernel_message_is_no_skipped_test(tmp_path):
+    report = tmp_path / "step.log"
+    report.write_text("backtrace for cpu %d skipped: idling\ntest a ... disks::rare skipped: no disk\n")
+    count = Count()
+    count.add_libtest(report)
+    assert count.skipped == {"no disk": ["disks::rare"]}
+
+
 def test_the_summary_names_a_failed_scenario_and_one_that_no_guest_ran(tmp_path, capsys):
     def scenario(name, is_skipped=False):
         skip = f"conformance::{name} skipped: no guest\n" if is_skipped else ""

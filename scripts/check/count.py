@@ -13,7 +13,8 @@ from xml.etree import ElementTree
 
 from jobs import Job
 
-SKIPPED = re.compile(r"([\w:]+) skipped: (.*)")
+# A format string such as the kernel's "cpu %d skipped: idling" names no test.
+SKIPPED = re.compile(r"(?<![%\w:])([\w:]+) skipped: (.*)")
 SCENARIO_STARTED = re.compile(r"scenario (conformance::\S+) started")
 SCENARIO_ENDED = re.compile(r"scenario (conformance::\S+) ended after ([\d.]+) s")
 TOTALS = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed", re.MULTILINE)
