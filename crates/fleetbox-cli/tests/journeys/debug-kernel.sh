@@ -3,6 +3,9 @@
 . "$(dirname "$0")/modules.sh"
 
 headers=$TEST_DEBUG_KERNEL
+# As the guide advises. Linux 6.1 clears its CPU's features for a moment in identify_cpu. With five-level paging, KASAN then
+# takes an interrupt's first access for a wild one, and reports nothing after that.
+kernel=(--kernel "$headers" --kernel-args no5lvl)
 # kmemleak ignores blocks younger than five seconds, and reports one when a second scan finds it unchanged.
 scan='sleep 6 && echo scan >/sys/kernel/debug/kmemleak && echo scan >/sys/kernel/debug/kmemleak'
 names=()
@@ -26,7 +29,7 @@ planted() {
     names+=("$1")
     build_planted correct "$1" 0
     build_planted broken "$1" 1
-    exits 4 run --kernel "$headers" --modules "broken/$1" "${arguments[@]}"
+    exits 4 run "${kernel[@]}" --modules "broken/$1" "${arguments[@]}"
     prints "${@:2}"
     [ "$1" = negative_timeout ] || ! grep 'a kernel report:' output || fail 'a part of the report is not recognized'
 }
@@ -47,9 +50,9 @@ planted list_twice 'list_add double add' '[list_twice]'
 planted negative_timeout 'a kernel report: schedule_timeout: wrong timeout' '[negative_timeout]'
 planted unit_test 'not ok 1' 'EXPECTATION FAILED'
 
-exits 0 run --kernel "$headers" --modules correct --strict-health "modprobe -a ${names[*]} && $scan && cat /proc/modules"
+exits 0 run "${kernel[@]}" --modules correct --strict-health "modprobe -a ${names[*]} && $scan && cat /proc/modules"
 prints "${names[@]}"
 is_quiet
 
 # The guide's second kernel.
-exits 0 example --kernel "$headers" --kernel-args kmemleak=off
+exits 0 example "${kernel[@]}" --kernel-args kmemleak=off
