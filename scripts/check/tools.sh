@@ -92,7 +92,8 @@ build_stand_in() {
     [ ! -e "target/stand-in/$1.qcow2" ] || return 0
     [ "$CHECK_SUITES" != main ] || build_everything
     as_root "$xtask" stand-in "$1"
-    as_root chown -R "$(id -u):$(id -g)" target/stand-in
+    # The directory may also hold the tree of another build, whose programs would lose their setuid bits.
+    as_root chown "$(id -u):$(id -g)" target/stand-in "target/stand-in/$1.qcow2"
 }
 
 # get_stand_in NAME: builds and imports it unless it is here.
