@@ -31,7 +31,7 @@ VARIATIONS = [
     "conformance::snapshots::a_cluster_of_one_golden_snapshot_has_its_addresses",
     "conformance::snapshots::a_fork_goes_on_where_it_was_saved",
     "health::no_log_limit_hides_a_failure_after_a_flood",
-    "user_path::a_stock_system_is_healthy_also_two_days_later",
+    "user_path::a_stock_system_*",
     "user_path::three_generations_of_forks_hit_no_start_limit",
 ]
 FEATURE_SCENARIOS = within("conformance", "boots fixtures guards lean net_faults snapshots")

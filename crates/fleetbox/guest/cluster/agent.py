@@ -27,11 +27,10 @@ TICK_S = 0.6
 IN_CONTAINER = "/usr/local/bin/in-container"
 
 
-def prepare_clock_jumps(timers: "str | None") -> None:
-    if timers and os.path.exists("/run/systemd/system"):
-        # These would undo a clock jump, or be fired by it.
-        output_of("timedatectl", "set-ntp", "false")
-        output_of("systemctl", "stop", *timers.replace("'", "").split())
+def prepare_clock_jumps(script: "str | None") -> None:
+    if script:
+        # If this fails, the observer's readings show the host whether a jump was undone.
+        output_of("sh", "-c", script)
 
 
 class Agent:
@@ -53,7 +52,7 @@ class Agent:
         variables: "dict[str, str]",
         scripts: "dict[str, str]",
         addresses: "list[str]",
-        timers: "str | None",
+        before_jump: "str | None",
         server: "dict[str, Any] | None",
         machine_id: str,
     ) -> None:
@@ -70,7 +69,7 @@ class Agent:
             self.prelude = scripts["in_container"] + "\n"
         self.script = self.prelude + scripts["client"]
         self.observer = Observer(addresses, variables["FLEETBOX_ADDRESS"])
-        prepare_clock_jumps(timers)
+        prepare_clock_jumps(before_jump)
         if server:
             self.server = Server(self.login, server)
             self.server.start()
@@ -82,8 +81,8 @@ class Agent:
         self.on_disconnected = parking.on_disconnected
         return parking.machine_id
 
-    def resume(self, timers: "str | None", server: "dict[str, Any] | None") -> None:
-        prepare_clock_jumps(timers)
+    def resume(self, before_jump: "str | None", server: "dict[str, Any] | None") -> None:
+        prepare_clock_jumps(before_jump)
         if self.server and server:
             self.server.family.expect(server["programs"], server["may_be_upgraded"])
             self.server.tick()

@@ -1,7 +1,7 @@
 """Sets the wall clock. One process reads and sets it, because a busy guest would lose seconds between two.
 
 move          moves the clock by the seconds in each line of input, and answers with the monotonic time
-jump TIMERS   the same, after stopping what would undo a jump or be fired by it
+jump SCRIPT   the same, after running the text of before_jump.sh
 note-lead     notes how far the clock is ahead of the host's, before a pause
 restore-lead  sets it that far ahead again
 """
@@ -26,8 +26,9 @@ def move() -> None:
         print(time.monotonic(), flush=True)
 
 
-def jump(timers: str) -> None:
-    os.system(f"exec </dev/null 2>/dev/null; timedatectl set-ntp false; systemctl stop {timers}")
+def jump(script: str) -> None:
+    if os.system(f"exec </dev/null >&2\n{script}") != 0:
+        sys.exit(1)
     move()
 
 

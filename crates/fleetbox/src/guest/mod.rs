@@ -160,6 +160,7 @@ pub(crate) mod crash {
 pub(crate) mod faults {
     use super::{PythonProgram, Script};
 
+    pub(crate) const BEFORE_JUMP: Script = script!("faults/before_jump.sh");
     pub(crate) const CATCH_UP: Script = script!("faults/catch_up.sh");
     pub(crate) const FILL_DISK: Script = script!("faults/fill_disk.sh");
     pub(crate) const CLOCK: PythonProgram =

@@ -4,7 +4,3 @@
 pub(crate) const UNITS: &str = "(apt-daily|apt-daily-upgrade|apt-listchanges|dnf-.*|dpkg-db-backup|e2scrub_all|esm-cache|fstrim|\
     fwupd-refresh|logrotate|man-db|mlocate-updatedb|motd-news|packagekit-.*|plocate-updatedb|snapd[.].*|sysstat-.*|\
     systemd-tmpfiles-clean|ua-timer|unbound-anchor|update-notifier-.*|xfs_scrub_all)";
-
-/// Patterns of `systemctl` for the timers among them that install packages, or keep the package manager busy.
-pub(crate) const PACKAGE_TIMERS: &str =
-    "'apt-*.timer' 'dnf-*.timer' 'packagekit-*.timer' 'update-notifier-*.timer'";

@@ -72,6 +72,11 @@ fn lives(image: &'static str, traits: &str) -> Result<()> {
         vm.reboot().await?;
         is_itself(&nodes).await?;
 
+        let time_service = "systemctl is-active chrony systemd-timesyncd";
+        vm.ssh(time_service).await?;
+        vm.clock_jump(1000).await?;
+        vm.ssh(&format!("sudo systemd-run -q --wait true && ! {time_service}")).await?;
+
         catches_up(first).await?;
         let (began, grace) = (Instant::now(), Duration::from_mins(3));
         first.stop_within(grace).await?;

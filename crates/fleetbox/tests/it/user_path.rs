@@ -84,6 +84,18 @@ async fn a_stock_system_is_healthy_also_two_days_later(vm: Vm) -> Result<()> {
     Ok(())
 }
 
+/// On a busy host, systemd's reload can outlast the 25 s that a D-Bus call may take.
+#[fleetbox::test(egress = "deny")]
+async fn a_stock_system_is_healthy_after_a_jump_with_a_slow_reload(vm: Vm) -> Result<()> {
+    vm.ssh("echo '#!/bin/sh\nsleep 26; touch /run/systemd/generator/slow' >slow").await?;
+    vm.ssh("sudo install -D slow /etc/systemd/system-generators/slow").await?;
+    vm.clock_jump(1000).await?;
+    let has_ended = "! systemctl is-active systemd-timedated systemd-timesyncd";
+    vm.wait(fleetbox::wait::command(has_ended).succeeds()).await?;
+    vm.ssh("test -e /run/systemd/generator/slow").await?;
+    Ok(())
+}
+
 /// Runs [`with_another_vmm`] with a shell script in the place of the VMM that the variable names. Returns
 /// whether it has passed, and its output.
 fn with_vmm(variable: &str, script: &str, backend: &str) -> (bool, String) {

@@ -9,8 +9,7 @@ use super::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::message::MemberAction;
-use crate::guest::faults::CLOCK;
-use crate::model::upkeep::PACKAGE_TIMERS;
+use crate::guest::faults::{BEFORE_JUMP, CLOCK};
 use crate::ssh::Stdio;
 
 /// The largest jump: a hundred years.
@@ -20,8 +19,8 @@ impl Vm {
     /// Steps the guest's wall clock by `by_ms` milliseconds, as a bad time correction would. Negative values move it
     /// backwards. Monotonic clocks are not affected.
     ///
-    /// systemd's time service is disabled first (`timedatectl set-ntp false`) so that it cannot undo the jump. Other
-    /// services, such as chrony, may still correct the clock if they can reach a time server. The distribution's
+    /// The time services that `timedatectl set-ntp` manages are disabled first, so that they cannot undo the jump.
+    /// Other services may still correct the clock if they can reach a time server. The distribution's
     /// package update timers are stopped until the next boot, because a jump would trigger them during the test.
     ///
     /// The clock is set by Python running as root in the guest, so the jump is only accurate to a few milliseconds. It
@@ -31,7 +30,7 @@ impl Vm {
     /// - [`ErrorKind::InvalidSpec`] if the jump is larger than a hundred years (checked up front).
     /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::clock`](crate::Capabilities) (checked up
     ///   front).
-    /// - [`ErrorKind::CommandFailed`] if the guest refuses the new time.
+    /// - [`ErrorKind::CommandFailed`] if the guest refuses the new time, or cannot stop its time service.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -48,7 +47,7 @@ impl Vm {
         }
         self.able("change a guest's clock", |can| can.clock)?;
         self.python(&CLOCK)
-            .args(["jump", PACKAGE_TIMERS])
+            .args(["jump", &BEFORE_JUMP.code()])
             .stdin_bytes(format!("{by_ms}e-3\n"))
             .run()
             .await?;

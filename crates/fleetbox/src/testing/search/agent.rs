@@ -43,15 +43,15 @@ pub(super) enum MemberRequest {
         machine_id: String,
         /// Of all VMs, for their beacons.
         addresses: Vec<String>,
-        /// The timers to stop together with the time service, if clocks will jump.
-        timers: Option<&'static str>,
+        /// The script that stops the time service, if clocks will jump.
+        before_jump: Option<String>,
         server: Option<ServerSettings>,
     },
     /// Prepares the agent for a snapshot, and returns the machine ID. It keeps later events for the next connection.
     Park,
     /// Takes the place of `Configure` in a fork of that snapshot.
     Resume {
-        timers: Option<&'static str>,
+        before_jump: Option<String>,
         server: Option<ServerSettings>,
     },
     /// Whether the server's programs are running.

@@ -19,7 +19,6 @@ use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::guest;
-use crate::model::upkeep::PACKAGE_TIMERS;
 use crate::ssh::channel::answer_within;
 
 const AGENT_TIMEOUT: Duration = Duration::from_mins(2);
@@ -301,9 +300,10 @@ impl Servers {
             has_booted: state.power_cuts > 0,
             is_real_guest,
         });
-        let timers = (is_real_guest && self.rules.will_move_clocks).then_some(PACKAGE_TIMERS);
+        let will_jump = is_real_guest && self.rules.will_move_clocks;
+        let before_jump = will_jump.then(|| guest::faults::BEFORE_JUMP.code());
         if is_parked {
-            return MemberRequest::Resume { timers, server };
+            return MemberRequest::Resume { before_jump, server };
         }
         let mut scripts = BTreeMap::from([("client", guest::cluster::CLIENT.code())]);
         if is_real_guest {
@@ -314,7 +314,7 @@ impl Servers {
             scripts,
             machine_id: state.machine_id.clone(),
             addresses: if is_real_guest { self.addresses.clone() } else { Vec::new() },
-            timers,
+            before_jump,
             server,
         }
     }

@@ -14,8 +14,7 @@ use super::{ClockMover, PlanServers};
 use crate::api::vm::Vm;
 use crate::base::error::Result;
 use crate::base::timeouts;
-use crate::guest::faults::CLOCK;
-use crate::model::upkeep::PACKAGE_TIMERS;
+use crate::guest::faults::{BEFORE_JUMP, CLOCK};
 use crate::ssh::channel::ProgramChannel;
 
 const ANSWER_BYTES_MAX: usize = 64;
@@ -40,8 +39,11 @@ struct ClockProgram(Mutex<ProgramChannel>);
 impl ClockProgram {
     async fn start(vm: &Vm, has_jumps: bool) -> Result<Self> {
         let mut command = vm.python(&CLOCK);
-        // `jump` first stops NTP, which would undo a jump, and the package timers, which a jump would fire.
-        command.args(if has_jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] });
+        if has_jumps {
+            command.args(["jump", &BEFORE_JUMP.code()]);
+        } else {
+            command.arg("move");
+        }
         let channel =
             ProgramChannel::open(&mut command, "the program that sets the clock", ANSWER_BYTES_MAX)
                 .await?;
