@@ -241,6 +241,12 @@ mod with_witnesses {
     fn a_compose_service_that_restarts_itself() {
         super::run_with_arguments("fault-cases.sh", &["compose", "pause-leader,blackout", "2"]);
     }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_recovery_begins_when_its_container_runs() {
+        super::run_with_arguments("fault-cases.sh", &["slow_container"]);
+    }
 }
 
 mod with_modules {

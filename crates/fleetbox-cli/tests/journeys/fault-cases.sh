@@ -133,21 +133,26 @@ lease_across_a_pause() {
 # in_container SCENARIOS OPTION...
 in_container() {
     fleetbox fault test --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --cpus 1 --image debian-12-small \
-        --disk-slots 1 --compose compose.yaml --setup 'fleetbox cp quorum store:' \
-        --write 'in-container /quorum put $FLEETBOX_VALUE' --read 'in-container /quorum all' --scenarios "$@"
+        --disk-slots 1 --compose compose.yaml --setup "${SETUP:-fleetbox cp quorum store:}" \
+        --write 'in-container /quorum put $FLEETBOX_VALUE' --read "in-container /quorum ${READ:-all}" --scenarios "$@"
 }
 
-# compose SCENARIOS RUNS
-compose() {
+# write_compose COMMAND
+write_compose() {
     cat >compose.yaml <<END
 services:
   store:
     image: $TEST_ARCHIVES/tools.tar
-    command: sh -c '/quorum serve abort-once & wait \$\$!'
+    command: sh -c '$1 & wait \$\$!'
     restart: always
     environment: {FLEETBOX_NUMBER: 1, FLEETBOX_ADDRESSES: 127.0.0.1}
     volumes: ["./quorum:/quorum:ro"]
 END
+}
+
+# compose SCENARIOS RUNS
+compose() {
+    write_compose '/quorum serve abort-once'
     same_machine='fleetbox ssh store "cmp first-id /etc/machine-id && logger mark && sudo journalctl --sync && sudo journalctl -qb -g ^mark"'
     # A client must see what it would see under `podman exec`. The file `aborted` turns the bug off, so one setup serves both tests.
     exits 0 in_container "$1" --check "$same_machine" --preload-command '
@@ -159,6 +164,17 @@ END
     prints "runs forked from the running cluster: $2"
     exits 1 in_container kill-leader --fresh-servers
     prints 'died of signal 6'
+}
+
+# podman is as slow as on a busy host, where it takes longer than a recovery may.
+slow_container() {
+    printf '%s\n' '#!/bin/sh' 'case $* in *" run "*) sleep 90 ;; esac' 'exec /usr/bin/podman "$@"' >podman
+    SETUP='fleetbox cp podman store: && fleetbox ssh store sudo install podman /usr/local/bin'
+    write_compose '/quorum serve correct'
+    exits 0 in_container kill-leader --fresh-servers
+    write_compose 'rm -f entries; /quorum serve correct'
+    READ=last exits 1 in_container kill-leader --fresh-servers --register
+    prints 'linearizability violation'
 }
 
 "$@"

@@ -90,6 +90,9 @@ class Agent:
     def has_started(self) -> bool:
         return not self.server or self.server.has_started()
 
+    def awaits_container(self) -> bool:
+        return self.server is not None and self.server.awaits_container()
+
     def to_server(self, action: str) -> None:
         if self.server:
             getattr(self.server, action)()

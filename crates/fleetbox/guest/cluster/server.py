@@ -133,6 +133,11 @@ class Server:
         is_running = bool(self.family.living()) and not self.family.missing_program()
         return self.has_failed or (is_running and not (self.units and self.supervisor))
 
+    def awaits_container(self) -> bool:
+        """Whether the start command is still running, and the container has no process yet."""
+        is_starting = units.CONTAINER_UNIT in self.units and self.supervisor is not None and not self.has_failed
+        return is_starting and units.CONTAINER_UNIT not in units.running_services(self.units)
+
     def is_work_of_watchdog(self) -> bool:
         return time.monotonic() < self.stalled_until and bool(self.units) and units.has_watchdog_fired(self.units)
 

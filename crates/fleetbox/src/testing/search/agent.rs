@@ -56,6 +56,8 @@ pub(super) enum MemberRequest {
     },
     /// Whether the server's programs are running.
     HasStarted,
+    /// Whether the server is a container that podman has yet to start.
+    AwaitsContainer,
     SendLines {
         client: usize,
         lines: String,

@@ -93,6 +93,12 @@ impl ServerMember {
         }
     }
 
+    pub(super) async fn awaits_container(&self) -> bool {
+        let Some(agent) = self.agent() else { return false };
+        matches!(self.shape(), ServerShape::Units(_))
+            && agent.call(MemberRequest::AwaitsContainer).await.unwrap_or(false)
+    }
+
     /// Only reliable once the cluster has worked for a while.
     pub(super) fn shape(&self) -> ServerShape {
         match &self.state().profile.shape {

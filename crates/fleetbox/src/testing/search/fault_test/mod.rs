@@ -300,7 +300,8 @@ impl FaultTest {
     }
 
     /// Sets how long a failover or a recovery may take. The first start may take twice as long, and a system that starts
-    /// slowly gets three times its start time to recover. Default: 1 minute.
+    /// slowly gets three times its start time to recover. The time that podman takes to start a container does not
+    /// count, up to five minutes. Default: 1 minute.
     pub fn recovery_timeout(mut self, timeout: Duration) -> Self {
         self.recovery_timeout = timeout;
         self

@@ -83,6 +83,7 @@ impl TestRun<'_> {
             ));
         }
         self.note_effects().await;
+        self.await_containers().await;
         self.repeat_failed_steps(has_real_fault).await?;
         if has_user_step {
             self.work_after_step().await?;

@@ -1,8 +1,8 @@
 //! Waits until the cluster works again after its faults, and makes the final reads.
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{RunStop, TestRun};
+use super::{PREPARATION_TIMEOUT, RunStop, TestRun};
 use crate::api::cluster::{FaultPlan, PlanStep};
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::check::set;
@@ -28,6 +28,21 @@ impl TestRun<'_> {
             return RunStop::inconclusive(SearchWarningKind::NoRecovery, message, hint);
         }
         RunStop::Failed(RunFailure::new(Anomaly::NoRecovery, why))
+    }
+
+    /// podman can take a minute in an emulated guest. That is no part of the server's recovery, nor of its measured start
+    /// time, since the setup has started the container. If one never starts, the recovery fails afterwards.
+    pub(super) async fn await_containers(&self) {
+        let all_started = async {
+            for member in &self.clients.servers.members {
+                while member.awaits_container().await {
+                    // A register must still be read first, however late its server starts.
+                    self.clients.note_server_start();
+                    sleep(RETRY_INTERVAL * 5).await;
+                }
+            }
+        };
+        drop(timeout(PREPARATION_TIMEOUT, all_started).await);
     }
 
     pub(in crate::testing::search::fault_test) async fn recover(&self) -> Result<(), RunStop> {
