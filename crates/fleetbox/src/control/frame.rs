@@ -131,8 +131,8 @@ pub(crate) fn fuzz(data: &[u8]) {
     use tokio::io::AsyncWriteExt;
     let lines: Vec<&[u8]> = data.split_inclusive(|byte| *byte == b'\n').collect();
     for line in &lines {
-        drop(serde_json::from_slice::<Reply>(line));
-        drop(serde_json::from_slice::<MemberEnded>(line));
+        drop(json::from_slice::<Reply>(line));
+        drop(json::from_slice::<MemberEnded>(line));
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().build().expect("a runtime");
@@ -145,19 +145,19 @@ pub(crate) fn fuzz(data: &[u8]) {
         };
         let receiving = async {
             for line in lines {
-                let expected = serde_json::from_slice::<Envelope>(line).ok();
+                let expected = json::from_slice::<Envelope>(line).ok();
                 let received = frames.receive::<Envelope>().await;
                 if !line.ends_with(b"\n") {
                     let kind = received.expect_err("half a message").kind();
                     assert_eq!(kind, io::ErrorKind::UnexpectedEof);
                     return;
                 }
-                let text = |envelope: &Envelope| serde_json::to_vec(envelope).expect("JSON");
+                let text = |envelope: &Envelope| json::to_vec(envelope).expect("JSON");
                 match (received, expected) {
                     (Ok(Some(received)), Some(expected)) => {
                         let again = text(&received);
                         assert_eq!(again, text(&expected));
-                        let read = serde_json::from_slice::<Envelope>(&again);
+                        let read = json::from_slice::<Envelope>(&again);
                         assert_eq!(text(&read.expect("what was read can be read again")), again);
                     }
                     (Err(e), None) => assert_eq!(e.kind(), io::ErrorKind::InvalidData),
