@@ -101,8 +101,7 @@ fn names_a_word<T>(text: &str, parsed: Result<T>) {
     assert!(!report.contains(|c: char| c.is_control() && c != '\n'), "{report:?}");
     assert!(error.hint_text().is_some(), "{report}");
     let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
-    let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || c == '='));
-    let mut words = words.filter(|word| !word.is_empty()).peekable();
+    let mut words = lines.flat_map(str::split_whitespace).peekable();
     // An error shows these characters in another form, and it hides credentials.
     let is_shown = |c: char| c.is_ascii_graphic() && !"\"'\\".contains(c);
     if text.contains("://")
@@ -114,8 +113,8 @@ fn names_a_word<T>(text: &str, parsed: Result<T>) {
     // A long word is shown in part.
     let said = [error.to_string(), error.causes().join(" ")].join(" ");
     let is_said = |word: &str| !word.is_empty() && said.contains(&word[..word.len().min(40)]);
-    // An error about one name of a list does not show the others, and one about a time does not show its sign.
-    let is_named = |word: &str| is_said(word) || word.split([',', '+']).any(is_said);
+    // An error about one part of a list or a setting does not show the others, and one about a time does not show its sign.
+    let is_named = |word: &str| is_said(word) || word.split([',', '+', '=']).any(is_said);
     assert!(words.peek().is_none() || words.any(is_named), "{text:?}: {report}");
 }
 
