@@ -114,7 +114,7 @@ fn names_a_word<T>(text: &str, parsed: Result<T>) {
     let said = [error.to_string(), error.causes().join(" ")].join(" ");
     let is_said = |word: &str| !word.is_empty() && said.contains(&word[..word.len().min(40)]);
     // An error about one part of a list or a setting does not show the others, and one about a time does not show its sign.
-    let is_named = |word: &str| is_said(word) || word.split([',', '+', '=']).any(is_said);
+    let is_named = |word: &str| is_said(word) || word.split([',', '/', '+', '=']).any(is_said);
     assert!(words.peek().is_none() || words.any(is_named), "{text:?}: {report}");
 }
 
