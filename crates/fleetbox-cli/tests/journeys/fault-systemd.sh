@@ -8,4 +8,6 @@ prints 'scenarios: kill-leader, pause-leader' 'allowed or explained: 1'
 
 exits 1 under_systemd abort-once --scenarios kill-leader --operation-timeout 3s
 prints 'a crash in scenario kill-leader' 'died of signal 6' 'serving '
+# The server's output goes on after the fork.
+prints 'runs forked from the running cluster: 1' 'Stopped store@abort-once.service'
 page_shows 'status=6/ABRT' '[fleetbox: killed]' 'systemctl start store@abort-once' '--plan /'

@@ -77,12 +77,16 @@ class Agent:
     def park(self) -> str:
         from .parking import Parking
 
+        if self.server and self.server.journal:
+            self.server.journal.stop()
         parking = Parking(self.on_connected)
         self.on_disconnected = parking.on_disconnected
         return parking.machine_id
 
     def resume(self, before_jump: "str | None", server: "dict[str, Any] | None") -> None:
         prepare_clock_jumps(before_jump)
+        if self.server and self.server.journal:
+            self.server.journal.start()
         if self.server and server:
             self.server.family.expect(server["programs"], server["may_be_upgraded"])
             self.server.tick()

@@ -80,8 +80,7 @@ class Server:
         self.kernel = ProcessEvents(self.on_exec, self.on_any_exit)
         if settings["is_real_guest"]:
             self.kernel.listen()
-        if self.units:
-            units.follow_journal(self.units, self.output.child_end)
+        self.journal = units.JournalFollower(self.units, self.output.child_end) if self.units else None
         if self.units and settings["has_booted"]:
             self.scan()
             # An enabled service starts long before the agent does.
@@ -230,7 +229,7 @@ class Server:
                 self.on_server_exit(None if self.units else 0, "")
             return
         if not self.units:
-            units.follow_journal(chosen, self.output.child_end)
+            self.journal = units.JournalFollower(chosen, self.output.child_end)
             self.units = chosen
             events.send("units", chosen)
         self.adopt(services)

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import re
+import signal
 import time
 
 from . import processes
@@ -47,9 +48,9 @@ def choose_units(command: str, known: "list[str]", before: "set[str]", running: 
     return sorted(running.intersection(known) or named or running & {CONTAINER_UNIT} or new)
 
 
-def start_program(words: "list[str]", output: int) -> None:
+def start_program(words: "list[str]", output: int) -> int:
     with open(os.devnull, "r+") as null:
-        spawn([null.fileno(), output, null.fileno()], lambda: os.execvp(words[0], words))
+        return spawn([null.fileno(), output, null.fileno()], lambda: os.execvp(words[0], words))
 
 
 def output_of(*words: str) -> str:
@@ -60,8 +61,27 @@ def output_of(*words: str) -> str:
         return pipe.read()
 
 
-def follow_journal(units: "list[str]", output: int) -> None:
-    start_program(["journalctl", "-qaf", "--boot", "-n100", "-ocat", *(f"--unit={unit}" for unit in units)], output)
+class JournalFollower:
+    """Copies the units' log to `output`.
+
+    A fork renames the journal's directory, and a running journalctl then stops watching it. So each fork needs its own.
+    """
+
+    def __init__(self, units: "list[str]", output: int) -> None:
+        self.command = ["journalctl", "-qa", "--boot", "-ocat", *(f"--unit={unit}" for unit in units)]
+        self.output = output
+        self.position = "-n100"
+        self.start()
+
+    def start(self) -> None:
+        self.pid = start_program([*self.command, "--follow", self.position], self.output)
+
+    def stop(self) -> None:
+        """The next start continues from here."""
+        _, found, cursor = output_of(*self.command, "-n1", "--show-cursor").rpartition("-- cursor: ")
+        if found:
+            self.position = "--after-cursor=" + cursor.strip()
+        processes.send_signal([self.pid], signal.SIGTERM)
 
 
 def systemd_messages(units: "list[str]") -> str:
