@@ -112,10 +112,19 @@ fn names_a_word<T>(text: &str, parsed: Result<T>) {
     }
     // A long word is shown in part.
     let said = [error.to_string(), error.causes().join(" ")].join(" ");
-    let is_said = |word: &str| !word.is_empty() && said.contains(&word[..word.len().min(40)]);
-    // An error about one part of a list or a setting does not show the others, and one about a time does not show its sign.
-    let is_named = |word: &str| is_said(word) || word.split([',', '/', '+', '=']).any(is_said);
-    assert!(words.peek().is_none() || words.any(is_named), "{text:?}: {report}");
+    let is_said = |word: &str| said.contains(&word[..word.len().min(40)]);
+    assert!(words.peek().is_none() || words.flat_map(parts).any(is_said), "{text:?}: {report}");
+}
+
+/// An error may show only one part of an ASCII word: an item of a list, a setting's value, or a time without its sign.
+/// A part's first character can be any, because a misplaced separator may be just what is wrong.
+fn parts(word: &str) -> impl Iterator<Item = &str> {
+    const SEPARATORS: [char; 4] = [',', '/', '+', '='];
+    let after_separators = word.match_indices(SEPARATORS).map(|(index, _)| &word[index + 1..]);
+    std::iter::once(word).chain(after_separators).filter(|rest| !rest.is_empty()).map(|rest| {
+        let end = rest[1..].find(SEPARATORS).map_or(rest.len(), |index| index + 1);
+        &rest[..end]
+    })
 }
 
 #[cfg(test)]
