@@ -179,8 +179,8 @@ impl Machine {
         Ok(child.wait().await?.success())
     }
 
-    /// Saves what may explain a failure: consoles and logs of guests, the machine's own console and kernel log. If one
-    /// cannot be read, its file has the reason.
+    /// Saves what may explain a failure: failure pages, consoles and logs of guests, the machine's own console and kernel
+    /// log. If one cannot be read, its file has the reason.
     pub(super) async fn keep_evidence(&self, dir: &Path) -> PathBuf {
         let kept = dir.join(format!("evidence-p{}", std::process::id()));
         // If this fails, writing to the directory fails, too, and reports the error.
@@ -189,11 +189,13 @@ impl Machine {
         let logs = format!(
             "sudo tar -C {home}/.fleetbox -cz --exclude='*.qcow2' --exclude='*.sock' --exclude='seed.img' clusters"
         );
+        let failure_pages = format!("sudo tar -C {home}/.fleetbox -cz bundles");
         let sources = [
             ("console.log", self.vm.console_log().await.map_err(|e| e.report())),
             ("dmesg.log", self.said("sudo dmesg").await),
             ("processes.log", self.said("ps -ef; free -m; df -h; lsmod").await),
             ("clusters.tar.gz", self.said(&logs).await),
+            ("bundles.tar.gz", self.said(&failure_pages).await),
         ];
         for (name, content) in sources {
             let bytes = content.unwrap_or_else(String::into_bytes);
