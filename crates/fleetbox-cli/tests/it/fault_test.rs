@@ -96,6 +96,18 @@ fn a_server_that_never_works_again_is_a_finding() {
     let ran = Store { on_restart: "sleep 100", ..CORRECT }
         .test(&format!("{ONE_KILL} --recovery-timeout 10s"));
     reports(&ran, 1, &["no recovery", "node-1: exit code 2"]);
+    assert!(!ran.stdout.contains("--operation-timeout"), "{ran:?}");
+}
+
+#[test]
+fn an_outage_of_timeouts_names_the_options_that_end_it() {
+    let write = &format!("[ ! -e slow ] || sleep 3; {ADD}");
+    let slowed = Store { on_restart: "touch slow", write, ..CORRECT };
+    let ran = slowed.test(&format!("{ONE_KILL} --recovery-timeout 10s"));
+    reports(&ran, 1, &["no recovery", "timed out after 2.0 s", "raise --operation-timeout"]);
+
+    let patient = slowed.line(ONE_KILL).replace("--operation-timeout 2s", "--operation-timeout 9s");
+    reports(&Project::new().run(&patient), 0, &["passed"]);
 }
 
 #[test]

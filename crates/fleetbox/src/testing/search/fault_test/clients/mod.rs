@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::operations::{exit_code, output_of};
+use self::operations::{ClientError, exit_code, output_of};
 use self::pace::{OPERATIONS_MAX, VALUES_MAX};
 use super::FaultTest;
 use crate::base::erased::join::join_all;
@@ -88,7 +88,7 @@ pub(super) struct MemberProgress {
     /// Its VM is paused, so its operations do not time out.
     pub is_paused: bool,
     /// How the latest run of each [`ClientCommand`] failed.
-    errors: [Option<String>; 5],
+    errors: [Option<ClientError>; 5],
 }
 
 impl MemberProgress {
@@ -351,15 +351,22 @@ impl<'a> Clients<'a> {
         tokio::time::timeout(limit, self.progress.subscribe().wait_for(condition)).await.is_ok()
     }
 
-    /// A line for each member on which the command's latest run failed.
+    /// A line for each member on which the command's latest run failed, and a hint if all of these runs timed out.
     pub(super) fn errors(&self, command: ClientCommand) -> String {
         let progress = self.progress.borrow();
-        let members = self.servers.members.iter().zip(&progress.members);
-        members
-            .filter_map(|(server, member)| {
-                Some(format!("\n  {}: {}", server.label, member.errors[command as usize].as_ref()?))
-            })
-            .collect()
+        let mut lines = String::new();
+        let mut all_timed_out = true;
+        for (server, member) in self.servers.members.iter().zip(&progress.members) {
+            if let Some(error) = &member.errors[command as usize] {
+                lines.extend(["\n  ", &server.label, ": ", &error.text]);
+                all_timed_out &= error.is_timeout;
+            }
+        }
+        // The default timeout is measured once, so a host that becomes busy later looks like a system that hangs.
+        if all_timed_out && !lines.is_empty() {
+            lines += "\nif the host is busy or the system is only slow, raise --operation-timeout and --recovery-timeout";
+        }
+        lines
     }
 
     /// Runs one of the user's other commands in a shell of its own. Returns its output, or how it failed.

@@ -21,11 +21,13 @@ pub(super) struct ClientError {
     /// `None` if there was no answer.
     code: Option<i32>,
     pub text: String,
+    pub is_timeout: bool,
 }
 
 impl ClientError {
     fn timeout(timeout: Duration) -> Self {
-        Self { code: None, text: format!("timed out after {:.1} s", timeout.as_secs_f64()) }
+        let text = format!("timed out after {:.1} s", timeout.as_secs_f64());
+        Self { code: None, text, is_timeout: true }
     }
 }
 
@@ -174,7 +176,7 @@ impl Clients<'_> {
     }
 
     fn record(&self, request: ClientRequest, output: &ClientOutput, began: Instant) {
-        if let Err(ClientError { code: None, text }) = output
+        if let Err(ClientError { code: None, text, .. }) = output
             && self.is_long_lived(&request)
         {
             self.progress.send_modify(|progress| {
@@ -230,7 +232,7 @@ impl Clients<'_> {
         }
         self.progress.send_modify(|progress| {
             let member = &mut progress.members[client.member];
-            member.errors[command as usize] = error.map(|error| error.text);
+            member.errors[command as usize] = error;
             if has_succeeded && command == ClientCommand::Read {
                 member.has_read = true;
                 progress.read = progress.read.max(Some(began));
@@ -281,7 +283,8 @@ pub(super) fn output_of(
     answer: Result<MemberAnswer>,
     name_code: fn(i32) -> String,
 ) -> ClientOutput {
-    let answer = answer.map_err(|e| ClientError { code: None, text: e.line() })?;
+    let answer =
+        answer.map_err(|e| ClientError { code: None, text: e.line(), is_timeout: false })?;
     if answer.code == Some(0) {
         return Ok(answer.output);
     }
@@ -292,7 +295,7 @@ pub(super) fn output_of(
         Some(code) => format!("{code}: {said}"),
         None => said,
     };
-    Err(ClientError { code: answer.code, text })
+    Err(ClientError { code: answer.code, text, is_timeout: false })
 }
 
 /// A long-lived client puts all values on one line.
