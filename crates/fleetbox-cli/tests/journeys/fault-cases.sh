@@ -122,12 +122,21 @@ large_server() {
         --vms 1 --lean --memory 2560 --plan plan --setup 'fleetbox cp quorum node-1:'
 }
 
+# with_lease OPTION...
+with_lease() {
+    fleetbox fault test --backend qemu --lean --cpus 1 --memory 256 --shrink-runs 0 --repeats 0 \
+        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' \
+        --start 'STORAGE=plain ./kv serve clock-lease' --write './kv add clock-lease $FLEETBOX_VALUE' "$@"
+}
+
 lease_across_a_pause() {
     cc -O1 -static -o kv "$JOURNEYS/kv.c"
-    exits 1 fleetbox fault test --backend qemu --lean --cpus 1 --memory 256 --shrink-runs 0 --repeats 0 --max-plans 0 \
-        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' --scenarios pause-isolated \
-        --start 'STORAGE=plain ./kv serve clock-lease' --write './kv add clock-lease $FLEETBOX_VALUE' --read './kv list clock-lease'
+    exits 1 with_lease --max-plans 0 --scenarios pause-isolated --read './kv list clock-lease'
     prints 'a stale read in scenario pause-isolated'
+    # This client takes longer to start than the lease lasts, so the pass must not speak for leases.
+    plan '0s +9s isolate @leader' '0s +6s pause @leader'
+    exits 0 with_lease --plan plan --fresh-servers --read 'sleep 1.1; ./kv list clock-lease'
+    prints 'a lease with less than'
 }
 
 # in_container SCENARIOS OPTION...

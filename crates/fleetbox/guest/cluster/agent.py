@@ -124,7 +124,7 @@ class Agent:
 
     def run(self, id: int, client: int, line: str) -> None:
         if client not in self.clients or not self.clients[client].is_alive:
-            self.clients[client] = Client(self.login, self.script)
+            self.clients[client] = Client(self.login, client, self.script)
         self.clients[client].run(id, line)
 
     def send_lines(self, _id: int, client: int, lines: str) -> None:
@@ -134,7 +134,7 @@ class Agent:
         if not known or not known.is_alive:
             from .line_client import LineClient
 
-            self.line_clients[client] = LineClient(self.login, self.prelude)
+            self.line_clients[client] = LineClient(self.login, client, self.prelude)
         self.line_clients[client].send(lines)
 
     def cancel(self, id: int) -> None:

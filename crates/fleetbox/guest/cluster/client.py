@@ -11,14 +11,17 @@ OUTPUT_BYTES_MAX = 4 << 20
 ERROR_BYTES_KEPT = 500
 # Busy clients must not starve the server of a small VM.
 NICENESS = 10
+# This client is never busy, and its read after a pause must be quicker than the server's lease.
+PROBE = 0
 
 
-def start_client(login: Login, script: str, fds: "list[int]") -> int:
+def start_client(login: Login, number: int, script: str, fds: "list[int]") -> int:
     """Hands the descriptors over to a new shell, and returns its PID."""
 
     def become_client() -> None:
         os.setpgid(0, 0)
-        os.nice(NICENESS)
+        if number != PROBE:
+            os.nice(NICENESS)
         login.become_shell("-c", script)
 
     pid = spawn(fds, become_client)
@@ -33,7 +36,7 @@ def kill_client(pid: int) -> None:
 
 
 class Client:
-    def __init__(self, login: Login, script: str) -> None:
+    def __init__(self, login: Login, number: int, script: str) -> None:
         self.request: "int | None" = None
         self.is_alive = True
         self.output = bytearray()
@@ -43,7 +46,7 @@ class Client:
         self.status = events.Pipe(self.on_status)
         stdin, self.input = os.pipe()
         self.pid = start_client(
-            login, script, [stdin, self.stdout.child_end, self.stderr.child_end, self.status.child_end]
+            login, number, script, [stdin, self.stdout.child_end, self.stderr.child_end, self.status.child_end]
         )
 
     def run(self, request: int, line: str) -> None:

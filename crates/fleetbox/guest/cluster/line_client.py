@@ -35,7 +35,7 @@ def is_at_work(pid: int) -> bool:
 
 
 class LineClient:
-    def __init__(self, login: Login, prelude: str) -> None:
+    def __init__(self, login: Login, number: int, prelude: str) -> None:
         self.is_alive = True
         self.started_at = time.monotonic()
         self.bytes_sent = 0
@@ -49,7 +49,9 @@ class LineClient:
         self.stderr = events.Pipe(self.on_errors)
         stdin, self.input = os.pipe()
         os.set_blocking(self.input, False)
-        self.pid = start_client(login, prelude + SCRIPT, [stdin, self.stdout.child_end, self.stderr.child_end])
+        self.pid = start_client(
+            login, number, prelude + SCRIPT, [stdin, self.stdout.child_end, self.stderr.child_end]
+        )
 
     def end_if_stuck(self) -> None:
         """The host only sends more requests once it has given up on those that are still waiting."""

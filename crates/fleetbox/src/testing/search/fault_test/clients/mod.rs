@@ -33,7 +33,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL_AT_START: Duration = Duration::from_secs(1);
 const COMMAND_DRAIN_TIME: Duration = Duration::from_secs(2);
 const LEADER_INTERVAL: Duration = Duration::from_secs(2);
-/// The client that asks for the leader and makes the final reads.
+/// The client that asks for the leader and makes the final reads. `guest/cluster/client.py` knows this number too.
 const PROBE: usize = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -25,9 +25,6 @@ use crate::testing::search::report::{Anomaly, SearchWarningKind};
 use crate::testing::search::servers::ServerMember;
 use crate::testing::trial::failure_of;
 
-/// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
-const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
-
 impl TestRun<'_> {
     pub(super) async fn run_phase(&self, mut phase: PlanPhase) -> Result<(), RunStop> {
         phase.include_gap_before_damage();
@@ -179,6 +176,9 @@ impl TestRun<'_> {
         if matches!(step.fault.kind(), PlanKind::Pause | PlanKind::PauseProcess) {
             // The operations that are already waiting began before the failover, so they may return old values.
             for member in self.members_of(step) {
+                if step.fault.kind() == PlanKind::Pause {
+                    self.prepare_wake(member).await;
+                }
                 self.clients.extra_reads[member].notify_one();
             }
         }
@@ -292,7 +292,7 @@ impl PlanServers for TestRun<'_> {
     fn after_pause<'a>(&'a self, step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(async {
             for member in self.members_of(step) {
-                drop(timeout(STALE_CLOCK_TIME, self.clients.until_probe_is_idle(member)).await);
+                self.await_first_read(member).await;
             }
         })
     }

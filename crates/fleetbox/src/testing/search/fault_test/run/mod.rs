@@ -1,8 +1,9 @@
 //! One run of a fault test, on a fork of its own.
 //!
 //! The servers are `saved` ones, or they start and get their `preload`. `formation` waits until they work. `faults` injects the
-//! plan under load, with the user's `steps`, a follower's `lag` and the `quiet` rounds that a register needs. Then come the
-//! `recovery` and the `proof` that each member is back. `judge` gathers what happened, and `verdict` decides.
+//! plan under load, with the user's `steps`, a follower's `lag`, the read after a VM's `wake`, and the `quiet` rounds that a
+//! register needs. Then come the `recovery` and the `proof` that each member is back. `judge` gathers what happened, and
+//! `verdict` decides.
 
 mod faults;
 mod formation;
@@ -15,6 +16,7 @@ mod recovery;
 mod saved;
 mod steps;
 mod verdict;
+mod wake;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
