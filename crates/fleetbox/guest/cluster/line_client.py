@@ -49,9 +49,7 @@ class LineClient:
         self.stderr = events.Pipe(self.on_errors)
         stdin, self.input = os.pipe()
         os.set_blocking(self.input, False)
-        self.pid = start_client(
-            login, number, prelude + SCRIPT, [stdin, self.stdout.child_end, self.stderr.child_end]
-        )
+        self.pid = start_client(login, number, prelude + SCRIPT, [stdin, self.stdout.child_end, self.stderr.child_end])
 
     def end_if_stuck(self) -> None:
         """The host only sends more requests once it has given up on those that are still waiting."""
