@@ -59,7 +59,7 @@ fn untested_leases(delay: Duration) -> Option<String> {
     let steps = (delay.as_secs_f64() / DELAY_STEP_S).ceil();
     let seconds = steps * DELAY_STEP_S;
     (steps > 1.0).then(|| {
-        format!("a lease with less than {seconds} s left, as the first read after the pause took about that long")
+        format!("a lease with less than {seconds} s left, as the first read after the pause took up to that long; a faster client can find more stale reads")
     })
 }
 
