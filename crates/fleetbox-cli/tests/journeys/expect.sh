@@ -29,7 +29,13 @@ contains() {
 prints() { contains output "$@"; }
 
 # page_shows TEXT...: checks the failure page of the last command of `exits`.
-page_shows() { contains "$(sed -n 's/^failure page: //p' output | tail -n 1)" "$@"; }
+page_shows() {
+    local page
+    page=$(sed -n 's/^failure page: //p' output | tail -n 1)
+    # The page is deleted with the journey's directory, so the log must say why a part of it is missing.
+    grep -F '.missing</b>' "$page" || true
+    contains "$page" "$@"
+}
 
 # eventually COMMAND...
 eventually() {

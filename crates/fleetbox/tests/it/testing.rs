@@ -179,6 +179,28 @@ fn a_failure_leaves_the_logs_of_a_guest_that_was_started_again() {
 }
 
 #[test]
+fn a_slow_guest_that_then_hangs_still_gives_its_logs() {
+    // Together, the first two take longer than a guest may stay silent.
+    let programs = r#"
+        stub() { printf '#!/bin/sh\n%s\n' "$2" >~/.bin/$1 && chmod +x ~/.bin/$1; }
+        stub dmesg 'sleep 16; echo the kernel spoke'
+        stub ps 'sleep 16; echo the processes'
+        stub df 'exec sleep 600'"#;
+    failure(|| {
+        test("slow_guest").run(async |vm: Vm| -> Result<(), String> {
+            vm.ssh(programs).await.unwrap();
+            Err("on purpose".to_owned())
+        })
+    });
+    let bundle = bundle("slow_guest");
+    let page = read(&bundle.join("index.html"));
+    let member = std::fs::read_dir(&bundle).unwrap().flatten().find(|e| e.path().is_dir()).unwrap();
+    assert!(read(&member.path().join("kernel.txt")).contains("the kernel spoke"));
+    assert!(read(&member.path().join("processes.txt")).contains("the processes"));
+    assert!(page.contains("answer ends in memory-and-disks.txt"), "{page}");
+}
+
+#[test]
 fn a_guest_that_reads_how_it_is_asked_names_no_file_of_the_host() {
     let victim = tempfile::tempdir().unwrap();
     // The guest's answer to the host has several parts. The word that separates them is the last argument of the shell

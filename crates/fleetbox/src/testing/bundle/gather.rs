@@ -4,6 +4,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use super::answer;
 use super::tree::FileName;
 use crate::api::health::hang::blocked_tasks;
 use crate::api::vm::Vm;
@@ -21,34 +22,32 @@ use crate::model::request::LogKind;
 use crate::model::spec::Name;
 use crate::sys::random;
 
-/// How long a guest may take to answer each question for a bundle. Emulated guests answer in a few seconds; a dead
-/// guest must not delay the others.
-const BUNDLE_ANSWER: Duration = Duration::from_secs(30);
-const ANSWER_BYTES_MAX: u64 = 32 * 1024 * 1024;
+const CORE_TIME_MAX: Duration = Duration::from_secs(30);
 const CONSOLE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
 const CORES_MAX: usize = 4;
 const CORE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The parts of a guest's evidence: the file for each part, and the commands whose output it has.
+/// The parts of a guest's evidence: the file for each part, and the commands whose output it has. The logs come first,
+/// because `ps` and `df` wait for blocked tasks and file systems, and the parts after a command that hangs are lost.
 const PARTS: &[(FileName, &str)] = &[
-    (FileName::fixed("processes.txt"), "ps auxww"),
-    (FileName::fixed("network.txt"), "ip -br address; ip route; ip neighbour; ss -tuanp"),
-    (
-        FileName::fixed("units.txt"),
-        "systemctl --no-pager --plain --failed; systemctl --no-pager list-jobs",
-    ),
-    (FileName::fixed("memory-and-disks.txt"), "free -m; df -h; mount"),
     (FileName::fixed("kernel.txt"), "dmesg | tail -n 3000"),
+    (
+        CONTAINER_LOG,
+        "[ ! -e /var/lib/fleetbox/container ] || journalctl -q -a -t container -n 5000 -o short-iso-precise",
+    ),
     (FileName::fixed("journal.txt"), "journalctl -q -b -n 5000 -o short-iso-precise --no-pager"),
     (
         FileName::fixed("cloud-init.txt"),
         "tail -n 1000 /var/log/cloud-init.log; tail -n 200 /var/log/cloud-init-output.log",
     ),
     (
-        CONTAINER_LOG,
-        "[ ! -e /var/lib/fleetbox/container ] || journalctl -q -a -t container -n 5000 -o short-iso-precise",
+        FileName::fixed("units.txt"),
+        "systemctl --no-pager --plain --failed; systemctl --no-pager list-jobs",
     ),
+    (FileName::fixed("network.txt"), "ip -br address; ip route; ip neighbour; ss -tuanp"),
+    (FileName::fixed("processes.txt"), "ps auxww"),
+    (FileName::fixed("memory-and-disks.txt"), "free -m; df -h; mount"),
     (CORES, FIND_CORES),
     (BOOT_TIMES, ""),
 ];
@@ -191,10 +190,17 @@ async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let mut command = vm.script(guest::health::WITHOUT_ASLR);
     command.args([&script(), &mark]);
     command.sudo().for_fleetbox();
-    command.timeout(BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
-    let output = command.output().await?;
-    let mut files = parts(&output.stdout, &mark);
+    let mut output = Vec::new();
+    let ended = answer::read(&mut command, &mut output).await;
+    let mut files = parts(&output, &mark);
+    let last = files.iter().map(|(name, _)| name).rfind(|name| **name != NOTES).cloned();
     files.retain(|(name, text)| *name != CONTAINER_LOG || !text.to_string().trim().is_empty());
+    if let Err(e) = ended {
+        let Some(last) = last else { return Err(e) };
+        let note = format!("the guest's answer ends in {}: {}", last.as_str(), e.report());
+        files.push((GUEST.missing(), note.into()));
+        return Ok(files);
+    }
     let cores = files.iter().find(|(name, _)| *name == CORES);
     let cores = cores.map_or(0, |(_, names)| names.line_count());
     for number in 1..=cores.min(CORES_MAX) {
@@ -209,7 +215,7 @@ async fn core(vm: &Vm, number: usize) -> Result<Vec<u8>> {
     let script = format!(r#"path=$({FIND_CORES} | sed -n "$1p"); exec cat -- "$path""#);
     let mut command = vm.command("sh");
     command.args(["-c", &script, "sh", &number.to_string()]).sudo().for_fleetbox();
-    command.timeout(BUNDLE_ANSWER).output_limit_bytes(CORE_BYTES_MAX);
+    command.timeout(CORE_TIME_MAX).output_limit_bytes(CORE_BYTES_MAX);
     Ok(command.run().await?.stdout)
 }
 
@@ -275,9 +281,9 @@ mod tests {
     fn an_answer_is_cut_into_the_parts_that_were_asked_for() {
         let files = parts(b"before\nm-1 0\none\nm-2 1\n\n\nm-1 1\nm-1 5\nlast", "m-1");
         assert_eq!(files.len(), 3);
-        assert_eq!(text(&files, "processes.txt"), "one\nm-2 1\n\n\n");
-        assert_eq!(text(&files, "network.txt"), "");
-        assert_eq!(text(&files, "journal.txt"), "last");
+        assert_eq!(text(&files, "kernel.txt"), "one\nm-2 1\n\n\n");
+        assert_eq!(text(&files, "container.log"), "");
+        assert_eq!(text(&files, "network.txt"), "last");
         assert!(parts(b"", "mark").is_empty());
     }
 
@@ -286,9 +292,9 @@ mod tests {
         let hostile = b"m 0\nm /tmp/evil\nx\nm ../../evil\nm 99\nm 18446744073709551616\nm \xff\nm 1\ny\nm 0\nm 1\n";
         let files = parts(hostile, "m");
         let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
-        assert_eq!(names, ["processes.txt", "network.txt", "guest-notes.txt"]);
-        assert!(text(&files, "processes.txt").contains("m /tmp/evil\nx\n"));
-        assert_eq!(text(&files, "network.txt"), "y\nm 0\nm 1\n");
+        assert_eq!(names, ["kernel.txt", "container.log", "guest-notes.txt"]);
+        assert!(text(&files, "kernel.txt").contains("m /tmp/evil\nx\n"));
+        assert_eq!(text(&files, "container.log"), "y\nm 0\nm 1\n");
         assert_eq!(text(&files, "guest-notes.txt").lines().count(), 7);
         // A guest that prints many separators does not cause many files or notes.
         let files = parts("m ../x\n".repeat(10_000).as_bytes(), "m");

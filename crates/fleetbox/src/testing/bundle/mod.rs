@@ -7,6 +7,7 @@
 //!                                                  └─► index.html
 //! ```
 
+mod answer;
 mod event;
 mod gather;
 pub(super) mod page;
