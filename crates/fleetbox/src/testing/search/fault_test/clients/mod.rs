@@ -95,6 +95,10 @@ impl MemberProgress {
     pub(super) fn has_failed(&self, command: ClientCommand) -> bool {
         self.errors[command as usize].is_some()
     }
+
+    pub(super) fn has_timed_out(&self, command: ClientCommand) -> bool {
+        self.errors[command as usize].as_ref().is_some_and(|error| error.is_timeout)
+    }
 }
 
 impl ClientProgress {

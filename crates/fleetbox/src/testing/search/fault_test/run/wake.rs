@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::TestRun;
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::agent::MemberRequest;
+use crate::testing::search::fault_test::clients::ClientCommand;
 
 /// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
 const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
@@ -34,14 +35,22 @@ impl TestRun<'_> {
         if let Some(agent) = clients.servers.members[woken].agent() {
             drop(timeout_at(deadline, agent.call::<f64>(MemberRequest::ReadClock)).await);
         }
-        // A correct server may let the read hang. It then counts as having arrived after a read's usual time.
-        let arrival = deadline.min(Instant::now() + clients.progress.borrow().read_time);
-        drop(timeout_at(arrival, clients.until_probe_is_idle(woken)).await);
+        // A correct server may let the read hang, so the others only rest until it has probably arrived.
+        let usual_arrival = Instant::now() + clients.progress.borrow().read_time;
+        drop(timeout_at(deadline.min(usual_arrival), clients.until_probe_is_idle(woken)).await);
         self.rest_others(woken, false);
+
+        let has_ended = timeout_at(deadline, clients.until_probe_is_idle(woken)).await.is_ok();
+        let has_timed_out =
+            clients.progress.borrow().members[woken].has_timed_out(ClientCommand::Read);
+        let delay = if has_ended && !has_timed_out {
+            ReadDelay::AtMost(began.elapsed())
+        } else {
+            ReadDelay::Estimated(usual_arrival - began)
+        };
         if self.profile.pause_stops_clocks == Some(true) {
-            unpoisoned(&self.state).not_tested.extend(untested_leases(began.elapsed()));
+            unpoisoned(&self.state).not_tested.extend(delay.untested_leases());
         }
-        drop(timeout_at(deadline, clients.until_probe_is_idle(woken)).await);
     }
 
     fn rest_others(&self, except: usize, is_resting: bool) {
@@ -55,12 +64,29 @@ impl TestRun<'_> {
     }
 }
 
-fn untested_leases(delay: Duration) -> Option<String> {
-    let steps = (delay.as_secs_f64() / DELAY_STEP_S).ceil();
-    let seconds = steps * DELAY_STEP_S;
-    (steps > 1.0).then(|| {
-        format!("a lease with less than {seconds} s left, as the first read after the pause took up to that long; a faster client can find more stale reads")
-    })
+/// The time from the end of a pause until the first read reached the server.
+#[derive(Clone, Copy)]
+enum ReadDelay {
+    /// The read ended after this time.
+    AtMost(Duration),
+    /// The read got no reply, so only the usual time of a read is known.
+    Estimated(Duration),
+}
+
+impl ReadDelay {
+    fn untested_leases(self) -> Option<String> {
+        let (delay, reason) = match self {
+            Self::AtMost(delay) => (delay, "took up to that long"),
+            Self::Estimated(delay) => {
+                (delay, "got no reply, and probably took that long to arrive")
+            }
+        };
+        let steps = (delay.as_secs_f64() / DELAY_STEP_S).ceil();
+        let seconds = steps * DELAY_STEP_S;
+        (steps > 1.0).then(|| {
+            format!("a lease with less than {seconds} s left, as the first read after the pause {reason}; a faster client can find more stale reads")
+        })
+    }
 }
 
 #[cfg(test)]
@@ -69,8 +95,14 @@ mod tests {
 
     #[test]
     fn only_a_late_read_is_reported() {
-        assert_eq!(untested_leases(Duration::from_millis(250)), None);
-        let gap = untested_leases(Duration::from_millis(1100)).unwrap();
+        assert_eq!(ReadDelay::AtMost(Duration::from_millis(250)).untested_leases(), None);
+        let gap = ReadDelay::AtMost(Duration::from_millis(1100)).untested_leases().unwrap();
         assert!(gap.starts_with("a lease with less than 1.25 s left"), "{gap}");
+    }
+
+    #[test]
+    fn an_estimate_is_not_called_a_bound() {
+        let gap = ReadDelay::Estimated(Duration::from_secs(7)).untested_leases().unwrap();
+        assert!(gap.contains("less than 7 s") && gap.contains("probably"), "{gap}");
     }
 }
