@@ -1,6 +1,7 @@
 """Runs clients in the VM's container, for `in_container.sh`. sudo and `podman exec` take seconds in an emulated guest.
 
 A client gets the container's namespaces, user, capability bounds, variables and directory, but not its limits.
+It keeps its caller's priority.
 """
 
 import ctypes
@@ -10,7 +11,6 @@ import select
 import signal
 
 from . import events, processes
-from .client import NICENESS
 from .login import CANNOT_RUN, open_fifo, spawn
 from .units import CONTAINER_PID
 
@@ -49,7 +49,7 @@ class ContainerCalls:
 
     def start(self, caller: int) -> None:
         def serve() -> None:
-            os.nice(NICENESS)
+            os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, caller))
             status = os.open(f"/proc/{caller}/fd/{CALLER_STATUS}", os.O_RDWR)
             os.write(status, f"{self.run(caller)}\n".encode())
 
