@@ -270,7 +270,7 @@ impl Exploration<'_> {
             let ending = format!(", {what}");
             let before = coverage.not_tested.len();
             coverage.not_tested.retain(|known| !known.ends_with(&ending));
-            let others = if coverage.not_tested.len() < before { " and before" } else { "" };
+            let others = if coverage.not_tested.len() < before { " and earlier runs" } else { "" };
             coverage.not_tested.insert(format!("in {}{others}{ending}", named.origin));
         }
         let placed = |warning: &SearchWarning| SearchWarning {
