@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
-use tokio::time::timeout;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::harmless;
+use crate::ssh::channel::answer_within;
 use crate::ssh::{ChildOutput, Command};
 
 /// A dead guest must not delay the report, but an emulated one on a busy host may need longer than this for all parts.
@@ -18,7 +18,7 @@ const ERROR_BYTES_MAX: u64 = 64 * 1024;
 /// Appends the command's output to `answer`, which also has the output so far after an error.
 pub(super) async fn read(command: &mut Command, answer: &mut Vec<u8>) -> Result<()> {
     command.timeout(TIME_MAX).output_limit_bytes(ERROR_BYTES_MAX);
-    let mut child = timeout(SILENCE_MAX, command.spawn_drained()).await.map_err(|_| silent())??;
+    let mut child = answer_within(SILENCE_MAX, command.spawn_drained()).await?;
     let stdout = child.stdout.take().expect("standard output is piped by default");
     let ((), output) = tokio::try_join!(read_to_end(stdout, answer), child.wait_with_output())?;
     if output.status.success() {
@@ -31,16 +31,12 @@ pub(super) async fn read(command: &mut Command, answer: &mut Vec<u8>) -> Result<
 async fn read_to_end(stdout: ChildOutput, answer: &mut Vec<u8>) -> Result<()> {
     let mut stdout = stdout.take(BYTES_MAX);
     while stdout.limit() > 0 {
-        let read = timeout(SILENCE_MAX, stdout.read_buf(answer)).await.map_err(|_| silent())?;
         // If the connection is lost, the command's own error says why.
-        if matches!(read, Ok(0) | Err(_)) {
+        let read = async { Ok(stdout.read_buf(answer).await.unwrap_or(0)) };
+        if answer_within(SILENCE_MAX, read).await? == 0 {
             return Ok(());
         }
     }
     let message = format!("the guest's logs are larger than {} MiB", BYTES_MAX >> 20);
     Err(Error::new(ErrorKind::CommandFailed, message))
-}
-
-fn silent() -> Error {
-    Error::new(ErrorKind::TimedOut, format!("the guest sent nothing for {SILENCE_MAX:?}"))
 }

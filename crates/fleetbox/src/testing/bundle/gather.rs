@@ -199,7 +199,6 @@ async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
         let Some(last) = last else { return Err(e) };
         let note = format!("the guest's answer ends in {}: {}", last.as_str(), e.report());
         files.push((GUEST.missing(), note.into()));
-        return Ok(files);
     }
     let cores = files.iter().find(|(name, _)| *name == CORES);
     let cores = cores.map_or(0, |(_, names)| names.line_count());
