@@ -52,6 +52,7 @@ mod search;
 #[cfg(feature = "unstable-fake")]
 mod setups;
 mod shared;
+mod sysrq;
 #[cfg(feature = "unstable-fake")]
 mod testing;
 #[cfg(feature = "unstable-fake")]

@@ -21,8 +21,8 @@ async fn note_the_boot(vm: Vm) -> Result<()> {
 fn a_panic_before_a_reboot_fails_its_test() {
     let body = async |vm: Vm| -> Result<()> {
         let before = vm.ssh(BOOT_ID).await?;
-        let crash = "echo 1 >/proc/sys/kernel/panic; (sleep 0.5; echo c >/proc/sysrq-trigger) >/dev/null 2>&1 &";
-        vm.command("sh").args(["-c", crash]).sudo().run().await?;
+        vm.ssh("sudo sysctl -q kernel.panic=1").await?;
+        let _crash = crate::sysrq::crash(&vm).await?;
         let is_back = format!("[ $({BOOT_ID}) != {before} ]");
         vm.wait(fleetbox::wait::command(&is_back).succeeds()).within(Duration::from_mins(20)).await
     };
