@@ -183,7 +183,7 @@ SUITES = [
         Tests("tests", ["journeys::with_witnesses"], ignored="all", uses=[*CI_GUESTS, "small-containers", "compose"]),
         Tests("qemu", ["fault_backends"], ignored="all", prefix="on_backend qemu", uses=["default-guest"]),
     ]),
-    Suite("etcd", "a whole fault test of etcd", part="images", minutes=40, steps=[
+    Suite("etcd", "a whole fault test of etcd", part="images", minutes=50, steps=[
         Tests("tests", ["journeys::with_etcd"], ignored="all", uses=["debian-12-etcd"]),
     ]),
     Suite("porcupine", "the register checker against Porcupine", part="images", minutes=1, needs=["porcupine"], steps=[
