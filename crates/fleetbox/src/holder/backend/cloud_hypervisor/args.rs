@@ -139,6 +139,7 @@ fn text(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::tests::real_vmm;
     use super::*;
     use crate::model::machine::{Accel, Backend};
     use crate::model::nic::PlacedNic;
@@ -217,12 +218,7 @@ mod tests {
 
     #[test]
     fn the_real_vmm_parses_every_form_of_the_command_line() {
-        let Some(program) = crate::base::env::path(crate::base::env::CLOUD_HYPERVISOR) else {
-            return crate::base::skip::unless_required(
-                Backend::CloudHypervisor,
-                "FLEETBOX_CLOUD_HYPERVISOR is not set",
-            );
-        };
+        let Some(program) = real_vmm() else { return };
         // The paths of landlock's rules must exist.
         let dir = tempfile::tempdir().unwrap();
         let [image, scratch, first, second] = ["image", "scratch", "a,b", "x=[y]"].map(|name| {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::*;
-use crate::base::env;
+use crate::base::{env, skip};
 use crate::model::machine::{Accel, Backend, NetworkKind};
 use crate::model::plan::Boot;
 use crate::model::saved::{Identity, Restore};
@@ -24,25 +24,28 @@ struct Lab {
     dir: tempfile::TempDir,
 }
 
-fn lab() -> Option<Lab> {
-    let program = env::path(env::CLOUD_HYPERVISOR)
-        .ok_or_else(|| "FLEETBOX_CLOUD_HYPERVISOR is not set".to_owned());
+/// Returns the VMM, or skips the test. Without KVM, the VMM ends before it even reads the values of its options.
+pub(super) fn real_vmm() -> Option<PathBuf> {
     let kvm = std::fs::OpenOptions::new().read(true).write(true).open("/dev/kvm");
-    let kvm = kvm.map_err(|e| format!("/dev/kvm: {e}"));
-    let network = || Network::start(NetworkKind::Kernel).map_err(|e| e.report());
-    match program.and_then(|program| kvm.and_then(|_| network()).map(|(n, _)| (program, n))) {
-        Ok((program, network)) => Some(Lab { network, program, dir: tempfile::tempdir().unwrap() }),
-        Err(why) => {
-            skip(&why);
+    let reason = match (env::path(env::CLOUD_HYPERVISOR), kvm) {
+        (Some(program), Ok(_)) => return Some(program),
+        (Some(_), Err(e)) => format!("/dev/kvm: {e}"),
+        (None, _) => "FLEETBOX_CLOUD_HYPERVISOR is not set".to_owned(),
+    };
+    skip::unless_required(Backend::CloudHypervisor, &reason);
+    None
+}
+
+fn lab() -> Option<Lab> {
+    let program = real_vmm()?;
+    match Network::start(NetworkKind::Kernel) {
+        Ok((network, _)) => Some(Lab { network, program, dir: tempfile::tempdir().unwrap() }),
+        Err(e) => {
+            // This skips even if the backend is required, because the backend does not need root.
+            skip::skipped(&e.report());
             None
         }
     }
-}
-
-/// Skips even if this backend is required: a requirement is about the conformance list, while these tests also need
-/// root.
-fn skip(why: &str) {
-    crate::base::skip::skipped(why);
 }
 
 impl Lab {
@@ -137,7 +140,7 @@ impl Lab {
         let tap = self.network.detached_port(spare()).await.unwrap();
         match machine.save(&plan, false, vec![tap], &SaveBarrier::of(1)).await {
             Err(e) if e.report().contains("GetNestedState") => {
-                skip(&e.report());
+                skip::skipped(&e.report());
                 None
             }
             saved => {
