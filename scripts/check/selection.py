@@ -20,7 +20,7 @@ from suites import QUICK, TABLE
 from table import Script, Table, Tests
 
 UNIT = "unit"
-LIBRARY_TESTS = "fleetbox::it"
+LIBRARY_BINARIES = ("fleetbox", "fleetbox::it")
 
 
 @dataclass(frozen=True, order=True)
@@ -67,7 +67,7 @@ def selected(step: Tests, table: Table, tests: Sequence[RustTest]) -> list[RustT
     if step.ignored != "all":
         found = {test for test in found if test.is_ignored == (step.ignored == "only")}
     if step.libtest:
-        found = {test for test in found if test.binary == LIBRARY_TESTS}
+        found = {test for test in found if test.binary in LIBRARY_BINARIES}
     return sorted(found)
 
 

@@ -301,6 +301,7 @@ SUITES = [
 
     Suite("nested", "both VMMs on KVM, in an emulated VM", part="kvm", minutes=90, needs=["cloud-hypervisor", "x86-64"],
           uses=["debian-12", "qemu-sid"], steps=[
+        Tests("units", ["unit/holder::backend::cloud_hypervisor"], libtest="nested --units --root --"),
         Tests("cloud-hypervisor",
               [*FIRST_USE, *within("user_path", "slow a_panic_* a_fork_of_the_twentieth_*"), "conformance::machine::slow::a_balloon_*",
                "fault_backends"],

@@ -49,7 +49,7 @@ class Tests(Step):
     ignored: Literal["default", "all", "only"] = "default"
     # Variables and wrappers to put in front of nextest.
     prefix: str = ""
-    # For places where nextest cannot run: a command that passes its arguments to the library's integration tests.
+    # For places where nextest cannot run: a command that passes its arguments to the library's unit or integration tests.
     libtest: str = ""
     # Tests without real guests spend much of their time waiting, so more of them run at once.
     is_light: bool = False

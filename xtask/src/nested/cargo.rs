@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use serde::Deserialize;
 
+use super::Args;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -52,14 +53,16 @@ struct Profile {
 
 /// Builds the executables. Debug builds are enough for tests, because the machines take most of the time, and `./check`
 /// has made them already. Measurements need release builds.
-pub(super) fn build(root: &Path, figures: bool) -> Outcome<Built> {
+pub(super) fn build(root: &Path, args: &Args) -> Outcome<Built> {
     // With other packages or features than those of `./check`, cargo would compile the library again.
     let tests = ["test", "--no-run", "--workspace", "--all-features"];
     let bench = ["build", "--release", "--package", "xtask"];
     Ok(Built {
         cli: executable(root, &tests, "crates/fleetbox-cli/src/main.rs", false)?,
-        task: if figures {
+        task: if args.figures {
             Task::Figures(executable(root, &bench, "xtask/src/main.rs", false)?)
+        } else if args.units {
+            Task::Tests(executable(root, &tests, "crates/fleetbox/src/lib.rs", true)?)
         } else {
             Task::Tests(executable(root, &tests, "crates/fleetbox/tests/it/main.rs", true)?)
         },

@@ -30,6 +30,9 @@ pub(crate) struct Args {
     /// Run the measurements of `xtask bench kvm` in the machine instead of tests
     #[arg(long)]
     figures: bool,
+    /// Run the library's unit tests instead of its integration tests
+    #[arg(long, conflicts_with = "figures", requires = "arguments")]
+    units: bool,
     /// Allow only this backend in the machine [default: fleetbox chooses]
     #[arg(long, value_name = "BACKEND")]
     backend: Option<fleetbox::Backend>,
@@ -55,7 +58,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     let clock = Clock::start();
 
     clock.say("building what is taken into the machine");
-    let built = cargo::build(root, args.figures)?;
+    let built = cargo::build(root, args)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
