@@ -42,7 +42,7 @@ register() {
 
 correct_register() {
     READ=last exits 0 lean './quorum serve correct' --register --leader '[ $FLEETBOX_NUMBER = 1 ]' --scenarios clock-back,pause-isolated
-    prints 'none of the 4 fault plans failed'
+    prints 'none of the 4 fault plans failed' 'a lease with less than'
 }
 
 exits_of_servers() {

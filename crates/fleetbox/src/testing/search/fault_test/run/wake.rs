@@ -1,4 +1,4 @@
-//! Reads on a member as soon as its VM wakes up from a pause, and reports if that read was late.
+//! Reads on a member as soon as its VM wakes up from a pause, and reports how late that read was.
 //!
 //! The server may still trust a lease that ran out during the pause. But its clocks run again from the moment it wakes up,
 //! so the read races with the rest of that lease.
@@ -14,7 +14,7 @@ use crate::testing::search::fault_test::clients::ClientCommand;
 
 /// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
 const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
-/// The report rounds a delay up to a multiple of this, and omits one that is shorter.
+/// The report rounds a delay up to a multiple of this, so that similar runs share a line.
 const DELAY_STEP_S: f64 = 0.25;
 
 impl TestRun<'_> {
@@ -49,7 +49,7 @@ impl TestRun<'_> {
             ReadDelay::Estimated(usual_arrival - began)
         };
         if self.profile.pause_stops_clocks == Some(true) {
-            unpoisoned(&self.state).not_tested.extend(delay.untested_leases());
+            unpoisoned(&self.state).not_tested.push(delay.untested_leases());
         }
     }
 
@@ -74,18 +74,20 @@ enum ReadDelay {
 }
 
 impl ReadDelay {
-    fn untested_leases(self) -> Option<String> {
+    /// Even the fastest read leaves a gap, because a lease may have any time left when the pause begins.
+    fn untested_leases(self) -> String {
         let (delay, reason) = match self {
             Self::AtMost(delay) => (delay, "took up to that long"),
             Self::Estimated(delay) => {
                 (delay, "got no reply, and probably took that long to arrive")
             }
         };
-        let steps = (delay.as_secs_f64() / DELAY_STEP_S).ceil();
+        let steps = (delay.as_secs_f64() / DELAY_STEP_S).ceil().max(1.0);
         let seconds = steps * DELAY_STEP_S;
-        (steps > 1.0).then(|| {
-            format!("a lease with less than {seconds} s left, as the first read after the pause {reason}; a faster client can find more stale reads")
-        })
+        format!(
+            "a lease with less than {seconds} s left, as the first read after the pause {reason}; \
+             if the client caused that delay, a faster one can find more stale reads"
+        )
     }
 }
 
@@ -94,15 +96,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_late_read_is_reported() {
-        assert_eq!(ReadDelay::AtMost(Duration::from_millis(250)).untested_leases(), None);
-        let gap = ReadDelay::AtMost(Duration::from_millis(1100)).untested_leases().unwrap();
-        assert!(gap.starts_with("a lease with less than 1.25 s left"), "{gap}");
+    fn every_delay_is_reported_and_rounded_up() {
+        for (millis, seconds) in [(0, "0.25"), (120, "0.25"), (250, "0.25"), (1100, "1.25")] {
+            let gap = ReadDelay::AtMost(Duration::from_millis(millis)).untested_leases();
+            assert!(gap.starts_with(&format!("a lease with less than {seconds} s left")), "{gap}");
+        }
     }
 
     #[test]
     fn an_estimate_is_not_called_a_bound() {
-        let gap = ReadDelay::Estimated(Duration::from_secs(7)).untested_leases().unwrap();
+        let gap = ReadDelay::Estimated(Duration::from_secs(7)).untested_leases();
         assert!(gap.contains("less than 7 s") && gap.contains("probably"), "{gap}");
     }
 }
