@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{files, lines, session, write};
+use super::{fault_test, files, guests, lines, session, write};
 use crate::failure::{Failure, Outcome};
 use crate::process::run;
 
@@ -17,6 +17,12 @@ const FRAME_HEAD_BYTES: usize = 9;
 const PART_HEAD_BYTES: usize = 5;
 const DATA_FRAME: u8 = 0;
 
+/// The fake backend takes no modules, and its forks are never asked to keep their snapshot's time.
+const REAL_GUESTS: &str = "
+    export FLEETBOX_BACKEND=qemu FLEETBOX_EGRESS=deny
+    sh kernel_files.sh && fleetbox test --lean --cpus 1 --modules dummy.ko -- fleetbox exec vm true &&
+    sh store.sh correct --lean --cpus 1 --scenarios kill-leader --max-plans 0 >&2";
+
 /// One direction of a connection.
 struct Transcript {
     greeting: String,
@@ -24,19 +30,31 @@ struct Transcript {
     streams: BTreeMap<usize, Vec<Value>>,
 }
 
-/// Runs the session through `fleetbox serve`, and writes `engine.jsonl` into `out`: the greeting, then a line for each distinct stream.
-pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
+/// Runs the session and some real guests through `fleetbox serve`, and writes `engine.jsonl` into `out`: the greeting, then a
+/// line for each distinct stream.
+pub(super) fn record(root: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
     let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
     let dir = work.path().to_string_lossy();
-    let host = format!(
-        "exec:tee {dir}/$$.sent | FLEETBOX_HOST= FLEETBOX_HOME={dir}/far fleetbox serve --stdio | tee {dir}/$$.answered"
-    );
-    let remotely = |line: &str| {
-        run(session::shell(fleetbox, work.path(), line).env("FLEETBOX_HOST", &host)).map(drop)
+    let recorded_host = |state: &Path| {
+        let state = state.display();
+        format!(
+            "exec:tee {dir}/$$.sent | FLEETBOX_HOST= FLEETBOX_HOME={state} fleetbox serve --stdio | tee {dir}/$$.answered"
+        )
     };
-    let ran = session::SESSION.lines().try_for_each(remotely);
-    remotely(session::REMOVE_ALL)?;
+    let run_on = |hosts: &str, line: &str| {
+        run(session::shell(fleetbox, work.path(), line).env("FLEETBOX_HOST", hosts)).map(drop)
+    };
+    let host = recorded_host(&work.path().join("far"));
+    let ran = session::SESSION.lines().try_for_each(|line| run_on(&host, line));
+    run_on(&host, session::REMOVE_ALL)?;
     ran?;
+
+    // A caller only claims memory by name if it has a choice of hosts.
+    let other_host = recorded_host(&work.path().join("farther"));
+    run_on(&format!("{host},{other_host}"), "fleetbox test -- true")?;
+    write(&work.path().join("store.sh"), fault_test::COMMAND_STORE.script)?;
+    write(&work.path().join("kernel_files.sh"), guests::KERNEL_FILES)?;
+    run_on(&recorded_host(&root.join("target/state")), REAL_GUESTS)?;
 
     let mut greeting = String::new();
     let mut streams = BTreeSet::new();
@@ -49,7 +67,8 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
         let answered = decode(&path.with_extension("answered"), 0, 0)?;
         for (id, parts) in sent.streams {
             let stream = json!({ "sent": parts, "answered": answered.streams.get(&id) });
-            streams.insert(stream.to_string().replace(&*dir, "@DIR@"));
+            let text = stream.to_string();
+            streams.insert(text.replace(&*dir, "@DIR@").replace(&*root.to_string_lossy(), "@DIR@"));
         }
         greeting = sent.greeting;
     }

@@ -1,12 +1,12 @@
-//! Records what a release stores when it runs real guests: crash findings, and the VMs of a Compose file. The samples
-//! contain no disks or memory, but they pin the hash of a QEMU snapshot.
+//! Records what a release stores when it runs real guests: crash findings, VMs with their own kernel or modules, and the
+//! VMs of a Compose file. The samples contain no disks or memory, but they pin the hash of a QEMU snapshot.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
 
-use super::{files, read, write};
+use super::{files, read, session, write};
 use crate::failure::{Failure, Outcome};
 use crate::process::{command, run};
 
@@ -14,6 +14,21 @@ const NEEDS_IMAGES: &str = "it needs the images that `.ci/run` builds";
 const COMPOSE_FILE: &str = include_str!("compose.yaml");
 const COMPOSE_CLUSTER: &str = "sample";
 const COMPOSE_VMS: [&str; 2] = ["sample-migrate", "sample-my-db"];
+
+/// A script that writes the files `vmlinuz` and `dummy.ko`.
+pub(super) const KERNEL_FILES: &str = include_str!("kernel_files.sh");
+const KERNEL_VMS: &str = "
+    fleetbox up extended --lean --cpus 1 --modules dummy.ko && fleetbox snapshot save extended extended &&
+    fleetbox up custom --lean --cpus 1 --kernel vmlinuz";
+const KERNEL_RECORDS: [&str; 5] = [
+    "clusters/custom/custom/config.json",
+    "clusters/custom/custom/given-code.json",
+    "clusters/extended/extended/config.json",
+    "clusters/extended/extended/given-code.json",
+    "snapshots/extended/snapshot.json",
+];
+const REMOVE_KERNEL_VMS: &str =
+    "fleetbox rm -f extended; fleetbox rm -f custom; fleetbox snapshot rm extended";
 
 const PLAIN_TEST: &[&str] = &["--workload=date > a; mark a", "--check=xargs -r ls"];
 /// The workload ignores a failed flush, and the recovery deletes the log too early.
@@ -30,9 +45,10 @@ const TEST_WITH_MODES: &[&str] = &[
     "--check=if [ -e wal ]; then cat wal 1<> f; rm wal; sync .; sync f; fi; while read -r m; do grep new $m; done",
 ];
 
-/// Writes `finding/`, `finding-modes/` and `compose/` into `out`.
+/// Writes `finding/`, `finding-modes/`, `kernel/` and `compose/` into `out`.
 pub(super) fn record(root: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
     let release = ReleasedCommand { root, fleetbox };
+    release.record_kernel_vms(&out.join("kernel"))?;
     release.record_finding(PLAIN_TEST, &out.join("finding"))?;
     release.record_finding(TEST_WITH_MODES, &out.join("finding-modes"))?;
     let recorded = release.record_compose(&out.join("compose"));
@@ -91,6 +107,25 @@ impl ReleasedCommand<'_> {
                 .map_err(Failure::io("copy", file))?;
         }
         run(self.command().args(["snapshot", "rm", name])).map(drop)
+    }
+
+    /// Keeps the records of a VM that adds a module to the image's kernel, of its snapshot, and of a VM with its own kernel.
+    fn record_kernel_vms(&self, sample: &Path) -> Outcome<()> {
+        let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+        let shell = |line: &str| {
+            let mut shell = session::shell(self.fleetbox, work.path(), line);
+            shell.env("FLEETBOX_HOME", self.state());
+            run(shell.env("FLEETBOX_BACKEND", "qemu").env("FLEETBOX_EGRESS", "deny")).map(drop)
+        };
+        let keep = |file: &&str| {
+            let text = read(&self.state().join(file))?;
+            let text = text.replace(&*work.path().to_string_lossy(), "@DIR@");
+            self.write_portable(&sample.join("state").join(file), &text)
+        };
+        shell(KERNEL_FILES).map_err(|e| e.hint(NEEDS_IMAGES))?;
+        let recorded = shell(KERNEL_VMS).and_then(|()| KERNEL_RECORDS.iter().try_for_each(keep));
+        let removed = shell(REMOVE_KERNEL_VMS);
+        recorded.and(removed)
     }
 
     /// Keeps the inputs of the translation, and for each VM its record and the container's files in the guest.

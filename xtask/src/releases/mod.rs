@@ -115,7 +115,7 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     write(&out.join(words::FILE), &lines(words::of(&fleetbox, &checkout.source)?))?;
     programs::keep(&checkout.source, &out.join(programs::DIR))?;
     session::record(&fleetbox, out)?;
-    engine::record(&fleetbox, out)?;
+    engine::record(root, &fleetbox, out)?;
     setup::record(&fleetbox, out)?;
     fault_test::record(&fleetbox, out)?;
     python::record(root, &checkout.source, &fleetbox, out)?;

@@ -15,6 +15,8 @@ pub(super) const DIR: &str = "programs";
 const OPTIONS: &str = include_str!("options.txt");
 /// No example uses `FaultTest` from Rust, so this program does.
 const FAULT_PROGRAM: &str = include_str!("fault_program.txt");
+/// A fault test with a client and a step, which runs on the fake backend.
+const STEP_PROGRAM: &str = include_str!("step_program.txt");
 /// The crates that the programs may use.
 const LIBRARIES: [&str; 5] = ["fleetbox", "rstest", "serde_json", "test_case", "tokio"];
 
@@ -39,6 +41,7 @@ pub(super) fn keep(source: &Path, out: &Path) -> Outcome<()> {
         }
     }
     write(&out.join("fault-test/main.rs"), FAULT_PROGRAM)?;
+    write(&out.join("fault-steps/main.rs"), STEP_PROGRAM)?;
     let manual = read(&source.join("crates/fleetbox-macros/src/lib.rs"))?;
     write(&out.join("attribute/main.rs"), &attribute(&manual)?)
 }

@@ -1,6 +1,7 @@
 //! Owns using a release's command with the fake backend, and keeping what it printed and stored and what its holder answered.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -25,7 +26,7 @@ pub(super) fn shell(fleetbox: &Path, dir: &Path, line: &str) -> std::process::Co
     shell
 }
 
-/// Writes `session.jsonl`, `state/` and `holder.jsonl` into `out`.
+/// Writes `session.jsonl`, `state/`, `holder.jsonl` and `holder-outage.json` into `out`.
 pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
     let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
     let root = work.path().join("home");
@@ -66,10 +67,11 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
             serde_json::from_slice(&run(&mut shell("fleetbox version -o json"))?.stdout)
                 .unwrap_or_default();
         run(&mut shell("fleetbox up node -n 2"))?;
-        write(
-            &out.join("holder.jsonl"),
-            &lines(converse(&root.join("clusters/node/holder.sock"), &version["protocol"])?),
-        )
+        let socket = root.join("clusters/node/holder.sock");
+        let status = status_during_outage(&socket, &version["protocol"])
+            .map_err(Failure::io("ask the holder at", &socket))?;
+        write(&out.join("holder-outage.json"), &status)?;
+        write(&out.join("holder.jsonl"), &lines(converse(&socket, &version["protocol"])?))
     });
     run(&mut shell(REMOVE_ALL))?;
     recorded
@@ -85,6 +87,30 @@ fn holders_end(root: &Path) -> Outcome<()> {
             .map_err(Failure::io("lock", &lock))?;
     }
     Ok(())
+}
+
+/// Returns the holder's status while a member is off for a planned power cut. The member runs again afterwards.
+fn status_during_outage(socket: &Path, protocol: &Value) -> std::io::Result<String> {
+    let send = |mut request: Value| -> std::io::Result<BufReader<UnixStream>> {
+        request["protocol"] = protocol.clone();
+        request["version"] = "9.9.9".into();
+        let mut stream = UnixStream::connect(socket)?;
+        writeln!(stream, "{request}")?;
+        Ok(BufReader::new(stream))
+    };
+    let await_done = |stream: &mut BufReader<UnixStream>| {
+        let mut reply = String::new();
+        stream.read_line(&mut reply)?;
+        if reply.trim() == r#""done""# { Ok(()) } else { Err(std::io::Error::other(reply)) }
+    };
+    let mut outage = send(json!({ "op": "outage", "vm": "node-1", "outage": "off" }))?;
+    await_done(&mut outage)?;
+    let mut status = String::new();
+    send(json!({ "op": "status" }))?.read_line(&mut status)?;
+    // The outage lasts until the caller ends its side of the connection.
+    outage.get_ref().shutdown(Shutdown::Write)?;
+    await_done(&mut outage)?;
+    Ok(status)
 }
 
 /// Asks the holder of two members as a newer caller does, and stops them in each form that it understands.

@@ -6,9 +6,11 @@ use super::{files, read, session, write};
 use crate::failure::{Failure, Outcome};
 use crate::process::run;
 
-/// The setup depends on its script, a copied directory, a declared file and a variable.
+/// The setup depends on its script, a copied directory, a declared file and a variable. It also runs `make`, whose reads
+/// fleetbox cannot see, so the manifest has doubts.
 const TEST: &str = "
-    mkdir site && echo text | tee site/file declared && echo 'fleetbox cp site vm:' >install.sh &&
+    mkdir -p project/site && cd project && echo text | tee site/file declared && echo all: >Makefile &&
+    echo 'make && fleetbox cp site vm:' >install.sh &&
     VERSION=2 fleetbox test --setup 'sh install.sh' --setup-input declared --setup-env VERSION -- fleetbox exec vm cat site/file";
 
 /// Writes `setup-manifest.json` into `out`.

@@ -38,12 +38,15 @@ fn grammar(fleetbox: &Path, path: &[&str], words: &mut BTreeSet<String>) -> Outc
     let line = |kind: &str, rest: &[&str]| [&[kind], path, rest].concat().join(" ");
     for (heading, entry) in entries(&String::from_utf8_lossy(&help)) {
         let (names, _) = entry.split_once("  ").unwrap_or((&entry, ""));
-        if heading.to_lowercase().ends_with("commands:") && names != "help" {
+        // `fault test` lists some of its options under the heading "Guest commands".
+        // The second line of an example may also begin with an option.
+        let is_option = names.starts_with('-') && heading != "Examples:";
+        if heading.to_lowercase().ends_with("commands:") && !is_option && names != "help" {
             for name in [names].into_iter().chain(list(&entry, "[alias")) {
                 words.insert(line("command", &[name]));
             }
             grammar(fleetbox, &[path, &[names]].concat(), words)?;
-        } else if names.starts_with('-') {
+        } else if is_option {
             let value = if names.contains('<') { &["VALUE"][..] } else { &[] };
             for flag in names.split([',', ' ', '.', '[']).filter(|word| word.starts_with('-')) {
                 words.insert(line("flag", &[&[flag], value].concat()));
