@@ -310,7 +310,8 @@ SUITES = [
               ignored="all", libtest="nested --backend qemu --root --"),
     ]),
     Suite("releases", "real VMs that each release has made", part="history", minutes=60, needs=["history"], steps=[
-        Script(release, f"test_release {release}", uses=["debian-12-small"]) for release in RELEASES
+        *(Script(release, f"test_release {release}", uses=["debian-12-small"]) for release in RELEASES),
+        Tests("reports", ["releases::with_a_guest_*"], ignored="only", uses=["debian-12"]),
     ]),
     Suite("campaign", "200 callers, and random kills", part="hours", minutes=20, steps=[
         Tests("callers", ["remote::two_hundred_callers_spread_over_twenty_engines"], ignored="all"),

@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::mpsc;
 
 use serde_json::Value;
@@ -182,7 +183,12 @@ fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-/// Runs the plan of a release's fault finding against its broken or its correct store. Returns the report.
+/// The samples of fault tests, whose clients are commands or long-lived programs.
+fn fault_tests() -> Vec<PathBuf> {
+    [samples("fault-test"), samples("fault-client")].concat()
+}
+
+/// Runs the plan of a release's fault finding against one variant of its store. Returns the report.
 fn rerun_fault_finding(project: &Project, sample: &Path, store: &str) -> Value {
     let line = r#"sh "$SAMPLE/store.sh" $STORE --plan "$SAMPLE/finding/plan.txt" --repeats 1 \
         --check 'cp $FLEETBOX_HISTORY history.json'"#;
@@ -193,7 +199,7 @@ fn rerun_fault_finding(project: &Project, sample: &Path, store: &str) -> Value {
 
 #[test]
 fn the_fault_finding_of_a_release_is_found_again() {
-    for sample in samples("fault-test") {
+    for sample in fault_tests() {
         let project = Project::new();
         let today = &rerun_fault_finding(&project, &sample, "broken")["finding"];
         let released = &read_json(&sample.join("failed.json"))["finding"];
@@ -209,7 +215,7 @@ fn the_fault_finding_of_a_release_is_found_again() {
 
 #[test]
 fn a_fault_test_reports_a_pass_and_exports_its_history_as_a_release_did() {
-    for sample in samples("fault-test") {
+    for sample in fault_tests() {
         let project = Project::new();
         let report = rerun_fault_finding(&project, &sample, "correct");
         assert_eq!(report["outcome"], "passed", "{report}");
@@ -231,6 +237,34 @@ fn a_fault_test_reports_a_pass_and_exports_its_history_as_a_release_did() {
                 "{released}\ntoday: {history}"
             );
         }
+    }
+}
+
+#[test]
+fn the_compare_and_set_client_of_a_release_passes() {
+    for sample in samples("fault-client") {
+        let project = Project::new();
+        let report = rerun_fault_finding(&project, &sample, "register");
+        assert_eq!(report["outcome"], "passed", "{report}");
+        assert!(has_shape(&report, &read_json(&sample.join("register.json"))), "{report}");
+        let history = read_json(&project.file("history.json"));
+        let is_swap = |event: &Value| event["f"] == "cas" && event["type"] == "ok";
+        assert!(history.as_array().unwrap().iter().any(is_swap), "{history}");
+    }
+}
+
+#[test]
+#[ignore = "the suite releases runs it"]
+fn with_a_guest_a_crash_test_reports_as_a_release_did() {
+    let run = |arguments: &[&str]| Command::new(FLEETBOX).args(arguments).output().unwrap();
+    let workload = "--workload=date > a; mark a";
+    let check = "--check=xargs -r ls";
+    let output = run(&["crash", "test", "--lean", "--cpus=1", "-ojson", workload, check]);
+    let ran = Ran::from(output);
+    let report: Value = serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{ran:?}"));
+    Ran::from(run(&["snapshot", "rm", report["finding"]["name"].as_str().unwrap()])).ok();
+    for sample in samples("finding/report.json") {
+        assert!(has_shape(&report, &read_json(&sample)), "{}\ntoday: {report}", sample.display());
     }
 }
 

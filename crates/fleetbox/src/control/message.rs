@@ -261,6 +261,7 @@ mod tests {
     use super::*;
     use crate::base::error::Error;
     use crate::base::error::ErrorKind;
+    use crate::base::released::{read_json, samples};
 
     const CHANGED: &str =
         "the wire has changed: raise PROTOCOL if a release has spoken it, and change the sample";
@@ -322,6 +323,18 @@ mod tests {
                 + holds::<Reply>(wire.join("replies.jsonl"))
         };
         assert!(wires.map(count).sum::<usize>() > 50);
+    }
+
+    #[test]
+    fn the_holder_of_a_release_shows_which_member_is_away() {
+        for sample in samples("holder-outage.json") {
+            let sent = read_json(&sample);
+            let reply = Reply::deserialize(&sent).unwrap();
+            assert_eq!(serde_json::to_value(&reply).unwrap(), sent);
+            let Reply::Status(status) = reply else { panic!("{sent}") };
+            let away = status.members.iter().filter(|member| member.away);
+            assert_eq!(away.map(|member| member.vm.as_str()).collect::<Vec<_>>(), ["node-1"]);
+        }
     }
 
     #[test]

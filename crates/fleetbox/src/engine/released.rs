@@ -1,4 +1,7 @@
-//! Tests today's engine against the samples in `releases/`: the wire protocol and stored crash findings.
+//! Tests today's engine against the samples in `releases/`: the wire protocol, stored crash findings, and the kernel
+//! builds that VMs were given.
+
+use std::path::Path;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -46,17 +49,56 @@ fn the_calls_and_answers_of_a_release_are_unchanged() {
     }
 }
 
+fn copy_files(sample: &Path, stored: &Path) {
+    make_private_dir(stored).unwrap();
+    for file in sample.read_dir().unwrap().map(Result::unwrap) {
+        write_atomic(&stored.join(file.file_name()), &std::fs::read(file.path()).unwrap()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_kernel_and_modules_that_a_release_gave_a_vm_are_read_whole() {
+    for name in ["extended", "custom"] {
+        let member = format!("clusters/{name}/{name}");
+        for sample in samples(&format!("kernel/state/{member}")) {
+            let root = tempfile::tempdir().unwrap();
+            copy_files(&sample, &root.path().join(&member));
+            let engine = Engine::at(root.path()).unwrap();
+
+            let record = engine.find(Name::new(name).unwrap()).await.unwrap();
+            assert_eq!(record.spec.kernel.extends_image, name == "extended");
+            let stored = read_json(&sample.join("config.json"));
+            assert_eq!(serde_json::to_value(&record).unwrap(), stored);
+
+            let code = engine.given_code(record.id(), None).await.unwrap().unwrap();
+            assert_eq!(code.kernel.is_some(), name == "custom");
+            assert_eq!(code.modules.iter().any(|it| it.stock.is_some()), name == "extended");
+            let stored = read_json(&sample.join("given-code.json"));
+            assert_eq!(serde_json::to_value(&code).unwrap(), stored);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_with_added_modules_of_a_release_is_read_whole() {
+    for sample in samples("kernel/state/snapshots/extended/snapshot.json") {
+        let root = tempfile::tempdir().unwrap();
+        let stored = root.path().join("snapshots/extended");
+        make_private_dir(&stored).unwrap();
+        write_atomic(&stored.join("snapshot.json"), &std::fs::read(&sample).unwrap()).unwrap();
+        let engine = Engine::at(root.path()).unwrap();
+        let snapshot = engine.snapshot(Name::new("extended").unwrap()).await.unwrap();
+        assert!(snapshot.members[0].record.spec.kernel.extends_image);
+        assert_eq!(serde_json::to_value(snapshot).unwrap(), read_json(&sample));
+    }
+}
+
 #[tokio::test]
 async fn the_crash_finding_of_a_release_is_read_whole() {
     for sample in [samples("finding"), samples("finding-modes")].concat() {
         let json = |file: &str| read_json(&sample.join(file));
         let root = tempfile::tempdir().unwrap();
-        let stored = root.path().join("snapshots/found");
-        make_private_dir(&stored).unwrap();
-        for file in sample.read_dir().unwrap().map(Result::unwrap) {
-            write_atomic(&stored.join(file.file_name()), &std::fs::read(file.path()).unwrap())
-                .unwrap();
-        }
+        copy_files(&sample, &root.path().join("snapshots/found"));
         let engine = Engine::at(root.path()).unwrap();
         let name = Name::new("found").unwrap();
 

@@ -103,6 +103,9 @@ mod tests {
             let stored = read_json(&sample);
             let manifest = SetupManifest::deserialize(&stored).unwrap();
             assert!(!manifest.parts.is_empty() && !manifest.paths.is_empty());
+            if let Some(doubts) = &manifest.doubts {
+                assert!(doubts.unseen.is_some() && !doubts.projects.is_empty());
+            }
             let read = serde_json::to_value(manifest).unwrap();
             for (field, value) in stored.as_object().unwrap() {
                 assert_eq!(read.get(field), Some(value), "{field} of {}", sample.display());
