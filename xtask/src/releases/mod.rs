@@ -7,6 +7,7 @@ mod fault_test;
 mod guests;
 mod programs;
 mod python;
+mod running;
 mod rustdoc;
 mod session;
 mod setup;
@@ -140,8 +141,9 @@ fn check(root: &Path) -> Outcome<bool> {
     let libraries = programs::libraries(root)?;
     let all = root.join("releases");
     let releases: Vec<_> = files(&all)?.into_iter().filter(|file| file.ends_with(SUMS)).collect();
+    let names: Vec<_> = releases.iter().filter_map(|file| file.parent()).collect();
     let mut is_good = !releases.is_empty();
-    for name in releases.iter().filter_map(|file| file.parent()) {
+    for name in &names {
         let dir = all.join(name);
         let (kept, found) = (read(&dir.join(SUMS))?, sums(&dir)?);
         let changed = kept
@@ -157,6 +159,9 @@ fn check(root: &Path) -> Outcome<bool> {
         let said = if broken.is_empty() { vec!["ok".to_owned()] } else { broken };
         said.iter().try_for_each(|line| say(&format!("release {}: {line}", name.display())))?;
     }
+    let directories: Vec<_> = names.iter().map(|name| all.join(name)).collect();
+    let count = running::check(&directories, &libraries)?;
+    say(&format!("{count} released programs pass on the fake backend"))?;
     Ok(is_good)
 }
 

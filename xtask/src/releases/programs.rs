@@ -1,8 +1,11 @@
-//! Owns the programs of a release: its examples, the recipes of its book, and a use of each word of its attribute. They are
-//! checked against today's library by the compiler alone, as neither lints nor rustfmt may change them.
+//! Keeps the programs of a release: its examples, the recipes of its book, and a use of each word of its attribute.
+//!
+//! They are compiled against today's library without cargo, as neither lints nor rustfmt may change them. `running.rs` also
+//! runs some of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -112,30 +115,31 @@ pub(super) fn broken(dir: &Path, libraries: &BTreeMap<String, PathBuf>) -> Outco
     };
     let mut broken = Vec::new();
     for program in files(dir)?.into_iter().filter(is_root).map(|file| dir.join(file)) {
-        let mut rustc = command("rustc");
-        rustc.args([
-            "--test",
-            "--edition=2024",
-            "--emit=metadata",
-            "--cap-lints=allow",
-            "--crate-name=program",
-        ]);
-        for (name, file) in libraries {
-            rustc
-                .arg(format!("--extern={name}={}", file.display()))
-                .arg("-L")
-                .arg(file.with_file_name(""));
-        }
-        rustc
-            .env("CARGO_MANIFEST_DIR", program.with_file_name(""))
-            .env("CARGO_BIN_EXE_tallyd", "tallyd");
-        rustc.envs(
-            ["CARGO_PKG_NAME", "CARGO_CRATE_NAME", "CARGO_TARGET_TMPDIR"]
-                .map(|name| (name, "program")),
-        );
-        if let Err(errors) = run(rustc.arg("--out-dir").arg(out.path()).arg(&program)) {
+        let mut rustc = rustc(&program, libraries, "rmeta");
+        if let Err(errors) = run(rustc.arg("--emit=metadata").arg("--out-dir").arg(out.path())) {
             broken.push(format!("{} does not compile: {errors}", program.display()));
         }
     }
     Ok(broken)
+}
+
+/// Compiles a program as a test. `extension` selects the libraries' files: `rmeta` to check it, or `rlib` to link it.
+pub(super) fn rustc(
+    program: &Path,
+    libraries: &BTreeMap<String, PathBuf>,
+    extension: &str,
+) -> Command {
+    let mut rustc = command("rustc");
+    rustc.args(["--test", "--edition=2024", "--cap-lints=allow", "--crate-name=program"]);
+    for (name, file) in libraries {
+        rustc.arg(format!("--extern={name}={}", file.with_extension(extension).display()));
+        rustc.arg("-L").arg(file.with_file_name(""));
+    }
+    rustc.env("CARGO_MANIFEST_DIR", program.with_file_name(""));
+    rustc.env("CARGO_BIN_EXE_tallyd", "tallyd");
+    for name in ["CARGO_PKG_NAME", "CARGO_CRATE_NAME", "CARGO_TARGET_TMPDIR"] {
+        rustc.env(name, "program");
+    }
+    rustc.arg(program);
+    rustc
 }
