@@ -33,7 +33,13 @@ struct Program {
 
 /// Returns how many programs have passed. `releases` are the directories of the samples.
 pub(super) fn check(releases: &[PathBuf], libraries: &BTreeMap<String, PathBuf>) -> Outcome<usize> {
-    let programs = distinct_programs(releases)?;
+    let mut programs = distinct_programs(releases)?;
+    // Samples never change, so a program that was written for a release afterwards is kept here.
+    programs.push(Program {
+        module: "release_e3c95275".to_owned(),
+        source: include_str!("e3c95275_program.txt").to_owned(),
+        test: "all_scenarios_but_some",
+    });
     // The state directory contains sockets, so its path must be short.
     let directory = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
     let work = directory.path();

@@ -75,3 +75,30 @@ fn a_test_can_start_its_own_vms() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+#[cfg(all(feature = "unstable-fake", target_os = "linux"))]
+fn the_scenarios_of_all_that_do_not_fit_are_reported() -> Result<()> {
+    use FaultScenario::{KillInRecovery, KillLeader, LaggingFollower, PacketLoss};
+    use FaultScenario::{RepeatedKills, SlowDisk, StepPartition, StepRolling};
+    use fleetbox::Backend;
+    use fleetbox::testing::Test;
+
+    // The store loses its data, so the first scenario ends the test.
+    let write = "grep -q '^State:.[RSD]' /proc/$(<pid)/status; echo $FLEETBOX_VALUE >>data";
+    let unfit = [StepPartition, StepRolling, LaggingFollower, SlowDisk, PacketLoss];
+    let report = FaultTest::new(write, "cat data")
+        .start(": >data; echo $BASHPID >pid; exec sleep 999")
+        .scenarios([KillLeader, RepeatedKills, KillInRecovery].into_iter().chain(unfit))
+        .shrink_runs(0)
+        .repeats(0)
+        .jobs(1)
+        .run_on_new_vms(Test::new("unfit").vms(1).vm(|vm| vm.backend(Backend::Fake)))?;
+    let summary = report.summary();
+    assert_eq!(report.coverage.scenarios, ["kill-leader"], "{summary}");
+    assert!(report.inconclusive.is_empty(), "{summary}");
+    for scenario in unfit {
+        assert!(summary.contains(&format!("not tested: scenario {scenario}")), "{summary}");
+    }
+    Ok(())
+}

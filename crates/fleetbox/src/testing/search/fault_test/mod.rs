@@ -14,6 +14,7 @@ mod scenarios;
 mod site;
 mod storage;
 mod storage_plans;
+mod unnamed;
 mod witness;
 
 use std::time::Duration;
@@ -245,6 +246,11 @@ impl FaultTest {
 
     /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size and
     /// disks. The damage scenarios also need [`FaultTest::damage`], and the step scenarios [`FaultTest::step`].
+    ///
+    /// A chosen scenario that cannot run is an error, or makes the test inconclusive. There is one exception, for a test
+    /// without steps that passes `all` and filters out neither the step scenarios nor `LaggingFollower`, `RepeatedKills`,
+    /// `KillInRecovery`, `SlowDisk` or `PacketLoss`. Any of these seven that does not fit is then listed in
+    /// [`SearchCoverage::not_tested`](crate::testing::SearchCoverage::not_tested).
     pub fn scenarios(mut self, scenarios: impl IntoIterator<Item = FaultScenario>) -> Self {
         self.scenarios = Some(scenarios.into_iter().collect());
         self

@@ -228,9 +228,8 @@ impl FaultTest {
     ) -> Result<Vec<NamedPlan>> {
         let is_durable = report.coverage.has_durable_disks;
         let fits = |scenario: &FaultScenario| {
-            scenario.members_min() <= maker.members.len()
+            self.unmet_need(*scenario, maker.members.len()).is_none()
                 && (is_durable || !scenario.needs_durable_disks())
-                && !(scenario.needs_steps() && self.load.steps.is_empty())
                 && !lacks_stopped_clocks(*scenario, profile)
                 && !(scenario.is_damage() && self.damage.is_empty())
         };
@@ -238,8 +237,18 @@ impl FaultTest {
         for scenario in
             self.scenarios.clone().unwrap_or_else(|| FaultScenario::all().filter(fits).collect())
         {
+            // Only an unnamed scenario can still lack something. For any other, the test was refused.
+            if let Some(gap) = self.unmet_need(scenario, maker.members.len()) {
+                report.coverage.not_tested.insert(gap);
+                continue;
+            }
             let plans = maker.plans(scenario)?;
             if let Some(warning) = obstacle(scenario, &plans, profile, is_durable) {
+                if self.is_unnamed(scenario) {
+                    let gap = format!("{}; {}", warning.message, warning.hint);
+                    report.coverage.not_tested.insert(gap);
+                    continue;
+                }
                 let is_requested = self.scenarios.is_some() || scenario.is_damage();
                 let list =
                     if is_requested { &mut report.inconclusive } else { &mut report.warnings };
@@ -272,7 +281,7 @@ impl FaultTest {
         if !self.damage.is_empty() && self.settings.plan.is_none() {
             require("damage to a minority".to_owned(), FaultScenario::DamageLeader.members_min())?;
         }
-        for scenario in self.scenarios.iter().flatten() {
+        for scenario in self.scenarios.iter().flatten().filter(|it| !self.is_unnamed(**it)) {
             require(format!("scenario {scenario}"), scenario.members_min())?;
         }
         for name in self
