@@ -73,7 +73,9 @@ async fn the_kernel_and_modules_that_a_release_gave_a_vm_are_read_whole() {
             let code = engine.given_code(record.id(), None).await.unwrap().unwrap();
             assert_eq!(code.kernel.is_some(), name == "custom");
             assert_eq!(code.modules.iter().any(|it| it.stock.is_some()), name == "extended");
-            let stored = read_json(&sample.join("given-code.json"));
+            let mut stored = read_json(&sample.join("given-code.json"));
+            // The format number, if the file has one, is not part of the answer.
+            stored.as_object_mut().unwrap().remove("format");
             assert_eq!(serde_json::to_value(&code).unwrap(), stored);
         }
     }

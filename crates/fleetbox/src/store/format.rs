@@ -35,6 +35,19 @@ impl Format {
         optional::read(path)?.map(|bytes| self.parse(&bytes, path, removal)).transpose()
     }
 
+    /// Like [`Format::read`], for a kind of record whose format 1 was released without a number.
+    pub(crate) fn read_unnumbered<T: Serialize + DeserializeOwned>(
+        &self,
+        path: &Path,
+        removal: &str,
+    ) -> Result<Option<T>> {
+        let Some(bytes) = optional::read(path)? else { return Ok(None) };
+        let mut value =
+            serde_json::from_slice(&bytes).map_err(|e| self.damaged(path, removal).source(e))?;
+        fill(&mut value, &json!({ self.field: 1 }));
+        self.of_value(value, path, removal).map(Some)
+    }
+
     pub(crate) fn parse<T: Serialize + DeserializeOwned>(
         &self,
         bytes: &[u8],

@@ -3,6 +3,7 @@
 
 pub(crate) mod expiry;
 pub(crate) mod format;
+mod given_code;
 pub(crate) mod go_tool;
 pub(crate) mod lock;
 pub(crate) mod logs;

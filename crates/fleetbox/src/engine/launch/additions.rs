@@ -203,7 +203,7 @@ pub(super) fn record_kernel_builds(
     match &staged.code {
         Some(code) => {
             let code = GivenCode { host_key: record.host_key.clone(), ..code.clone() };
-            write_json(&member.added().code(), &code)
+            code.write(member)
         }
         None => optional::remove_file(&member.added().code()),
     }

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::LocalEngine;
-use crate::base::erased::json;
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::work;
 use crate::disk::kernel::stage;
 use crate::engine::answer::{Launched, Leased};
@@ -46,12 +45,8 @@ impl LocalEngine {
         let paths = self.paths.clone();
         work::run("compare kernel builds", move |cancel| {
             let member = paths.member(&vm);
-            let file = member.added().code();
-            let Some((record, text)) = VmRecord::read(&member)?.zip(optional::read(&file)?) else {
-                return Ok(None);
-            };
-            let mut code: GivenCode =
-                json::from_slice(&text).map_err(|e| Error::io("read", &file, e.into()))?;
+            let Some(record) = VmRecord::read(&member)? else { return Ok(None) };
+            let Some(mut code) = GivenCode::read(&member)? else { return Ok(None) };
             if let Some(loaded) = loaded {
                 code.modules.retain(|it| it.is_added || loaded.contains(&it.build.name));
             }
