@@ -18,9 +18,16 @@ use crate::model::record::{ImageStamp, VmRecord};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
 use crate::store::{moved, optional};
 
-/// Format 1 has two forms. That of release 0d87953 is the same as format 2.
+/// Format 1 has two forms. That of release 0d87953 is the same as format 2. Format 3 adds `extends_image`, which release
+/// 3873237e has also written into records of format 2.
 pub(super) const FORMAT: Format =
-    Format { field: "format", newest: 2, kind: ErrorKind::StateRoot, upgrade };
+    Format { field: "format", newest: 3, kind: ErrorKind::StateRoot, upgrade };
+
+/// The oldest format that can describe a new VM. It may join a cluster whose holder is of an earlier release, and that
+/// holder reads its record.
+fn format_for(spec: &VmSpec) -> u32 {
+    if spec.kernel.extends_image { 3 } else { 2 }
+}
 
 /// The number stays 1, so that a holder of 0d87953 that runs the VM still reads its record after a change.
 pub(super) fn upgrade(number: u32, record: &mut Value) {
@@ -67,7 +74,7 @@ impl VmRecord {
         let address::MemberAddress { address, mac } = address::place(0)?;
         let name = Name::new("described")?;
         Ok(Self {
-            format: FORMAT.newest,
+            format: format_for(spec),
             cluster: name.clone(),
             name,
             index: 0,
@@ -195,7 +202,7 @@ fn names(dir: &Path) -> Result<Vec<Name>> {
 mod tests {
     use super::*;
 
-    /// A record in the current format.
+    /// A record of a VM that adds no modules to its image's kernel.
     const SAMPLE: &str = r#"{
       "format": 2, "name": "web-1", "cluster": "web", "index": 0,
       "address": "10.213.77.10", "mac": "52:54:00:d5:4d:0a", "user": "fleetbox",
@@ -219,6 +226,20 @@ mod tests {
         let written = serde_json::to_value(&record).unwrap();
         let sample: Value = serde_json::from_str(SAMPLE).unwrap();
         assert_eq!(written, sample, "raise FORMAT if a release has written it");
+    }
+
+    #[test]
+    fn only_a_vm_that_extends_its_image_needs_format_3() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = MemberPaths::at(dir.path().to_owned());
+        let mut spec = VmSpec::default();
+        assert_eq!(VmRecord::described(&spec, Backend::Qemu).unwrap().format, 2);
+
+        spec.kernel.extends_image = true;
+        let record = VmRecord::described(&spec, Backend::Qemu).unwrap();
+        assert_eq!(record.format, 3);
+        record.write(&member).unwrap();
+        assert_eq!(VmRecord::read(&member).unwrap(), Some(record));
     }
 
     #[test]
