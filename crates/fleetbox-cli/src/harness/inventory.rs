@@ -33,8 +33,12 @@ pub(super) fn inventory(
     let ssh_args = format!("-F {}", crate::render::shell_word(ssh_config.as_os_str()));
     let mut inventory = json!({ "all": { "vars": { "ansible_ssh_common_args": ssh_args } } });
     for vm in cluster {
-        // Ansible shares connections by host name, so a label could lead it to the VM of another test.
-        inventory["all"]["hosts"][vm.label()] = json!({ "ansible_host": vm.name() });
+        inventory["all"]["hosts"][vm.label()] = json!({
+            // Ansible shares connections by host name, so a label could lead it to the VM of another test.
+            "ansible_host": vm.name(),
+            // A project's `group_vars` outrank the variables of `all`, but not those of a host.
+            "ansible_ssh_common_args": ssh_args,
+        });
     }
     for InventoryGroup { name, members } in groups {
         for member in if members.is_empty() { &labels } else { members } {

@@ -213,6 +213,8 @@ fn a_setup_depends_on_what_ansible_reads_or_looks_for() {
     project.write("app/templates/conf", "{{ word | default('two') }}");
     assert_eq!(test().ok(), "two");
     project.run("mkdir group_vars; echo 'word: three' >group_vars/servers.yml").ok();
+    // This must not replace the inventory's arguments, without which ssh does not know the VM.
+    project.write("group_vars/all.yml", "ansible_ssh_common_args: -o ProxyCommand=false");
     assert_eq!(test().ok(), "three");
     project.test(setup, body).fails(255, &["servers"]);
     project.test("--group servers=wbe", "").fails(255, &["wbe", "the labels are: vm"]);
