@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::address::HOST_NAME;
+
 /// The policy for outbound traffic: which destinations outside the cluster a guest can reach. It covers TCP, UDP, ping
 /// and name resolution.
 ///
@@ -53,6 +55,23 @@ impl Egress {
     /// Creates an [`Egress::Only`] policy. The destinations are validated when the policy is applied.
     pub fn only<I: IntoIterator<Item: Into<String>>>(destinations: I) -> Self {
         Self::Only(destinations.into_iter().map(Into::into).collect())
+    }
+
+    /// Blocks everything except these ports of the host's loopback interface.
+    pub(crate) fn only_host_ports(ports: &[u16]) -> Self {
+        Self::list_or_deny(ports.iter().map(|port| format!("{HOST_NAME}:{port}")).collect())
+    }
+
+    /// The same policy without its entries for single ports of the host.
+    pub(crate) fn without_host_ports(&self) -> Self {
+        let Self::Only(destinations) = self else { return self.clone() };
+        let prefix = format!("{HOST_NAME}:");
+        let others = destinations.iter().filter(|destination| !destination.starts_with(&prefix));
+        Self::list_or_deny(others.cloned().collect())
+    }
+
+    fn list_or_deny(destinations: Vec<String>) -> Self {
+        if destinations.is_empty() { Self::Deny } else { Self::Only(destinations) }
     }
 }
 

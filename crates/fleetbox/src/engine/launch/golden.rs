@@ -229,7 +229,7 @@ pub(super) async fn key(
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
         // Host ports are left out, because a test's listener gets a different port in each run.
-        "spec": VmSpec { host_ports: Vec::new(), ..spec_of(request) },
+        "spec": without_host_ports(spec_of(request)),
         "image": &image.0.digest,
         "files": stamps,
         "seed": create::seed_shape(&client_key, &request.spec)?,
@@ -276,13 +276,18 @@ fn miss_reason(launch: &Launch, prepared: &PreparedLaunch) -> Result<Option<Stri
 /// data may need them, for example to reach a proxy.
 fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
     let connects = spec.user_data.has_scripts() || !spec.user_data.packages.is_empty();
-    VmSpec {
+    let golden = VmSpec {
         durable: false,
         fixtures: fixtures::blank(spec),
         egress: egress_of(spec),
-        host_ports: if connects { spec.host_ports.clone() } else { Vec::new() },
+        host_ports: spec.host_ports.clone(),
         ..spec.machine()
-    }
+    };
+    if connects { golden } else { without_host_ports(golden) }
+}
+
+fn without_host_ports(spec: VmSpec) -> VmSpec {
+    VmSpec { host_ports: Vec::new(), egress: spec.egress.without_host_ports(), ..spec }
 }
 
 /// The egress policy for the golden snapshot's boot, which runs the image's code and so must not allow more than the
@@ -432,6 +437,15 @@ mod tests {
         let output = command.args(["-c", &script, "bash", "3", "0.1"]).output().unwrap();
         assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
         assert!(began.elapsed() >= Duration::from_millis(200));
+    }
+
+    #[test]
+    fn a_policy_that_only_opens_host_ports_needs_no_golden_snapshot_of_its_own() {
+        let vm = VmBuilder::new("web".to_owned()).image("our-own");
+        let opened = vm.clone().host_port(80).egress(Egress::only_host_ports(&[80]));
+        let [opened, closed] =
+            [opened, vm.egress(Egress::Deny)].map(|vm| spec_of(&vm.request().unwrap()));
+        assert_eq!(opened, closed);
     }
 
     #[test]

@@ -318,7 +318,6 @@ async fn datagrams_and_echo_requests_pass_the_gateway() -> Result<()> {
     let started = lean(Vm::builder(unique("udp"))).ephemeral(true).host_port(*port).start().await;
     let Some(a) = require::started(started)? else { return Ok(()) };
     needs!(has_guest(&a).await?, "guest");
-    let _open = Cluster::find(a.name())?.egress(Egress::only([HOST])).await?;
     serve(&a, ECHO, 9007).await?;
     for socket in [a.connect_udp(9007).await?, a.connect_udp6(9007).await?] {
         socket.send(b"there").await.expect("a datagram is sent");
@@ -341,6 +340,8 @@ async fn datagrams_and_echo_requests_pass_the_gateway() -> Result<()> {
     let said = a.command("python3").args(["-c", &program]).run().await?.stdout_text();
     assert_eq!(said, "5\n3000");
     echo.abort();
+    // Until now the policy was that of FLEETBOX_EGRESS=deny, which only leaves the port open.
+    let _open = Cluster::find(a.name())?.egress(Egress::only([HOST])).await?;
     for gateway in ["host.fleetbox.internal", "-6 host.ip6.fleetbox.internal"] {
         a.ssh(&format!("ping -c 1 -W 10 {gateway}")).await?;
     }

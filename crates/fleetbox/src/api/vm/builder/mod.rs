@@ -257,7 +257,7 @@ impl VmBuilder {
     }
 
     /// Sets the policy for outbound traffic from the guest. Default: `FLEETBOX_EGRESS`, or [`Egress::Allow`] if that is
-    /// unset.
+    /// unset. Unlike [`Egress::Deny`], the variable leaves [host ports](Self::host_port) open.
     ///
     /// On every start, the policy applies from the guest's first frame until the VM stops.
     /// [`Cluster::egress`](crate::Cluster::egress) overrides it for the lifetime of the returned guard.

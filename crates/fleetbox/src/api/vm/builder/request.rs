@@ -38,8 +38,12 @@ impl VmBuilder {
         let (name, mut spec) = (Name::new(&self.name)?, self.base.clone());
         // A fork has the policy that was saved.
         if !matches!(self.origin, Origin::Snapshot(..)) {
-            spec.egress =
-                if crate::base::env::denies_egress()? { Egress::Deny } else { Egress::Allow };
+            spec.egress = if crate::base::env::denies_egress()? {
+                // The variable keeps tests off the internet. A port that the caller opens is still meant to work.
+                Egress::only_host_ports(&self.applied_to(spec.clone()).host_ports)
+            } else {
+                Egress::Allow
+            };
             // The paths in a snapshot are its host's word.
             let VmSpec { image, fixtures, disks, kernel, .. } = &self.base;
             if image != crate::model::spec::DEFAULT_IMAGE
