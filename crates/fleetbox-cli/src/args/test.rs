@@ -37,7 +37,7 @@ pub(crate) struct TestArgs {
     /// Ignore guest health problems that match this regular expression (repeatable)
     #[arg(long, value_name = "PATTERN", help_heading = "Test")]
     pub allow_health: Vec<String>,
-    /// Fail instead of warning if the test has probably checked nothing, or the kernel logs an unknown report
+    /// Fail instead of warning if the test has probably checked nothing, or after an unknown kernel report or an unexpected reset
     #[arg(long, help_heading = "Test")]
     pub strict: bool,
     /// Add a group to the Ansible inventory, with these VMs or all of them (repeatable)

@@ -30,6 +30,22 @@ exits 4 fleetbox test "${lean[@]}" --cold --modules odd -- sh -ec '
     fleetbox exec -u root vm modprobe acme'
 prints 'odd/acme.ko was rebuilt' 'is older than' 'a strict test would fail'
 
+# An exception without a table of handlers is a triple fault, which resets the machine without a word.
+if [ "$(uname -m)" = x86_64 ]; then
+    build reset acme 'static const char empty[10]; asm volatile("cli; lidt %0; int3" : : "m"(empty))'
+    exits 4 fleetbox test "${lean[@]}" --cold --strict --modules reset -- bash -ec '
+        reset_by() {
+            boot=$(fleetbox exec vm cat /proc/sys/kernel/random/boot_id)
+            fleetbox exec -u root vm -- sh -c "(sleep 1; $1) >/dev/null 2>&1 &"
+            fleetbox wait vm --timeout 5m --command "! grep $boot /proc/sys/kernel/random/boot_id"
+        }
+        fleetbox fault reset vm
+        reset_by "echo b >/proc/sysrq-trigger"
+        FLEETBOX_STRICT=1 fleetbox health vm && echo "deliberate resets pass"
+        reset_by "modprobe acme"'
+    prints 'deliberate resets pass' 'vm: an unexpected reset'
+fi
+
 build hang acme 'msleep_interruptible(3600000)'
 exits 124 run --modules hang --command-timeout 20s modprobe acme
 prints msleep_interruptible '[acme]'

@@ -31,7 +31,7 @@ const TRACES_SHOWN: usize = 3;
 #[derive(Debug, Clone, Default)]
 pub struct AllowedHealth {
     patterns: Arc<[Regex]>,
-    /// Whether a kernel report of an unknown kind is a problem, and not just a warning.
+    /// Whether a kernel report of an unknown kind or an unexpected reset is a problem, and not just a warning.
     pub(crate) is_strict: bool,
 }
 
@@ -67,7 +67,8 @@ impl AllowedHealth {
     /// Whether the finding gets a warning where other problems fail.
     #[must_use]
     pub fn only_warns_of(&self, finding: &Finding) -> bool {
-        finding.ailment == Ailment::KernelReport && !self.is_strict
+        matches!(finding.ailment, Ailment::KernelReport | Ailment::UnexpectedReset)
+            && !self.is_strict
     }
 
     /// The findings that no pattern matches.

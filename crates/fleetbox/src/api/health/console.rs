@@ -8,7 +8,7 @@ use super::scan::{HealthScan, LineSource};
 use super::{Ailment, HealthMark};
 use crate::api::vm::Vm;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::untrusted::console::LineCutter;
+use crate::base::untrusted::console::{LineCutter, UNEXPECTED_RESET};
 use crate::model::request::LogKind;
 
 const PIECE_BYTES: u64 = 1 << 20;
@@ -40,7 +40,8 @@ async fn earlier_bytes(vm: &Vm) -> Result<u64> {
     }
 }
 
-pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> Result<()> {
+/// Scans everything since the mark. Returns the offset in the current console up to which it has read.
+pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> Result<u64> {
     let marked = mark.console;
     let has_restarted = earlier_bytes(vm).await? > marked.earlier_bytes;
     let log = if has_restarted { LogKind::EarlierConsoles } else { LogKind::Console };
@@ -51,16 +52,25 @@ pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> R
         read_log(vm, log, start..offset, scan).await?;
     }
     scan.begin(LineSource::Console, mark.guest.booted);
-    read_log(vm, log, offset..u64::MAX, scan).await?;
-    if has_restarted {
-        scan.begin(LineSource::Console, None);
-        read_log(vm, LogKind::Console, 0..u64::MAX, scan).await?;
+    let end = read_log(vm, log, offset..u64::MAX, scan).await?;
+    if !has_restarted {
+        return Ok(end);
+    }
+    scan.begin(LineSource::Console, None);
+    read_log(vm, LogKind::Console, 0..u64::MAX, scan).await
+}
+
+/// Looks only for the holder's report of a reset, in what the console has got since `offset`.
+pub(super) async fn find_reset(vm: &Vm, mut offset: u64, scan: &mut HealthScan) -> Result<()> {
+    let bytes = vm.log(LogKind::Console, &mut offset, PIECE_BYTES).await?;
+    if memchr::memmem::find(&bytes, UNEXPECTED_RESET.as_bytes()).is_some() {
+        scan.report(Ailment::UnexpectedReset, UNEXPECTED_RESET);
     }
     Ok(())
 }
 
-/// Reads in pieces, so that a large console needs little memory.
-async fn read_log(vm: &Vm, log: LogKind, range: Range<u64>, scan: &mut HealthScan) -> Result<()> {
+/// Reads in pieces, so that a large console needs little memory. Returns the offset that it has reached.
+async fn read_log(vm: &Vm, log: LogKind, range: Range<u64>, scan: &mut HealthScan) -> Result<u64> {
     const TOO_LONG: &str = "the console output is too long to be checked in full";
     let mut lines = LineCutter::default();
     let mut offset = range.start;
@@ -73,9 +83,9 @@ async fn read_log(vm: &Vm, log: LogKind, range: Range<u64>, scan: &mut HealthSca
         lines.take(&bytes, |line| scan.look(line));
         if (bytes.len() as u64) < PIECE_BYTES {
             scan.look(&lines.unfinished());
-            return Ok(());
+            return Ok(offset);
         }
     }
     scan.report(Ailment::Unreadable, TOO_LONG);
-    Ok(())
+    Ok(offset)
 }

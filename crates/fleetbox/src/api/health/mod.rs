@@ -146,8 +146,8 @@ impl Vm {
     /// Returns the problems that have occurred in the guest since `mark`.
     ///
     /// This scans the console and the journal's kernel and systemd messages for kernel reports of any kind,
-    /// OOM kills, crashes, failed units, ordering cycles, I/O errors, file systems that became read-only, and a
-    /// container that has exited. Each
+    /// OOM kills, crashes, failed units, ordering cycles, I/O errors, file systems that became read-only, a
+    /// container that has exited, and a reset that nobody asked for. Each
     /// problem is reported once, up to 100 in total. Failures of the distribution's maintenance jobs, such as
     /// `apt-daily` and `fwupd-refresh`, are ignored.
     ///
@@ -171,12 +171,13 @@ impl Vm {
         scan: &mut HealthScan,
     ) -> Result<()> {
         scan.since = Some(mark.at);
-        console::read(self, mark, scan).await?;
+        let read_bytes = console::read(self, mark, scan).await?;
         if scan.is_dead {
             return Ok(());
         }
         let Some(why) = Box::pin(guest::read(self, &mark.guest, patience, scan)).await? else {
-            return Ok(());
+            // If the guest has reset meanwhile, the answer came from its next boot, whose logs show nothing of that.
+            return console::find_reset(self, read_bytes, scan).await;
         };
         // The kernel may have died while the guest was asked.
         console::read(self, mark, scan).await?;

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use regex_lite::Regex;
 
-use crate::base::untrusted::console::KERNEL_PANIC;
+use crate::base::untrusted::console::{KERNEL_PANIC, UNEXPECTED_RESET};
 use crate::base::words::words;
 use crate::model::upkeep;
 
@@ -44,6 +44,8 @@ words! {
         /// The guest runs another build in place of the VM's [kernel](crate::VmBuilder::kernel) or one of its
         /// [modules](crate::VmBuilder::modules). [`Vm::health`](crate::Vm::health) does not check this; a test does.
         WrongBuild = "wrong-build" => "the wrong build runs",
+        /// The VM was reset, although neither its kernel nor fleetbox asked for that. Only a strict test fails for it.
+        UnexpectedReset = "unexpected-reset" => "an unexpected reset",
     }
 
     /// The stable name of this kind, in kebab-case.
@@ -150,6 +152,8 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::IoError, &["BTRFS error (device "]),
     // `guest/container/control.sh` logs this.
     (Ailment::ContainerExit, &["fleetbox: the container exited with status "]),
+    // The holder writes this to the console.
+    (Ailment::UnexpectedReset, &[UNEXPECTED_RESET]),
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];
 

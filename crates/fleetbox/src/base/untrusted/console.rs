@@ -5,6 +5,8 @@ use std::borrow::Cow;
 
 /// The text with which a kernel announces its panic, and repeats it after the trace.
 pub(crate) const KERNEL_PANIC: &str = "Kernel panic - not syncing";
+/// The line that the holder adds to the console after a reset that nobody has asked for.
+pub(crate) const UNEXPECTED_RESET: &str = "fleetbox: the guest has reset without announcing a reboot, as after a triple fault or a watchdog timeout";
 const ESCAPE: char = '\u{1b}';
 
 /// Escapes untrusted text so that it is safe to print to a terminal.

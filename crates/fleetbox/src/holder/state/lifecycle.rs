@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::resets::ResetWatch;
 use super::{HolderState, Member, Phase, log_limits};
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -65,7 +66,7 @@ impl HolderState {
                 let restored = plan.restore.is_some();
                 let event = if restored { TimelineEvent::Restore } else { TimelineEvent::Boot };
                 self.note(Some(&vm), event);
-                self.supervise(&vm, ports, machine.into(), memory);
+                self.supervise(&plan, ports, machine.into(), memory);
                 // If the last hold was released during the boot, there was no VM to kill yet. After an outage,
                 // `end_outage` makes this check, because a detached member must first be detached again.
                 if !was_away {
@@ -158,11 +159,13 @@ impl HolderState {
     /// `memory` reservation for as long as the VM runs.
     pub(super) fn supervise(
         self: &Arc<Self>,
-        vm: &Name,
+        plan: &BootPlan,
         ports: Vec<Port>,
         machine: Arc<dyn BackendVm>,
         memory: Option<Reservation>,
     ) {
+        let vm = &plan.vm;
+        let mut reset_watch = ResetWatch::new(plan.console.clone(), plan.restore.is_some());
         let mut ended = machine.ended();
         let mut resets = machine.resets();
         if let Some(member) = self.lock().members.get_mut(vm) {
@@ -189,6 +192,10 @@ impl HolderState {
                 tokio::select! {
                     why = end => break why.unwrap_or_default(),
                     Ok(()) = resets.changed() => {
+                        let was_pressed = state.set_reset_pressed(&vm, false);
+                        if let Err(e) = reset_watch.note_reset(was_pressed) {
+                            log::warn!("cannot tell why {vm} has reset: {e}");
+                        }
                         if let Some(plan) = state.new_plan_after_reset(&vm).await
                             && let Ok(machine) = state.machine(&vm)
                         {

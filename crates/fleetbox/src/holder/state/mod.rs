@@ -34,6 +34,7 @@ mod nics;
 pub(super) mod outage;
 mod power;
 mod reboot;
+mod resets;
 mod save;
 mod sockets;
 mod timeline;
@@ -117,6 +118,8 @@ struct Member {
     phase: Phase,
     /// Whether the vCPUs are paused.
     paused: bool,
+    /// Whether the holder has pressed the reset button, and the VMM has not reported that reset yet.
+    is_reset_pressed: bool,
     /// Serializes operations on the VM (see `lock_machine`). It is held while `paused` changes, so that the flag agrees
     /// with the VMM.
     operation_lock: Arc<tokio::sync::Mutex<()>>,
@@ -238,6 +241,7 @@ impl Member {
             attached: Vec::new(),
             phase: Phase::Booting,
             paused: false,
+            is_reset_pressed: false,
             operation_lock: Arc::default(),
             detached: false,
             away: false,

@@ -77,9 +77,21 @@ impl HolderState {
     /// Presses the reset button. This also resumes a paused VM.
     pub(in crate::holder) async fn reset(&self, vm: &Name) -> Result<()> {
         let (machine, guard) = self.lock_machine(vm).await?;
-        machine.reset().await?;
+        // The VMM may report the reset before it answers.
+        self.set_reset_pressed(vm, true);
+        if let Err(e) = machine.reset().await {
+            self.set_reset_pressed(vm, false);
+            return Err(e);
+        }
         self.note(Some(vm), TimelineEvent::Reset);
         self.record_paused(vm, &guard, false)
+    }
+
+    /// Returns the previous value.
+    pub(super) fn set_reset_pressed(&self, vm: &Name, is_pressed: bool) -> bool {
+        let mut inner = self.lock();
+        let member = inner.members.get_mut(vm);
+        member.is_some_and(|member| std::mem::replace(&mut member.is_reset_pressed, is_pressed))
     }
 
     pub(in crate::holder) async fn set_balloon(&self, vm: &Name, mib: u32) -> Result<()> {

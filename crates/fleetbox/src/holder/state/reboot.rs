@@ -85,7 +85,7 @@ impl HolderState {
         match booted.await {
             Ok(machine) => {
                 self.note(Some(&plan.vm), TimelineEvent::Boot);
-                self.supervise(&plan.vm, ports, machine.into(), memory);
+                self.supervise(&plan, ports, machine.into(), memory);
                 // If the last hold was released during the boot, there was no VM to kill yet.
                 if was_held {
                     self.kill_if_unheld(&plan.vm);

@@ -119,7 +119,8 @@ impl ForkHealth {
             kernel: report("a guest kernel failed", &Finding::is_kernel_failure)
                 .map(|why| RunFailure::new(Anomaly::Kernel, why)),
             reports: report("a guest kernel has logged a report", &|it| {
-                it.counts_during_boot() && !it.is_kernel_failure()
+                let is_report = it.counts_during_boot() && !it.is_kernel_failure();
+                is_report || it.ailment == Ailment::UnexpectedReset
             })
             .map(|why| {
                 let hint = "if it is expected, match it with `allow_health` or --allow-health";
