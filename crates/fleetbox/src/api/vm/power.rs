@@ -157,7 +157,8 @@ impl Vm {
     /// # Errors
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
     /// - [`ErrorKind::TimedOut`] if the guest does not respond again within ten minutes or, if
-    ///   `FLEETBOX_BOOT_TIMEOUT` is set, within that time from the start of its new boot.
+    ///   `FLEETBOX_BOOT_TIMEOUT` is set, within that time from the start of its new boot. The error comes sooner, with
+    ///   the likely cause, if the boot has ended and the guest still refuses logins 30 s later.
     pub async fn reboot(&self) -> Result<()> {
         if self.state().await? == State::Paused {
             self.resume().await?;
@@ -226,7 +227,7 @@ impl Vm {
         progress.begin(Stage::Firmware);
         tokio::select! {
             answered = self.answers_again(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
-            late = engine.follow_reboot(self.id(), before.is_none()) => late?,
+            late = engine.follow_reboot(self.id(), before.is_none()) => late.map_err(|e| self.mine(e))?,
         }
         let error = Error::new(ErrorKind::TimedOut, "the guest did not respond after the reboot");
         let console = self.inner.record.console_place();

@@ -128,6 +128,8 @@ words! {
         Silent = "silent" => "the guest wrote nothing to its console",
         /// fleetbox's own init failed, either in a lean boot or in an initramfs that fleetbox generated.
         Init = "init" => "fleetbox's init gave up",
+        /// A fork could not write its own addresses, name or host key to its disk.
+        Identity = "identity" => "the fork could not write its identity to its disk",
     }
 
     /// The name of the cause in `kebab-case`. It does not change between versions.
@@ -159,6 +161,7 @@ impl BootCause {
             Self::SshDown => format!("look for sshd in {console}; the image needs openssh-server, and its service must be enabled"),
             Self::Init => format!("the init's message says what is missing; look for the kernel's error just before \
                 it in {console}"),
+            Self::Identity => "a fork needs a writable /etc and /var/lib/fleetbox, and some free space".to_owned(),
             Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line; to see where an early boot stops, add earlyprintk=serial (earlycon on aarch64)".to_owned(),
         }
     }

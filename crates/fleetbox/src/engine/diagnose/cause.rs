@@ -19,6 +19,8 @@ const SIGNS: &[(BootCause, &[&str])] = &[
     (BootCause::NoRootDevice, &["ALERT!", "does not exist"]),
     (BootCause::NoRootDevice, &["dracut", "Could not boot"]),
     (BootCause::NoRootDevice, &["fleetbox init: cannot mount /dev/"]),
+    // From `guest/identity/disk.py`.
+    (BootCause::Identity, &["fleetbox: cannot set this VM's identity: "]),
     (BootCause::Init, &["fleetbox init: "]),
     (BootCause::OutOfMemory, &["System is deadlocked on memory"]),
     (BootCause::OutOfMemory, &["Out of memory and no killable processes"]),

@@ -35,6 +35,8 @@ pub(crate) struct Follower {
     steps: u64,
     /// Whether the lines are still those of the boot before.
     is_early: bool,
+    /// Whether the guest has booted before. It does not need cloud-init then, and a test may have removed it.
+    is_reboot: bool,
 }
 
 impl Follower {
@@ -52,6 +54,7 @@ impl Follower {
             heard: Instant::now(),
             steps: 0,
             is_early: false,
+            is_reboot: false,
         }
     }
 
@@ -60,6 +63,7 @@ impl Follower {
         Self {
             offset: path.metadata().map_or(0, |file| file.len()),
             is_early: true,
+            is_reboot: true,
             ..Self::new(path)
         }
     }
@@ -93,6 +97,13 @@ impl Follower {
     /// Whether the boot has ended and the console has been silent for this time.
     pub(crate) fn rests_for(&self, time: Duration) -> bool {
         self.has_finished() && self.heard.elapsed() >= time
+    }
+
+    /// Whether the boot has ended, or waits in an emergency shell, and the console has been silent for this time. A
+    /// panic does not count, because the kernel may be set to reboot after it.
+    pub(crate) fn has_stalled_for(&self, time: Duration) -> bool {
+        let is_waiting = self.shown().is_some_and(|shown| shown.cause == BootCause::EmergencyShell);
+        (is_waiting || self.has_finished()) && self.heard.elapsed() >= time
     }
 
     /// Whether the boot has ended, successfully or not.
@@ -141,7 +152,7 @@ impl Follower {
     fn note_end(&mut self, line: &str) {
         let word = marks::last_word(line);
         self.last_word = self.last_word.max(word);
-        if word == Some(LastWord::Login) && !self.runs_cloud_init() {
+        if word == Some(LastWord::Login) && !self.runs_cloud_init() && !self.is_reboot {
             let (cause, line) = (BootCause::NoCloudInit, line.trim().to_owned());
             self.unconfigured = Some(ShownCause { cause, line });
         }

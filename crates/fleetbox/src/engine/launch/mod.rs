@@ -40,7 +40,7 @@ mod plan;
 mod prepared;
 pub(crate) mod probe;
 mod provisioned;
-mod ready;
+pub(crate) mod ready;
 mod restore;
 pub(crate) mod revert;
 pub(crate) mod sources;

@@ -39,6 +39,8 @@ const PANIC_OUTPUT_WAIT: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same limit when there is evidence that no login can succeed: cloud-init has not run, or sshd rejects the user.
 const IDLE_TIMEOUT_REFUSED: Duration = Duration::from_secs(10);
+/// How often the console of a rebooting guest is checked for a stalled boot.
+const STALL_POLL: Duration = Duration::from_secs(1);
 /// Older refusals are ignored. Retries come faster than this, so an older refusal means that an attempt is still in
 /// flight.
 const BOOT_REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
@@ -128,6 +130,42 @@ pub(super) async fn wait(
     }
 }
 
+/// Waits until the guest's next boot has clearly failed, and returns the explanation. Never returns if it succeeds.
+///
+/// The caller tries to log in meanwhile. More attempts would slow the boot down, so this only makes its own once the
+/// console shows that nothing more will happen.
+pub(crate) async fn wait_for_failed_reboot(
+    record: &VmRecord,
+    session: &Session,
+    console: &Path,
+) -> Error {
+    let began = Instant::now();
+    let mut follower = Follower::of_next_boot(console.to_owned());
+    let refusal = loop {
+        tokio::time::sleep(STALL_POLL).await;
+        if let Err(e) = follower.advance() {
+            log::debug!("the console cannot be read: {e}");
+        }
+        if follower.has_stalled_for(IDLE_TIMEOUT)
+            && let Err(e) = session.try_connect(LOGIN_TIMEOUT).await
+            && let refusal = LoginRefusal::of(&e)
+            && refusal.is_recent_refusal()
+        {
+            break refusal;
+        }
+    };
+    let error =
+        Error::new(ErrorKind::BootFailed, "the guest does not accept logins after the reboot");
+    let failed =
+        FailedStart { record, restored: false, after: began.elapsed(), refusal: Some(refusal) };
+    let hint = format!(
+        "a reboot keeps every change to the guest's network, sshd, accounts and mounts; look for the broken one in {}",
+        record.console_place()
+    );
+    // This is the documented kind for a guest that does not come back.
+    failed.explain(&error, &follower, console).of_kind(ErrorKind::TimedOut).hint(hint)
+}
+
 /// Waits until a running guest accepts a login, without watching its console. Fails early if the VM or holder exits.
 pub(super) async fn wait_for_login(
     vm: &Name,
@@ -161,6 +199,12 @@ struct LoginRefusal {
 }
 
 impl LoginRefusal {
+    fn of(error: &Error) -> Self {
+        // Leave out the SSH error's hint, which does not apply to a failed boot.
+        let last = [vec![error.to_string()], error.causes()].concat().join(": ");
+        Self { kind: error.kind(), os_error: error.os_error(), last, at: Instant::now() }
+    }
+
     /// Whether the guest refused the login recently, instead of just being slow. An sshd without host keys accepts
     /// connections and drops them.
     fn is_recent_refusal(&self) -> bool {
@@ -188,13 +232,8 @@ async fn log_in(session: &Session, refusal: &LastRefusal) -> Result<()> {
             Err(e) if e.is_of_ended_machine() => return Err(ended_early(&e.causes().join(": "))),
             Err(e) => {
                 log::debug!("not yet: {}", e.report());
-                let kind = e.kind();
-                let os_error = e.os_error();
-                // Leave out the SSH error's hint, which does not apply to a failed boot.
-                let last = [vec![e.to_string()], e.causes()].concat().join(": ");
-                *unpoisoned(refusal) =
-                    Some(LoginRefusal { kind, os_error, last, at: Instant::now() });
-                if kind == ErrorKind::Authentication {
+                *unpoisoned(refusal) = Some(LoginRefusal::of(&e));
+                if e.kind() == ErrorKind::Authentication {
                     key_backoff.pause().await;
                 }
             }

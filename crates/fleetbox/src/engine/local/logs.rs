@@ -5,7 +5,8 @@ use crate::base::env;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
 use crate::engine::answer::LogPiece;
-use crate::engine::diagnose;
+use crate::engine::launch::ready;
+use crate::engine::{diagnose, session};
 use crate::model::record::VmId;
 use crate::model::request::LogKind;
 use crate::model::spec::Name;
@@ -45,11 +46,16 @@ impl LocalEngine {
         diagnose::report(&self.paths.member(&vm).console())
     }
 
-    /// Reports the stages of a reboot as progress events. Returns when the reboot has taken too long.
+    /// Reports the stages of a reboot as progress events. Returns when the reboot has taken too long, and fails as
+    /// soon as it is clear that the guest will not come back.
     pub(in crate::engine) async fn follow_reboot(&self, vm: VmId, is_reset: bool) -> Result<()> {
         let console = self.paths.member(&vm).console();
-        diagnose::follow_reboot(&console, &self.progress(), env::boot_timeout()?, is_reset).await;
-        Ok(())
+        let (record, session) = session::reach(&self.paths, &vm, None)?;
+        let progress = self.progress();
+        tokio::select! {
+            () = diagnose::follow_reboot(&console, &progress, env::boot_timeout()?, is_reset) => Ok(()),
+            error = ready::wait_for_failed_reboot(&record, &session, &console) => Err(error),
+        }
     }
 
     /// The boots and faults of a cluster, in order.
