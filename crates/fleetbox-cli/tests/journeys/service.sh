@@ -10,14 +10,16 @@ install='printf x >>setups
     make
     fleetbox cp build/greeter.py vm:/var/tmp/
     fleetbox exec -u root vm -- systemd-run -q --unit greeter python3 /var/tmp/greeter.py
+    fleetbox ssh vm "echo 127.0.1.1 db1 | sudo tee -a /etc/hosts && sudo hostnamectl set-hostname db1"
     fleetbox wait vm --command "ss -ltn | grep :7000"'
 run_test() { fleetbox test --setup "$install" -- bash -ec "$1"; }
 client='address=$(fleetbox port vm 7000)
     [ "$(cat <"/dev/tcp/${address/://}")" = hello ]
     fleetbox wait vm --inactive greeter || true'
 
-exits 0 run_test "$client"
-prints 'depends on the whole project' --setup-inputs-complete
+exits 0 run_test "$client"'
+    fleetbox ssh vm "echo named \$(hostname); cat /etc/hosts; ls /etc/ssh/ssh_host_{rsa,ecdsa,ed25519}_key"'
+prints 'depends on the whole project' --setup-inputs-complete 'named db1' '127.0.1.1 db1'
 exits 0 fleetbox snapshot inputs
 prints "$(pwd -P): 3 files" build/greeter.py
 

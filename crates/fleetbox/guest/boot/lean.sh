@@ -25,21 +25,38 @@ system_mounts() {
     [ -e /sys/fs/cgroup/cgroup.procs ] || mount -ni -t cgroup2 -o nosuid cgroup2 /sys/fs/cgroup 2>/dev/null
 }
 
-# identity NAME LINE_OF_HOSTS MACHINE_ID RESOLV_CONF: a later boot keeps what the user has changed.
+# identity LINE_OF_HOSTS MACHINE_ID RESOLV_CONF NAME KEY_KIND PRIVATE_KEY PUBLIC_KEY
+# The first boot writes the files. A later one keeps what the guest has made of them.
+# shellcheck disable=SC2154 # The seed sets own_stamp.
 identity() {
-    echo "$1" >/proc/sys/kernel/hostname
-    read -r id </etc/machine-id
-    [ "$id" != "$3" ] || return 0
-    hosts=$2
+    if is_disk_of_this_instance; then
+        update_identity || fail 'cannot set the identity of this VM'
+    else
+        # A fork of an earlier release's snapshot has no stamp, but the helper has given it the other files.
+        read -r id </etc/machine-id
+        [ "$id" = "$2" ] || name_files "$@"
+        echo "$6" >"/etc/ssh/ssh_host_$5_key"
+        echo "$7" >"/etc/ssh/ssh_host_$5_key.pub"
+        [ -d "${STAMP_FILE%/*}" ] || mkdir -p "${STAMP_FILE%/*}"
+        echo "$own_stamp" >"$STAMP_FILE"
+    fi
+    name=
+    read -r name 2>/dev/null </etc/hostname
+    echo "${name:-$4}" >/proc/sys/kernel/hostname
+}
+
+# name_files LINE_OF_HOSTS MACHINE_ID RESOLV_CONF NAME
+name_files() {
+    hosts=$1
     while read -r line; do
         case $line in 127.0.1.1* | 127.*.fleetbox.internal* | *'# this machine') ;; *) hosts="$hosts
 $line" ;; esac
     done </etc/hosts
     echo "$hosts" >/etc/hosts
-    echo "$1" >/etc/hostname
+    echo "$4" >/etc/hostname
     rm -f /etc/resolv.conf
-    echo "$4" >/etc/resolv.conf
-    echo "$3" >/etc/machine-id
+    echo "$3" >/etc/resolv.conf
+    echo "$2" >/etc/machine-id
 }
 
 # with VALUE FILE...: sets $device to the name of the directory whose file has the value.
@@ -151,12 +168,6 @@ devices() {
     /lib/systemd/systemd-udevd --daemon --resolve-names=late || fail 'the image has no udev, which extra devices need'
     udevadm trigger --action=add -s pci -s virtio -s scsi -s block -s acpi
     udevadm settle
-}
-
-# host_key KIND PRIVATE PUBLIC
-host_key() {
-    echo "$2" >"/etc/ssh/ssh_host_$1_key"
-    echo "$3" >"/etc/ssh/ssh_host_$1_key.pub"
 }
 
 has_others() {

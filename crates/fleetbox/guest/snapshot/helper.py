@@ -4,7 +4,8 @@
 #
 # The helper is two processes. One does the work. The other waits for the first one's end, however that comes about,
 # completes what the guest cannot do without, and tells the holder what failed.
-# These are set before this text: TOKEN, the token of valid messages; MAC, the MAC address of the guest's interface;
+# identity/disk.py comes before this text, and changes the guest's files. These are set before it:
+# TOKEN, the token of valid messages; MAC, the MAC address of the guest's interface;
 # WRITE_THROUGH, whether the monitor's files get a disk's writes only when they are flushed; UPKEEP, the pattern of the
 # timers of the distributions' own maintenance, which nobody waits for; and the limits, in seconds.
 import errno, fcntl, glob, json, os, re, signal, socket, struct, subprocess, sys, time
@@ -21,36 +22,8 @@ JOURNAL = "/run/systemd/journal/io.systemd.journal"
 KEPT_NETWORK, KEPT_NETWORK_FILE = "/run/systemd/network/%s.d", "fleetbox.conf"
 changed_configuration = []
 own_machine_ids = []
+enabled_timers = []
 MOTD_CACHE = "/var/lib/landscape/landscape-sysinfo.cache"
-CONFIGURATION = [
-    "/etc/netplan/*", "/etc/network/interfaces.d/*", "/etc/systemd/network/*",
-    "/run/systemd/network/*", "/etc/NetworkManager/system-connections/*",
-    "/run/NetworkManager/system-connections/*", "/etc/sysconfig/network-scripts/ifcfg-*",
-]
-
-
-def read(path):
-    with open(path) as file:
-        return file.read()
-
-
-def write(path, text, mode=None):
-    """Replaces the file as a whole, and keeps its owner, mode and SELinux label."""
-    new = path + ".fleetbox"
-    try:
-        old = os.stat(path)
-    except FileNotFoundError:
-        old = None
-    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-        file.write(text)
-    if old is not None:
-        os.chown(new, old.st_uid, old.st_gid)
-        os.chmod(new, old.st_mode & 0o7777)
-        if os.path.exists("/sys/fs/selinux/enforce"):
-            os.setxattr(new, "security.selinux", os.getxattr(path, "security.selinux"))
-    if mode is not None:
-        os.chmod(new, mode)
-    os.rename(new, path)
 
 
 def interface(mac):
@@ -110,6 +83,7 @@ def stop_timers():
     listed = quietly("systemctl", "list-units", "--type=timer", "--state=active", "--plain",
                      "--no-legend")
     timers = [line.split()[0] for line in listed.splitlines() if line.strip()]
+    enabled_timers.extend(filter(is_enabled, timers))
     quietly("systemctl", "reset-failed", *timers, "ssh.service", "sshd.service", "systemd-journald.service")
     if timers:
         jobs = [timer[:-len("timer")] + "service" for timer in timers if re.match(UPKEEP, timer)]
@@ -117,7 +91,13 @@ def stop_timers():
     return timers
 
 
+def is_enabled(timer):
+    return any(os.path.lexists(wants + timer) for wants in glob.glob("/etc/systemd/system/*.wants/"))
+
+
 def start_timers(timers):
+    # The guest has been in use for seconds by now, and a test may have disabled one.
+    timers = [timer for timer in timers if timer not in enabled_timers or is_enabled(timer)]
     if timers:
         quietly("systemctl", "start", "--no-block", *timers)
 
@@ -155,13 +135,9 @@ def sshd_signal():
 
 
 def host_key(ask):
-    kind = "ecdsa" if ask["host_key_public"].startswith("ecdsa-") else "ed25519"
-    path = "/etc/ssh/ssh_host_%s_key" % kind
-    if os.path.exists(path) and read(path) == ask["host_key_private"]:
-        return
-    write(path, ask["host_key_private"], 0o600)
-    write(path + ".pub", ask["host_key_public"] + "\n", 0o644)
-    if SSHD_SIGNAL is None:
+    is_new = set_host_key(ask["host_key_private"], ask["host_key_public"])
+    STAMP["host_key"] = ask["host_key_public"]
+    if not is_new or SSHD_SIGNAL is None:
         return
     # This file belongs to the address space, and is empty after an exec.
     with open("/proc/%d/maps" % SSHD, "rb", buffering=0) as before:
@@ -178,38 +154,18 @@ def host_key(ask):
 
 
 def hostname(ask):
-    write("/etc/hostname", ask["hostname"] + "\n", 0o644)
-    with open("/proc/sys/kernel/hostname", "w") as file:
-        file.write(ask["hostname"])
-    lines = read("/etc/hosts").splitlines(True)
-    names, mark = "%s %s" % (ask["fqdn"], ask["hostname"]), "# this machine\n"
-    own = " ".join((ask["named_address"], names, mark)) if "named_address" in ask else "127.0.1.1 %s\n" % names
-
-    def is_own(line):
-        # cloud-init's class for the distribution chooses the address. 127.0.0.1 has other lines, too.
-        words = line.split() or [""]
-        domain = ask["fqdn"][len(ask["hostname"]):]
-        return words[0] == "127.0.1.1" or words == ["127.0.0.1", words[-1] + domain, words[-1]] or line.endswith(mark)
-
-    write("/etc/hosts", "".join(own if is_own(l) else l for l in lines))
+    set_names(STAMP, ask["hostname"], ask["fqdn"], ask.get("named_address"))
 
 
 def machine_id(ask):
-    old = read("/etc/machine-id").strip()
-    new = ask["machine_id"]
-    if new is None or old == new:
-        return
-    write("/etc/machine-id", new + "\n", 0o444)
-    own_machine_ids.append(new)
-    dbus = "/var/lib/dbus/machine-id"
-    if os.path.exists(dbus) and not os.path.islink(dbus):
-        write(dbus, new + "\n", 0o444)
-    for journal in ("/var/log/journal/", "/run/log/journal/"):
-        if old and os.path.isdir(journal + old):
-            os.rename(journal + old, journal + new)
-            # Until its restart journald rotates by the old name, as after a step of the clock. It would make that
-            # directory again, and journalctl reads only the new one.
-            os.symlink(new, journal + old)
+    if set_machine_id(ask["machine_id"]):
+        own_machine_ids.append(ask["machine_id"])
+        STAMP["machine_id"] = ask["machine_id"]
+
+
+def stamp(ask):
+    if "instance_id" in STAMP:
+        store_stamp(STAMP)
 
 
 def link_local(mac):
@@ -248,44 +204,42 @@ def change_interface(nic):
     if mac == saved_mac and not changes:
         return
     device = interface(saved_mac)
+    change_addresses(device, nic, changes)
+    # Most files that name a MAC address (netplan, NetworkManager) mean the permanent one, which stays the same until
+    # the next boot. The stamp keeps the earlier addresses, so that this boot can replace them.
+    addresses = {change["saved"]: change["address"] for change in changes}
+    changed_configuration.extend(update_network_files(addresses, {saved_mac: mac}, CURRENT_MAC_SETTING))
+    for stored in STAMP.get("nics", []):
+        if stored["macs"][-1] == saved_mac:
+            stored["macs"] = [earlier for earlier in stored["macs"] if earlier != mac] + [mac]
+            stored["addresses"] = [addresses.get(address, address) for address in stored["addresses"]]
+    return device
+
+
+def change_addresses(device, nic, changes):
     # The guest may have turned IPv6 off.
     changes = [c for c in changes if "." in c["saved"] or has_address6(c["saved"])]
-    old_local, new_local = link_local(saved_mac), link_local(mac)
+    old_local, new_local = link_local(nic["saved_mac"]), link_local(nic["mac"])
     has_local = has_address6(old_local)
-    batch = ["address del %s/%d dev %s" % (c["saved"], c["prefix_length"], device) for c in changes]
-    if has_local:
-        batch.append("address del %s/64 dev %s" % (old_local, device))
-    batch.append("link set dev %s address %s" % (device, mac))
+    # The kernel removes an interface's routes with its last address, so each new address comes before the old one goes.
+    batch = ["link set dev %s address %s" % (device, nic["mac"])]
     for change in changes:
-        is_ipv4 = "." in change["address"]
-        options = "brd +" if is_ipv4 else "nodad"
-        batch.append("address add %s/%d %s dev %s" % (
-            change["address"], change["prefix_length"], options, device))
-        if change["gateway"]:
-            everything = "0.0.0.0/0" if is_ipv4 else "::/0"
-            batch.append("route replace %s via %s dev %s proto static" % (
-                everything, change["gateway"], device))
-    if has_local:
+        options = "brd +" if "." in change["address"] else "nodad"
+        batch.append("address add %s/%d %s dev %s" % (change["address"], change["prefix_length"], options, device))
+        batch.append("address del %s/%d dev %s" % (change["saved"], change["prefix_length"], device))
+    if has_local and old_local != new_local:
         batch.append("address add %s/64 dev %s scope link nodad" % (new_local, device))
-    batch.append("")
-    done = subprocess.run(["ip", "-batch", "-"], input="\n".join(batch).encode(),
+        batch.append("address del %s/64 dev %s" % (old_local, device))
+    # Without this setting, a second IPv4 address in a subnet is removed together with the first.
+    promotion = "/proc/sys/net/ipv4/conf/%s/promote_secondaries" % device
+    promoted_before = read(promotion)
+    tell([promotion], "1")
+    done = subprocess.run(["ip", "-batch", "-"], input="\n".join(batch + [""]).encode(),
                           stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False)
+    tell([promotion], promoted_before)
     if done.returncode != 0:
-        raise OSError(done.stderr.decode(errors="replace").strip())
-    # Other files that name a MAC address (netplan, NetworkManager) mean the permanent one. That stays the same until
-    # the next boot, when cloud-init writes these files again.
-    match = re.compile(r"^(\s*MACAddress\s*=\s*)%s\b" % re.escape(saved_mac), re.I | re.M)
-    for path in filter(os.path.isfile, [path for pattern in CONFIGURATION for path in glob.glob(pattern)]):
-        text = read(path)
-        new = match.sub(lambda found: found.group(1) + mac, text)
-        for change in changes:
-            part = r"[\d.]" if "." in change["saved"] else r"[\w:]"
-            old = r"(?<!%s)%s(?!%s)" % (part, re.escape(change["saved"]), part)
-            new = re.sub(old, change["address"], new)
-        if new != text:
-            write(path, new)
-            changed_configuration.append(path)
-    return device
+        said = done.stderr.decode(errors="replace").split("\n")[0]
+        raise OSError("the addresses of %s were reconfigured: %s" % (device, said))
 
 
 # Closes the connections whose other ends do not exist any more (sock_diag(7)).
@@ -347,7 +301,7 @@ def attempt(steps, *arguments):
 
 
 def become(ask):
-    steps = (entropy, host_key, hostname, machine_id, network, connections)
+    steps = (entropy, host_key, hostname, machine_id, network, connections, stamp)
     return {"failed": attempt(steps, ask)}
 
 
@@ -606,6 +560,7 @@ def guard(line, timers, disks):
 # Others must be able to read what it makes, whatever the login's umask is.
 os.umask(0o022)
 INTERFACE = interface(MAC)
+STAMP = load_stamp()
 SSHD = process("sshd", "[listener]")
 SSHD_SIGNAL = sshd_signal()
 HAS_NETWORK_MANAGER = os.path.isdir("/run/NetworkManager") and process("NetworkManager")

@@ -38,6 +38,7 @@ pub(crate) mod boot {
 
     pub(crate) const BOOT_CACHE: Script = script!("boot/boot_cache.sh");
     pub(crate) const CERTIFICATES: Script = script!("boot/certificates.sh");
+    pub(crate) const HOST_KEYS: Script = script!("boot/host_keys.sh");
     pub(crate) const LATE_ASLR: Script = script!("boot/late_aslr.sh");
     pub(crate) const LEAN: Script =
         script!("boot/lean.sh", "boot/kernel_files.sh", "health/builds.sh", "boot/log_crashes.sh");
@@ -194,6 +195,15 @@ pub(crate) mod health {
     pub(crate) const WITHOUT_ASLR: Script = script!("health/without_aslr.sh");
 }
 
+pub(crate) mod identity {
+    use super::Script;
+
+    pub(crate) const BOOT: Script = script!("identity/boot.sh");
+    pub(crate) const DISK: Script = script!("identity/disk.py");
+    pub(crate) const INSTALL: Script = script!("identity/install.sh");
+    pub(crate) const UNIT: Script = script!("identity/fleetbox-identity.service");
+}
+
 pub(crate) mod packages {
     use super::Script;
 
@@ -222,11 +232,11 @@ pub(crate) mod recipe {
 pub(crate) mod snapshot {
     use super::{PythonProgram, Script};
 
-    /// It mounts fixtures as a boot does.
+    /// It mounts fixtures and changes the identity on the disk as a boot does.
     pub(crate) const HELPER: PythonProgram = PythonProgram {
         main: Script {
             path: "snapshot/helper.py",
-            text: concat!(mount_text!(), text!("snapshot/helper.py")),
+            text: concat!(mount_text!(), text!("identity/disk.py"), text!("snapshot/helper.py")),
         },
         modules: &[],
     };

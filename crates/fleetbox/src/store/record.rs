@@ -19,7 +19,8 @@ use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
 use crate::store::{moved, optional};
 
 /// Format 1 has two forms. That of release 0d87953 is the same as format 2. Format 3 adds `extends_image`, which release
-/// 3873237e has also written into records of format 2.
+/// 3873237e has also written into records of format 2. `instance_id` needs no format: a release that ignores it makes each
+/// fork a new instance, as it always has.
 pub(super) const FORMAT: Format =
     Format { field: "format", newest: 3, kind: ErrorKind::StateRoot, upgrade };
 
@@ -95,6 +96,7 @@ impl VmRecord {
             label: None,
             snapshot: None,
             machine_id: None,
+            instance_id: None,
             ephemeral: false,
             golden: false,
             created_at: String::new(),
@@ -213,7 +215,7 @@ mod tests {
       "backend": "qemu",
       "image_path": "/i.raw", "image_stamp": {"size_bytes": 5, "modified_ns": 7},
       "image_digest": "abc", "host_key": "ssh-ed25519 AAAA", "layers": ["layer-1.qcow2"],
-      "aliases": ["db"], "snapshot": {"snapshot": "s", "vm": "web-1"}, "machine_id": "0a",
+      "aliases": ["db"], "snapshot": {"snapshot": "s", "vm": "web-1"}, "machine_id": "0a", "instance_id": "web-1-2026",
       "ephemeral": false, "created_at": "2026-01-01T00:00:00Z"
     }"#;
 

@@ -10,7 +10,8 @@ use super::{additions, fixtures, host_nic};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::engine::choose::select::Choice;
-use crate::engine::prepare::{disk, seed};
+use crate::engine::prepare::disk;
+use crate::engine::prepare::seed::{self, GuestOrigin};
 use crate::engine::{images, keys};
 use crate::model::machine::Backend;
 use crate::model::record::{ImageStamp, VmRecord};
@@ -23,6 +24,9 @@ use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::{half_made_dir, write_atomic};
 use crate::store::{place, record};
 use crate::sys::nofollow;
+
+const RECONFIGURED_NOTE: &str = "the snapshot comes from a VM of an earlier release, so cloud-init will configure \
+    this fork again at its first boot; to keep all changes, save a new VM";
 
 /// The image or snapshot from which a VM is created.
 #[derive(Clone, Copy)]
@@ -46,6 +50,12 @@ pub(super) async fn create(
     if let Some(saved) = saved {
         saved.record_origin(&mut record);
         record.machine_id = Some(restore::new_machine_id()?);
+        if record.instance_id.is_none() && record.backend.capabilities().guest && !record.is_lean()
+        {
+            progress.note(RECONFIGURED_NOTE);
+        }
+    } else {
+        record.instance_id = Some(own_instance_id(&record));
     }
     let half_made = half_made_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
@@ -174,8 +184,12 @@ fn free_index(taken: &[usize], preferred: Option<usize>) -> usize {
     preferred.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
+fn own_instance_id(record: &VmRecord) -> String {
+    format!("{}-{}", record.name, record.created_at)
+}
+
 /// Writes the cloud-init seed, or the init script of a lean boot. `boots_a_copy` means that the VM boots from a
-/// snapshot's disk, so the seed must replace the other VM's machine-id.
+/// snapshot's disk instead of being restored.
 fn write_seed(
     record: &VmRecord,
     member: &MemberPaths,
@@ -184,9 +198,15 @@ fn write_seed(
 ) -> Result<()> {
     let authorized_key = client_key.public_openssh();
     let private = host_key.private_openssh();
-    let instance_id = format!("{}-{}", record.name, record.created_at);
-    let machine_id = record.machine_id.as_deref().filter(|_| boots_a_copy);
-    let spec = seed_spec(record, &instance_id, &authorized_key, &private);
+    let instance_id = record.instance_id.clone().unwrap_or_else(|| own_instance_id(record));
+    // Only a fork is given a machine-id.
+    let origin = match (&record.machine_id, &record.instance_id) {
+        (None, _) => GuestOrigin::Image,
+        (Some(_), Some(_)) => GuestOrigin::Fork,
+        (Some(_), None) => GuestOrigin::ReconfiguredFork { is_only_booted: boots_a_copy },
+    };
+    let spec =
+        seed::SeedSpec { origin, ..seed_spec(record, &instance_id, &authorized_key, &private) };
     if record.spec.kernel.lean && record.backend.capabilities().guest {
         let id = record.machine_id.clone().map_or_else(restore::new_machine_id, Ok)?;
         let has_devices = record.spec.all_disk_slots() > 0
@@ -194,7 +214,7 @@ fn write_seed(
             || !record.spec.hardware.qemu_args.is_empty();
         return seed::lean::write(&member.seed(), &spec, &id, has_devices);
     }
-    seed::write(&member.seed(), &seed::SeedSpec { machine_id, ..spec })
+    seed::write(&member.seed(), &spec)
 }
 
 fn seed_spec<'a>(
@@ -220,9 +240,8 @@ fn seed_spec<'a>(
         proxy: record.spec.proxy.as_deref(),
         user_data: (*record.spec.user_data).clone(),
         is_labelled: record.label.is_some(),
-        machine_id: None,
-        // Only a fork is given a machine-id.
-        is_restored: record.machine_id.is_some(),
+        machine_id: record.machine_id.as_deref(),
+        origin: GuestOrigin::Image,
     }
 }
 

@@ -99,9 +99,11 @@ impl SavedVm {
             .hint("restore it on the host where it was saved, or save it again on this host"))
     }
 
-    /// Adds the snapshot's name, layers and extra disks to a fork's record, and the saved VM's names as aliases.
+    /// Adds the snapshot's name, instance ID, layers and extra disks to a fork's record, and the saved VM's names as
+    /// aliases.
     pub(super) fn record_origin(&self, record: &mut VmRecord) {
         record.layers.clone_from(&self.member.layers);
+        record.instance_id.clone_from(&self.member.record.instance_id);
         record.placed_disks = self.disks();
         record.snapshot.clone_from(&self.of);
         let alias = self.alias.iter().filter(|alias| **alias != record.name);

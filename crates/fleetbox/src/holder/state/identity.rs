@@ -15,7 +15,8 @@ use crate::sys::random;
 /// Twice as much as the kernel's random generator takes in (random(4)).
 const ENTROPY_BYTES: usize = 64;
 /// The helper's steps, in the order in which it runs them.
-const STEPS: &[&str] = &["entropy", "host_key", "hostname", "machine_id", "network", "connections"];
+const STEPS: &[&str] =
+    &["entropy", "host_key", "hostname", "machine_id", "network", "connections", "stamp"];
 /// Indices into [`STEPS`].
 const NETWORK_STEP: usize = 4;
 const CONNECTIONS_STEP: usize = 5;
@@ -62,7 +63,7 @@ pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'st
     if fits(&full_request) {
         return Ok(vec![(full_request, STEPS)]);
     }
-    // Split it: first the steps before `network`, then `network` once per NIC, and finally `connections`.
+    // Split it: first the steps before `network`, then `network` once per NIC, and finally the rest.
     remove(&mut full_request, "nics");
     remove(&mut full_request, "fellows");
     let mut requests = vec![(full_request, &STEPS[..NETWORK_STEP])];

@@ -34,22 +34,41 @@ logger -t boots noted
 journalctl --flush
 journalctl --sync"#;
 
+/// Makes correct and broken changes, all of which a first boot would undo.
+const RECONFIGURE: &str = r#"set -e
+echo '127.0.1.1 db1.example.test' >>/etc/hosts
+usermod --password '$6$salt$hash' fleetbox
+echo 'fleetbox ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/site
+rm /etc/sudoers.d/90-cloud-init-users /etc/ssh/ssh_host_rsa_key
+sed -i 's/fdc5:2eca:8db9::1$/fdc5:2eca:8db9::254/' /etc/netplan/* /etc/systemd/network/* 2>/dev/null || true
+grep -rq 8db9::254 /etc/netplan /etc/systemd/network"#;
+/// Prints what [`RECONFIGURE`] has changed. A fork's first boot does replace the MAC address in its network file.
+const CONFIGURATION: &str = r#"cat /etc/hosts /etc/ssh/ssh_host_ecdsa_key.pub
+grep fleetbox /etc/shadow
+ls /etc/sudoers.d /etc/ssh
+cat /etc/netplan/* /etc/systemd/network/* 2>/dev/null | grep -iv macaddress"#;
+
 /// What a VM was before its boot.
 struct Before {
     boot_id: String,
     machine_id: String,
     address: IpAddr,
     created_at: String,
+    /// Empty without a real guest.
+    configuration: String,
 }
 
 impl Before {
     /// Writes and syncs all that must outlast the boot.
     async fn of(vm: &Vm) -> Result<Self> {
         assert_eq!(word(vm).await?, "first");
+        let mut configuration = String::new();
         if has_guest(vm).await? {
-            vm.command("sh").args(["-c", PREPARE]).sudo().run().await?;
+            configuration =
+                as_root(vm, &[PREPARE, RECONFIGURE, "set +e", CONFIGURATION].join("\n")).await?;
         }
         Ok(Self {
+            configuration,
             boot_id: boot_id(vm).await?,
             machine_id: vm.ssh("echo kept > kept; sync; cat /etc/machine-id").await?,
             address: vm.address(),
@@ -68,6 +87,9 @@ impl Before {
         assert_eq!(found, format!("node-2\nkept\n{}", self.machine_id));
         assert_eq!(word(vm).await?, fixture);
         if has_guest(vm).await? {
+            assert_eq!(as_root(vm, CONFIGURATION).await?, self.configuration);
+            let route = vm.ssh("ip -6 route show default").await?;
+            assert!(route.contains("::254 "), "the wrong gateway was repaired: {route}");
             nobody_writes_to_it(vm).await?;
             assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
             let drive =
@@ -80,6 +102,10 @@ impl Before {
         }
         Ok(())
     }
+}
+
+async fn as_root(vm: &Vm, script: &str) -> Result<String> {
+    Ok(vm.command("sh").args(["-c", script]).sudo().run().await?.stdout_text())
 }
 
 /// Runs a scenario with two VMs that stay when they stop.

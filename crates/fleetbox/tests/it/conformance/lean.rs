@@ -48,15 +48,19 @@ async fn it_is_a_machine_like_any_other_but_for_systemd(full: &Vm) -> Result<()>
     vm.wait(wait::console("planted")?).await?;
     assert_eq!(vm.health(&mark).await?.len(), 1);
 
+    // A correct change and a broken one.
+    vm.ssh("echo db1 | sudo tee /etc/hostname /etc/ssh/ssh_host_ed25519_key.pub").await?;
     let before = boot_id(&vm).await?;
     vm.reboot().await?;
     assert_ne!(boot_id(&vm).await?, before);
+    assert_eq!(vm.ssh("hostname; cat /etc/ssh/ssh_host_ed25519_key.pub").await?, "db1\ndb1");
     let before = boot_id(&vm).await?;
     // The reboot may end the connection before the command's status arrives.
     drop(vm.ssh("sudo reboot").await);
     let is_back = format!("! grep {before} /proc/sys/kernel/random/boot_id");
     vm.wait(wait::command(&is_back).succeeds()).await?;
     assert_eq!(vm.ssh("cat /var/tmp/kept").await?, "given");
+    assert_eq!(vm.health(&mark).await?.len(), 1, "a reboot is no problem");
     vm.stop().await?;
     assert_eq!(vm.state().await?, State::Stopped);
     assert!(String::from_utf8_lossy(&vm.console_log().await?).contains("Power down"));

@@ -1,25 +1,51 @@
-//! Owns the commands that a guest runs at each boot, after its user and its SSH keys are made. Each asks the guest what it
-//! has, never which distribution it is. The network may or may not be up by then.
+//! The commands that cloud-init runs in a guest, after it has made the user and the SSH keys.
+//!
+//! Each command asks the guest what it has, never which distribution it is. The network may or may not be up by then.
 
 use serde_json::{Value, json};
 
-use super::{SeedSpec, network_config};
+use super::{GuestOrigin, SeedSpec, identity, network_config};
 use crate::guest::{self, Script, boot, packages};
 use crate::model::address;
 use crate::model::vz::REBOOT_MARK;
 
-/// The value of `bootcmd`.
+/// Exists once the first boot's commands have run. cloud-init has one such directory for each instance.
+const CONFIGURED_MARK: &str = "/var/lib/cloud/instance/fleetbox-configured";
+
+/// The value of `bootcmd`, which cloud-init turns into one shell script and runs at every boot.
 pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
-    let shell = |script: Script, arguments: &[&str]| {
-        json!([&["sh", "-c", &script.code()], arguments].concat())
-    };
+    let mut commands = at_every_boot(spec);
+    commands.push(json!(format!("if [ ! -e {CONFIGURED_MARK} ]; then")));
+    commands.extend(at_first_boot(spec));
+    commands.push(json!(["touch", CONFIGURED_MARK]));
+    // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
+    // be an empty file, and no sshd would start again.
+    commands.push(json!(["sync"]));
+    commands.push(json!("fi"));
+    commands
+}
+
+/// These provide what belongs to the VM or is lost in a reboot. None may repair the guest's configuration.
+fn at_every_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
     let mut commands = Vec::new();
     if !spec.mounts.is_empty() {
         let mut mount = vec![boot::MOUNT.text];
         mount.extend(spec.mounts.iter().flat_map(|m| [m.serial.as_str(), m.path.as_str()]));
         commands.push(shell(guest::PYTHON, &mount));
     }
-    let (gateway6, network) = (address::GATEWAY6.to_string(), network_config(spec));
+    commands.extend([
+        shell(boot::LOG_CRASHES, &[]),
+        shell(boot::MARK_REBOOTS, &[REBOOT_MARK]),
+        shell(boot::LATE_ASLR, &[]),
+    ]);
+    commands
+}
+
+/// These change the guest's configuration, which belongs to the test from then on.
+fn at_first_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
+    let mut commands = Vec::new();
+    let gateway6 = address::GATEWAY6.to_string();
+    let network = network_config(spec);
     let mut nics = vec![gateway6.as_str()];
     for (id, nic) in network["ethernets"].as_object().into_iter().flatten() {
         nics.extend([id, nic["match"]["macaddress"].as_str().unwrap_or_default()]);
@@ -28,12 +54,11 @@ pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
         }
     }
     commands.extend([
-        shell(boot::LOG_CRASHES, &[]),
         shell(boot::NIC_NAMES, &nics),
         shell(boot::ROUTE6, &[&gateway6]),
         shell(boot::NO_LLMNR, &[]),
         shell(boot::NO_TIME_WAIT, &[]),
-        shell(boot::MARK_REBOOTS, &[REBOOT_MARK]),
+        shell(boot::HOST_KEYS, &[]),
     ]);
     if !spec.ca_certificates.is_empty() {
         let lines: Vec<_> = spec.ca_certificates.iter().flat_map(|text| text.lines()).collect();
@@ -43,13 +68,17 @@ pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
         let line = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
         commands.push(shell(boot::OWN_NAME, &[&line]));
     }
-    commands.extend(spec.machine_id.map(|id| shell(boot::MACHINE_ID, &[id])));
-    if !spec.user_data.packages.is_empty() && !spec.is_restored {
+    if spec.origin == (GuestOrigin::ReconfiguredFork { is_only_booted: true }) {
+        commands.extend(spec.machine_id.map(|id| shell(boot::MACHINE_ID, &[id])));
+    }
+    if !spec.user_data.packages.is_empty() && !spec.is_reconfigured() {
         commands.push(shell(packages::WRAP_APT, &["sh", packages::APT.text, "for-cloud-init"]));
     }
-    commands.push(shell(boot::LATE_ASLR, &[]));
-    // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
-    // be an empty file, and no sshd would start again.
-    commands.push(json!(["sync"]));
+    let stamp = identity::stamp_of_full_boot(spec).to_string();
+    commands.push(shell(guest::identity::INSTALL, &[&stamp, guest::identity::UNIT.text]));
     commands
+}
+
+fn shell(script: Script, arguments: &[&str]) -> Value {
+    json!([&["sh", "-c", &script.code()], arguments].concat())
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::{SeedSpec, VOLUME_BYTES};
+use super::{SeedSpec, VOLUME_BYTES, identity};
 use crate::base::error::Result;
 use crate::base::padding::pad_to;
 use crate::disk::seed::LEAN_HEAD;
@@ -38,12 +38,14 @@ pub(crate) fn write(
     call(&["system_mounts"]);
     call(&[
         "identity",
-        name,
         &format!("{own} {name}.{domain} {name} # this machine"),
         machine_id,
         &resolver,
+        name,
+        kind,
+        spec.host_key_private_openssh.trim_end(),
+        spec.host_key_public,
     ]);
-    call(&["host_key", kind, spec.host_key_private_openssh.trim_end(), spec.host_key_public]);
     for mount in &spec.mounts {
         call(&["fixture", &mount.serial, &mount.path]);
     }
@@ -73,7 +75,9 @@ pub(crate) fn write(
     }
     call(&["serve", REBOOT_MARK]);
     let keys = json!({ "ssh_keys": { format!("{kind}_private"): spec.host_key_private_openssh } });
-    let mut script = format!("{LEAN_HEAD}{keys}\n{}{calls}", guest::boot::LEAN.text).into_bytes();
+    let identity = identity::functions_of_lean_boot(spec, machine_id);
+    let init = guest::boot::LEAN.text;
+    let mut script = format!("{LEAN_HEAD}{keys}\n{identity}{init}{calls}").into_bytes();
     let length = script.len().next_multiple_of(VOLUME_BYTES);
     pad_to(&mut script, length, b'\n');
     write_atomic(path, &script)

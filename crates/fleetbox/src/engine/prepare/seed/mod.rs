@@ -4,17 +4,21 @@
 //! # What a first boot does not do
 //! With emulation Python is slow, and most of a first boot is cloud-init importing modules that find nothing to do. So
 //! the seed
-//! * has the host key, so that the guest generates no keys of any kind;
-//! * names the modules to run: those that this seed needs, those that run scripts of a user or an image, and
-//!   `apt_configure`, without which some images have no package sources. It leaves out modules that only act on
-//!   settings which this seed does not make (ntp, timezone, keyboard, locale, `disk_setup`, `ca_certs`, rsyslog,
-//!   snap, lxd, puppet, chef, …), `grub_dpkg`, because the guest's boot loader is not used, and the two modules
-//!   that print key fingerprints to the console. A module comes back if the caller's user data needs it.
+//! names the modules to run: those that this seed needs, those that run scripts of a user or an image, and
+//! `apt_configure`, without which some images have no package sources. It leaves out modules that only act on
+//! settings which this seed does not make (ntp, timezone, keyboard, locale, `disk_setup`, `ca_certs`, rsyslog,
+//! snap, lxd, puppet, chef, …), `grub_dpkg`, because the guest's boot loader is not used, and the two modules
+//! that print key fingerprints to the console. A module comes back if the caller's user data needs it.
 //!
 //! Every cloud-init from 20.4 on knows all these modules. An unknown name would cause a warning and a degraded state.
+//!
+//! # What a later boot does not do
+//! It changes nothing that a test may have configured. A fork has the instance ID of the VM that it was made from, so
+//! cloud-init does not configure it again. `identity` gives it what must differ.
 
 mod additions;
 mod commands;
+mod identity;
 pub(crate) mod lean;
 mod modules;
 
@@ -63,6 +67,21 @@ const FINAL_MODULES: &[&str] = &[
     "final_message",
 ];
 
+/// What a guest's disk has been through before it first boots with its seed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GuestOrigin {
+    /// It is an image, which cloud-init configures.
+    Image,
+    /// It comes from a snapshot of the same instance, so it is configured already.
+    Fork,
+    /// It comes from a snapshot that lacks the `identity` unit, because an earlier release has configured the guest. Only
+    /// cloud-init can give it an identity at a boot, and does so by configuring it again as a new instance.
+    ReconfiguredFork {
+        /// Whether it boots without having been restored, so that no helper has changed its machine-id.
+        is_only_booted: bool,
+    },
+}
+
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
 pub(crate) struct SeedSpec<'a> {
@@ -93,12 +112,18 @@ pub(crate) struct SeedSpec<'a> {
     pub proxy: Option<&'a str>,
     /// What the caller adds.
     pub user_data: UserData,
-    /// Whether the guest is restored from one that has done what the caller adds.
-    pub is_restored: bool,
-    /// The machine-id that replaces the one on the guest's disk.
+    pub origin: GuestOrigin,
+    /// The guest's machine-id, unless it chooses one itself.
     pub machine_id: Option<&'a str>,
     /// Whether the host name is a label. A service that listens at it must be reached by the other members.
     pub is_labelled: bool,
+}
+
+impl SeedSpec<'_> {
+    /// Whether cloud-init takes the guest for a new one, although it has already applied the caller's user data.
+    fn is_reconfigured(&self) -> bool {
+        matches!(self.origin, GuestOrigin::ReconfiguredFork { .. })
+    }
 }
 
 /// Renders the files for a guest, each with its name. JSON is also YAML, and needs no escaping by hand.
@@ -123,9 +148,9 @@ pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
 }
 
 fn user_data(spec: &SeedSpec<'_>) -> Value {
-    let mut modules = INIT_MODULES.to_vec();
+    let mut modules: Vec<Value> = INIT_MODULES.iter().copied().map(module_entry).collect();
     if !spec.ca_certificates.is_empty() {
-        modules.insert(1, "ca_certs");
+        modules.insert(1, "ca_certs".into());
     }
     let kind = KeyKind::of(spec.host_key_public).name();
     let mut data = json!({
@@ -154,6 +179,10 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
         "cloud_config_modules": CONFIG_MODULES,
         "cloud_final_modules": FINAL_MODULES,
     });
+    if spec.origin == GuestOrigin::Fork {
+        // cloud-init remembers the original's name. It would take this one for a change, and overwrite a test's name.
+        data["preserve_hostname"] = true.into();
+    }
     if !spec.ca_certificates.is_empty() {
         data["ca_certs"] = json!({ "trusted": spec.ca_certificates });
     }
@@ -162,6 +191,12 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
         data["write_files"] = proxy_files(url, spec.address);
     }
     data
+}
+
+/// A module as an entry of one of cloud-init's lists.
+fn module_entry(name: &str) -> Value {
+    // By default this one rewrites /etc/hosts at every boot.
+    if name == "update_etc_hosts" { json!([name, "once-per-instance"]) } else { name.into() }
 }
 
 /// The files that give commands the proxy's variables. sudo keeps only variables that it is told to keep.
@@ -237,7 +272,10 @@ fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
 
 /// Writes the volume at `path`, as a whole or not at all. Only its owner can read it, because it has a private key.
 pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
-    let volume = volume(&render(spec)).map_err(|e| {
+    // The guest searches the bare drive for the script. The first file of a new volume is in one piece, and found soonest.
+    let mut files = vec![("fleetbox.sh", identity::script_of_full_boot(spec))];
+    files.extend(render(spec));
+    let volume = volume(&files).map_err(|e| {
         Error::new(ErrorKind::Internal, format!("cannot create the seed {}", path.display()))
             .source(e)
     })?;
@@ -282,7 +320,7 @@ mod tests {
             ca_certificates: &[],
             proxy: None,
             user_data: UserData::default(),
-            is_restored: false,
+            origin: GuestOrigin::Image,
             machine_id: None,
             is_labelled: false,
         }
@@ -293,7 +331,7 @@ mod tests {
         let data = user_data(&spec());
         assert_eq!(data["cloud_init_modules"].as_array().unwrap().last().unwrap(), "bootcmd");
         let rest = data["bootcmd"].as_array().unwrap().clone();
-        assert_eq!(rest.last().unwrap(), &json!(["sync"]));
+        assert_eq!(rest[rest.len() - 2..], [json!(["sync"]), json!("fi")]);
         let mount = Mount { serial: "fleetbox-0".into(), path: "/srv/it's \"odd\"\n".into() };
         let data = user_data(&SeedSpec { mounts: vec![mount.clone()], ..spec() });
         let words = data["bootcmd"][0].as_array().unwrap();
@@ -330,8 +368,8 @@ mod tests {
     fn the_largest_bundle_of_certificates_fits_a_command_line() {
         let own = [format!("{}\n", "A".repeat(63)).repeat(crate::model::spec::CA_BYTES_MAX / 64)];
         let data = user_data(&SeedSpec { ca_certificates: &own, ..spec() });
-        for command in data["bootcmd"].as_array().unwrap() {
-            let words = command.as_array().unwrap().iter().map(|word| word.as_str().unwrap());
+        for command in data["bootcmd"].as_array().unwrap().iter().filter_map(Value::as_array) {
+            let words = command.iter().map(|word| word.as_str().unwrap());
             assert!(std::process::Command::new("true").args(words).status().unwrap().success());
         }
     }
@@ -375,16 +413,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let parts = vec!["#cloud-config\nntp: {enabled: true}\nchpasswd: {}\n".to_owned()];
         let added = UserData { parts, timezone: Some("UTC".into()), ..UserData::default() };
-        let modules = |is_restored| {
+        let modules = |origin| {
             let path = dir.path().join("seed.img");
-            write(&path, &SeedSpec { user_data: added.clone(), is_restored, ..spec() }).unwrap();
+            write(&path, &SeedSpec { user_data: added.clone(), origin, ..spec() }).unwrap();
             read_user_data(&path).unwrap()["cloud_config_modules"].clone()
         };
-        assert_eq!(
-            modules(false),
-            json!(["apt_configure", "set_passwords", "ntp", "timezone", "runcmd"])
-        );
-        assert_eq!(modules(true), json!(["apt_configure"]));
+        let all = json!(["apt_configure", "set_passwords", "ntp", "timezone", "runcmd"]);
+        assert_eq!(modules(GuestOrigin::Image), all);
+        // In the same instance, cloud-init knows which of them it has run.
+        assert_eq!(modules(GuestOrigin::Fork), all);
+        let new_instance = GuestOrigin::ReconfiguredFork { is_only_booted: false };
+        assert_eq!(modules(new_instance), json!(["apt_configure"]));
     }
 
     #[test]

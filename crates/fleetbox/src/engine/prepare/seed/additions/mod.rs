@@ -18,7 +18,7 @@ const IDENTITY: [&str; 6] =
     ["hostname", "fqdn", "manage_etc_hosts", "ssh_deletekeys", "ssh_genkeytypes", "ssh_keys"];
 /// The one own value that gives way to the caller's.
 const PREFERS_FQDN: &str = "prefer_fqdn_over_hostname";
-/// The modules of every seed that would do the caller's steps again at the first boot of a restored guest.
+/// The modules of every seed that would do the caller's steps again in a fork that is a new instance.
 const ONCE: [&str; 5] =
     ["write_files", "runcmd", "package_update_upgrade_install", "scripts_vendor", "scripts_user"];
 /// The keys of the stage `init` that every cloud-init knows, for parts whose keys only the guest learns.
@@ -43,7 +43,7 @@ impl SeedAdditions {
         {
             own.remove(PREFERS_FQDN);
         }
-        if !spec.is_restored {
+        if !spec.is_reconfigured() {
             all.add_modules();
         } else if !is_default(&spec.user_data) {
             for stage in [INIT, CONFIG, FINAL] {
@@ -80,7 +80,7 @@ impl SeedAdditions {
         if is_named || !has_other && self.may_have("password") {
             // sshd runs no command for a user whose password has expired.
             self.own["chpasswd"] = json!({ "expire": false });
-            if spec.is_restored {
+            if spec.is_reconfigured() {
                 self.own["users"][0]["lock_passwd"] = json!(false);
             }
         }
