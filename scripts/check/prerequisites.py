@@ -72,6 +72,7 @@ IMAGES = {
         uses=["debian-13-hardened"],
     ),
     "debian-11": stand_in("get_stand_in debian-11"),
+    "debian-13-like": stand_in("get_stand_in debian-13 debian-13-like"),
     "debian-sid": stand_in("get_stand_in debian-sid"),
     "fedora-like": stand_in("get_stand_in fedora-like", "/usr/bin/btrfs:btrfs-progs"),
     "ubuntu-like": stand_in("get_stand_in ubuntu-like"),

@@ -211,6 +211,9 @@ SUITES = [
         Tests("planted", ["journeys::with_debug_kernel"], ignored="all", uses=["small-guest", "debug-kernel"]),
         Script("headings", '"$xtask" kernel-reports "$TEST_DEBUG_KERNEL"', uses=["debug-kernel"]),
     ]),
+    Suite("reconfigured", "changed guests in forks and reboots", part="images", minutes=30, steps=[
+        Tests("cases", ["journeys::with_changes"], ignored="all", uses=GUESTS),
+    ]),
     Suite("hardened", "a guest with FIPS and SELinux", part="images", minutes=15, steps=[
         Tests("tests", within("conformance", "hardened commands files"), without=SLOW, ignored="all",
               prefix="CONFORMANCE_IMAGE=hardened", uses=["hardened"]),
@@ -242,6 +245,10 @@ SUITES = [
     Suite("stand-ins", "guests like other distributions", part="root", minutes=30, needs=["sudo", "x86-64"], steps=[
         Tests("tests", ["stand_ins"], ignored="all", prefix="FLEETBOX_STRICT=1",
               uses=["debian-11", "debian-sid", "fedora-like", "ubuntu-like", "uefi"]),
+    ]),
+    Suite("reference", "guests against plain QEMU and cloud-init", part="root", minutes=40, needs=["sudo", "x86-64"], steps=[
+        Script(image, f"with_command python3 crates/fleetbox-cli/tests/reference/compare.py {image}", uses=[image, "uefi"])
+        for image in ("debian-12", "debian-13-like", "ubuntu-like", "fedora-like")
     ]),
     Suite("podmans", "containers on podman 3 and 5", part="root", minutes=15, needs=["sudo", "x86-64"], steps=[
         Tests("tests", ["journeys::with_other_podman"], ignored="all", uses=["debian-11", "debian-13-podman", "small-containers", "compose"]),

@@ -96,11 +96,11 @@ build_stand_in() {
     as_root chown "$(id -u):$(id -g)" target/stand-in "target/stand-in/$1.qcow2"
 }
 
-# get_stand_in NAME: builds and imports it unless it is here.
+# get_stand_in NAME [IMAGE_NAME]: builds and imports it unless it is here.
 get_stand_in() {
-    has_image "$fleetbox" "$1" && return
+    has_image "$fleetbox" "${2:-$1}" && return
     build_stand_in "$1"
-    "$fleetbox" image import "target/stand-in/$1.qcow2" "$1"
+    "$fleetbox" image import "target/stand-in/$1.qcow2" "${2:-$1}"
 }
 
 # get_qemu SUITE: unpacks that suite's QEMU with its libraries, and writes $tools/qemu-SUITE/qemu, which runs it.

@@ -299,6 +299,62 @@ mod with_modules {
     }
 }
 
+mod with_changes {
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_fork_keeps_its_changes_and_its_identity_with_netplan() {
+        super::run_with_arguments("reconfigured.sh", &["with_netplan"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_fork_keeps_them_with_networkd() {
+        super::run_with_arguments("reconfigured.sh", &["with_networkd"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_lean_fork_keeps_them() {
+        super::run_with_arguments("reconfigured.sh", &["with_lean_boot"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_fork_repeats_only_the_user_data_of_every_boot() {
+        super::run_with_arguments("reconfigured.sh", &["user_data"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_fork_reboots_without_cloud_init() {
+        super::run_with_arguments("reconfigured.sh", &["without_cloud_init"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_fork_reboots_with_cloud_init_disabled() {
+        super::run_with_arguments("reconfigured.sh", &["with_cloud_init_disabled"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_fork_reboots_without_vfat() {
+        super::run_with_arguments("reconfigured.sh", &["without_vfat"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_read_only_etc_is_named() {
+        super::run_with_arguments("reconfigured.sh", &["read_only_etc"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part reconfigured prepares it"]
+    fn a_reboot_without_a_network_fails_early() {
+        super::run_with_arguments("reconfigured.sh", &["replaced_network"]);
+    }
+}
+
 mod with_debug_kernel {
     #[test]
     #[ignore = "./check --part kernel prepares it"]
