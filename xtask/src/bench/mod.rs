@@ -51,6 +51,11 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         "a warm start to the first output, against bare QEMU and a boot",
         warm::start::start,
     ),
+    (
+        "fork-release",
+        "a warm start and a fork's reboot, against a release",
+        warm::against_release::measure,
+    ),
     ("fork-three", "three members made warm at once, against one", warm::more::three),
     ("fork-memory", "what a second fork takes of the host's memory", warm::more::memory),
     ("fork-run", "`fleetbox run -- true`, against a warm start", warm::more::run),

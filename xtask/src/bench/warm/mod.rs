@@ -1,6 +1,7 @@
 //! Owns measuring warm starts and snapshots. `start` compares a warm start with other tools, `more` measures what else
 //! is promised, and `restored` restores a machine without fleetbox.
 
+pub(super) mod against_release;
 pub(super) mod more;
 mod restored;
 pub(super) mod start;
