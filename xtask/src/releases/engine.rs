@@ -17,7 +17,8 @@ const FRAME_HEAD_BYTES: usize = 9;
 const PART_HEAD_BYTES: usize = 5;
 const DATA_FRAME: u8 = 0;
 
-/// The fake backend takes no modules, and its forks are never asked to keep their snapshot's time.
+/// These record two messages that the fake backend never causes: the answer of `given_code`, and a start with
+/// `Forking::RestoreInPast`.
 const REAL_GUESTS: &str = "
     export FLEETBOX_BACKEND=qemu FLEETBOX_EGRESS=deny
     sh kernel_files.sh && fleetbox test --lean --cpus 1 --modules dummy.ko -- fleetbox exec vm true &&
@@ -49,7 +50,7 @@ pub(super) fn record(root: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
     run_on(&host, session::REMOVE_ALL)?;
     ran?;
 
-    // A caller only claims memory by name if it has a choice of hosts.
+    // This records a start with a `claim`, which a caller only sends after choosing among several hosts.
     let other_host = recorded_host(&work.path().join("farther"));
     run_on(&format!("{host},{other_host}"), "fleetbox test -- true")?;
     write(&work.path().join("store.sh"), fault_test::COMMAND_STORE.script)?;

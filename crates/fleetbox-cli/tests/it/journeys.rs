@@ -302,19 +302,19 @@ mod with_modules {
 mod with_changes {
     #[test]
     #[ignore = "./check --part reconfigured prepares it"]
-    fn a_fork_keeps_its_changes_and_its_identity_with_netplan() {
+    fn a_fork_keeps_changes_and_identity_with_netplan() {
         super::run_with_arguments("reconfigured.sh", &["with_netplan"]);
     }
 
     #[test]
     #[ignore = "./check --part reconfigured prepares it"]
-    fn a_fork_keeps_them_with_networkd() {
+    fn a_fork_keeps_changes_and_identity_with_networkd() {
         super::run_with_arguments("reconfigured.sh", &["with_networkd"]);
     }
 
     #[test]
     #[ignore = "./check --part reconfigured prepares it"]
-    fn a_lean_fork_keeps_them() {
+    fn a_lean_fork_keeps_changes_and_identity() {
         super::run_with_arguments("reconfigured.sh", &["with_lean_boot"]);
     }
 

@@ -29,7 +29,7 @@ gone"
 
 change() { as_root "$1" 'echo 127.0.1.1 db1.example.test >>/etc/hosts; rm /etc/ssh/ssh_host_rsa_key; sync'; }
 
-# Each generation is the second member of its cluster or the first, so its addresses differ from its parent's.
+# The addresses change twice: from the golden snapshot to member 2, and from there to a fork that is member 1.
 # generations OPTION...
 generations() {
     fleetbox up "${tag}a" -n 2 --warm --durable "${machine[@]}" "$@"
@@ -110,13 +110,13 @@ without_vfat() {
 
 read_only_etc() {
     saved_after 'echo "/etc /etc none bind,ro" >>/etc/fstab; mount /etc'
-    exits 1 fleetbox up "${tag}b" --from "$tag-one"
-    prints 'Read-only file system' /etc/ssh
+    exits 3 fleetbox up "${tag}b" --from "$tag-one"
+    prints 'Read-only file system' /etc/ssh 'a fork needs a writable /etc'
 }
 
 replaced_network() {
     saved_after 'rm /etc/netplan/*'
-    exits 1 timeout 8m fleetbox restart "${tag}a-2"
+    exits 4 timeout 8m fleetbox restart "${tag}a-2"
     prints 'does not accept logins after the reboot' 'no address'
 }
 

@@ -8,7 +8,7 @@ usermod --password '$6$salt$hash' --shell /bin/sh fleetbox
 useradd --uid 2000 --create-home alice
 echo 'fleetbox ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/site
 rm /etc/sudoers.d/90-cloud-init-users
-rm /etc/ssh/ssh_host_ecdsa_key /etc/ssh/ssh_host_ecdsa_key.pub
+rm /etc/ssh/ssh_host_rsa_key
 chmod 400 /etc/ssh/ssh_host_*_key
 for file in /etc/netplan/50-cloud-init.yaml /etc/NetworkManager/system-connections/cloud-init-*; do
     [ ! -f "$file" ] || echo '# edited' >>"$file"

@@ -26,13 +26,13 @@ system_mounts() {
 }
 
 # identity LINE_OF_HOSTS MACHINE_ID RESOLV_CONF NAME KEY_KIND PRIVATE_KEY PUBLIC_KEY
-# The first boot writes the files. A later one keeps what the guest has made of them.
+# The first boot writes the files. Later boots keep the guest's edits.
 # shellcheck disable=SC2154 # The seed sets own_stamp.
 identity() {
     if is_disk_of_this_instance; then
         update_identity || fail 'cannot set the identity of this VM'
     else
-        # A fork of an earlier release's snapshot has no stamp, but the helper has given it the other files.
+        # A fork of an earlier release's snapshot has no stamp, but the helper has set its names and its machine ID.
         read -r id </etc/machine-id
         [ "$id" = "$2" ] || name_files "$@"
         echo "$6" >"/etc/ssh/ssh_host_$5_key"

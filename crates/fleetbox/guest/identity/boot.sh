@@ -5,7 +5,7 @@
 #   update_program  disk.py with its call
 STAMP_FILE=/var/lib/fleetbox/identity.json
 
-# Fails if the disk is an image that was made from another VM. A first boot configures such a disk completely.
+# True if the stamp exists and has this instance ID. If not, the disk is an image, which a first boot configures completely.
 is_disk_of_this_instance() {
     stored_stamp=
     read -r stored_stamp 2>/dev/null <$STAMP_FILE

@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Dict, List, Optional
 
-    # seed/identity.rs describes the fields.
+    # engine/prepare/seed/identity.rs builds the stamp of a seed.
     Stamp = Dict[str, Any]
 
 STAMP_FILE = "/var/lib/fleetbox/identity.json"
@@ -30,6 +30,7 @@ DBUS_MACHINE_ID_FILE = "/var/lib/dbus/machine-id"
 JOURNAL_DIRS = ["/var/log/journal/", "/run/log/journal/"]
 NETWORK_FILES = [
     "/etc/netplan/*",
+    "/etc/network/interfaces",
     "/etc/network/interfaces.d/*",
     "/etc/systemd/network/*",
     "/run/systemd/network/*",
@@ -38,12 +39,25 @@ NETWORK_FILES = [
     "/etc/sysconfig/network-scripts/ifcfg-*",
     "/etc/udev/rules.d/70-persistent-net.rules",
 ]
-# This ends the line of /etc/hosts that leads a test VM's label to its address.
+# Marks the line of /etc/hosts that maps a test VM's label to its address in the cluster.
 HOSTS_MARK = "# this machine"
-# The setting of systemd-networkd that selects a NIC by the MAC address which it has at the moment.
-CURRENT_MAC_SETTING = r"^\s*MACAddress\s*=\s*"
-# All settings that select a NIC by a MAC address: of netplan, networkd, NetworkManager, ifupdown, ifcfg files and udev.
-ANY_MAC_SETTING = r"(?:mac-?address|hwaddr(?:ess)?(?: ether)?|ATTR\{address\})[\s\"':=]+"
+
+# These patterns match the text before a MAC address that selects a NIC. Elsewhere the same address may mean another VM,
+# such as a static neighbour, and must stay.
+NETWORKD_MATCH_SECTION = r"^\s*\[Match\](?:(?!^\s*\[)[\s\S])*?"
+# Only this setting means the address that the NIC has at the moment. The others mean its permanent address.
+CURRENT_MAC_SETTING = NETWORKD_MATCH_SECTION + r"^\s*MACAddress\s*=\s*"
+ANY_MAC_SETTING = "|".join(
+    [
+        NETWORKD_MATCH_SECTION + r"^\s*(?:Permanent)?MACAddress\s*=\s*",
+        # netplan
+        r"\bmatch[\"']?:(?:(?!macaddress)[\s\S])*macaddress[\s\"':]+",
+        # NetworkManager, and ifcfg files
+        r"^\s*(?:mac-address|HWADDR)\s*=[\s\"']*",
+        # udev
+        r"ATTR\{address\}==\"",
+    ]
+)
 
 
 def read(path: str) -> str:

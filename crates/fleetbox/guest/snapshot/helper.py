@@ -164,6 +164,7 @@ def machine_id(ask):
 
 
 def stamp(ask):
+    # A guest of an earlier release has no stamp, and must not get a partial one.
     if "instance_id" in STAMP:
         store_stamp(STAMP)
 
@@ -206,7 +207,7 @@ def change_interface(nic):
     device = interface(saved_mac)
     change_addresses(device, nic, changes)
     # Most files that name a MAC address (netplan, NetworkManager) mean the permanent one, which stays the same until
-    # the next boot. The stamp keeps the earlier addresses, so that this boot can replace them.
+    # the next boot. The stamp keeps the earlier MAC addresses, so that the next boot can replace them.
     addresses = {change["saved"]: change["address"] for change in changes}
     changed_configuration.extend(update_network_files(addresses, {saved_mac: mac}, CURRENT_MAC_SETTING))
     for stored in STAMP.get("nics", []):
@@ -239,7 +240,7 @@ def change_addresses(device, nic, changes):
     tell([promotion], promoted_before)
     if done.returncode != 0:
         said = done.stderr.decode(errors="replace").split("\n")[0]
-        raise OSError("the addresses of %s were reconfigured: %s" % (device, said))
+        raise OSError("cannot change the addresses of %s: %s" % (device, said))
 
 
 # Closes the connections whose other ends do not exist any more (sock_diag(7)).

@@ -63,15 +63,27 @@ def test_two_nics_may_swap_their_addresses(disk):
 
 
 @pytest.mark.parametrize(
-    "setting",
-    ["MACAddress=", "PermanentMACAddress=", "mac-address=", "HWADDR=", "hwaddress ether ", 'ATTR{address}=="'],
+    ("before", "when"),
+    [
+        ("[Match]\nName=en[a-z]*\nMACAddress=", "restore"),
+        ("[Match]\nPermanentMACAddress=", "boot"),
+        ("match:\n  driver: virtio_net\n  macaddress: ", "boot"),
+        ('{"match": {"macaddress": "', "boot"),
+        ("[ethernet]\nmac-address=", "boot"),
+        ("HWADDR=", "boot"),
+        ('SUBSYSTEM=="net", ATTR{address}=="', "boot"),
+        # These name another VM, which has the address of this one's golden snapshot.
+        ("[Match]\nName=eth0\n\n[BridgeFDB]\nMACAddress=", "never"),
+        ("match: {macaddress: 52:54:00:00:00:01}\nmacaddress: ", "never"),
+        ("[ethernet]\ncloned-mac-address=", "never"),
+    ],
 )
-def test_only_networkd_selects_a_nic_by_its_current_address(disk, setting):
-    def replaced(pattern):
-        return disk.replace_addresses(setting + OLD_MAC, {}, {OLD_MAC: NEW_MAC}, pattern).endswith(NEW_MAC)
+def test_a_mac_address_is_only_replaced_where_it_selects_the_nic(disk, before, when):
+    def is_replaced(pattern):
+        return disk.replace_addresses(before + OLD_MAC, {}, {OLD_MAC: NEW_MAC}, pattern) == before + NEW_MAC
 
-    assert replaced(disk.ANY_MAC_SETTING)
-    assert replaced(disk.CURRENT_MAC_SETTING) == (setting == "MACAddress=")
+    assert is_replaced(disk.CURRENT_MAC_SETTING) == (when == "restore")
+    assert is_replaced(disk.ANY_MAC_SETTING) == (when != "never")
 
 
 def test_a_file_that_cannot_be_written_is_named(disk, tmp_path):

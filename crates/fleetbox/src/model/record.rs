@@ -55,10 +55,6 @@ pub(crate) struct VmRecord {
     pub snapshot: Option<SnapshotOf>,
     /// The machine-id(5) that the guest was given, if it did not choose one itself.
     pub machine_id: Option<String>,
-    /// The guest's cloud-init instance, which its forks share. `None` if an earlier release has configured the guest
-    /// or the one that it was forked from: each such VM is an instance of its own.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance_id: Option<String>,
     /// Whether the disk is removed when the VM is.
     pub ephemeral: bool,
     /// Whether it only runs to be saved as a golden snapshot.

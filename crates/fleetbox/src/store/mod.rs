@@ -5,6 +5,7 @@ pub(crate) mod expiry;
 pub(crate) mod format;
 mod given_code;
 pub(crate) mod go_tool;
+pub(crate) mod instance;
 pub(crate) mod lock;
 pub(crate) mod logs;
 pub(crate) mod memory;

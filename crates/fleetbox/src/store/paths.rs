@@ -298,7 +298,7 @@ directory! {
 }
 
 directory! {
-    /// The files of what a caller has added to a VM. They have the same names in a VM and in a snapshot.
+    /// The files that have the same names in a VM and in a snapshot. Most hold what a caller has added to the VM.
     AddedPaths:
     kernel = "given-kernel",
     /// The release of that kernel, as text.
@@ -306,6 +306,8 @@ directory! {
     initrd = "given-initrd",
     /// A [`GivenCode`](crate::model::given_code::GivenCode). VMs of earlier releases have none.
     code = "given-code.json",
+    /// The guest's cloud-init instance. VMs of earlier releases have none.
+    instance = "instance.json",
 }
 
 impl AddedPaths {

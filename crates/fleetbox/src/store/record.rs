@@ -18,9 +18,9 @@ use crate::model::record::{ImageStamp, VmRecord};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
 use crate::store::{moved, optional};
 
-/// Format 1 has two forms. That of release 0d87953 is the same as format 2. Format 3 adds `extends_image`, which release
-/// 3873237e has also written into records of format 2. `instance_id` needs no format: a release that ignores it makes each
-/// fork a new instance, as it always has.
+/// Format 1 has two forms. That of release 0d87953 is the same as format 2. Format 3 marks a record with
+/// `extends_image`, so that a release without that field asks for an update instead of calling the record damaged.
+/// Release 3873237e wrote the field into records of format 2.
 pub(super) const FORMAT: Format =
     Format { field: "format", newest: 3, kind: ErrorKind::StateRoot, upgrade };
 
@@ -96,7 +96,6 @@ impl VmRecord {
             label: None,
             snapshot: None,
             machine_id: None,
-            instance_id: None,
             ephemeral: false,
             golden: false,
             created_at: String::new(),
@@ -215,7 +214,7 @@ mod tests {
       "backend": "qemu",
       "image_path": "/i.raw", "image_stamp": {"size_bytes": 5, "modified_ns": 7},
       "image_digest": "abc", "host_key": "ssh-ed25519 AAAA", "layers": ["layer-1.qcow2"],
-      "aliases": ["db"], "snapshot": {"snapshot": "s", "vm": "web-1"}, "machine_id": "0a", "instance_id": "web-1-2026",
+      "aliases": ["db"], "snapshot": {"snapshot": "s", "vm": "web-1"}, "machine_id": "0a",
       "ephemeral": false, "created_at": "2026-01-01T00:00:00Z"
     }"#;
 

@@ -83,10 +83,13 @@ impl Finding {
         }
     }
 
-    /// A boot on a busy host often stalls, and its units are not the test's. Other kernel reports count.
+    /// A boot on a busy host often stalls, and its units are not the test's. Other kernel reports count, and
+    /// so do resets.
     pub(crate) fn counts_during_boot(&self) -> bool {
-        matches!(self.ailment, Ailment::Oops | Ailment::Bug | Ailment::KernelReport)
-            && !self.line.contains("workqueue lockup")
+        matches!(
+            self.ailment,
+            Ailment::Oops | Ailment::Bug | Ailment::KernelReport | Ailment::UnexpectedReset
+        ) && !self.line.contains("workqueue lockup")
     }
 }
 

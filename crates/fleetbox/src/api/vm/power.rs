@@ -158,7 +158,7 @@ impl Vm {
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
     /// - [`ErrorKind::TimedOut`] if the guest does not respond again within ten minutes or, if
     ///   `FLEETBOX_BOOT_TIMEOUT` is set, within that time from the start of its new boot. The error comes sooner, with
-    ///   the likely cause, if the boot has ended and the guest still refuses logins 30 s later.
+    ///   the likely cause, if the boot has ended, the console has been silent for 30 s, and a login is refused.
     pub async fn reboot(&self) -> Result<()> {
         if self.state().await? == State::Paused {
             self.resume().await?;

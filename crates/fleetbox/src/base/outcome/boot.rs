@@ -140,6 +140,10 @@ words! {
     pub fn as_str;
 }
 
+/// The hint for a fork that cannot take on its identity, when it is restored or when it boots.
+pub(crate) const IDENTITY_HINT: &str = "a fork needs a writable /etc and /var/lib/fleetbox, some free space, \
+    and its saved address on its NIC; make such changes in the fork, after the snapshot";
+
 impl BootCause {
     /// The hint for the user of the VM `vm`.
     pub(crate) fn hint(self, console: &str) -> String {
@@ -161,7 +165,7 @@ impl BootCause {
             Self::SshDown => format!("look for sshd in {console}; the image needs openssh-server, and its service must be enabled"),
             Self::Init => format!("the init's message says what is missing; look for the kernel's error just before \
                 it in {console}"),
-            Self::Identity => "a fork needs a writable /etc and /var/lib/fleetbox, and some free space".to_owned(),
+            Self::Identity => IDENTITY_HINT.to_owned(),
             Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line; to see where an early boot stops, add earlyprintk=serial (earlycon on aarch64)".to_owned(),
         }
     }

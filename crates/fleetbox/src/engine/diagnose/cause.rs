@@ -71,6 +71,7 @@ fn causes(line: &str) -> impl Iterator<Item = BootCause> {
 pub(super) struct Suspicion {
     shown: Option<ShownCause>,
     is_over: bool,
+    has_emergency_shell: bool,
 }
 
 impl Suspicion {
@@ -81,6 +82,7 @@ impl Suspicion {
             matches!(cause, BootCause::Panic | BootCause::EmergencyShell | BootCause::SecureBoot)
         };
         self.is_over |= causes(line).any(ends);
+        self.has_emergency_shell |= causes(line).any(|cause| cause == BootCause::EmergencyShell);
         let rank = |cause: BootCause| SIGNS.iter().position(|(known, _)| *known == cause);
         if self.shown.as_ref().is_none_or(|known| rank(cause) < rank(known.cause)) {
             let line = line.trim().chars().take(LINE_CHARS).collect();
@@ -90,6 +92,11 @@ impl Suspicion {
 
     pub(super) fn shown(&self) -> Option<&ShownCause> {
         self.shown.as_ref()
+    }
+
+    /// Whether the guest has opened such a shell, whatever the most likely cause is.
+    pub(super) fn has_emergency_shell(&self) -> bool {
+        self.has_emergency_shell
     }
 
     /// Whether the boot cannot come up any more.

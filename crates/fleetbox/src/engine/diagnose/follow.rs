@@ -102,8 +102,8 @@ impl Follower {
     /// Whether the boot has ended, or waits in an emergency shell, and the console has been silent for this time. A
     /// panic does not count, because the kernel may be set to reboot after it.
     pub(crate) fn has_stalled_for(&self, time: Duration) -> bool {
-        let is_waiting = self.shown().is_some_and(|shown| shown.cause == BootCause::EmergencyShell);
-        (is_waiting || self.has_finished()) && self.heard.elapsed() >= time
+        (self.suspicion.has_emergency_shell() || self.has_finished())
+            && self.heard.elapsed() >= time
     }
 
     /// Whether the boot has ended, successfully or not.

@@ -22,11 +22,11 @@ use crate::model::{address, nic};
 use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::{half_made_dir, write_atomic};
-use crate::store::{place, record};
+use crate::store::{instance, place, record};
 use crate::sys::nofollow;
 
-const RECONFIGURED_NOTE: &str = "the snapshot comes from a VM of an earlier release, so cloud-init will configure \
-    this fork again at its first boot; to keep all changes, save a new VM";
+const NEW_INSTANCE_NOTE: &str = "the snapshot comes from a VM of an earlier release, so cloud-init will configure \
+    this fork again at its first reboot; to avoid that, create a VM from an image and save that one";
 
 /// The image or snapshot from which a VM is created.
 #[derive(Clone, Copy)]
@@ -50,12 +50,6 @@ pub(super) async fn create(
     if let Some(saved) = saved {
         saved.record_origin(&mut record);
         record.machine_id = Some(restore::new_machine_id()?);
-        if record.instance_id.is_none() && record.backend.capabilities().guest && !record.is_lean()
-        {
-            progress.note(RECONFIGURED_NOTE);
-        }
-    } else {
-        record.instance_id = Some(own_instance_id(&record));
     }
     let half_made = half_made_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
@@ -84,7 +78,17 @@ pub(super) async fn create(
     additions::record_kernel_builds(launch.sources(), &record, &member)?;
     disk::create_for(&record, &member.disk())?;
     let boots = saved.is_some_and(|saved| saved.boots);
-    write_seed(&record, &member, (&client_key, &host_key), boots)?;
+    let instance = GuestInstance::of(&record, saved)?;
+    match instance.origin {
+        GuestOrigin::Image => instance::write(&member.added(), instance.id.clone())?,
+        GuestOrigin::ForkAsNewInstance { .. }
+            if record.backend.capabilities().guest && !record.is_lean() =>
+        {
+            progress.note(NEW_INSTANCE_NOTE);
+        }
+        _ => {}
+    }
+    write_seed(&record, &member, (&client_key, &host_key), &instance)?;
     if matches!(request.origin, Origin::Boot | Origin::Warm) {
         for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
             progress.note(warning);
@@ -184,29 +188,37 @@ fn free_index(taken: &[usize], preferred: Option<usize>) -> usize {
     preferred.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
-fn own_instance_id(record: &VmRecord) -> String {
-    format!("{}-{}", record.name, record.created_at)
+/// The cloud-init instance that a new VM's guest is.
+struct GuestInstance {
+    id: String,
+    origin: GuestOrigin,
 }
 
-/// Writes the cloud-init seed, or the init script of a lean boot. `boots_a_copy` means that the VM boots from a
-/// snapshot's disk instead of being restored.
+impl GuestInstance {
+    fn of(record: &VmRecord, saved: Option<&SavedVm>) -> Result<Self> {
+        let new_id = format!("{}-{}", record.name, record.created_at);
+        let Some(saved) = saved else { return Ok(Self { id: new_id, origin: GuestOrigin::Image }) };
+        Ok(match saved.instance_id()? {
+            Some(id) => Self { id, origin: GuestOrigin::Fork },
+            None => Self {
+                id: new_id,
+                origin: GuestOrigin::ForkAsNewInstance { boots_from_disk: saved.boots },
+            },
+        })
+    }
+}
+
+/// Writes the cloud-init seed, or the init script of a lean boot.
 fn write_seed(
     record: &VmRecord,
     member: &MemberPaths,
     (client_key, host_key): (&KeyPair, &KeyPair),
-    boots_a_copy: bool,
+    instance: &GuestInstance,
 ) -> Result<()> {
     let authorized_key = client_key.public_openssh();
     let private = host_key.private_openssh();
-    let instance_id = record.instance_id.clone().unwrap_or_else(|| own_instance_id(record));
-    // Only a fork is given a machine-id.
-    let origin = match (&record.machine_id, &record.instance_id) {
-        (None, _) => GuestOrigin::Image,
-        (Some(_), Some(_)) => GuestOrigin::Fork,
-        (Some(_), None) => GuestOrigin::ReconfiguredFork { is_only_booted: boots_a_copy },
-    };
-    let spec =
-        seed::SeedSpec { origin, ..seed_spec(record, &instance_id, &authorized_key, &private) };
+    let spec = seed_spec(record, &instance.id, &authorized_key, &private);
+    let spec = seed::SeedSpec { origin: instance.origin, ..spec };
     if record.spec.kernel.lean && record.backend.capabilities().guest {
         let id = record.machine_id.clone().map_or_else(restore::new_machine_id, Ok)?;
         let has_devices = record.spec.all_disk_slots() > 0

@@ -224,12 +224,15 @@ pub(super) async fn key(
     let Launch { paths, request, progress, .. } = launch;
     let stamps = additions::stamps(launch.sources(), &request.spec, progress).await?;
     let client_key = keys::installation_key(paths, key_kind_for(image, &request.spec))?;
+    let golden_spec = spec_of(request);
     let inputs = json!({
         "release": env!("CARGO_PKG_VERSION"),
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
         // Host ports are left out, because a test's listener gets a different port in each run.
-        "spec": without_host_ports(spec_of(request)),
+        "spec": without_host_ports(golden_spec.clone()),
+        // A boot that could reach the host must not stand in for one that could not.
+        "may_reach_host": golden_spec.egress != golden_spec.egress.without_host_ports(),
         "image": &image.0.digest,
         "files": stamps,
         "seed": create::seed_shape(&client_key, &request.spec)?,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::base::backoff::Backoff;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::outcome::boot::{BootCause, BootReport};
+use crate::base::outcome::boot::{BootCause, BootReport, IDENTITY_HINT};
 use crate::base::progress::{ProgressSink, Stage};
 use crate::base::{env, timeouts};
 use crate::control::client::Hold;
@@ -132,8 +132,8 @@ pub(super) async fn wait(
 
 /// Waits until the guest's next boot has clearly failed, and returns the explanation. Never returns if it succeeds.
 ///
-/// The caller tries to log in meanwhile. More attempts would slow the boot down, so this only makes its own once the
-/// console shows that nothing more will happen.
+/// The caller keeps trying to log in meanwhile. More logins would slow the boot down, so this function only tries one
+/// after the boot has ended and the console has gone quiet.
 pub(crate) async fn wait_for_failed_reboot(
     record: &VmRecord,
     session: &Session,
@@ -158,12 +158,16 @@ pub(crate) async fn wait_for_failed_reboot(
         Error::new(ErrorKind::BootFailed, "the guest does not accept logins after the reboot");
     let failed =
         FailedStart { record, restored: false, after: began.elapsed(), refusal: Some(refusal) };
-    let hint = format!(
+    // This is the documented kind for a guest that does not come back.
+    let error = failed.explain(&error, &follower, console).of_kind(ErrorKind::TimedOut);
+    if error.hint_text() == Some(IDENTITY_HINT) {
+        return error;
+    }
+    // The other causes have hints for a first boot, which blame the image.
+    error.hint(format!(
         "a reboot keeps every change to the guest's network, sshd, accounts and mounts; look for the broken one in {}",
         record.console_place()
-    );
-    // This is the documented kind for a guest that does not come back.
-    failed.explain(&error, &follower, console).of_kind(ErrorKind::TimedOut).hint(hint)
+    ))
 }
 
 /// Waits until a running guest accepts a login, without watching its console. Fails early if the VM or holder exits.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use super::plan::PlannedStart;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::outcome::boot::IDENTITY_HINT;
 use crate::disk::fixture;
 use crate::disk::kernel::given;
 use crate::engine::prepare::extra_disk;
@@ -17,6 +18,7 @@ use crate::model::machine::Accel;
 use crate::model::record::{SavedMember, SnapshotOf, SnapshotRecord, VmRecord};
 use crate::model::saved::{Identity, NicIdentity, Restore};
 use crate::model::spec::Name;
+use crate::store::instance;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::{MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::sys::random;
@@ -99,11 +101,9 @@ impl SavedVm {
             .hint("restore it on the host where it was saved, or save it again on this host"))
     }
 
-    /// Adds the snapshot's name, instance ID, layers and extra disks to a fork's record, and the saved VM's names as
-    /// aliases.
+    /// Adds the snapshot's name, layers and extra disks to a fork's record, and the saved VM's names as aliases.
     pub(super) fn record_origin(&self, record: &mut VmRecord) {
         record.layers.clone_from(&self.member.layers);
-        record.instance_id.clone_from(&self.member.record.instance_id);
         record.placed_disks = self.disks();
         record.snapshot.clone_from(&self.of);
         let alias = self.alias.iter().filter(|alias| **alias != record.name);
@@ -120,6 +120,11 @@ impl SavedVm {
         self.member.layers.iter().map(|layer| saved.layer(layer)).collect()
     }
 
+    /// The cloud-init instance that forks continue. `None` if an earlier release has configured the guest.
+    pub(super) fn instance_id(&self) -> Result<Option<String>> {
+        instance::read(&self.member_paths().added(), "fleetbox snapshot rm")
+    }
+
     /// The extra disks that a fork of this VM gets.
     pub(super) fn disks(&self) -> Vec<PlacedDisk> {
         self.member.record.placed_disks.iter().map(extra_disk::restored).collect()
@@ -129,13 +134,14 @@ impl SavedVm {
         self.paths.member(&self.member.record.name)
     }
 
-    /// Puts the saved disk layers, kernel and mounted fixture drives into a fork's directory.
+    /// Puts the saved disk layers, kernel, instance ID and mounted fixture drives into a fork's directory.
     pub(super) fn link_files(&self, member: &MemberPaths) -> Result<()> {
         let saved = self.member_paths();
         snapshot::link_into_member(&self.member.layers, &saved, member)?;
         let from = saved.added();
         let to = member.added();
         given::link(&self.member.record.spec.kernel, &from, &to)?;
+        instance::link(&from, &to)?;
         self.disks().iter().try_for_each(|placed| extra_disk::restore(placed, &from, &to))?;
         snapshot::restore_fixtures(&self.member, &saved, member)
     }
@@ -202,10 +208,12 @@ pub(super) fn classify_error(error: Error) -> Error {
     if error.kind() != ErrorKind::BootFailed {
         return error;
     }
-    error
-        .within("cannot restore the VM")
-        .of_kind(ErrorKind::SnapshotUnusable)
-        .hint("run `fleetbox doctor` to check the VMM; if it works, save another snapshot")
+    let is_about_guest = error.hint_text() == Some(IDENTITY_HINT);
+    let error = error.within("cannot restore the VM").of_kind(ErrorKind::SnapshotUnusable);
+    if is_about_guest {
+        return error;
+    }
+    error.hint("run `fleetbox doctor` to check the VMM; if it works, save another snapshot")
 }
 
 /// The progress note for a VM that boots because its memory cannot be restored.

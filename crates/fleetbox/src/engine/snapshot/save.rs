@@ -23,7 +23,7 @@ use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::store::snapshot::{FORMAT, digest};
 use crate::store::whole::{HalfMade, half_made_dir, make_private_dir, write_atomic};
-use crate::store::{moved, optional, record};
+use crate::store::{instance, moved, optional, record};
 use crate::sys::nofollow;
 
 /// One running VM that is to be saved.
@@ -216,6 +216,7 @@ fn prepare(
     make_private_dir(saved.dir())?;
     let member = cluster.member(&record.name);
     given::link(&record.spec.kernel, &member.added(), &saved.added())?;
+    instance::link(&member.added(), &saved.added())?;
     for placed in &record.placed_disks {
         extra_disk::prepare_save(placed, &member.added(), &saved.added())?;
     }

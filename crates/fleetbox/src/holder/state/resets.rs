@@ -15,7 +15,8 @@ use crate::store::logs;
 use crate::sys::nofollow;
 
 /// The texts that precede a deliberate reset. The kernel prints its own even on a quiet console (`kernel/reboot.c`,
-/// `drivers/tty/sysrq.c`, `drivers/watchdog/softdog.c`). systemd's count in case the console has been silenced altogether.
+/// `drivers/tty/sysrq.c`, `drivers/watchdog/softdog.c`). systemd's messages count too, in case the kernel's
+/// are silenced.
 const ANNOUNCEMENTS: [&str; 9] = [
     "reboot: Restarting system",
     "reboot: machine restart",
@@ -28,7 +29,7 @@ const ANNOUNCEMENTS: [&str; 9] = [
     "systemd-shutdown[1]: ",
     REBOOT_MARK,
 ];
-/// This ends a boot without a reset, so that boot's shutdown announces nothing.
+/// A kexec shuts down without a reset, so the messages before this line do not explain a later one.
 const KEXEC: &str = "kexec_core: Starting new kernel";
 /// The texts that show that a boot has got past its firmware, besides a kernel's timestamps.
 const SIGNS_OF_LINUX: [&str; 4] = ["Linux version ", "Cloud-init v. ", "fleetbox init", " login: "];

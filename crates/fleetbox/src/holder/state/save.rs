@@ -19,6 +19,7 @@ use super::clock::GuestClockSync;
 use super::{HolderState, Member, identity};
 use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::outcome::boot::IDENTITY_HINT;
 use crate::base::text::hex;
 use crate::holder::backend::contract::{BackendVm, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{self, exit};
@@ -240,6 +241,10 @@ impl HolderState {
         machine.kill().await?;
         let log = self.lock().members.get(vm).map(|member| member.plan.vmm_log.clone());
         Err(killed.unwrap_or_else(|| {
+            // The guest has answered, so the VMM is not at fault.
+            if error.hint_text() == Some(IDENTITY_HINT) {
+                return error;
+            }
             error.detail(log.map(|log| backend::log_tail(&log)).unwrap_or_default())
         }))
     }
@@ -295,7 +300,9 @@ impl HolderState {
                     log::warn!("{vm} keeps connections to peers that are gone: {why}");
                     continue;
                 }
-                return Err(identity_error().because(&format!("{step}: {why}")));
+                return Err(identity_error()
+                    .because(&format!("{step}: {why}"))
+                    .hint(IDENTITY_HINT));
             }
         }
         for Mount { serial, path } in &restore.mounts {

@@ -119,8 +119,7 @@ impl ForkHealth {
             kernel: report("a guest kernel failed", &Finding::is_kernel_failure)
                 .map(|why| RunFailure::new(Anomaly::Kernel, why)),
             reports: report("a guest kernel has logged a report", &|it| {
-                let is_report = it.counts_during_boot() && !it.is_kernel_failure();
-                is_report || it.ailment == Ailment::UnexpectedReset
+                it.counts_during_boot() && !it.is_kernel_failure()
             })
             .map(|why| {
                 let hint = "if it is expected, match it with `allow_health` or --allow-health";

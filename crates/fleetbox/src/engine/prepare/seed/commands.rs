@@ -68,10 +68,10 @@ fn at_first_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
         let line = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
         commands.push(shell(boot::OWN_NAME, &[&line]));
     }
-    if spec.origin == (GuestOrigin::ReconfiguredFork { is_only_booted: true }) {
+    if spec.origin == (GuestOrigin::ForkAsNewInstance { boots_from_disk: true }) {
         commands.extend(spec.machine_id.map(|id| shell(boot::MACHINE_ID, &[id])));
     }
-    if !spec.user_data.packages.is_empty() && !spec.is_reconfigured() {
+    if !spec.user_data.packages.is_empty() && !spec.is_fork_as_new_instance() {
         commands.push(shell(packages::WRAP_APT, &["sh", packages::APT.text, "for-cloud-init"]));
     }
     let stamp = identity::stamp_of_full_boot(spec).to_string();

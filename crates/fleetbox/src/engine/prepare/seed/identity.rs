@@ -37,6 +37,8 @@ pub(super) fn functions_of_lean_boot(spec: &SeedSpec<'_>, machine_id: &str) -> S
     shell_functions(spec, &stamp(spec, Some(machine_id), &[]))
 }
 
+/// `named_address` is the address that `/etc/hosts` gives the VM's own name, unless that is a loopback address.
+/// `machine_id` is null if the guest has chosen one itself.
 fn stamp(spec: &SeedSpec<'_>, machine_id: Option<&str>, nics: &[Value]) -> Value {
     // The guest compares stamps as text, and writes its own with sorted keys.
     json!({

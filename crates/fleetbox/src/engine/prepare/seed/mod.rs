@@ -76,9 +76,9 @@ pub(crate) enum GuestOrigin {
     Fork,
     /// It comes from a snapshot that lacks the `identity` unit, because an earlier release has configured the guest. Only
     /// cloud-init can give it an identity at a boot, and does so by configuring it again as a new instance.
-    ReconfiguredFork {
+    ForkAsNewInstance {
         /// Whether it boots without having been restored, so that no helper has changed its machine-id.
-        is_only_booted: bool,
+        boots_from_disk: bool,
     },
 }
 
@@ -121,8 +121,8 @@ pub(crate) struct SeedSpec<'a> {
 
 impl SeedSpec<'_> {
     /// Whether cloud-init takes the guest for a new one, although it has already applied the caller's user data.
-    fn is_reconfigured(&self) -> bool {
-        matches!(self.origin, GuestOrigin::ReconfiguredFork { .. })
+    fn is_fork_as_new_instance(&self) -> bool {
+        matches!(self.origin, GuestOrigin::ForkAsNewInstance { .. })
     }
 }
 
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(modules(GuestOrigin::Image), all);
         // In the same instance, cloud-init knows which of them it has run.
         assert_eq!(modules(GuestOrigin::Fork), all);
-        let new_instance = GuestOrigin::ReconfiguredFork { is_only_booted: false };
+        let new_instance = GuestOrigin::ForkAsNewInstance { boots_from_disk: false };
         assert_eq!(modules(new_instance), json!(["apt_configure"]));
     }
 

@@ -127,7 +127,7 @@ impl FaultTest {
         let Some(chosen) = self.scenarios.as_ref().filter(|_| self.settings.plan.is_none()) else {
             return Ok(());
         };
-        let mut required = chosen.iter().filter(|scenario| !self.is_unnamed(**scenario));
+        let mut required = chosen.iter().filter(|scenario| !self.is_optional(**scenario));
         if let Some(scenario) = required.find(|it| it.needs_steps() && names.is_empty()) {
             return Err(Error::refused(format!("scenario {scenario} has no step to run"), hint));
         }

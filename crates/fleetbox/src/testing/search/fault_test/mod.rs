@@ -14,7 +14,7 @@ mod scenarios;
 mod site;
 mod storage;
 mod storage_plans;
-mod unnamed;
+mod optional_scenarios;
 mod witness;
 
 use std::time::Duration;

@@ -237,14 +237,14 @@ impl FaultTest {
         for scenario in
             self.scenarios.clone().unwrap_or_else(|| FaultScenario::all().filter(fits).collect())
         {
-            // Only an unnamed scenario can still lack something. For any other, the test was refused.
+            // Validation has already refused a test with a required scenario that cannot run.
             if let Some(gap) = self.unmet_need(scenario, maker.members.len()) {
                 report.coverage.not_tested.insert(gap);
                 continue;
             }
             let plans = maker.plans(scenario)?;
             if let Some(warning) = obstacle(scenario, &plans, profile, is_durable) {
-                if self.is_unnamed(scenario) {
+                if self.is_optional(scenario) {
                     let gap = format!("{}; {}", warning.message, warning.hint);
                     report.coverage.not_tested.insert(gap);
                     continue;
@@ -281,7 +281,7 @@ impl FaultTest {
         if !self.damage.is_empty() && self.settings.plan.is_none() {
             require("damage to a minority".to_owned(), FaultScenario::DamageLeader.members_min())?;
         }
-        for scenario in self.scenarios.iter().flatten().filter(|it| !self.is_unnamed(**it)) {
+        for scenario in self.scenarios.iter().flatten().filter(|it| !self.is_optional(**it)) {
             require(format!("scenario {scenario}"), scenario.members_min())?;
         }
         for name in self

@@ -43,7 +43,7 @@ impl SeedAdditions {
         {
             own.remove(PREFERS_FQDN);
         }
-        if !spec.is_reconfigured() {
+        if !spec.is_fork_as_new_instance() {
             all.add_modules();
         } else if !is_default(&spec.user_data) {
             for stage in [INIT, CONFIG, FINAL] {
@@ -80,7 +80,7 @@ impl SeedAdditions {
         if is_named || !has_other && self.may_have("password") {
             // sshd runs no command for a user whose password has expired.
             self.own["chpasswd"] = json!({ "expire": false });
-            if spec.is_reconfigured() {
+            if spec.is_fork_as_new_instance() {
                 self.own["users"][0]["lock_passwd"] = json!(false);
             }
         }

@@ -1,7 +1,7 @@
 //! Keeps programs working that pass [`FaultScenario::all`] to a test, and were written when it returned fewer scenarios.
 //!
 //! A chosen scenario that cannot run is normally an error. But a program for release e3c95275 gets seven further scenarios
-//! from `all`, which it can neither name in a filter nor give a step. Such an *unnamed* scenario runs if it fits the test.
+//! from `all`, which it can neither name in a filter nor give a step. These are *optional*: each runs if it fits the test.
 //! Otherwise the report lists it as not tested.
 
 use super::{FaultScenario, FaultTest};
@@ -19,7 +19,7 @@ const LATER_SCENARIOS: [FaultScenario; 7] = [
 
 impl FaultTest {
     /// Whether the test only has this scenario because `all` returns it.
-    pub(super) fn is_unnamed(&self, scenario: FaultScenario) -> bool {
+    pub(super) fn is_optional(&self, scenario: FaultScenario) -> bool {
         let Some(chosen) = &self.scenarios else { return false };
         // A program that defines a step, or that picks some of these scenarios, knows about them.
         let is_unaware = self.load.steps.is_empty()
@@ -51,15 +51,15 @@ mod tests {
     fn all_scenarios_are_accepted_without_a_step() {
         let test = test_of(FaultScenario::all()).damage("data");
         test.validate().unwrap();
-        let unnamed = FaultScenario::all().filter(|scenario| test.is_unnamed(*scenario));
-        assert_eq!(unnamed.count(), LATER_SCENARIOS.len());
+        let optional = FaultScenario::all().filter(|scenario| test.is_optional(*scenario));
+        assert_eq!(optional.count(), LATER_SCENARIOS.len());
     }
 
     #[test]
     fn a_test_with_a_step_must_run_all_of_its_scenarios() {
         let test = test_of(FaultScenario::all()).damage("data").step("compact", "compact");
         test.validate().unwrap();
-        assert!(!FaultScenario::all().any(|scenario| test.is_unnamed(scenario)));
+        assert!(!FaultScenario::all().any(|scenario| test.is_optional(scenario)));
     }
 
     #[test]
