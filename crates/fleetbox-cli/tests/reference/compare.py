@@ -79,41 +79,16 @@ def observe_reference(image, work):
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     # Every stand-in boots with UEFI, but only the one like Fedora needs it.
-    firmware = ["-bios", "/usr/share/ovmf/OVMF.fd"] if image == "fedora-like" else []
+    firmware = "-bios /usr/share/ovmf/OVMF.fd" if image == "fedora-like" else ""
     # It is always emulated, which works on every host. These two CPU features only make emulation slower.
-    qemu = [
-        *[
-            "qemu-system-x86_64",
-            "-machine",
-            "q35",
-            "-cpu",
-            "max,erms=off,fsrm=off",
-            "-m",
-            "1G",
-            "-nodefaults",
-            *firmware,
-        ],
-        *["-display", "none", "-serial", f"file:{work}/console", "-device", "virtio-rng-pci"],
-        *["-drive", f"file={work}/disk,if=virtio", "-drive", f"file={work}/seed,if=virtio,format=raw,readonly=on"],
-        *["-nic", f"user,model=virtio-net-pci,restrict=on,ipv6=off,hostfwd=tcp:127.0.0.1:{port}-:22"],
-    ]
-    ssh = [
-        *[
-            "ssh",
-            "-q",
-            "-F",
-            "none",
-            "-i",
-            work / "key",
-            "-p",
-            str(port),
-            "-o",
-            "ConnectTimeout=20",
-            "-o",
-            "BatchMode=yes",
-        ],
-        *["-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null", "fleetbox@127.0.0.1"],
-    ]
+    qemu = shlex.split(f"""
+        qemu-system-x86_64 -machine q35 -accel tcg,thread=single -cpu max,erms=off,fsrm=off -m 1G {firmware}
+        -nodefaults -display none -serial file:{work}/console -device virtio-rng-pci
+        -drive file={work}/disk,if=virtio -drive file={work}/seed,if=virtio,format=raw,readonly=on
+        -nic user,model=virtio-net-pci,restrict=on,ipv6=off,hostfwd=tcp:127.0.0.1:{port}-:22""")
+    ssh = shlex.split(f"""
+        ssh -q -F none -i {work}/key -p {port} -o ConnectTimeout=20 -o BatchMode=yes
+        -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null fleetbox@127.0.0.1""")
 
     def wait_for_boot(previous_id):
         deadline = time.monotonic() + BOOT_SECONDS
