@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::format::Format;
 use super::optional;
 use super::paths::AddedPaths;
-use super::whole::write_json;
+use super::whole::{write_atomic, write_json};
 use crate::base::error::{ErrorKind, Result};
 
 const FORMAT: Format =
@@ -30,7 +30,12 @@ pub(crate) fn write(files: &AddedPaths, id: String) -> Result<()> {
     write_json(&files.instance(), &InstanceRecord { format: FORMAT.newest, id })
 }
 
-/// Passes the file on to a snapshot or a fork, if there is one.
+/// Gives a snapshot the VM's file, if there is one. The two may be on different file systems.
+pub(crate) fn copy(from: &AddedPaths, to: &AddedPaths) -> Result<()> {
+    optional::read(&from.instance())?.map_or(Ok(()), |bytes| write_atomic(&to.instance(), &bytes))
+}
+
+/// Gives a fork the snapshot's file, if there is one. A link spares the start a flush.
 pub(crate) fn link(from: &AddedPaths, to: &AddedPaths) -> Result<()> {
     optional::link(&from.instance(), &to.instance()).map(drop)
 }

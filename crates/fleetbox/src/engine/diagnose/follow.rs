@@ -102,8 +102,10 @@ impl Follower {
     /// Whether the boot has ended, or waits in an emergency shell, and the console has been silent for this time. A
     /// panic does not count, because the kernel may be set to reboot after it.
     pub(crate) fn has_stalled_for(&self, time: Duration) -> bool {
-        (self.suspicion.has_emergency_shell() || self.has_finished())
-            && self.heard.elapsed() >= time
+        // The boot before may still have been ending when its guest was told to reboot.
+        let has_begun = self.seen.iter().any(|seen| seen.stage == Stage::Kernel);
+        let has_ended = self.suspicion.has_emergency_shell() || self.has_finished();
+        has_begun && has_ended && self.heard.elapsed() >= time
     }
 
     /// Whether the boot has ended, successfully or not.
@@ -264,6 +266,20 @@ mod tests {
             b"[ 9.1] cloud-init[9]: Cloud-init v. 22.4.2 finished at x. Up 9.1 seconds\n"
         ));
         assert!(follower.rests_for(Duration::ZERO) && !follower.rests_for(Duration::from_mins(1)));
+    }
+
+    #[test]
+    fn a_silent_shutdown_is_no_stalled_reboot() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        let mut follower = Follower::of_next_boot(file.path().to_owned());
+        let mut stalls_after = |bytes: &[u8]| {
+            file.write_all(bytes).unwrap();
+            follower.advance().unwrap();
+            follower.has_stalled_for(Duration::ZERO)
+        };
+        assert!(!stalls_after(b"web login: "));
+        assert!(!stalls_after(b"\n[ 0.0] Linux version 6.1\nKernel panic - not syncing: x\n"));
+        assert!(stalls_after(b"ALERT! LABEL=x does not exist. Dropping to a shell!\n"));
     }
 
     #[test]

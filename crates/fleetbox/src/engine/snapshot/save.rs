@@ -216,7 +216,7 @@ fn prepare(
     make_private_dir(saved.dir())?;
     let member = cluster.member(&record.name);
     given::link(&record.spec.kernel, &member.added(), &saved.added())?;
-    instance::link(&member.added(), &saved.added())?;
+    instance::copy(&member.added(), &saved.added())?;
     for placed in &record.placed_disks {
         extra_disk::prepare_save(placed, &member.added(), &saved.added())?;
     }

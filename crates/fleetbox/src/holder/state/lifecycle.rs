@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::resets::ResetWatch;
+use super::resets::{ResetButton, ResetWatch};
 use super::{HolderState, Member, Phase, log_limits};
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -192,8 +192,8 @@ impl HolderState {
                 tokio::select! {
                     why = end => break why.unwrap_or_default(),
                     Ok(()) = resets.changed() => {
-                        let was_pressed = state.set_reset_pressed(&vm, false);
-                        if let Err(e) = reset_watch.note_reset(was_pressed) {
+                        let button = state.set_reset_button(&vm, ResetButton::Released);
+                        if let Err(e) = reset_watch.note_reset(button) {
                             log::warn!("cannot tell why {vm} has reset: {e}");
                         }
                         if let Some(plan) = state.new_plan_after_reset(&vm).await

@@ -50,6 +50,7 @@ use self::faults::Faults;
 pub(super) use self::holds::HoldGuard;
 use self::holds::KeepAlive;
 use self::nics::AttachedNic;
+use self::resets::ResetButton;
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -118,8 +119,7 @@ struct Member {
     phase: Phase,
     /// Whether the vCPUs are paused.
     paused: bool,
-    /// Whether the holder has pressed the reset button, and the VMM has not reported that reset yet.
-    is_reset_pressed: bool,
+    reset_button: ResetButton,
     /// Serializes operations on the VM (see `lock_machine`). It is held while `paused` changes, so that the flag agrees
     /// with the VMM.
     operation_lock: Arc<tokio::sync::Mutex<()>>,
@@ -241,7 +241,7 @@ impl Member {
             attached: Vec::new(),
             phase: Phase::Booting,
             paused: false,
-            is_reset_pressed: false,
+            reset_button: ResetButton::Released,
             operation_lock: Arc::default(),
             detached: false,
             away: false,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
 use super::HolderState;
+use super::resets::ResetButton;
 use crate::base::erased::task::TaskSet;
 use crate::base::error::{ErrorKind, Result};
 use crate::holder::backend::contract::BackendVm;
@@ -78,20 +79,21 @@ impl HolderState {
     pub(in crate::holder) async fn reset(&self, vm: &Name) -> Result<()> {
         let (machine, guard) = self.lock_machine(vm).await?;
         // The VMM may report the reset before it answers.
-        self.set_reset_pressed(vm, true);
+        self.set_reset_button(vm, ResetButton::Pressed);
         if let Err(e) = machine.reset().await {
-            self.set_reset_pressed(vm, false);
+            self.set_reset_button(vm, ResetButton::Released);
             return Err(e);
         }
         self.note(Some(vm), TimelineEvent::Reset);
         self.record_paused(vm, &guard, false)
     }
 
-    /// Returns the previous value.
-    pub(super) fn set_reset_pressed(&self, vm: &Name, is_pressed: bool) -> bool {
-        let mut inner = self.lock();
-        let member = inner.members.get_mut(vm);
-        member.is_some_and(|member| std::mem::replace(&mut member.is_reset_pressed, is_pressed))
+    /// Returns the previous state.
+    pub(super) fn set_reset_button(&self, vm: &Name, button: ResetButton) -> ResetButton {
+        match self.lock().members.get_mut(vm) {
+            Some(member) => std::mem::replace(&mut member.reset_button, button),
+            None => ResetButton::Released,
+        }
     }
 
     pub(in crate::holder) async fn set_balloon(&self, vm: &Name, mib: u32) -> Result<()> {

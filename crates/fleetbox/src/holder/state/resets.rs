@@ -36,6 +36,13 @@ const SIGNS_OF_LINUX: [&str; 4] = ["Linux version ", "Cloud-init v. ", "fleetbox
 /// How much of the console's end is searched. A panic's traces follow its announcement.
 const SEARCHED_BYTES: u64 = 1 << 20;
 
+/// The button counts as pressed from the holder's request for a reset until the VMM reports that reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResetButton {
+    Released,
+    Pressed,
+}
+
 /// Judges the resets of one VMM.
 pub(super) struct ResetWatch {
     console: PathBuf,
@@ -52,8 +59,8 @@ impl ResetWatch {
         Self { console, boot_offset, is_restored }
     }
 
-    /// Judges the reset that has just happened. `was_pressed` means that the holder has caused it.
-    pub(super) fn note_reset(&mut self, was_pressed: bool) -> io::Result<()> {
+    /// Judges the reset that has just happened.
+    pub(super) fn note_reset(&mut self, button: ResetButton) -> io::Result<()> {
         let length = self.console.metadata()?.len();
         self.boot_offset = self.boot_offset.max(length.saturating_sub(SEARCHED_BYTES));
         let output = logs::from(&self.console, &mut self.boot_offset, SEARCHED_BYTES)?;
@@ -61,7 +68,9 @@ impl ResetWatch {
         // Firmware resets the machine too: SeaBIOS after each reboot, and OVMF when it has changed a setting.
         let has_run_linux = was_restored || shows_linux(&output);
         let last_boot = &output[memmem::rfind(&output, KEXEC.as_bytes()).unwrap_or(0)..];
-        if was_pressed || !has_run_linux || contains_any(last_boot, &ANNOUNCEMENTS) {
+        let is_requested =
+            button == ResetButton::Pressed || contains_any(last_boot, &ANNOUNCEMENTS);
+        if is_requested || !has_run_linux {
             return Ok(());
         }
         // The VMM appends too, so neither overwrites the other.
@@ -100,7 +109,9 @@ mod tests {
         let mut reports = Vec::new();
         for output in outputs {
             console.write_all(output.as_bytes()).unwrap();
-            watch.note_reset(output.ends_with(BUTTON)).unwrap();
+            let button =
+                if output.ends_with(BUTTON) { ResetButton::Pressed } else { ResetButton::Released };
+            watch.note_reset(button).unwrap();
             let text = std::fs::read_to_string(&path).unwrap();
             reports.push(!output.is_empty() && text.trim_end().ends_with(UNEXPECTED_RESET));
         }

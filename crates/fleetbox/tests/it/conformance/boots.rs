@@ -35,18 +35,18 @@ journalctl --flush
 journalctl --sync"#;
 
 /// Makes correct and broken changes, all of which a first boot would undo.
-const RECONFIGURE: &str = r#"set -e
+const RECONFIGURE: &str = r"set -e
 echo '127.0.1.1 db1.example.test' >>/etc/hosts
 usermod --password '$6$salt$hash' fleetbox
 echo 'fleetbox ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/site
 rm /etc/sudoers.d/90-cloud-init-users /etc/ssh/ssh_host_rsa_key
 sed -i 's/fdc5:2eca:8db9::1$/fdc5:2eca:8db9::254/' /etc/netplan/* /etc/systemd/network/* 2>/dev/null || true
-grep -rq 8db9::254 /etc/netplan /etc/systemd/network"#;
+grep -rq 8db9::254 /etc/netplan /etc/systemd/network";
 /// Prints what [`RECONFIGURE`] has changed. A fork's first boot does replace the MAC address in its network file.
-const CONFIGURATION: &str = r#"cat /etc/hosts /etc/ssh/ssh_host_ecdsa_key.pub
+const CONFIGURATION: &str = r"cat /etc/hosts /etc/ssh/ssh_host_ecdsa_key.pub
 grep fleetbox /etc/shadow
 ls /etc/sudoers.d /etc/ssh
-cat /etc/netplan/* /etc/systemd/network/* 2>/dev/null | grep -iv macaddress"#;
+cat /etc/netplan/* /etc/systemd/network/* 2>/dev/null | grep -iv macaddress";
 
 /// What a VM was before its boot.
 struct Before {

@@ -81,7 +81,12 @@ async fn the_host_key_is_the_pinned_one(vm: &Vm) -> Result<()> {
     assert_eq!(pinned[..2], [vm.name(), "ssh-ed25519"]);
     if has_guest(vm).await? {
         let keys = vm.ssh("sudo sh -c 'cat /etc/ssh/ssh_host_*_key.pub'").await?;
-        assert!(keys.contains(pinned[2]) && keys.lines().count() == 1, "{keys}");
+        assert!(keys.contains(pinned[2]), "{keys}");
+        // A stock image has these, and SSH hardening roles expect them.
+        let kinds: Vec<_> = keys.lines().filter_map(|line| line.split(' ').next()).collect();
+        for kind in ["ecdsa-sha2-nistp256", "ssh-ed25519", "ssh-rsa"] {
+            assert_eq!(kinds.iter().filter(|found| **found == kind).count(), 1, "{keys}");
+        }
     }
     Ok(())
 }
