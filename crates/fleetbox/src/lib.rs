@@ -111,8 +111,8 @@ mod tables;
 
 pub use api::capture::{Capture, Captured};
 pub use api::cluster::{
-    Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, FlushCut, Link, PlanEvent, PlanKind,
-    PlanOutcome, PlanReport, PlanStep, PlannedFault,
+    Cluster, ClusterBuilder, EndCondition, FaultPlan, FaultPlanBuilder, FlushCut, Link, PlanEvent,
+    PlanKind, PlanOutcome, PlanReport, PlanStep, PlannedFault,
 };
 #[expect(deprecated, reason = "programs of earlier releases use these names")]
 pub use api::deprecated::{ChildStderr, ChildStdout, Fault, Image, NetworkFault};

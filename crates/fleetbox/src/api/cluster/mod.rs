@@ -21,8 +21,8 @@ use self::builder::Template;
 pub(crate) use self::builder::start_members;
 pub(crate) use self::fault_plan::{ClockMover, MemberRole, PlanServers, ServerAction};
 pub use self::fault_plan::{
-    FaultPlan, FaultPlanBuilder, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanStep,
-    PlannedFault,
+    EndCondition, FaultPlan, FaultPlanBuilder, PlanEvent, PlanKind, PlanOutcome, PlanReport,
+    PlanStep, PlannedFault,
 };
 pub use self::flush_cut::FlushCut;
 pub use self::link::Link;

@@ -1,11 +1,13 @@
 //! Runs plans until one fails, and then stores, shrinks and repeats that plan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use serde_json::Value;
 
 use super::forks::MemberLog;
 use super::history::{History, OperationOutcome};
@@ -17,10 +19,15 @@ use crate::api::cluster::FaultPlan;
 use crate::base::env;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
 use crate::testing::shrink::{ShrinkAttempt, shrink};
 use crate::testing::trial::{self, ProgressReporter};
 
 const WARNINGS_OF_A_KIND_MAX: usize = 3;
+
+pub(super) type LatestReport = Arc<Mutex<Option<SearchReport>>>;
+/// Runs a plan on a new fork. The number is that of the job, which decides on the host.
+type RunPlan<'a> = &'a dyn Fn(FaultPlan, usize) -> LocalBoxFuture<'a, Result<RunResult>>;
 
 #[derive(Debug)]
 pub(super) struct SearchSettings {
@@ -40,6 +47,7 @@ pub(super) struct SearchSettings {
     pub commands: BTreeMap<String, String>,
     /// A shell command that runs the test again.
     pub command_line: Option<String>,
+    pub latest_report: LatestReport,
 }
 
 impl SearchSettings {
@@ -47,6 +55,10 @@ impl SearchSettings {
     pub(super) fn show_command(&mut self, name: &str, line: String) -> String {
         self.commands.insert(name.to_owned(), line.clone());
         line
+    }
+
+    pub(super) fn publish(&self, report: &SearchReport) {
+        *unpoisoned(&self.latest_report) = Some(report.clone());
     }
 
     pub(super) fn new(kind: &str) -> Self {
@@ -65,6 +77,7 @@ impl SearchSettings {
             progress: ProgressReporter::of_test(),
             commands: BTreeMap::new(),
             command_line: None,
+            latest_report: Arc::default(),
         }
     }
 }
@@ -89,6 +102,10 @@ pub(super) struct RunResult {
     pub warnings: Vec<SearchWarning>,
     pub unobserved_faults: usize,
     pub server_exits: usize,
+    /// A server has ended itself in a fork before the first fault, without a known reason.
+    pub has_exited_in_fork: bool,
+    pub restarts: usize,
+    pub largest_lag: Option<usize>,
     pub damaged_files: Vec<String>,
     pub not_tested: Vec<String>,
     /// Only collected after a failure.
@@ -108,6 +125,9 @@ impl RunResult {
             warnings: Vec::new(),
             unobserved_faults: 0,
             server_exits: 0,
+            has_exited_in_fork: false,
+            restarts: 0,
+            largest_lag: None,
             damaged_files: Vec::new(),
             not_tested: Vec::new(),
             logs: Vec::new(),
@@ -124,14 +144,26 @@ struct FinishedRun {
 
 pub(super) struct Exploration<'a> {
     pub settings: &'a SearchSettings,
-    /// Runs a plan on a new fork. The number is that of the job, which decides on the host.
-    pub run: &'a dyn Fn(FaultPlan, usize) -> LocalBoxFuture<'a, Result<RunResult>>,
+    pub run: RunPlan<'a>,
     /// How many plans may run at once.
     pub jobs: usize,
+    /// When the whole search began.
+    pub began: Instant,
+    /// What a fault test has measured, to be stored with a finding.
+    pub measurements: Option<Value>,
     pub report: SearchReport,
 }
 
-impl Exploration<'_> {
+impl<'a> Exploration<'a> {
+    pub(super) fn new(
+        settings: &'a SearchSettings,
+        run: RunPlan<'a>,
+        began: Instant,
+        report: SearchReport,
+    ) -> Self {
+        Self { settings, run, jobs: 1, began, measurements: None, report }
+    }
+
     pub(super) async fn run_all(
         mut self,
         plans: &mut dyn Iterator<Item = Result<NamedPlan>>,
@@ -145,7 +177,8 @@ impl Exploration<'_> {
         });
         let plans: &mut dyn Iterator<Item = _> =
             if settings.plan.is_some() { &mut given } else { plans };
-        let mut progress = PlanProgress::new(plans.size_hint().1, self.jobs, settings.time_max);
+        let mut progress =
+            PlanProgress::new(plans.size_hint().1, self.jobs, self.began, settings.time_max);
         loop {
             let mut suspects = self.run_while_passing(plans, &mut progress).await?;
             if suspects.is_empty() {
@@ -154,10 +187,10 @@ impl Exploration<'_> {
             // An error on one host must not cost the finding of another.
             suspects.order_by_key(|run| !run.result.as_ref().is_ok_and(|it| it.failure.is_some()));
             for FinishedRun { named, result, .. } in suspects {
-                let mut result = self.confirm(&named, result).await?;
+                let result = self.confirm(&named, result).await?;
                 self.count(&named, &result);
-                if let Some(failure) = result.failure.take() {
-                    return self.investigate(named, failure, result).await;
+                if result.failure.is_some() {
+                    return self.investigate(named, result).await;
                 }
             }
         }
@@ -253,7 +286,7 @@ impl Exploration<'_> {
         Ok(second)
     }
 
-    fn count(&mut self, named: &NamedPlan, result: &RunResult) {
+    pub(super) fn count(&mut self, named: &NamedPlan, result: &RunResult) {
         let SearchReport { plans, coverage, warnings, inconclusive, .. } = &mut self.report;
         let log = result.history.log();
         *plans += 1;
@@ -264,8 +297,10 @@ impl Exploration<'_> {
         coverage.leader_changes += log.new_leaders().skip(1).count();
         coverage.unobserved_faults += result.unobserved_faults;
         coverage.server_exits += result.server_exits;
+        coverage.restarts += result.restarts;
+        coverage.largest_lag = coverage.largest_lag.max(result.largest_lag);
         coverage.forked_runs += usize::from(log.inherited > 0);
-        for what in &result.not_tested {
+        for what in BTreeSet::from_iter(&result.not_tested) {
             // Some systems lose a worker in every run.
             let ending = format!(", {what}");
             let before = coverage.not_tested.len();
@@ -293,15 +328,16 @@ impl Exploration<'_> {
                 warnings.push(placed(warning));
             }
         }
+        self.settings.publish(&self.report);
     }
 
     /// Turns a failed run into the report's finding. No later error loses it.
     pub(super) async fn investigate(
         mut self,
         named: NamedPlan,
-        failure: RunFailure,
         result: RunResult,
     ) -> Result<SearchReport> {
+        let Some(failure) = result.failure else { return Ok(self.report) };
         let finding = FailingPlan {
             drawn: named.plan.clone(),
             plan: named.plan,
@@ -320,10 +356,15 @@ impl Exploration<'_> {
             commands: self.settings.commands.clone(),
             command_line: self.settings.command_line.clone(),
             has_plan: self.settings.plan.is_some(),
+            measurements: self.measurements.clone(),
         };
         let mut stored = StoredFinding::new(test, trial::unique("finding")?, finding);
         stored.show_run(failure, result.history, result.logs);
         let mut written = stored.write();
+        self.settings.publish(&SearchReport {
+            finding: Some(stored.finding.clone()),
+            ..self.report.clone()
+        });
         let has_budget = self.settings.shrink_runs > 0 || self.settings.repeats > 0;
         if has_budget && self.settings.plan.is_none() && !stored.finding.plan.steps().is_empty() {
             if let Some(page) = &stored.finding.page {

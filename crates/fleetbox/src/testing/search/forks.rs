@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::History;
+use super::history::{GuestHealth, History};
 use super::report::{Anomaly, RunFailure, SearchWarning, SearchWarningKind};
 use super::servers::Servers;
 use crate::api::cluster::Cluster;
@@ -89,54 +89,39 @@ pub(super) async fn run_check(
     }
 }
 
-/// The health problems that faults do not explain, unlike I/O errors and failed units.
-#[derive(Default)]
-pub(super) struct ForkHealth {
-    pub kernel: Option<RunFailure>,
-    /// The kernel reports that are not failures.
-    pub reports: Option<SearchWarning>,
-    pub crashes: Option<String>,
-    pub unreadable: Option<String>,
+/// Processes may crash on the members with `damaged` files.
+pub(super) async fn guest_health(
+    fork: &Cluster,
+    allowed: &AllowedHealth,
+    damaged: &[&str],
+) -> Result<GuestHealth> {
+    let look = async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await;
+    let findings = allowed.unexpected(&try_join_all(fork.iter().map(look)).await?.concat());
+    let report = |title: &str, is_meant: &dyn Fn(&Finding) -> bool| {
+        let meant: Vec<_> = findings.iter().filter(|finding| is_meant(finding)).cloned().collect();
+        (!meant.is_empty()).then(|| format!("{title}:\n{}", health_report(&meant)))
+    };
+    Ok(GuestHealth {
+        kernel_failures: report("a guest kernel failed", &Finding::is_kernel_failure),
+        kernel_reports: report("a guest kernel has logged a report", &|it| {
+            it.counts_during_boot() && !it.is_kernel_failure()
+        }),
+        crashes: report("a process crashed", &|it| {
+            matches!(it.ailment, Ailment::Segfault | Ailment::OomKill)
+                && !damaged.contains(&it.vm.as_str())
+        }),
+        unreadable: report("a guest does not answer", &|it| it.ailment == Ailment::Unreadable),
+    })
 }
 
-impl ForkHealth {
-    /// Processes may crash on the members with `damaged` files.
-    pub(super) async fn of(
-        fork: &Cluster,
-        allowed: &AllowedHealth,
-        damaged: &[&str],
-    ) -> Result<Self> {
-        let looks = fork
-            .iter()
-            .map(async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await);
-        let findings = allowed.unexpected(&try_join_all(looks).await?.concat());
-        let report = |title: &str, is_meant: &dyn Fn(&Finding) -> bool| {
-            let meant: Vec<_> =
-                findings.iter().filter(|finding| is_meant(finding)).cloned().collect();
-            (!meant.is_empty()).then(|| format!("{title}:\n{}", health_report(&meant)))
-        };
-        Ok(Self {
-            kernel: report("a guest kernel failed", &Finding::is_kernel_failure)
-                .map(|why| RunFailure::new(Anomaly::Kernel, why)),
-            reports: report("a guest kernel has logged a report", &|it| {
-                it.counts_during_boot() && !it.is_kernel_failure()
-            })
-            .map(|why| {
-                let hint = "if it is expected, match it with `allow_health` or --allow-health";
-                SearchWarning::new(SearchWarningKind::UnhealthyGuest, why, hint)
-            }),
-            crashes: report("a process crashed", &|it| {
-                matches!(it.ailment, Ailment::Segfault | Ailment::OomKill)
-                    && !damaged.contains(&it.vm.as_str())
-            }),
-            unreadable: report("a guest does not answer", &|it| it.ailment == Ailment::Unreadable),
-        })
-    }
+pub(super) fn kernel_report_warning(message: String) -> SearchWarning {
+    let hint = "if it is expected, match it with `allow_health` or --allow-health";
+    SearchWarning::new(SearchWarningKind::UnhealthyGuest, message, hint)
+}
 
-    pub(super) fn warning(message: String) -> SearchWarning {
-        let hint = "check that the VMs have enough memory, and that the host is not overloaded";
-        SearchWarning::new(SearchWarningKind::UnhealthyGuest, message, hint)
-    }
+pub(super) fn unhealthy_guest_warning(message: String) -> SearchWarning {
+    let hint = "check that the VMs have enough memory, and that the host is not overloaded";
+    SearchWarning::new(SearchWarningKind::UnhealthyGuest, message, hint)
 }
 
 pub(super) struct MemberLog {

@@ -1,9 +1,9 @@
 //! Fuzzes what a fault test does with the messages of a member's agent.
 
-use super::History;
 use super::agent::deliver_answers;
 use super::fault_test::fuzz_observations;
-use super::server_state::{ServerProfile, ServerState, ServerTrouble};
+use super::history::{History, ServerTrouble};
+use super::server_state::{ServerProfile, ServerState};
 use crate::api::health::check::AllowedHealth;
 use crate::base::erased::json;
 use crate::base::untrusted::console::assert_harmless;
@@ -18,6 +18,7 @@ pub(crate) fn cluster_agent(data: &[u8]) {
     for event in events.filter_map(|event| deliver_answers(event, &drop)) {
         if let Some(
             ServerTrouble::Crashed(message)
+            | ServerTrouble::Exited(message)
             | ServerTrouble::CannotRun(message)
             | ServerTrouble::AgentLost(message)
             | ServerTrouble::BadClient(message),

@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
+use serde_json::{Value, json};
+
 use super::check::READ;
 use super::forks::{MemberLog, SERVER_OUTPUT};
 use super::history::{History, HistoryLog, LeaderSpan, OperationOutcome, OperationRecord};
 use super::report::{FailingPlan, RunFailure};
+use crate::api::cluster::FaultPlan;
 use crate::base::error::Result;
 use crate::base::untrusted::secrets::redacted;
 use crate::ssh::shell_word;
@@ -32,6 +35,7 @@ pub(super) struct TestDescription {
     pub command_line: Option<String>,
     /// Whether it was given its plan.
     pub has_plan: bool,
+    pub measurements: Option<Value>,
 }
 
 pub(super) struct StoredFinding {
@@ -81,11 +85,19 @@ impl StoredFinding {
         })
     }
 
+    /// `fault_test/rerun.rs` reads the measurements.
+    fn plan_text(&self) -> String {
+        let plan = &self.finding.plan;
+        let Some(system) = &self.test.measurements else { return plan.to_string() };
+        let stored = json!({ "finding": self.finding.kind.as_str(), "system": system });
+        format!("{plan}{}{stored}\n", FaultPlan::MEASUREMENTS_PREFIX)
+    }
+
     fn write_files(&mut self) -> Result<()> {
         let logs: Vec<_> =
             self.logs.iter().map(|log| format!("== {}\n{}\n", log.title, log.text)).collect();
         let mut files = vec![
-            (PLAN, self.finding.plan.to_string()),
+            (PLAN, self.plan_text()),
             ("original-plan.txt", self.finding.drawn.to_string()),
             ("history.json", redacted(&self.finding.history.to_json())),
             ("logs.txt", redacted(&logs.concat())),

@@ -43,11 +43,16 @@ pub(super) struct PlanProgress {
 }
 
 impl PlanProgress {
-    pub(super) fn new(total: Option<usize>, jobs: usize, time_max: Duration) -> Self {
+    pub(super) fn new(
+        total: Option<usize>,
+        jobs: usize,
+        began: Instant,
+        time_max: Duration,
+    ) -> Self {
         let total = total.and_then(|total| total.try_into().ok());
         Self {
             has_stopped: false,
-            began: Instant::now(),
+            began,
             time_max,
             jobs,
             total,
@@ -98,7 +103,7 @@ mod tests {
     #[test]
     fn the_time_left_allows_for_the_jobs_and_the_limit() {
         for (time_max, minutes) in [(Duration::MAX, 10), (Duration::from_mins(3), 5)] {
-            let mut progress = PlanProgress::new(Some(21), 4, time_max);
+            let mut progress = PlanProgress::new(Some(21), 4, Instant::now(), time_max);
             assert_eq!(progress.start("a"), "running a [1/21]");
             progress.finish(Duration::from_mins(2));
             assert_eq!(progress.start("b"), format!("running b [2/21], about {minutes} min left"));

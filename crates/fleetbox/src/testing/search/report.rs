@@ -110,6 +110,10 @@ pub struct SearchCoverage {
     pub forked_runs: usize,
     /// How many writes had been acknowledged at the end of a fault test's preload.
     pub preloaded: usize,
+    /// How often a fault test restarted a member that had caught up after a kill or a power cut, and read again.
+    pub restarts: usize,
+    /// The most writes that a member of a fault test has missed in one fault, if any fault kept a member away.
+    pub largest_lag: Option<usize>,
 }
 
 words! {
@@ -134,7 +138,7 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     #[non_exhaustive]
     pub enum Anomaly {
-        /// A value is missing after the cluster has recovered.
+        /// A value is missing on some or all members after the cluster has recovered.
         Lost = "lost" => "lost writes",
         /// A read returned a value twice.
         Duplicated = "duplicated" => "a duplicated value",

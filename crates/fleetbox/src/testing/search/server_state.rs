@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use super::History;
 use super::agent::{ExitCause, MemberEvent, ServerExit};
+use super::history::{History, RunEvent, ServerTrouble};
 use crate::api::health::check::AllowedHealth;
 use crate::base::error::Error;
 use crate::base::untrusted::console::harmless;
@@ -13,29 +13,20 @@ use crate::base::untrusted::console::harmless;
 const OUTPUT_BYTES_KEPT: usize = 256 << 10;
 const OUTPUT_BYTES_IN_MESSAGE: usize = 1000;
 const UNITS_MAX: usize = 64;
+/// A guest can report any number of exits.
+const EVENTS_LOGGED_MAX: usize = 1000;
+/// SIGHUP, SIGINT and SIGTERM, as a shell reports them.
+const STOP_REQUEST_CODES: [i32; 3] = [129, 130, 143];
 
-#[derive(Clone)]
-pub(super) enum ServerTrouble {
-    Crashed(String),
-    /// The shell cannot find or execute the server, which is a mistake in the test.
-    CannotRun(String),
-    AgentLost(String),
-    /// No reply of such a client can be trusted.
-    BadClient(String),
+pub(super) fn client_error(why: &str) -> Error {
+    let hint = "answer each request with one line, `ID ok [VALUE...]`, `ID fail` or `ID unknown`, and flush it; \
+        catch errors, and log to standard error";
+    Error::refused("the long-lived client does not follow its protocol", hint).detail(why)
 }
 
-impl ServerTrouble {
-    pub(super) fn client_error(why: &str) -> Error {
-        let hint = "answer each request with one line, `ID ok [VALUE...]`, `ID fail` or `ID unknown`, and flush it; \
-            catch errors, and log to standard error";
-        Error::refused("the long-lived client does not follow its protocol", hint).detail(why)
-    }
-
-    pub(super) fn start_error(why: &str) -> Error {
-        let hint =
-            "the command runs in each VM, also after a power cut, when /tmp and /run are empty";
-        Error::refused("the start command does not start a server", hint).detail(why)
-    }
+pub(super) fn start_error(why: &str) -> Error {
+    let hint = "the command runs in each VM, also after a power cut, when /tmp and /run are empty";
+    Error::refused("the start command does not start a server", hint).detail(why)
 }
 
 /// What the start command leaves running in a member.
@@ -67,12 +58,9 @@ pub(super) struct ServerState {
     pub is_on: bool,
     /// A server with damaged files may exit, or refuse to start.
     pub is_damaged: bool,
-    /// How many exits were no finding.
-    pub explained_exits: usize,
-    /// A program has ended, and nobody knows whether it crashed.
-    pub unexplained_exit: Option<String>,
-    /// An exit that is routine in some systems, as a line for the list of what was not tested.
-    pub unjudged_exit: Option<String>,
+    /// How many exits that were no trouble, and how many troubles, it has added to the log.
+    exits_logged: usize,
+    troubles_logged: usize,
 }
 
 impl ServerState {
@@ -85,9 +73,8 @@ impl ServerState {
             power_cuts: 0,
             is_on: false,
             is_damaged: false,
-            explained_exits: 0,
-            unexplained_exit: None,
-            unjudged_exit: None,
+            exits_logged: 0,
+            troubles_logged: 0,
         }
     }
 
@@ -156,27 +143,54 @@ impl ServerState {
             }
             ExitCause::OneOfWorkers => {
                 self.note(&format!("a worker of {what}"));
-                self.unjudged_exit = Some(format!("why a worker of {what}"));
+                self.log_exit(RunEvent::NotTested(format!("why a worker of {what}")));
                 return None;
             }
             ExitCause::Fault => "a fault made its watchdog end it",
             ExitCause::Orderly if exit.code.is_some() => {
-                self.unjudged_exit = Some(format!("why {what}"));
+                self.log_exit(RunEvent::NotTested(format!("why {what}")));
                 "that is no error"
             }
             ExitCause::Orderly => {
                 self.note(&what);
-                self.unexplained_exit = Some(what);
+                self.log_exit(RunEvent::UnexplainedExit(what));
                 return None;
             }
             ExitCause::Crash | ExitCause::Worker => {
                 self.note(&what);
-                return Some(ServerTrouble::Crashed(what));
+                let is_fatal_signal = |code| code > 128 && !STOP_REQUEST_CODES.contains(&code);
+                let has_crashed = exit.code.is_some_and(is_fatal_signal);
+                return Some(if has_crashed {
+                    ServerTrouble::Crashed(what)
+                } else {
+                    ServerTrouble::Exited(what)
+                });
             }
         };
-        self.explained_exits += 1;
+        self.log_exit(RunEvent::ExplainedExit);
         self.note(&format!("{what}; {explanation}"));
         None
+    }
+
+    fn log_exit(&mut self, event: RunEvent) {
+        self.exits_logged += 1;
+        if self.exits_logged <= EVENTS_LOGGED_MAX {
+            self.history.note(event);
+        }
+    }
+
+    pub(super) fn log_trouble(&mut self, label: &str, trouble: ServerTrouble) {
+        self.troubles_logged += 1;
+        if self.troubles_logged <= EVENTS_LOGGED_MAX {
+            self.history.note(RunEvent::Trouble { member: label.to_owned(), trouble });
+        }
+    }
+
+    pub(super) fn log_last_words(&self, label: &str) {
+        if self.troubles_logged > 0 {
+            self.history
+                .note(RunEvent::LastWords { member: label.to_owned(), text: self.last_words() });
+        }
     }
 
     /// Adds a line of fleetbox's own to the output.

@@ -1,4 +1,4 @@
-//! The servers of one run: starts an agent in each VM, has it kill and restart the server, and collects the first trouble.
+//! The servers of one run: starts an agent in each VM, has it kill and restart the server, and logs its troubles.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::History;
 use super::agent::{MemberAgent, MemberEvent, MemberRequest, ServerCall, ServerSettings};
 use super::fork_clock::{ForkClock, stays_in_past};
-use super::server_state::{ServerProfile, ServerShape, ServerState, ServerTrouble};
+use super::history::{History, ServerTrouble};
+use super::server_state::{ServerProfile, ServerShape, ServerState};
 use crate::api::cluster::{Cluster, PlanServers, ServerAction};
 use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
@@ -164,10 +164,17 @@ impl Servers {
     /// Includes the server's output up to now, since a journal's last lines only arrive after the exit.
     pub(super) fn trouble(&self) -> Option<ServerTrouble> {
         let MemberTrouble { place, mut trouble } = self.trouble.borrow().clone()?;
-        if let ServerTrouble::Crashed(why) | ServerTrouble::CannotRun(why) = &mut trouble {
+        if let ServerTrouble::Crashed(why)
+        | ServerTrouble::Exited(why)
+        | ServerTrouble::CannotRun(why) = &mut trouble
+        {
             why.push_str(&self.all().nth(place)?.state().last_words());
         }
         Some(trouble)
+    }
+
+    pub(super) fn log_last_words(&self) {
+        self.all().for_each(|member| member.state().log_last_words(&member.label));
     }
 
     pub(super) async fn until_trouble(&self) {
@@ -192,6 +199,7 @@ impl Servers {
                     "the server on {} could not be checked: {error}",
                     member.label
                 ));
+                member.state().log_trouble(&member.label, trouble.clone());
                 self.trouble
                     .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
             }
@@ -264,6 +272,7 @@ impl Servers {
             if let Some(trouble) =
                 state.handle(&label, event, &rules.allowed_health).filter(|_| !is_expected)
             {
+                state.log_trouble(&label, trouble.clone());
                 troubles
                     .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::cluster::{FaultPlan, PlanStep, PlannedFault};
+use crate::api::cluster::{EndCondition, FaultPlan, PlanStep, PlannedFault};
 use crate::testing::shrink::without_runs;
 
 /// Shorter times are not halved.
@@ -65,7 +65,13 @@ fn shorter(step: &PlanStep) -> Vec<PlanStep> {
     let begins = (!step.at.is_zero()).then_some(Duration::ZERO).into_iter().chain(half(step.at));
     begins
         .map(|at| PlanStep { at, ..step.clone() })
-        .chain(half(step.length).map(|length| PlanStep { length, ..step.clone() }))
+        .chain(match step.until {
+            // The condition would make up for a shorter time.
+            Some(EndCondition::Writes { count: count @ 1.., at_most }) => {
+                Some(step.clone().until(EndCondition::Writes { count: count / 2, at_most }))
+            }
+            _ => half(step.length).map(|length| PlanStep { length, ..step.clone() }),
+        })
         .collect()
 }
 

@@ -7,6 +7,8 @@ use crate::base::untrusted::secrets;
 use crate::ssh::shell_word;
 
 const STORY_LINES_MAX: usize = 30;
+/// A test with fewer successful operations is called thin.
+const OPERATIONS_EXPECTED: usize = 1000;
 
 impl SearchReport {
     /// Returns the full report: the outcome, the finding, what was covered, and the warnings.
@@ -93,6 +95,12 @@ impl SearchCoverage {
                 self.server_exits
             ));
         }
+        if self.restarts > 0 {
+            lines.push(format!("members restarted again after catching up: {}", self.restarts));
+        }
+        lines.extend(
+            self.largest_lag.map(|writes| format!("most writes that a member missed: {writes}")),
+        );
         lines.push(format!("leader changes seen: {leader_changes}"));
         lines.push(match self.failover {
             Some(time) => format!("failover time: {:.1} s", time.as_secs_f64()),
@@ -113,6 +121,13 @@ impl SearchCoverage {
                 "not tested: lost disk caches and aimed power cuts, which need --durable"
                     .to_owned(),
             );
+        }
+        lines.push(
+            "not tested: full disks and failed disk writes, which `crash test` can inject"
+                .to_owned(),
+        );
+        if *ok < OPERATIONS_EXPECTED {
+            lines.push(format!("not tested: rare races, as {ok} operations are thin evidence; use --client or more plans"));
         }
         lines.extend(self.not_tested.iter().map(|what| format!("not tested: {what}")));
         lines.push(format!("seed: {seed}"));

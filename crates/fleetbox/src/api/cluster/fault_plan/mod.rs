@@ -2,7 +2,8 @@
 //!
 //! A plan is complete before it runs, so it can be printed, edited and replayed. It passes through these files:
 //!
-//! 1. `random` generates it from a seed, or `text` parses it. `fault` defines the faults that it can contain.
+//! 1. `random` generates it from a seed, or `text` parses it. `fault` defines the faults that it can contain,
+//!    and `end` the conditions that prolong them.
 //! 2. This file checks each step, and rejects conflicting steps. That needs no cluster.
 //! 3. `run` checks the plan against a cluster, and decides when each fault begins and ends.
 //! 4. `inject` injects and heals each fault. `storage` handles file damage and the wait before an aimed power cut, and
@@ -10,6 +11,7 @@
 //! 5. The caller receives the events and the final report that `report` defines.
 
 mod clock;
+mod end;
 mod fault;
 mod inject;
 mod random;
@@ -22,6 +24,7 @@ mod text;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use self::end::EndCondition;
 pub use self::fault::{PlanKind, PlannedFault};
 pub use self::random::FaultPlanBuilder;
 pub use self::report::{PlanEvent, PlanOutcome, PlanReport};
@@ -44,7 +47,7 @@ const STEPS_MAX: usize = 10_000;
 /// start with `#`, and rejects text with no steps.
 ///
 /// In a [fault test](crate::testing::FaultTest), a step can name a role instead of a member: `@leader`, `@follower-1`,
-/// `@follower-2` and so on.
+/// `@follower-2` and so on. It can also have an [`EndCondition`].
 ///
 /// ```
 /// use fleetbox::FaultPlan;
@@ -64,11 +67,20 @@ const STEPS_MAX: usize = 10_000;
 /// assert_eq!(plan.to_string().parse::<FaultPlan>()?, plan);
 /// # Ok::<(), fleetbox::Error>(())
 /// ```
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct FaultPlan {
     seed: Option<u64>,
     /// The steps, in the order in which they begin.
     steps: Vec<PlanStep>,
+    /// What a fault test had measured when it stored this plan as a finding. It is no part of the plan's meaning, so it is
+    /// neither compared nor printed.
+    pub(crate) measurements: Option<String>,
+}
+
+impl PartialEq for FaultPlan {
+    fn eq(&self, other: &Self) -> bool {
+        self.seed == other.seed && self.steps == other.steps
+    }
 }
 
 /// A fault in a plan, with its start time and duration.
@@ -81,13 +93,21 @@ pub struct PlanStep {
     pub length: Duration,
     /// The fault.
     pub fault: PlannedFault,
+    /// What must also have happened before the fault ends.
+    pub until: Option<EndCondition>,
 }
 
 impl PlanStep {
     /// A fault that begins `at` after the plan's start and lasts for `length`.
     #[must_use]
     pub fn new(at: Duration, length: Duration, fault: PlannedFault) -> Self {
-        Self { at, length, fault }
+        Self { at, length, fault, until: None }
+    }
+
+    /// Keeps the fault active until the condition is met too. Only a fault test can run such a step.
+    #[must_use]
+    pub fn until(self, condition: EndCondition) -> Self {
+        Self { until: Some(condition), ..self }
     }
 }
 
@@ -131,7 +151,7 @@ impl FaultPlan {
             check_step(step)?;
         }
         check_overlaps(&steps).map_err(|(_, error)| error)?;
-        Ok(Self { seed: None, steps })
+        Ok(Self { seed: None, steps, measurements: None })
     }
 
     /// Returns the seed, if the plan was generated from one.
@@ -180,6 +200,9 @@ fn check_step(step: &PlanStep) -> Result<()> {
     }
     if let Some((what, hint)) = step.fault.argument_problem() {
         return Err(refused(step, &what, hint));
+    }
+    if let Some(what) = step.until.and_then(|condition| condition.problem_with(step)) {
+        return Err(refused(step, what, "change the end condition, or leave it out"));
     }
     match &step.fault {
         PlannedFault::Link { impairment, .. } => link::check(impairment),

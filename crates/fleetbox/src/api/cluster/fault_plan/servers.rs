@@ -123,10 +123,15 @@ impl PlanStep {
 }
 
 impl FaultPlan {
-    /// Fails if a step uses a role or a fault that only a fault test supports.
+    pub(crate) fn has_roles(&self) -> bool {
+        self.steps.iter().any(PlanStep::has_roles)
+    }
+
+    /// Fails if a step uses a role, an end condition or a fault that only a fault test supports.
     pub(crate) fn refuse_fault_test_steps(&self) -> Result<()> {
         let needs_servers = |step: &&PlanStep| {
             step.has_roles()
+                || step.until.is_some()
                 || PlanKind::OF_SERVER.contains(&step.fault.kind())
                 || matches!(step.fault.kind(), PlanKind::CutAfterAck | PlanKind::Run)
         };

@@ -4,6 +4,7 @@
 //! return it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::ADD;
 use crate::testing::search::history::{HistoryLog, OperationOutcome, OperationRecord, ReadResult};
@@ -40,10 +41,41 @@ struct SetCheck<'a> {
     traces: Vec<Option<ValueTrace>>,
 }
 
-/// The reads from the operation `final_from` on ran after the cluster had recovered.
+/// What one round of final reads shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::testing::search) enum SetState {
+    Correct,
+    Wrong,
+    /// A member lacks certain values, which it may still get.
+    CatchingUp,
+    /// The members only differ in writes with an unknown outcome, which may take effect between two reads.
+    Unsettled,
+}
+
+pub(in crate::testing::search) fn state_after(
+    log: &HistoryLog,
+    round: Range<usize>,
+    rules: SetRules,
+) -> SetState {
+    let answers = log.operations[round.clone()].iter().filter_map(|read| match &read.result {
+        Some(ReadResult::Set(values)) => Some(BTreeSet::from_iter(values)),
+        _ => None,
+    });
+    match check(log, &[round], rules).map_err(|failure| failure.kind) {
+        Ok(()) => SetState::Correct,
+        Err(Anomaly::Diverged) => SetState::Unsettled,
+        // Where reads must be fresh, this is a finding already. The wait only tells a stale read from a lasting loss.
+        Err(Anomaly::Lost) if rules.allows_stale || answers.collect::<BTreeSet<_>>().len() > 1 => {
+            SetState::CatchingUp
+        }
+        Err(_) => SetState::Wrong,
+    }
+}
+
+/// The reads in each of the `final_rounds` of operations ran after the members had had their time to catch up.
 pub(in crate::testing::search) fn check(
     log: &HistoryLog,
-    final_from: usize,
+    final_rounds: &[Range<usize>],
     rules: SetRules,
 ) -> Result<(), RunFailure> {
     let mut set = SetCheck { operations: &log.operations, rules, traces: Vec::new() };
@@ -57,12 +89,18 @@ pub(in crate::testing::search) fn check(
         }
     }
     reads.iter().try_for_each(|read| set.add_read(*read))?;
-    let final_reads = &reads[reads.partition_point(|read| read.index < final_from)..];
-    set.find_lost(final_reads)?;
+    let reads_of = |round: &Range<usize>| {
+        let position = |index| reads.partition_point(|read| read.index < index);
+        &reads[position(round.start)..position(round.end)]
+    };
+    final_rounds.iter().try_for_each(|round| set.find_lost(reads_of(round)))?;
     if !rules.allows_stale {
-        set.find_stale(&reads, log.events)?;
+        set.find_stale(&reads, log.indexes)?;
     }
-    if rules.allows_divergence { Ok(()) } else { set.find_divergence(final_reads) }
+    if rules.allows_divergence {
+        return Ok(());
+    }
+    final_rounds.iter().try_for_each(|round| set.find_divergence(reads_of(round)))
 }
 
 impl SetCheck<'_> {
@@ -128,16 +166,18 @@ impl SetCheck<'_> {
 
     fn find_lost(&self, final_reads: &[SetRead<'_>]) -> Result<(), RunFailure> {
         for read in final_reads {
-            let mut lost = self.missing(*read);
-            // If another member still has the value, this read is stale. Where that is allowed, the member has had
-            // its time to catch up.
-            if !self.rules.allows_stale {
-                lost.retain(|value| {
-                    self.traces[*value]
-                        .is_some_and(|trace| trace.latest_read < Some(final_reads[0].index))
-                });
+            let lost = self.missing(*read);
+            let Some(mut failure) = self.lack(&lost, *read, Anomaly::Lost, "the final read lacks")
+            else {
+                continue;
+            };
+            let has_some =
+                |other: &SetRead<'_>| other.values.iter().any(|it| lost.contains(&(*it as usize)));
+            if final_reads.iter().any(has_some) {
+                failure.message +=
+                    "\nother members return such values, but this one has not caught up with them";
             }
-            self.require_none(&lost, *read, Anomaly::Lost, "the final read lacks")?;
+            return Err(failure);
         }
         Ok(())
     }
@@ -174,33 +214,44 @@ impl SetCheck<'_> {
                 counted_by[value] = read.index;
             }
             if returned < certain_after[self.operations[read.index].invoked.index] {
-                self.require_none(&self.missing(*read), *read, Anomaly::Stale, "a read lacks")?;
+                let failure =
+                    self.lack(&self.missing(*read), *read, Anomaly::Stale, "a read lacks");
+                return failure.map_or(Ok(()), Err);
             }
         }
         Ok(())
     }
 
-    fn require_none(
+    /// The failure of a read that lacks these certain values, unless there are none.
+    fn lack(
         &self,
         values: &BTreeSet<usize>,
         read: SetRead<'_>,
         kind: Anomaly,
         lacks: &str,
-    ) -> Result<(), RunFailure> {
-        let Some(first) = values.first().and_then(|value| self.traces[*value]) else {
-            return Ok(());
-        };
+    ) -> Option<RunFailure> {
+        // An acknowledged write is the plainest evidence.
+        let traces = values.iter().filter_map(|value| self.traces[*value]);
+        let example = traces.min_by_key(|trace| !self.operations[trace.write].is_ok())?;
         let shown: Vec<_> = values.iter().take(VALUES_SHOWN).map(usize::to_string).collect();
         let more = match values.len() - shown.len() {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
-        let message = format!(
+        let mut message = format!(
             "{lacks} {}{more}, which had been acknowledged or read before",
             shown.join(", ")
         );
-        Err(RunFailure::new(kind, message)
-            .shown_by([first.write, read.index].into_iter().chain(first.witness)))
+        let write = &self.operations[example.write];
+        if !write.is_ok() {
+            let witness = &self.operations[example.witness?];
+            message = format!(
+                "{message}\n{} was never acknowledged, but this read returned it: {witness}",
+                write.argument
+            );
+        }
+        let evidence = [example.write, read.index].into_iter().chain(example.witness);
+        Some(RunFailure::new(kind, message).shown_by(evidence))
     }
 }
 
@@ -215,8 +266,9 @@ pub fn time_set_check(writes: u32) -> std::time::Duration {
         }
     }
     let log = history.log();
+    let last_read = log.operations.len() - 1..log.operations.len();
     let began = std::time::Instant::now();
-    assert!(check(&log, log.operations.len() - 1, SetRules::default()).is_ok());
+    assert!(check(&log, &[last_read], SetRules::default()).is_ok());
     began.elapsed()
 }
 
@@ -232,7 +284,7 @@ mod tests {
     const AT_LEAST_ONCE: SetRules = SetRules { allows_duplicates: true, ..STRICT };
 
     /// `+1` is acknowledged, `-1` failed and `?1` unknown. `r12` reads 1 and 2. The final reads follow `|`.
-    fn verdict(script: &str, rules: SetRules) -> Option<Anomaly> {
+    fn run(script: &str) -> (History, Range<usize>) {
         let history = History::new();
         let mut final_from = usize::MAX;
         for word in script.split(' ') {
@@ -245,7 +297,35 @@ mod tests {
                 _ => final_from = history.log().operations.len(),
             }
         }
-        check(&history.log(), final_from, rules).err().map(|failure| failure.kind)
+        let final_round = final_from..history.log().operations.len();
+        (history, final_round)
+    }
+
+    fn failure(script: &str, rules: SetRules) -> Option<RunFailure> {
+        let (history, final_round) = run(script);
+        check(&history.log(), &[final_round], rules).err()
+    }
+
+    #[test]
+    fn only_a_certain_value_is_missing_and_only_if_it_can_still_come() {
+        for (script, expected) in [
+            ("+1 ?2 | r1 r12", SetState::Unsettled),
+            ("+1 +2 | r1 r12", SetState::CatchingUp),
+            ("+1 +2 | r1 r1", SetState::Wrong),
+        ] {
+            let (history, final_round) = run(script);
+            assert_eq!(state_after(&history.log(), final_round, STRICT), expected, "{script}");
+        }
+    }
+
+    #[test]
+    fn a_loss_is_shown_by_what_made_the_value_certain() {
+        assert_eq!(failure("?1 r1 +2 | r", STRICT).unwrap().evidence, [2, 3].into());
+        let message = failure("?1 r1 | r", STRICT).unwrap().message;
+        assert!(
+            message.contains("1 was never acknowledged, but this read returned it"),
+            "{message}"
+        );
     }
 
     #[test]
@@ -257,7 +337,7 @@ mod tests {
             ("?1 r1 | r", EVENTUAL, None),
             ("+1 r | r1", STRICT, Some(Anomaly::Stale)),
             ("+1 ?2 r2 | r12", STRICT, Some(Anomaly::Stale)),
-            ("+1 | r r1", STRICT, Some(Anomaly::Stale)),
+            ("+1 | r r1", STRICT, Some(Anomaly::Lost)),
             ("+1 r | r1", EVENTUAL, None),
             ("+1 | r1 r", EVENTUAL, Some(Anomaly::Lost)),
             ("?1 | r1 r", EVENTUAL, Some(Anomaly::Diverged)),
@@ -271,7 +351,11 @@ mod tests {
             ("+1 | r19", STRICT, Some(Anomaly::Unexpected)),
             ("r1 +1 | r1", STRICT, Some(Anomaly::Unexpected)),
         ] {
-            assert_eq!(verdict(script, rules), expected, "{script} with {rules:?}");
+            assert_eq!(
+                failure(script, rules).map(|it| it.kind),
+                expected,
+                "{script} with {rules:?}"
+            );
         }
     }
 
@@ -282,7 +366,7 @@ mod tests {
         history.invoke(0, ADD, 1).ok();
         history.invoke(0, ADD, 2).ok();
         read.returns(ReadResult::Set(vec![2]));
-        assert!(check(&history.log(), 0, STRICT).is_ok());
+        assert!(check(&history.log(), &[], STRICT).is_ok());
     }
 
     #[test]

@@ -1,21 +1,24 @@
 //! The runs of a [`FaultSearch`], and the doubts about those that pass.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::FaultSearch;
-use crate::api::cluster::{Cluster, FaultPlan, PlanKind, PlanServers};
+use crate::api::cluster::{Cluster, FaultPlan, PlanEvent, PlanKind, PlanServers};
 use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, Result};
 use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
-use crate::testing::search::forks::{ForkHealth, ForkSource, SearchPart, member_logs, run_check};
-use crate::testing::search::history::{History, OperationOutcome, OperationRecord};
+use crate::testing::search::forks::{
+    ForkSource, SearchPart, guest_health, kernel_report_warning, member_logs, run_check,
+    unhealthy_guest_warning,
+};
+use crate::testing::search::history::{History, OperationOutcome, OperationRecord, ServerTrouble};
 use crate::testing::search::report::{
     ACKNOWLEDGEMENTS_MIN, Anomaly, RunFailure, SearchReport, SearchWarning, SearchWarningKind,
 };
-use crate::testing::search::server_state::ServerTrouble;
+use crate::testing::search::server_state::start_error;
 use crate::testing::search::servers::{ServerRules, Servers};
 use crate::testing::trial::{failure_of, overdue};
 
@@ -36,6 +39,7 @@ pub(super) struct SearchRuns<'a> {
 
 impl SearchRuns<'_> {
     pub(super) async fn all(&self) -> Result<SearchReport> {
+        let began = Instant::now();
         let FaultSearch { plans, settings, .. } = self.search;
         let drawn = (0..settings.plans_max as u64).map(|number| plans.nth(number, &self.labels));
         let drawn = drawn.filter(|plan| !plan.as_ref().is_ok_and(|plan| plan.steps().is_empty()));
@@ -59,7 +63,7 @@ impl SearchRuns<'_> {
         let mut named = drawn.zip(1..).map(|(plan, number)| {
             plan.map(|plan| NamedPlan::random(number, plan.seed().unwrap_or_default(), plan))
         });
-        Exploration { settings, run: &|plan, _| Box::pin(run(plan)), jobs: 1, report }
+        Exploration::new(settings, &|plan, _| Box::pin(run(plan)), began, report)
             .run_all(&mut named)
             .await
     }
@@ -123,21 +127,22 @@ impl SearchRuns<'_> {
                 run_check(self.check, fork, &result.history, self.search.timeout).await?;
         }
         match servers.as_ref().and_then(Servers::trouble) {
-            Some(ServerTrouble::Crashed(why)) => {
+            Some(ServerTrouble::Crashed(why) | ServerTrouble::Exited(why)) => {
                 result.failure = Some(RunFailure::new(Anomaly::Crash, why));
             }
-            Some(ServerTrouble::CannotRun(why)) => return Err(ServerTrouble::start_error(&why)),
+            Some(ServerTrouble::CannotRun(why)) => return Err(start_error(&why)),
             Some(ServerTrouble::AgentLost(why) | ServerTrouble::BadClient(why)) => {
-                result.warnings.push(ForkHealth::warning(why));
+                result.warnings.push(unhealthy_guest_warning(why));
             }
             None => {}
         }
         if result.failure.is_none() {
-            let health = ForkHealth::of(fork, &self.allowed, &[]).await?;
-            result.failure = health.kernel;
-            result.warnings.extend(health.reports);
+            let health = guest_health(fork, &self.allowed, &[]).await?;
+            result.failure =
+                health.kernel_failures.map(|why| RunFailure::new(Anomaly::Kernel, why));
+            result.warnings.extend(health.kernel_reports.map(kernel_report_warning));
             result.warnings.extend(
-                health.crashes.into_iter().chain(health.unreadable).map(ForkHealth::warning),
+                health.crashes.into_iter().chain(health.unreadable).map(unhealthy_guest_warning),
             );
         }
         if result.failure.is_some() {
@@ -167,7 +172,11 @@ impl SearchRuns<'_> {
         let healed = tokio::sync::Notify::new();
         let faults = async {
             let servers = servers.map(|servers| servers as &dyn PlanServers);
-            let report = fork.run_plan_for(plan, &|event| history.fault(event), servers).await?;
+            let on_event = |event: &PlanEvent| match event {
+                PlanEvent::Began { step, .. } => history.fault_began(&step.fault, None),
+                PlanEvent::Healed { step, .. } => history.fault_healed(&step.fault),
+            };
+            let report = fork.run_plan_for(plan, &on_event, servers).await?;
             tokio::time::sleep(calm).await;
             history.end_faults();
             healed.notify_one();

@@ -8,10 +8,8 @@ use super::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
 use super::profile::SystemProfile;
 use super::run::{RunStop, TestRun};
 use super::site::TestSite;
-use super::{Availability, FaultScenario, FaultTest};
-use crate::api::cluster::{
-    Cluster, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction,
-};
+use super::{FaultScenario, FaultTest};
+use crate::api::cluster::{ClockMover, Cluster, FaultPlan, PlanKind, PlannedFault, ServerAction};
 use crate::api::vm::Vm;
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, Result};
@@ -21,7 +19,7 @@ use crate::testing::search::agent::ServerCall;
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchPart;
 use crate::testing::search::report::{SearchReport, SearchWarning, SearchWarningKind};
-use crate::testing::search::server_state::{ServerProfile, ServerShape, ServerTrouble};
+use crate::testing::search::server_state::{ServerProfile, ServerShape, client_error};
 
 /// How long the clients work without faults.
 const LOAD_TIME: Duration = Duration::from_secs(3);
@@ -50,33 +48,34 @@ impl FaultTest {
         profile.all_answer_reads = self.requires_all_reads;
         let no_faults = FaultPlan::of([])?;
         let assumed = profile.clone();
+        let mut of_failover = None;
         let first = site.forks.with(async |fork| {
             let run = TestRun::new(self, fork, &assumed, &no_faults, None)?;
-            let without_faults = self.run_without_faults(&run, check, profile, report).await?;
-            let mut result = BaselineResult { without_faults, of_failover: None };
+            let mut result = self.run_without_faults(&run, check, profile, report).await?;
             if profile.can_be_saved {
                 site.save(&run, profile).await;
-            } else if result.without_faults.has_passed() {
-                self.measure_faults(&run, profile, report, &mut result).await?;
+            } else if result.has_passed() {
+                result.inconclusive =
+                    self.measure_faults(&run, profile, report, &mut of_failover).await?;
             }
             Ok(result)
         });
-        let mut result = first.await?;
-        if !profile.can_be_saved {
-            return Ok(result);
+        let mut without_faults = first.await?;
+        if profile.can_be_saved {
+            let assumed = profile.clone();
+            let second = site.with_run(&assumed, &no_faults, async |run| {
+                if let Some(stopped) = run.warm_up().await? {
+                    return Ok(stopped);
+                }
+                let inconclusive =
+                    self.measure_faults(run, profile, report, &mut of_failover).await?;
+                Ok(RunResult { inconclusive, ..RunResult::of(run.clients.history.clone()) })
+            });
+            let mut second = second.await?;
+            second.warnings.append(&mut without_faults.warnings);
+            without_faults = second;
         }
-        let assumed = profile.clone();
-        let second = site.with_run(&assumed, &no_faults, async |run| {
-            let stop = run.warm_up().await.err();
-            if run.disturbance().is_some() {
-                return run.judge(stop, None).await.map(Some);
-            }
-            self.measure_faults(run, profile, report, &mut result).await.map(|()| None)
-        });
-        if let Some(failed) = second.await? {
-            result.without_faults = failed;
-        }
-        Ok(result)
+        Ok(BaselineResult { without_faults, of_failover })
     }
 
     /// The profile is only complete if this run passes.
@@ -89,12 +88,12 @@ impl FaultTest {
     ) -> Result<RunResult> {
         run.start_servers().await?;
         let started = Instant::now();
-        let stop = run.watched(self.measure(run, profile, report)).await.err();
-        let mut result = run.judge(stop, Some(check)).await?;
+        let outcome = run.watched(self.measure(run, profile, report)).await;
+        let mut result = run.end(outcome, Some(check)).await?;
         self.suspect_loader(&mut result);
         self.refuse_mistakes(run, &result, !profile.start_time.is_zero())?;
         if result.has_passed() {
-            profile.members = run.vms.iter().map(|vm| vm.label().to_owned()).collect();
+            profile.members = run.labels();
             profile.servers = run.clients.servers.profiles().await?;
             profile.kinds = possible_faults(run.fork, &run.vms, &profile.servers).await?;
             profile.formation_time = started.elapsed();
@@ -103,28 +102,23 @@ impl FaultTest {
         Ok(result)
     }
 
+    /// Returns why the control makes the test inconclusive, if it does.
     async fn measure_faults(
         &self,
         run: &TestRun<'_>,
         profile: &mut SystemProfile,
         report: &mut SearchReport,
-        result: &mut BaselineResult,
-    ) -> Result<()> {
+        of_failover: &mut Option<RunResult>,
+    ) -> Result<Option<SearchWarning>> {
         let fork = run.fork;
         if run.vms.len() > 1 && self.needs_failover_time() {
             self.settings.progress.say("measuring a failover");
             profile.failover =
                 run.clients.during(self.measure_failover(fork, run, profile)).await?;
         }
-        profile.needs_majority_progress = match self.availability {
-            Availability::Auto => profile.failover.is_some(),
-            chosen => chosen == Availability::Majority,
-        };
-        report.coverage.has_durable_disks = profile.kinds.contains(&PlanKind::TornCut);
-        report.coverage.failover = profile.failover;
-        report.coverage.requires_majority_progress = profile.needs_majority_progress;
+        profile.apply_availability(self.availability);
         // This takes long, so before the failover it would give the cluster more time to form than any scenario does.
-        if self.needs_storage_profile(report.coverage.has_durable_disks) {
+        if self.needs_storage_profile(profile.has_durable_disks()) {
             // A cluster that does not recover is for the scenarios to find.
             drop(run.clients.during(run.recover()).await);
             let leader = &run.vms[possible_leaders(run, profile).await[0]];
@@ -132,7 +126,7 @@ impl FaultTest {
                 Box::pin(self.measure_storage(fork, run, leader, &mut report.warnings)).await?;
         }
 
-        result.of_failover = Some(run.judge(None, None).await?);
+        *of_failover = Some(run.end(Ok(()), None).await?);
         if run.clients.servers.trouble().is_some() {
             let message =
                 "a server or its VM failed during the measurements, so the control did not run";
@@ -142,32 +136,29 @@ impl FaultTest {
                 message,
                 hint,
             ));
-            return Ok(());
+            return Ok(None);
         }
-        result.without_faults.inconclusive = self.control(run, profile, report).await?;
+        let doubt = self.control(run, profile, report).await?;
         if self.pauses_an_isolated_vm()
             && run.vms.len() > 1
             && profile.kinds.contains(&PlanKind::Pause)
         {
             profile.pause_stops_clocks = pause_stops_clocks(fork, run).await?;
         }
-        Ok(())
+        Ok(doubt)
     }
 
     fn pauses_an_isolated_vm(&self) -> bool {
         match &self.settings.plan {
             Some(plan) => plan.steps().iter().any(|step| step.fault.kind() == PlanKind::Pause),
-            None => self
-                .scenarios
-                .as_ref()
-                .is_none_or(|chosen| chosen.contains(&FaultScenario::PauseIsolated)),
+            None => self.includes(FaultScenario::PauseIsolated),
         }
     }
 
     /// A power cut of all members does not depend on it, and measuring takes long if there is no failover.
     fn needs_failover_time(&self) -> bool {
-        let hits_all =
-            |scenario: &FaultScenario| scenario.is_aimed() || *scenario == FaultScenario::Blackout;
+        use FaultScenario::{Blackout, CutAfterAck, CutAtFlush};
+        let hits_all = |it: &FaultScenario| matches!(it, Blackout | CutAfterAck | CutAtFlush);
         let all_hit_all = self.scenarios.as_ref().is_some_and(|chosen| chosen.iter().all(hits_all));
         !all_hit_all || self.settings.plans_max > 0 || self.settings.plan.is_some()
     }
@@ -204,7 +195,7 @@ impl FaultTest {
             if let Some(lost) =
                 clients.progress.borrow().lost_client.as_ref().filter(|lost| lost.began > formed)
             {
-                return Err(ServerTrouble::client_error(&format!(
+                return Err(client_error(&format!(
                     "a request got no reply, without any fault: {}",
                     lost.why
                 ))
@@ -233,7 +224,7 @@ impl FaultTest {
             Error::refused("the run without faults fails", hint).detail(why)
         })?;
         clients.history.end_faults();
-        run.read_finally().await
+        run.read_finally().await.map(drop)
     }
 
     /// How long the other members need to accept a write without the leader. If the leader is unknown, each member is
@@ -249,9 +240,8 @@ impl FaultTest {
             let vm = run.vms[suspect].label().to_owned();
             let isolation = fork.isolate(&vm).await?;
             let began = Instant::now();
-            let step =
-                PlanStep::new(Duration::ZERO, self.recovery_timeout, PlannedFault::Isolate { vm });
-            run.clients.history.fault(&PlanEvent::Began { step: step.clone(), at: Duration::ZERO });
+            let fault = PlannedFault::Isolate { vm };
+            run.clients.history.fault_began(&fault, None);
             let has_failed_over = |progress: &ClientProgress| {
                 progress
                     .members
@@ -274,7 +264,7 @@ impl FaultTest {
             profile.writes_alone |=
                 run.clients.wait_for(ALONE_TIME.saturating_sub(began.elapsed()), has_written).await;
             isolation.heal().await?;
-            run.clients.history.fault(&PlanEvent::Healed { step, at: began.elapsed() });
+            run.clients.history.fault_healed(&fault);
             if !is_in_time {
                 return Ok(None);
             }
@@ -345,9 +335,8 @@ async fn most_readers(run: &TestRun<'_>) -> Vec<usize> {
 /// QEMU stops a paused guest's clocks. cloud-hypervisor moves them ahead when it resumes the guest.
 async fn pause_stops_clocks(fork: &Cluster, run: &TestRun<'_>) -> Result<Option<bool>> {
     let vm = &run.vms[0];
-    let Some(clock) = run.clock_of(vm).filter(|_| vm.is_able(|can| can.guest)) else {
-        return Ok(None);
-    };
+    let agent = run.clients.servers.members[0].agent();
+    let Some(clock) = agent.filter(|_| vm.is_able(|can| can.guest)) else { return Ok(None) };
     let read_clock = || answer_within(CLOCK_TIMEOUT, clock.move_by(0.0));
     // The agent is still ending the control's clients, which would delay the first reading.
     read_clock().await?;

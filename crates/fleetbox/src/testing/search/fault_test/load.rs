@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::FaultTest;
+use super::scenarios::ScenarioNeed;
+use super::{FaultScenario, FaultTest};
 use crate::api::cluster::{FaultPlan, MemberRole, PlanStep, PlannedFault};
 use crate::base::error::{Error, Result};
 
@@ -127,14 +128,10 @@ impl FaultTest {
         let Some(chosen) = self.scenarios.as_ref().filter(|_| self.settings.plan.is_none()) else {
             return Ok(());
         };
-        let mut required = chosen.iter().filter(|scenario| !self.is_optional(**scenario));
-        if let Some(scenario) = required.find(|it| it.needs_steps() && names.is_empty()) {
-            return Err(Error::refused(format!("scenario {scenario} has no step to run"), hint));
-        }
-        if !names.is_empty()
-            && self.settings.plans_max == 0
-            && !chosen.iter().any(|it| it.runs_steps())
-        {
+        let runs_steps = |it: &FaultScenario| {
+            it.needs(ScenarioNeed::Steps) || *it == FaultScenario::LaggingFollower
+        };
+        if !names.is_empty() && self.settings.plans_max == 0 && !chosen.iter().any(runs_steps) {
             let hint = "add step-partition, step-rolling or lagging-follower, or leave out --step";
             return Err(Error::refused("none of the chosen scenarios runs a step", hint));
         }

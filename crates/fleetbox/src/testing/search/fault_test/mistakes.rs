@@ -6,7 +6,7 @@ use crate::base::error::{Error, Result};
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::history::OperationRecord;
 use crate::testing::search::report::Anomaly;
-use crate::testing::search::server_state::{ServerShape, ServerTrouble};
+use crate::testing::search::server_state::{ServerShape, client_error, start_error};
 
 impl FaultTest {
     /// These remain findings, because a bulk load may well trigger a bug.
@@ -36,7 +36,7 @@ impl FaultTest {
         if let Some(failure) = &result.failure {
             match failure.kind {
                 Anomaly::Crash if !has_formed => {
-                    return Err(ServerTrouble::start_error(&failure.message));
+                    return Err(start_error(&failure.message));
                 }
                 Anomaly::Unexpected if self.load.preload_command.is_some() => {
                     let hint = format!(
@@ -46,7 +46,7 @@ impl FaultTest {
                     return refuse(&failure.message, &hint);
                 }
                 Anomaly::Unexpected if self.load.client.is_some() => {
-                    return Err(ServerTrouble::client_error(&failure.message));
+                    return Err(client_error(&failure.message));
                 }
                 Anomaly::Unexpected => {
                     return refuse(

@@ -1,34 +1,34 @@
-//! [`FaultTest`] and its settings. `baseline` measures the system, `scenarios` turns that into plans, and `run` tries each.
-//! `site` gives each run a fork of the running cluster, and `witness` decides whether the faults of a run really happened.
+//! [`FaultTest`] and its settings. `pipeline` has the stages of a test: `baseline` measures the system, `scenarios` turns that
+//! into plans, and `site` gives each plan a fork of the running cluster. A `run` logs what its `clients` and `faults` do, and
+//! `judge` decides what the log means.
 
 mod baseline;
 mod clients;
+mod faults;
+mod judge;
 mod load;
-mod load_plans;
 mod mistakes;
 mod phases;
 mod pipeline;
 mod profile;
+mod rerun;
 mod run;
 mod scenarios;
 mod site;
 mod storage;
-mod storage_plans;
-mod optional_scenarios;
-mod witness;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use self::load::LoadSettings;
 pub use self::pipeline::run_fault_test;
 pub use self::scenarios::FaultScenario;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{
-    clients::fuzz::replies as fuzz_replies, witness::fuzz::observations as fuzz_observations,
+    clients::fuzz::replies as fuzz_replies, faults::fuzz::observations as fuzz_observations,
 };
 use super::check::set::SetRules;
 use super::check::{ADD, WRITE};
-use super::explore::SearchSettings;
+use super::explore::{LatestReport, SearchSettings};
 use super::forks::{ForkSource, with_snapshot};
 use super::{History, SearchReport};
 use crate::api::cluster::{Cluster, FaultPlan};
@@ -194,6 +194,13 @@ impl FaultTest {
         self
     }
 
+    /// Holds the report so far, for a caller that is interrupted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn latest_report(&self) -> LatestReport {
+        self.settings.latest_report.clone()
+    }
+
     /// Tests a register instead of a set: a write replaces the value, and a read prints it, or nothing before the first
     /// write. The history must be linearizable.
     pub fn register(mut self, is_register: bool) -> Self {
@@ -247,10 +254,11 @@ impl FaultTest {
     /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size and
     /// disks. The damage scenarios also need [`FaultTest::damage`], and the step scenarios [`FaultTest::step`].
     ///
-    /// A chosen scenario that cannot run is an error, or makes the test inconclusive. There is one exception, for a test
-    /// without steps that passes `all` and filters out neither the step scenarios nor `LaggingFollower`, `RepeatedKills`,
-    /// `KillInRecovery`, `SlowDisk` or `PacketLoss`. Any of these seven that does not fit is then listed in
-    /// [`SearchCoverage::not_tested`](crate::testing::SearchCoverage::not_tested).
+    /// A chosen scenario that cannot run is an error, or makes the test inconclusive. Some are only listed in
+    /// [`SearchCoverage::not_tested`](crate::testing::SearchCoverage::not_tested) instead, because `all` returns them:
+    /// - `LeaderLast`, unless it is the only scenario.
+    /// - The step scenarios, `LaggingFollower`, `RepeatedKills`, `KillInRecovery`, `SlowDisk` and `PacketLoss`, if a test
+    ///   without steps has all seven.
     pub fn scenarios(mut self, scenarios: impl IntoIterator<Item = FaultScenario>) -> Self {
         self.scenarios = Some(scenarios.into_iter().collect());
         self
@@ -281,7 +289,8 @@ impl FaultTest {
         self
     }
 
-    /// Starts no further plan after this much time. Scenarios that are left out cause a warning. Default: unlimited.
+    /// Starts no further plan once the test has run for this long, including its preparation. The first plan always runs.
+    /// Scenarios that are left out cause a warning. Default: unlimited.
     pub fn max_time(mut self, time: Duration) -> Self {
         self.settings.time_max = time;
         self
@@ -314,6 +323,7 @@ impl FaultTest {
     }
 
     /// Sets when an operation is abandoned. Default: three times the slowest operation without faults, and at least 5 s.
+    /// The default for a read also grows with the set.
     pub fn operation_timeout(mut self, timeout: Duration) -> Self {
         self.operation_timeout = Some(timeout);
         self
@@ -363,10 +373,11 @@ impl FaultTest {
         cluster: &Cluster,
         check: impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
+        let began = Instant::now();
         self.validate()?;
         self.members_of(cluster)?;
         with_snapshot(cluster, async |snapshot| {
-            self.run_on(vec![ForkSource::of_snapshot(snapshot)], &check).await
+            self.run_on(vec![ForkSource::of_snapshot(snapshot)], began, &check).await
         })
         .await
     }
@@ -389,6 +400,10 @@ impl FaultTest {
 
     fn has_cas(&self) -> bool {
         self.cas.is_some() || self.load.has_client_cas
+    }
+
+    fn is_unthrottled(&self) -> bool {
+        self.load.client.is_some() && self.interval.is_none_or(|interval| interval.is_zero())
     }
 
     fn write_function(&self) -> &'static str {
@@ -442,6 +457,7 @@ impl FaultTest {
                 "choose a scenario, or allow a random plan",
             );
         }
+        self.validate_scenarios(usize::MAX)?;
         self.validate_damage()?;
         self.validate_load()?;
         AllowedHealth::new(&self.settings.allowed).map(drop)

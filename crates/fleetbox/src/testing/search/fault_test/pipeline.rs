@@ -1,15 +1,19 @@
 //! The stages of a fault test: the baseline, then the scenarios, then random plans.
 
 use std::cell::Cell;
+use std::time::Instant;
 
 use futures_util::FutureExt;
+use serde_json::json;
 
 use super::baseline::BaselineResult;
 use super::profile::SystemProfile;
-use super::scenarios::{FaultScenario, PlanMaker};
+use super::rerun::StoredMeasurements;
+use super::run::TestRun;
+use super::scenarios::{FaultScenario, PlanMaker, with_implied_lag};
 use super::site::TestSite;
 use super::{Availability, FaultTest};
-use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanKind, PlanStep};
+use crate::api::cluster::{Cluster, FaultPlan, MemberRole};
 use crate::api::vm::Vm;
 use crate::base::erased::join::join_all;
 use crate::base::error::{Error, Result};
@@ -19,6 +23,7 @@ use crate::testing::external::{HostSpread, with_started};
 use crate::testing::machines::sealed::Take;
 use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
 use crate::testing::search::forks::{ForkSource, SearchPart};
+use crate::testing::search::history::AwaitedState;
 use crate::testing::search::parallel::hosts_of_jobs;
 use crate::testing::search::{Anomaly, History, SearchReport, SearchWarning, SearchWarningKind};
 
@@ -29,6 +34,7 @@ pub fn run_fault_test(
     test: &FaultTest,
     check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
 ) -> Result<SearchReport> {
+    let began = Instant::now();
     test.validate()?;
     let spread = HostSpread {
         hosts_max: test.load.jobs.unwrap_or(usize::MAX).min(test.plans_at_most()),
@@ -37,7 +43,7 @@ pub fn run_fault_test(
     with_started(vms, command_line, spread, |running, starts| {
         let sources: Vec<_> = starts.into_iter().map(ForkSource::of).collect();
         sources[0].unused.set(Some(Cluster::take(running.fleet)));
-        running.runtime.block_on(test.run_on(sources, check))
+        running.runtime.block_on(test.run_on(sources, began, check))
     })
 }
 
@@ -51,97 +57,117 @@ impl FaultTest {
         }
     }
 
-    /// `sources` has one entry for each host.
+    /// `sources` has one entry for each host. `began` is the start of the whole test.
     pub(super) async fn run_on(
         &self,
         sources: Vec<ForkSource>,
+        began: Instant,
         check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
         let sites: Vec<_> = sources.into_iter().map(|forks| TestSite::new(self, forks)).collect();
-        Box::pin(self.run_stages(&sites, &|fork, history| {
-            Box::pin(async move { check(&fork, &history).await })
-        }))
-        .await
+        let check: SearchPart<'_> =
+            &|fork, history| Box::pin(async move { check(&fork, &history).await });
+        let mut report = SearchReport::new(self.settings.is_strict);
+        self.settings.publish(&report);
+        if let Some(failed) =
+            Box::pin(self.rerun_finding(&sites[0], began, check, &mut report)).await?
+        {
+            return Ok(failed);
+        }
+        Box::pin(self.run_stages(&sites, began, check, report)).await
+    }
+
+    /// Returns the whole report, if the plan of a stored finding still fails with that finding's measurements.
+    async fn rerun_finding(
+        &self,
+        site: &TestSite<'_>,
+        began: Instant,
+        check: SearchPart<'_>,
+        report: &mut SearchReport,
+    ) -> Result<Option<SearchReport>> {
+        let settings = &self.settings;
+        let Some(plan) = &settings.plan else { return Ok(None) };
+        let Some(stored) = StoredMeasurements::of(plan, self) else { return Ok(None) };
+        let origin = "the given plan, with the finding's measurements".to_owned();
+        settings.progress.say(&format!("running {origin}"));
+        let run = |plan, _| self.run_plan(plan, site, &stored.system, check).boxed_local();
+        let mut result = run(plan.clone(), 0).await?;
+        if !stored.is_found_again(&result) {
+            report.warnings.append(&mut result.warnings);
+            if let Some(failure) = result.failure {
+                let why = failure.message.lines().next().unwrap_or_default();
+                report.coverage.not_tested.insert(format!("why {origin} failed: {why}"));
+            }
+            return Ok(None);
+        }
+        let mut exploration = Exploration::new(settings, &run, began, report.clone());
+        exploration.measurements = Some(json!(stored.system));
+        let named = NamedPlan { origin, scenario: None, plan: plan.clone() };
+        exploration.count(&named, &result);
+        exploration.investigate(named, result).await.map(Some)
     }
 
     async fn run_stages(
         &self,
         sites: &[TestSite<'_>],
+        began: Instant,
         check: SearchPart<'_>,
+        mut report: SearchReport,
     ) -> Result<SearchReport> {
         let settings = &self.settings;
-        let mut report = SearchReport::new(settings.is_strict);
         let mut profile = SystemProfile::default();
         settings.progress.say("running once without faults");
-        let BaselineResult { without_faults: mut baseline, of_failover } =
+        let BaselineResult { mut without_faults, of_failover } =
             Box::pin(self.baseline(&sites[0], check, &mut profile, &mut report)).await?;
+        report.coverage.has_durable_disks = profile.has_durable_disks();
+        report.coverage.failover = profile.failover;
+        report.coverage.requires_majority_progress = profile.needs_majority_progress;
+        report.warnings.append(&mut without_faults.warnings);
 
         let profile = &profile;
         let cpus = sites[0].cpus_of_fork();
         let capacities = join_all(sites.iter().map(|site| site.capacity(cpus))).await;
         let hosts = hosts_of_jobs(&capacities, self.load.jobs);
-        let jobs = hosts.len();
         let run = |plan, job: usize| {
             self.run_plan(plan, &sites[hosts[job]], profile, check).boxed_local()
         };
-        let mut exploration = Exploration { settings, run: &run, jobs, report };
-        if let Some(failure) = baseline.failure.take() {
-            let named = NamedPlan {
-                origin: "the run without faults".to_owned(),
-                scenario: None,
-                plan: FaultPlan::of([])?,
-            };
-            return exploration.investigate(named, failure, baseline).await;
+        let explore = |report| Exploration {
+            jobs: hosts.len(),
+            measurements: Some(json!(profile)),
+            ..Exploration::new(settings, &run, began, report)
+        };
+        if without_faults.failure.is_some() {
+            let origin = "the run without faults".to_owned();
+            let named = NamedPlan { origin, scenario: None, plan: FaultPlan::of([])? };
+            return explore(report).investigate(named, without_faults).await;
         }
-        let report = &mut exploration.report;
-        if let Some(why) = baseline.inconclusive {
+        if let Some(why) = without_faults.inconclusive {
             report.inconclusive.push(why);
-            return Ok(exploration.report);
+            return Ok(report);
         }
-        if profile.leader.is_none()
-            && settings.plan.iter().flat_map(FaultPlan::steps).any(PlanStep::has_roles)
-        {
-            return Err(Error::refused(
-                "the plan names roles, but the leader is unknown",
-                "add --leader",
-            ));
+        if profile.leader.is_none() && settings.plan.as_ref().is_some_and(FaultPlan::has_roles) {
+            let message = "the plan names roles, but the leader is unknown";
+            return Err(Error::refused(message, "add --leader"));
         }
 
         // Four bytes make a seed that is easy to copy.
         let seed = self.seed.unwrap_or(u32::from_ne_bytes(random::bytes()?).into());
         report.coverage.seed = Some(seed);
-        let maker = PlanMaker {
-            members: &profile.members,
-            has_leader: profile.leader.is_some(),
-            hides_followers: !profile.all_answer_reads && profile.failover.is_some(),
-            kinds: &profile.kinds,
-            length: profile.fault_length(),
-            start_time: profile.start_time,
-            storage: &profile.storage,
-            steps: &self.load.steps,
-        };
-        let scenarios = if settings.plan.is_none() {
-            self.scenario_plans(&maker, profile, report)?
-        } else {
-            Vec::new()
+        let maker = PlanMaker::new(self, profile);
+        let scenarios = match settings.plan {
+            None => self.scenario_plans(&maker, profile, &mut report)?,
+            Some(_) => Vec::new(),
         };
         let random = (0..settings.plans_max).map(|number| {
             let seed = seed.wrapping_add(number as u64);
-            Ok(NamedPlan::random(number + 1, seed, maker.random(seed)?))
+            Ok(NamedPlan::random(number + 1, seed, maker.random(seed, &profile.kinds)?))
         });
-        let mut report =
-            exploration.run_all(&mut scenarios.into_iter().map(Ok).chain(random)).await?;
+        let mut plans = scenarios.into_iter().map(Ok).chain(random);
+        let mut report = explore(report).run_all(&mut plans).await?;
         report.coverage.not_tested.extend(profile.not_tested(self.availability));
         report.coverage.not_tested.extend(sites.iter().flat_map(|site| site.discarded.take()));
         match of_failover.filter(|_| report.finding.is_none()) {
-            Some(result) => {
-                self.report_measurements(
-                    result,
-                    &maker,
-                    Exploration { settings, run: &run, jobs, report },
-                )
-                .await
-            }
+            Some(result) => self.report_measurements(result, &maker, explore(report)).await,
             None => Ok(report),
         }
     }
@@ -154,29 +180,38 @@ impl FaultTest {
         profile: &SystemProfile,
         check: SearchPart<'_>,
     ) -> Result<RunResult> {
-        let has_failed_proof = Cell::new(false);
+        let plan = if self.is_unthrottled() { with_implied_lag(&plan)? } else { plan };
+        let members = Cell::new(0);
         let run_once = async |plan: &FaultPlan| {
-            site.with_run(profile, plan, async |run| {
-                let result = run.run_plan(check).await;
-                has_failed_proof.set(run.has_failed_proof());
-                result
-            })
-            .await
+            let work = async |run: &TestRun<'_>| {
+                members.set(run.vms.len());
+                run.run_plan(check).await
+            };
+            site.with_run(profile, plan, work).await
+        };
+        let blames_a_member = |result: &RunResult| {
+            result.history.log().has_stalled(AwaitedState::BareMajorityWrite)
+                && result.failure.as_ref().is_some_and(|it| it.kind == Anomaly::NoRecovery)
         };
         let result = run_once(&plan).await?;
-        let blames_a_member = has_failed_proof.get()
-            && result.failure.as_ref().is_some_and(|it| it.kind == Anomaly::NoRecovery);
         // The user has promised just this: that any one of three members may be missing.
-        let is_promised = self.availability == Availability::Majority && profile.members.len() == 3;
-        if !blames_a_member || is_promised || profile.works_with_bare_majority.get().is_some() {
+        let is_promised = self.availability == Availability::Majority && members.get() == 3;
+        if !blames_a_member(&result)
+            || is_promised
+            || profile.works_with_bare_majority.get() == Some(&true)
+        {
             return Ok(result);
         }
         // Five members that keep three copies of a value survive the loss of one, but not of any two.
-        self.settings
-            .progress
-            .say("control: a bare majority of a healthy cluster should accept writes");
-        run_once(&FaultPlan::of([])?).await?;
-        if *profile.works_with_bare_majority.get_or_init(|| !has_failed_proof.get()) {
+        let progress = &self.settings.progress;
+        progress.say("control: a bare majority of a healthy cluster should accept writes");
+        let mut control = run_once(&FaultPlan::of([])?).await?;
+        let works = !blames_a_member(&control);
+        if works && let Some(failure) = &mut control.failure {
+            failure.message += "\nthis happened in a control run, without the faults of the plan";
+            return Ok(control);
+        }
+        if *profile.works_with_bare_majority.get_or_init(|| works) {
             Ok(result)
         } else {
             run_once(&plan).await
@@ -187,16 +222,17 @@ impl FaultTest {
     async fn report_measurements(
         &self,
         mut result: RunResult,
-        maker: &PlanMaker<'_>,
+        maker: &PlanMaker,
         mut exploration: Exploration<'_>,
     ) -> Result<SearchReport> {
         let report = &mut exploration.report;
         report.inconclusive.extend(result.inconclusive.take());
-        let Some(failure) = result.failure.take() else { return Ok(exploration.report) };
+        let Some(failure) = &result.failure else { return Ok(exploration.report) };
         let has_isolated = !result.history.log().faults.is_empty();
-        let is_chosen =
-            self.scenarios.as_ref().is_none_or(|it| it.contains(&FaultScenario::IsolateLeader));
-        if has_isolated && (!is_chosen || self.settings.plan.is_some()) {
+        // A test that leaves out this scenario does not promise to survive it.
+        if has_isolated
+            && (!self.includes(FaultScenario::IsolateLeader) || self.settings.plan.is_some())
+        {
             let message =
                 format!("measuring a failover caused {}: {}", failure.kind, failure.message);
             let hint = "scenario isolate-leader repeats that fault";
@@ -208,65 +244,12 @@ impl FaultTest {
             return Ok(exploration.report);
         }
         let plan = if has_isolated {
-            maker.scenario(FaultScenario::IsolateLeader)?
+            FaultScenario::IsolateLeader.plans(maker)?.remove(0)
         } else {
             FaultPlan::of([])?
         };
-        let named = NamedPlan {
-            origin: "the measurements of the first run".to_owned(),
-            scenario: None,
-            plan,
-        };
-        exploration.investigate(named, failure, result).await
-    }
-
-    fn scenario_plans(
-        &self,
-        maker: &PlanMaker<'_>,
-        profile: &SystemProfile,
-        report: &mut SearchReport,
-    ) -> Result<Vec<NamedPlan>> {
-        let is_durable = report.coverage.has_durable_disks;
-        let fits = |scenario: &FaultScenario| {
-            self.unmet_need(*scenario, maker.members.len()).is_none()
-                && (is_durable || !scenario.needs_durable_disks())
-                && !lacks_stopped_clocks(*scenario, profile)
-                && !(scenario.is_damage() && self.damage.is_empty())
-        };
-        let mut named = Vec::new();
-        for scenario in
-            self.scenarios.clone().unwrap_or_else(|| FaultScenario::all().filter(fits).collect())
-        {
-            // Validation has already refused a test with a required scenario that cannot run.
-            if let Some(gap) = self.unmet_need(scenario, maker.members.len()) {
-                report.coverage.not_tested.insert(gap);
-                continue;
-            }
-            let plans = maker.plans(scenario)?;
-            if let Some(warning) = obstacle(scenario, &plans, profile, is_durable) {
-                if self.is_optional(scenario) {
-                    let gap = format!("{}; {}", warning.message, warning.hint);
-                    report.coverage.not_tested.insert(gap);
-                    continue;
-                }
-                let is_requested = self.scenarios.is_some() || scenario.is_damage();
-                let list =
-                    if is_requested { &mut report.inconclusive } else { &mut report.warnings };
-                list.push(warning);
-                continue;
-            }
-            let count = plans.len();
-            for (number, plan) in (1..).zip(plans) {
-                let part =
-                    if count > 1 { format!(", run {number} of {count}") } else { String::new() };
-                named.extend((0..scenario.attempts()).map(|_| NamedPlan {
-                    origin: format!("scenario {scenario}{part}"),
-                    scenario: Some(scenario.as_str()),
-                    plan: plan.clone(),
-                }));
-            }
-        }
-        Ok(named)
+        let origin = "the measurements of the first run".to_owned();
+        exploration.investigate(NamedPlan { origin, scenario: None, plan }, result).await
     }
 
     /// The VMs that run servers. Refuses scenarios and plans that do not fit them.
@@ -279,18 +262,14 @@ impl FaultTest {
             if needed <= vms.len() { Ok(()) } else { Err(Error::refused(message, "use more VMs")) }
         };
         if !self.damage.is_empty() && self.settings.plan.is_none() {
-            require("damage to a minority".to_owned(), FaultScenario::DamageLeader.members_min())?;
+            require(
+                "damage to a minority".to_owned(),
+                FaultScenario::DamageLeader.row().members_min,
+            )?;
         }
-        for scenario in self.scenarios.iter().flatten().filter(|it| !self.is_optional(**it)) {
-            require(format!("scenario {scenario}"), scenario.members_min())?;
-        }
-        for name in self
-            .settings
-            .plan
-            .iter()
-            .flat_map(FaultPlan::steps)
-            .flat_map(|step| step.fault.members())
-        {
+        self.validate_scenarios(vms.len())?;
+        let steps = self.settings.plan.iter().flat_map(FaultPlan::steps);
+        for name in steps.flat_map(|step| step.fault.members()) {
             match MemberRole::of(name) {
                 Some(role) => require(format!("the role {role}"), role.0.saturating_add(1))?,
                 None => drop(cluster.vm(name)?),
@@ -298,39 +277,4 @@ impl FaultTest {
         }
         Ok(vms)
     }
-}
-
-fn lacks_stopped_clocks(scenario: FaultScenario, profile: &SystemProfile) -> bool {
-    scenario == FaultScenario::PauseIsolated && profile.pause_stops_clocks == Some(false)
-}
-
-/// Why a scenario cannot run, if so.
-fn obstacle(
-    scenario: FaultScenario,
-    plans: &[FaultPlan],
-    profile: &SystemProfile,
-    is_durable: bool,
-) -> Option<SearchWarning> {
-    let because = |why: &str, hint: &str| {
-        let message = format!("scenario {scenario} did not run, because {why}");
-        Some(SearchWarning::new(SearchWarningKind::NotCovered, message, hint))
-    };
-    if scenario.needs_durable_disks() && !is_durable {
-        return because("the disks are not durable", "add --durable");
-    }
-    if lacks_stopped_clocks(scenario, profile) {
-        return because("clocks run on in a paused VM", "use --backend qemu");
-    }
-    if plans.is_empty() {
-        return because(
-            "the server hardly ever flushes a durable disk",
-            "check where and when it syncs its data, or choose other scenarios with --scenarios",
-        );
-    }
-    let mut kinds = plans.iter().flat_map(FaultPlan::steps).map(|step| step.fault.kind());
-    let missing = kinds.find(|kind| *kind != PlanKind::Run && !profile.kinds.contains(kind))?;
-    because(
-        &format!("`{missing}` faults do not work with these VMs"),
-        "`fleetbox doctor` shows what this host supports; choose other scenarios with --scenarios",
-    )
 }

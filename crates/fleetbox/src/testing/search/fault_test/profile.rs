@@ -3,21 +3,27 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::Availability;
 use super::clients::ClientCommand;
 use super::storage::StorageProfile;
 use crate::api::cluster::PlanKind;
 use crate::testing::search::server_state::ServerProfile;
 
-/// The default assumes nothing.
-#[derive(Clone, Default)]
+/// The default assumes nothing. A finding stores the fields that a rerun of its plan needs (`rerun`).
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct SystemProfile {
+    #[serde(skip)]
     pub members: Vec<String>,
+    #[serde(skip)]
     pub servers: Vec<ServerProfile>,
     /// The faults that work with these VMs and servers.
+    #[serde(skip)]
     pub kinds: Vec<PlanKind>,
     /// Whether runs can be forks of running servers.
+    #[serde(skip)]
     pub can_be_saved: bool,
     pub start_time: Duration,
     /// How long the servers had been running before their first fault.
@@ -29,17 +35,32 @@ pub(super) struct SystemProfile {
     /// The command that only succeeds on the leader.
     pub leader: Option<ClientCommand>,
     pub failover: Option<Duration>,
+    #[serde(skip)]
     pub needs_majority_progress: bool,
     /// An isolated member has acknowledged a write, so no other member is ever necessary.
     pub writes_alone: bool,
     /// Whether any bare majority of a healthy cluster can write. That is only tried once a run has raised the question.
+    #[serde(skip)]
     pub works_with_bare_majority: OnceLock<bool>,
     /// Only known if a plan needs it.
     pub pause_stops_clocks: Option<bool>,
+    #[serde(skip)]
     pub storage: StorageProfile,
 }
 
 impl SystemProfile {
+    /// The failover must have been measured.
+    pub(super) fn apply_availability(&mut self, availability: Availability) {
+        self.needs_majority_progress = match availability {
+            Availability::Auto => self.failover.is_some(),
+            chosen => chosen == Availability::Majority,
+        };
+    }
+
+    pub(super) fn has_durable_disks(&self) -> bool {
+        self.kinds.contains(&PlanKind::TornCut)
+    }
+
     /// Why a member cannot be made necessary for a write.
     pub(super) fn why_no_proof(&self) -> Option<&'static str> {
         if !self.needs_majority_progress {

@@ -14,26 +14,30 @@ use crate::api::snapshot::Snapshot;
 use crate::base::error::Result;
 use crate::engine::answer::Leased;
 use crate::model::request::Forking;
+use crate::testing::search::explore::RunResult;
 use crate::testing::search::fork_clock::stays_in_past;
 use crate::testing::search::forks::ForkSource;
+use crate::testing::search::{SearchWarning, SearchWarningKind};
 use crate::testing::trial;
 
 /// Forking is given up once this many forks in a row have been disturbed.
-const DISTURBANCES_MAX: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 
 pub(super) struct TestSite<'a> {
     test: &'a FaultTest,
     /// Of the VMs without running servers.
     pub forks: ForkSource,
     saved: OnceCell<Option<SavedCluster>>,
-    /// A line of the report for each discarded fork, since a rare bug may look like a disturbance.
+    /// What went wrong while this host prepared its cluster. The first run here reports it.
+    early_finding: Cell<Option<RunResult>>,
+    /// A line of the report for each discarded fork.
     pub discarded: RefCell<Vec<String>>,
 }
 
 struct SavedCluster {
     snapshot: Snapshot,
     run: SavedRun,
-    disturbances: Cell<usize>,
+    is_given_up: Cell<bool>,
     _claim: Leased<()>,
 }
 
@@ -45,7 +49,13 @@ impl Drop for SavedCluster {
 
 impl<'a> TestSite<'a> {
     pub(super) fn new(test: &'a FaultTest, forks: ForkSource) -> Self {
-        Self { test, forks, saved: OnceCell::new(), discarded: RefCell::default() }
+        Self {
+            test,
+            forks,
+            saved: OnceCell::new(),
+            early_finding: Cell::default(),
+            discarded: RefCell::default(),
+        }
     }
 
     /// Makes this run the origin of all later ones. It cannot go on afterwards.
@@ -70,7 +80,12 @@ impl<'a> TestSite<'a> {
         let mut snapshot = run.fork.snapshot(name.as_str()).await?;
         snapshot.forking =
             if stays_in_past(run.fork) { Forking::RestoreInPast } else { Forking::Restore };
-        Ok(Some(SavedCluster { snapshot, run: parked, disturbances: Cell::new(0), _claim: claim }))
+        Ok(Some(SavedCluster {
+            snapshot,
+            run: parked,
+            is_given_up: Cell::new(false),
+            _claim: claim,
+        }))
     }
 
     fn noting_failure(&self, saved: Result<Option<SavedCluster>>) -> Option<SavedCluster> {
@@ -90,64 +105,77 @@ impl<'a> TestSite<'a> {
             .with(async |fork| {
                 let run = TestRun::new(self.test, fork, profile, &no_faults, None)?;
                 run.start_servers().await?;
-                // The runs that then start their own servers report what is wrong.
-                if run.warm_up().await.is_err() || run.disturbance().is_some() {
-                    return Ok(None);
-                }
-                self.save_run(&run, profile).await
+                let Some(stopped) = run.warm_up().await? else {
+                    return self.save_run(&run, profile).await;
+                };
+                // The runs that then start their own servers report any other problem.
+                self.early_finding.set(stopped.failure.is_some().then_some(stopped));
+                Ok(None)
             })
             .await
     }
 
     /// Calls `work` with a run whose servers are running. If forking has disturbed them, it does so again.
-    pub(super) async fn with_run<T>(
+    pub(super) async fn with_run(
         &self,
         profile: &SystemProfile,
         plan: &FaultPlan,
-        mut work: impl AsyncFnMut(&TestRun<'_>) -> Result<T>,
-    ) -> Result<T> {
+        mut work: impl AsyncFnMut(&TestRun<'_>) -> Result<RunResult>,
+    ) -> Result<RunResult> {
         if profile.can_be_saved {
-            self.saved
-                .get_or_init(async || {
-                    self.noting_failure(Box::pin(self.start_and_save(profile)).await)
-                })
-                .await;
+            let save = async || self.noting_failure(Box::pin(self.start_and_save(profile)).await);
+            self.saved.get_or_init(save).await;
         }
-        loop {
-            let saved =
-                self.saved_cluster().filter(|saved| saved.disturbances.get() < DISTURBANCES_MAX);
+        if let Some(result) = self.early_finding.take() {
+            return Ok(result);
+        }
+        // An exit in an earlier fork of this call.
+        let mut exit: Option<SearchWarning> = None;
+        for attempt in 1.. {
+            let saved = self.saved_cluster().filter(|saved| !saved.is_given_up.get());
             let of_saved =
                 saved.map(|saved| ForkSource::of(self.forks.start.forked(saved.snapshot.clone())));
-            let attempt = of_saved.as_ref().unwrap_or(&self.forks).with(async |fork| {
-                let run =
-                    TestRun::new(self.test, fork, profile, plan, saved.map(|saved| &saved.run))?;
+            let mut has_settled = false;
+            let try_run = of_saved.as_ref().unwrap_or(&self.forks).with(async |fork| {
+                let run = TestRun::new(self.test, fork, profile, plan, saved.map(|it| &it.run))?;
                 run.start_servers().await?;
                 let result = work(&run).await;
-                Ok(RunAttempt { result, disturbance: run.disturbance() })
+                has_settled = run.clients.history.log().has_settled();
+                result
             });
-            let attempt = attempt
-                .await
-                .unwrap_or_else(|e| RunAttempt { disturbance: Some(e.line()), result: Err(e) });
-            let Some(saved) = saved else { return attempt.result };
-            let Some(why) = attempt.disturbance else {
-                saved.disturbances.set(0);
-                return attempt.result;
+            let mut result = try_run.await;
+            let has_finding = result.as_ref().is_ok_and(|result| result.failure.is_some());
+            let Some(saved) = saved.filter(|_| !has_settled && !has_finding) else {
+                if let (Ok(result), Some(exit)) = (&mut result, exit) {
+                    self.saved_cluster().inspect(|saved| saved.is_given_up.set(true));
+                    result.warnings.push(exit);
+                }
+                return result;
             };
+
+            let why = match &result {
+                Ok(result) => result.inconclusive.as_ref().map(|it| it.message.clone()),
+                Err(error) => Some(error.line()),
+            };
+            let why = why.unwrap_or_default();
             let cause = why.split([';', '\n']).next().unwrap_or_default();
             self.discarded
                 .borrow_mut()
                 .push(format!("a fork that was discarded before its faults: {cause}"));
-            saved.disturbances.update(|count| count + 1);
-            let next = if saved.disturbances.get() < DISTURBANCES_MAX {
-                "trying again"
-            } else {
-                "each run starts its own servers"
-            };
-            self.test
-                .settings
-                .progress
-                .say(&format!("{next}, because forking has disturbed the cluster: {why}"));
+            let mut gives_up =
+                attempt == ATTEMPTS_MAX || result.as_ref().is_ok_and(|it| it.server_exits > 0);
+            // An exit that forking causes happens in the next fork too. Otherwise it may be a rare bug.
+            if result.is_ok_and(|result| result.has_exited_in_fork) {
+                let is_repeated = exit.take().is_some();
+                gives_up |= is_repeated;
+                exit = (!is_repeated).then(|| unrepeated_exit(&why));
+            }
+            saved.is_given_up.update(|is_given_up| is_given_up || gives_up);
+            let next = if gives_up { "each run starts its own servers" } else { "trying again" };
+            let line = format!("{next}, because forking has disturbed the cluster: {why}");
+            self.test.settings.progress.say(&line);
         }
+        unreachable!("the attempts end with fresh servers")
     }
 
     fn saved_cluster(&self) -> Option<&SavedCluster> {
@@ -173,7 +201,8 @@ impl<'a> TestSite<'a> {
     }
 }
 
-struct RunAttempt<T> {
-    result: Result<T>,
-    disturbance: Option<String>,
+fn unrepeated_exit(why: &str) -> SearchWarning {
+    let message = format!("this happened before the first fault, but not in the next fork: {why}");
+    let hint = "with --fresh-servers, such an exit is a finding; if forking causes it, that also avoids it";
+    SearchWarning::new(SearchWarningKind::NoServer, message, hint)
 }

@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::load::PRELOAD_MAX;
 use super::run::TestRun;
+use super::scenarios::ScenarioNeed;
 use super::{FaultScenario, FaultTest};
 use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanKind, PlanStep, PlannedFault};
 use crate::api::vm::Vm;
@@ -48,9 +49,10 @@ impl FaultTest {
     }
 
     pub(super) fn validate_damage(&self) -> Result<()> {
-        let is_named = self.scenarios.iter().flatten().any(|scenario| scenario.is_damage());
+        let is_named =
+            self.scenarios.iter().flatten().any(|scenario| scenario.needs(ScenarioNeed::Damage));
         if self.damage.is_empty() {
-            if is_named || self.damage_kinds.is_some() {
+            if self.damage_kinds.is_some() {
                 return Err(Error::refused(
                     "there are no files to damage",
                     "name them with --damage",
@@ -79,13 +81,9 @@ impl FaultTest {
         Ok(())
     }
 
-    fn aims_at_flushes(&self) -> bool {
-        self.scenarios.as_ref().is_none_or(|chosen| chosen.contains(&FaultScenario::CutAtFlush))
-    }
-
     pub(super) fn needs_storage_profile(&self, is_durable: bool) -> bool {
         self.settings.plan.is_none()
-            && (!self.damage.is_empty() || is_durable && self.aims_at_flushes())
+            && (!self.damage.is_empty() || is_durable && self.includes(FaultScenario::CutAtFlush))
     }
 
     /// `leader` may be any member if there is none.
@@ -107,7 +105,7 @@ impl FaultTest {
         if !self.damage.is_empty() {
             storage.damage_kinds = self.possible_damage(leader, read_errors.err(), warnings)?;
         }
-        if self.aims_at_flushes() && leader.durable_disks(None).await.is_ok() {
+        if self.includes(FaultScenario::CutAtFlush) && leader.durable_disks(None).await.is_ok() {
             self.settings.progress.say("watching the disk's flushes");
             storage.flush_sizes_kib = run.clients.during(watch_flushes(fork, leader)).await?;
         }
@@ -122,7 +120,7 @@ impl FaultTest {
         warnings: &mut Vec<SearchWarning>,
     ) -> Result<Vec<DamageKind>> {
         let mut kinds = Vec::new();
-        for kind in self.damage_kinds.clone().unwrap_or_else(|| DamageKind::all().collect()) {
+        for kind in self.chosen_damage_kinds() {
             let obstacle = kind.check_backend(vm).err();
             match obstacle.or_else(|| unmappable.take_if(|_| kind == DamageKind::ReadError)) {
                 None => kinds.push(kind),

@@ -11,7 +11,7 @@ impl History {
     #[must_use]
     pub fn to_json(&self) -> String {
         let log = self.log();
-        let mut lines = vec![String::new(); log.events];
+        let mut lines = vec![String::new(); log.indexes];
         let mut add = |at: EventTime, mut entry: Value| {
             entry["index"] = at.index.into();
             entry["time"] = (at.time.as_nanos() as u64).into();

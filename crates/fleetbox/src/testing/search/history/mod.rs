@@ -1,5 +1,6 @@
-//! The history of one run: its operations, its faults and its leaders, in the order of the host's clock.
+//! The log of one run: its operations, faults and leaders in the order of the host's clock, and its other `events`.
 
+mod events;
 mod jepsen;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::api::cluster::PlanEvent;
+pub(super) use self::events::{AwaitedState, FaultEffect, GuestHealth, RunEvent, ServerTrouble};
+use crate::api::cluster::PlannedFault;
 use crate::base::mutex::unpoisoned;
 use crate::base::words::words;
 
@@ -38,8 +40,10 @@ pub struct History {
     log: Arc<Mutex<HistoryLog>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct HistoryLog {
+    #[serde(skip, default = "Instant::now")]
     began: Instant,
     /// In the order in which they began.
     pub operations: Vec<OperationRecord>,
@@ -49,8 +53,9 @@ pub(super) struct HistoryLog {
     pub faults: Vec<FaultSpan>,
     /// In the order in which they began.
     pub leaders: Vec<LeaderSpan>,
+    pub events: Vec<RunEvent>,
     /// The number of beginnings and ends, of operations and of faults.
-    pub events: usize,
+    pub indexes: usize,
     /// The number of operations that began before the last fault was healed.
     healed_after: Option<usize>,
     /// Jepsen's process of each client that has no operation under way.
@@ -59,13 +64,15 @@ pub(super) struct HistoryLog {
 }
 
 /// When an event happened. Checkers compare the indexes, since two events can have the same time.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct EventTime {
     pub index: usize,
     pub time: Duration,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct OperationRecord {
     process: usize,
     /// Where the client ran, in a fault test.
@@ -79,15 +86,17 @@ pub(super) struct OperationRecord {
 }
 
 #[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
 #[serde(untagged)]
 pub(super) enum ReadResult {
-    Json(Value),
     /// Takes an eighth of the memory of a JSON array.
     Set(Vec<u32>),
+    Json(Value),
 }
 
 words! {
-    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+    #[cfg_attr(test, derive(serde::Deserialize))]
     pub(super) enum OperationOutcome {
         Ok = "ok",
         Failed = "fail" => "failed",
@@ -98,7 +107,8 @@ words! {
     fn as_str;
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct FaultSpan {
     pub text: String,
     pub began: EventTime,
@@ -108,7 +118,8 @@ pub(super) struct FaultSpan {
 }
 
 /// A time in which a member kept claiming to be the leader.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct LeaderSpan {
     pub member: Arc<str>,
     pub first_seen: Duration,
@@ -137,7 +148,8 @@ impl History {
             forked_at: Duration::ZERO,
             faults: Vec::new(),
             leaders: Vec::new(),
-            events: 0,
+            events: Vec::new(),
+            indexes: 0,
             healed_after: None,
             idle: BTreeMap::new(),
             processes: 0,
@@ -154,6 +166,9 @@ impl History {
         let saved = self.log();
         let ends = saved.operations.iter().filter_map(|operation| operation.completed);
         let forked_at = ends.map(|at| at.time).max().unwrap_or_default();
+        // What has happened since the saved run was judged is left to its forks.
+        let mut unjudged =
+            saved.events.rsplit(|it| matches!(it, RunEvent::Settled | RunEvent::End));
         let log = HistoryLog {
             began: self.began + self.elapsed().saturating_sub(forked_at),
             operations: saved.operations.clone(),
@@ -161,6 +176,7 @@ impl History {
             forked_at,
             faults: Vec::new(),
             leaders: Vec::new(),
+            events: unjudged.next().unwrap_or_default().to_vec(),
             healed_after: None,
             idle: saved.idle.clone(),
             ..*saved
@@ -218,17 +234,24 @@ impl History {
         Operation { history: self.clone(), client, index, result: None, outcome }
     }
 
-    pub(super) fn fault(&self, event: &PlanEvent) {
-        let (PlanEvent::Began { step, .. } | PlanEvent::Healed { step, .. }) = event;
-        let text = step.fault.to_string();
+    pub(super) fn note(&self, event: RunEvent) {
+        self.log().events.push(event);
+    }
+
+    pub(super) fn fault_began(&self, fault: &PlannedFault, purpose: Option<&str>) {
+        let mut log = self.log();
+        let began = log.next_event();
+        let purpose = purpose.map(str::to_owned);
+        log.faults.push(FaultSpan { text: fault.to_string(), began, healed: None, purpose });
+    }
+
+    pub(super) fn fault_healed(&self, fault: &PlannedFault) {
+        let text = fault.to_string();
         let mut log = self.log();
         let now = log.next_event();
-        if matches!(event, PlanEvent::Began { .. }) {
-            log.faults.push(FaultSpan { text, began: now, healed: None, purpose: None });
-        } else if let Some(fault) =
-            log.faults.iter_mut().find(|fault| fault.healed.is_none() && fault.text == text)
+        if let Some(span) = log.faults.iter_mut().find(|it| it.healed.is_none() && it.text == text)
         {
-            fault.healed = Some(now);
+            span.healed = Some(now);
         }
     }
 
@@ -278,8 +301,18 @@ impl HistoryLog {
     }
 
     fn next_event(&mut self) -> EventTime {
-        self.events += 1;
-        EventTime { index: self.events - 1, time: self.elapsed() }
+        self.indexes += 1;
+        EventTime { index: self.indexes - 1, time: self.elapsed() }
+    }
+
+    pub(super) fn has_settled(&self) -> bool {
+        self.events.contains(&RunEvent::Settled)
+    }
+
+    pub(super) fn has_stalled(&self, state: AwaitedState) -> bool {
+        self.events
+            .iter()
+            .any(|it| matches!(it, RunEvent::Stalled { awaited, .. } if *awaited == state))
     }
 
     pub(super) fn own_operations(&self) -> &[OperationRecord] {
@@ -322,6 +355,11 @@ impl HistoryLog {
 impl OperationRecord {
     pub(super) fn is_ok(&self) -> bool {
         self.outcome == OperationOutcome::Ok
+    }
+
+    /// In a fault test, only reads have a result.
+    pub(super) fn is_acknowledged_write(&self) -> bool {
+        self.is_ok() && self.result.is_none()
     }
 
     pub(super) fn end_index(&self) -> usize {

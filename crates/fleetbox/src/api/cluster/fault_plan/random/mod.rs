@@ -124,7 +124,7 @@ impl FaultPlanBuilder {
                 generator.reserve_members(&fault, at_ms + length_ms);
                 let at = Duration::from_millis(at_ms);
                 let length = Duration::from_millis(length_ms);
-                steps.push(PlanStep { at, length, fault });
+                steps.push(PlanStep::new(at, length, fault));
             }
             at_ms += generator.rng.around(mean_gap_ms);
         }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, STEPS_MAX};
+use super::{EndCondition, FaultPlan, PlanKind, PlanStep, PlannedFault, STEPS_MAX};
 use crate::api::vm::damage::DamageKind;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
@@ -35,7 +35,8 @@ impl fmt::Display for FaultPlan {
 /// Formats the step as one line of a plan.
 impl fmt::Display for PlanStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} +{} {}", Seconds(self.at), Seconds(self.length), self.fault)
+        write!(f, "{} +{} {}", Seconds(self.at), Seconds(self.length), self.fault)?;
+        self.until.map_or(Ok(()), |condition| write!(f, " {condition}"))
     }
 }
 
@@ -91,7 +92,7 @@ impl fmt::Display for PlannedFault {
 }
 
 /// Seconds with three decimal places, or with nine if three are not exact.
-struct Seconds(Duration);
+pub(super) struct Seconds(pub Duration);
 
 impl fmt::Display for Seconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -133,6 +134,9 @@ impl FromStr for FaultPlan {
 }
 
 impl FaultPlan {
+    /// Begins the comment line that holds a finding's measurements. Earlier releases skip it like any other comment.
+    pub(crate) const MEASUREMENTS_PREFIX: &str = "# measured: ";
+
     /// Reads a plan from a file of at most 4 MiB.
     ///
     /// # Errors
@@ -163,10 +167,13 @@ impl FaultPlan {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
         let mut steps = Vec::new();
         let mut seed = None;
+        let mut measurements = None;
         for (number, line) in (1..).zip(text.split(['\n', '\r']).map(str::trim)) {
             if let Some(title) = line.strip_prefix(TITLE) {
                 let title_seed = title.strip_prefix(", seed ").and_then(|seed| seed.parse().ok());
                 seed = seed.or(title_seed);
+            } else if let Some(text) = line.strip_prefix(Self::MEASUREMENTS_PREFIX) {
+                measurements = Some(text.to_owned());
             } else if !line.is_empty() && !line.starts_with('#') {
                 if steps.len() == STEPS_MAX || line.len() > LINE_BYTES_MAX {
                     return Err(at_line(
@@ -185,7 +192,7 @@ impl FaultPlan {
         steps.order_by_key(|(step, _)| step.at);
         let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
         super::check_overlaps(&steps).map_err(|(index, error)| at_line(lines[index], error))?;
-        Ok(Self { seed, steps })
+        Ok(Self { seed, steps, measurements })
     }
 }
 
@@ -201,8 +208,10 @@ impl FromStr for PlanStep {
         let (Some(at), Some(length), Some(kind)) = (at, length, kind) else {
             return Err(syntax_error(format!("\"{}\" is incomplete", line.escape_debug())));
         };
-        let fault = parse_fault(kind, &words.collect::<Vec<_>>())?;
-        let step = Self { at, length, fault };
+        let mut arguments = words.collect();
+        let until = EndCondition::take_from(&mut arguments)?;
+        let fault = parse_fault(kind, &arguments)?;
+        let step = Self { at, length, fault, until };
         super::check_step(&step)?;
         Ok(step)
     }
@@ -317,7 +326,7 @@ fn parse_aimed_cut(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
 }
 
 /// Parses options of the forms `--name value` and `--name=value`.
-fn parse_options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
+pub(super) fn parse_options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
     let mut options = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
@@ -375,7 +384,10 @@ fn parse_plain<T: FromStr>(text: &str, what: &str) -> Result<T> {
 }
 
 /// Parses a value with one of the parsers that the CLI also uses.
-fn parse_value<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Result<T> {
+pub(super) fn parse_value<T>(
+    text: &str,
+    parse: fn(&str) -> std::result::Result<T, Refused>,
+) -> Result<T> {
     parse(text).map_err(|refused| {
         let error = syntax_error(format!("\"{}\" is {refused}", text.escape_debug()));
         match refused.hint {

@@ -10,6 +10,7 @@ use crate::testing::search::check::set::{self, SetRules};
 use crate::testing::search::check::{ADD, READ, WRITE};
 use crate::testing::search::replies::parse_reply;
 
+const EVERY_READ: std::ops::Range<usize> = 0..usize::MAX;
 const WRITTEN: [u32; 3] = [1, 2, 3];
 
 /// The input answers a read that follows three acknowledged writes. Only the right values may pass.
@@ -26,7 +27,7 @@ pub(crate) fn replies(data: &[u8]) {
     let mut values: Vec<Option<u32>> = words[2..].iter().map(|word| word.parse().ok()).collect();
     values.sort_unstable();
 
-    match set::check(&history(ADD, &output).log(), 0, SetRules::default()) {
+    match set::check(&history(ADD, &output).log(), &[EVERY_READ], SetRules::default()) {
         Ok(()) => assert_eq!(values, WRITTEN.map(Some)),
         Err(failure) => assert_harmless(&failure.message),
     }

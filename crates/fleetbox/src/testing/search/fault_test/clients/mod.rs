@@ -11,12 +11,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::operations::{ClientError, exit_code, output_of};
-use self::pace::{OPERATIONS_MAX, VALUES_MAX};
+use self::pace::{OPERATIONS_MAX, SetGrowth};
 use super::FaultTest;
 use crate::base::erased::join::join_all;
 use crate::testing::search::agent::MemberRequest;
@@ -36,7 +37,8 @@ const LEADER_INTERVAL: Duration = Duration::from_secs(2);
 /// The client that asks for the leader and makes the final reads. `guest/cluster/client.py` knows this number too.
 const PROBE: usize = 0;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum ClientCommand {
     Write,
     Read,
@@ -56,12 +58,9 @@ struct ClientId {
 pub(super) struct ClientProgress {
     pub operations: usize,
     pub acknowledged: usize,
-    values_read: usize,
-    /// The size of the largest read, and how long it took.
-    set_size: usize,
-    pub read_time: Duration,
+    pub set: SetGrowth,
     pub lost_client: Option<LostClient>,
-    /// The writers make no pauses, and the readers rest.
+    /// The writers make no pauses.
     pub is_preloading: bool,
     /// Of the operations that succeeded.
     pub slowest: Duration,
@@ -71,8 +70,6 @@ pub(super) struct ClientProgress {
     /// How many writes of the writers are under way.
     pub writing: usize,
     reading: usize,
-    /// The writers start no operation.
-    pub is_quiet: bool,
     pub members: Vec<MemberProgress>,
 }
 
@@ -83,8 +80,9 @@ pub(super) struct MemberProgress {
     pub has_read: bool,
     /// When its server last went down, or any server was started.
     pub interrupted: Option<Instant>,
-    /// Its clients start no operation.
-    pub is_resting: bool,
+    /// How many [`ClientHold`]s keep its writers, and its readers, from starting an operation.
+    writer_holds: usize,
+    reader_holds: usize,
     /// Its VM is paused, so its operations do not time out.
     pub is_paused: bool,
     /// How the latest run of each [`ClientCommand`] failed.
@@ -106,20 +104,44 @@ impl ClientProgress {
         self.members.iter().any(|member| member.written >= Some(since))
     }
 
-    pub(super) fn read_pause(&self) -> Duration {
-        pace::read_pause(self.set_size, self.values_read)
-    }
-
-    fn note_read(&mut self, values: usize, time: Duration) {
-        self.values_read += values;
-        if values >= self.set_size {
-            self.set_size = values;
-            self.read_time = time;
-        }
-    }
-
     pub(super) fn is_full(&self) -> bool {
-        self.operations >= OPERATIONS_MAX || self.values_read >= VALUES_MAX
+        self.operations >= OPERATIONS_MAX || self.set.is_full()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HeldClients {
+    Writers,
+    Readers,
+    All,
+}
+
+/// Keeps some clients from starting an operation, until it is dropped.
+#[must_use]
+pub(super) struct ClientHold {
+    progress: watch::Sender<ClientProgress>,
+    held: HeldClients,
+    members: Vec<usize>,
+}
+
+impl ClientHold {
+    fn change_counts(&self, change: fn(&mut usize)) {
+        self.progress.send_modify(|progress| {
+            for member in &self.members {
+                if self.held != HeldClients::Readers {
+                    change(&mut progress.members[*member].writer_holds);
+                }
+                if self.held != HeldClients::Writers {
+                    change(&mut progress.members[*member].reader_holds);
+                }
+            }
+        });
+    }
+}
+
+impl Drop for ClientHold {
+    fn drop(&mut self) {
+        self.change_counts(|count| *count -= 1);
     }
 }
 
@@ -213,7 +235,13 @@ impl<'a> Clients<'a> {
             let client = ClientId { member, number: 2 * self.test.clients + 1 };
             let mut pause = LEADER_INTERVAL;
             while self.leader == Some(ClientCommand::Leader) {
-                sleep(pause).await;
+                // A member that accepts writes again may have just been elected.
+                let was_failing =
+                    self.progress.borrow().members[member].has_failed(ClientCommand::Write);
+                let writes_again = |it: &ClientProgress| {
+                    was_failing && !it.members[member].has_failed(ClientCommand::Write)
+                };
+                self.wait_for(pause, writes_again).await;
                 let began = Instant::now();
                 self.run(client, ClientCommand::Leader).await;
                 // A slow command must not take the processor from the workload.
@@ -235,15 +263,15 @@ impl<'a> Clients<'a> {
     async fn keep_writing(&self, client: ClientId) {
         let mut has_succeeded = true;
         let mut batch = 1;
+        let is_free = |progress: &ClientProgress| progress.members[client.member].writer_holds == 0;
         while !self.progress.borrow().is_full() {
-            self.wait_for(Duration::MAX, |progress| !progress.members[client.member].is_resting)
-                .await;
+            self.wait_for(Duration::MAX, is_free).await;
             let began = Instant::now();
             // After an outage, a blind write could overwrite the evidence that a register has lost its value.
             if self.test.has_register() && !has_succeeded {
                 self.run(client, ClientCommand::Read).await;
             }
-            self.wait_for(Duration::MAX, |progress| !progress.is_quiet).await;
+            self.wait_for(Duration::MAX, is_free).await;
             if self.must_read_first(client.member) {
                 has_succeeded = false;
                 sleep_until(began + self.retry_interval()).await;
@@ -253,13 +281,14 @@ impl<'a> Clients<'a> {
             has_succeeded = self.run_batch(client, ClientCommand::Write, batch).await;
             self.progress.send_modify(|progress| progress.writing -= 1);
 
-            let pause = self.pause_after(batch, has_succeeded);
+            let for_growth = self.progress.borrow().set.write_pause(batch * self.writers());
+            let pause = self.pause_after(batch, has_succeeded).max(for_growth);
             // The writes of a batch overlap, and any of them could explain a register's value.
             let may_batch = self.test.load.client.is_some()
                 && !self.test.has_register()
                 && self.interval().is_zero();
             batch = if may_batch && has_succeeded {
-                pace::next_batch(batch, began.elapsed())
+                pace::next_batch(batch, began.elapsed().max(pause))
             } else {
                 1
             };
@@ -289,18 +318,22 @@ impl<'a> Clients<'a> {
 
     async fn keep_reading(&self, client: ClientId) {
         while !self.progress.borrow().is_full() {
-            self.wait_for(Duration::MAX, |progress| {
-                !progress.is_preloading && !progress.members[client.member].is_resting
-            })
-            .await;
+            self.wait_for(Duration::MAX, |it| it.members[client.member].reader_holds == 0).await;
             let began = Instant::now();
             self.progress.send_modify(|progress| progress.reading += 1);
             let has_succeeded = self.run(client, ClientCommand::Read).await;
             self.progress.send_modify(|progress| progress.reading -= 1);
-            let for_size =
-                if has_succeeded { self.progress.borrow().read_pause() } else { Duration::ZERO };
+            let for_size = if has_succeeded {
+                self.progress.borrow().set.read_pause()
+            } else {
+                Duration::ZERO
+            };
             sleep_until(began + self.pause_after(1, has_succeeded).max(for_size)).await;
         }
+    }
+
+    fn writers(&self) -> usize {
+        self.test.clients * self.servers.members.len()
     }
 
     fn interval(&self) -> Duration {
@@ -316,9 +349,8 @@ impl<'a> Clients<'a> {
     fn pause_after(&self, count: usize, has_succeeded: bool) -> Duration {
         let mut pause = self.interval();
         if self.test.load.client.is_some() {
-            let writers = self.test.clients * self.servers.members.len();
-            pause = pause
-                .max(pace::operation_pause(count * writers, self.progress.borrow().operations));
+            let operations = self.progress.borrow().operations;
+            pause = pause.max(pace::operation_pause(count * self.writers(), operations));
         }
         if has_succeeded { pause } else { pause.max(self.retry_interval()) }
     }
@@ -353,6 +385,12 @@ impl<'a> Clients<'a> {
         condition: impl FnMut(&ClientProgress) -> bool,
     ) -> bool {
         tokio::time::timeout(limit, self.progress.subscribe().wait_for(condition)).await.is_ok()
+    }
+
+    /// Returns whether a write that begins from now on was acknowledged in time.
+    pub(super) async fn await_write(&self, limit: Duration) -> bool {
+        let since = Instant::now();
+        self.wait_for(limit, |progress| progress.has_write_since(since)).await
     }
 
     /// A line for each member on which the command's latest run failed, and a hint if all of these runs timed out.
@@ -423,20 +461,14 @@ impl<'a> Clients<'a> {
         // A long-lived client must show that it answers. A command may hang on a follower, and is not worth a long wait.
         let limit =
             if self.test.load.client.is_some() { Duration::MAX } else { COMMAND_DRAIN_TIME };
-        let idle = self.wait_for(limit, |progress| progress.writing + progress.reading == 0);
-        self.without_load(idle).await;
+        let _load = self.hold(HeldClients::All, |_| true);
+        self.wait_for(limit, |progress| progress.writing + progress.reading == 0).await;
     }
 
-    /// The writers and readers start no operation during `work`.
-    pub(super) async fn without_load<T>(&self, work: impl Future<Output = T>) -> T {
-        let rest = |is_resting| {
-            self.progress.send_modify(|progress| {
-                progress.members.iter_mut().for_each(|it| it.is_resting = is_resting);
-            });
-        };
-        rest(true);
-        let result = work.await;
-        rest(false);
-        result
+    pub(super) fn hold(&self, held: HeldClients, is_held: impl Fn(usize) -> bool) -> ClientHold {
+        let members = (0..self.servers.members.len()).filter(|member| is_held(*member)).collect();
+        let hold = ClientHold { progress: self.progress.clone(), held, members };
+        hold.change_counts(|count| *count += 1);
+        hold
     }
 }

@@ -154,7 +154,7 @@ impl Clients<'_> {
         mut requests: Vec<ClientRequest>,
         on_output: &mut (dyn FnMut(ClientRequest, ClientOutput) + Send),
     ) {
-        let mut time_out = pin!(self.time_out(client.member));
+        let mut time_out = pin!(self.time_out(client.member, self.time_for_size(&requests[0])));
         if !self.is_long_lived(&requests[0]) {
             let request = requests.remove(0);
             let output = tokio::select! {
@@ -188,9 +188,9 @@ impl Clients<'_> {
             Ok(text) if request.function == READ => {
                 let result = self.parse(text);
                 match &result {
-                    ReadResult::Set(values) => self
-                        .progress
-                        .send_modify(|progress| progress.note_read(values.len(), began.elapsed())),
+                    ReadResult::Set(values) => self.progress.send_modify(|progress| {
+                        progress.set.note_read(values.len(), began.elapsed());
+                    }),
                     ReadResult::Json(value) => self
                         .latest_value
                         .store(value.as_u64().unwrap_or(0) as u32, Ordering::Relaxed),
@@ -227,6 +227,9 @@ impl Clients<'_> {
         began: Instant,
     ) {
         let has_succeeded = error.is_none();
+        let may_have_added = command == ClientCommand::Write
+            && !self.test.has_register()
+            && error.as_ref().is_none_or(|error| error.code != Some(NO_EFFECT));
         if self.leader == Some(command) {
             self.history.note_leader(&self.servers.members[client.member].label, has_succeeded);
         }
@@ -238,6 +241,9 @@ impl Clients<'_> {
                 progress.read = progress.read.max(Some(began));
             }
             progress.operations += 1;
+            if may_have_added {
+                progress.set.note_write(progress.is_preloading);
+            }
             if has_succeeded {
                 progress.slowest = progress.slowest.max(began.elapsed());
             }
@@ -248,22 +254,28 @@ impl Clients<'_> {
         });
     }
 
+    /// The operation timeout was measured on a small set, so a read of a larger one gets more time.
+    fn time_for_size(&self, request: &ClientRequest) -> Duration {
+        let grows = request.function == READ && self.test.operation_timeout.is_none();
+        if grows { self.progress.borrow().set.time_for_read() } else { Duration::ZERO }
+    }
+
     /// The time starts again after a pause. What a server answers right after waking up is the point of pausing it.
-    async fn time_out(&self, member: usize) -> Duration {
+    async fn time_out(&self, member: usize, at_least: Duration) -> Duration {
         loop {
             self.wait_for(Duration::MAX, |progress| !progress.members[member].is_paused).await;
             tokio::select! {
-                timeout = self.time_out_from_now() => return timeout,
+                timeout = self.time_out_from_now(at_least) => return timeout,
                 _ = self.wait_for(Duration::MAX, |progress| progress.members[member].is_paused) => {}
             }
         }
     }
 
-    async fn time_out_from_now(&self) -> Duration {
+    async fn time_out_from_now(&self, at_least: Duration) -> Duration {
         let began = Instant::now();
         let mut timeouts = self.timeout.subscribe();
         loop {
-            let timeout = *timeouts.borrow_and_update();
+            let timeout = at_least.max(*timeouts.borrow_and_update());
             if tokio::time::timeout_at(began + timeout, timeouts.changed()).await.is_err() {
                 return timeout;
             }

@@ -6,13 +6,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{RunStop, TestRun};
 use crate::base::erased::join::join_all;
+use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
+use crate::testing::search::explore::RunResult;
 use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL};
-use crate::testing::search::report::{ACKNOWLEDGEMENTS_MIN, SearchWarningKind};
+use crate::testing::search::history::{AwaitedState, RunEvent};
+use crate::testing::search::report::ACKNOWLEDGEMENTS_MIN;
 
 fn not_working(why: String) -> RunStop {
-    let hint = "try the commands in a VM; if the system is only slow, raise --recovery-timeout";
-    RunStop::inconclusive(SearchWarningKind::FewOperations, why, hint)
+    RunStop::stalled(AwaitedState::Formation, why)
 }
 
 impl TestRun<'_> {
@@ -26,18 +28,22 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    /// Gets the cluster ready for faults, and stops the load again.
-    pub(in crate::testing::search::fault_test) async fn warm_up(&self) -> Result<(), RunStop> {
+    /// Gets the cluster ready for faults, and stops the load again. If anything goes wrong, it ends the run and returns its result.
+    pub(crate) async fn warm_up(&self) -> Result<Option<RunResult>> {
         let under_load = async {
             self.settle().await?;
             self.clients.drain().await;
             Ok(())
         };
-        self.watched(async {
+        let stages = async {
             self.prepare().await?;
             self.clients.during(under_load).await
-        })
-        .await
+        };
+        let outcome = self.watched(stages).await;
+        if outcome.is_ok() && self.judge(false).await?.has_passed() {
+            return Ok(None);
+        }
+        self.end(outcome, None).await.map(Some)
     }
 
     /// Waits, under load, until the cluster is ready for faults.
@@ -53,7 +59,7 @@ impl TestRun<'_> {
             sleep_until(at).await;
             self.find_leader().await?;
         }
-        unpoisoned(&self.state).has_settled = true;
+        self.note(RunEvent::Settled);
         Ok(())
     }
 
@@ -116,7 +122,7 @@ impl TestRun<'_> {
                     self.clients.errors(ClientCommand::Read)
                 ));
             }
-            let pause = self.clients.progress.borrow().read_pause() / 4;
+            let pause = self.clients.progress.borrow().set.read_pause() / 4;
             sleep(pause.min(self.patience / 4).max(RETRY_INTERVAL)).await;
         }
     }
@@ -140,12 +146,7 @@ impl TestRun<'_> {
                 } else {
                     format!("several members claim to be the leader: {}", labels.join(", "))
                 };
-                let hint = "--leader must exit with 0 on exactly one member of a healthy cluster; a timeout may mean that the VM needs more CPUs";
-                return Err(RunStop::inconclusive(
-                    SearchWarningKind::NoSingleLeader,
-                    message,
-                    hint,
-                ));
+                return Err(RunStop::stalled(AwaitedState::SingleLeader, message));
             }
             sleep(RETRY_INTERVAL).await;
         }

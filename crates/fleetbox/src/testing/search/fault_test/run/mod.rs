@@ -1,22 +1,19 @@
-//! One run of a fault test, on a fork of its own.
+//! One run of a fault test, on a fork of its own. It only appends to its log, and leaves the verdict to the judge.
 //!
-//! The servers are `saved` ones, or they start and get their `preload`. `formation` waits until they work. `faults` injects the
-//! plan under load, with the user's `steps`, a follower's `lag`, the read after a VM's `wake`, and the `quiet` rounds that a
-//! register needs. Then come the `recovery` and the `proof` that each member is back. `judge` gathers what happened, and
-//! `verdict` decides.
+//! The servers are `saved` ones, or they start and get their `preload`. `formation` waits until they work. Each `phase` of the
+//! plan is injected under load, with the user's `steps` and the `quiet` rounds that a register needs. Then come the `recovery`,
+//! the `proof` that each member is back, and the `restart` that shows what is on the disks. `end` completes the log.
 
-mod faults;
+mod end;
 mod formation;
-mod judge;
-mod lag;
+mod phase;
 mod preload;
 mod proof;
 mod quiet;
 mod recovery;
+mod restart;
 mod saved;
 mod steps;
-mod verdict;
-mod wake;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -25,63 +22,52 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) use self::saved::SavedRun;
-use self::steps::FailedStep;
-pub(super) use self::verdict::RunStop;
 use super::FaultTest;
 use super::clients::{ClientProgress, Clients};
+use super::faults::Witness;
 use super::phases::phases;
 use super::profile::SystemProfile;
-use super::witness::Witness;
-use crate::api::cluster::{Cluster, FaultPlan, PlanKind, PlanServers, ServerAction};
+use crate::api::cluster::{Cluster, FaultPlan, PlanKind, PlanServers, PlannedFault, ServerAction};
 use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
 use crate::base::erased::join::try_join_all;
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
-use crate::testing::search::History;
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchPart;
-use crate::testing::search::report::{RunFailure, SearchWarning, SearchWarningKind};
+use crate::testing::search::history::{AwaitedState, History, RunEvent};
 use crate::testing::search::servers::{ServerRules, Servers};
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
 
+/// Why a run cannot go on.
+pub(super) enum RunStop {
+    /// [`TestRun::watched`] adds this to the log.
+    Event(RunEvent),
+    Error(Error),
+}
+
+impl RunStop {
+    fn stalled(awaited: AwaitedState, why: String) -> Self {
+        Self::Event(RunEvent::Stalled { awaited, why })
+    }
+}
+
+impl From<Error> for RunStop {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
+
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 struct RunState {
     /// When the servers were started, unless they were forked.
     started: Option<Instant>,
-    /// The cluster has been ready for its faults.
-    has_settled: bool,
-    disturbance: Option<&'static str>,
-    /// Other than a `run` step.
-    has_had_real_fault: bool,
-    /// Those of the current phase.
-    failed_steps: Vec<FailedStep>,
-    step_failure: Option<SearchWarning>,
-    not_tested: Vec<String>,
     leader: Option<usize>,
-    /// Whether writes must succeed during the current phase.
-    needs_progress: bool,
-    lets_follower_lag: bool,
-    /// How many writes had been acknowledged when that follower was killed.
-    writes_before_lag: Option<usize>,
-    latest_fault: Option<Instant>,
-    unavailable: Option<RunFailure>,
-    /// The members that a fault has named.
-    affected: BTreeSet<usize>,
-    /// A line for each fault whose effect was not seen, although it should have been.
-    missed_faults: Vec<String>,
-    unobserved_faults: usize,
-    has_failed_proof: bool,
-    /// The index of the first final read.
-    final_from: Option<usize>,
-    damage: Vec<AppliedDamage>,
-}
-
-struct AppliedDamage {
-    path: String,
-    description: String,
+    /// The plan's faults so far, with members instead of roles.
+    faults: Vec<PlannedFault>,
+    /// The run has stopped before its servers had their time to recover.
+    is_cut_short: bool,
 }
 
 pub(super) struct TestRun<'a> {
@@ -144,25 +130,28 @@ impl<'a> TestRun<'a> {
 
     /// With an empty plan, this is the control of the proof: it shows whether a healthy cluster passes that.
     pub(super) async fn run_plan(&self, check: SearchPart<'_>) -> Result<RunResult> {
-        let steps = async {
+        let stages = async {
             log::debug!("waiting until the cluster works");
             self.prepare().await?;
-            let under_load = self.clients.during(Box::pin(self.inject_and_recover()));
-            let healed = self.witness.during(&self.clients.servers, Box::pin(under_load)).await?;
-            let writers = self.require_all_writers(healed).await;
-            let swaps = self.require_cas().await;
-            // Finding the leader may write, and Jepsen's checkers expect the final reads to come last.
-            let leader = if self.may_stay_down() { Ok(None) } else { self.find_leader().await };
-            self.read_finally().await?;
-            writers?;
-            swaps?;
-            leader?;
-            unpoisoned(&self.state)
-                .step_failure
-                .take()
-                .map_or(Ok(()), |why| Err(RunStop::Inconclusive(why)))
+            self.witness.during(&self.clients.servers, Box::pin(self.inject_and_check())).await
         };
-        self.judge(self.watched(steps).await.err(), Some(check)).await
+        let outcome = self.watched(stages).await;
+        self.end(outcome, Some(check)).await
+    }
+
+    async fn inject_and_check(&self) -> Result<(), RunStop> {
+        let healed = self.clients.during(Box::pin(self.inject_and_recover())).await?;
+        // The final reads may show why one of these fails, so they run in any case.
+        let writers = self.require_all_writers(healed).await;
+        let swaps = self.require_cas().await;
+        // Finding the leader may write, and Jepsen's checkers expect the final reads to come last.
+        let leader = if self.may_stay_down() { Ok(None) } else { self.find_leader().await };
+        let is_data_correct = self.read_finally().await?;
+        writers.and(swaps).and(leader)?;
+        if is_data_correct {
+            self.restart_and_read_again().await?;
+        }
+        Ok(())
     }
 
     /// Returns when the last fault of the plan was healed.
@@ -175,23 +164,41 @@ impl<'a> TestRun<'a> {
         self.clients.history.end_faults();
         let healed = Instant::now();
         log::debug!("waiting for the recovery");
-        self.rejoin(self.plan).await?;
+        let faults = unpoisoned(&self.state).faults.clone();
+        self.await_return(faults.iter().any(|fault| fault.kind().restarts_server())).await?;
+        // The majority may never have stopped, and many bugs only strike when the other members return. So the clients keep
+        // working until that has had time to happen.
+        tokio::time::sleep(self.profile.fault_length() / 2).await;
+        self.recover().await?;
         self.clients.progress.send_modify(|progress| progress.has_swapped = false);
         self.quiet_round(None).await;
-        if self.can_prove_members() {
-            let mut affected = unpoisoned(&self.state).affected.clone();
-            if self.plan.steps().is_empty() {
-                affected.extend(0..self.vms.len());
-            }
-            log::debug!("proving that the members are back");
-            self.prove_members(&affected).await?;
+        let mut affected: BTreeSet<_> = faults.iter().flat_map(|it| self.members_of(it)).collect();
+        if faults.is_empty() {
+            affected.extend(0..self.vms.len());
         }
+        self.prove_members(&affected).await?;
         Ok(healed)
     }
 
-    /// Whether a bare majority could not write after the recovery.
-    pub(super) fn has_failed_proof(&self) -> bool {
-        unpoisoned(&self.state).has_failed_proof
+    pub(super) fn labels(&self) -> Vec<String> {
+        self.vms.iter().map(|vm| vm.label().to_owned()).collect()
+    }
+
+    /// The places of the fault's VMs among the members.
+    fn members_of(&self, fault: &PlannedFault) -> BTreeSet<usize> {
+        let labels = fault.members();
+        (0..self.vms.len()).filter(|member| labels.contains(&self.vms[*member].label())).collect()
+    }
+
+    fn note(&self, event: RunEvent) {
+        self.clients.history.note(event);
+    }
+
+    pub(super) async fn act(&self, vm: Vm, action: ServerAction) -> Result<()> {
+        if matches!(action, ServerAction::Restart | ServerAction::StartAfterBoot) {
+            self.clients.note_server_start();
+        }
+        self.clients.servers.act(vm, action).await
     }
 
     /// In a fork of the running cluster, it only connects to them.
@@ -203,31 +210,38 @@ impl<'a> TestRun<'a> {
         if self.can_be_saved()
             || self.plan.steps().iter().any(|step| step.fault.kind().cuts_power())
         {
-            try_join_all(
-                self.fork
-                    .iter()
-                    .map(async |vm| vm.command("sync").timeout(PREPARATION_TIMEOUT).run().await),
-            )
-            .await?;
+            let sync = async |vm: Vm| vm.command("sync").timeout(PREPARATION_TIMEOUT).run().await;
+            try_join_all(self.fork.iter().map(sync)).await?;
         }
         try_join_all(self.fork.iter().map(|vm| self.act(vm, ServerAction::StartAfterBoot))).await?;
         unpoisoned(&self.state).started = Some(Instant::now());
         Ok(())
     }
 
-    /// Ends the steps early if the history is full, or if a server has trouble, which `judge` then reports.
+    /// Logs why the stages have stopped. They also end if the history is full, or if a server has trouble.
     pub(super) async fn watched(
         &self,
-        steps: impl Future<Output = Result<(), RunStop>>,
-    ) -> Result<(), RunStop> {
-        tokio::select! {
-            result = Box::pin(steps) => result,
+        stages: impl Future<Output = Result<(), RunStop>>,
+    ) -> Result<()> {
+        let outcome = tokio::select! {
+            outcome = Box::pin(stages) => outcome,
             () = self.clients.servers.until_trouble() => Ok(()),
-            true = self.clients.wait_for(Duration::MAX, ClientProgress::is_full) => Err(RunStop::inconclusive(
-                SearchWarningKind::Unfinished,
-                "the history reached its limit of a million operations or 30 million values read",
-                "use a shorter plan, fewer clients or a longer --interval",
-            )),
-        }
+            true = self.clients.wait_for(Duration::MAX, ClientProgress::is_full) => Err(RunStop::Event(RunEvent::HistoryFull)),
+        };
+        let event = match outcome {
+            Ok(()) => return Ok(()),
+            Err(RunStop::Event(event)) => event,
+            Err(RunStop::Error(error)) => return Err(error),
+        };
+        let has_waited = matches!(
+            event,
+            RunEvent::Stalled {
+                awaited: AwaitedState::Recovery | AwaitedState::BareMajorityWrite,
+                ..
+            }
+        );
+        unpoisoned(&self.state).is_cut_short = !has_waited;
+        self.note(event);
+        Ok(())
     }
 }

@@ -8,8 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{RunStop, TestRun};
 use crate::base::error::Error;
-use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL};
-use crate::testing::search::report::Anomaly;
+use crate::testing::search::fault_test::clients::{ClientCommand, HeldClients, RETRY_INTERVAL};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_hours(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,7 +26,9 @@ impl TestRun<'_> {
     ) -> Result<Option<String>, RunStop> {
         let clients = &self.clients;
         clients.progress.send_modify(|progress| progress.is_preloading = true);
+        let readers = clients.hold(HeldClients::Readers, |_| true);
         clients.during(self.await_writes()).await?;
+        drop(readers);
         clients.progress.send_modify(|progress| progress.is_preloading = false);
         if self.test.load.preload_command.is_none() {
             return Ok(None);
@@ -50,10 +51,7 @@ impl TestRun<'_> {
                 announce_at += PROGRESS_INTERVAL;
             }
             if !clients.wait_for(self.patience, |progress| progress.acknowledged > count).await {
-                return Err(RunStop::Failed(self.no_writes(
-                    Anomaly::NoRecovery,
-                    &format!("after {count} writes of the preload"),
-                )));
+                return Err(self.no_recovery(&format!("after {count} writes of the preload")));
             }
         }
     }

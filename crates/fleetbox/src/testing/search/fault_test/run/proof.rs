@@ -9,11 +9,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{RunStop, TestRun};
-use crate::api::cluster::{PlanEvent, PlanStep, PlannedFault};
+use crate::api::cluster::{PlanStep, PlannedFault};
 use crate::base::erased::join::try_join_all;
-use crate::base::mutex::unpoisoned;
-use crate::testing::search::fault_test::clients::ClientProgress;
-use crate::testing::search::report::Anomaly;
+use crate::testing::search::fault_test::clients::{ClientProgress, HeldClients};
+use crate::testing::search::history::AwaitedState;
 
 /// The bare majorities that together need each link of the `affected` members. With a leader, only its own links carry writes.
 fn bare_majorities(
@@ -53,18 +52,24 @@ impl TestRun<'_> {
     }
 
     pub(super) async fn prove_members(&self, affected: &BTreeSet<usize>) -> Result<(), RunStop> {
+        if !self.can_prove_members() {
+            return Ok(());
+        }
+        log::debug!("proving that the members are back");
         // Without a single leader, the final reads must still get their chance to show why.
         let leader = self.find_leader().await.unwrap_or_default();
         for group in bare_majorities(self.vms.len(), leader, affected) {
             let needed = group.iter().filter(|it| Some(**it) != leader);
             let needed: Vec<_> = needed.map(|member| self.vms[*member].label()).collect();
             if !self.can_write_with(&group, &needed.join(" and ")).await? {
-                unpoisoned(&self.state).has_failed_proof = true;
                 let when = format!(
                     "while {} had to take part, and so has not rejoined",
                     needed.join(" or ")
                 );
-                return Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, &when)));
+                return Err(RunStop::stalled(
+                    AwaitedState::BareMajorityWrite,
+                    self.no_writes(&when),
+                ));
             }
             self.recover().await?;
         }
@@ -73,35 +78,21 @@ impl TestRun<'_> {
 
     async fn can_write_with(&self, group: &BTreeSet<usize>, needed: &str) -> Result<bool, RunStop> {
         let clients = &self.clients;
-        let others: Vec<_> = (0..self.vms.len()).filter(|member| !group.contains(member)).collect();
         // The user has not asked for this isolation, so what the isolated members would answer is not tested.
-        let rest = |is_resting| {
-            clients.progress.send_modify(|progress| {
-                for member in &others {
-                    progress.members[*member].is_resting = is_resting;
-                }
-            });
-        };
-        let labels = others.iter().map(|member| self.vms[*member].label());
-        let isolate = |vm: &str| {
-            PlanStep::new(
-                Duration::ZERO,
-                self.patience,
-                PlannedFault::Isolate { vm: vm.to_owned() },
-            )
-        };
-        let steps: Vec<_> = labels.clone().map(isolate).collect();
+        let _others = clients.hold(HeldClients::All, |member| !group.contains(&member));
+        let others = (0..self.vms.len()).filter(|member| !group.contains(member));
+        let labels = others.map(|member| self.vms[member].label());
+        let isolate = |vm: &str| PlannedFault::Isolate { vm: vm.to_owned() };
+        let steps: Vec<_> = labels
+            .clone()
+            .map(|vm| PlanStep::new(Duration::ZERO, self.patience, isolate(vm)))
+            .collect();
 
-        rest(true);
         self.witness.begin_phase(true).await;
         let isolations = try_join_all(labels.map(|vm| self.fork.isolate(vm))).await?;
         let began = Instant::now();
         for step in &steps {
-            self.witness.began(step);
-            clients.history.fault(&PlanEvent::Began { step: step.clone(), at: Duration::ZERO });
-            if let Some(fault) = clients.history.log().faults.last_mut() {
-                fault.purpose = Some(format!("so that writes need {needed}"));
-            }
+            self.witness.began(step, Some(&format!("so that writes need {needed}")));
         }
         let has_written = |progress: &ClientProgress| {
             group.iter().any(|it| progress.members[*it].written >= Some(began))
@@ -111,10 +102,9 @@ impl TestRun<'_> {
             self.witness.await_evidence(&step).await;
             self.witness.ending(&step);
             isolation.heal().await?;
-            clients.history.fault(&PlanEvent::Healed { step, at: began.elapsed() });
+            self.witness.healed(&step);
         }
-        rest(false);
-        self.note_effects().await;
+        self.witness.log_effects().await;
         Ok(can_write)
     }
 }

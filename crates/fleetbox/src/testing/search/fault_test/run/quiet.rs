@@ -7,8 +7,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::TestRun;
-use crate::api::cluster::{PlanKind, PlanStep};
-use crate::testing::search::fault_test::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
+use crate::api::cluster::{PlanKind, PlannedFault};
+use crate::testing::search::fault_test::clients::{
+    ClientCommand, ClientProgress, HeldClients, RETRY_INTERVAL,
+};
 
 const CAS_ROUNDS_MIN: usize = 3;
 
@@ -41,7 +43,7 @@ impl TestRun<'_> {
     /// Each member in turn writes a value and reads it back. `fault` is about to be healed.
     pub(in crate::testing::search::fault_test) async fn quiet_round(
         &self,
-        fault: Option<&PlanStep>,
+        fault: Option<&PlannedFault>,
     ) {
         if !self.test.has_register() {
             return;
@@ -49,7 +51,7 @@ impl TestRun<'_> {
         let clients = &self.clients;
         let _turn = self.quiet_turn.lock().await;
         let skewed = fault
-            .filter(|it| it.fault.kind() == PlanKind::ClockJump)
+            .filter(|it| it.kind() == PlanKind::ClockJump)
             .map(|it| self.members_of(it))
             .unwrap_or_default();
         // A member that is cut off would only make the others wait for its timeout.
@@ -61,7 +63,7 @@ impl TestRun<'_> {
                     || !state.has_failed(ClientCommand::Write))
         };
         let limit: Duration = *clients.timeout.borrow();
-        clients.progress.send_modify(|progress| progress.is_quiet = true);
+        let _writers = clients.hold(HeldClients::Writers, |_| true);
         // The timeout is at least three times the slowest healthy operation.
         clients.wait_for(limit / 3, |progress| progress.writing == 0).await;
         for member in 0..self.vms.len() {
@@ -78,6 +80,5 @@ impl TestRun<'_> {
                 drop(timeout(limit * 2, turn).await);
             }
         }
-        clients.progress.send_modify(|progress| progress.is_quiet = false);
     }
 }

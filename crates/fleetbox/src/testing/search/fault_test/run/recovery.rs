@@ -3,11 +3,11 @@
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{PREPARATION_TIMEOUT, RunStop, TestRun};
-use crate::api::cluster::{FaultPlan, PlanStep};
-use crate::base::mutex::unpoisoned;
-use crate::testing::search::check::set;
+use crate::base::erased::join::join_all;
+use crate::testing::search::check::set::{self, SetState};
 use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL};
-use crate::testing::search::report::{Anomaly, RunFailure, SearchWarningKind};
+use crate::testing::search::history::{AwaitedState, RunEvent};
+use crate::testing::search::servers::ServerMember;
 
 impl TestRun<'_> {
     pub(super) fn damaged_members(&self) -> Vec<&str> {
@@ -21,13 +21,10 @@ impl TestRun<'_> {
         damaged > 0 && (!self.profile.needs_majority_progress || damaged * 2 >= self.vms.len())
     }
 
-    fn unreadable(&self, why: String) -> RunStop {
-        if self.may_stay_down() {
-            let message = format!("the data cannot be checked without the damaged members: {why}");
-            let hint = "let --read work on a follower, or damage only followers with --plan";
-            return RunStop::inconclusive(SearchWarningKind::NoRecovery, message, hint);
-        }
-        RunStop::Failed(RunFailure::new(Anomaly::NoRecovery, why))
+    /// A server that has just been restarted may not exist yet.
+    pub(super) async fn await_processes(&self) {
+        let started = self.clients.servers.members.iter().map(ServerMember::until_started);
+        drop(timeout(self.patience, join_all(started)).await);
     }
 
     /// podman can take a minute in an emulated guest. That is no part of the server's recovery, nor of its measured start
@@ -46,31 +43,25 @@ impl TestRun<'_> {
     }
 
     pub(in crate::testing::search::fault_test) async fn recover(&self) -> Result<(), RunStop> {
-        let healed = Instant::now();
-        let may_stay_down = self.may_stay_down();
-        let limit = if may_stay_down { self.profile.fault_length() } else { self.patience };
-        if self.clients.wait_for(limit, |progress| progress.has_write_since(healed)).await
-            || may_stay_down
-        {
-            return Ok(());
+        if self.may_stay_down() {
+            self.clients.await_write(self.profile.fault_length()).await;
+        } else if !self.clients.await_write(self.patience).await {
+            return Err(self.no_recovery("after the faults were healed"));
         }
-        Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, "after the faults were healed")))
+        Ok(())
     }
 
-    /// The majority may never have stopped, and many bugs only strike when the other members return. So the clients keep
-    /// working until that has had time to happen.
-    pub(super) async fn rejoin(&self, plan: &FaultPlan) -> Result<(), RunStop> {
+    /// Waits for a write, and then for the members that the cluster has worked without.
+    pub(super) async fn await_return(&self, has_restarted: bool) -> Result<(), RunStop> {
         self.recover().await?;
-        let restarts = |step: &PlanStep| step.fault.kind().restarts_server();
         if self.profile.all_answer_reads {
             // On a busy host, the load alone can make a member's reads time out. The final reads decide, without load.
             drop(self.read_round(Instant::now() + self.patience).await);
-        } else if plan.steps().iter().any(restarts) && !self.can_prove_members() {
+        } else if has_restarted && !self.can_prove_members() {
             // Nothing shows when a follower that refuses reads is back.
             sleep(self.profile.start_time).await;
         }
-        sleep(self.profile.fault_length() / 2).await;
-        self.recover().await
+        Ok(())
     }
 
     /// A member may vote and answer reads, and still turn away its own clients' writes. This runs without load.
@@ -86,7 +77,7 @@ impl TestRun<'_> {
                 if Instant::now() >= deadline {
                     let place =
                         format!("on {}, which accepted writes before the faults", vm.label());
-                    return Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, &place)));
+                    return Err(self.no_recovery(&place));
                 }
                 sleep(RETRY_INTERVAL).await;
             }
@@ -100,52 +91,57 @@ impl TestRun<'_> {
             return Ok(());
         }
         let result = self.try_cas(self.patience).await;
-        result.map_err(|why| RunStop::Failed(RunFailure::new(Anomaly::NoRecovery, why)))
+        result.map_err(|why| RunStop::stalled(AwaitedState::Recovery, why))
     }
 
-    pub(super) fn no_writes(&self, kind: Anomaly, when: &str) -> RunFailure {
+    pub(super) fn no_recovery(&self, when: &str) -> RunStop {
+        RunStop::stalled(AwaitedState::Recovery, self.no_writes(when))
+    }
+
+    pub(super) fn no_writes(&self, when: &str) -> String {
         let mut errors = self.clients.errors(ClientCommand::Write);
         if self.test.load.client.is_some() {
             errors +=
                 "\nif the servers look healthy, check that the client reconnects after an error";
         }
-        RunFailure::new(
-            kind,
-            format!("no write was acknowledged for {} s {when}{errors}", self.patience.as_secs()),
-        )
+        format!("no write was acknowledged for {} s {when}{errors}", self.patience.as_secs())
     }
 
-    pub(in crate::testing::search::fault_test) async fn read_finally(&self) -> Result<(), RunStop> {
+    /// Reads on all members, until they agree or have had their time to. Returns `false` if a set is known to be wrong.
+    pub(crate) async fn read_finally(&self) -> Result<bool, RunStop> {
+        let history = &self.clients.history;
         let deadline = Instant::now() + self.patience;
-        let rules = self.test.rules;
-        let mut has_waited = false;
+        let awaited = if self.may_stay_down() {
+            AwaitedState::ReadsAfterDamage
+        } else {
+            AwaitedState::Recovery
+        };
+        let mut is_announced = false;
         if self.test.has_register() {
             // Concurrent reads may differ. Members that still do so in a second round are not linearizable.
             self.clients.probe(ClientCommand::Read).await;
         }
         loop {
             let began = Instant::now();
-            let first =
-                self.read_round(began + self.patience).await.map_err(|why| self.unreadable(why))?;
-            let may_pass = |failure: RunFailure| {
-                // A write that has timed out may still take effect between two reads.
-                failure.kind == Anomaly::Diverged
-                    || failure.kind == Anomaly::Lost && rules.allows_stale
+            let first = self.read_round(began + self.patience).await;
+            let round = first.map_err(|why| RunStop::stalled(awaited, why))?
+                ..history.log().operations.len();
+            let state = if self.test.has_register() {
+                SetState::Correct
+            } else {
+                set::state_after(&history.log(), round.clone(), self.test.rules)
             };
-            let is_catching_up = !self.test.has_register()
-                && began < deadline
-                && set::check(&self.clients.history.log(), first, rules).is_err_and(may_pass);
-            if !is_catching_up {
-                unpoisoned(&self.state).final_from = Some(first);
-                return Ok(());
+            if matches!(state, SetState::Correct | SetState::Wrong) || began >= deadline {
+                self.note(RunEvent::FinalReads(round));
+                return Ok(state == SetState::Correct);
             }
-            if !std::mem::replace(&mut has_waited, true) {
+            if state == SetState::CatchingUp && !std::mem::replace(&mut is_announced, true) {
                 self.test.settings.progress.say(&format!(
                     "values are missing; the members have {} s to catch up",
                     self.patience.as_secs()
                 ));
             }
-            let pause = self.clients.progress.borrow().read_pause() / 4;
+            let pause = self.clients.progress.borrow().set.read_pause() / 4;
             sleep(pause.min(self.patience).max(RETRY_INTERVAL)).await;
         }
     }

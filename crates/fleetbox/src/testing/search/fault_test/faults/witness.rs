@@ -1,104 +1,34 @@
-//! Observes whether each fault has had its effect, rather than trusting the request.
-//!
-//! This file keeps asking every VM's agent what it notices (`guest/cluster/observer.py`). `effect` judges a fault by those
-//! samples, as a pure function. All times are the host's, on the clock of the run's history.
+//! Keeps asking every VM's agent what it notices, and logs each fault together with its effect.
 
-mod effect;
-#[cfg(feature = "unstable-fuzz")]
-pub(super) mod fuzz;
-#[cfg(test)]
-mod tests;
-
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Deserialize;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-pub(super) use self::effect::FaultEffect;
-use crate::api::cluster::{PlanKind, PlanStep};
+use super::evidence::{GuestSample, Observation, ObservedFault, ObservedVm, PhaseEvidence};
+use crate::api::cluster::{EndCondition, PlanKind, PlanStep};
 use crate::base::erased::join::join_all;
-use crate::testing::search::History;
 use crate::testing::search::agent::MemberRequest;
+use crate::testing::search::history::{FaultEffect, History, RunEvent};
 use crate::testing::search::servers::{ServerMember, Servers};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while the run waits for a sample.
+const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
 /// Samples become rarer by their interval for this many, which bounds the memory of a fault that lasts for days.
 const SAMPLES_PER_SLOWDOWN: usize = 2000;
 const BEACONS_MAX: usize = 256;
 /// How long a fault is prolonged, or its verdict put off, for samples that are still missing.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Default, Deserialize)]
-struct Observation {
-    boot: u32,
-    monotonic_s: f64,
-    wall_s: f64,
-    flushes: FlushTotals,
-    /// The beacons that have arrived since the previous observation.
-    heard: Vec<usize>,
-    echoes: Vec<BeaconEcho>,
-    is_server_active: bool,
-}
-
-#[derive(Clone, Copy, Default, Deserialize)]
-struct FlushTotals {
-    count: u64,
-    ms: u64,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-struct BeaconEcho {
-    beacon: usize,
-    peer: usize,
-    seconds: f64,
-}
-
-/// The guest made the observation, and sent the beacon, at some time between `asked` and `answered`.
-struct GuestSample {
-    asked: Duration,
-    answered: Duration,
-    beacon: usize,
-    seen: Observation,
-}
-
-#[derive(Default)]
-struct ObservedVm {
-    label: String,
-    samples: Vec<GuestSample>,
-    /// The VMs whose beacons have ever arrived here. Silence from any other proves nothing.
-    ever_heard: BTreeSet<usize>,
-}
-
-/// The fault was certainly in force from `began` to `ending`.
-pub(super) struct ObservedFault {
-    pub step: PlanStep,
-    pub began: Duration,
-    /// These two are `Duration::MAX` until they are known.
-    pub ending: Duration,
-    pub healed: Duration,
-}
-
-/// The evidence of one phase.
-#[derive(Default)]
-pub(super) struct PhaseEvidence {
-    vms: Vec<ObservedVm>,
-    pub faults: Vec<ObservedFault>,
-    /// A member's label for each damage that its guest has read back.
-    pub damaged: Vec<String>,
-    /// Only real guests have a network, a boot and clocks of their own.
-    are_guests_real: bool,
-    pause_stops_clocks: bool,
-}
-
-pub(super) struct Witness {
+pub(in crate::testing::search::fault_test) struct Witness {
     history: History,
-    pub evidence: watch::Sender<PhaseEvidence>,
+    evidence: watch::Sender<PhaseEvidence>,
+    hurry: Notify,
 }
 
 impl Witness {
-    pub(super) fn new(
+    pub(in crate::testing::search) fn new(
         servers: &Servers,
         history: History,
         are_guests_real: bool,
@@ -110,11 +40,15 @@ impl Witness {
             .collect();
         let evidence =
             PhaseEvidence { vms, are_guests_real, pause_stops_clocks, ..PhaseEvidence::default() };
-        Self { history, evidence: watch::Sender::new(evidence) }
+        Self { history, evidence: watch::Sender::new(evidence), hurry: Notify::new() }
     }
 
     /// Takes samples during `work`.
-    pub(super) async fn during<T>(&self, servers: &Servers, work: impl Future<Output = T>) -> T {
+    pub(in crate::testing::search) async fn during<T>(
+        &self,
+        servers: &Servers,
+        work: impl Future<Output = T>,
+    ) -> T {
         let samplers = servers.all().enumerate().map(|(place, vm)| self.keep_sampling(place, vm));
         tokio::select! {
             result = work => result,
@@ -131,14 +65,13 @@ impl Witness {
                 () = vm.until_new_agent() => continue,
             }
             let slowdown = self.evidence.borrow().vms[place].samples.len() / SAMPLES_PER_SLOWDOWN;
-            sleep(SAMPLE_INTERVAL * (1 + slowdown as u32)).await;
+            drop(timeout(SAMPLE_INTERVAL * (1 + slowdown as u32), self.hurry.notified()).await);
         }
     }
 
     async fn take_sample(&self, place: usize, vm: &ServerMember, beacon: usize) {
         let Some(agent) = vm.agent() else { return };
-        let wants_echo =
-            self.evidence.borrow().faults.iter().any(|it| it.step.fault.kind() == PlanKind::Link);
+        let wants_echo = self.has_link_fault();
         let asked = self.history.elapsed();
         // A lost agent is reported elsewhere, and without samples no fault counts.
         let Ok(mut seen) =
@@ -152,12 +85,25 @@ impl Witness {
         self.evidence.send_modify(|evidence| evidence.add(place, sample));
     }
 
-    async fn wait_for(&self, condition: impl FnMut(&PhaseEvidence) -> bool) {
-        drop(timeout(EVIDENCE_TIMEOUT, self.evidence.subscribe().wait_for(condition)).await);
+    fn has_link_fault(&self) -> bool {
+        self.evidence.borrow().faults.iter().any(|it| it.step.fault.kind() == PlanKind::Link)
+    }
+
+    async fn wait_for(&self, condition: impl Fn(&PhaseEvidence) -> bool) {
+        let hurry_samples = async {
+            while !condition(&self.evidence.borrow()) {
+                // The witness of a lossy link counts on the usual time between its beacons.
+                if !self.has_link_fault() {
+                    self.hurry.notify_waiters();
+                }
+                sleep(HURRIED_INTERVAL).await;
+            }
+        };
+        drop(timeout(EVIDENCE_TIMEOUT, hurry_samples).await);
     }
 
     /// Forgets the previous phase. Each VM keeps one sample, which shows it without faults unless the phase cannot wait for that.
-    pub(super) async fn begin_phase(&self, needs_calm: bool) {
+    pub(crate) async fn begin_phase(&self, needs_calm: bool) {
         let calm_since = if !needs_calm || self.evidence.borrow().faults.is_empty() {
             Duration::ZERO
         } else {
@@ -174,7 +120,9 @@ impl Witness {
         });
     }
 
-    pub(super) fn began(&self, step: &PlanStep) {
+    /// `purpose` says why the test has added a fault that is no part of the plan.
+    pub(crate) fn began(&self, step: &PlanStep, purpose: Option<&str>) {
+        self.history.fault_began(&step.fault, purpose);
         let fault = ObservedFault {
             step: step.clone(),
             began: self.history.elapsed(),
@@ -184,8 +132,31 @@ impl Witness {
         self.evidence.send_modify(|evidence| evidence.faults.push(fault));
     }
 
+    /// The guest has read the damage back.
+    pub(crate) fn saw_damage(&self, member: &str) {
+        self.evidence.send_modify(|evidence| evidence.damaged.push(member.to_owned()));
+    }
+
+    /// Keeps the planned time between the ends of overlapping faults, however much the earlier ones are prolonged. A paused
+    /// leader, for example, must wake up while it is still isolated.
+    pub(crate) async fn outlast_earlier_faults(&self, step: &PlanStep) {
+        let awaits_boots = step.until == Some(EndCondition::OthersBack);
+        let due = |other: &ObservedFault| {
+            let end = if awaits_boots { other.healed } else { other.ending };
+            end.saturating_add(step.end().saturating_sub(other.step.end()))
+        };
+        let latest_due = |evidence: &PhaseEvidence| {
+            let ends_earlier =
+                |it: &&ObservedFault| step.at < it.step.end() && it.step.end() < step.end();
+            evidence.faults.iter().filter(ends_earlier).map(due).max().unwrap_or_default()
+        };
+        drop(self.evidence.subscribe().wait_for(|it| latest_due(it) < Duration::MAX).await);
+        let end = latest_due(&self.evidence.borrow());
+        sleep(end.saturating_sub(self.history.elapsed()).min(step.length)).await;
+    }
+
     /// Prolongs a fault that no sample has covered yet.
-    pub(super) async fn await_evidence(&self, step: &PlanStep) {
+    pub(crate) async fn await_evidence(&self, step: &PlanStep) {
         let is_awaited = |evidence: &PhaseEvidence, fault: &ObservedFault| {
             fault.step == *step && evidence.effect(fault) == FaultEffect::Unknown
         };
@@ -198,11 +169,12 @@ impl Witness {
         }
     }
 
-    pub(super) fn ending(&self, step: &PlanStep) {
+    pub(crate) fn ending(&self, step: &PlanStep) {
         self.note_time(step, |fault| &mut fault.ending);
     }
 
-    pub(super) fn healed(&self, step: &PlanStep) {
+    pub(crate) fn healed(&self, step: &PlanStep) {
+        self.history.fault_healed(&step.fault);
         self.note_time(step, |fault| &mut fault.healed);
     }
 
@@ -217,21 +189,16 @@ impl Witness {
         });
     }
 
-    /// The effect of each fault of the phase, which must be over.
-    pub(super) async fn effects(&self) -> Vec<(PlanStep, FaultEffect)> {
+    /// The phase must be over. The run goes on after a fault without an effect, because it may still find something.
+    pub(crate) async fn log_effects(&self) {
         self.wait_for(|evidence| {
             evidence.faults.iter().all(|it| evidence.effect(it) != FaultEffect::Unknown)
         })
         .await;
         let evidence = self.evidence.borrow();
-        evidence.faults.iter().map(|fault| (fault.step.clone(), evidence.effect(fault))).collect()
-    }
-}
-
-impl PhaseEvidence {
-    fn add(&mut self, place: usize, sample: GuestSample) {
-        let vm_count = self.vms.len();
-        self.vms[place].ever_heard.extend(sample.seen.heard.iter().map(|beacon| beacon % vm_count));
-        self.vms[place].samples.push(sample);
+        for fault in &evidence.faults {
+            let effect = evidence.effect(fault);
+            self.history.note(RunEvent::Effect { fault: fault.step.fault.to_string(), effect });
+        }
     }
 }

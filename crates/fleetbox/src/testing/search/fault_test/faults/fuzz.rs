@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{FaultEffect, GuestSample, ObservedFault, ObservedVm, PhaseEvidence};
+use super::FaultEffect;
+use super::evidence::{GuestSample, ObservedFault, ObservedVm, PhaseEvidence};
 use crate::base::erased::json;
 
 const LABELS: [&str; 2] = ["a", "b"];

@@ -1,6 +1,9 @@
 //! Judges each kind of fault in a simulated cluster of `a`, `b` and `c`, where it works, does nothing, or is not observed.
 
-use super::*;
+use std::time::Duration;
+
+use super::FaultEffect;
+use super::evidence::*;
 
 /// Changes what a VM observes at a second. Returns whether the VM answers.
 type Disturbance = fn(vm: usize, second: u32, &mut Observation) -> bool;

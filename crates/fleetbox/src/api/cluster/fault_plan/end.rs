@@ -1,0 +1,125 @@
+//! The conditions that keep a fault active past its planned duration, and their text form.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::text::{Seconds, parse_options, parse_value};
+use super::{PlanKind, PlanStep};
+use crate::base::error::{Error, Result};
+use crate::base::timeouts;
+use crate::base::value::time_or_zero;
+
+const UNTIL: &str = "--until";
+const AT_MOST: &str = "--at-most";
+const HINT: &str = "end the line with `--until writes=1000`, `--until writes=1000 --at-most 2m` or `--until others-back`";
+
+/// Keeps a fault of a [fault test](crate::testing::FaultTest) active past its planned duration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EndCondition {
+    /// `--until writes=COUNT [--at-most TIME]`: waits until this many writes have begun and been acknowledged during the
+    /// fault. A `run` step that begins during the fault waits for them too.
+    Writes {
+        /// The number of writes.
+        count: usize,
+        /// Ends the fault once it has lasted this long, and reports how many writes there were. Without this limit, the
+        /// run is inconclusive if the writes take more than five times the recovery timeout.
+        at_most: Option<Duration>,
+    },
+    /// `--until others-back`: the overlapping faults that end earlier in the plan must be over, and their members must
+    /// have booted. The time that the plan leaves between their end and this one only starts then.
+    OthersBack,
+}
+
+impl fmt::Display for EndCondition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Writes { count, at_most: None } => write!(f, "{UNTIL} writes={count}"),
+            Self::Writes { count, at_most: Some(time) } => {
+                write!(f, "{UNTIL} writes={count} {AT_MOST} {}", Seconds(time))
+            }
+            Self::OthersBack => write!(f, "{UNTIL} others-back"),
+        }
+    }
+}
+
+impl EndCondition {
+    /// Removes the condition from the end of a fault's arguments, if they have one.
+    pub(super) fn take_from(arguments: &mut Vec<&str>) -> Result<Option<Self>> {
+        let begins_condition =
+            |word: &&str| matches!(word.split('=').next(), Some(UNTIL | AT_MOST));
+        let Some(start) = arguments.iter().position(begins_condition) else { return Ok(None) };
+        let words = arguments.split_off(start);
+        let invalid = || {
+            let message = format!("\"{}\" is not an end condition", words.join(" ").escape_debug());
+            Error::refused(message, HINT)
+        };
+        let (condition, at_most) = match parse_options(&words).map_err(|_| invalid())?[..] {
+            [(UNTIL, "others-back")] => return Ok(Some(Self::OthersBack)),
+            [(UNTIL, condition)] => (condition, None),
+            [(UNTIL, condition), (AT_MOST, time)] | [(AT_MOST, time), (UNTIL, condition)] => {
+                (condition, Some(parse_value(time, time_or_zero)?))
+            }
+            _ => return Err(invalid()),
+        };
+        let count = condition.strip_prefix("writes=").and_then(|count| count.parse().ok());
+        Ok(Some(Self::Writes { count: count.ok_or_else(invalid)?, at_most }))
+    }
+
+    /// Says why the step cannot have this condition, if so. The text completes "the fault X ...".
+    pub(super) fn problem_with(self, step: &PlanStep) -> Option<&'static str> {
+        if step.fault.kind() == PlanKind::Run {
+            return Some("ends with its command, and cannot have an end condition");
+        }
+        match self {
+            Self::Writes { at_most: Some(time), .. } if time < step.length => {
+                Some("has a limit that is shorter than its duration")
+            }
+            Self::Writes { at_most: Some(time), .. } if time > timeouts::FAULT_PLAN_SPAN_MAX => {
+                Some("has a limit of more than a week")
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::cluster::FaultPlan;
+
+    #[test]
+    fn conditions_survive_their_text_form() {
+        for line in [
+            "0.000s +2.000s kill a --until writes=7",
+            "0.000s +2.000s partition a / b --until writes=7 --at-most 60.000s",
+            "0.000s +2.000s link a --loss 5% --until others-back",
+        ] {
+            let step: PlanStep = line.parse().unwrap();
+            assert!(step.until.is_some());
+            assert_eq!(step.to_string(), line);
+        }
+    }
+
+    #[test]
+    fn a_wrong_condition_is_refused() {
+        for (fault, why) in [
+            ("kill a --until", "not an end condition"),
+            ("kill a --until writes=-1", "not an end condition"),
+            ("kill a --at-most 1m", "not an end condition"),
+            ("kill a --until others-back --at-most 1m", "not an end condition"),
+            ("link a --until writes=1 --loss 5%", "not an end condition"),
+            ("kill a --until writes=1 --at-most 1s", "shorter than its duration"),
+            ("run a compact --until writes=1", "cannot have an end condition"),
+        ] {
+            let error = format!("0s +2s {fault}").parse::<PlanStep>().unwrap_err();
+            assert!(error.message().contains(why), "{fault}: {error}");
+        }
+    }
+
+    #[test]
+    fn only_a_fault_test_can_wait_for_a_condition() {
+        let plan: FaultPlan = "0s +2s isolate a --until writes=1".parse().unwrap();
+        assert!(plan.refuse_fault_test_steps().is_err());
+    }
+}

@@ -1,0 +1,309 @@
+//! Judges the log of a run against what the test promises. Nothing here does I/O.
+//!
+//! A run passes if nothing in its log speaks against it, and the log contains all the evidence of a pass. A finding counts
+//! wherever it happened, and despite any doubt.
+
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use crate::base::error::Result;
+use crate::testing::search::check::READ;
+use crate::testing::search::check::register::{self, RegisterVerdict};
+use crate::testing::search::check::set::{self, SetRules};
+use crate::testing::search::explore::RunResult;
+use crate::testing::search::forks::{kernel_report_warning, unhealthy_guest_warning};
+use crate::testing::search::history::{
+    AwaitedState, FaultEffect, History, HistoryLog, RunEvent, ServerTrouble,
+};
+use crate::testing::search::report::SearchWarningKind::{
+    FaultNotApplied, FewOperations, LateFault, NoRecovery, NoServer, NoSingleLeader, StepFailed,
+    Unfinished, UnhealthyGuest,
+};
+use crate::testing::search::report::{Anomaly, RunFailure, SearchWarning, SearchWarningKind};
+use crate::testing::search::server_state::{client_error, start_error};
+
+const SLOW_CHECK_HINT: &str = "use fewer clients, or raise --check-timeout";
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct RunPromises {
+    pub is_register: bool,
+    pub rules: SetRules,
+    /// The time for the linearizability checker.
+    pub check_timeout: Duration,
+    /// How many faults the plan has. `None` for a run that only prepares or measures, and so needs no evidence.
+    pub faults: Option<usize>,
+}
+
+/// When a run has several problems, each of these may have caused the ones after it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Suspect {
+    Kernel,
+    Server,
+    OtherProcess,
+    Data,
+    Fault,
+    Progress,
+    Availability,
+    Other,
+}
+
+struct Ranked<T> {
+    suspect: Suspect,
+    problem: T,
+}
+
+struct Judgement<'a> {
+    log: &'a HistoryLog,
+    result: RunResult,
+    failures: Vec<Ranked<RunFailure>>,
+    doubts: Vec<Ranked<SearchWarning>>,
+    /// A line for each fault whose effect was not seen, although it should have been.
+    missed_faults: Vec<String>,
+    /// The lines that a finding's message ends with.
+    circumstances: Vec<&'a str>,
+    final_reads: Vec<Range<usize>>,
+}
+
+/// An error is a mistake in the test's commands.
+pub(super) fn judge(history: &History, promises: RunPromises) -> Result<RunResult> {
+    let log = history.log();
+    let mut judgement = Judgement {
+        log: &log,
+        result: RunResult::of(history.clone()),
+        failures: Vec::new(),
+        doubts: Vec::new(),
+        missed_faults: Vec::new(),
+        circumstances: Vec::new(),
+        final_reads: Vec::new(),
+    };
+    for event in &log.events {
+        judgement.add_event(event)?;
+    }
+    judgement.check_operations(promises);
+    if let Some(what) = promises.faults.and_then(|faults| judgement.missing_evidence(faults)) {
+        let message = format!("the log of the run lacks {what}");
+        judgement.doubt(Suspect::Other, Unfinished, &message, "run the test again");
+    }
+    Ok(judgement.into_result())
+}
+
+impl<'a> Judgement<'a> {
+    fn fail(&mut self, suspect: Suspect, kind: Anomaly, message: &str) {
+        self.failures.push(Ranked { suspect, problem: RunFailure::new(kind, message.to_owned()) });
+    }
+
+    fn doubt(&mut self, suspect: Suspect, kind: SearchWarningKind, message: &str, hint: &str) {
+        self.doubts.push(Ranked { suspect, problem: SearchWarning::new(kind, message, hint) });
+    }
+
+    fn add_event(&mut self, event: &'a RunEvent) -> Result<()> {
+        match event {
+            RunEvent::Settled | RunEvent::LastWords { .. } | RunEvent::End => {}
+            RunEvent::Disturbed(why) => {
+                self.doubt(Suspect::Progress, UnhealthyGuest, why, "use --fresh-servers");
+            }
+            RunEvent::Stalled { awaited, why } => self.add_stall(*awaited, why),
+            RunEvent::HistoryFull => self.doubt(
+                Suspect::Progress,
+                Unfinished,
+                "the history reached its limit of a million operations or 30 million values read",
+                "use a shorter plan, fewer clients or a longer --interval",
+            ),
+            RunEvent::Effect { fault, effect } => self.add_effect(fault, effect),
+            RunEvent::NotInjected(why) => {
+                let message = format!("a fault could not be injected or healed: {why}");
+                let hint = "fix the cause, or leave out this plan";
+                self.doubt(Suspect::Progress, FaultNotApplied, &message, hint);
+            }
+            RunEvent::Late(why) => {
+                let hint = "use longer faults, or a host that is less busy";
+                self.doubt(Suspect::Progress, LateFault, why, hint);
+            }
+            RunEvent::Lag { fault, writes, wanted, is_required } => {
+                self.add_lag(fault, *writes, *wanted, *is_required);
+            }
+            RunEvent::Damaged { path, description } => {
+                self.result.damaged_files.push(path.clone());
+                self.circumstances.push(description);
+            }
+            RunEvent::StepFailed(why) => {
+                let hint = "a step must work on any member of a healthy cluster, within twice --recovery-timeout";
+                self.doubt(Suspect::Availability, StepFailed, why, hint);
+                self.circumstances.push(why);
+            }
+            RunEvent::Restarted(members) => self.result.restarts += members,
+            RunEvent::NotTested(what) => self.result.not_tested.push(what.clone()),
+            RunEvent::Trouble { member, trouble } => self.add_trouble(member, trouble)?,
+            RunEvent::ExplainedExit => self.result.server_exits += 1,
+            RunEvent::UnexplainedExit(what) => {
+                let hint = "only a kernel with CONFIG_PROC_EVENTS tells whether that was a crash";
+                self.result.warnings.push(SearchWarning::new(NoServer, what, hint));
+            }
+            RunEvent::FinalReads(operations) => self.final_reads.push(operations.clone()),
+            RunEvent::Health(health) => {
+                if let Some(why) = &health.kernel_failures {
+                    self.fail(Suspect::Kernel, Anomaly::Kernel, why);
+                }
+                if let Some(why) = &health.crashes {
+                    self.fail(Suspect::OtherProcess, Anomaly::Crash, why);
+                }
+                if let Some(problem) = health.unreadable.clone().map(unhealthy_guest_warning) {
+                    self.doubts.push(Ranked { suspect: Suspect::Other, problem });
+                }
+                self.result
+                    .warnings
+                    .extend(health.kernel_reports.clone().map(kernel_report_warning));
+            }
+            RunEvent::CheckFailed(why) => self.fail(Suspect::Other, Anomaly::Check, why),
+            RunEvent::CheckTimedOut(why) => {
+                self.doubt(Suspect::Other, Unfinished, why, SLOW_CHECK_HINT);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_stall(&mut self, awaited: AwaitedState, why: &str) {
+        match awaited {
+            AwaitedState::Recovery | AwaitedState::BareMajorityWrite => {
+                self.fail(Suspect::Progress, Anomaly::NoRecovery, why);
+            }
+            AwaitedState::MajorityWrite => {
+                self.fail(Suspect::Availability, Anomaly::Unavailable, why);
+            }
+            AwaitedState::Formation => {
+                let hint = "try the commands in a VM; if the system is only slow, raise --recovery-timeout";
+                self.doubt(Suspect::Progress, FewOperations, why, hint);
+            }
+            AwaitedState::SingleLeader => {
+                let hint = "--leader must exit with 0 on exactly one member of a healthy cluster; a timeout may mean that the VM needs more CPUs";
+                self.doubt(Suspect::Progress, NoSingleLeader, why, hint);
+            }
+            AwaitedState::ReadsAfterDamage => {
+                let message =
+                    format!("the data cannot be checked without the damaged members: {why}");
+                let hint = "let --read work on a follower, or damage only followers with --plan";
+                self.doubt(Suspect::Progress, NoRecovery, &message, hint);
+            }
+        }
+    }
+
+    fn add_effect(&mut self, fault: &str, effect: &FaultEffect) {
+        match effect {
+            FaultEffect::Seen => {}
+            FaultEffect::Unobservable => self.result.unobserved_faults += 1,
+            FaultEffect::Unknown => {
+                self.missed_faults.push(format!("the effect of `{fault}` could not be observed"));
+            }
+            FaultEffect::Absent(seen) => {
+                self.missed_faults.push(format!("`{fault}` had no effect: {seen}"));
+            }
+        }
+    }
+
+    fn add_lag(&mut self, fault: &str, writes: usize, wanted: usize, is_required: bool) {
+        self.result.largest_lag = self.result.largest_lag.max(Some(writes));
+        if writes < wanted && is_required {
+            let message =
+                format!("`{fault}` ended after {writes} of the {wanted} writes that it waits for");
+            let hint =
+                "wait for fewer writes, add --at-most to that step, or raise --recovery-timeout";
+            self.doubt(Suspect::Progress, Unfinished, &message, hint);
+        } else if writes < wanted {
+            self.result.not_tested.push(format!(
+                "a follower that falls more than {writes} writes behind; --client without --interval writes fastest"
+            ));
+        }
+    }
+
+    fn add_trouble(&mut self, member: &str, trouble: &ServerTrouble) -> Result<()> {
+        let last_words = self.log.events.iter().rev().find_map(|event| match event {
+            RunEvent::LastWords { member: speaker, text } if speaker == member => Some(&**text),
+            _ => None,
+        });
+        let with_last_words = |why| format!("{why}{}", last_words.unwrap_or_default());
+        match trouble {
+            // Some servers end themselves if their clock jumps or their machine's identity changes.
+            ServerTrouble::Exited(why) if self.log.inherited > 0 && !self.log.has_settled() => {
+                self.result.has_exited_in_fork = true;
+                let hint = "use --fresh-servers";
+                self.doubt(Suspect::Server, NoServer, &with_last_words(why), hint);
+            }
+            ServerTrouble::Crashed(why) | ServerTrouble::Exited(why) => {
+                self.fail(Suspect::Server, Anomaly::Crash, &with_last_words(why));
+            }
+            ServerTrouble::AgentLost(why) => {
+                let problem = unhealthy_guest_warning(why.clone());
+                self.doubts.push(Ranked { suspect: Suspect::Server, problem });
+            }
+            // After a crash, these are only its consequences.
+            _ if self.failures.iter().any(|it| it.suspect == Suspect::Server) => {}
+            ServerTrouble::CannotRun(why) => return Err(start_error(&with_last_words(why))),
+            ServerTrouble::BadClient(why) => return Err(client_error(why)),
+        }
+        Ok(())
+    }
+
+    fn check_operations(&mut self, promises: RunPromises) {
+        let failure = if promises.is_register {
+            match register::check(&self.log.operations, Instant::now() + promises.check_timeout) {
+                RegisterVerdict::Linearizable => None,
+                RegisterVerdict::Violation(failure) => Some(failure),
+                RegisterVerdict::Undecided => {
+                    let message = "the linearizability checker ran out of time or memory";
+                    return self.doubt(Suspect::Data, Unfinished, message, SLOW_CHECK_HINT);
+                }
+            }
+        } else {
+            set::check(self.log, &self.final_reads, promises.rules).err()
+        };
+        self.failures.extend(failure.map(|problem| Ranked { suspect: Suspect::Data, problem }));
+    }
+
+    fn missing_evidence(&self, planned_faults: usize) -> Option<&'static str> {
+        let HistoryLog { events, faults, operations, .. } = self.log;
+        let planned = faults.iter().filter(|fault| fault.purpose.is_none());
+        let effects = events.iter().filter(|event| matches!(event, RunEvent::Effect { .. }));
+        let last_healing =
+            faults.iter().map(|it| it.healed.map_or(usize::MAX, |at| at.index)).max();
+        let last_round = self.final_reads.last().and_then(|round| operations.get(round.clone()));
+        let has_final_read = last_round.unwrap_or_default().iter().any(|operation| {
+            operation.function == READ
+                && operation.is_ok()
+                && Some(operation.invoked.index) > last_healing
+        });
+        if planned.count() != planned_faults {
+            Some("a fault of its plan")
+        } else if effects.count() != faults.len() {
+            Some("the effect of a fault")
+        } else if !has_final_read {
+            Some("a read after the last fault")
+        } else if !events.iter().any(|event| matches!(event, RunEvent::Health(_))) {
+            Some("the health of the guests")
+        } else {
+            (!events.contains(&RunEvent::End)).then_some("its end")
+        }
+    }
+
+    fn into_result(mut self) -> RunResult {
+        if !self.missed_faults.is_empty() {
+            let hint = "stop whatever undoes the fault, such as a time daemon or a cron job, and let guests send to UDP port 1009";
+            self.doubt(Suspect::Fault, FaultNotApplied, &self.missed_faults.join("\n"), hint);
+        }
+        let mut result = self.result;
+        result.failure = likely_cause(self.failures);
+        match &mut result.failure {
+            Some(failure) => {
+                failure.message.extend(self.circumstances.iter().flat_map(|line| ["\n", line]));
+            }
+            None => result.inconclusive = likely_cause(self.doubts),
+        }
+        result
+    }
+}
+
+fn likely_cause<T>(problems: Vec<Ranked<T>>) -> Option<T> {
+    problems.into_iter().min_by_key(|it| it.suspect).map(|it| it.problem)
+}

@@ -1,0 +1,103 @@
+//! Restarts each member that was killed or lost its power once more, after it has caught up, and reads again.
+//!
+//! The final reads come from running processes. A member that has only caught up in its memory would pass them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{RunStop, TestRun};
+use crate::api::cluster::{PlanStep, PlannedFault, ServerAction};
+use crate::base::erased::join::try_join_all;
+use crate::base::erased::sort::Sort;
+use crate::base::error::Result;
+use crate::base::mutex::unpoisoned;
+use crate::testing::search::history::RunEvent;
+use crate::testing::search::server_state::ServerShape;
+use crate::testing::trial::failure_of;
+
+/// Members only restart together if one fault has hit them together. A store that keeps its data in the memory of a majority
+/// promises no more than that.
+fn restart_groups(mut hit: Vec<BTreeSet<usize>>) -> Vec<BTreeSet<usize>> {
+    hit.order_by_key(|group| usize::MAX - group.len());
+    let mut seen = BTreeSet::new();
+    for group in &mut hit {
+        group.retain(|member| seen.insert(*member));
+    }
+    hit.retain(|group| !group.is_empty());
+    hit
+}
+
+impl TestRun<'_> {
+    /// The clients must have stopped, so that no write is on its way when a server is killed.
+    pub(super) async fn restart_and_read_again(&self) -> Result<(), RunStop> {
+        let servers = &self.clients.servers;
+        let faults = unpoisoned(&self.state).faults.clone();
+        let restarting = faults.iter().filter(|fault| fault.kind().restarts_server());
+        let groups = restart_groups(restarting.map(|fault| self.members_of(fault)).collect());
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let has_no_server = |it: &usize| servers.members[*it].shape() == ServerShape::Nothing;
+        if !self.damaged_members().is_empty() || groups.iter().flatten().any(has_no_server) {
+            let gap = "another restart after the recovery, as a member is damaged or has no server";
+            self.note(RunEvent::NotTested(gap.to_owned()));
+            return Ok(());
+        }
+        // The restart would bring back a program that has gone missing.
+        servers.require_whole().await;
+        log::debug!("restarting the members that have caught up");
+        for group in groups {
+            if let Some(why) = failure_of(self.restart(&group)).await? {
+                return Err(RunStop::Event(RunEvent::NotInjected(why)));
+            }
+            self.note(RunEvent::Restarted(group.len()));
+            self.clients.during(Box::pin(self.await_restarted(&group))).await?;
+        }
+        self.read_finally().await.map(drop)
+    }
+
+    async fn restart(&self, group: &BTreeSet<usize>) -> Result<()> {
+        let vms = || group.iter().map(|member| self.vms[*member].clone());
+        let kill = |vm: &str| PlannedFault::Kill { vm: vm.to_owned() };
+        let steps: Vec<_> = vms()
+            .map(|vm| PlanStep::new(Duration::ZERO, Duration::ZERO, kill(vm.label())))
+            .collect();
+        self.witness.begin_phase(false).await;
+        try_join_all(vms().map(|vm| self.act(vm, ServerAction::Kill))).await?;
+        for step in &steps {
+            self.witness.began(step, Some("to check what it has stored"));
+        }
+        for step in &steps {
+            self.witness.await_evidence(step).await;
+            self.witness.ending(step);
+        }
+        try_join_all(vms().map(|vm| self.act(vm, ServerAction::Restart))).await?;
+        for step in &steps {
+            self.witness.healed(step);
+        }
+        self.witness.log_effects().await;
+        Ok(())
+    }
+
+    async fn await_restarted(&self, group: &BTreeSet<usize>) -> Result<(), RunStop> {
+        self.await_containers().await;
+        self.await_processes().await;
+        self.await_return(true).await?;
+        // A member that answers no reads can only show by a write that it is back.
+        if !self.profile.all_answer_reads {
+            self.prove_members(group).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_member_restarts_once_and_only_with_those_of_one_fault() {
+        let groups = restart_groups(vec![[0].into(), [1].into(), [1, 2].into(), [0].into()]);
+        assert_eq!(groups, [[1, 2].into(), [0].into()]);
+    }
+}

@@ -1,0 +1,125 @@
+//! What a run of a fault test logs besides its operations, faults and leaders. These are observations; `fault_test/judge`
+//! decides what they mean for the verdict.
+
+use serde::Serialize;
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+#[serde(rename_all = "snake_case")]
+pub(in crate::testing::search) enum RunEvent {
+    /// The cluster works, and its faults may begin.
+    Settled,
+    /// A fork does not go on as the cluster was saved. The text says how.
+    Disturbed(String),
+    /// The run has waited in vain.
+    Stalled {
+        awaited: AwaitedState,
+        why: String,
+    },
+    HistoryFull,
+
+    /// What the witness has seen of a fault.
+    Effect {
+        fault: String,
+        effect: FaultEffect,
+    },
+    /// A fault could not be injected or healed.
+    NotInjected(String),
+    /// A late fault has missed another one that it should have overlapped.
+    Late(String),
+    /// The writes that were acknowledged while a fault kept a member away, and how many its end condition wanted.
+    Lag {
+        fault: String,
+        writes: usize,
+        wanted: usize,
+        is_required: bool,
+    },
+    Damaged {
+        path: String,
+        description: String,
+    },
+    StepFailed(String),
+    /// This many members were restarted after they had caught up.
+    Restarted(usize),
+    NotTested(String),
+
+    Trouble {
+        member: String,
+        trouble: ServerTrouble,
+    },
+    /// A server has exited for a known reason.
+    ExplainedExit,
+    /// A program has ended, and nobody knows whether it crashed.
+    UnexplainedExit(String),
+    /// The end of a troubled server's output. A journal's last lines only arrive after the exit.
+    LastWords {
+        member: String,
+        text: String,
+    },
+
+    /// The reads among these operations ran without load, after the cluster had recovered.
+    FinalReads(std::ops::Range<usize>),
+    Health(GuestHealth),
+    CheckFailed(String),
+    CheckTimedOut(String),
+    /// Everything that the servers and guests had to say has been logged.
+    End,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+#[serde(rename_all = "snake_case")]
+pub(in crate::testing::search) enum AwaitedState {
+    /// The first writes and reads.
+    Formation,
+    SingleLeader,
+    /// A write during a fault that spares a majority.
+    MajorityWrite,
+    /// Writes, reads or compare-and-set after the faults.
+    Recovery,
+    /// A write that needs a member which a fault has hit.
+    BareMajorityWrite,
+    /// Reads in a cluster that may stay down because of its damaged members.
+    ReadsAfterDamage,
+}
+
+/// A fault of several links or VMs has the last of these that one of them has.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+#[serde(rename_all = "snake_case")]
+pub(in crate::testing::search) enum FaultEffect {
+    /// It is too short or too slight to tell, or another fault hides it.
+    Unobservable,
+    Seen,
+    /// The samples that would tell are missing.
+    Unknown,
+    /// The text says what was seen instead.
+    Absent(String),
+}
+
+/// Each of these ends a run.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+#[serde(rename_all = "snake_case")]
+pub(in crate::testing::search) enum ServerTrouble {
+    /// A signal has ended the server, other than one that asks it to stop.
+    Crashed(String),
+    /// The server has ended in any other way.
+    Exited(String),
+    /// The shell cannot find or execute the server, which is a mistake in the test.
+    CannotRun(String),
+    AgentLost(String),
+    /// No reply of such a client can be trusted.
+    BadClient(String),
+}
+
+/// The health problems that faults do not explain, unlike I/O errors and failed units.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[cfg_attr(test, derive(serde::Deserialize))]
+pub(in crate::testing::search) struct GuestHealth {
+    pub kernel_failures: Option<String>,
+    /// The kernel reports that are not failures.
+    pub kernel_reports: Option<String>,
+    pub crashes: Option<String>,
+    pub unreadable: Option<String>,
+}
