@@ -86,6 +86,14 @@ The commands run in each member. $FLEETBOX_MEMBER, $FLEETBOX_NUMBER and $FLEETBO
 it, and $FLEETBOX_VMS and $FLEETBOX_ADDRESSES list all members. The exit code is 1 for a finding,
 and 5 if the test is inconclusive.";
 
+pub(super) const FAULT_SCENARIO: &str = "\
+Examples:
+  fleetbox fault scenario leader-last --fault-length 20s >my.plan
+  fleetbox fault scenario lagging-follower --vms 5 --step compact
+
+No VM is started. A test takes its times and flush sizes from the running system, so its own plans
+differ in those.";
+
 pub(super) const CACHE: &str = "\
 Examples:
   fleetbox cache

@@ -8,7 +8,7 @@ use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::ArgValueCompleter;
 use fleetbox::{DamageKind, PlanKind};
 
-use super::fault_test::{FaultTestArgs, damage_kind};
+use super::fault_test::{FaultTestArgs, ScenarioArgs, damage_kind};
 use super::value::{amount_mib, jump_ms, rate_kib, time};
 use super::{Output, examples};
 use crate::complete;
@@ -75,6 +75,9 @@ pub(crate) enum FaultCommand {
     /// Find the bugs of a replicated system, given commands that start it, write and read
     #[command(after_help = examples::FAULT_TEST)]
     Test(Box<FaultTestArgs>),
+    /// Print a scenario's plan, to edit it and run it with `fault test --plan`
+    #[command(after_help = examples::FAULT_SCENARIO)]
+    Scenario(ScenarioArgs),
     /// Search for a fault plan under which a check fails
     #[command(after_help = examples::FAULT_SEARCH)]
     Search(Box<SearchArgs>),

@@ -1,5 +1,6 @@
-//! The grammar of `fault test`.
+//! The grammar of `fault test` and `fault scenario`.
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub(crate) struct FaultTestArgs {
         required_unless_present = "client"
     )]
     pub read: Option<String>,
-    /// A long-lived program to use instead of `--write` and `--read`. It answers each line `ID write VALUE` or `ID read` with
+    /// A long-lived program instead of `--write` and `--read`. It answers `ID write VALUE` and `ID read` with
     /// `ID ok [VALUE...]`, `ID fail` or `ID unknown`
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["write", "read"], help_heading = "Guest commands")]
     pub client: Option<String>,
@@ -78,8 +79,8 @@ pub(crate) struct FaultTestArgs {
     /// Require every member to answer reads [default: only if all do without faults]
     #[arg(long, help_heading = "Checks")]
     pub require_all_reads: bool,
-    /// When writes must succeed: whenever a majority can communicate, or only once healed. `auto` requires the first of
-    /// a cluster that replaces an isolated leader
+    /// When writes must succeed: whenever a majority can communicate, or only once healed. `auto` means `majority` if
+    /// there is a failover
     #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = availability(), help_heading = "Checks")]
     pub availability: Availability,
     /// Host shell command that also checks each run. The file `$FLEETBOX_HISTORY` is in Jepsen's JSON format
@@ -95,8 +96,8 @@ pub(crate) struct FaultTestArgs {
     #[arg(long, help_heading = "Checks")]
     pub strict: bool,
 
-    /// Comma-separated scenarios to run [default: all; some need `--durable`, `--damage` or `--step`]
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = scenario(), help_heading = "Faults")]
+    /// Comma-separated scenarios to run, which `fault scenario --help` lists [default: all that fit]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = scenario(), hide_possible_values = true, help_heading = "Faults")]
     pub scenarios: Option<Vec<FaultScenario>>,
     /// Run only random plans
     #[arg(long, conflicts_with = "scenarios", help_heading = "Faults")]
@@ -113,7 +114,7 @@ pub(crate) struct FaultTestArgs {
     /// Seed of the first random plan [default: random]
     #[arg(long, value_name = "NUMBER", help_heading = "Faults")]
     pub seed: Option<u64>,
-    /// Start no new plan after this long
+    /// Start no new plan once the test has run for this long, including its setup. One plan always runs
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Faults")]
     pub max_time: Option<Duration>,
     /// Run only this plan, such as a finding's, instead of scenarios and random plans
@@ -141,7 +142,7 @@ pub(crate) struct FaultTestArgs {
     /// Also send `ID cas EXPECTED VALUE` to `--client`. Implies `--register`
     #[arg(long, help_heading = "Clients")]
     pub client_cas: bool,
-    /// Abandon an operation after this long [default: three times the slowest without faults, at least 5s]
+    /// Abandon an operation after this long [default: three times the slowest without faults, at least 5s, and more to read a large set]
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Clients")]
     pub operation_timeout: Option<Duration>,
 
@@ -161,6 +162,36 @@ pub(crate) struct FaultTestArgs {
     pub setup: SetupOptions,
     #[command(flatten)]
     pub source: VmSource,
+    #[command(flatten)]
+    pub output: Output,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct ScenarioArgs {
+    /// The scenario. Some need `--durable`, `--damage` or `--step` to run
+    #[arg(value_name = "NAME", value_parser = scenario())]
+    pub scenario: FaultScenario,
+    /// Comma-separated labels of the members, or a count for node-1, node-2 and so on
+    #[arg(long, value_name = "LABELS", default_value = "3", value_parser = labels)]
+    pub vms: VmLabels,
+    /// How long a fault lasts. A test uses twice the failover time that it reports
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = time)]
+    pub fault_length: Duration,
+    /// Name members instead of roles, for a system whose leader is unknown
+    #[arg(long)]
+    pub no_leader: bool,
+    /// Assume a long-lived client without `--interval`, for which `lagging-follower` waits longer
+    #[arg(long)]
+    pub unthrottled: bool,
+    /// The name of a step that the test defines (repeatable)
+    #[arg(long, value_name = "NAME")]
+    pub step: Vec<String>,
+    /// The guest files to damage (repeatable)
+    #[arg(long, value_name = "PATTERN")]
+    pub damage: Vec<String>,
+    /// Which plan to print, if the scenario has several
+    #[arg(long, value_name = "NUMBER", default_value = "1")]
+    pub number: NonZeroUsize,
     #[command(flatten)]
     pub output: Output,
 }

@@ -36,7 +36,7 @@ const COMMON: &[(&str, &str)] = &[
     ),
     (
         "fleetbox fault test",
-        "start write read leader availability plan vms setup image compose lean",
+        "start write read client leader availability strict plan vms setup image lean",
     ),
     ("fleetbox fault search", "workload check kinds over seed max-plans"),
     ("fleetbox image build", "file as arch include"),

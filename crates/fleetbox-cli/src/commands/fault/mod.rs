@@ -1,6 +1,7 @@
 //! Owns `fault`: injects faults into running VMs, into several at once.
 
 mod plan;
+mod scenario;
 mod search;
 mod search_report;
 mod storage;
@@ -45,6 +46,7 @@ pub(super) async fn run(args: Fault) -> Outcome {
         FaultCommand::Plan(args) => plan::run(args).await,
         FaultCommand::Search(args) => search::run(*args).await,
         FaultCommand::Test(args) => Box::pin(test::run(*args)).await,
+        FaultCommand::Scenario(args) => scenario::run(&args),
         FaultCommand::Replay { name, file } => plan::replay(&name, &file).await,
         FaultCommand::Timeline { name, output } => timeline::run(&name, &output).await,
         FaultCommand::Clock { machines: on, by } => {

@@ -34,6 +34,8 @@ fn to_json(report: &SearchReport) -> Value {
         "operations_per_s": coverage.operations_per_s,
         "preloaded": coverage.preloaded,
         "forked_runs": coverage.forked_runs,
+        "restarts": coverage.restarts,
+        "largest_lag": coverage.largest_lag,
         "faults": coverage.faults,
         "unobserved_faults": coverage.unobserved_faults,
         "server_exits": coverage.server_exits,

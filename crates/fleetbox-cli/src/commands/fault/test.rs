@@ -1,13 +1,15 @@
 //! `fault test`: a [`FaultTest`] on new VMs, or on forks of a running cluster.
 
 use std::io::Write;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use fleetbox::__private::{is_strict, run_fault_test};
-use fleetbox::testing::{FaultTest, History, Test};
+use fleetbox::testing::{FaultTest, History, SearchReport, SearchWarning, SearchWarningKind, Test};
 use fleetbox::{Cluster, FaultPlan, Result};
 
 use super::search_report::show;
+use crate::args::Output;
 use crate::args::fault_test::FaultTestArgs;
 use crate::commands::net;
 use crate::commands::test_vms::{TestVms, on_own_thread};
@@ -16,9 +18,34 @@ use crate::harness::variables;
 use crate::{Outcome, render};
 
 pub(super) async fn run(args: FaultTestArgs) -> Outcome {
-    let mut options =
-        ScopeOptions { is_strict: args.strict || is_strict(), ..ScopeOptions::default() };
+    let options = ScopeOptions { is_strict: args.strict || is_strict(), ..ScopeOptions::default() };
     let test = describe(&args)?.strict(options.is_strict);
+    let mut interrupted =
+        InterruptedReport { latest: Some(test.latest_report()), output: args.output.clone() };
+    let outcome = run_to_end(test, args, options).await;
+    interrupted.latest = None;
+    outcome
+}
+
+/// Prints what the test has covered so far when it is dropped, which is how Ctrl-C ends a command.
+struct InterruptedReport {
+    /// `None` once the test has ended by itself.
+    latest: Option<Arc<Mutex<Option<SearchReport>>>>,
+    output: Output,
+}
+
+impl Drop for InterruptedReport {
+    fn drop(&mut self) {
+        let report = self.latest.take().and_then(|latest| latest.lock().ok()?.take());
+        let Some(mut report) = report else { return };
+        let hint = "to end a test early with a verdict, use --max-time";
+        let kind = SearchWarningKind::Unfinished;
+        report.inconclusive.push(SearchWarning::new(kind, "the test was interrupted", hint));
+        show(&report, &report.summary(), &self.output);
+    }
+}
+
+async fn run_to_end(test: FaultTest, args: FaultTestArgs, mut options: ScopeOptions) -> Outcome {
     if let Some(name) = &args.cluster {
         let cluster = net::clusters(name).await?;
         options.original = Some(cluster.name().to_owned());
