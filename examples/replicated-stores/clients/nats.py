@@ -47,6 +47,9 @@ class Nats:
             if info["cluster"].get("leader") != os.environ["FLEETBOX_MEMBER"]:
                 raise LookupError("not the leader")
         counts = info["state"].get("subjects", {})
+        # NATS cuts the list after 100,000 subjects. Further pages would not be of the same moment.
+        if info.get("total", 0) > len(counts):
+            raise ValueError("the set is too large for one reply")
         return [subject.removeprefix("set.") for subject, count in counts.items() for _ in range(count)]
 
 

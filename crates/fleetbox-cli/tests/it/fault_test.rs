@@ -75,12 +75,56 @@ fn a_finding_is_shrunk_stored_and_can_be_tested_again() {
     let plan = &finding["plan_file"];
     let again =
         format!("--strict --repeats 1 --plan {plan} --check 'cp $FLEETBOX_HISTORY history'");
-    reports(&project.run(&broken.line(&again)), 1, &["lost writes in the given plan"]);
-    reports(&project.run(&CORRECT.line(&again)), 0, &["passed", "faults: 1"]);
+    let still_broken = project.run(&broken.line(&again));
+    reports(&still_broken, 1, &["lost writes in the given plan, with the finding's measurements"]);
+    assert!(!still_broken.stderr.contains("running once without faults"), "{still_broken:?}");
+    // A pass never rests on stored measurements.
+    let fixed = project.run(&CORRECT.line(&again));
+    reports(&fixed, 0, &["passed", "faults: 1"]);
+    assert!(fixed.stderr.contains("paused servers should acknowledge nothing"), "{fixed:?}");
     assert!(project.read("history").contains("kill node-1"));
     project
         .run(&format!("fleetbox up a >&2; fleetbox fault replay a {plan}"))
         .fails(2, &["fault test --plan"]);
+}
+
+#[test]
+fn a_member_that_has_only_caught_up_in_memory_is_found() {
+    // The first recovery moves the data to a file that the next one throws away.
+    let read = "cat data; [ ! -e memory ] || cat memory";
+    let ran = Store { on_restart: "mv data memory", read, ..CORRECT }.test(ONE_KILL);
+    reports(&ran, 1, &["lost writes", "kill node-1, to check what it has stored"]);
+}
+
+#[test]
+fn a_printed_scenario_runs_and_waits_for_its_end_condition() {
+    let project = Project::new();
+    let run_with = |condition: &str| {
+        let edit = format!("sed 's/kill @leader/isolate @leader {condition}/' >plan");
+        project
+            .run(&format!("fleetbox fault scenario kill-leader --vms 1 --fault-length 1s | {edit}"))
+            .ok();
+        project.run(&CORRECT.line("--plan plan --repeats 1 --recovery-timeout 4s --strict -o json"))
+    };
+    let met = run_with("--until writes=15");
+    let report: Value = serde_json::from_str(&met.stdout).unwrap();
+    assert!(met.code == 0 && report["largest_lag"].as_u64() >= Some(15), "{met:?}");
+    reports(&run_with("--until writes=9999 --at-most 2s"), 0, &["a follower that falls more than"]);
+    reports(&run_with("--until writes=9999"), 5, &["of the 9999 writes that it waits for"]);
+
+    project.run("fleetbox fault scenario bridge --vms 2").fails(2, &["needs 3 members"]);
+    project.run("fleetbox fault scenario blackout --number 2").fails(2, &["has no plan 2"]);
+}
+
+#[test]
+fn the_preparation_counts_toward_the_time_limit() {
+    let options =
+        "--jobs 1 --max-time 10s --preload-command 'sleep 10' --scenarios pause-leader,kill-leader";
+    reports(
+        &CORRECT.test(options),
+        0,
+        &["the time ran out before scenario kill-leader", "thin evidence"],
+    );
 }
 
 #[test]
@@ -212,14 +256,15 @@ fn broken_servers_and_options_are_explained() {
 }
 
 #[test]
-fn ctrl_c_leaves_nothing() {
+fn ctrl_c_prints_a_summary_and_leaves_nothing() {
     let project = Project::new();
     let read = &format!("touch {}; cat data", project.file("running").display());
     let mut command = project.command(&format!("exec {}", Store { read, ..CORRECT }.line("")));
-    let mut child = command.stderr(Stdio::null()).spawn().unwrap();
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     until("a client runs", SOON, || project.file("running").exists());
     project.run(&format!("kill -INT {}", child.id())).ok();
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    let ran = child.wait_with_output().unwrap().into();
+    reports(&ran, 130, &["inconclusive: ", "the test was interrupted"]);
     project.home.assert_no_cluster_within(SOON);
     project.home.assert_no_process_within(SOON);
 }

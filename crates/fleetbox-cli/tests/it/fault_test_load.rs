@@ -75,7 +75,7 @@ fn reads_that_only_fail_under_load_cause_no_outage_after_a_step() {
         before=$(<data); sleep 1; [[ $before = $(<data) ]] || { echo $id fail; continue; }
     fi";
     let options = "--interval 50ms --recovery-timeout 6s --repeats 0 --scenarios step-rolling --step 'grow=touch busy'";
-    says(&test("rm busy", fails_beside_writes, options), 0, &["passed"]);
+    says(&test("rm -f busy", fails_beside_writes, options), 0, &["passed"]);
 }
 
 #[test]
@@ -135,6 +135,35 @@ fn a_client_that_is_slow_to_start_again_causes_no_outage() {
     let options =
         format!("{ONE_KILL} --interval 50ms --operation-timeout 3s --recovery-timeout 20s");
     says(&test("touch restarted", loading, &options), 0, &["passed"]);
+}
+
+#[test]
+fn a_fast_client_causes_no_finding() {
+    // Writes take no time. Like many servers, this one takes longer to read a larger set, and only returns the first page.
+    let project = Project::new();
+    project.write(
+        "client.py",
+        "import os, sys, time
+data = open('data', 'a', buffering=1)
+for line in sys.stdin:
+    request, verb, *value = line.split()
+    if open(f'/proc/{int(open(\"pid\").read())}/stat').read().split()[2] not in 'RSD':
+        print(request, 'fail', flush=True)
+    elif verb == 'write':
+        data.write(value[0] + '\\n')
+        print(request, 'ok', flush=True)
+    else:
+        values = open('data').read().split('\\n')[:-1][:100_000]
+        time.sleep(len(values) / 4000)
+        print(request, 'ok', *values, flush=True)
+",
+    );
+    project.write("plan", "0s +30s isolate node-1");
+    let ran = project.run(
+        r#"fleetbox fault test --vms 1 --strict --plan plan --repeats 1 --recovery-timeout 30s \
+        --start 'touch data; echo $BASHPID >pid; exec sleep 999' --ready 'test -s pid' --client "python3 $PWD/client.py""#,
+    );
+    says(&ran, 0, &["passed"]);
 }
 
 #[test]

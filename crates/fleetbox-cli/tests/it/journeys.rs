@@ -210,6 +210,18 @@ fn clients_in_a_correct_and_a_broken_container() {
 mod with_witnesses {
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
+    fn what_a_follower_has_not_stored_is_found() {
+        super::run_with_arguments("fault-chain.sh", &["disks"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_lasting_divergence_is_not_called_stale() {
+        super::run_with_arguments("fault-chain.sh", &["lasting_divergence"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
     fn a_correct_register_passes_on_forks() {
         super::run_with_arguments("fault-cases.sh", &["correct_register"]);
     }

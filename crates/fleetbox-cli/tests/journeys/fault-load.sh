@@ -23,16 +23,21 @@ one_member() {
     local options=(--vms 1 --interval 300ms --fresh-servers)
     exits 1 test_aged unsaved-recovery "${options[@]}" --scenarios repeated-kills
     prints 'in scenario repeated-kills' 'a gap in the log'
+    exits 1 test_aged unsaved-recovery "${options[@]}" --scenarios kill-leader
+    prints 'to check what it has stored' 'a gap in the log'
     exits 1 test_aged stale-lock "${options[@]}" --scenarios kill-in-recovery
     prints 'in scenario kill-in-recovery' 'lock: File exists'
     exits 1 test_aged watchdog "${options[@]}" --scenarios slow-disk
     prints 'in scenario slow-disk' 'signal 14'
     exits 0 test_aged correct "${options[@]}" --jobs 3 --scenarios repeated-kills,kill-in-recovery,slow-disk
-    prints 'none of the 3 fault plans failed'
+    prints 'none of the 3 fault plans failed' 'restarted again after catching up: 2'
 
     exits 1 test_aged skipped-record --vms 1 --preload 1100 --interval 100ms --step "$REPLACE" --scenarios step-rolling
     prints 'lost writes' 'runs forked from the running cluster: 1'
     page_shows 'step replace has succeeded'
+
+    exits 1 test_aged "correct $(after_fork 'kill -ABRT $!')" --vms 1 --interval 300ms --scenarios kill-leader
+    prints 'a crash in the run without faults' 'died of signal 6'
 }
 
 two_members() {
@@ -77,11 +82,15 @@ clocks_after_a_boot() {
     prints 'runs forked from the running cluster: 1'
 }
 
-# Each fork gets a new host key.
+# after_fork COMMAND: the end of a start command. It notices a fork by its new host key.
+after_fork() {
+    echo '& key=/etc/ssh/ssh_host_ed25519_key.pub; read -r first <$key
+        while sleep 0.2; do read -r now <$key; [ "$now" = "$first" ] || '"$1; done"
+}
+
 afraid_of_forks() {
     echo '0s +1s isolate node-3' >plan
-    exits 0 test_aged 'correct & key=/etc/ssh/ssh_host_ed25519_key.pub; read -r first <$key
-        while sleep 0.2; do read -r now <$key; [ "$now" = "$first" ] || exit 3; done' --interval 100ms --plan plan
+    exits 0 test_aged "correct $(after_fork 'exit 3')" --interval 100ms --plan plan
     prints 'forking has disturbed the cluster' 'exited with code 3' 'not tested: a fork that was discarded'
 }
 

@@ -4,17 +4,23 @@
 
 cc -O1 -static -o kv "$JOURNEYS/kv.c"
 
-# test_kv BUG OPTION...: on a busy host, a fork makes this Raft elect again, and would be discarded.
+# test_kv BUG OPTION...
 test_kv() {
     fleetbox fault test --lean --durable --cpus 1 --memory 256 --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --recovery-timeout 2m \
-        --fresh-servers --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' \
+        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' \
         --start "STORAGE=${STORAGE:-plain} ./kv serve $1" --write "./kv add $1 \$FLEETBOX_VALUE" --read "./kv list $1" "${@:2}"
 }
 
 exits 1 test_kv stale-read --scenarios isolate-leader
 prints 'a stale read in scenario isolate-leader' 'isolate @leader'
 page_shows 'leader of term' 'class="evidence"'
-cp "$(sed -n 's/^to test a fix, add: --plan //p' output)" plan
+stored=$(sed -n 's/^to test a fix, add: --plan //p' output)
+grep -v '^# measured' "$stored" >plan
+
+# A printed scenario runs at once if it is given the measurements of that finding.
+{ fleetbox fault scenario leader-last && grep '^# measured' "$stored"; } >leader-last.plan
+exits 1 test_kv no-fsync --plan leader-last.plan
+prints "lost writes in the given plan, with the finding's measurements" '--until others-back'
 
 for scenario in blackout cut-after-ack; do
     exits 1 test_kv no-fsync --scenarios $scenario
@@ -26,11 +32,12 @@ prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/lo
 
 end=$(sed -n 's/.* +\([0-9]*\).* isolate .*/\1/p' plan)
 cat >>plan <<END
-${end}s +2s kill @leader
-$((end + 2))s +1s blackout node-1 node-2 node-3
+${end}s +2s kill @leader --until writes=5
+$((end + 2))s +500ms blackout node-1 node-2
+$((end + 2))s +1s power-cut node-3 --until others-back
 $((end + 3))s +1s cut-after-ack node-1 node-2 node-3
 $((end + 4))s +2s damage @leader log --kind truncate
 END
 STORAGE=refuse exits 0 test_kv correct --plan plan
-prints 'faults: 5' 'damaged: /home/fleetbox/log' 'whenever a majority could communicate'
+prints 'faults: 6' 'damaged: /home/fleetbox/log' 'whenever a majority could communicate'
 ! grep 'leader changes seen: 0' output || fail 'the faults have missed the leader'
