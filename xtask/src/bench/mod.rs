@@ -130,6 +130,12 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("fault-scenarios", "two scenarios, against a release", fault::speed::scenarios),
     ("fault-default", "a whole fault test, against a release", fault::speed::default_test),
     (
+        "fault-whole",
+        "a default fault test, against the latest release",
+        fault::latest_release::whole_test,
+    ),
+    ("fault-first", "the time until a rerun's first fault", fault::latest_release::first_fault),
+    (
         "fault-container",
         "an `in-container` operation, against a release",
         fault::speed::in_container,

@@ -1,5 +1,6 @@
 //! Measures fault tests on the small Raft in `kv.c`, which has a switch for seven textbook bugs and three storage bugs.
 
+pub(super) mod latest_release;
 pub(super) mod speed;
 
 use std::path::PathBuf;
@@ -35,13 +36,13 @@ impl KvProject {
     }
 
     /// In a directory of its own, so that the two builds do not replace each other's setup.
-    fn of_release(&self, stage: &Stage) -> Outcome<Self> {
+    fn of_release(&self, stage: &Stage, release: &str) -> Outcome<Self> {
         let directory = stage.file("released");
         std::fs::create_dir_all(&directory).map_err(Failure::io("create", &directory))?;
         std::fs::copy(self.directory.join("kv"), directory.join("kv"))
             .map_err(Failure::io("copy into", &directory))?;
         Ok(Self {
-            cli: releases::command_of(&stage.root, RELEASE)?,
+            cli: releases::command_of(&stage.root, release)?,
             directory,
             is_long_lived: false,
         })

@@ -20,9 +20,9 @@ const RELEASED_SCENARIOS: &str = "isolate-leader,deafen-leader,slow-leader,clock
     power-off-leader,bridge,minority,clock-ahead,pause-isolated,failover-restart";
 
 /// The release is a debug build, so this one must be too.
-fn beside_release(stage: &Stage) -> Outcome<[KvProject; 2]> {
+pub(super) fn beside_release(stage: &Stage, release: &str) -> Outcome<[KvProject; 2]> {
     let ours = KvProject { cli: stage.debug_build()?.join("fleetbox"), ..KvProject::build(stage)? };
-    let released = ours.of_release(stage)?;
+    let released = ours.of_release(stage, release)?;
     for project in [&ours, &released] {
         process::run(project.command("test").args(["--", "true"]))?;
     }
@@ -40,7 +40,7 @@ fn passing_report(project: &KvProject, scenarios: &str) -> Outcome<Value> {
 }
 
 pub(in crate::bench) fn scenarios(stage: &Stage) -> Outcome<Vec<Row>> {
-    let [ours, released] = beside_release(stage)?;
+    let [ours, released] = beside_release(stage, RELEASE)?;
     let time = |project| {
         let began = Instant::now();
         passing_report(project, "isolate-leader,kill-leader").map(|_| seconds(began.elapsed()))
@@ -59,7 +59,7 @@ pub(in crate::bench) fn scenarios(stage: &Stage) -> Outcome<Vec<Row>> {
 }
 
 pub(in crate::bench) fn long_lived(stage: &Stage) -> Outcome<Vec<Row>> {
-    let [mut ours, released] = beside_release(stage)?;
+    let [mut ours, released] = beside_release(stage, RELEASE)?;
     ours.is_long_lived = true;
     let rate = |project| {
         Ok(passing_report(project, "kill-leader")?["operations_per_s"].as_f64().unwrap_or_default())
@@ -161,7 +161,7 @@ fn time_default_test(project: &KvProject, options: &str, overheads: &mut Vec<f64
 }
 
 pub(in crate::bench) fn default_test(stage: &Stage) -> Outcome<Vec<Row>> {
-    let [ours, released] = beside_release(stage)?;
+    let [ours, released] = beside_release(stage, RELEASE)?;
     let options = format!("--jobs 1 --scenarios {RELEASED_SCENARIOS}");
     let mut our_overheads = Vec::new();
     let mut released_overheads = Vec::new();
