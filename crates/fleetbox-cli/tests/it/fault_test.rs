@@ -104,11 +104,13 @@ fn a_printed_scenario_runs_and_waits_for_its_end_condition() {
         project
             .run(&format!("fleetbox fault scenario kill-leader --vms 1 --fault-length 1s | {edit}"))
             .ok();
-        project.run(&CORRECT.line("--plan plan --repeats 1 --recovery-timeout 4s --strict -o json"))
+        project.run(&CORRECT.line("--plan plan --repeats 1 --recovery-timeout 4s --strict --check 'cp $FLEETBOX_HISTORY history'"))
     };
-    let met = run_with("--until writes=15");
-    let report: Value = serde_json::from_str(&met.stdout).unwrap();
-    assert!(met.code == 0 && report["largest_lag"].as_u64() >= Some(15), "{met:?}");
+    reports(&run_with("--until writes=15"), 0, &["passed"]);
+    let history = project.read("history");
+    let during_fault = history.split("nemesis").nth(1).unwrap().lines();
+    let writes = during_fault.filter(|it| it.contains(r#""add""#) && it.contains(r#""ok""#));
+    assert!(writes.count() >= 15, "{history}");
     reports(&run_with("--until writes=9999 --at-most 2s"), 0, &["a follower that falls more than"]);
     reports(&run_with("--until writes=9999"), 5, &["of the 9999 writes that it waits for"]);
 

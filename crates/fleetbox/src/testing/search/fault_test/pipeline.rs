@@ -92,12 +92,13 @@ impl FaultTest {
         settings.progress.say(&format!("running {origin}"));
         let run = |plan, _| self.run_plan(plan, site, &stored.system, check).boxed_local();
         let mut result = run(plan.clone(), 0).await?;
-        if !stored.is_found_again(&result) {
+        if let Some(outage) = result.failure.take_if(|failure| !stored.is_conclusive(failure)) {
+            let message = format!("in {origin}, {}", outage.message);
+            let hint = "if those are outdated, delete the line `# measured` from the plan";
+            result.warnings.push(SearchWarning::new(SearchWarningKind::NoRecovery, message, hint));
+        }
+        if result.failure.is_none() {
             report.warnings.append(&mut result.warnings);
-            if let Some(failure) = result.failure {
-                let why = failure.message.lines().next().unwrap_or_default();
-                report.coverage.not_tested.insert(format!("why {origin} failed: {why}"));
-            }
             return Ok(None);
         }
         let mut exploration = Exploration::new(settings, &run, began, report.clone());
@@ -180,7 +181,8 @@ impl FaultTest {
         profile: &SystemProfile,
         check: SearchPart<'_>,
     ) -> Result<RunResult> {
-        let plan = if self.is_unthrottled() { with_implied_lag(&plan)? } else { plan };
+        let can_lag = self.is_unthrottled() && profile.members.len() > 1;
+        let plan = if can_lag { with_implied_lag(&plan)? } else { plan };
         let members = Cell::new(0);
         let run_once = async |plan: &FaultPlan| {
             let work = async |run: &TestRun<'_>| {

@@ -15,7 +15,6 @@ use crate::testing::search::server_state::ServerProfile;
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct SystemProfile {
-    #[serde(skip)]
     pub members: Vec<String>,
     #[serde(skip)]
     pub servers: Vec<ServerProfile>,

@@ -12,9 +12,8 @@ use super::clients::ClientCommand;
 use super::profile::SystemProfile;
 use crate::api::cluster::FaultPlan;
 use crate::base::erased::json;
-use crate::testing::search::Anomaly;
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::parallel::SLOW_ANOMALIES;
+use crate::testing::search::report::RunFailure;
 
 const STORED_TIME_MAX: Duration = Duration::from_hours(1);
 
@@ -42,14 +41,8 @@ impl StoredMeasurements {
         (is_plausible && finds_leader_alike && has_needed_leader).then_some(stored)
     }
 
-    pub(super) fn is_found_again(&self, result: &RunResult) -> bool {
-        let Some(failure) = &result.failure else { return false };
-        // The run without faults tells whether these come from a wrong command.
-        let may_be_mistake = matches!(failure.kind, Anomaly::Crash | Anomaly::Unexpected)
-            && !result.history.log().has_settled();
-        // Outdated timeouts can make a system look unavailable, so an outage only counts if the stored finding was one too.
-        let may_be_outdated =
-            SLOW_ANOMALIES.contains(&failure.kind) && failure.kind.as_str() != self.finding;
-        !may_be_mistake && !may_be_outdated
+    /// Outdated timeouts can make a system look unavailable, so an outage only counts if the stored finding was one too.
+    pub(super) fn is_conclusive(&self, failure: &RunFailure) -> bool {
+        failure.kind.as_str() == self.finding || !SLOW_ANOMALIES.contains(&failure.kind)
     }
 }

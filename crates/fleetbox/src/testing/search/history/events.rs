@@ -27,8 +27,10 @@ pub(in crate::testing::search) enum RunEvent {
     NotInjected(String),
     /// A late fault has missed another one that it should have overlapped.
     Late(String),
-    /// The writes that were acknowledged while a fault kept a member away, and how many its end condition wanted.
-    Lag {
+    /// A member has missed this many writes while a fault kept it away.
+    Lag(usize),
+    /// A fault has ended before its end condition came true.
+    TooFewWrites {
         fault: String,
         writes: usize,
         wanted: usize,
@@ -83,7 +85,7 @@ pub(in crate::testing::search) enum AwaitedState {
     ReadsAfterDamage,
 }
 
-/// A fault of several links or VMs has the last of these that one of them has.
+/// The variants are in the order of precedence: a fault of several links or VMs gets the greatest of their effects.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 #[serde(rename_all = "snake_case")]

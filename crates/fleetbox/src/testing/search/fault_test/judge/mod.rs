@@ -9,7 +9,7 @@ mod tests;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::testing::search::check::READ;
 use crate::testing::search::check::register::{self, RegisterVerdict};
 use crate::testing::search::check::set::{self, SetRules};
@@ -65,10 +65,17 @@ struct Judgement<'a> {
     /// The lines that a finding's message ends with.
     circumstances: Vec<&'a str>,
     final_reads: Vec<Range<usize>>,
+    /// A command of the test is wrong.
+    mistake: Option<Error>,
 }
 
 /// An error is a mistake in the test's commands.
 pub(super) fn judge(history: &History, promises: RunPromises) -> Result<RunResult> {
+    // This check can take minutes, in which the agents must still be able to log an exit.
+    let of_register = promises.is_register.then(|| {
+        let operations = history.log().operations.clone();
+        register::check(&operations, Instant::now() + promises.check_timeout)
+    });
     let log = history.log();
     let mut judgement = Judgement {
         log: &log,
@@ -78,16 +85,17 @@ pub(super) fn judge(history: &History, promises: RunPromises) -> Result<RunResul
         missed_faults: Vec::new(),
         circumstances: Vec::new(),
         final_reads: Vec::new(),
+        mistake: None,
     };
     for event in &log.events {
-        judgement.add_event(event)?;
+        judgement.add_event(event);
     }
-    judgement.check_operations(promises);
+    judgement.check_operations(of_register, promises.rules);
     if let Some(what) = promises.faults.and_then(|faults| judgement.missing_evidence(faults)) {
         let message = format!("the log of the run lacks {what}");
         judgement.doubt(Suspect::Other, Unfinished, &message, "run the test again");
     }
-    Ok(judgement.into_result())
+    judgement.into_result()
 }
 
 impl<'a> Judgement<'a> {
@@ -99,7 +107,7 @@ impl<'a> Judgement<'a> {
         self.doubts.push(Ranked { suspect, problem: SearchWarning::new(kind, message, hint) });
     }
 
-    fn add_event(&mut self, event: &'a RunEvent) -> Result<()> {
+    fn add_event(&mut self, event: &'a RunEvent) {
         match event {
             RunEvent::Settled | RunEvent::LastWords { .. } | RunEvent::End => {}
             RunEvent::Disturbed(why) => {
@@ -122,8 +130,11 @@ impl<'a> Judgement<'a> {
                 let hint = "use longer faults, or a host that is less busy";
                 self.doubt(Suspect::Progress, LateFault, why, hint);
             }
-            RunEvent::Lag { fault, writes, wanted, is_required } => {
-                self.add_lag(fault, *writes, *wanted, *is_required);
+            RunEvent::Lag(writes) => {
+                self.result.largest_lag = self.result.largest_lag.max(Some(*writes));
+            }
+            RunEvent::TooFewWrites { fault, writes, wanted, is_required } => {
+                self.add_too_few_writes(fault, *writes, *wanted, *is_required);
             }
             RunEvent::Damaged { path, description } => {
                 self.result.damaged_files.push(path.clone());
@@ -136,7 +147,7 @@ impl<'a> Judgement<'a> {
             }
             RunEvent::Restarted(members) => self.result.restarts += members,
             RunEvent::NotTested(what) => self.result.not_tested.push(what.clone()),
-            RunEvent::Trouble { member, trouble } => self.add_trouble(member, trouble)?,
+            RunEvent::Trouble { member, trouble } => self.add_trouble(member, trouble),
             RunEvent::ExplainedExit => self.result.server_exits += 1,
             RunEvent::UnexplainedExit(what) => {
                 let hint = "only a kernel with CONFIG_PROC_EVENTS tells whether that was a crash";
@@ -162,7 +173,6 @@ impl<'a> Judgement<'a> {
                 self.doubt(Suspect::Other, Unfinished, why, SLOW_CHECK_HINT);
             }
         }
-        Ok(())
     }
 
     fn add_stall(&mut self, awaited: AwaitedState, why: &str) {
@@ -203,22 +213,21 @@ impl<'a> Judgement<'a> {
         }
     }
 
-    fn add_lag(&mut self, fault: &str, writes: usize, wanted: usize, is_required: bool) {
-        self.result.largest_lag = self.result.largest_lag.max(Some(writes));
-        if writes < wanted && is_required {
+    fn add_too_few_writes(&mut self, fault: &str, writes: usize, wanted: usize, is_required: bool) {
+        if is_required {
             let message =
                 format!("`{fault}` ended after {writes} of the {wanted} writes that it waits for");
             let hint =
                 "wait for fewer writes, add --at-most to that step, or raise --recovery-timeout";
             self.doubt(Suspect::Progress, Unfinished, &message, hint);
-        } else if writes < wanted {
+        } else {
             self.result.not_tested.push(format!(
                 "a follower that falls more than {writes} writes behind; --client without --interval writes fastest"
             ));
         }
     }
 
-    fn add_trouble(&mut self, member: &str, trouble: &ServerTrouble) -> Result<()> {
+    fn add_trouble(&mut self, member: &str, trouble: &ServerTrouble) {
         let last_words = self.log.events.iter().rev().find_map(|event| match event {
             RunEvent::LastWords { member: speaker, text } if speaker == member => Some(&**text),
             _ => None,
@@ -238,26 +247,22 @@ impl<'a> Judgement<'a> {
                 let problem = unhealthy_guest_warning(why.clone());
                 self.doubts.push(Ranked { suspect: Suspect::Server, problem });
             }
-            // After a crash, these are only its consequences.
-            _ if self.failures.iter().any(|it| it.suspect == Suspect::Server) => {}
-            ServerTrouble::CannotRun(why) => return Err(start_error(&with_last_words(why))),
-            ServerTrouble::BadClient(why) => return Err(client_error(why)),
+            ServerTrouble::CannotRun(why) => {
+                self.mistake = Some(start_error(&with_last_words(why)))
+            }
+            ServerTrouble::BadClient(why) => _ = self.mistake.get_or_insert(client_error(why)),
         }
-        Ok(())
     }
 
-    fn check_operations(&mut self, promises: RunPromises) {
-        let failure = if promises.is_register {
-            match register::check(&self.log.operations, Instant::now() + promises.check_timeout) {
-                RegisterVerdict::Linearizable => None,
-                RegisterVerdict::Violation(failure) => Some(failure),
-                RegisterVerdict::Undecided => {
-                    let message = "the linearizability checker ran out of time or memory";
-                    return self.doubt(Suspect::Data, Unfinished, message, SLOW_CHECK_HINT);
-                }
+    fn check_operations(&mut self, of_register: Option<RegisterVerdict>, rules: SetRules) {
+        let failure = match of_register {
+            None => set::check(self.log, &self.final_reads, rules).err(),
+            Some(RegisterVerdict::Linearizable) => None,
+            Some(RegisterVerdict::Violation(failure)) => Some(failure),
+            Some(RegisterVerdict::Undecided) => {
+                let message = "the linearizability checker ran out of time or memory";
+                return self.doubt(Suspect::Data, Unfinished, message, SLOW_CHECK_HINT);
             }
-        } else {
-            set::check(self.log, &self.final_reads, promises.rules).err()
         };
         self.failures.extend(failure.map(|problem| Ranked { suspect: Suspect::Data, problem }));
     }
@@ -287,7 +292,12 @@ impl<'a> Judgement<'a> {
         }
     }
 
-    fn into_result(mut self) -> RunResult {
+    fn into_result(mut self) -> Result<RunResult> {
+        // A failed kernel or server can make a command look wrong, and a wrong command can cause anything else.
+        let has_crashed = self.failures.iter().any(|it| it.suspect <= Suspect::Server);
+        if let Some(mistake) = self.mistake.take().filter(|_| !has_crashed) {
+            return Err(mistake);
+        }
         if !self.missed_faults.is_empty() {
             let hint = "stop whatever undoes the fault, such as a time daemon or a cron job, and let guests send to UDP port 1009";
             self.doubt(Suspect::Fault, FaultNotApplied, &self.missed_faults.join("\n"), hint);
@@ -300,7 +310,7 @@ impl<'a> Judgement<'a> {
             }
             None => result.inconclusive = likely_cause(self.doubts),
         }
-        result
+        Ok(result)
     }
 }
 

@@ -22,7 +22,7 @@ fn verdict(change: impl FnOnce(&mut HistoryLog)) -> &'static str {
 fn event(word: &str) -> RunEvent {
     let trouble = |kind: &str| json!({ "trouble": { "member": "a", "trouble": { kind: "" } } });
     let stall = |awaited| json!({ "stalled": { "awaited": awaited, "why": "" } });
-    let lag = |is_required| json!({ "lag": { "fault": "", "writes": 1, "wanted": 2, "is_required": is_required } });
+    let lag = |is_required| json!({ "too_few_writes": { "fault": "", "writes": 1, "wanted": 2, "is_required": is_required } });
     let event: Value = match word {
         "oops" => json!({ "health": { "kernel_failures": "" } }),
         "segfault" => json!({ "health": { "crashes": "" } }),
@@ -51,6 +51,7 @@ fn the_likely_cause_is_reported_and_no_doubt_passes() {
         ("recovery exited", "crash"),
         ("agent_lost segfault", "crash"),
         ("recovery cannot_run", "error"),
+        ("cannot_run oops", "kernel"),
         ("majority_write recovery", "no_recovery"),
         ("late majority_write", "unavailable"),
         ("agent_lost", "unhealthy_guest"),

@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 use super::steps::FailedStep;
 use super::{RunStop, TestRun};
 use crate::api::cluster::{
-    ClockMover, EndCondition, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, ServerAction,
+    ClockMover, EndCondition, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, PlannedFault,
+    ServerAction,
 };
 use crate::api::vm::Vm;
 use crate::api::vm::damage::{DamagedFile, PreparedDamage};
@@ -150,7 +151,7 @@ impl PhaseRun<'_> {
                 run.clients.extra_reads[member].notify_one();
             }
         }
-        self.log_lag(&begun);
+        self.log_writes(&begun);
         run.witness.ending(step);
     }
 
@@ -174,12 +175,15 @@ impl PhaseRun<'_> {
         }
     }
 
+    /// What an isolated member acknowledges by itself is not missed by it.
     fn writes_during(&self, fault: &BegunFault) -> usize {
+        let isolated = match &fault.step.fault {
+            PlannedFault::Isolate { vm } if self.run.vms.len() > 1 => Some(vm.as_str()),
+            _ => None,
+        };
         let log = self.run.clients.history.log();
-        log.operations[fault.first_operation..]
-            .iter()
-            .filter(|it| it.is_acknowledged_write())
-            .count()
+        let during = log.operations[fault.first_operation..].iter();
+        during.filter(|it| it.is_acknowledged_write() && it.member.as_deref() != isolated).count()
     }
 
     /// Waits for the writes of the fault's end condition. It gives up early if there are no writes at all.
@@ -196,17 +200,26 @@ impl PhaseRun<'_> {
         }
     }
 
-    fn log_lag(&self, fault: &BegunFault) {
-        let kind = fault.step.fault.kind();
-        let leaves_behind = matches!(kind, PlanKind::Kill | PlanKind::PowerCut | PlanKind::Isolate);
-        let (wanted, is_required) = match fault.step.until {
-            Some(EndCondition::Writes { count, at_most }) => (count, at_most.is_none()),
-            _ if leaves_behind && self.run.vms.len() > 1 => (0, false),
-            _ => return,
-        };
-        let writes = self.writes_during(fault);
-        let fault = fault.step.fault.to_string();
-        self.run.note(RunEvent::Lag { fault, writes, wanted, is_required });
+    fn log_writes(&self, begun: &BegunFault) {
+        let run = self.run;
+        let fault = &begun.step.fault;
+        let writes = self.writes_during(begun);
+        let keeps_away =
+            matches!(fault.kind(), PlanKind::Kill | PlanKind::PowerCut | PlanKind::Isolate);
+        if keeps_away && run.vms.len() > 1 && !run.members_of(fault).is_empty() {
+            run.note(RunEvent::Lag(writes));
+        }
+        if let Some(EndCondition::Writes { count: wanted, at_most }) = begun.step.until
+            && writes < wanted
+        {
+            let is_required = at_most.is_none();
+            run.note(RunEvent::TooFewWrites {
+                fault: fault.to_string(),
+                writes,
+                wanted,
+                is_required,
+            });
+        }
     }
 
     /// The readers of a large set may pause for longer than a fault lasts, and would miss the stale reads that it causes.

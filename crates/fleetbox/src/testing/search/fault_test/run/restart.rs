@@ -46,14 +46,18 @@ impl TestRun<'_> {
         // The restart would bring back a program that has gone missing.
         servers.require_whole().await;
         log::debug!("restarting the members that have caught up");
-        for group in groups {
-            if let Some(why) = failure_of(self.restart(&group)).await? {
+        for (number, group) in (1..).zip(&groups) {
+            if let Some(why) = failure_of(self.restart(group)).await? {
                 return Err(RunStop::Event(RunEvent::NotInjected(why)));
             }
             self.note(RunEvent::Restarted(group.len()));
-            self.clients.during(Box::pin(self.await_restarted(&group))).await?;
+            let is_last = number == groups.len();
+            self.clients.during(Box::pin(self.await_restarted(group, is_last))).await?;
+            if !self.read_finally().await? {
+                break;
+            }
         }
-        self.read_finally().await.map(drop)
+        Ok(())
     }
 
     async fn restart(&self, group: &BTreeSet<usize>) -> Result<()> {
@@ -79,13 +83,16 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    async fn await_restarted(&self, group: &BTreeSet<usize>) -> Result<(), RunStop> {
+    async fn await_restarted(&self, group: &BTreeSet<usize>, is_last: bool) -> Result<(), RunStop> {
         self.await_containers().await;
         self.await_processes().await;
         self.await_return(true).await?;
-        // A member that answers no reads can only show by a write that it is back.
-        if !self.profile.all_answer_reads {
+        // A member may only forward its reads, so the next one must not go down before this one takes part in writes.
+        if !self.profile.all_answer_reads || !is_last {
             self.prove_members(group).await?;
+        }
+        if !is_last && !self.can_prove_members() {
+            tokio::time::sleep(self.profile.fault_length() / 2).await;
         }
         Ok(())
     }

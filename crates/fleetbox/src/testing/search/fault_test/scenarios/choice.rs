@@ -75,7 +75,7 @@ impl FaultTest {
     /// Whether the test may only have this scenario because `all` returns it.
     fn is_optional(&self, scenario: FaultScenario) -> bool {
         let Some(chosen) = &self.scenarios else { return false };
-        // No release has this one, and a program's filter may have left any of the others.
+        // A released program cannot filter this one out, so only a test that has nothing else is known to want it.
         if scenario == FaultScenario::LeaderLast {
             return chosen.len() > 1;
         }
