@@ -18,7 +18,7 @@ disks() {
     exits 1 test_chain follower-nosync --scenarios leader-last
     prints 'lost writes in scenario leader-last'
     exits 0 test_chain correct --scenarios lagging-follower,leader-last
-    prints 'restarted again after catching up: 4' 'most writes that a member missed'
+    prints 'restarted again after catching up: 5' 'most writes that a member missed'
     ! grep 'values are missing' output || fail 'no certain value was missing'
 }
 

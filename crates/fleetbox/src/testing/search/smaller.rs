@@ -67,8 +67,12 @@ fn shorter(step: &PlanStep) -> Vec<PlanStep> {
         .map(|at| PlanStep { at, ..step.clone() })
         .chain(match step.until {
             // The condition would make up for a shorter time.
-            Some(EndCondition::Writes { count: count @ 1.., at_most }) => {
-                Some(step.clone().until(EndCondition::Writes { count: count / 2, at_most }))
+            Some(EndCondition::Writes { count: count @ 1.., at_most, slows_clients }) => {
+                Some(step.clone().until(EndCondition::Writes {
+                    count: count / 2,
+                    at_most,
+                    slows_clients,
+                }))
             }
             _ => half(step.length).map(|length| PlanStep { length, ..step.clone() }),
         })

@@ -11,13 +11,14 @@ use crate::base::value::time_or_zero;
 
 const UNTIL: &str = "--until";
 const AT_MOST: &str = "--at-most";
+const THEN: &str = "--then";
 const HINT: &str = "end the line with `--until writes=1000`, `--until writes=1000 --at-most 2m` or `--until others-back`";
 
 /// Keeps a fault of a [fault test](crate::testing::FaultTest) active past its planned duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EndCondition {
-    /// `--until writes=COUNT [--at-most TIME]`: waits until this many writes have begun and been acknowledged during the
+    /// `--until writes=COUNT [--at-most TIME] [--then slow]`: waits until this many writes have begun and been acknowledged during the
     /// fault. A `run` step that begins during the fault waits for them too.
     Writes {
         /// The number of writes.
@@ -25,6 +26,9 @@ pub enum EndCondition {
         /// Ends the fault once it has lasted this long, and reports how many writes there were. Without this limit, the
         /// run is inconclusive if the writes take more than five times the recovery timeout.
         at_most: Option<Duration>,
+        /// Slows the clients down for the rest of the run. Otherwise their writes may make the returning member compact
+        /// its data, which hides what it had failed to store while it caught up.
+        slows_clients: bool,
     },
     /// `--until others-back`: the overlapping faults that end earlier in the plan must be over, and their members must
     /// have booted. The time that the plan leaves between their end and this one only starts then.
@@ -34,9 +38,12 @@ pub enum EndCondition {
 impl fmt::Display for EndCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Writes { count, at_most: None } => write!(f, "{UNTIL} writes={count}"),
-            Self::Writes { count, at_most: Some(time) } => {
-                write!(f, "{UNTIL} writes={count} {AT_MOST} {}", Seconds(time))
+            Self::Writes { count, at_most, slows_clients } => {
+                write!(f, "{UNTIL} writes={count}")?;
+                if let Some(time) = at_most {
+                    write!(f, " {AT_MOST} {}", Seconds(time))?;
+                }
+                if slows_clients { write!(f, " {THEN} slow") } else { Ok(()) }
             }
             Self::OthersBack => write!(f, "{UNTIL} others-back"),
         }
@@ -47,23 +54,31 @@ impl EndCondition {
     /// Removes the condition from the end of a fault's arguments, if they have one.
     pub(super) fn take_from(arguments: &mut Vec<&str>) -> Result<Option<Self>> {
         let begins_condition =
-            |word: &&str| matches!(word.split('=').next(), Some(UNTIL | AT_MOST));
+            |word: &&str| matches!(word.split('=').next(), Some(UNTIL | AT_MOST | THEN));
         let Some(start) = arguments.iter().position(begins_condition) else { return Ok(None) };
         let words = arguments.split_off(start);
         let invalid = || {
             let message = format!("\"{}\" is not an end condition", words.join(" ").escape_debug());
             Error::refused(message, HINT)
         };
-        let (condition, at_most) = match parse_options(&words).map_err(|_| invalid())?[..] {
-            [(UNTIL, "others-back")] => return Ok(Some(Self::OthersBack)),
-            [(UNTIL, condition)] => (condition, None),
-            [(UNTIL, condition), (AT_MOST, time)] | [(AT_MOST, time), (UNTIL, condition)] => {
-                (condition, Some(parse_value(time, time_or_zero)?))
+        let options = parse_options(&words).map_err(|_| invalid())?;
+        if options == [(UNTIL, "others-back")] {
+            return Ok(Some(Self::OthersBack));
+        }
+        let mut count = None;
+        let mut at_most = None;
+        let mut slows_clients = false;
+        for option in options {
+            match option {
+                (UNTIL, goal) => {
+                    count = goal.strip_prefix("writes=").and_then(|it| it.parse().ok());
+                }
+                (AT_MOST, time) => at_most = Some(parse_value(time, time_or_zero)?),
+                (THEN, "slow") => slows_clients = true,
+                _ => return Err(invalid()),
             }
-            _ => return Err(invalid()),
-        };
-        let count = condition.strip_prefix("writes=").and_then(|count| count.parse().ok());
-        Ok(Some(Self::Writes { count: count.ok_or_else(invalid)?, at_most }))
+        }
+        Ok(Some(Self::Writes { count: count.ok_or_else(invalid)?, at_most, slows_clients }))
     }
 
     /// Says why the step cannot have this condition, if so. The text completes "the fault X ...".
@@ -92,7 +107,7 @@ mod tests {
     fn conditions_survive_their_text_form() {
         for line in [
             "0.000s +2.000s kill a --until writes=7",
-            "0.000s +2.000s partition a / b --until writes=7 --at-most 60.000s",
+            "0.000s +2.000s partition a / b --until writes=7 --at-most 60.000s --then slow",
             "0.000s +2.000s link a --loss 5% --until others-back",
         ] {
             let step: PlanStep = line.parse().unwrap();

@@ -26,6 +26,7 @@ use crate::testing::search::history::{History, ReadResult};
 use crate::testing::search::servers::{ServerMember, Servers};
 
 const COMMAND_INTERVAL: Duration = Duration::from_millis(50);
+const SLOWED_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of an operation until the system has been measured, and while its programs are being loaded.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a failure, a client leaves the processor to the servers that are recovering.
@@ -62,6 +63,8 @@ pub(super) struct ClientProgress {
     pub lost_client: Option<LostClient>,
     /// The writers make no pauses.
     pub is_preloading: bool,
+    /// The plan has slowed the clients down.
+    pub is_slowed: bool,
     /// Of the operations that succeeded.
     pub slowest: Duration,
     pub has_swapped: bool,
@@ -339,6 +342,9 @@ impl<'a> Clients<'a> {
     fn interval(&self) -> Duration {
         match self.test.interval {
             _ if self.progress.borrow().is_preloading => Duration::ZERO,
+            given if self.progress.borrow().is_slowed => {
+                SLOWED_INTERVAL.max(given.unwrap_or_default())
+            }
             Some(interval) => interval,
             None if self.test.load.client.is_some() => Duration::ZERO,
             None => COMMAND_INTERVAL,

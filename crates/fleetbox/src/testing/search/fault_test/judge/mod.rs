@@ -248,7 +248,7 @@ impl<'a> Judgement<'a> {
                 self.doubts.push(Ranked { suspect: Suspect::Server, problem });
             }
             ServerTrouble::CannotRun(why) => {
-                self.mistake = Some(start_error(&with_last_words(why)))
+                self.mistake = Some(start_error(&with_last_words(why)));
             }
             ServerTrouble::BadClient(why) => _ = self.mistake.get_or_insert(client_error(why)),
         }

@@ -152,6 +152,9 @@ impl PhaseRun<'_> {
             }
         }
         self.log_writes(&begun);
+        if let Some(EndCondition::Writes { slows_clients: true, .. }) = step.until {
+            run.clients.progress.send_modify(|progress| progress.is_slowed = true);
+        }
         run.witness.ending(step);
     }
 
@@ -188,7 +191,7 @@ impl PhaseRun<'_> {
 
     /// Waits for the writes of the fault's end condition. It gives up early if there are no writes at all.
     async fn await_writes(&self, fault: &BegunFault) {
-        let Some(EndCondition::Writes { count, at_most }) = fault.step.until else { return };
+        let Some(EndCondition::Writes { count, at_most, .. }) = fault.step.until else { return };
         let TestRun { clients, patience, .. } = self.run;
         let limit = at_most.unwrap_or(fault.step.length + *patience * CONDITION_PATIENCE);
         while self.writes_during(fault) < count {
@@ -209,7 +212,7 @@ impl PhaseRun<'_> {
         if keeps_away && run.vms.len() > 1 && !run.members_of(fault).is_empty() {
             run.note(RunEvent::Lag(writes));
         }
-        if let Some(EndCondition::Writes { count: wanted, at_most }) = begun.step.until
+        if let Some(EndCondition::Writes { count: wanted, at_most, .. }) = begun.step.until
             && writes < wanted
         {
             let is_required = at_most.is_none();

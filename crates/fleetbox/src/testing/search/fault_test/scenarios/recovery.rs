@@ -27,21 +27,30 @@ fn rest(maker: &PlanMaker) -> Duration {
     maker.start_time.max(maker.length / 2)
 }
 
-/// One plan for each step, any of which may be the compaction. Without steps, the load has to cause it.
+/// Has plans for each step, any of which may be the compaction. Without steps, the load has to cause it.
 pub(super) fn lagging_follower(maker: &PlanMaker) -> Vec<PlanDraft> {
     let length = LAGGING_KILL_MIN.max(maker.length * 3);
     // Commands and throttled clients would only use up the extra time.
-    let at_most = if maker.is_unthrottled { length + LAG_WAIT_MAX } else { length };
-    let until = EndCondition::Writes { count: LAG_WRITES, at_most: Some(at_most) };
-    let outage = PlanDraft::starting_with(length, format!("kill {} {until}", maker.cast[1]));
-    if maker.steps.is_empty() {
-        return vec![favour_first_follower(maker, outage)];
-    }
-    let with_step = |step| {
-        let run = format!("run {} {step}", maker.leader());
-        favour_first_follower(maker, outage.clone().add(maker.length * 2, MOMENT, run))
+    let at_most = Some(if maker.is_unthrottled { length + LAG_WAIT_MAX } else { length });
+    let outages = |slows_clients| {
+        let until = EndCondition::Writes { count: LAG_WRITES, at_most, slows_clients };
+        let kill = PlanDraft::starting_with(length, format!("kill {} {until}", maker.cast[1]));
+        let with_step = |step| {
+            kill.clone().add(maker.length * 2, MOMENT, format!("run {} {step}", maker.leader()))
+        };
+        if maker.steps.is_empty() {
+            vec![kill]
+        } else {
+            maker.steps.iter().map(with_step).collect()
+        }
     };
-    maker.steps.iter().map(with_step).collect()
+    let mut plans: Vec<_> =
+        outages(false).into_iter().map(|it| favour_first_follower(maker, it)).collect();
+    // Under full load, the follower would compact before its second restart, and so store what it had only received.
+    if maker.is_unthrottled {
+        plans.extend(outages(true));
+    }
+    plans
 }
 
 /// Spells out what a plan meant in release 3873237e, which had no end conditions: with unthrottled clients, a long kill of
@@ -58,7 +67,11 @@ pub(in crate::testing::search::fault_test) fn with_implied_lag(
             && is_long_kill_of_follower(step)
         {
             let at_most = Some(step.length + LAG_WAIT_MAX);
-            step.until.get_or_insert(EndCondition::Writes { count: LAG_WRITES, at_most });
+            step.until.get_or_insert(EndCondition::Writes {
+                count: LAG_WRITES,
+                at_most,
+                slows_clients: false,
+            });
         }
     }
     FaultPlan::of(steps)
