@@ -16,7 +16,8 @@ disks() {
     exits 1 test_chain install-volatile --scenarios lagging-follower
     prints 'in scenario lagging-follower' 'to check what it has stored'
     exits 1 test_chain follower-nosync --scenarios leader-last
-    prints 'lost writes in scenario leader-last'
+    # A follower either lacks its latest writes, or refuses to start from its torn log.
+    grep -Eq '^failed: (lost writes|a crash) in scenario leader-last' output || fail 'the missing sync was not found'
     exits 0 test_chain correct --scenarios lagging-follower,leader-last
     prints 'restarted again after catching up: 5' 'most writes that a member missed'
     ! grep 'values are missing' output || fail 'no certain value was missing'
