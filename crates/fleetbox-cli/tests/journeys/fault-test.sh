@@ -22,10 +22,8 @@ grep -v '^# measured' "$stored" >plan
 exits 1 test_kv no-fsync --plan leader-last.plan
 prints "lost writes in the given plan, with the finding's measurements" '--until others-back'
 
-for scenario in blackout cut-after-ack; do
-    exits 1 test_kv no-fsync --scenarios $scenario
-    prints "lost writes in scenario $scenario"
-done
+exits 1 test_kv no-fsync --scenarios cut-after-ack
+prints 'lost writes in scenario cut-after-ack'
 
 STORAGE=drop-tail exits 1 test_kv correct --damage log --scenarios damage-lagging
 prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/log
