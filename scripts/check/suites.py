@@ -42,7 +42,10 @@ FAKE_VARIATIONS = [
     "setup_inputs::any_change_to_any_input_runs_the_setup_again",
     "fault_test::an_outage_of_timeouts_names_the_options_that_end_it",
     "testing::a_slow_guest_that_then_hangs_still_gives_its_logs",
-    *within("fault_test_load", "preloaded_values_are_checked a_step_has_its_effect_or_is_reported a_fast_client_causes_no_finding"),
+    *within(
+        "fault_test_load",
+        "preloaded_values_are_checked a_step_has_its_effect_or_is_reported a_fast_client_causes_no_finding",
+    ),
 ]
 # Any other test that is not ignored runs in the suite `main`.
 ELSEWHERE = FEATURE_SCENARIOS + FEATURES + LONG + FAKE_VARIATIONS
