@@ -66,12 +66,22 @@ async fn two_of_one_golden_snapshot_are_two(first: Vm) -> Result<()> {
             its_clock_is_right(vm).await?;
             is_whole(vm).await?;
         }
-        // Starting the user's systemd again would cost the first login more time than everything else.
-        let since = "systemctl show -P ActiveEnterTimestampMonotonic user@$(id -u)";
-        let (one, other) = tokio::try_join!(first.ssh(since), second.ssh(since))?;
-        assert_eq!(one, other, "the user's systemd is not the golden machine's");
+        the_users_systemd_ran_at_the_save(&first, &second).await?;
     }
     second.destroy().await
+}
+
+/// Starting the user's systemd again would cost a fork's first login more time than everything else.
+///
+/// Like any machine, a fork stops that systemd if nobody logs in for ten seconds, which happens on a slow host. So this
+/// looks at the journal entries that both forks have, which are those from before the save.
+async fn the_users_systemd_ran_at_the_save(first: &Vm, second: &Vm) -> Result<()> {
+    let entries = "sudo journalctl -q -o short-monotonic _PID=1 UNIT=user@$(id -u).service";
+    let (one, other) = tokio::try_join!(first.ssh(entries), second.ssh(entries))?;
+    let shared = one.lines().zip(other.lines()).take_while(|(one, other)| one == other);
+    let last = shared.last().map(|(entry, _)| entry);
+    assert!(last.is_some_and(|entry| entry.contains(": Started ")), "{one}\n\n{other}");
+    Ok(())
 }
 
 async fn its_clock_is_right(vm: &Vm) -> Result<()> {
