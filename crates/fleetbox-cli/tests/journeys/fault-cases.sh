@@ -33,7 +33,7 @@ register() {
     READ=last exits 1 lean './quorum serve wall-clock' "${options[@]}" --scenarios clock-back
     prints 'linearizability violation in scenario clock-back'
     # The correct store gets the same faults, and then those of `pause-isolated` in the same run.
-    cp "$(sed -n 's/^to test a fix, add: --plan //p' output)" plan
+    grep -v '^# measured' "$(sed -n 's/^to test a fix, add: --plan //p' output)" >plan
     end=$(sed -n 's/.* +\([0-9]*\).* clock .*/\1/p' plan)
     printf '%s\n' "$((end + 1))s +6s isolate @leader" "$((end + 1))s +4s pause @leader" >>plan
     READ=last exits 0 lean './quorum serve correct' "${options[@]}" --plan plan

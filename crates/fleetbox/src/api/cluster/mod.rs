@@ -19,6 +19,9 @@ use std::time::Duration;
 pub use self::builder::ClusterBuilder;
 use self::builder::Template;
 pub(crate) use self::builder::start_members;
+pub(crate) use self::fault_plan::kinds::evidence;
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::fault_plan::kinds::fuzz::observations as fuzz_observations;
 pub(crate) use self::fault_plan::{ClockMover, MemberRole, PlanServers, ServerAction};
 pub use self::fault_plan::{
     EndCondition, FaultPlan, FaultPlanBuilder, PlanEvent, PlanKind, PlanOutcome, PlanReport,

@@ -1,9 +1,9 @@
 //! Fuzzes what a fault test does with the messages of a member's agent.
 
 use super::agent::deliver_answers;
-use super::fault_test::fuzz_observations;
 use super::history::{History, ServerTrouble};
 use super::server_state::{ServerProfile, ServerState};
+use crate::api::cluster::fuzz_observations;
 use crate::api::health::check::AllowedHealth;
 use crate::base::erased::json;
 use crate::base::untrusted::console::assert_harmless;

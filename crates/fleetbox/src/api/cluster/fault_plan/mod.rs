@@ -6,19 +6,18 @@
 //!    and `end` the conditions that prolong them.
 //! 2. This file checks each step, and rejects conflicting steps. That needs no cluster.
 //! 3. `run` checks the plan against a cluster, and decides when each fault begins and ends.
-//! 4. `inject` injects and heals each fault. `storage` handles file damage and the wait before an aimed power cut, and
-//!    `clock` moves guest clocks. In a fault test, the hooks in `servers` kill and restart the servers under test.
+//! 4. `kinds` injects and heals each fault, and tells whether it has had its effect. `clock` moves guest clocks.
+//!    In a fault test, the hooks in `servers` kill and restart the servers under test.
 //! 5. The caller receives the events and the final report that `report` defines.
 
 mod clock;
 mod end;
 mod fault;
-mod inject;
+pub(crate) mod kinds;
 mod random;
 mod report;
 mod run;
 mod servers;
-mod storage;
 mod text;
 
 use std::collections::BTreeMap;
@@ -26,9 +25,10 @@ use std::time::Duration;
 
 pub use self::end::EndCondition;
 pub use self::fault::{PlanKind, PlannedFault};
+pub(crate) use self::kinds::server::ServerAction;
 pub use self::random::FaultPlanBuilder;
 pub use self::report::{PlanEvent, PlanOutcome, PlanReport};
-pub(crate) use self::servers::{ClockMover, MemberRole, PlanServers, ServerAction};
+pub(crate) use self::servers::{ClockMover, MemberRole, PlanServers};
 use super::link;
 use crate::api::vm::{damage, disk};
 use crate::base::erased::sort::Sort;

@@ -12,10 +12,10 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, 
 use tokio::time::{Instant, sleep_until};
 
 use super::clock::PlanClock;
-use super::inject::{self, ActivePlanFault};
+use super::kinds::{self, ActivePlanFault, power, storage};
 use super::{
     FaultPlan, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanServers, PlanStep, PlannedFault,
-    ServerAction, storage,
+    ServerAction,
 };
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
@@ -307,7 +307,7 @@ impl PlanRun<'_> {
             step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
         let held_disks = tokio::select! {
             () = self.stopped() => return Ok(None),
-            held = Box::pin(storage::wait_for_trigger(self.cluster, &step.fault, self.servers)) => held?,
+            held = Box::pin(power::wait_for_trigger(self.cluster, &step.fault, self.servers)) => held?,
         };
         let active = Box::pin(self.inject(step, prepared, &clocks)).await?;
         // An aimed cut has now happened, so the flushes that it held back can no longer save a write.
@@ -385,7 +385,7 @@ impl PlanRun<'_> {
             return Ok(ActivePlanFault::Guarded(faults));
         }
         self.act_on_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
-        inject::begin(self.cluster, &step.fault, clocks).await
+        kinds::begin(self.cluster, &step.fault, clocks).await
     }
 
     fn note_applied(&self, step: &PlanStep) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::{FaultPlan, PlanKind, PlanStep};
+use super::{FaultPlan, PlanKind, PlanStep, ServerAction};
 use crate::api::vm::Vm;
 use crate::api::vm::damage::{DamagedFile, PreparedDamage};
 use crate::base::error::{Error, Result};
@@ -34,35 +34,6 @@ impl fmt::Display for MemberRole {
         match self.0 {
             0 => f.write_str("@leader"),
             number => write!(f, "@follower-{number}"),
-        }
-    }
-}
-
-/// What a fault test must do about a member's server when a fault begins or ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServerAction {
-    Kill,
-    Restart,
-    Pause,
-    Resume,
-    ExpectPowerCut,
-    StartAfterBoot,
-}
-
-impl ServerAction {
-    pub(super) fn at_start_of(kind: PlanKind) -> Option<Self> {
-        match kind {
-            PlanKind::Kill => Some(Self::Kill),
-            PlanKind::PauseProcess => Some(Self::Pause),
-            _ => kind.cuts_power().then_some(Self::ExpectPowerCut),
-        }
-    }
-
-    pub(super) fn at_end_of(kind: PlanKind) -> Option<Self> {
-        match kind {
-            PlanKind::Kill => Some(Self::Restart),
-            PlanKind::PauseProcess => Some(Self::Resume),
-            _ => kind.cuts_power().then_some(Self::StartAfterBoot),
         }
     }
 }

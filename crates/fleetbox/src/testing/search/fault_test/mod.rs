@@ -1,10 +1,9 @@
 //! [`FaultTest`] and its settings. `pipeline` has the stages of a test: `baseline` measures the system, `scenarios` turns that
-//! into plans, and `site` gives each plan a fork of the running cluster. A `run` logs what its `clients` and `faults` do, and
-//! `judge` decides what the log means.
+//! into plans, and `site` gives each plan a fork of the running cluster. A `run` logs what its `clients` do and its `witness` sees,
+//! and `judge` decides what the log means.
 
 mod baseline;
 mod clients;
-mod faults;
 mod judge;
 mod load;
 mod mistakes;
@@ -16,16 +15,15 @@ mod run;
 mod scenarios;
 mod site;
 mod storage;
+mod witness;
 
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::clients::fuzz::replies as fuzz_replies;
 use self::load::LoadSettings;
 pub use self::pipeline::run_fault_test;
 pub use self::scenarios::FaultScenario;
-#[cfg(feature = "unstable-fuzz")]
-pub(crate) use self::{
-    clients::fuzz::replies as fuzz_replies, faults::fuzz::observations as fuzz_observations,
-};
 use super::check::set::SetRules;
 use super::check::{ADD, WRITE};
 use super::explore::{LatestReport, SearchSettings};

@@ -3,6 +3,8 @@
 
 use serde::Serialize;
 
+use crate::api::cluster::evidence::FaultEffect;
+
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 #[serde(rename_all = "snake_case")]
@@ -83,20 +85,6 @@ pub(in crate::testing::search) enum AwaitedState {
     BareMajorityWrite,
     /// Reads in a cluster that may stay down because of its damaged members.
     ReadsAfterDamage,
-}
-
-/// The variants are in the order of precedence: a fault of several links or VMs gets the greatest of their effects.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[cfg_attr(test, derive(serde::Deserialize))]
-#[serde(rename_all = "snake_case")]
-pub(in crate::testing::search) enum FaultEffect {
-    /// It is too short or too slight to tell, or another fault hides it.
-    Unobservable,
-    Seen,
-    /// The samples that would tell are missing.
-    Unknown,
-    /// The text says what was seen instead.
-    Absent(String),
 }
 
 /// Each of these ends a run.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-pub(super) use self::events::{AwaitedState, FaultEffect, GuestHealth, RunEvent, ServerTrouble};
+pub(super) use self::events::{AwaitedState, GuestHealth, RunEvent, ServerTrouble};
 use crate::api::cluster::PlannedFault;
 use crate::base::mutex::unpoisoned;
 use crate::base::words::words;

@@ -6,6 +6,7 @@
 pub(super) mod fuzz;
 mod operations;
 mod pace;
+pub(super) mod wake;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};

@@ -9,15 +9,14 @@ mod tests;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use crate::api::cluster::evidence::FaultEffect;
 use crate::base::error::{Error, Result};
 use crate::testing::search::check::READ;
 use crate::testing::search::check::register::{self, RegisterVerdict};
 use crate::testing::search::check::set::{self, SetRules};
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::{kernel_report_warning, unhealthy_guest_warning};
-use crate::testing::search::history::{
-    AwaitedState, FaultEffect, History, HistoryLog, RunEvent, ServerTrouble,
-};
+use crate::testing::search::history::{AwaitedState, History, HistoryLog, RunEvent, ServerTrouble};
 use crate::testing::search::report::SearchWarningKind::{
     FaultNotApplied, FewOperations, LateFault, NoRecovery, NoServer, NoSingleLeader, StepFailed,
     Unfinished, UnhealthyGuest,

@@ -18,8 +18,8 @@ use crate::api::vm::Vm;
 use crate::api::vm::damage::{DamagedFile, PreparedDamage};
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
-use crate::testing::search::fault_test::clients::{ClientHold, RETRY_INTERVAL};
-use crate::testing::search::fault_test::faults::{self, network, pause};
+use crate::testing::search::agent::MemberRequest;
+use crate::testing::search::fault_test::clients::{ClientHold, RETRY_INTERVAL, wake};
 use crate::testing::search::fault_test::phases::{PlanPhase, missed_overlap, spares_a_majority};
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::trial::failure_of;
@@ -79,7 +79,7 @@ impl TestRun<'_> {
                 && self.damaged_members().is_empty()
                 && spares_a_majority(&plan, &self.labels());
             let phase = PhaseRun { run: self, needs_progress, state: Mutex::default() };
-            network::prepare_cuts(self.fork, &plan).await?;
+            self.fork.prepare_cuts(&plan).await?;
             let on_event = |event: &PlanEvent| phase.on_event(event);
             late = missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(&phase)).await?);
             failed_steps.append(&mut unpoisoned(&phase.state).failed_steps);
@@ -125,7 +125,26 @@ impl PhaseRun<'_> {
             begun.iter_mut().filter(|it| it.step == *step).for_each(|it| it.is_healed = true);
         }
         for member in run.members_of(&step.fault) {
-            faults::announce(&run.clients, member, step.fault.kind(), has_begun);
+            self.announce(member, step.fault.kind(), has_begun);
+        }
+    }
+
+    /// Tells a member's clients and its agent that a fault of this kind has begun or ended there.
+    fn announce(&self, member: usize, kind: PlanKind, is_active: bool) {
+        let clients = &self.run.clients;
+        clients.progress.send_modify(|progress| {
+            let member = &mut progress.members[member];
+            if is_active && kind.restarts_server() {
+                member.interrupted = Some(Instant::now());
+            }
+            if kind == PlanKind::Pause {
+                member.is_paused = is_active;
+            }
+        });
+        if matches!(kind, PlanKind::Pause | PlanKind::PauseProcess | PlanKind::SlowFlush)
+            && let Some(agent) = clients.servers.members[member].agent()
+        {
+            agent.tell(&MemberRequest::NoteStall { is_stalled: is_active });
         }
     }
 
@@ -145,7 +164,7 @@ impl PhaseRun<'_> {
             // The operations that are already waiting began before the failover, so they may return old values.
             for member in run.members_of(&step.fault) {
                 if kind == PlanKind::Pause {
-                    let others = pause::prepare_wake(&run.clients, member).await;
+                    let others = wake::prepare_wake(&run.clients, member).await;
                     unpoisoned(&self.state).wake_holds.insert(member, others);
                 }
                 run.clients.extra_reads[member].notify_one();
@@ -296,7 +315,7 @@ impl PlanServers for PhaseRun<'_> {
         Box::pin(async {
             for member in self.run.members_of(&step.fault) {
                 let others = unpoisoned(&self.state).wake_holds.remove(&member);
-                let leases = pause::await_first_read(&self.run.clients, member, others).await;
+                let leases = wake::await_first_read(&self.run.clients, member, others).await;
                 if self.run.profile.pause_stops_clocks == Some(true) {
                     self.run.note(RunEvent::NotTested(leases));
                 }

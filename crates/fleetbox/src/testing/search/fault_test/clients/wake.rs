@@ -1,4 +1,4 @@
-//! Pauses of a VM. The test reads on the member as soon as it wakes up, and the witness is its silence and its clock.
+//! Reads on a member as soon as its paused VM wakes up.
 //!
 //! The server may still trust a lease that ran out during the pause. But its clocks run again from the moment it wakes up,
 //! so the read races with the rest of that lease.
@@ -7,12 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::evidence::{FaultView, SILENCE_MIN};
+use super::{ClientCommand, ClientHold, Clients, HeldClients};
 use crate::testing::search::agent::MemberRequest;
-use crate::testing::search::fault_test::clients::{
-    ClientCommand, ClientHold, Clients, HeldClients,
-};
-use crate::testing::search::history::FaultEffect;
 
 /// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
 const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
@@ -20,10 +16,7 @@ const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
 const DELAY_STEP_S: f64 = 0.25;
 
 /// Leaves the host's processors to the VM that is about to wake up.
-pub(in crate::testing::search::fault_test) async fn prepare_wake(
-    clients: &Clients<'_>,
-    paused: usize,
-) -> ClientHold {
+pub(crate) async fn prepare_wake(clients: &Clients<'_>, paused: usize) -> ClientHold {
     let others = clients.hold(HeldClients::All, |member| member != paused);
     // The operations that are under way take about as long as a read.
     let read_time = clients.progress.borrow().set.read_time;
@@ -32,7 +25,7 @@ pub(in crate::testing::search::fault_test) async fn prepare_wake(
 }
 
 /// Waits for the extra read that was sent to the paused VM. Returns a description of the leases that it came too late for.
-pub(in crate::testing::search::fault_test) async fn await_first_read(
+pub(crate) async fn await_first_read(
     clients: &Clients<'_>,
     woken: usize,
     others: Option<ClientHold>,
@@ -68,29 +61,6 @@ fn untested_leases(delay: Duration, reason: &str) -> String {
         "a lease with less than {seconds} s left, as the first read after the pause {reason}; \
          if the client caused that delay, a faster one can find more stale reads"
     )
-}
-
-impl FaultView<'_> {
-    pub(super) fn of_pause(&self, vm: usize) -> FaultEffect {
-        if self.within(vm).next().is_some() {
-            return FaultEffect::Absent(format!("{} still answered", self.label(vm)));
-        }
-        let length = self.fault.ending.saturating_sub(self.fault.began);
-        if length < SILENCE_MIN || self.fault.healed == Duration::MAX {
-            return FaultEffect::Unobservable;
-        }
-        let after = self.samples(vm).find(|it| it.asked > self.fault.healed);
-        let (Some(before), Some(after)) = (self.before(vm), after) else {
-            return FaultEffect::Unknown;
-        };
-        let host_s = after.answered.saturating_sub(before.asked + length / 2).as_secs_f64();
-        let has_clock_run = after.seen.boot == before.seen.boot
-            && after.seen.monotonic_s - before.seen.monotonic_s > host_s;
-        if has_clock_run && self.evidence.pause_stops_clocks {
-            return FaultEffect::Absent(format!("the clock of {} kept running", self.label(vm)));
-        }
-        FaultEffect::Seen
-    }
 }
 
 #[cfg(test)]

@@ -3,37 +3,57 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::evidence::FaultView;
-use crate::api::cluster::{Cluster, FaultPlan, PlanKind, PlannedFault};
+use super::evidence::{FaultEffect, FaultView, combined};
+use crate::api::cluster::{Cluster, FaultPlan, Link, PlanKind, PlannedFault};
+use crate::api::fault::FaultGuard;
 use crate::base::error::Result;
 use crate::guest::cluster::KEEP_NEIGHBOURS;
 use crate::model::impairment::Impairment;
-use crate::testing::search::history::FaultEffect;
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
 /// A lossy link may let all beacons pass by chance. Below this probability, it has not lost any because it is not lossy.
 const CHANCE_MIN: f64 = 1e-6;
 
-/// A member that no longer hears a peer must still be able to send to it, so it must not forget that peer's MAC address.
-pub(in crate::testing::search::fault_test) async fn prepare_cuts(
-    fork: &Cluster,
-    phase: &FaultPlan,
-) -> Result<()> {
-    for vm in fork {
-        let mut unheard = Vec::new();
-        for step in phase.steps() {
-            if let PlannedFault::Cut { from, to } = &step.fault
-                && to == vm.label()
-            {
-                unheard.push(fork.vm(from)?.address().to_string());
+pub(super) async fn disturb(cluster: &Cluster, fault: &PlannedFault) -> Result<FaultGuard> {
+    match fault {
+        PlannedFault::Cut { from, to } => cluster.cut(from, to).await,
+        PlannedFault::Partition { groups } => cluster.partition(groups).await,
+        PlannedFault::Isolate { vm } => cluster.isolate(vm).await,
+        PlannedFault::Link { vm, peer, impairment, seed } => {
+            let mut link = Link::new(cluster.clone(), vm, peer.as_deref());
+            link.impairment = *impairment;
+            link.seed = *seed;
+            link.apply().await
+        }
+        _ => unreachable!("`{fault}` is no network fault"),
+    }
+}
+
+impl Cluster {
+    /// A member that no longer hears a peer must still be able to send to it, so it must not forget that peer's MAC address.
+    pub(crate) async fn prepare_cuts(&self, phase: &FaultPlan) -> Result<()> {
+        for vm in self {
+            let mut unheard = Vec::new();
+            for step in phase.steps() {
+                if let PlannedFault::Cut { from, to } = &step.fault
+                    && to == vm.label()
+                {
+                    unheard.push(self.vm(from)?.address().to_string());
+                }
+            }
+            if !unheard.is_empty() {
+                let mut command = vm.script(KEEP_NEIGHBOURS);
+                command
+                    .args(unheard)
+                    .sudo()
+                    .prefer_agent()
+                    .timeout(PREPARATION_TIMEOUT)
+                    .run()
+                    .await?;
             }
         }
-        if !unheard.is_empty() {
-            let mut command = vm.script(KEEP_NEIGHBOURS);
-            command.args(unheard).sudo().prefer_agent().timeout(PREPARATION_TIMEOUT).run().await?;
-        }
+        Ok(())
     }
-    Ok(())
 }
 
 impl FaultView<'_> {
@@ -57,8 +77,37 @@ impl FaultView<'_> {
         }
     }
 
+    pub(super) fn of_isolation(&self, vm: usize) -> FaultEffect {
+        let both_ways = |peer| [self.of_cut(vm, peer), self.of_cut(peer, vm)];
+        combined(self.peers_of(vm).flat_map(both_ways))
+    }
+
+    /// `members` are the VMs of all groups.
+    pub(super) fn of_partition(&self, groups: &[Vec<String>], members: &[usize]) -> FaultEffect {
+        let group_of =
+            |vm: usize| groups.iter().position(|it| it.contains(&self.evidence.vms[vm].label));
+        let pairs = members.iter().flat_map(|from| members.iter().map(|to| [*from, *to]));
+        let separated = pairs.filter(|[from, to]| group_of(*from) != group_of(*to));
+        combined(separated.map(|[from, to]| self.of_cut(from, to)))
+    }
+
+    /// Without `only_peer`, the fault impairs all links of the VM.
+    pub(super) fn of_links(
+        &self,
+        vm: usize,
+        only_peer: Option<usize>,
+        impairment: &Impairment,
+    ) -> FaultEffect {
+        let peers = self.peers_of(vm).filter(|peer| only_peer.is_none_or(|only| only == *peer));
+        combined(peers.map(|peer| self.of_link(vm, peer, impairment)))
+    }
+
+    fn peers_of(&self, vm: usize) -> impl Iterator<Item = usize> {
+        (0..self.evidence.vms.len()).filter(move |peer| *peer != vm)
+    }
+
     /// A round trip passes the link once in each direction.
-    pub(super) fn of_link(&self, vm: usize, peer: usize, impairment: &Impairment) -> FaultEffect {
+    fn of_link(&self, vm: usize, peer: usize, impairment: &Impairment) -> FaultEffect {
         let sent: BTreeSet<_> = self.within(vm).map(|sample| sample.beacon).collect();
         let echoes = self.within(vm).flat_map(|sample| &sample.seen.echoes);
         let echoes: Vec<_> =

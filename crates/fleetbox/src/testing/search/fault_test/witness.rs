@@ -5,11 +5,13 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::evidence::{GuestSample, Observation, ObservedFault, ObservedVm, PhaseEvidence};
+use crate::api::cluster::evidence::{
+    FaultEffect, GuestSample, Observation, ObservedFault, ObservedVm, PhaseEvidence,
+};
 use crate::api::cluster::{EndCondition, PlanKind, PlanStep};
 use crate::base::erased::join::join_all;
 use crate::testing::search::agent::MemberRequest;
-use crate::testing::search::history::{FaultEffect, History, RunEvent};
+use crate::testing::search::history::{History, RunEvent};
 use crate::testing::search::servers::{ServerMember, Servers};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,14 +23,14 @@ const BEACONS_MAX: usize = 256;
 /// How long a fault is prolonged, or its verdict put off, for samples that are still missing.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(in crate::testing::search::fault_test) struct Witness {
+pub(super) struct Witness {
     history: History,
     evidence: watch::Sender<PhaseEvidence>,
     hurry: Notify,
 }
 
 impl Witness {
-    pub(in crate::testing::search) fn new(
+    pub(super) fn new(
         servers: &Servers,
         history: History,
         are_guests_real: bool,
@@ -44,11 +46,7 @@ impl Witness {
     }
 
     /// Takes samples during `work`.
-    pub(in crate::testing::search) async fn during<T>(
-        &self,
-        servers: &Servers,
-        work: impl Future<Output = T>,
-    ) -> T {
+    pub(super) async fn during<T>(&self, servers: &Servers, work: impl Future<Output = T>) -> T {
         let samplers = servers.all().enumerate().map(|(place, vm)| self.keep_sampling(place, vm));
         tokio::select! {
             result = work => result,
@@ -103,7 +101,7 @@ impl Witness {
     }
 
     /// Forgets the previous phase. Each VM keeps one sample, which shows it without faults unless the phase cannot wait for that.
-    pub(crate) async fn begin_phase(&self, needs_calm: bool) {
+    pub(super) async fn begin_phase(&self, needs_calm: bool) {
         let calm_since = if !needs_calm || self.evidence.borrow().faults.is_empty() {
             Duration::ZERO
         } else {
@@ -121,7 +119,7 @@ impl Witness {
     }
 
     /// `purpose` says why the test has added a fault that is no part of the plan.
-    pub(crate) fn began(&self, step: &PlanStep, purpose: Option<&str>) {
+    pub(super) fn began(&self, step: &PlanStep, purpose: Option<&str>) {
         self.history.fault_began(&step.fault, purpose);
         let fault = ObservedFault {
             step: step.clone(),
@@ -133,13 +131,13 @@ impl Witness {
     }
 
     /// The guest has read the damage back.
-    pub(crate) fn saw_damage(&self, member: &str) {
+    pub(super) fn saw_damage(&self, member: &str) {
         self.evidence.send_modify(|evidence| evidence.damaged.push(member.to_owned()));
     }
 
     /// Keeps the planned time between the ends of overlapping faults, however much the earlier ones are prolonged. A paused
     /// leader, for example, must wake up while it is still isolated.
-    pub(crate) async fn outlast_earlier_faults(&self, step: &PlanStep) {
+    pub(super) async fn outlast_earlier_faults(&self, step: &PlanStep) {
         let awaits_boots = step.until == Some(EndCondition::OthersBack);
         let due = |other: &ObservedFault| {
             let end = if awaits_boots { other.healed } else { other.ending };
@@ -156,7 +154,7 @@ impl Witness {
     }
 
     /// Prolongs a fault that no sample has covered yet.
-    pub(crate) async fn await_evidence(&self, step: &PlanStep) {
+    pub(super) async fn await_evidence(&self, step: &PlanStep) {
         let is_awaited = |evidence: &PhaseEvidence, fault: &ObservedFault| {
             fault.step == *step && evidence.effect(fault) == FaultEffect::Unknown
         };
@@ -169,11 +167,11 @@ impl Witness {
         }
     }
 
-    pub(crate) fn ending(&self, step: &PlanStep) {
+    pub(super) fn ending(&self, step: &PlanStep) {
         self.note_time(step, |fault| &mut fault.ending);
     }
 
-    pub(crate) fn healed(&self, step: &PlanStep) {
+    pub(super) fn healed(&self, step: &PlanStep) {
         self.history.fault_healed(&step.fault);
         self.note_time(step, |fault| &mut fault.healed);
     }
@@ -190,7 +188,7 @@ impl Witness {
     }
 
     /// The phase must be over. The run goes on after a fault without an effect, because it may still find something.
-    pub(crate) async fn log_effects(&self) {
+    pub(super) async fn log_effects(&self) {
         self.wait_for(|evidence| {
             evidence.faults.iter().all(|it| evidence.effect(it) != FaultEffect::Unknown)
         })

@@ -1,4 +1,4 @@
-//! The samples that the agents take of their VMs (`guest/cluster/observer.py`), and one fault's view of them.
+//! The samples that a fault test's agents take of their VMs (`guest/cluster/observer.py`), and one fault's view of them.
 //!
 //! All times are the host's, on the clock of the run's history. A busy guest answers late, so every rule uses only the bounds
 //! of a sample's time.
@@ -6,16 +6,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::api::cluster::{PlanKind, PlanStep};
-use crate::testing::search::history::FaultEffect;
 
 /// A running guest would have answered within this time.
 pub(super) const SILENCE_MIN: Duration = Duration::from_millis(1500);
 
 #[derive(Clone, Default, Deserialize)]
-pub(super) struct Observation {
+pub(crate) struct Observation {
     pub boot: u32,
     pub monotonic_s: f64,
     pub wall_s: f64,
@@ -27,20 +26,20 @@ pub(super) struct Observation {
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
-pub(super) struct FlushTotals {
+pub(crate) struct FlushTotals {
     pub count: u64,
     pub ms: u64,
 }
 
 #[derive(Clone, Copy, Deserialize)]
-pub(super) struct BeaconEcho {
+pub(crate) struct BeaconEcho {
     pub beacon: usize,
     pub peer: usize,
     pub seconds: f64,
 }
 
 /// The guest made the observation, and sent the beacon, at some time between `asked` and `answered`.
-pub(super) struct GuestSample {
+pub(crate) struct GuestSample {
     pub asked: Duration,
     pub answered: Duration,
     pub beacon: usize,
@@ -48,7 +47,7 @@ pub(super) struct GuestSample {
 }
 
 #[derive(Default)]
-pub(super) struct ObservedVm {
+pub(crate) struct ObservedVm {
     pub label: String,
     pub samples: Vec<GuestSample>,
     /// The VMs whose beacons have ever arrived here. Silence from any other proves nothing.
@@ -56,7 +55,7 @@ pub(super) struct ObservedVm {
 }
 
 /// The fault was certainly in force from `began` to `ending`.
-pub(super) struct ObservedFault {
+pub(crate) struct ObservedFault {
     pub step: PlanStep,
     pub began: Duration,
     /// These two are `Duration::MAX` until they are known.
@@ -66,7 +65,7 @@ pub(super) struct ObservedFault {
 
 /// The evidence of one phase.
 #[derive(Default)]
-pub(super) struct PhaseEvidence {
+pub(crate) struct PhaseEvidence {
     pub vms: Vec<ObservedVm>,
     pub faults: Vec<ObservedFault>,
     /// A member's label for each damage that its guest has read back.
@@ -77,13 +76,32 @@ pub(super) struct PhaseEvidence {
 }
 
 impl PhaseEvidence {
-    pub(super) fn add(&mut self, place: usize, sample: GuestSample) {
+    pub(crate) fn add(&mut self, place: usize, sample: GuestSample) {
         let vm_count = self.vms.len();
         self.vms[place].ever_heard.extend(sample.seen.heard.iter().map(|beacon| beacon % vm_count));
         self.vms[place].samples.push(sample);
     }
 }
 
+/// The variants are in the order of precedence: a fault of several links or VMs gets the greatest of their effects.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(Deserialize))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FaultEffect {
+    /// It is too short or too slight to tell, or another fault hides it.
+    Unobservable,
+    Seen,
+    /// The samples that would tell are missing.
+    Unknown,
+    /// The text says what was seen instead.
+    Absent(String),
+}
+
+pub(super) fn combined(parts: impl Iterator<Item = FaultEffect>) -> FaultEffect {
+    parts.max().unwrap_or(FaultEffect::Unobservable)
+}
+
+/// The methods name a VM by its index in the evidence.
 pub(super) struct FaultView<'a> {
     pub evidence: &'a PhaseEvidence,
     pub fault: &'a ObservedFault,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::FaultEffect;
 use super::evidence::*;
 
 /// Changes what a VM observes at a second. Returns whether the VM answers.

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::FaultEffect;
-use super::evidence::{GuestSample, ObservedFault, ObservedVm, PhaseEvidence};
+use super::evidence::{FaultEffect, GuestSample, ObservedFault, ObservedVm, PhaseEvidence};
 use crate::base::erased::json;
 
 const LABELS: [&str; 2] = ["a", "b"];

@@ -1,0 +1,118 @@
+//! The kinds of fault. Each file has the action of its kinds, and the rule that tells whether that action has had its effect.
+//!
+//! `run` decides when a fault begins, and calls [`begin`]. A fault test meanwhile collects `evidence` from the guests, and
+//! calls [`PhaseEvidence::effect`], which is pure. Both only pass the fault on to the file of its kind.
+
+mod clock_jump;
+pub(crate) mod evidence;
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) mod fuzz;
+mod network;
+mod pause;
+pub(super) mod power;
+pub(super) mod server;
+pub(super) mod storage;
+#[cfg(test)]
+mod tests;
+
+use self::clock_jump::ShiftedClock;
+use self::evidence::{FaultEffect, FaultView, ObservedFault, PhaseEvidence, combined};
+use self::power::MembersOff;
+use super::PlannedFault;
+use super::clock::PlanClock;
+use crate::api::cluster::Cluster;
+use crate::api::fault::FaultGuard;
+use crate::base::erased::join::try_join_all;
+use crate::base::error::Result;
+use crate::control::client::OutageHold;
+
+/// An injected fault, with the state needed to heal it.
+///
+/// Dropping it also heals the fault, as far as that is possible without waiting, so a cancelled plan cleans up after itself.
+pub(super) enum ActivePlanFault {
+    /// Network or disk faults. Empty if the step leaves nothing for this module to heal.
+    Guarded(Vec<FaultGuard>),
+    Paused(OutageHold),
+    Off(MembersOff),
+    Clock(ShiftedClock),
+}
+
+/// Injects the fault, and returns once it is active. `clocks` has one entry for each of `fault.members()`, in order.
+pub(super) async fn begin(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    clocks: &[&PlanClock],
+) -> Result<ActivePlanFault> {
+    use ActivePlanFault::{Clock, Guarded, Off, Paused};
+    Ok(match fault {
+        PlannedFault::Cut { .. }
+        | PlannedFault::Partition { .. }
+        | PlannedFault::Isolate { .. }
+        | PlannedFault::Link { .. } => Guarded(vec![network::disturb(cluster, fault).await?]),
+        PlannedFault::Pause { vm } => Paused(pause::pause(cluster, vm).await?),
+        PlannedFault::PowerCut { .. }
+        | PlannedFault::TornCut { .. }
+        | PlannedFault::Blackout { .. }
+        | PlannedFault::CutAtFlush { .. }
+        | PlannedFault::CutAfterAck { .. } => Off(power::cut(cluster, fault, clocks).await?),
+        PlannedFault::ClockJump { vm, by_ms } => {
+            Clock(clock_jump::jump(cluster.vm(vm)?, *by_ms, clocks[0]).await?)
+        }
+        PlannedFault::SlowFlush { vm, by } => {
+            Guarded(storage::slow_flushes(&cluster.vm(vm)?, *by).await?)
+        }
+        PlannedFault::Damage { .. } => unreachable!("`storage::damage` injects it"),
+        // The plan's `PlanServers` inject and heal these, as `server` says.
+        PlannedFault::Kill { .. }
+        | PlannedFault::PauseProcess { .. }
+        | PlannedFault::Run { .. } => Guarded(Vec::new()),
+    })
+}
+
+impl ActivePlanFault {
+    /// Heals the fault. After a power cut, this waits until the members respond again.
+    pub(super) async fn heal(self, cluster: &Cluster, clocks: &[&PlanClock]) -> Result<()> {
+        match self {
+            Self::Guarded(faults) => {
+                try_join_all(faults.into_iter().map(FaultGuard::heal)).await.map(drop)
+            }
+            Self::Paused(outage) => outage.end().await,
+            Self::Off(members) => members.boot(cluster).await,
+            Self::Clock(shifted) => shifted.move_back(clocks[0]).await,
+        }
+    }
+}
+
+impl PhaseEvidence {
+    /// What the samples so far show of this fault.
+    pub(crate) fn effect(&self, fault: &ObservedFault) -> FaultEffect {
+        let place_of = |label: &str| self.vms.iter().position(|vm| vm.label == label);
+        let places: Option<Vec<_>> = fault.step.fault.members().into_iter().map(place_of).collect();
+        let Some(places) = places else { return FaultEffect::Unknown };
+        let first = places[0];
+        let view = FaultView { evidence: self, fault };
+        match &fault.step.fault {
+            PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => view.of_server(first),
+            // Its exit code is the evidence, and a failure has its own report.
+            PlannedFault::Run { .. } => FaultEffect::Seen,
+            _ if !self.are_guests_real => FaultEffect::Unobservable,
+            PlannedFault::Cut { .. } => view.of_cut(first, places[1]),
+            PlannedFault::Partition { groups } => view.of_partition(groups, &places),
+            PlannedFault::Isolate { .. } => view.of_isolation(first),
+            PlannedFault::Link { impairment, .. } => {
+                view.of_links(first, places.get(1).copied(), impairment)
+            }
+            PlannedFault::Pause { .. } => view.of_pause(first),
+            PlannedFault::PowerCut { .. }
+            | PlannedFault::TornCut { .. }
+            | PlannedFault::Blackout { .. }
+            | PlannedFault::CutAtFlush { .. }
+            | PlannedFault::CutAfterAck { .. } => {
+                combined(places.iter().map(|vm| view.of_power_cut(*vm)))
+            }
+            PlannedFault::ClockJump { by_ms, .. } => view.of_jump(first, *by_ms),
+            PlannedFault::SlowFlush { by, .. } => view.of_slow_flush(first, *by),
+            PlannedFault::Damage { vm, .. } => view.of_damage(vm),
+        }
+    }
+}

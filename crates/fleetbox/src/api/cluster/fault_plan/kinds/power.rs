@@ -1,0 +1,133 @@
+//! Power cuts, and the wait for the flush or acknowledged write that triggers an aimed one. Their witness is a new boot ID.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::evidence::{FaultEffect, FaultView};
+use super::storage::slow_flushes;
+use crate::api::cluster::fault_plan::clock::PlanClock;
+use crate::api::cluster::flush_cut::AIM_TIMEOUT;
+use crate::api::cluster::{Cluster, PlanKind, PlanServers, PlannedFault};
+use crate::api::fault::FaultGuard;
+use crate::api::vm::Vm;
+use crate::base::erased::join::join_all;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::control::client::{OutageHold, StallHold};
+use crate::control::message::Outage;
+use crate::model::spec::Name;
+
+/// The flush delays to try while waiting for an acknowledged write. The first is longer than an acknowledgement takes
+/// to reach the host. It can make clients time out if the server does wait for its flushes, so the delay shrinks until
+/// a write succeeds.
+const FLUSH_DELAYS_BEFORE_ACK: [Duration; 2] =
+    [Duration::from_millis(250), Duration::from_millis(40)];
+const TIME_FOR_EACH_DELAY: Duration = Duration::from_secs(10);
+
+/// Members whose power is cut. The holder boots them when this is dropped.
+pub(crate) struct MembersOff {
+    vms: Vec<Name>,
+    outage: OutageHold,
+}
+
+/// `clocks` are those of the fault's members.
+pub(super) async fn cut(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    clocks: &[&PlanClock],
+) -> Result<MembersOff> {
+    let names = fault.members().into_iter().map(|vm| cluster.member(vm));
+    let vms = names.collect::<Result<Vec<_>>>()?;
+    // Count the cut first, so that a clock request that it interrupts is not reported as a failure.
+    for clock in clocks {
+        clock.note_power_cut();
+    }
+    let outage = if fault.kind() == PlanKind::PowerCut {
+        cluster.client().outage(&vms[0], Outage::Off).await?
+    } else {
+        cluster.client().power_cut(vms.clone(), fault.torn_seed(), true).await?
+    };
+    Ok(MembersOff { vms, outage })
+}
+
+impl MembersOff {
+    pub(super) async fn boot(self, cluster: &Cluster) -> Result<()> {
+        let restarts = join_all(self.vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
+        // End the outage even if a restart failed, because the holder then boots that member. It also detaches the
+        // members that were detached before the cut.
+        let outage_ended = self.outage.end().await;
+        for result in restarts {
+            result?;
+        }
+        outage_ended
+    }
+}
+
+async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
+    // Fail if the member was removed while it was off, because `add` would recreate it.
+    cluster.engine().find(cluster.member(vm)?).await?;
+    cluster.add(vm).await
+}
+
+/// Stalls or delays flushes between the trigger of an aimed cut and the cut itself. Dropping it releases the disks.
+#[derive(Default)]
+pub(crate) struct HeldDisks {
+    stall: Option<StallHold>,
+    delays: Vec<FaultGuard>,
+}
+
+/// Waits for the event that triggers an aimed cut. Returns immediately for any other fault.
+pub(crate) async fn wait_for_trigger(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    servers: Option<&dyn PlanServers>,
+) -> Result<HeldDisks> {
+    let mut held = HeldDisks::default();
+    match (fault, servers) {
+        (PlannedFault::CutAtFlush { vms, nth, from_kib, .. }, _) => {
+            let cut = cluster.cut_at_flush(vms, *nth).count_from_kib(*from_kib);
+            held.stall = Some(cut.stall(async { Ok(()) }).await?);
+        }
+        (PlannedFault::CutAfterAck { vms, .. }, Some(servers)) => {
+            held.delays = next_acknowledgement(cluster, vms, servers).await?;
+        }
+        _ => {}
+    }
+    Ok(held)
+}
+
+/// Waits for an acknowledged write, and returns the guards of the flush delays that are still active.
+///
+/// Without a delay, a server that acknowledges before it flushes could finish the flush before the power is cut.
+async fn next_acknowledgement(
+    cluster: &Cluster,
+    vms: &[String],
+    servers: &dyn PlanServers,
+) -> Result<Vec<FaultGuard>> {
+    for delay in FLUSH_DELAYS_BEFORE_ACK {
+        // After a timeout these guards are dropped, which heals this round's delay.
+        let mut faults = Vec::new();
+        for vm in vms {
+            faults.extend(slow_flushes(&cluster.vm(vm)?, delay).await?);
+        }
+        if timeout(TIME_FOR_EACH_DELAY, servers.next_acknowledgement()).await.is_ok() {
+            return Ok(faults);
+        }
+    }
+    // Even the shortest delay let no write through, so wait with the disks at full speed.
+    timeout(AIM_TIMEOUT, servers.next_acknowledgement()).await.map_err(|_| {
+        Error::new(ErrorKind::TimedOut, "no write was acknowledged, so the power was not cut")
+    })?;
+    Ok(Vec::new())
+}
+
+impl FaultView<'_> {
+    pub(super) fn of_power_cut(&self, vm: usize) -> FaultEffect {
+        let after = self.samples(vm).find(|it| it.asked > self.fault.ending);
+        match self.before(vm).zip(after) {
+            Some((before, after)) if before.seen.boot != after.seen.boot => FaultEffect::Seen,
+            Some(_) => FaultEffect::Absent(format!("{} did not boot again", self.label(vm))),
+            None => FaultEffect::Unknown,
+        }
+    }
+}
