@@ -49,12 +49,6 @@ pub(super) struct ServerMember {
     state: Arc<Mutex<ServerState>>,
 }
 
-#[derive(Clone)]
-struct MemberTrouble {
-    place: usize,
-    trouble: ServerTrouble,
-}
-
 pub(super) struct Servers {
     pub members: Vec<ServerMember>,
     /// The other VMs. Their agents only observe the faults.
@@ -65,8 +59,8 @@ pub(super) struct Servers {
     variables: BTreeMap<String, String>,
     /// Only a fork that stays in the past has a time of its own.
     clock: OnceLock<ForkClock>,
-    /// The first one.
-    trouble: watch::Sender<Option<MemberTrouble>>,
+    /// The run's log says which.
+    has_trouble: watch::Sender<bool>,
 }
 
 impl ServerMember {
@@ -147,7 +141,7 @@ impl Servers {
             rules: Arc::new(rules),
             variables,
             clock: OnceLock::new(),
-            trouble: watch::Sender::new(None),
+            has_trouble: watch::Sender::new(false),
         }
     }
 
@@ -161,16 +155,8 @@ impl Servers {
         self.variables.insert(format!("_fleetbox_{name}"), line.to_owned());
     }
 
-    /// Includes the server's output up to now, since a journal's last lines only arrive after the exit.
-    pub(super) fn trouble(&self) -> Option<ServerTrouble> {
-        let MemberTrouble { place, mut trouble } = self.trouble.borrow().clone()?;
-        if let ServerTrouble::Crashed(why)
-        | ServerTrouble::Exited(why)
-        | ServerTrouble::CannotRun(why) = &mut trouble
-        {
-            why.push_str(&self.all().nth(place)?.state().last_words());
-        }
-        Some(trouble)
+    pub(super) fn has_trouble(&self) -> bool {
+        *self.has_trouble.borrow()
     }
 
     pub(super) fn log_last_words(&self) {
@@ -178,7 +164,7 @@ impl Servers {
     }
 
     pub(super) async fn until_trouble(&self) {
-        drop(self.trouble.subscribe().wait_for(Option::is_some).await);
+        drop(self.has_trouble.subscribe().wait_for(|has_trouble| *has_trouble).await);
     }
 
     /// Makes the call in each member that is on. The health check reports a guest that does not answer.
@@ -191,20 +177,16 @@ impl Servers {
 
     /// Has each member report the programs that its server has lost. Without an answer, that is unknown.
     pub(super) async fn require_whole(&self) {
-        let ask = async |(place, member): (usize, &ServerMember)| {
+        let ask = async |member: &ServerMember| {
             let Some(agent) = member.agent() else { return };
             let request = MemberRequest::ToServer { action: ServerCall::RequireWhole };
             if let Err(error) = answer_within(AGENT_TIMEOUT, agent.call::<()>(request)).await {
-                let trouble = ServerTrouble::AgentLost(format!(
-                    "the server on {} could not be checked: {error}",
-                    member.label
-                ));
-                member.state().log_trouble(&member.label, trouble.clone());
-                self.trouble
-                    .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
+                let why = format!("the server on {} could not be checked: {error}", member.label);
+                member.state().log_trouble(&member.label, ServerTrouble::AgentLost(why));
+                self.has_trouble.send_replace(true);
             }
         };
-        join_all(self.members.iter().enumerate().map(ask)).await;
+        join_all(self.members.iter().map(ask)).await;
     }
 
     pub(super) async fn profiles(&self) -> Result<Vec<ServerProfile>> {
@@ -263,7 +245,7 @@ impl Servers {
         let label = Arc::clone(&member.label);
         let state = Arc::clone(&member.state);
         let rules = Arc::clone(&self.rules);
-        let troubles = self.trouble.clone();
+        let has_trouble = self.has_trouble.clone();
         let power_cuts = member.state().power_cuts;
         let on_event = move |event| {
             let mut state = unpoisoned(&state);
@@ -272,9 +254,8 @@ impl Servers {
             if let Some(trouble) =
                 state.handle(&label, event, &rules.allowed_health).filter(|_| !is_expected)
             {
-                state.log_trouble(&label, trouble.clone());
-                troubles
-                    .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
+                state.log_trouble(&label, trouble);
+                has_trouble.send_replace(true);
             }
         };
         let agent = MemberAgent::start(vm, is_parked, on_event).await?;

@@ -126,7 +126,9 @@ impl SearchRuns<'_> {
             result.failure =
                 run_check(self.check, fork, &result.history, self.search.timeout).await?;
         }
-        match servers.as_ref().and_then(Servers::trouble) {
+        servers.iter().for_each(Servers::log_last_words);
+        let trouble = result.history.log().troubles().next();
+        match trouble {
             Some(ServerTrouble::Crashed(why) | ServerTrouble::Exited(why)) => {
                 result.failure = Some(RunFailure::new(Anomaly::Crash, why));
             }

@@ -127,7 +127,7 @@ impl FaultTest {
         }
 
         *of_failover = Some(run.end(Ok(()), None).await?);
-        if run.clients.servers.trouble().is_some() {
+        if run.clients.servers.has_trouble() {
             let message =
                 "a server or its VM failed during the measurements, so the control did not run";
             let hint = "scenario isolate-leader repeats that fault";

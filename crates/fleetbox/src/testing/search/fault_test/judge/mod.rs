@@ -89,6 +89,7 @@ pub(super) fn judge(history: &History, promises: RunPromises) -> Result<RunResul
     for event in &log.events {
         judgement.add_event(event);
     }
+    log.troubles().for_each(|trouble| judgement.add_trouble(&trouble));
     judgement.check_operations(of_register, promises.rules);
     if let Some(what) = promises.faults.and_then(|faults| judgement.missing_evidence(faults)) {
         let message = format!("the log of the run lacks {what}");
@@ -108,7 +109,9 @@ impl<'a> Judgement<'a> {
 
     fn add_event(&mut self, event: &'a RunEvent) {
         match event {
-            RunEvent::Settled | RunEvent::LastWords { .. } | RunEvent::End => {}
+            RunEvent::Settled | RunEvent::End => {}
+            // `add_trouble` gets these together.
+            RunEvent::Trouble { .. } | RunEvent::LastWords { .. } => {}
             RunEvent::Disturbed(why) => {
                 self.doubt(Suspect::Progress, UnhealthyGuest, why, "use --fresh-servers");
             }
@@ -146,7 +149,6 @@ impl<'a> Judgement<'a> {
             }
             RunEvent::Restarted(members) => self.result.restarts += members,
             RunEvent::NotTested(what) => self.result.not_tested.push(what.clone()),
-            RunEvent::Trouble { member, trouble } => self.add_trouble(member, trouble),
             RunEvent::ExplainedExit => self.result.server_exits += 1,
             RunEvent::UnexplainedExit(what) => {
                 let hint = "only a kernel with CONFIG_PROC_EVENTS tells whether that was a crash";
@@ -226,29 +228,22 @@ impl<'a> Judgement<'a> {
         }
     }
 
-    fn add_trouble(&mut self, member: &str, trouble: &ServerTrouble) {
-        let last_words = self.log.events.iter().rev().find_map(|event| match event {
-            RunEvent::LastWords { member: speaker, text } if speaker == member => Some(&**text),
-            _ => None,
-        });
-        let with_last_words = |why| format!("{why}{}", last_words.unwrap_or_default());
+    fn add_trouble(&mut self, trouble: &ServerTrouble) {
         match trouble {
             // Some servers end themselves if their clock jumps or their machine's identity changes.
             ServerTrouble::Exited(why) if self.log.inherited > 0 && !self.log.has_settled() => {
                 self.result.has_exited_in_fork = true;
                 let hint = "use --fresh-servers";
-                self.doubt(Suspect::Server, NoServer, &with_last_words(why), hint);
+                self.doubt(Suspect::Server, NoServer, why, hint);
             }
             ServerTrouble::Crashed(why) | ServerTrouble::Exited(why) => {
-                self.fail(Suspect::Server, Anomaly::Crash, &with_last_words(why));
+                self.fail(Suspect::Server, Anomaly::Crash, why);
             }
             ServerTrouble::AgentLost(why) => {
                 let problem = unhealthy_guest_warning(why.clone());
                 self.doubts.push(Ranked { suspect: Suspect::Server, problem });
             }
-            ServerTrouble::CannotRun(why) => {
-                self.mistake = Some(start_error(&with_last_words(why)));
-            }
+            ServerTrouble::CannotRun(why) => self.mistake = Some(start_error(why)),
             ServerTrouble::BadClient(why) => _ = self.mistake.get_or_insert(client_error(why)),
         }
     }

@@ -27,7 +27,7 @@ impl TestRun<'_> {
         let health = guest_health(self.fork, &allowed, &self.damaged_members()).await?;
         // In a run that was cut short, a server may not have been restarted yet.
         let has_healed = outcome.is_ok() && !unpoisoned(&self.state).is_cut_short;
-        if has_healed && servers.trouble().is_none() && health.kernel_failures.is_none() {
+        if has_healed && !servers.has_trouble() && health.kernel_failures.is_none() {
             servers.require_whole().await;
         } else {
             servers.call_all(ServerCall::Tick).await;

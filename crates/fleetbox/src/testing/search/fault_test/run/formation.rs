@@ -19,7 +19,7 @@ fn not_working(why: String) -> RunStop {
 
 impl TestRun<'_> {
     /// Does what comes before the clients' load.
-    pub(in crate::testing::search::fault_test) async fn prepare(&self) -> Result<(), RunStop> {
+    pub(crate) async fn prepare(&self) -> Result<(), RunStop> {
         self.await_ready().await?;
         if self.needs_preload() {
             self.clients.during(self.form()).await?;
@@ -47,7 +47,7 @@ impl TestRun<'_> {
     }
 
     /// Waits, under load, until the cluster is ready for faults.
-    pub(in crate::testing::search::fault_test) async fn settle(&self) -> Result<(), RunStop> {
+    pub(crate) async fn settle(&self) -> Result<(), RunStop> {
         self.form().await?;
         let formed_at = unpoisoned(&self.state).started.map(|at| at + self.profile.formation_time);
         if let Some(saved) = self.saved {
@@ -64,7 +64,7 @@ impl TestRun<'_> {
     }
 
     /// Waits for the user's own sign that the cluster has formed. A write before that need not be safe.
-    pub(in crate::testing::search::fault_test) async fn await_ready(&self) -> Result<(), RunStop> {
+    pub(crate) async fn await_ready(&self) -> Result<(), RunStop> {
         let on_member = async |member| {
             while self.test.ready.is_some()
                 && !self.clients.probe_one(member, ClientCommand::Ready).await
@@ -80,7 +80,7 @@ impl TestRun<'_> {
     }
 
     /// Waits until the new cluster works.
-    pub(in crate::testing::search::fault_test) async fn form(&self) -> Result<(), RunStop> {
+    pub(crate) async fn form(&self) -> Result<(), RunStop> {
         let limit = self.patience * 2;
         if !self
             .clients
@@ -127,9 +127,7 @@ impl TestRun<'_> {
         }
     }
 
-    pub(in crate::testing::search::fault_test) async fn find_leader(
-        &self,
-    ) -> Result<Option<usize>, RunStop> {
+    pub(crate) async fn find_leader(&self) -> Result<Option<usize>, RunStop> {
         let Some(command) = self.profile.leader else { return Ok(None) };
         let deadline = Instant::now() + self.patience;
         loop {

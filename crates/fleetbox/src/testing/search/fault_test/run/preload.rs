@@ -15,15 +15,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl TestRun<'_> {
     /// A fork of the running cluster has the data already.
-    pub(in crate::testing::search::fault_test) fn needs_preload(&self) -> bool {
+    pub(crate) fn needs_preload(&self) -> bool {
         self.saved.is_none()
             && (self.test.load.preload > 0 || self.test.load.preload_command.is_some())
     }
 
     /// The cluster must have formed. Returns what could not be tested.
-    pub(in crate::testing::search::fault_test) async fn preload(
-        &self,
-    ) -> Result<Option<String>, RunStop> {
+    pub(crate) async fn preload(&self) -> Result<Option<String>, RunStop> {
         let clients = &self.clients;
         clients.progress.send_modify(|progress| progress.is_preloading = true);
         let readers = clients.hold(HeldClients::Readers, |_| true);

@@ -16,10 +16,7 @@ const CAS_ROUNDS_MIN: usize = 3;
 
 impl TestRun<'_> {
     /// Under load, every compare-and-set may have lost its race. Alone, one must succeed.
-    pub(in crate::testing::search::fault_test) async fn try_cas(
-        &self,
-        patience: Duration,
-    ) -> Result<(), String> {
+    pub(crate) async fn try_cas(&self, patience: Duration) -> Result<(), String> {
         let clients = &self.clients;
         let deadline = Instant::now() + patience;
         let mut attempts = 0;
@@ -41,10 +38,7 @@ impl TestRun<'_> {
     }
 
     /// Each member in turn writes a value and reads it back. `fault` is about to be healed.
-    pub(in crate::testing::search::fault_test) async fn quiet_round(
-        &self,
-        fault: Option<&PlannedFault>,
-    ) {
+    pub(crate) async fn quiet_round(&self, fault: Option<&PlannedFault>) {
         if !self.test.has_register() {
             return;
         }

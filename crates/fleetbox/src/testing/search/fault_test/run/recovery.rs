@@ -42,7 +42,7 @@ impl TestRun<'_> {
         drop(timeout(PREPARATION_TIMEOUT, all_started).await);
     }
 
-    pub(in crate::testing::search::fault_test) async fn recover(&self) -> Result<(), RunStop> {
+    pub(crate) async fn recover(&self) -> Result<(), RunStop> {
         if self.may_stay_down() {
             self.clients.await_write(self.profile.fault_length()).await;
         } else if !self.clients.await_write(self.patience).await {

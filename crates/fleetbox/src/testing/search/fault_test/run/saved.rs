@@ -21,16 +21,13 @@ pub(in crate::testing::search::fault_test) struct SavedRun {
 }
 
 impl TestRun<'_> {
-    pub(in crate::testing::search::fault_test) fn can_be_saved(&self) -> bool {
+    pub(crate) fn can_be_saved(&self) -> bool {
         !self.test.load.has_fresh_servers
             && self.fork.iter().all(|vm| vm.is_able(|can| can.guest && can.snapshot))
     }
 
     /// Ends this run, and leaves its VMs ready for a snapshot.
-    pub(in crate::testing::search::fault_test) async fn park(
-        &self,
-        leader: Option<usize>,
-    ) -> Result<SavedRun> {
+    pub(crate) async fn park(&self, leader: Option<usize>) -> Result<SavedRun> {
         Ok(SavedRun {
             servers: self.clients.servers.park().await?,
             history: self.clients.history.fork(),
@@ -50,7 +47,7 @@ impl TestRun<'_> {
         servers.call_all(ServerCall::Tick).await;
         let has_explained_exit =
             self.clients.history.log().events.contains(&RunEvent::ExplainedExit);
-        let why = if servers.trouble().is_some() || has_explained_exit {
+        let why = if servers.has_trouble() || has_explained_exit {
             "a server has exited"
         } else if unpoisoned(&self.state).leader != saved.leader {
             "the leader has changed"
