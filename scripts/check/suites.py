@@ -41,11 +41,14 @@ FAKE_VARIATIONS = [
     "setup_doubts::no_route_to_a_file_leaves_a_stale_snapshot",
     "setup_inputs::any_change_to_any_input_runs_the_setup_again",
     "fault_test::an_outage_of_timeouts_names_the_options_that_end_it",
+    "fault_test::reads_that_only_fail_under_load_are_no_finding",
     "testing::a_slow_guest_that_then_hangs_still_gives_its_logs",
     *within(
         "fault_test_load",
         "preloaded_values_are_checked a_step_has_its_effect_or_is_reported a_fast_client_causes_no_finding",
     ),
+    *within("fault_test_load", "reads_that_only_fail_* an_outage_that_only_* loaded_values_may_be_late_*"),
+    *within("fault_test_load", "a_client_may_exit_* a_client_that_is_slow_to_start_*"),
 ]
 # Any other test that is not ignored runs in the suite `main`.
 ELSEWHERE = FEATURE_SCENARIOS + FEATURES + LONG + FAKE_VARIATIONS

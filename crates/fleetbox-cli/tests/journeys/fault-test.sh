@@ -18,12 +18,12 @@ stored=$(sed -n 's/^to test a fix, add: --plan //p' output)
 grep -v '^# measured' "$stored" >plan
 
 # A printed scenario runs at once if it is given the measurements of that finding.
-{ fleetbox fault scenario leader-last && grep '^# measured' "$stored"; } >leader-last.plan
-exits 1 test_kv no-fsync --plan leader-last.plan
-prints "lost writes in the given plan, with the finding's measurements" '--until others-back'
-
-exits 1 test_kv no-fsync --scenarios cut-after-ack
-prints 'lost writes in scenario cut-after-ack'
+for scenario in cut-after-ack leader-last; do
+    { fleetbox fault scenario $scenario && grep '^# measured' "$stored"; } >printed.plan
+    exits 1 test_kv no-fsync --plan printed.plan
+    prints "lost writes in the given plan, with the finding's measurements"
+done
+prints '--until others-back'
 
 STORAGE=drop-tail exits 1 test_kv correct --damage log --scenarios damage-lagging
 prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/log
