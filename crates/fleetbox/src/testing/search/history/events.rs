@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 
+use super::HistoryLog;
 use crate::api::cluster::evidence::FaultEffect;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -112,4 +113,38 @@ pub(in crate::testing::search) struct GuestHealth {
     pub kernel_reports: Option<String>,
     pub crashes: Option<String>,
     pub unreadable: Option<String>,
+}
+
+impl HistoryLog {
+    pub(crate) fn has_settled(&self) -> bool {
+        self.events.contains(&RunEvent::Settled)
+    }
+
+    pub(crate) fn has_stalled(&self, state: AwaitedState) -> bool {
+        self.events
+            .iter()
+            .any(|it| matches!(it, RunEvent::Stalled { awaited, .. } if *awaited == state))
+    }
+
+    /// The servers' troubles in order. The message of an exit ends with that server's last words.
+    pub(crate) fn troubles(&self) -> impl Iterator<Item = ServerTrouble> {
+        self.events.iter().filter_map(|event| {
+            let RunEvent::Trouble { member, trouble } = event else { return None };
+            let mut trouble = trouble.clone();
+            if let ServerTrouble::Crashed(why)
+            | ServerTrouble::Exited(why)
+            | ServerTrouble::CannotRun(why) = &mut trouble
+            {
+                why.extend(self.last_words_of(member));
+            }
+            Some(trouble)
+        })
+    }
+
+    fn last_words_of(&self, server: &str) -> Option<&str> {
+        self.events.iter().rev().find_map(|event| match event {
+            RunEvent::LastWords { member, text } if member == server => Some(text.as_str()),
+            _ => None,
+        })
+    }
 }

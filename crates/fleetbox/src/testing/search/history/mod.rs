@@ -305,38 +305,6 @@ impl HistoryLog {
         EventTime { index: self.indexes - 1, time: self.elapsed() }
     }
 
-    pub(super) fn has_settled(&self) -> bool {
-        self.events.contains(&RunEvent::Settled)
-    }
-
-    pub(super) fn has_stalled(&self, state: AwaitedState) -> bool {
-        self.events
-            .iter()
-            .any(|it| matches!(it, RunEvent::Stalled { awaited, .. } if *awaited == state))
-    }
-
-    /// The servers' troubles in order. The message of an exit ends with that server's last words.
-    pub(super) fn troubles(&self) -> impl Iterator<Item = ServerTrouble> {
-        self.events.iter().filter_map(|event| {
-            let RunEvent::Trouble { member, trouble } = event else { return None };
-            let mut trouble = trouble.clone();
-            if let ServerTrouble::Crashed(why)
-            | ServerTrouble::Exited(why)
-            | ServerTrouble::CannotRun(why) = &mut trouble
-            {
-                why.extend(self.last_words_of(member));
-            }
-            Some(trouble)
-        })
-    }
-
-    fn last_words_of(&self, server: &str) -> Option<&str> {
-        self.events.iter().rev().find_map(|event| match event {
-            RunEvent::LastWords { member, text } if member == server => Some(text.as_str()),
-            _ => None,
-        })
-    }
-
     pub(super) fn own_operations(&self) -> &[OperationRecord] {
         &self.operations[self.inherited..]
     }

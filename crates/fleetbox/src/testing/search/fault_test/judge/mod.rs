@@ -109,9 +109,11 @@ impl<'a> Judgement<'a> {
 
     fn add_event(&mut self, event: &'a RunEvent) {
         match event {
-            RunEvent::Settled | RunEvent::End => {}
-            // `add_trouble` gets these together.
-            RunEvent::Trouble { .. } | RunEvent::LastWords { .. } => {}
+            // `add_trouble` gets each trouble together with its last words.
+            RunEvent::Trouble { .. }
+            | RunEvent::LastWords { .. }
+            | RunEvent::Settled
+            | RunEvent::End => {}
             RunEvent::Disturbed(why) => {
                 self.doubt(Suspect::Progress, UnhealthyGuest, why, "use --fresh-servers");
             }
