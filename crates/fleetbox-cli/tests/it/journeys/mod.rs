@@ -1,5 +1,8 @@
 //! Runs the scripts in `tests/journeys`. Each uses several features together on real guests, as a user would.
 
+mod with_lockouts;
+mod with_witnesses;
+
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -207,122 +210,6 @@ fn clients_in_a_correct_and_a_broken_container() {
     run_with_arguments("fault-cases.sh", &["compose", "kill-leader", "1"]);
 }
 
-mod with_witnesses {
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn what_a_follower_has_not_stored_is_found() {
-        super::run_with_arguments("fault-chain.sh", &["disks"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_lasting_divergence_is_not_called_stale() {
-        super::run_with_arguments("fault-chain.sh", &["lasting_divergence"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_correct_register_passes_on_forks() {
-        super::run_with_arguments("fault-cases.sh", &["correct_register"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_member_that_is_only_partly_back_is_found() {
-        super::run_with_arguments("fault-cases.sh", &["partial_returns"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_lagging_follower_shows_a_broken_snapshot_transfer() {
-        super::run_with_arguments("fault-load.sh", &["snapshot_transfer"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_replayed_plan_leaves_the_follower_as_far_behind() {
-        super::run_with_arguments("fault-load.sh", &["replayed_snapshot_transfer"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_correct_store_passes_the_scenarios_for_load_in_parallel() {
-        super::run_with_arguments("fault-load.sh", &["load_scenarios"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_server_that_does_not_survive_a_fork_is_started_again() {
-        super::run_with_arguments("fault-load.sh", &["afraid_of_forks"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_member_that_boots_again_gets_the_time_of_its_fork() {
-        super::run_with_arguments("fault-load.sh", &["clocks_after_a_boot"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_read_survives_the_pause_of_its_vm() {
-        super::run_with_arguments("fault-cases.sh", &["lease_across_a_pause"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn every_kind_of_fault_is_seen() {
-        super::run_with_arguments("fault-cases.sh", &["faults_that_work"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn no_shell_hides_an_exit() {
-        super::run_with_arguments("fault-cases.sh", &["hidden_exits"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_service_cannot_crash_between_two_scans() {
-        super::run_with_arguments("fault-cases.sh", &["exit_between_scans"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_fault_that_is_undone_never_passes() {
-        super::run_with_arguments("fault-cases.sh", &["undone_faults"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn what_the_baseline_turns_off_is_stated() {
-        super::run_with_arguments("fault-cases.sh", &["standards"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn two_and_five_members() {
-        super::run_with_arguments("fault-cases.sh", &["sizes"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_kill_waits_for_a_large_server() {
-        super::run_with_arguments("fault-cases.sh", &["large_server"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_compose_service_that_restarts_itself() {
-        super::run_with_arguments("fault-cases.sh", &["compose", "pause-leader,blackout", "2"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part fault-cases prepares it"]
-    fn a_recovery_begins_when_its_container_runs() {
-        super::run_with_arguments("fault-cases.sh", &["slow_container"]);
-    }
-}
-
 mod with_modules {
     #[test]
     #[ignore = "./check --part kernel prepares it"]
@@ -432,92 +319,6 @@ mod with_changes {
     #[ignore = "./check --part reconfigured prepares it"]
     fn a_reboot_without_a_network_fails_early() {
         super::run_with_arguments("reconfigured.sh", &["replaced_network"]);
-    }
-}
-
-mod with_lockouts {
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_temporary_firewall_is_waited_for() {
-        super::run_with_arguments("lockout.sh", &["temporary_firewall"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_setup_that_moves_sshd_is_not_cached() {
-        super::run_with_arguments("lockout.sh", &["setup_without_the_option"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn broken_sudo_and_accounts() {
-        super::run_with_arguments("lockout.sh", &["accounts"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn broken_networks() {
-        super::run_with_arguments("lockout.sh", &["networks"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn an_unloaded_driver_is_no_pass() {
-        super::run_with_arguments("lockout.sh", &["without_the_driver"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn full_frozen_and_exhausted_guests() {
-        super::run_with_arguments("lockout.sh", &["exhausted_guests"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_snapshot_fork_and_reboot() {
-        super::run_with_arguments("lockout.sh", &["full_boot"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_lean_snapshot_fork_and_reboot() {
-        super::run_with_arguments("lockout.sh", &["lean_boot"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_reboot_into_emergency_mode() {
-        super::run_with_arguments("lockout.sh", &["bad_fstab"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn guests_without_an_agent() {
-        super::run_with_arguments("lockout.sh", &["without_an_agent"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn ssh_works_after_a_wait_for_a_booting_guest() {
-        super::run_with_arguments("lockout.sh", &["ssh_after_a_wait"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_crash_test_without_ssh_and_sudo() {
-        super::run_with_arguments("lockout.sh", &["crash_test"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn a_fault_test_without_ssh_and_sudo() {
-        super::run_with_arguments("lockout.sh", &["fault_test"]);
-    }
-
-    #[test]
-    #[ignore = "./check --part lockouts prepares it"]
-    fn sixteen_forks_at_once() {
-        super::run_with_arguments("lockout.sh", &["sixteen_forks"]);
     }
 }
 
