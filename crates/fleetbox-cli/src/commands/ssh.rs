@@ -160,9 +160,10 @@ async fn converse(child: &mut Child) -> Outcome {
         // This task may wait for input for ever; it ends with the process.
         tokio::spawn(async move {
             terminal::until_foreground().await;
-            // A broken pipe only means that the command has stopped reading.
+            // Only a failed read has an OS error. Any other error means that the command has stopped reading, or that it
+            // has ended and the runtime is shutting down.
             if let Err(e) = pump(tokio::io::stdin(), &mut guest, false).await
-                && e.kind() != io::ErrorKind::BrokenPipe
+                && e.raw_os_error().is_some()
             {
                 report::warning(&format!("the command's input was truncated: {e}"));
             }

@@ -29,6 +29,17 @@ fn words_arrive_exactly() {
 }
 
 #[test]
+fn only_input_that_cannot_be_read_causes_a_warning() {
+    let home = Home::new();
+    home.up("web");
+    for (input, program, is_unreadable) in [("/", "cat", true), ("/dev/zero", "true", false)] {
+        let mut command = home.command(["exec", "web", program]);
+        let ran = Ran::from(command.stdin(std::fs::File::open(input).unwrap()).output().unwrap());
+        assert_eq!(ran.stderr.contains("input was truncated"), is_unreadable, "{ran:?}");
+    }
+}
+
+#[test]
 fn bytes_that_are_no_text_arrive_too() {
     use std::os::unix::ffi::OsStrExt;
     let home = Home::new();
