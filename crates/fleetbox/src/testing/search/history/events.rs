@@ -12,7 +12,7 @@ use crate::api::cluster::evidence::FaultEffect;
 pub(in crate::testing::search) enum RunEvent {
     /// The cluster works, and its faults may begin.
     Settled,
-    /// A fork does not go on as the cluster was saved. The text says how.
+    /// A fork behaves differently from the saved cluster. The text says how.
     Disturbed(String),
     /// The run has waited in vain.
     Stalled {
@@ -28,7 +28,7 @@ pub(in crate::testing::search) enum RunEvent {
     },
     /// A fault could not be injected or healed.
     NotInjected(String),
-    /// A late fault has missed another one that it should have overlapped.
+    /// A fault began too late to overlap another one as planned.
     Late(String),
     /// A member has missed this many writes while a fault kept it away.
     Lag(usize),
@@ -82,7 +82,7 @@ pub(in crate::testing::search) enum AwaitedState {
     MajorityWrite,
     /// Writes, reads or compare-and-set after the faults.
     Recovery,
-    /// A write that needs a member which a fault has hit.
+    /// A write whose majority must include a member that an earlier fault has hit.
     BareMajorityWrite,
     /// Reads in a cluster that may stay down because of its damaged members.
     ReadsAfterDamage,
@@ -100,11 +100,11 @@ pub(in crate::testing::search) enum ServerTrouble {
     /// The shell cannot find or execute the server, which is a mistake in the test.
     CannotRun(String),
     AgentLost(String),
-    /// No reply of such a client can be trusted.
+    /// A long-lived client has broken its protocol, so none of its replies can be trusted.
     BadClient(String),
 }
 
-/// The health problems that faults do not explain, unlike I/O errors and failed units.
+/// The guests' health problems, except for I/O errors and failed units, which faults can cause.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 pub(in crate::testing::search) struct GuestHealth {

@@ -52,7 +52,7 @@ impl Drop for ShiftedClock {
 
 impl FaultView<'_> {
     pub(super) fn of_jump(&self, vm: usize, by_ms: i64) -> FaultEffect {
-        #[expect(clippy::cast_precision_loss, reason = "a hundred years have 42 bits")]
+        #[expect(clippy::cast_precision_loss, reason = "100 years in ms need 42 bits")]
         let by_s = by_ms as f64 / 1000.0;
         let Some(calm) = self.samples(vm).next() else { return FaultEffect::Unknown };
         // After a pause, the plan moves the wall clock ahead by its length.

@@ -1,5 +1,8 @@
 //! The samples that a fault test's agents take of their VMs (`guest/cluster/observer.py`), and one fault's view of them.
 //!
+//! With each sample, an agent sends a *beacon* to its peers: a packet whose number, modulo the number of VMs, is the index of
+//! its sender.
+//!
 //! All times are the host's, on the clock of the run's history. A busy guest answers late, so every rule uses only the bounds
 //! of a sample's time.
 
@@ -58,7 +61,7 @@ pub(crate) struct ObservedVm {
 pub(crate) struct ObservedFault {
     pub step: PlanStep,
     pub began: Duration,
-    /// These two are `Duration::MAX` until they are known.
+    /// When the healing began, and when it was complete. Each is `Duration::MAX` until then.
     pub ending: Duration,
     pub healed: Duration,
 }

@@ -11,7 +11,7 @@ use crate::guest::cluster::KEEP_NEIGHBOURS;
 use crate::model::impairment::Impairment;
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
-/// A lossy link may let all beacons pass by chance. Below this probability, it has not lost any because it is not lossy.
+/// A lossy link may let all beacons pass by chance. If that is less likely than this, the loss was not applied.
 const CHANCE_MIN: f64 = 1e-6;
 
 pub(super) async fn disturb(cluster: &Cluster, fault: &PlannedFault) -> Result<FaultGuard> {
@@ -113,15 +113,16 @@ impl FaultView<'_> {
         let echoes: Vec<_> =
             echoes.filter(|it| it.peer == peer && sent.contains(&it.beacon)).collect();
 
-        // A frame is reordered by skipping its delay, and a guest's clock stands still while it is paused.
         let least_s = impairment.latency.saturating_sub(impairment.jitter).as_secs_f64();
-        let has_rival =
+        let has_other_link_fault =
             self.evidence.faults.iter().filter(|it| it.step.fault.kind() == PlanKind::Link).count()
                 > 1;
+        // A fast echo only disproves the latency if no frame is reordered, which skips its delay, and if no pause has
+        // stopped the guest's clock.
         if least_s > 0.0 && impairment.reorder == 0.0 && !self.was_away(vm) && !echoes.is_empty() {
             return match echoes.iter().find(|echo| echo.seconds < least_s / 2.0) {
                 None => FaultEffect::Seen,
-                Some(_) if has_rival => FaultEffect::Unobservable,
+                Some(_) if has_other_link_fault => FaultEffect::Unobservable,
                 Some(fast) => FaultEffect::Absent(format!(
                     "a round trip took {:.0} ms",
                     fast.seconds * 1000.0
@@ -136,7 +137,9 @@ impl FaultView<'_> {
         if sent.iter().take(due).any(|beacon| !returned.contains(beacon)) {
             let is_lossy = passing < 1.0 && self.evidence.vms[peer].ever_heard.contains(&vm);
             if is_lossy { FaultEffect::Seen } else { FaultEffect::Unobservable }
-        } else if !has_rival && passing.powi(due.try_into().unwrap_or(i32::MAX)) < CHANCE_MIN {
+        } else if !has_other_link_fault
+            && passing.powi(due.try_into().unwrap_or(i32::MAX)) < CHANCE_MIN
+        {
             FaultEffect::Absent(format!("none of {due} packets was lost"))
         } else {
             FaultEffect::Unobservable

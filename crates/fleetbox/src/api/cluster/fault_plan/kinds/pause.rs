@@ -25,6 +25,7 @@ impl FaultView<'_> {
         let (Some(before), Some(after)) = (self.before(vm), after) else {
             return FaultEffect::Unknown;
         };
+        // This is the host's elapsed time less half of the pause. A guest clock that has stood still advances by less.
         let host_s = after.answered.saturating_sub(before.asked + length / 2).as_secs_f64();
         let has_clock_run = after.seen.boot == before.seen.boot
             && after.seen.monotonic_s - before.seen.monotonic_s > host_s;

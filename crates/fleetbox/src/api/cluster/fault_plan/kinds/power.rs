@@ -53,8 +53,8 @@ pub(super) async fn cut(
 impl MembersOff {
     pub(super) async fn boot(self, cluster: &Cluster) -> Result<()> {
         let restarts = join_all(self.vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
-        // End the outage even if a restart failed, because the holder then boots that member. It also detaches the
-        // members that were detached before the cut.
+        // End the outage even if a restart failed, because the holder then boots that member. A member that was
+        // detached before the cut also becomes detached again.
         let outage_ended = self.outage.end().await;
         for result in restarts {
             result?;
