@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fleetbox::testing::{FaultScenario, FaultTest, SearchOutcome};
-use fleetbox::{Cluster, Result};
+use fleetbox::{Cluster, PlanEvent, Result, Vm};
 
 /// Each member serves its file, but the clients only use the first member's.
 const SERVE: &str = r#"exec python3 -Sc '
@@ -51,6 +51,39 @@ async fn faults_are_observed_or_left_out(cluster: Cluster) -> Result<()> {
     let report = primary_without_failover().plan(plan.parse()?).run(&cluster).await?;
     report.assert_passed();
     assert_eq!(report.coverage.faults - report.coverage.unobserved_faults, 4);
+    Ok(())
+}
+
+#[fleetbox::test(cpus = 1, memory_mib = 256, lean)]
+#[ignore = "the suites fault-cases and nested run it"]
+async fn a_cancelled_plan_does_not_undo_a_jump_that_a_power_cut_has_undone(vm: Vm) -> Result<()> {
+    // Three boots make the jump late, so it is still active after the last power cut.
+    let plan = "0s +1s power-cut vm\n1s +1s power-cut vm\n2s +1s power-cut vm\n\
+                3s +90s clock vm --by 1h\n93s +1s power-cut vm";
+    let plan = plan.parse()?;
+    let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+    let on_event = move |event: &PlanEvent| sender.send(event.clone()).unwrap();
+    let last_cut_ends = async {
+        while let Some(event) = events.recv().await {
+            if let PlanEvent::Healed { step, .. } = event {
+                assert_ne!(step.at.as_secs(), 3, "the jump ended before the last boot");
+                if step.at.as_secs() == 93 {
+                    break;
+                }
+            }
+        }
+    };
+    let cluster = vm.cluster()?;
+    tokio::select! {
+        ended = cluster.run_plan_with(&plan, on_event) => panic!("{ended:?}"),
+        () = last_cut_ends => {}
+    }
+    // A cancelled plan heals in the background. These take twice as long as its jump would.
+    vm.clock_jump(1).await?;
+    vm.clock_jump(-1).await?;
+    let guest_s: u64 = vm.ssh("date +%s").await?.parse().unwrap();
+    let host_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    assert!(guest_s.abs_diff(host_s) < 600, "the guest has {guest_s}, and the host {host_s}");
     Ok(())
 }
 

@@ -26,11 +26,22 @@ pub(super) struct PlanClock {
     pub has_pauses: bool,
     /// Whether the plan contains a clock jump for the member.
     pub has_jumps: bool,
-    /// How many times the plan has cut the power. This identifies the current boot: neither the clock program nor a
-    /// jump survives a reboot.
-    power_cuts: AtomicU64,
+    /// How many times the plan has cut the power.
+    power_cuts: Arc<AtomicU64>,
     /// `None` if no program is needed or supported, or if it failed to start or to catch up.
     setter: Mutex<Option<ClockSetter>>,
+}
+
+/// One boot of a member, which the plan's next power cut ends. Neither the clock program nor a jump survives that.
+pub(super) struct MemberBoot {
+    power_cuts: Arc<AtomicU64>,
+    earlier_cuts: u64,
+}
+
+impl MemberBoot {
+    pub(super) fn has_ended(&self) -> bool {
+        self.power_cuts.load(Ordering::Relaxed) != self.earlier_cuts
+    }
 }
 
 /// A channel to a running `guest/faults/clock.py`.
@@ -114,8 +125,9 @@ impl PlanClock {
         }
     }
 
-    pub(super) fn power_cuts(&self) -> u64 {
-        self.power_cuts.load(Ordering::Relaxed)
+    pub(super) fn current_boot(&self) -> MemberBoot {
+        let earlier_cuts = self.power_cuts.load(Ordering::Relaxed);
+        MemberBoot { power_cuts: self.power_cuts.clone(), earlier_cuts }
     }
 
     pub(super) fn note_power_cut(&self) {
@@ -133,10 +145,10 @@ impl PlanClock {
         }
     }
 
-    /// Moves the clock by `by_ms` in the boot that `power_cuts` identifies. Does nothing if that boot has ended.
-    pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, power_cuts: u64) -> Result<()> {
+    /// Moves the clock by `by_ms`, unless `boot` has ended.
+    pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, boot: &MemberBoot) -> Result<()> {
         let mut slot = self.setter.lock().await;
-        if self.power_cuts() != power_cuts {
+        if boot.has_ended() {
             return Ok(());
         }
         #[expect(clippy::cast_precision_loss, reason = "a hundred years have 42 bits")]
@@ -148,7 +160,7 @@ impl PlanClock {
         let jumped =
             if has_jumped { vm.note_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
         // A power cut does not wait for a jump in flight. It also undoes the jump, so that failure does not matter.
-        jumped.or_else(|error| if self.power_cuts() == power_cuts { Err(error) } else { Ok(()) })
+        jumped.or_else(|error| if boot.has_ended() { Ok(()) } else { Err(error) })
     }
 
     /// Runs `work` with a timeout that starts at `since` or now, whichever is later. On failure, returns `None` and
@@ -159,14 +171,14 @@ impl PlanClock {
         since: Instant,
         work: impl Future<Output = Result<T>>,
     ) -> Option<T> {
-        let power_cuts = self.power_cuts();
+        let boot = self.current_boot();
         let deadline = since.max(Instant::now()) + timeouts::CLOCK_ANSWER;
         let reason = match timeout_at(deadline, work).await {
             Ok(Ok(done)) => return Some(done),
             Ok(Err(e)) => e.line(),
             Err(_) => "timed out".to_owned(),
         };
-        if self.power_cuts() == power_cuts {
+        if !boot.has_ended() {
             log::warn!("the clock of {} may be off: {reason}", vm.label());
         }
         None

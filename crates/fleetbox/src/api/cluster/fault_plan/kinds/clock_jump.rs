@@ -2,7 +2,7 @@
 
 use super::evidence::{FaultEffect, FaultView, GuestSample};
 use crate::api::cluster::PlanKind;
-use crate::api::cluster::fault_plan::clock::PlanClock;
+use crate::api::cluster::fault_plan::clock::{MemberBoot, PlanClock};
 use crate::api::vm::Vm;
 use crate::base::error::Result;
 
@@ -13,21 +13,21 @@ const CLOCK_NOISE_S: f64 = 0.5;
 pub(crate) struct ShiftedClock {
     vm: Vm,
     by_ms: i64,
-    /// The member's power cut count at the time of the jump, which identifies the boot that the jump applies to.
-    power_cuts: u64,
+    /// A jump that began late can last into the member's next power cut, which undoes it.
+    boot: MemberBoot,
     /// Cleared by `move_back`, so that `drop` does not reverse the jump a second time.
     is_shifted: bool,
 }
 
 pub(super) async fn jump(vm: Vm, by_ms: i64, clock: &PlanClock) -> Result<ShiftedClock> {
-    let power_cuts = clock.power_cuts();
-    clock.jump(&vm, by_ms, power_cuts).await?;
-    Ok(ShiftedClock { vm, by_ms, power_cuts, is_shifted: true })
+    let boot = clock.current_boot();
+    clock.jump(&vm, by_ms, &boot).await?;
+    Ok(ShiftedClock { vm, by_ms, boot, is_shifted: true })
 }
 
 impl ShiftedClock {
     pub(super) async fn move_back(mut self, clock: &PlanClock) -> Result<()> {
-        clock.jump(&self.vm, -self.by_ms, self.power_cuts).await?;
+        clock.jump(&self.vm, -self.by_ms, &self.boot).await?;
         self.is_shifted = false;
         Ok(())
     }
@@ -35,7 +35,7 @@ impl ShiftedClock {
 
 impl Drop for ShiftedClock {
     fn drop(&mut self) {
-        if !self.is_shifted {
+        if !self.is_shifted || self.boot.has_ended() {
             return;
         }
         // Without a runtime the clock cannot be moved back.
