@@ -102,6 +102,13 @@ impl FaultView<'_> {
         combined(peers.map(|peer| self.of_link(vm, peer, impairment)))
     }
 
+    /// Whether another fault has cut the VM off during this one, or has stopped it.
+    fn may_lose_packets(&self, vm: usize) -> bool {
+        let cuts = [PlanKind::Cut, PlanKind::Partition, PlanKind::Isolate];
+        let mut overlapping = self.other_faults(vm).filter(|it| it.healed > self.fault.began);
+        self.was_away(vm) || overlapping.any(|other| cuts.contains(&other.step.fault.kind()))
+    }
+
     fn peers_of(&self, vm: usize) -> impl Iterator<Item = usize> {
         (0..self.evidence.vms.len()).filter(move |peer| *peer != vm)
     }
@@ -136,7 +143,8 @@ impl FaultView<'_> {
         let due = sent.len().saturating_sub(2);
         if sent.iter().take(due).any(|beacon| !returned.contains(beacon)) {
             let is_lossy = passing < 1.0 && self.evidence.vms[peer].ever_heard.contains(&vm);
-            if is_lossy { FaultEffect::Seen } else { FaultEffect::Unobservable }
+            let has_other_cause = self.may_lose_packets(vm) || self.may_lose_packets(peer);
+            if is_lossy && !has_other_cause { FaultEffect::Seen } else { FaultEffect::Unobservable }
         } else if !has_other_link_fault
             && passing.powi(due.try_into().unwrap_or(i32::MAX)) < CHANCE_MIN
         {

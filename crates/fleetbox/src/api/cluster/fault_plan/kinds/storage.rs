@@ -76,10 +76,11 @@ impl FaultView<'_> {
         };
         let count = last.seen.flushes.count.saturating_sub(first.seen.flushes.count);
         let total_ms = last.seen.flushes.ms.saturating_sub(first.seen.flushes.ms);
-        // A stalled flush only counts once it has ended, which may be after the fault.
+        // A stalled flush only counts once it has ended, which may be up to `by` after the fault.
         let has_stalled = self.samples(vm).zip(self.samples(vm).skip(1)).any(|(one, next)| {
             let flushed_ms = next.seen.flushes.ms.saturating_sub(one.seen.flushes.ms);
             next.asked > self.fault.began
+                && one.asked < self.fault.healed.saturating_add(by)
                 && by >= SILENCE_MIN
                 && Duration::from_millis(flushed_ms) >= by / 2
         });

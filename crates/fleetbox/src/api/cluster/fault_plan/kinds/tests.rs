@@ -10,11 +10,26 @@ type Disturbance = fn(vm: usize, second: u32, &mut Observation) -> bool;
 const DURING: std::ops::Range<u32> = 3..13;
 const NOTHING: Disturbance = |_, _, _| true;
 
+/// A fault that is in force for ten seconds.
+fn observed(fault: &str, began_ms: u64) -> ObservedFault {
+    ObservedFault {
+        step: format!("0s +10s {fault}").parse().unwrap(),
+        began: Duration::from_millis(began_ms),
+        ending: Duration::from_millis(began_ms + 10_000),
+        healed: Duration::from_millis(began_ms + 10_100),
+    }
+}
+
 fn effect(fault: &str, disturb: Disturbance) -> FaultEffect {
+    effect_beside(fault, Vec::new(), disturb)
+}
+
+fn effect_beside(fault: &str, others: Vec<ObservedFault>, disturb: Disturbance) -> FaultEffect {
     let vms = ["a", "b", "c"]
         .map(|label| ObservedVm { label: label.to_owned(), ..ObservedVm::default() });
     let mut evidence = PhaseEvidence {
         vms: vms.into(),
+        faults: others,
         are_guests_real: true,
         pause_stops_clocks: true,
         ..PhaseEvidence::default()
@@ -48,13 +63,7 @@ fn effect(fault: &str, disturb: Disturbance) -> FaultEffect {
             }
         }
     }
-    let [began, ending, healed] = [2500, 12_500, 12_600].map(Duration::from_millis);
-    evidence.effect(&ObservedFault {
-        step: format!("0s +10s {fault}").parse().unwrap(),
-        began,
-        ending,
-        healed,
-    })
+    evidence.effect(&observed(fault, 2500))
 }
 
 fn working(vm: usize, second: u32, seen: &mut Observation) -> bool {
@@ -131,4 +140,22 @@ fn a_slight_fault_is_neither_seen_nor_missed() {
     for fault in ["link a --loss 1%", "clock a --by=100ms"] {
         assert_eq!(effect(fault, NOTHING), FaultEffect::Unobservable, "{fault}");
     }
+}
+
+#[test]
+fn the_effect_of_another_fault_is_no_evidence() {
+    for other in ["isolate a", "cut b a", "pause b", "power-cut b"] {
+        let effect = effect_beside("link a b --loss 90%", vec![observed(other, 2500)], working);
+        assert_eq!(effect, FaultEffect::Unobservable, "{other}");
+    }
+    let stalls_later: Disturbance = |_, second, seen| {
+        seen.flushes.count = u64::from(second >= 18);
+        seen.flushes.ms = seen.flushes.count * 3000;
+        true
+    };
+    let later = vec![observed("slow-flush a --by 3s", 14_000)];
+    assert_eq!(
+        effect_beside("slow-flush a --by 3s", later, stalls_later),
+        FaultEffect::Unobservable
+    );
 }
