@@ -16,7 +16,7 @@ use crate::testing::search::servers::{ServerMember, Servers};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while the run waits for a sample.
-const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
+const HURRIED_INTERVAL: Duration = Duration::from_millis(50);
 /// Samples become rarer by their interval for this many, which bounds the memory of a fault that lasts for days.
 const SAMPLES_PER_SLOWDOWN: usize = 2000;
 const BEACONS_MAX: usize = 256;
@@ -89,7 +89,7 @@ impl Witness {
 
     async fn wait_for(&self, condition: impl Fn(&PhaseEvidence) -> bool) {
         let hurry_samples = async {
-            while !condition(&self.evidence.borrow()) {
+            loop {
                 // The witness of a lossy link counts on the usual time between its beacons.
                 if !self.has_link_fault() {
                     self.hurry.notify_waiters();
@@ -97,7 +97,12 @@ impl Witness {
                 sleep(HURRIED_INTERVAL).await;
             }
         };
-        drop(timeout(EVIDENCE_TIMEOUT, hurry_samples).await);
+        let mut evidence = self.evidence.subscribe();
+        tokio::select! {
+            biased;
+            _ = evidence.wait_for(condition) => {}
+            _ = timeout(EVIDENCE_TIMEOUT, hurry_samples) => {}
+        }
     }
 
     /// Forgets the previous phase. Each VM keeps one sample, which shows it without faults unless the phase cannot wait for that.
