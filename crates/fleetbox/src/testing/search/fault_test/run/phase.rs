@@ -122,7 +122,10 @@ impl PhaseRun<'_> {
             begun.push(BegunFault { step: step.clone(), at, first_operation, is_healed: false });
         } else {
             run.witness.healed(step);
-            begun.iter_mut().filter(|it| it.step == *step).for_each(|it| it.is_healed = true);
+            for fault in begun.iter_mut().filter(|it| it.step == *step && !it.is_healed) {
+                fault.is_healed = true;
+                self.log_lag(fault);
+            }
         }
         for member in run.members_of(&step.fault) {
             self.announce(member, step.fault.kind(), has_begun);
@@ -170,7 +173,7 @@ impl PhaseRun<'_> {
                 run.clients.extra_reads[member].notify_one();
             }
         }
-        self.log_writes(&begun);
+        self.log_unmet_condition(&begun);
         if let Some(EndCondition::Writes { slows_clients: true, .. }) = step.until {
             run.clients.progress.send_modify(|progress| progress.is_slowed = true);
         }
@@ -222,15 +225,21 @@ impl PhaseRun<'_> {
         }
     }
 
-    fn log_writes(&self, begun: &BegunFault) {
+    /// This comes after the healing, because a member also misses the writes during its boot.
+    fn log_lag(&self, begun: &BegunFault) {
         let run = self.run;
         let fault = &begun.step.fault;
-        let writes = self.writes_during(begun);
         let keeps_away =
             matches!(fault.kind(), PlanKind::Kill | PlanKind::PowerCut | PlanKind::Isolate);
         if keeps_away && run.vms.len() > 1 && !run.members_of(fault).is_empty() {
-            run.note(RunEvent::Lag(writes));
+            run.note(RunEvent::Lag(self.writes_during(begun)));
         }
+    }
+
+    fn log_unmet_condition(&self, begun: &BegunFault) {
+        let run = self.run;
+        let fault = &begun.step.fault;
+        let writes = self.writes_during(begun);
         if let Some(EndCondition::Writes { count: wanted, at_most, .. }) = begun.step.until
             && writes < wanted
         {
