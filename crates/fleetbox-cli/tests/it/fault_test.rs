@@ -114,7 +114,11 @@ fn a_printed_scenario_runs_and_waits_for_its_end_condition() {
     reports(&run_with("--until writes=9999 --at-most 2s"), 0, &["a follower that falls more than"]);
     reports(&run_with("--until writes=9999"), 5, &["of the 9999 writes that it waits for"]);
 
+    project.run("echo 0s +5s kill @follower-0 >plan").ok();
+    project.run(&CORRECT.line("--plan plan")).fails(2, &["is not a role", "@follower-1"]);
     project.run("fleetbox fault scenario bridge --vms 2").fails(2, &["needs 3 members"]);
+    project.run("fleetbox fault scenario blackout --vms a,a,b").fails(2, &["listed twice"]);
+    project.run("fleetbox fault scenario step-rolling --step compact=true | grep compact").ok();
     project.run("fleetbox fault scenario blackout --number 2").fails(2, &["has no plan 2"]);
 }
 

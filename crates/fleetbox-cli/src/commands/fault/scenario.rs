@@ -17,7 +17,9 @@ pub(super) fn run(args: &ScenarioArgs) -> Outcome {
     let test =
         if args.unthrottled { FaultTest::with_client(":") } else { FaultTest::new(":", ":") };
     let test = if args.no_leader { test } else { test.leader(":") };
-    let test = args.step.iter().fold(test, |test, name| test.step(name, ":"));
+    // `fault test` takes a step as NAME=COMMAND, so that form works here too.
+    let step_names = args.step.iter().filter_map(|step| step.split('=').next());
+    let test = step_names.fold(test, |test, name| test.step(name, ":"));
     let test = args.damage.iter().fold(test, FaultTest::damage);
     let plans = test.plans_of(args.scenario, &args.vms.0, args.fault_length)?;
 

@@ -182,10 +182,11 @@ impl PlanStep {
 /// Validates one step's member names, times and arguments.
 fn check_step(step: &PlanStep) -> Result<()> {
     for name in step.fault.members() {
-        if MemberRole::of(name).is_none() {
-            let add_role_hint =
-                |e: Error| if name.starts_with('@') { e.hint(MemberRole::HINT) } else { e };
-            Name::new(name).map_err(add_role_hint)?;
+        if !name.starts_with('@') {
+            Name::new(name)?;
+        } else if MemberRole::of(name).is_none() {
+            let shown = format!("{name:.100}");
+            return Err(Error::refused(format!("{shown:?} is not a role"), MemberRole::HINT));
         }
     }
     if step.length.is_zero() {

@@ -38,7 +38,7 @@ impl FaultTest {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the scenario needs more members, a step or files to
-    /// damage, or if `fault_length` is less than a second or more than a week.
+    /// damage, if a member is listed twice, or if `fault_length` is less than a second or more than a week.
     pub fn plans_of(
         &self,
         scenario: FaultScenario,
@@ -53,6 +53,11 @@ impl FaultTest {
             leader: self.leader.as_ref().map(|_| ClientCommand::Leader),
             ..SystemProfile::default()
         };
+        let mut seen = std::collections::BTreeSet::new();
+        if let Some(name) = profile.members.iter().find(|name| !seen.insert(*name)) {
+            let message = format!("the member {name:?} is listed twice");
+            return Err(Error::refused(message, "give each member its own name"));
+        }
         if let Some(lack) = self.lack_of_test(scenario, profile.members.len()) {
             return Err(lack.refusal(scenario));
         }
