@@ -240,6 +240,7 @@ impl GuestSettings<'_> {
                 value.filter(|value| !value.is_empty()).map(|value| format!("--{option}={value}")),
             );
         }
+        words.extend(service.stop_timeout_s.map(|seconds| format!("--stop-timeout={seconds}")));
         // `guest/container/control.sh` drops podman's default variables. Docker only sets TERM with a terminal.
         words.push(format!("--env=PATH={DOCKER_PATH}"));
         if service.podman_options.iter().any(|option| option == "--tty") {
@@ -295,6 +296,10 @@ impl GuestSettings<'_> {
                 lines.push("Restart=on-failure".to_owned());
                 starts_max = retries.map_or(0, |retries| retries.saturating_add(1));
             }
+        }
+        if let Some(seconds) = self.spec.service.stop_timeout_s {
+            // podman keeps the time, so systemd's usual 90 s only begin after it.
+            lines.push(format!("TimeoutStopSec={}", seconds.saturating_add(90)));
         }
         let unreachable = self.spec.service.peers.iter().filter(|peer| peer.names.is_empty());
         let addresses = unreachable.filter_map(|peer| self.addresses.get(peer.label.as_str()));

@@ -38,6 +38,9 @@ pub(super) struct ServiceSettings {
     pub built_by: Option<PathBuf>,
     pub hostname: Option<String>,
     pub stop_signal: Option<String>,
+    /// How long the container may take to exit after its stop signal, before it is killed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stop_timeout_s: Option<u64>,
     pub restart: RestartPolicy,
     /// How long one run of the health check may take.
     pub health_timeout: Option<Duration>,

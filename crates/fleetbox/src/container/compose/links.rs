@@ -143,8 +143,14 @@ fn conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
         ) if (host.starts_with(their_host) || their_host.starts_with(host))
             && !(*is_read_only && *is_theirs_read_only) =>
         {
-            let outer = host.min(their_host).display();
-            Some(format!("the writable path {outer}, {OWN_VM}; add `:ro` if none writes to it"))
+            let writable = match (is_read_only, is_theirs_read_only) {
+                (true, _) => their_host,
+                (_, true) => host,
+                // The outer path sorts first.
+                _ => host.min(their_host),
+            };
+            let writable = writable.display();
+            Some(format!("the writable path {writable}, {OWN_VM}; add `:ro` if none writes to it"))
         }
         _ => None,
     }
@@ -157,6 +163,28 @@ fn shared_networks(services: &[ComposeService]) -> Option<String> {
         "`network_mode` cannot share a network namespace, {OWN_VM}; use service names and `ports`"
     );
     (!names.is_empty()).then(|| format!("{}: {why}", listed(&names)))
+}
+
+/// Merges the lines that say the same of several services. Large files often repeat a key in each.
+pub(super) fn merge_alike(lines: &[String]) -> Vec<String> {
+    let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (name, text) in lines.iter().filter_map(|line| of_one_service(line)) {
+        services.entry(text).or_default().insert(name);
+    }
+    let merge = |line| match of_one_service(line) {
+        Some((_, text)) => {
+            let names = Vec::from_iter(services.remove(text)?);
+            let noun = if names.len() == 1 { "service" } else { "services" };
+            Some(format!("{noun} {}: {text}", names.join(", ")))
+        }
+        None => Some(line.to_owned()),
+    };
+    lines.iter().map(String::as_str).filter_map(merge).collect()
+}
+
+/// Splits a line into the name of its service and the rest.
+fn of_one_service(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix("service ")?.split_once(": ")
 }
 
 /// Such as `services a, b and 5 more`.

@@ -163,7 +163,7 @@ impl Compose {
         let mut warnings = links::protect_shared_configuration(&mut services);
         let labels = links::link(&mut services, &problems);
 
-        let problems = problems.into_inner();
+        let problems = links::merge_alike(&problems.into_inner());
         if !problems.is_empty() {
             let hint = "select only the services that you need with `services` (--services); or change these keys; or remove \
                 each with `KEY: !reset null` in an override.yaml, and use a third file \

@@ -128,6 +128,8 @@ impl ComposeService {
         let service = &mut container.service;
         service.hostname = keys.text("hostname");
         service.stop_signal = keys.text("stop_signal");
+        let grace_period = keys.parsed("stop_grace_period", humantime::parse_duration);
+        service.stop_timeout_s = grace_period.map(|period| period.as_secs());
         service.restart = keys.parsed("restart", restart_policy).unwrap_or_default();
 
         let options = &mut service.podman_options;

@@ -106,6 +106,20 @@ fn storage_that_two_services_write_is_refused() {
 }
 
 #[test]
+fn a_refusal_names_the_path_that_is_writable() {
+    let bind = |source, is_read_only| json!({"volumes": [{"type": "bind", "source": source, "target": "/a", "read_only": is_read_only, "bind": {}}]});
+    let found = problems(json!({"a": bind("/project", true), "b": bind("/project/data", false)}));
+    assert!(found[0].contains("the writable path /project/data,"), "{found:?}");
+}
+
+#[test]
+fn a_key_that_many_services_have_takes_one_line() {
+    let service = json!({"privileged": true, "stop_grace_period": "1m30s"});
+    let found = problems(json!({"a": service, "b": service, "c": service}));
+    assert_eq!(found, ["services a, b, c: `privileged` is not supported"]);
+}
+
+#[test]
 fn shared_configuration_becomes_read_only() {
     let project = tempfile::tempdir().unwrap();
     let directory = project.path().join("conf");
