@@ -214,14 +214,15 @@ pub(super) fn scan_answer(answer: &[u8], since: &GuestPosition, scan: &mut Healt
 
     // The taint also shows a report that was cleared from the log, or whose wording is unknown.
     let new = taint & !since.taint;
-    if new & (TAINT_DIE | TAINT_BAD_PAGE) != 0 && !scan.has(Finding::is_kernel_failure) {
+    if new & (TAINT_DIE | TAINT_BAD_PAGE) != 0 && !scan.is_explained_by(Finding::is_kernel_failure)
+    {
         scan.report(
             Ailment::Oops,
             &format!("an oops or a memory error has tainted the kernel ({taint})"),
         );
     }
     if new & TAINT_WARN != 0
-        && !scan.has(|it| it.ailment.has_trace() && it.ailment != Ailment::KernelReport)
+        && !scan.is_explained_by(|it| matches!(it.ailment, Ailment::Bug | Ailment::Oops))
     {
         scan.report(Ailment::Bug, &format!("a WARNING has tainted the kernel ({taint})"));
     }
@@ -231,7 +232,7 @@ pub(super) fn scan_answer(answer: &[u8], since: &GuestPosition, scan: &mut Healt
     // lockdep sets no taint, but stops at its first report.
     if is_lockdep_off(&sections::text(&sections, "/proc/lockdep_stats"))
         && !since.is_lockdep_off
-        && !scan.has(|finding| finding.ailment.has_trace())
+        && !scan.is_explained_by(|finding| finding.ailment.has_trace())
     {
         scan.report(
             Ailment::KernelReport,

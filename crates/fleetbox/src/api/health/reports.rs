@@ -89,6 +89,8 @@ struct OpenReport {
     /// Collects the lines. `None` if nobody needs them.
     finding: Option<Finding>,
     awaits_trace: bool,
+    /// Unless the next line begins its trace, the report has ended.
+    ends_without_trace: bool,
 }
 
 #[derive(Default)]
@@ -115,6 +117,20 @@ impl ReportTracker {
             self.forget_recent();
         }
         self.last_stamp = line.stamp.or(self.last_stamp);
+        if let Some(report) = self.open.as_mut().filter(|_| line.is_logged())
+            && std::mem::take(&mut report.ends_without_trace)
+            && !line.message.starts_with("CPU: ")
+            && !is_trace_start(line)
+        {
+            self.end();
+        }
+    }
+
+    /// Keeps the report that has just begun from taking in the lines of another one.
+    pub(super) fn end_unless_trace_follows(&mut self, heading: &LogLine<'_>) {
+        if let Some(report) = &mut self.open {
+            report.ends_without_trace = !is_trace_start(heading);
+        }
     }
 
     pub(super) fn awaits_trace(&self) -> bool {
@@ -162,7 +178,7 @@ impl ReportTracker {
         }
         self.forget_recent();
         let awaits_trace = !is_failed_test && !line.message.contains(signs::MEMORY_LEAKS);
-        self.open = Some(OpenReport { finding, awaits_trace });
+        self.open = Some(OpenReport { finding, awaits_trace, ends_without_trace: false });
     }
 
     /// The last step for each line.
@@ -193,7 +209,7 @@ impl ReportTracker {
 
     pub(super) fn expect_trace(&mut self) {
         let finding = self.open.take().and_then(|report| report.finding);
-        self.open = Some(OpenReport { finding, awaits_trace: true });
+        self.open = Some(OpenReport { finding, awaits_trace: true, ends_without_trace: false });
     }
 
     fn announces_trace(&self, message: &str) -> bool {

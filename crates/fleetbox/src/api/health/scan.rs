@@ -146,8 +146,23 @@ impl HealthScan {
             let known = self.found.iter_mut().find(|known| counts && known.finding == finding);
             let is_wanted =
                 known.is_some_and(|it| it.traced_in.replace(self.source) != Some(self.source));
+            let could_hide_another = self.could_hide_another(&finding);
             self.reports.begin(is_wanted.then_some(finding), line);
+            if could_hide_another {
+                self.reports.end_unless_trace_follows(line);
+            }
         }
+    }
+
+    /// Whether the finding is allowed, and may be just one line. A later trace or a taint may then come from another problem,
+    /// which must not be allowed along with it.
+    fn could_hide_another(&self, finding: &Finding) -> bool {
+        self.allowed.allows(finding) && signs::may_be_one_line(finding.ailment, &finding.line)
+    }
+
+    /// Whether a finding of this kind can account for a change in the kernel's state.
+    pub(super) fn is_explained_by(&self, kind: impl Fn(&Finding) -> bool) -> bool {
+        self.has(|finding| kind(finding) && !self.could_hide_another(finding))
     }
 
     fn time_of(&self, line: &LogLine<'_>) -> Option<SystemTime> {

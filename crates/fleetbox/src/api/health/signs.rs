@@ -157,6 +157,27 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];
 
+/// What follows `BUG: ` in those of the kernel's own reports that have more lines before their call trace.
+const EXPLAINED_BUGS: [&str; 17] = [
+    "Bad page",
+    "Dentry ",
+    "Invalid wait context",
+    "KASAN",
+    "KCSAN",
+    "KFENCE",
+    "KMSAN",
+    "MAX_",
+    "key ",
+    "looking up invalid subclass",
+    "rwlock ",
+    "scheduling while atomic",
+    "sleeping function",
+    "spinlock ",
+    "TASK stack guard page",
+    "using ",
+    "workqueue ",
+];
+
 /// The failure of a unit of the distribution's upkeep, which runs at times of its own and often needs the internet.
 static UPKEEP_FAILED: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!("^{}[.](service|timer): Failed with result '", upkeep::UNITS))
@@ -189,6 +210,17 @@ pub(super) fn is_mention(message: &str) -> bool {
     let mut matching =
         SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| has(message, part)));
     matching.all(|(_, parts)| WORDS.contains(&parts[0]) && !start.starts_with(parts[0]))
+}
+
+/// Whether the problem may be a single line. That is so for a driver's own `BUG: `, and for a report of an unknown kind.
+pub(super) fn may_be_one_line(ailment: Ailment, message: &str) -> bool {
+    let mut matching =
+        SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| has(message, part)));
+    let has_only_common_word = matching.all(|(_, parts)| *parts == ["BUG: "]);
+    let is_explained =
+        |(_, rest): (&str, &str)| EXPLAINED_BUGS.iter().any(|it| rest.starts_with(it));
+    let is_of_driver = message.split_once("BUG: ").is_some_and(|parts| !is_explained(parts));
+    ailment == Ailment::KernelReport || has_only_common_word && is_of_driver
 }
 
 /// Whether the message is the result of a failed `KUnit` test (`Documentation/dev-tools/ktap.rst`).

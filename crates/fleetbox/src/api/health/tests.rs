@@ -61,8 +61,12 @@ const TRACE: &str = "CPU: 0 PID: 7 Comm: insmod|Call Trace:| <TASK>| start+0x1/0
 
 /// Scans these lines on the console and then in the kernel log. `|` separates them, and the default priority is 4.
 fn of_both_logs(lines: &str) -> Vec<Finding> {
-    let mut scan = HealthScan::new("web", AllowedHealth::default());
-    let mut answer = "0\n==> log <==\n<5>[ 0.0] Linux version 6.1\n".to_owned();
+    of_tainted_logs(lines, 0, &AllowedHealth::default())
+}
+
+fn of_tainted_logs(lines: &str, taint: u64, allowed: &AllowedHealth) -> Vec<Finding> {
+    let mut scan = HealthScan::new("web", allowed.clone());
+    let mut answer = format!("{taint}\n==> log <==\n<5>[ 0.0] Linux version 6.1\n");
     for line in lines.replace("TRACE", TRACE).split('|') {
         let prefixed = line.strip_prefix('<').and_then(|rest| rest.split_once('>'));
         let (priority, message) = prefixed.unwrap_or(("4", line));
@@ -99,6 +103,29 @@ fn each_report_is_one_finding_whatever_its_wording() {
     ];
     for (lines, expected) in table {
         let found: Vec<_> = of_both_logs(lines).iter().map(|finding| finding.ailment).collect();
+        assert_eq!(found, *expected, "{lines}");
+    }
+}
+
+#[test]
+fn an_allowed_message_hides_no_other_report() {
+    use Ailment::{Bug, KernelReport, Oops};
+    let allowed = AllowedHealth::new(&["planned".to_owned()]).unwrap();
+    let table: &[(&str, u64, &[Ailment])] = &[
+        ("acme: BUG: planned|acme: ring is inconsistent|TRACE", 0, &[KernelReport]),
+        ("BUG: planned|<2>acme: lost a buffer", 0, &[KernelReport]),
+        ("<2>acme: planned|acme: ring is inconsistent|TRACE", 0, &[KernelReport]),
+        ("BUG: planned|stack segment: 0000 [#1] SMP|TRACE", 128, &[Oops]),
+        ("BUG: planned", 128, &[Oops]),
+        ("INFO: task planned:1 blocked for more than 9 seconds.|TRACE", 512, &[Bug]),
+        ("BUG: planned|TRACE", 0, &[]),
+        ("acme: planned|TRACE", 0, &[]),
+        ("BUG: KASAN: use-after-free in planned|Read of size 8|TRACE", 32, &[]),
+        ("WARNING: CPU: 0 PID: 7 at planned.c:1|Modules linked in: acme|TRACE", 512, &[]),
+    ];
+    for (lines, taint, expected) in table {
+        let unexpected = allowed.unexpected(&of_tainted_logs(lines, *taint, &allowed));
+        let found: Vec<_> = unexpected.iter().map(|finding| finding.ailment).collect();
         assert_eq!(found, *expected, "{lines}");
     }
 }
