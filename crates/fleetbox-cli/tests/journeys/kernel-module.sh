@@ -19,6 +19,11 @@ exits 0 run --modules replacement --kernel-args 'virtio-blk.queue_depth=8 module
     ln -s /usr/src /lib/modules/$(uname -r)/build'
 prints 'no module from'
 
+# The kernel refuses this module for its unknown symbol, so none of it runs.
+KBUILD_MODPOST_WARN=1 build refused acme 'extern void acme_missing(void); acme_missing()'
+exits 0 run --modules refused '! modprobe acme'
+prints 'no module from'
+
 # The runner forks its guest, but a rebuilt module must replace the one in that snapshot.
 printf '#!/bin/sh\nmodprobe acme && dmesg | grep acme:\n' >load
 chmod +x load

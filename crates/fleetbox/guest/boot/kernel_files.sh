@@ -27,8 +27,17 @@ show_modules() {
     show_config
     mount -nia -T "$binds" || return
     [ -z "$needs_depmod" ] || depmod
+    if [ -d "$MODULES_DRIVE/fleetbox" ] || [ -d "$MODULES_DRIVE/updates" ]; then trace_module_loads 2>/dev/null || :; fi
     # The health check compares these with the caller's files. No test can have loaded them.
     print_builds >/run/fleetbox-modules/at-boot
+}
+
+# Makes the kernel list each module that it accepts, for the health check. That list outlasts the module's removal. It has a
+# trace buffer of its own, because a test may clear the main one.
+trace_module_loads() {
+    tracing=/run/fleetbox-modules/tracing
+    [ -d $tracing/instances ] || mount -nt tracefs -o X-mount.mkdir tracefs $tracing || return
+    mkdir -p $tracing/instances/fleetbox && echo 1 >$tracing/instances/fleetbox/events/module/module_load/enable
 }
 
 # Copies files to $writable, and writes the mounts that complete it to $binds.

@@ -3,7 +3,12 @@
 printf '\n==> log <==\n'
 print_kernel_log || exit
 
-# A module that was loaded and unloaded again leaves only its file's access time.
+# A module that was loaded and unloaded again leaves its name in the trace, and its file's access time.
+trace=/run/fleetbox-modules/tracing/instances/fleetbox
+if read -r is_traced 2>/dev/null <$trace/events/module/module_load/enable && [ "$is_traced" = 1 ]; then
+    printf '\n==> accepted <==\n'
+    sed -n 's/.* module_load: //p' $trace/trace
+fi
 read -r release </proc/sys/kernel/osrelease
 if [ -d "/var/lib/fleetbox/modules/$release" ]; then
     printf '\n==> files <==\n'

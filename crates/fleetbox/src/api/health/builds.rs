@@ -23,10 +23,14 @@ pub(super) struct BuildEvidence {
     at_boot: RunningCode,
     /// Whether each added module's file was read in this boot, by its name. Empty if the guest keeps no access times.
     was_read: BTreeMap<String, bool>,
+    /// The modules that the kernel has accepted in this boot. `None` if it cannot trace that.
+    accepted: Option<BTreeSet<String>>,
     has_rebooted: bool,
     taint: u64,
     /// The kernel names the first out-of-tree module of each boot.
     logged_modules: BTreeSet<String>,
+    /// The modules with unknown symbols. They can be among the `logged_modules`, although they never ran.
+    refused_modules: BTreeSet<String>,
     /// Whether the guest may have started another kernel by itself.
     has_kexec: bool,
 }
@@ -106,6 +110,14 @@ fn files_read(sections: &[Section<'_>]) -> BTreeMap<String, bool> {
     sections::text(sections, "files").lines().take(NAMES_MAX).filter_map(parse).collect()
 }
 
+/// Each line of the section has a module's name and its taints.
+fn accepted_modules(sections: &[Section<'_>]) -> Option<BTreeSet<String>> {
+    sections.iter().find(|section| section.name == "accepted")?;
+    let list = sections::text(sections, "accepted");
+    let names: BTreeSet<_> = list.lines().filter_map(|line| line.split(' ').next()).collect();
+    Some(names.into_iter().take(NAMES_MAX).map(str::to_owned).collect())
+}
+
 fn describe(id: Option<&String>) -> String {
     id.map_or_else(|| "no build ID".to_owned(), |id| format!("build ID {id:.12}"))
 }
@@ -116,6 +128,11 @@ impl BuildEvidence {
             && self.logged_modules.len() < NAMES_MAX
         {
             self.logged_modules.insert(format!("{name:.100}"));
+        }
+        if let Some((name, _)) = message.split_once(": Unknown symbol ")
+            && self.refused_modules.len() < NAMES_MAX
+        {
+            self.refused_modules.insert(format!("{name:.100}"));
         }
         // kdump starts its kernel without a word, but with this argument.
         self.has_kexec |= message.ends_with("Starting new kernel")
@@ -128,6 +145,7 @@ impl BuildEvidence {
         self.now = Some(RunningCode::parse(now));
         self.at_boot = RunningCode::parse(at_boot);
         self.was_read = files_read(now);
+        self.accepted = accepted_modules(now);
         self.has_rebooted = has_rebooted;
         self.taint = taint;
     }
@@ -174,12 +192,18 @@ impl BuildEvidence {
         let other_at_boot = self.at_boot.other_build(module, given);
         let other_now = now.other_build(module, given);
 
-        // modinfo and depmod read a file too, but do not taint the kernel.
+        let is_refused = self.refused_modules.contains(&build.name);
+        let was_accepted = match &self.accepted {
+            Some(names) => names.contains(&build.name),
+            // modinfo and depmod read a file too, but do not taint the kernel.
+            None => !is_refused && (build.is_in_tree || self.taint & TAINT_OUT_OF_TREE != 0),
+        };
+        // The kernel only gives a name. The file's access time shows that it was this build.
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
-        let was_read = self.was_read.get(&*file_name) == Some(&true)
-            && (build.is_in_tree || self.taint & TAINT_OUT_OF_TREE != 0);
+        let was_read = self.was_read.get(&*file_name) == Some(&true) && was_accepted;
         // The log does not say which build it was, so it only counts where the access time cannot tell.
         let is_logged = self.logged_modules.contains(&build.name)
+            && (was_accepted || !is_refused)
             && (self.has_rebooted || !self.was_read.contains_key(&*file_name));
         // Neither trace of an unloaded module counts if another build may have left it.
         let was_unloaded = match &other_at_boot {
@@ -241,6 +265,10 @@ mod tests {
             ('0', '-', '1', "kexec", "loaded"),
             ('1', '-', '-', "", "unused"),
             ('1', '-', '-', "read", "loaded"),
+            ('1', '-', '-', "read traced", "unused"),
+            ('1', '-', '-', "read traced accepted refused", "loaded"),
+            ('1', '-', '-', "read refused", "unused"),
+            ('1', '-', '-', "logged refused reboot", "unused"),
             ('1', '-', '-', "logged", "unused"),
             ('1', '-', '-', "logged reboot", "loaded"),
             ('1', '1', '-', "", "loaded"),
@@ -269,8 +297,10 @@ mod tests {
             };
             let read =
                 if events.contains("read") { "3.0 2.0 acme.ko\n" } else { "1.0 2.0 acme.ko\n" };
+            let accepted = if events.contains("accepted") { "acme O\n" } else { "other\n" };
+            let trace = if events.contains("traced") { "accepted" } else { "nothing" };
             let text = format!(
-                "0\n==> files <==\n{read}{}\n==> {AT_BOOT} <==\n{}",
+                "0\n==> {trace} <==\n{accepted}==> files <==\n{read}{}\n==> {AT_BOOT} <==\n{}",
                 answer(kernel, now),
                 answer(kernel, at_boot)
             );
@@ -278,6 +308,9 @@ mod tests {
             evidence.note_answer(&sections::split(text.as_bytes()), 0, events.contains("reboot"));
             if events.contains("logged") {
                 evidence.note_message("acme: loading out-of-tree module taints kernel.");
+            }
+            if events.contains("refused") {
+                evidence.note_message("acme: Unknown symbol missing (err -2)");
             }
             if events == "kexec" {
                 evidence.note_message("kexec_core: Starting new kernel");
