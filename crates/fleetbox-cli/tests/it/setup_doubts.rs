@@ -221,6 +221,75 @@ fn ignored_settings_and_the_commit_count_where_a_setup_may_read_them() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn the_ignored_files_and_the_history_that_a_build_opens_count() {
+    let options = "--strict --setup 'make -s | fleetbox exec vm tee app'";
+    for (makefile, change, expected) in [
+        ("all:\n\tcat dist/a", "printf two >dist/a", "two"),
+        ("all:\n\tchmod 600 dist/a; cat dist/a", "printf two >dist/a", "two"),
+        ("all:\n\tcat linked/a", "printf two >linked/a", "two"),
+        ("all:\n\tcat dist/*", "printf two >dist/b", "onetwo"),
+        ("include local.mk\nall:\n\tprintf $(WORD)", "echo WORD=two >local.mk", "two"),
+        ("WORD=none\n-include local.mk\nall:\n\tprintf $(WORD)", "rm local.mk", "none"),
+        ("all:\n\tgit archive HEAD a | tar xO", COMMIT, "two"),
+    ] {
+        let project = Project::new();
+        project.write("Makefile", makefile);
+        project.write(".gitignore", "dist/\nlinked\nlocal.mk\nunread");
+        project.write("local.mk", "WORD=one");
+        let outside = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(outside.path(), project.file("linked")).unwrap();
+        let files = "mkdir dist; printf one | tee a dist/a linked/a unread";
+        project.run(&format!("{files}; git init -q; {COMMIT}; printf two >a")).ok();
+        assert_eq!(show_app(&project, "", options).ok(), "one");
+        let harmless = "date >unread; touch dist/a; git branch other;";
+        assert_eq!(reason(&show_app(&project, harmless, options)), None, "{makefile}");
+        assert_eq!(show_app(&project, &format!("{change};"), options).ok(), expected);
+    }
+}
+
+#[test]
+fn a_build_that_reads_no_history_survives_a_commit_and_a_checkout_without_its_objects() {
+    let project = Project::new();
+    project.run("mkdir origin; printf one >origin/a.c; echo '*.o' >origin/.gitignore").ok();
+    project.write("origin/Makefile", "all: a.o\n\tcat a.o\na.o: a.c\n\tcp a.c a.o");
+    project.run(&format!("cd origin; git init -q; {COMMIT}")).ok();
+    let clone = "rm -rf work; git clone -q origin work; cd work;";
+    let options = "--strict --setup 'make -s | fleetbox exec vm tee app'";
+    assert_eq!(show_app(&project, &format!("{clone} make -s a.o;"), options).ok(), "one");
+    let new_commit = format!("{clone} {COMMIT} --allow-empty;");
+    assert_eq!(reason(&show_app(&project, &new_commit, options)), None);
+}
+
+#[test]
+fn too_many_ignored_directories_are_a_named_gap() {
+    let project = make_project();
+    project.write(".gitignore", "many\napp*");
+    let first = show_app(&project, "git init -q; mkdir -p $(seq -f many/%g 4100);", MAKE);
+    assert!(first.stderr.contains("declare any file that it reads and git ignores"), "{first:?}");
+}
+
+#[test]
+fn a_cache_that_python_reads_and_replaces_fails_no_strict_setup() {
+    let project = Project::new();
+    project.write(
+        "facts.py",
+        "import os, tempfile
+old = open('facts').read() if os.path.exists('facts') else ''
+fd, new = tempfile.mkstemp(dir='.')
+os.write(fd, (old + 'x').encode())
+os.rename(new, 'facts')",
+    );
+    let options = format!("--strict --setup 'python3 facts.py; {CONTACT}'");
+    project.test(&options, CONTACT).ok();
+    assert_eq!(reason(&project.test(&options, CONTACT)), None);
+    project.run("echo >>facts.py").ok();
+    let with_old_cache = project.test(&options, CONTACT);
+    assert_eq!(reason(&with_old_cache), Some("facts.py changed"));
+    assert_eq!(with_old_cache.code, 0, "{with_old_cache:?}");
+}
+
+#[test]
 fn without_help_from_git_all_files_count() {
     for before in [
         "mkdir -p .git;",

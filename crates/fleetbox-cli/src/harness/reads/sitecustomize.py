@@ -127,6 +127,8 @@ class ReadTracker:
             self.opening(arguments[0], arguments[2])
         elif event == "os.mkdir":
             self.creating(arguments[0])
+        elif event == "os.rename":
+            self.opening(arguments[1], os.O_WRONLY)
         elif event == "os.link":
             self.report_path("Path", arguments[0], "content")
         elif event in ("os.listdir", "os.scandir") and not caller().startswith(UNTRACKED_CALLERS):

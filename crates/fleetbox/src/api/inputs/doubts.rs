@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::InputRules;
 use super::memo::InputMemo;
-use super::project::{self, SetupOutputs, TestSources};
+use super::project::{self, IgnoredReads, IgnoredWatch, SetupOutputs, TestSources};
 use super::scan::{InputContent, changed_at, first_difference, read_path, write_path};
 use crate::base::env;
 use crate::sys::process;
 
 pub(in crate::api) const PROJECTS_MAX: usize = 16;
+const IGNORED_FILES_MAX: usize = 10_000;
 const IGNORE_HINT: &str = "add it to .gitignore or `setup_exclude` (--setup-exclude)";
 /// cargo reads no source this soon, and the start of a process is only known to a clock tick.
 const CARGO_STARTUP: Duration = Duration::from_millis(30);
@@ -31,7 +32,7 @@ pub(in crate::api) struct SetupDoubts {
     pub projects: Vec<ManifestProject>,
     /// The digest of the whole environment, if that counts.
     pub environment: Option<String>,
-    /// The digest of the repository's state, if the setup runs git.
+    /// The digest of the repository's state, if the setup's shell code runs git.
     pub repository: Option<String>,
     /// Why only the test run that made the snapshot may use it. The text reads on after "because".
     pub single_run: Option<String>,
@@ -45,6 +46,9 @@ pub(in crate::api) struct ManifestProject {
     pub root: PathBuf,
     pub file_count: usize,
     digest: String,
+    /// The digest of its repository's state, if the setup has opened the history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<String>,
 }
 
 impl SetupDoubts {
@@ -64,10 +68,11 @@ impl SetupDoubts {
                 ));
             }
         }
-        if self
-            .repository
-            .as_ref()
-            .is_some_and(|recorded| *recorded != project::repository_digest())
+        let has_moved = |recorded: &Option<String>, directory: &Path| {
+            recorded.as_ref().is_some_and(|it| *it != project::repository_digest(directory))
+        };
+        if has_moved(&self.repository, Path::new("."))
+            || self.projects.iter().any(|it| has_moved(&it.repository, &it.root))
         {
             return Some("the commit, branch or index changed".to_owned());
         }
@@ -124,14 +129,23 @@ pub(super) struct DoubtRecorder {
     pub repository: Option<String>,
     pub may_fail_if_strict: bool,
     pub outputs: SetupOutputs,
-    /// Each project as it was before an unknown program could read it, or why it cannot be compared.
-    baselines: BTreeMap<PathBuf, Result<InputContent, String>>,
+    /// The error says why a project cannot be compared.
+    baselines: BTreeMap<PathBuf, Result<ProjectBaseline, String>>,
+}
+
+/// A project as it was before an unknown program could read it.
+struct ProjectBaseline {
+    content: InputContent,
+    ignored: IgnoredWatch,
 }
 
 /// The result of [`DoubtRecorder::finish`].
+#[derive(Default)]
 pub(super) struct RecordedDoubts {
     pub stored: SetupDoubts,
     pub contents: Vec<InputContent>,
+    /// What the setup has opened, although git ignores it.
+    pub ignored: Vec<PathBuf>,
     /// Tells the user what the doubt costs. The text reads on after the setup's name.
     pub notice: Option<String>,
 }
@@ -165,8 +179,11 @@ impl DoubtRecorder {
         } else {
             Err(format!("it uses more than {PROJECTS_MAX} projects"))
         };
-        let content = scan.map(|scan| scan.content(&rules.exclusions, &SetupOutputs::default()));
-        self.baselines.insert(root, content);
+        let baseline = scan.map(|scan| ProjectBaseline {
+            content: scan.content(&rules.exclusions, &SetupOutputs::default()),
+            ignored: IgnoredWatch::start(&scan, &rules.exclusions),
+        });
+        self.baselines.insert(root, baseline);
     }
 
     /// Whether the real path is in a project that has a baseline.
@@ -182,7 +199,7 @@ impl DoubtRecorder {
                 && (self.may_fail_if_strict || self.unseen.is_some()),
             ..SetupDoubts::default()
         };
-        let mut recorded = RecordedDoubts { stored, contents: Vec::new(), notice: None };
+        let mut recorded = RecordedDoubts { stored, ..RecordedDoubts::default() };
         if rules.are_inputs_complete {
             return recorded;
         }
@@ -199,7 +216,7 @@ impl DoubtRecorder {
             // A project that is gone was one of the setup's temporary directories.
             for (root, baseline) in self.baselines.into_iter().filter(|(root, _)| root.exists()) {
                 let added =
-                    baseline.and_then(|it| recorded.add_project(root, &it, &self.outputs, rules));
+                    baseline.and_then(|it| recorded.add_project(root, it, &self.outputs, rules));
                 if let Err(why) = added {
                     unknowable.get_or_insert(format!("{unseen}, and {why}"));
                 }
@@ -218,13 +235,16 @@ impl RecordedDoubts {
     fn add_project(
         &mut self,
         root: PathBuf,
-        baseline: &InputContent,
+        baseline: ProjectBaseline,
         outputs: &SetupOutputs,
         rules: &InputRules,
     ) -> Result<(), String> {
         let scan = rules.projects.scan(&root)?;
+        let reads = baseline.ignored.finish(&scan, &rules.exclusions).map_err(|e| e.to_string())?;
+        let repository = reads.reads_history.then(|| project::repository_digest(&root));
+        self.add_ignored(reads)?;
         let now = scan.content(&rules.exclusions, outputs);
-        if let Some(file) = first_difference(&baseline.files, &now.files) {
+        if let Some(file) = first_difference(&baseline.content.files, &now.files) {
             self.stored.note_concurrent_change(&file, IGNORE_HINT);
         }
         if matches!(rules.projects.tests, TestSources::Rust)
@@ -235,10 +255,24 @@ impl RecordedDoubts {
                 .single_run
                 .get_or_insert(format!("{file} changed after its code was compiled"));
         }
-        let project =
-            ManifestProject { root, file_count: now.files.len(), digest: now.digest.clone() };
+        let file_count = now.files.len();
+        let project = ManifestProject { root, file_count, digest: now.digest.clone(), repository };
         self.stored.projects.push(project);
         self.contents.push(now);
+        Ok(())
+    }
+
+    fn add_ignored(&mut self, reads: IgnoredReads) -> Result<(), String> {
+        if self.ignored.len() + reads.paths.len() > IGNORED_FILES_MAX {
+            return Err(format!("it opens more than {IGNORED_FILES_MAX} files that git ignores"));
+        }
+        self.ignored.extend(reads.paths);
+        if reads.reads_history && reads.has_head_moved {
+            self.stored.single_run.get_or_insert("the commit changed while it last ran".to_owned());
+        }
+        if let Some((notice, gap)) = self.notice.as_mut().zip(reads.gap) {
+            notice.extend(["; declare any file that it reads and git ignores (", &gap, ")"]);
+        }
         Ok(())
     }
 }

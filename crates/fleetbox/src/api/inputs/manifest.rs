@@ -1,13 +1,15 @@
 //! The list of what a setup has read, which is stored on the host that has its snapshot.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::doubts::SetupDoubts;
 use super::memo::InputMemo;
 use super::scan::{InputPath, InputScan};
-use super::{InputRules, current_run, shown};
+use super::{InputRules, current_run, digest, shown};
 use crate::base::error::Result;
 
 /// A manifest must fit into one message to a remote host.
@@ -36,6 +38,15 @@ pub(in crate::api) struct SetupManifest {
 pub(in crate::api) struct ManifestPath {
     pub input: InputPath,
     pub digest: String,
+    /// Set for a file that git ignores, which may be left over from an earlier build. Another checkout need not have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkout: Option<String>,
+}
+
+/// Tells the working directory from another one with the same path, as in the next CI job.
+pub(super) fn current_checkout() -> Option<String> {
+    let directory = Path::new(".").metadata().ok()?;
+    Some(digest(format!("{} {:?}", directory.ino(), directory.created().ok())))
 }
 
 impl SetupManifest {
@@ -76,7 +87,10 @@ impl SetupManifest {
                 return Ok(Some(format!("the variable {name}")));
             }
         }
-        for ManifestPath { input, digest } in &self.paths {
+        for ManifestPath { input, digest, checkout } in &self.paths {
+            if checkout.is_some() && !input.path.exists() && *checkout != current_checkout() {
+                continue;
+            }
             let scan = InputScan::of(input, &rules.exclusions)?;
             let stamp = scan.stamp();
             if !memo.proves(stamp.as_deref(), digest) {

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::doubts::{DoubtRecorder, RecordedDoubts};
 use super::environment::is_incidental;
-use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest};
+use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest, current_checkout};
+use super::project::repository_digest;
 use super::scan::{InputContent, InputExtent, InputPath, InputScan, first_difference};
 use super::{InputRules, SetupEnvironment, shown};
 use crate::base::error::{Error, Result};
@@ -94,6 +95,18 @@ pub(crate) struct RecordedInputs {
 }
 
 impl RecordedInputs {
+    fn add_path(
+        &mut self,
+        input: InputPath,
+        content: InputContent,
+        stamp: Option<String>,
+        checkout: Option<String>,
+    ) {
+        self.manifest.paths.push(ManifestPath { input, digest: content.digest.clone(), checkout });
+        self.contents.push(content);
+        self.stamps.push(stamp);
+    }
+
     /// Explains why the snapshot cannot be reused, if a file changed while the setup ran.
     pub(crate) fn unsettled(&self) -> Option<String> {
         let file = self.manifest.unsettled.as_ref()?;
@@ -158,7 +171,7 @@ impl InputRecorder {
             }
             SetupRead::Environment => doubts.reads_environment = true,
             SetupRead::Repository => {
-                _ = doubts.repository.get_or_insert_with(super::project::repository_digest);
+                doubts.repository.get_or_insert_with(|| repository_digest(Path::new(".")));
             }
             SetupRead::Near(input) => doubts.take_baselines(&input.path, &self.rules)?,
             SetupRead::Unseen(why) => {
@@ -220,7 +233,9 @@ impl InputRecorder {
         let RecorderState { seen, manifest, doubts, error } =
             std::mem::take(&mut *unpoisoned(&self.state));
         error.map_or(Ok(()), Err)?;
-        let RecordedDoubts { stored: mut doubts, contents, notice } = doubts.finish(&self.rules);
+        let written = doubts.outputs.written.clone();
+        let RecordedDoubts { stored: mut doubts, contents, ignored, notice } =
+            doubts.finish(&self.rules);
         let mut recorded = RecordedInputs {
             manifest,
             contents: Vec::new(),
@@ -243,8 +258,11 @@ impl InputRecorder {
                 continue;
             }
             seen.compare(&scan);
-            if let Some(file) = seen.changed_file.take_if(|_| seen.source == InputSource::Mentioned)
-            {
+            // A program may update a file of its own after reading it, as Ansible does with its cache of facts.
+            let is_updated = input.extent != InputExtent::Copy
+                && input.path.canonicalize().is_ok_and(|real| written.contains(&real));
+            let may_be_output = seen.source == InputSource::Mentioned || is_updated;
+            if let Some(file) = seen.changed_file.take_if(|_| may_be_output) {
                 // `make -C app` writes into the directory that it names. The project shows whether a source has changed.
                 if !doubts.covers_directory(&input.path) {
                     doubts.note_concurrent_change(&file, EXCLUDE_HINT);
@@ -258,12 +276,12 @@ impl InputRecorder {
                 }
                 recorded.manifest.unsettled = Some(file);
             }
-            recorded
-                .manifest
-                .paths
-                .push(ManifestPath { input, digest: seen.content.digest.clone() });
-            recorded.contents.push(seen.content);
-            recorded.stamps.push(seen.stamp);
+            recorded.add_path(input, seen.content, seen.stamp, None);
+        }
+        for path in ignored {
+            let input = InputPath { path, extent: InputExtent::Content };
+            let scan = InputScan::of(&input, &self.rules.exclusions)?;
+            recorded.add_path(input, scan.content(), scan.stamp(), current_checkout());
         }
         recorded.contents.extend(contents);
         recorded.manifest.doubts = Some(doubts);

@@ -28,7 +28,7 @@ impl SetupManifest {
             add("run", "the test run", &why);
         }
         let unseen = doubts.unseen.unwrap_or_default();
-        for project in doubts.projects {
+        for project in &doubts.projects {
             let detail = format!("{} files, since {unseen}", project.file_count);
             add("project", &project.root.to_string_lossy(), &detail);
         }
@@ -39,7 +39,7 @@ impl SetupManifest {
                 "except those of a terminal, test runner or CI job",
             );
         }
-        if doubts.repository.is_some() {
+        if doubts.repository.is_some() || doubts.projects.iter().any(|it| it.repository.is_some()) {
             add("value", "the commit, branch and index", "");
         }
         for path in self.paths {

@@ -10,6 +10,7 @@ pub(crate) mod join;
 pub(crate) mod landlock;
 pub(crate) mod memory;
 pub(crate) mod namespace;
+pub(crate) mod opens;
 pub(crate) mod packet;
 pub(crate) mod process;
 pub(crate) mod sockets;

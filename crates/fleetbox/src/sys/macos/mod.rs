@@ -8,6 +8,7 @@ pub(crate) mod join;
 pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod namespace;
+pub(crate) mod opens;
 pub(crate) mod process;
 pub(crate) mod sockets;
 mod sysctl;

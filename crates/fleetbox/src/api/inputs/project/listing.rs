@@ -130,7 +130,7 @@ impl ProjectListing<'_> {
 }
 
 /// Whether this is a cache, log or report of a common tool, which projects often forget to ignore.
-fn is_never_a_source(relative_path: &[u8]) -> bool {
+pub(super) fn is_never_a_source(relative_path: &[u8]) -> bool {
     relative_path.split(|byte| *byte == b'/').any(|name| {
         let is_cache = matches!(
             name,
@@ -153,17 +153,22 @@ fn is_never_a_source(relative_path: &[u8]) -> bool {
 }
 
 /// A digest of the current commit, branch, nearest tag and staged changes.
-pub(in crate::api) fn repository_digest() -> String {
+pub(in crate::api) fn repository_digest(directory: &Path) -> String {
     let queries = [
         "rev-parse HEAD",
         "symbolic-ref HEAD",
         "describe --tags",
         "diff --cached --raw --no-abbrev",
     ];
-    let answers = queries.map(|query| {
-        git(Path::new("."), &query.split(' ').collect::<Vec<_>>()).unwrap_or_default()
-    });
+    let answers = queries
+        .map(|query| git(directory, &query.split(' ').collect::<Vec<_>>()).unwrap_or_default());
     crate::api::inputs::digest(answers.join(&0))
+}
+
+/// The directory with the repository's objects and branches, which a linked work tree shares with the main one.
+pub(super) fn git_directory(root: &Path) -> Option<PathBuf> {
+    let output = git(root, &["rev-parse", "--git-common-dir"])?;
+    root.join(OsStr::from_bytes(output.trim_ascii_end())).canonicalize().ok()
 }
 
 /// Whether a rule of the repository ignores this directory.

@@ -1,8 +1,10 @@
 //! The whole project as an input, for a setup that may have read files without fleetbox seeing it.
 //!
 //! `listing` finds the files. If their metadata is as before, that is all. Otherwise `index` reads the changed ones, and
-//! uses `runs` to leave out what the tests wrote. `test_code` leaves out the tests themselves.
+//! uses `runs` to leave out what the tests wrote. `test_code` leaves out the tests themselves. `ignored` adds the files that git
+//! ignores, if the setup opens them.
 
+mod ignored;
 mod index;
 mod listing;
 mod runs;
@@ -14,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+pub(in crate::api) use self::ignored::{IgnoredReads, IgnoredWatch};
 use self::index::IndexUpdate;
 pub(in crate::api) use self::index::SetupOutputs;
 pub(in crate::api) use self::listing::repository_digest;
@@ -109,7 +112,8 @@ impl ProjectView {
         let files = listing::list(root, &skipped).map_err(|TooManyFiles| {
             format!("{} has more than {FILES_MAX} files that git does not ignore", shown(root))
         })?;
-        Ok(ProjectScan { root: root.to_owned(), tests: self.tests.clone(), listed_at, files })
+        let tests = self.tests.clone();
+        Ok(ProjectScan { root: root.to_owned(), tests, skipped, listed_at, files })
     }
 }
 
@@ -117,6 +121,8 @@ impl ProjectView {
 pub(in crate::api) struct ProjectScan {
     root: PathBuf,
     tests: TestSources,
+    /// fleetbox's own directories, and the test runner's reports.
+    skipped: Vec<PathBuf>,
     listed_at: SystemTime,
     files: Vec<ListedFile>,
 }
