@@ -120,6 +120,9 @@ pub(crate) struct CrashArgs {
     /// Use a new fork for each state, for checks that leave data in the kernel or in a running server
     #[arg(long, help_heading = "Crash states")]
     pub fresh_forks: bool,
+    /// Reboot a new fork before each check, instead of only giving it a new boot ID
+    #[arg(long, help_heading = "Crash states")]
+    pub real_boots: bool,
     /// Also run the workload once for each failing write, failing flush and amount of free space [default: all three kinds]
     #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0.., default_missing_values = ["write", "flush", "full"],
           value_parser = io_faults(), help_heading = "Modes")]

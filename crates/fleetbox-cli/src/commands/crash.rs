@@ -56,6 +56,7 @@ async fn test(mut args: CrashArgs) -> Outcome {
         .max_states(args.max_states.unwrap_or(usize::MAX))
         .max_time(args.max_time.unwrap_or(Duration::MAX))
         .fresh_forks(args.fresh_forks)
+        .real_boots(args.real_boots)
         .io_errors(args.io_errors.unwrap_or_default())
         .max_faults(args.max_faults)
         .recovery(args.recovery)
@@ -102,6 +103,7 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
             "detects_loss": report.detects_loss,
             "models": report.models.iter().map(coverage).collect::<Value>(),
             "warnings": report.warnings.iter().map(warning).collect::<Value>(),
+            "limits": report.limits,
             "blind_spots": report.blind_spots,
             "inconclusive": report.inconclusive.iter().map(unrepeated).collect::<Value>(),
             "writes": report.writes,
@@ -152,6 +154,7 @@ fn recovery(coverage: &RecoveryCoverage) -> Value {
     json!({
         "recorded": coverage.recorded,
         "without_writes": coverage.without_writes,
+        "untried": coverage.untried,
         "states": coverage.states,
         "checked": coverage.checked,
     })

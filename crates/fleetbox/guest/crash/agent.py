@@ -4,13 +4,15 @@ import json
 import os
 import signal
 import sys
+import time
 from typing import TYPE_CHECKING
 
 import handover
 
 from . import channel
 from .disk import Disk
-from .leftovers import Baseline, ChangedFiles
+from .leftovers import Baseline, ChangedFiles, ipc_objects
+from .restart import Restart, volatile_file_since
 from .system import RUN_DIR, Failure, native, printable
 
 # Most forks need neither, and imports are slow in an emulated guest.
@@ -31,10 +33,14 @@ class Agent:
     fault_run: "FaultRun"
     marks: "MarkCollector"
     comparison: "Comparison"
+    restart: "Restart | None" = None
 
     def __init__(self, disk: Disk, options: str) -> None:
         self.disk = disk
         self.options = options
+        # File times lag behind the clock by up to one timer tick.
+        self.started_s = time.time() - 0.01
+        self.first_ipc_objects = ipc_objects()
 
     def release(self) -> None:
         self.disk.release(RELEASE_PATIENCE_S)
@@ -52,10 +58,15 @@ class Agent:
     def other_mounts(self) -> "list[str]":
         return [printable(path) for path in self.disk.mounted_at() if path != self.disk.mount_point]
 
+    def volatile_state(self) -> "dict[str, object]":
+        file = volatile_file_since(self.started_s)
+        return {"file": file and printable(file), "has_ipc_object": ipc_objects() != self.first_ipc_objects}
+
     def listen_for_forks(self) -> None:
-        # Import these before the snapshot, so that no fork has to compile them.
+        # Do this before the snapshot, so that no fork has to.
         from . import fault_run, recorder  # noqa: F401
 
+        self.restart = Restart()
         calls = handover.listen(RUN_DIR)
 
         def answer_call() -> None:
@@ -104,7 +115,16 @@ class Agent:
         return self.fault_run.finish()
 
     def take_baseline(self, back_up: "list[str]") -> None:
-        self.baseline = Baseline([native(path) for path in back_up])
+        self.restart = self.restart or Restart()
+        self.baseline = Baseline([native(path) for path in back_up], ignored=self.restart.id_copies)
+
+    def begin_restart(self, restarts_journal: bool) -> None:
+        self.restart = self.restart or Restart()
+        self.restart.begin(restarts_journal)
+
+    def end_restart(self) -> "dict[str, object]":
+        assert self.restart
+        return self.restart.end()
 
     def write_marks(self, marks: str) -> None:
         with open(RUN_DIR + "/marks", "wb") as file:
@@ -125,13 +145,15 @@ class Agent:
         return None
 
     def list_files(self, state: str, offsets: "list[int]", limit_s: float) -> "dict[int, str] | None":
+        from . import layout
         from .files import Comparison
 
         if state == "before":
             self.comparison = Comparison()
         self.disk.mount(self.options)
         try:
-            return self.comparison.add(state, self.disk.mount_point, offsets, limit_s)
+            chunks = layout.data_chunks(self.disk) if offsets and state != "before" else []
+            return self.comparison.add(state, self.disk.mount_point, offsets, chunks, limit_s)
         finally:
             self.release()
 

@@ -1,4 +1,7 @@
-"""Commits a btrfs after each system call that changes it, because it ignores `dirsync` and does not sync a truncation.
+"""Commits a file system after each system call that changes it.
+
+The mount options `sync,dirsync` promise that, but ext4 leaves out fallocate, attributes and a truncation that grows a file,
+and btrfs ignores `dirsync`.
 
 fanotify reports a change before its system call returns. A real-time process on the same CPU therefore runs before the
 caller's next instruction, and holds the caller until the commit is done. It uses ptrace, since a parent would see SIGSTOP.

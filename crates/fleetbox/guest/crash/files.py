@@ -9,6 +9,7 @@ import time
 import zlib
 from typing import Iterator, NamedTuple
 
+from .layout import Chunk
 from .system import printable
 
 FILES_MAX = 250_000
@@ -20,16 +21,25 @@ SHOWN_PATH_CHARS = 1000
 # Linux's Documentation/filesystems/fiemap.rst
 FIEMAP = 0xC020660B
 FIEMAP_HEADER = struct.Struct("=QQIII4x")
-FIEMAP_EXTENT = struct.Struct("=QQQ32x")
+FIEMAP_EXTENT = struct.Struct("=QQQ16xI12x")
+# The data is compressed or lies inside the metadata, so its place on the disk is not known.
+FIEMAP_NOT_PLAIN = 0x8 | 0x200
 EXTENTS_AT_ONCE = 64
+
+
+class Content(NamedTuple):
+    checksum: int
+    # The position after the last byte that is not zero.
+    data_end: int
 
 
 class Version(NamedTuple):
     inode: int
     size: int
     changed_ns: int
-    # Only for the files that the workload has touched.
-    checksum: "int | None"
+    # These are only read for the files that the workload has touched.
+    content: "Content | None"
+    attributes_checksum: "int | None"
 
 
 class Comparison:
@@ -40,7 +50,9 @@ class Comparison:
         # Paths that could not be read in some state, so nothing is known of them or of what is below them.
         self.unreadable: "set[str]" = set()
 
-    def add(self, state: str, root: str, offsets: "list[int]", limit_s: float) -> "dict[int, str] | None":
+    def add(
+        self, state: str, root: str, offsets: "list[int]", chunks: "list[Chunk]", limit_s: float
+    ) -> "dict[int, str] | None":
         """Lists the mounted state, and returns the owners of the sorted disk offsets, or None at a limit."""
         deadline = time.monotonic() + limit_s
         listing = self.listings[state] = {}
@@ -53,15 +65,17 @@ class Comparison:
             if len(listing) >= FILES_MAX or path_chars > PATH_CHARS_MAX or time.monotonic() > deadline:
                 return None
             size = 0 if stat.S_ISDIR(status.st_mode) else status.st_size
-            version = Version(status.st_ino, size, status.st_ctime_ns, None)
+            version = Version(status.st_ino, size, status.st_ctime_ns, None, None)
             old = before.get(path)
             # Data can reach the disk before the inode does, so the uncrashed state decides too.
             if state == "before" or (version == old and uncrashed.get(path, old) == old):
                 listing[path] = old or version
                 continue
             try:
-                listing[path] = version._replace(checksum=checksum(path, status, deadline))
-                for extent in extents(path, status) if offsets else []:
+                listing[path] = version._replace(
+                    content=content(path, status, deadline), attributes_checksum=attributes_checksum(path, status)
+                )
+                for extent in on_disk(extents(path, status), chunks) if offsets else []:
                     owned = offsets[
                         bisect.bisect_left(offsets, extent.start) : bisect.bisect_left(offsets, extent.stop)
                     ]
@@ -103,6 +117,9 @@ class Comparison:
                 "path": printable(path)[:SHOWN_PATH_CHARS],
                 "differs": differs(crashed.get(path), uncrashed.get(path)),
             }
+            if path in crashed and path in uncrashed:
+                file["attributes_differ"] = attributes_differ(crashed[path], uncrashed[path])
+                file["unfilled_from"] = unfilled_from(crashed[path], uncrashed[path])
             for state, listing in self.listings.items():
                 if path in listing:
                     file[state] = {"inode": listing[path].inode, "bytes": listing[path].size}
@@ -113,21 +130,53 @@ class Comparison:
 def differs(one: "Version | None", other: "Version | None") -> bool:
     if one is None or other is None:
         return one != other
-    return (one.size, one.checksum) != (other.size, other.checksum)
+    return (one.size, one.content) != (other.size, other.content)
 
 
-def checksum(path: str, status: os.stat_result, deadline: float) -> "int | None":
+def attributes_differ(one: Version, other: Version) -> bool:
+    checksums = {one.attributes_checksum, other.attributes_checksum}
+    return len(checksums) == 2 and None not in checksums
+
+
+def unfilled_from(crashed: Version, uncrashed: Version) -> "int | None":
+    """Where the zeros at the end of the crashed file begin, if the uncrashed file has data after that point."""
+    if crashed.content and uncrashed.content:
+        data_end = crashed.content.data_end
+        if data_end < min(crashed.size, uncrashed.content.data_end):
+            return data_end
+    return None
+
+
+def attributes_checksum(path: str, status: os.stat_result) -> int:
+    """Covers the mode, the owner and the extended attributes."""
+    names = sorted(os.listxattr(path, follow_symlinks=False))
+    extended = {name: os.getxattr(path, name, follow_symlinks=False) for name in names}
+    return zlib.crc32(ascii([status.st_mode, status.st_uid, status.st_gid, extended]).encode())
+
+
+def content(path: str, status: os.stat_result, deadline: float) -> "Content | None":
     if stat.S_ISLNK(status.st_mode):
-        return zlib.crc32(os.fsencode(os.readlink(path)))
+        return Content(zlib.crc32(os.fsencode(os.readlink(path))), status.st_size)
     if not stat.S_ISREG(status.st_mode) or status.st_size == 0:
         return None
-    value = 0
+    checksum = 0
+    data_end = 0
     with open(os.open(path, os.O_RDONLY | os.O_NOATIME), "rb", buffering=0) as file:
         for piece in iter(lambda: file.read(64 << 10), b""):
             if time.monotonic() > deadline:
                 raise TimeoutError
-            value = zlib.crc32(piece, value)
-    return value
+            checksum = zlib.crc32(piece, checksum)
+            if piece != bytes(len(piece)):
+                data_end = file.tell() - len(piece) + len(piece.rstrip(b"\0"))
+    return Content(checksum, data_end)
+
+
+def on_disk(extents: "list[range]", chunks: "list[Chunk]") -> "Iterator[range]":
+    for extent in extents:
+        for chunk in chunks:
+            if extent.start in chunk.addresses:
+                start = chunk.on_disk.start + extent.start - chunk.addresses.start
+                yield range(start, start + len(extent))
 
 
 def extents(path: str, status: os.stat_result) -> "list[range]":
@@ -144,8 +193,9 @@ def extents(path: str, status: os.stat_result) -> "list[range]":
             fcntl.ioctl(fd, FIEMAP, answer)
             count = FIEMAP_HEADER.unpack_from(answer)[3]
             records = answer[len(question) :][: count * FIEMAP_EXTENT.size]
-            for logical, physical, length in FIEMAP_EXTENT.iter_unpack(records):
-                found.append(range(physical, physical + length))
+            for logical, physical, length, flags in FIEMAP_EXTENT.iter_unpack(records):
+                if not flags & FIEMAP_NOT_PLAIN:
+                    found.append(range(physical, physical + length))
                 start = logical + length
     except OSError:
         # XFS does not map directories.

@@ -7,12 +7,13 @@ from typing import NamedTuple
 
 from . import watch
 from .start_limits import StartLimits
-from .system import Failure, mounts, process_ids, process_name, read, run
+from .system import RUN_DIR, Failure, mounts, process_ids, process_name, read, run
 
 BACKUP_BYTES_MAX = 1 << 20
 # Processes that logins and mounts start. systemd puts a name in parentheses until it has executed the program.
 SYSTEM_PROCESSES = ("systemd", "(", "sshd")
 PROCESS_PATIENCE_S = 0.5
+SYSTEM_MOUNTS = ("/run/user/", "/run/credentials/", RUN_DIR)
 
 
 class Backup(NamedTuple):
@@ -31,7 +32,8 @@ class ChangedFiles(Failure):
 class Baseline:
     """A fork as it was before its first check."""
 
-    def __init__(self, back_up: "list[str]") -> None:
+    def __init__(self, back_up: "list[str]", ignored: "list[str]") -> None:
+        self.ignored = ignored
         self.backups = {}
         for path in back_up:
             if os.path.isfile(path) and os.path.getsize(path) <= BACKUP_BYTES_MAX:
@@ -70,7 +72,7 @@ class Baseline:
         for path, events in self.files.changes():
             if events & watch.OVERFLOW:
                 raise Failure(f"the check's changes below {path} cannot be tracked")
-            if path in changed or has_ancestor_in(path, created):
+            if path in changed or path in self.ignored or has_ancestor_in(path, created):
                 continue
             exists = os.path.lexists(path)
             # A file that was both removed and created, and exists now, may have replaced an older one.
@@ -121,7 +123,7 @@ def has_ancestor_in(path: str, paths: "set[str]") -> bool:
 
 
 def mount_paths() -> "set[str]":
-    return {mount.path for mount in mounts() if not mount.path.startswith(("/run/user/", "/run/credentials/"))}
+    return {mount.path for mount in mounts() if not mount.path.startswith(SYSTEM_MOUNTS)}
 
 
 def ipc_objects() -> "list[int]":

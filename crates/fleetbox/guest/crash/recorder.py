@@ -28,7 +28,7 @@ class Recorder:
         self.writers = writeback.start(disk.mount_point) if model == "reordered" else []
         # Only the eager model promises the states between a program's steps.
         self.mappings = MappingWatch(disk.mount_point) if model == "eager" else None
-        self.needs_commits = model == "eager" and disk.file_system == "btrfs"
+        self.needs_commits = model == "eager"
         try:
             self.committer = Committer(disk.mount_point) if self.needs_commits else None
         except OSError:
@@ -99,6 +99,7 @@ def describe(path: str, events: int) -> "dict[str, object]":
         "was_written": bool(events & watch.WRITTEN),
         "was_only_closed": events == watch.CLOSE_WRITE,
         "was_renamed_here": bool(events & watch.MOVED_TO),
+        "has_new_attributes": bool(events & watch.ATTRIB),
         "was_deleted": bool(events & watch.DELETE),
         "now": now,
     }

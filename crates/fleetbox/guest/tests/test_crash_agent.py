@@ -62,7 +62,7 @@ def test_an_existing_mark_command_stays(tmp_path):
 def baseline_with(monkeypatch, changes, back_up=()):
     events = [watch.Change(str(path), kind) for path, kind in changes]
     monkeypatch.setattr(watch, "OutsideWatch", lambda: SimpleNamespace(changes=lambda: events))
-    return leftovers.Baseline([str(path) for path in back_up])
+    return leftovers.Baseline([str(path) for path in back_up], ignored=[])
 
 
 def test_new_files_are_removed_and_backed_up_ones_restored(tmp_path, monkeypatch):
@@ -104,20 +104,20 @@ def test_start_limits_are_reset_only_after_a_unit_has_started(tmp_path, monkeypa
 
 def test_lost_content_of_the_same_length_is_a_difference(tmp_path):
     comparison = files.Comparison()
-    comparison.add("before", str(tmp_path), [], 60)
+    comparison.add("before", str(tmp_path), [], [], 60)
     for name in ("kept", "zeroed", "lost"):
         (tmp_path / name).write_text("data")
-    comparison.add("uncrashed", str(tmp_path), [], 60)
+    comparison.add("uncrashed", str(tmp_path), [], [], 60)
     (tmp_path / "zeroed").write_bytes(bytes(4))
     (tmp_path / "lost").unlink()
-    comparison.add("crashed", str(tmp_path), [], 60)
+    comparison.add("crashed", str(tmp_path), [], [], 60)
     assert [os.path.basename(file["path"]) for file in comparison.differences([])["files"]] == ["lost", "zeroed"]
 
 
 def test_a_listing_past_its_limit_is_not_taken_for_complete(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "FILES_MAX", 1)
     (tmp_path / "file").touch()
-    assert files.Comparison().add("before", str(tmp_path), [], 60) is None
+    assert files.Comparison().add("before", str(tmp_path), [], [], 60) is None
 
 
 @pytest.mark.skipif(not shutil.which("debugfs"), reason="needs e2fsprogs")

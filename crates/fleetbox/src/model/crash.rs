@@ -338,6 +338,9 @@ pub(crate) struct FindingRecord {
     pub recording: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<FaultRecord>,
+    /// Releases without this field replay the finding without a boot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub real_boots: bool,
     /// The test's other findings, which share its snapshot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<FindingRecord>,

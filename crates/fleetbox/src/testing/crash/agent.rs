@@ -32,6 +32,7 @@ pub(super) enum AgentRequest {
     ClaimMountPoint,
     Format { user: String, adopt: bool, will_fill: bool },
     OtherMounts,
+    VolatileState,
     ListenForForks,
     BeginWorkload { options: String, model: &'static str, tracks_files: bool },
     OpenOutput,
@@ -44,13 +45,15 @@ pub(super) enum AgentRequest {
     EndFaultRun { marks: String },
     WriteMarks { marks: String },
     TakeBaseline { back_up: Vec<String> },
+    BeginRestart { restarts_journal: bool },
+    EndRestart,
     Mount { marks: String },
     CleanUp,
     ListFiles { state: &'static str, offsets: Vec<u64>, limit_s: u64 },
     CompareFiles { also: Vec<String> },
 }
 
-/// Each request gets one `Done` or `Failed`, in order. The others arrive only while a workload runs.
+/// Each request gets one `Done` or `Failed`, in order. The others arrive only while a workload or a check runs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum AgentMessage {
@@ -66,10 +69,13 @@ pub(super) enum AgentMessage {
     HostMark,
     /// What the workload changed between the previous marks and the ones that were just sent.
     Changes(Vec<FileChange>),
+    /// The check has begun to read the system's logs.
+    LogRead,
 }
 
 pub(super) struct CrashAgent {
     channel: ProgramChannel,
+    has_seen_log_read: bool,
 }
 
 impl CrashAgent {
@@ -90,8 +96,8 @@ impl CrashAgent {
     }
 
     async fn spawn(mut command: Command) -> Result<Self> {
-        let mut agent =
-            Self { channel: ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await? };
+        let channel = ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await?;
+        let mut agent = Self { channel, has_seen_log_read: false };
         // The agent says when it is ready.
         agent.answer::<()>().await.map(|()| agent)
     }
@@ -115,7 +121,27 @@ impl CrashAgent {
 
     /// Can be cancelled.
     pub(super) async fn receive(&mut self) -> Result<AgentMessage> {
-        self.channel.messages.receive().await
+        loop {
+            match self.channel.messages.receive().await? {
+                AgentMessage::LogRead => self.has_seen_log_read = true,
+                message => return Ok(message),
+            }
+        }
+    }
+
+    pub(super) fn has_seen_log_read(&self) -> bool {
+        self.has_seen_log_read
+    }
+
+    /// Completes once a check has read the system's logs. Can be cancelled. No request may be waiting for its answer.
+    pub(super) async fn log_read(&mut self) {
+        while !self.has_seen_log_read {
+            match self.channel.messages.receive().await {
+                Ok(AgentMessage::LogRead) => self.has_seen_log_read = true,
+                // The next request fails too, and reports it.
+                _ => std::future::pending().await,
+            }
+        }
     }
 
     async fn answer<T: DeserializeOwned>(&mut self) -> Result<T> {
@@ -138,7 +164,9 @@ impl AgentMessage {
                 Err(Error::new(ErrorKind::Internal, "the crash test's agent failed")
                     .because(&format!("{why:.2000}")))
             }
-            Self::Marks { .. } | Self::HostMark | Self::Changes(_) => Err(invalid_answer()),
+            Self::Marks { .. } | Self::HostMark | Self::Changes(_) | Self::LogRead => {
+                Err(invalid_answer())
+            }
         }
     }
 }

@@ -1,27 +1,40 @@
 //! Says which crashes a recording cannot show, given what its workload did.
 
 use super::record::WorkloadRun;
-use super::{CrashReport, CrashWarning, CrashWarningKind};
+use super::{CrashReport, CrashWarning, CrashWarningKind, FileSystem};
 use crate::model::crash::CrashModel;
 
 const LISTED_MAX: usize = 10;
 
 /// A model that has not kept its promise is a warning. What no model promises is only listed, since a correct program could
 /// do nothing to pass a strict test then.
-pub(super) fn note(run: &WorkloadRun, report: &mut CrashReport) {
+pub(super) fn note(run: &WorkloadRun, file_system: FileSystem, report: &mut CrashReport) {
+    if run.gaps.lacks_commits {
+        note_missed_commits(file_system, report);
+    }
+    for spot in unreachable(run) {
+        if report.blind_spots.len() < LISTED_MAX && !report.blind_spots.contains(&spot) {
+            report.blind_spots.push(spot);
+        }
+    }
+}
+
+fn note_missed_commits(file_system: FileSystem, report: &mut CrashReport) {
+    // The mount options of ext4 and XFS still sync each write and each change of a directory.
+    if file_system != FileSystem::Btrfs {
+        let limit = "the eager model may lack the state after an fallocate, a truncation or a change of attributes; it \
+            needs Linux 5.9, and a workload that changes files from one thread at a time";
+        report.add_limit(limit.to_owned());
+        return;
+    }
     let incomplete = CrashWarning::new(
         CrashWarningKind::ModelNotCovered,
         "the eager model has missed crashes between some directory changes or truncations on btrfs",
         "this needs Linux 5.9, and a workload that changes files from one thread at a time; otherwise use \
          --models lazy,reordered, and test the eager model on ext4",
     );
-    if run.gaps.lacks_commits && !report.warnings.contains(&incomplete) {
+    if !report.warnings.contains(&incomplete) {
         report.warnings.push(incomplete);
-    }
-    for spot in unreachable(run) {
-        if report.blind_spots.len() < LISTED_MAX && !report.blind_spots.contains(&spot) {
-            report.blind_spots.push(spot);
-        }
     }
 }
 

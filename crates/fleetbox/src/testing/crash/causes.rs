@@ -34,15 +34,60 @@ impl CrashEvidence<'_> {
                 .collect();
         }
         // The state is shrunk, so the failure depends on each of its lost blocks.
-        if !self.lost_owners.is_empty() {
-            return self
-                .lost_owners
-                .iter()
-                .filter_map(|path| self.unordered_write(path))
-                .take(CAUSES_MAX)
-                .collect();
+        let mut causes: Vec<_> = if self.lost_owners.is_empty() {
+            self.files.iter().filter_map(|file| self.half_done_update(file)).collect()
+        } else {
+            self.lost_owners.iter().filter_map(|path| self.unordered_write(path)).collect()
+        };
+        // Many correct programs preallocate their logs, so this only counts if nothing else explains the failure.
+        if causes.is_empty() {
+            causes.extend(self.files.iter().filter_map(|file| self.unfilled_growth(file)));
         }
-        self.files.iter().filter_map(|file| self.half_done_update(file)).take(CAUSES_MAX).collect()
+        causes.truncate(CAUSES_MAX);
+        causes
+    }
+
+    /// A rename or creation before the last mark, of which the crashed disk shows nothing.
+    pub(super) fn lost_name(&self) -> Option<String> {
+        self.files.iter().filter(|file| file.crashed == file.before).find_map(|file| {
+            let last = self.last_marked_change(file)?;
+            let path = &file.path;
+            match (file.before, last.now?) {
+                (Some(old), new) if old.inode == new.inode => None,
+                _ if last.was_renamed_here => Some(format!("the rename to {path:?}")),
+                _ => last.was_created.then(|| format!("the new file {path:?}")),
+            }
+        })
+    }
+
+    fn last_marked_change(&self, file: &ComparedFile) -> Option<&FileChange> {
+        self.changes_of(file).filter(|change| change.marks_before < self.marks_before_crash).last()
+    }
+
+    /// A program may well have synced an `O_TMPFILE`, but btrfs ignores that while the file has no name.
+    fn unnamed_write(&self, path: &str, inode: u64) -> Option<String> {
+        // Linux reports such a file under its inode number.
+        let name = format!("/#{inode}");
+        let was_unnamed = self.changes.iter().any(|it| it.was_written && it.path.ends_with(&name));
+        was_unnamed.then(|| {
+            format!("{path:?} was written as an O_TMPFILE, but not synced after it was linked")
+        })
+    }
+
+    fn renamed_too_early(&self, path: &str, inode: u64) -> String {
+        self.unnamed_write(path, inode).unwrap_or_else(|| {
+            format!("{path:?} was renamed into place before its content was synced")
+        })
+    }
+
+    fn unfilled_growth(&self, file: &ComparedFile) -> Option<String> {
+        let old = self.last_marked_change(file).map_or(file.before, |change| change.now);
+        let old_bytes = old.map_or(0, |version| version.bytes);
+        let has_only_grown = file.crashed?.bytes > old_bytes && file.unfilled_from? <= old_bytes;
+        let path = &file.path;
+        has_only_grown.then(|| {
+            format!("{path:?} was extended before its data was written, so it ends in zeros")
+        })
     }
 
     fn changes_of(&self, file: &ComparedFile) -> impl Iterator<Item = &FileChange> {
@@ -76,8 +121,14 @@ impl CrashEvidence<'_> {
         let was_written =
             earlier.iter().any(|change| change.was_written || change.was_renamed_here);
         let is_directory = crashed.bytes == 0 && !file.differs && file.uncrashed.is_some();
-        (lacks_data && was_written && !is_directory)
-            .then(|| format!("{path:?} was written, but not synced before the mark"))
+        if lacks_data && was_written && !is_directory {
+            let unsynced = || format!("{path:?} was written, but not synced before the mark");
+            return Some(self.unnamed_write(path, at_mark.inode).unwrap_or_else(unsynced));
+        }
+        let has_new_attributes = earlier.iter().any(|change| change.has_new_attributes);
+        (has_new_attributes && file.attributes_differ && is_final).then(|| {
+            format!("the attributes of {path:?} were not synced before the mark: that takes fsync, not fdatasync")
+        })
     }
 
     fn unordered_write(&self, path: &str) -> Option<String> {
@@ -95,10 +146,7 @@ impl CrashEvidence<'_> {
     fn half_done_update(&self, file: &ComparedFile) -> Option<String> {
         let path = &file.path;
         // The crash came between these two versions. Without the changes, only the ends of the workload are known.
-        let previous = self
-            .changes_of(file)
-            .filter(|change| change.marks_before < self.marks_before_crash)
-            .last();
+        let previous = self.last_marked_change(file);
         let current =
             self.changes_of(file).find(|change| change.marks_before == self.marks_before_crash);
         if current.is_none() && (self.marks_before_crash > 0 || !self.changes.is_empty()) {
@@ -107,7 +155,7 @@ impl CrashEvidence<'_> {
             let crashed = file.crashed?;
             let is_short =
                 file.differs && crashed.inode == renamed.inode && crashed.bytes < renamed.bytes;
-            return is_short.then(|| renamed_too_early(path));
+            return is_short.then(|| self.renamed_too_early(path, crashed.inode));
         }
         let old = previous.map_or(file.before, |change| change.now);
         let new = current.map_or(file.uncrashed, |change| change.now)?;
@@ -123,7 +171,7 @@ impl CrashEvidence<'_> {
             return None;
         }
         if current.is_some_and(|change| change.was_renamed_here) {
-            return Some(renamed_too_early(path));
+            return Some(self.renamed_too_early(path, crashed.inode));
         }
         match old {
             Some(old) if crashed.bytes == old.bytes => None,
@@ -133,10 +181,6 @@ impl CrashEvidence<'_> {
             _ => Some(format!("{path:?} was only partly written when the power was cut")),
         }
     }
-}
-
-fn renamed_too_early(path: &str) -> String {
-    format!("{path:?} was renamed into place before its content was synced")
 }
 
 #[cfg(test)]
@@ -160,15 +204,22 @@ mod tests {
             was_written: what == "write",
             was_renamed_here: what == "rename",
             was_deleted: what == "delete",
-            was_only_closed: false,
             now: version(now),
+            ..FileChange::default()
         }
     }
 
     /// The shapes are from before the workload, the crash and the end. With a mark, the crash loses it.
     fn cause(shapes: [Shape; 3], changes: &[FileChange], marks: usize) -> String {
         let [before, crashed, uncrashed] = shapes.map(version);
-        let files = &[ComparedFile { path: "f".into(), differs: true, before, crashed, uncrashed }];
+        let files = &[ComparedFile {
+            path: "f".into(),
+            differs: true,
+            before,
+            crashed,
+            uncrashed,
+            ..ComparedFile::default()
+        }];
         let evidence = CrashEvidence {
             files,
             changes,

@@ -8,11 +8,12 @@ use serde::Deserialize;
 use super::agent::{AGENT_TIMEOUT, AgentRequest};
 use super::causes::CrashEvidence;
 use super::files::ComparedFile;
-use super::forks::{CheckFork, ForkPool, unless_panicked};
+use super::forks::{CheckFork, ForkPool};
+use super::panics::unless_panicked;
 use super::saved::SavedSetup;
 use super::search::ConfirmedFailure;
 use super::states::follows_mark;
-use super::{CrashFinding, FileSystem, LostBlock, minimize, page};
+use super::{CrashFinding, LostBlock, minimize, page};
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::harmless;
@@ -60,11 +61,8 @@ pub(super) async fn explain(
     let kept_offsets: Vec<_> = kept.map(|(_, piece)| piece.range.start).take(LOOKUPS_MAX).collect();
 
     let mut offsets = BTreeSet::new();
-    // btrfs reports addresses of its own, and not those of the disk.
-    if pool.saved.settings.file_system != FileSystem::Btrfs.as_str() {
-        offsets.extend(lost_offsets.iter().chain(&kept_offsets).chain(&failed_offset));
-        offsets.extend(page::labelled_offsets(&run.events, state.point));
-    }
+    offsets.extend(lost_offsets.iter().chain(&kept_offsets).chain(&failed_offset));
+    offsets.extend(page::labelled_offsets(&run.events, state.point));
     let mut inspector =
         FileInspector { saved: pool.saved, found, offsets, owners: BlockOwners::new() };
     let mut fork = pool.any().await?;
@@ -125,7 +123,9 @@ pub(super) async fn explain(
     if fault.is_some() {
         // The usual explanations compare with a disk that has every write, and this run has no such disk.
         let file = failed_offset.and_then(|offset| owners.get(&offset));
-        finding.causes = describe_failed_request(&run.events, file).into_iter().collect();
+        let lost_name = evidence.lost_name().filter(|_| !finding.lost_marks.is_empty());
+        finding.causes =
+            describe_failed_request(&run.events, file, lost_name).into_iter().collect();
         finding.files.clear();
         finding.files_note = None;
         finding.lost_blocks.clear();
@@ -134,14 +134,21 @@ pub(super) async fn explain(
 }
 
 /// Where the fault struck, since a request's number means little to the workload's author.
-fn describe_failed_request(events: &[DiskEvent], file: Option<&String>) -> Option<String> {
+fn describe_failed_request(
+    events: &[DiskEvent],
+    file: Option<&String>,
+    lost_name: Option<String>,
+) -> Option<String> {
     let index = events.iter().position(DiskEvent::is_failed_request)?;
     let last_mark = events[..index].iter().rev().find_map(DiskEvent::mark);
     let moment = last_mark
         .map_or_else(|| "before any mark".to_owned(), |mark| format!("after the mark {mark:?}"));
-    Some(match file {
-        Some(file) => format!("a write to {file:?} failed {moment}"),
-        None => format!("the request failed {moment}"),
+    Some(match (file, lost_name) {
+        (Some(file), _) => format!("a write to {file:?} failed {moment}"),
+        (None, Some(lost)) => format!(
+            "{lost} never reached the disk, because a request failed {moment}: check the result of each sync, including the directory's"
+        ),
+        (None, None) => format!("the request failed {moment}"),
     })
 }
 

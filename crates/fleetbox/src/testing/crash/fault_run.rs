@@ -9,6 +9,7 @@ use serde::Deserialize;
 use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
 use super::forks::{self, CheckFailure, ForkPool};
 use super::marks::{MarkRelay, Marks};
+use super::panics::unless_panicked;
 use super::record::WorkloadRun;
 use super::saved::RecordingFailure;
 use super::{CrashFailure, CrashWorkload, DISK, container, shell};
@@ -88,7 +89,7 @@ impl FaultRunner<'_, '_, '_> {
         container::stop(&saved.settings, vm).await?;
         let ended =
             agent.ask(AgentRequest::EndFaultRun { marks: shell::as_lines(&marks) }, AGENT_TIMEOUT);
-        let summary: FaultRunSummary = forks::unless_panicked(vm, ended).await?;
+        let summary: FaultRunSummary = unless_panicked(vm, ended).await?;
         let mut cached_failure = None;
         if summary.is_writable {
             cached_failure = self.pool.check_mounted(vm, marks).await?;

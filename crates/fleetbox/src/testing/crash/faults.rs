@@ -70,6 +70,13 @@ impl FaultSweep<'_, '_, '_, '_> {
             let points = faults.iter().filter(|fault| fault.kind == *kind).count();
             self.report.get_mut().faults.push(FaultCoverage::new(*kind, points));
         }
+        let blocks = control.used_bytes.div_ceil(BLOCK_BYTES);
+        if test.io_faults.contains(&IoFault::Full) && blocks > SPACE_LEVELS_MAX {
+            let limit = format!(
+                "a full disk is only tried at {SPACE_LEVELS_MAX} of {blocks} amounts of free space"
+            );
+            self.report.get_mut().add_limit(limit);
+        }
         faults.truncate(test.faults_max);
         test.progress.say(&format!("{} faults to try", faults.len()));
 

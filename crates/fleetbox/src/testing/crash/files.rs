@@ -24,16 +24,22 @@ pub(super) struct FileChange {
     pub was_only_closed: bool,
     pub was_renamed_here: bool,
     pub was_deleted: bool,
+    pub has_new_attributes: bool,
     /// The file as the program saw it at the next mark.
     pub now: Option<FileVersion>,
 }
 
 /// One path in three states of the disk.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct ComparedFile {
     pub path: String,
     /// Whether the crashed and the uncrashed disk disagree on its existence or content.
     pub differs: bool,
+    /// Whether they disagree on its mode, owner or extended attributes.
+    #[serde(default)]
+    pub attributes_differ: bool,
+    /// The offset from which the crashed file has only zeros, where the uncrashed one has data.
+    pub unfilled_from: Option<u64>,
     /// Before the workload.
     pub before: Option<FileVersion>,
     pub crashed: Option<FileVersion>,
@@ -48,6 +54,7 @@ impl ComparedFile {
             (None, _) => FileDifference::Missing,
             (_, None) => FileDifference::Extra,
             (Some(0), _) => FileDifference::Empty,
+            _ if self.unfilled_from == Some(0) => FileDifference::Zeroed,
             _ if bytes < uncrashed_bytes && self.crashed != self.before => {
                 FileDifference::Truncated
             }

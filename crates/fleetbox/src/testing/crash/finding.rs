@@ -97,6 +97,8 @@ words! {
         Stale = "stale",
         /// The file exists only in the crash state.
         Extra = "extra",
+        /// The file contains only zeros.
+        Zeroed = "zeroed",
     }
 
     /// Returns the name used in JSON output.
@@ -111,6 +113,6 @@ pub struct LostBlock {
     pub offset: u64,
     /// The length, in bytes.
     pub bytes: u64,
-    /// The file or directory that the block belongs to. `None` for the journal and other metadata, and always on btrfs.
+    /// The file or directory that the block belongs to. `None` for the journal and other metadata.
     pub file: Option<String>,
 }

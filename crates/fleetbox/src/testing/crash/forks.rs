@@ -7,23 +7,23 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{FutureExt, LocalBoxFuture};
 use serde::Deserialize;
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
+use super::panics::{kernel_panic, unless_panicked};
 use super::record::WorkloadRun;
+use super::restart::Restarts;
 use super::saved::SavedSetup;
 use super::{CrashCheck, CrashFailure, container, shell};
 use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
 use crate::base::erased::join::join_all;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
 use crate::base::untrusted::console::{KERNEL_PANIC, harmless};
 use crate::model::crash::{CrashState, RecordingId};
 use crate::testing::trial::{ProgressReporter, failure_of, overdue};
 
-/// How often the console of a slow fork is searched for a kernel panic.
-const PANIC_POLL: Duration = Duration::from_secs(2);
 /// A start that takes longer may be waiting for memory that another test has just taken.
 const SLOW_START: Duration = Duration::from_secs(15);
 const BACKUPS_MAX: usize = 64;
@@ -76,6 +76,13 @@ pub(super) enum HealthTiming {
     Later,
 }
 
+/// What has happened to the machine between the workload and a check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Interruption {
+    None,
+    PowerCut,
+}
+
 pub(super) struct CheckFork {
     pub vm: Vm,
     pub agent: CrashAgent,
@@ -101,6 +108,7 @@ struct CheckLeftovers {
 
 pub(super) struct ForkPool<'a, 'c> {
     pub saved: &'a SavedSetup,
+    pub restarts: Restarts<'a>,
     check: CrashCheck<'c>,
     progress: &'a ProgressReporter,
     idle: RefCell<Vec<CheckFork>>,
@@ -121,9 +129,10 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         progress: &'a ProgressReporter,
     ) -> Self {
         // A container keeps files and processes that the agent cannot undo.
-        let is_reusable = !container::is_tested(&saved.settings);
+        let is_reusable = !container::is_tested(&saved.settings) && !saved.settings.real_boots;
         Self {
             saved,
+            restarts: Restarts::new(&saved.settings),
             check,
             progress,
             idle: RefCell::default(),
@@ -243,9 +252,30 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         input: &CheckInput,
         timing: HealthTiming,
     ) -> Result<Option<CheckFailure>> {
-        let failure = self.run_check(&mut fork, input, timing).await?;
+        // The journal is only restarted once a check is known to read logs.
+        let is_ready_for_log_reads = self.restarts.reads_logs() && !fork.is_used;
+        let mut failure = self.run_check(&mut fork, input, timing, Interruption::PowerCut).await?;
+        if self.restarts.reads_logs() && !is_ready_for_log_reads {
+            // The check may have seen the lines of earlier checks, or missed its own, so its result does not count.
+            self.retire(fork).await?;
+            self.retire_used_forks().await?;
+            fork = self.fresh().await?;
+            failure = self.run_check(&mut fork, input, timing, Interruption::PowerCut).await?;
+        }
         self.reuse_or_retire(fork).await?;
         Ok(failure)
+    }
+
+    /// Unlike [`ForkPool::stop_reusing_forks`], this keeps the provisional passes.
+    async fn retire_used_forks(&self) -> Result<()> {
+        if self.reuses_forks.replace(false) {
+            self.progress.say("the check reads the system's logs, so each state gets a new fork");
+        }
+        let used: Vec<_> = self.idle.borrow_mut().extract_if(.., |fork| fork.is_used).collect();
+        for fork in used {
+            self.retire(fork).await?;
+        }
+        Ok(())
     }
 
     /// Takes back a fork in which the check has run while it was recorded.
@@ -269,9 +299,9 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         mut fork: CheckFork,
         run: &WorkloadRun,
     ) -> Result<Option<CheckFailure>> {
-        let failure = self
-            .run_check(&mut fork, &CheckInput::of(run, run.uncrashed()), HealthTiming::Now)
-            .await;
+        let input = CheckInput::of(run, run.uncrashed());
+        let failure =
+            self.run_check(&mut fork, &input, HealthTiming::Now, Interruption::None).await;
         fork.destroy().await;
         failure
     }
@@ -281,14 +311,20 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         fork: &mut CheckFork,
         input: &CheckInput,
         timing: HealthTiming,
+        interruption: Interruption,
     ) -> Result<Option<CheckFailure>> {
         let vm = fork.vm.clone();
+        let has_restarted_journal = self.restarts.reads_logs();
+        if interruption == Interruption::PowerCut {
+            self.restart(fork).await?;
+        }
         self.saved.show(&vm, input.recording, &input.state).await?;
         fork.is_used = true;
         fork.is_broken = true;
+        let ends_at_log_read = interruption == Interruption::PowerCut && !has_restarted_journal;
         let timeout = self.saved.settings.check_timeout;
         let failure = tokio::select! {
-            failure = Box::pin(self.mount_and_check(fork, input)) => failure?,
+            failure = Box::pin(self.mount_and_check(fork, input, ends_at_log_read)) => failure?,
             () = tokio::time::sleep(timeout) => {
                 let message = overdue("the check", timeout);
                 return Ok(Some(CheckFailure::new(CrashFailure::Timeout, message)));
@@ -297,6 +333,13 @@ impl<'a, 'c> ForkPool<'a, 'c> {
                 return Ok(Some(CheckFailure::new(CrashFailure::Health, message)));
             }
         };
+        if interruption == Interruption::PowerCut {
+            let ended = self.restarts.end(&vm, &mut fork.agent);
+            if let Err(panic) = unless_panicked(&vm, ended.map(Ok)).await {
+                let message = panic.message().to_owned();
+                return Ok(Some(CheckFailure::new(CrashFailure::Health, message)));
+            }
+        }
         fork.is_broken = false;
         fork.owes_health_check = true;
         if timing == HealthTiming::Later && self.defers_health.get() {
@@ -312,16 +355,34 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         }))
     }
 
+    pub(super) async fn restart(&self, fork: &mut CheckFork) -> Result<()> {
+        self.restarts.begin(&fork.vm, &mut fork.agent).await?;
+        if self.saved.settings.real_boots {
+            // The shutdown and the boot are not the check's doing.
+            fork.health = HealthCheck::begin(&fork.vm, &self.saved.allowed).await?;
+        }
+        Ok(())
+    }
+
+    /// With `ends_at_log_read`, a check that reads the system's logs is abandoned, and [`ForkPool::check`] repeats it. It
+    /// might otherwise wait for a line that the journal files under the old boot ID.
     async fn mount_and_check(
         &self,
         fork: &mut CheckFork,
         input: &CheckInput,
+        ends_at_log_read: bool,
     ) -> Result<Option<CheckFailure>> {
         let mounted = mount(self.saved, &mut fork.agent, &input.marks, Duration::MAX);
         if let Some(message) = failure_of(mounted).await? {
             return Ok(Some(CheckFailure::new(CrashFailure::Mount, message)));
         }
-        self.start_and_check(&fork.vm, input.marks.clone()).await
+        tokio::select! {
+            failure = self.start_and_check(&fork.vm, input.marks.clone()) => failure,
+            () = fork.agent.log_read(), if ends_at_log_read => {
+                self.restarts.note_log_read();
+                Ok(None)
+            }
+        }
     }
 
     async fn start_and_check(&self, vm: &Vm, marks: Vec<String>) -> Result<Option<CheckFailure>> {
@@ -435,26 +496,5 @@ pub(super) async fn destroy(fork: &Vm) {
     // An ephemeral VM also goes with its handle.
     if let Err(e) = fork.clone().destroy().await {
         log::warn!("{}", e.report());
-    }
-}
-
-pub(super) async fn unless_panicked<T>(
-    vm: &Vm,
-    work: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    tokio::select! {
-        done = work => done,
-        line = kernel_panic(vm) => Err(Error::new(ErrorKind::ConnectionLost, line)),
-    }
-}
-
-/// Returns the line of a kernel panic, once the console shows one.
-async fn kernel_panic(vm: &Vm) -> String {
-    loop {
-        tokio::time::sleep(PANIC_POLL).await;
-        if let Some(line) = vm.console_tail().await.lines().find(|line| line.contains(KERNEL_PANIC))
-        {
-            return harmless(line.as_bytes());
-        }
     }
 }

@@ -6,11 +6,12 @@
 //! | record the workload, once for each model | `record`, `marks` |
 //! | test the test | `controls` |
 //! | enumerate the states, and order them | `states`, `order` |
-//! | check each in isolation, and confirm a failure | `search`, `forks` |
+//! | check each in isolation, and confirm a failure | `search`, `forks`, `restart` |
 //! | optionally, record recoveries and search those too | `recovery` |
 //! | optionally, run the workload with I/O errors | `faults`, `fault_run` |
 //! | group and shrink the failures | `groups`, `findings`, `minimize` |
-//! | explain them | `explain`, `causes`, `text`, `page` |
+//! | say what was left out | `limits`, `blind_spots` |
+//! | explain the findings | `explain`, `causes`, `text`, `page` |
 //!
 //! The work inside guests is done by the Python package in `guest/`, through `agent`.
 
@@ -28,17 +29,20 @@ mod findings;
 mod forks;
 mod groups;
 mod layout;
+mod limits;
 mod marks;
 mod minimize;
 mod modes;
 mod order;
 mod page;
+mod panics;
 mod pipeline;
 mod prepare;
 mod record;
 mod recovery;
 mod replay;
 mod report;
+mod restart;
 mod saved;
 mod search;
 mod settings;
@@ -157,6 +161,7 @@ pub struct CrashTest {
     time_max: Duration,
     forks: usize,
     fresh_forks: bool,
+    real_boots: bool,
     timeout: Duration,
     check_timeout: Duration,
     allowed: Vec<String>,
@@ -198,6 +203,7 @@ impl CrashTest {
             time_max: Duration::MAX,
             forks: std::thread::available_parallelism().map_or(1, usize::from).min(8),
             fresh_forks: false,
+            real_boots: false,
             timeout: Duration::from_mins(10),
             check_timeout: Duration::from_mins(2),
             allowed: Vec::new(),
@@ -334,6 +340,14 @@ impl CrashTest {
         self
     }
 
+    /// Reboots a new fork before each check, which is slow. Services that are enabled start before the disk is mounted.
+    ///
+    /// By default, the check only gets a new boot ID. The uptime, `/run` and running services stay as the setup left them.
+    pub fn real_boots(mut self, real_boots: bool) -> Self {
+        self.real_boots = real_boots;
+        self
+    }
+
     /// Sets the timeout that applies separately to the setup and to the workload. Default: 10 minutes.
     pub fn workload_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -367,7 +381,7 @@ impl CrashTest {
     /// `workload` runs once per model and [fault](CrashTest::io_errors): first in `vm`, then in forks taken after the setup.
     /// It must use the VM that is passed to it, and must communicate with the check only through marks.
     ///
-    /// `check` receives a fork taken after the setup, with a crash state mounted, and the marks recorded before the
+    /// `check` receives a fork taken after the setup, with a new boot ID and a crash state mounted, and the marks recorded before the
     /// crash. It rejects a state by returning an error or panicking. It must accept a disk that contains more changes
     /// than the marks promise. As a control, it is also run on a disk that it should reject, so even a passing test may
     /// print its panic message.
@@ -472,6 +486,7 @@ impl CrashTest {
             check: self.check_line.clone(),
             allowed: self.allowed.clone(),
             check_timeout: self.check_timeout,
+            real_boots: self.real_boots,
         }
     }
 }

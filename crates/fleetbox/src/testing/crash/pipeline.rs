@@ -16,12 +16,13 @@ use super::layout::{DiskLayout, is_journal_ordered};
 use super::prepare::prepare;
 use super::record::{WorkloadRecorder, WorkloadRun};
 use super::recovery::{self, RecoveryRecording};
+use super::restart::VolatileState;
 use super::saved::SavedSetup;
 use super::search::{CrashSearch, PassedState};
 use super::states::StateRules;
 use super::{
     CrashCheck, CrashReplay, CrashReport, CrashTest, CrashWarning, CrashWarningKind, CrashWorkload,
-    ModelCoverage, RecoveryCoverage,
+    ModelCoverage, RecoveryCoverage, limits,
 };
 use crate::api::health::check::{AllowedHealth, HealthCheck};
 use crate::api::vm::Vm;
@@ -47,6 +48,11 @@ pub(super) async fn run(
             .await;
     }
 
+    if env::is_strict() && !test.is_strict {
+        test.progress.say(
+            "FLEETBOX_STRICT does not make a crash test's warnings fail; use --strict or `CrashTest::strict`",
+        );
+    }
     let settings = test.check_settings();
     let allowed = AllowedHealth::new(&test.allowed)?.strict_if(test.is_strict);
     let health = HealthCheck::of_kernel(vm, &allowed).await?;
@@ -81,6 +87,7 @@ pub(super) async fn run(
             pool: &pool,
             recorder,
             layout,
+            left_by_setup: &disk.left_by_setup,
             groups: &groups,
             findings,
             passed: Vec::new(),
@@ -105,6 +112,7 @@ struct CrashPipeline<'a, 'c, 'w> {
     pool: &'a ForkPool<'a, 'c>,
     recorder: WorkloadRecorder<'a, 'w>,
     layout: &'a DiskLayout,
+    left_by_setup: &'a VolatileState,
     groups: &'a FindingGroups,
     findings: FindingList<'a, 'c>,
     /// The crash states whose recovery may be recorded.
@@ -143,7 +151,7 @@ impl CrashPipeline<'_, '_, '_> {
             Box::pin(self.search_recoveries(&runs, &control)).await?;
         }
         if !self.test.io_faults.is_empty() && self.goes_on() {
-            Box::pin(self.search_faults()).await?;
+            Box::pin(self.search_faults(&runs[0])).await?;
         }
         // A finding shows that the test can fail, and usually ends it early.
         if self.findings.is_empty() {
@@ -154,7 +162,12 @@ impl CrashPipeline<'_, '_, '_> {
         }
         if self.goes_on() {
             self.warn_about_gaps();
+            let counted = limits::of_counts(&self.report);
+            self.report.limits.splice(0..0, counted);
+        } else {
+            self.report.limits.clear();
         }
+        self.report.blind_spots.extend(self.pool.restarts.blind_spots(self.left_by_setup));
         Box::pin(self.findings.finish(self.groups, self.layout, &mut self.report)).await;
         Ok(self.report)
     }
@@ -203,7 +216,7 @@ impl CrashPipeline<'_, '_, '_> {
             return Ok(Vec::new());
         }
         for run in runs {
-            super::blind_spots::note(run, &mut self.report);
+            super::blind_spots::note(run, self.test.file_system, &mut self.report);
         }
         let test = self.test;
         // Whoever tears blocks into sectors is testing the file system, too.
@@ -273,6 +286,10 @@ impl CrashPipeline<'_, '_, '_> {
                     for of_model in self.search(&recoveries, control).await? {
                         coverage.states += of_model.states;
                         coverage.checked += of_model.checked;
+                        if !of_model.has_all_subsets {
+                            let limit = "a recovery has only some subsets of its unflushed blocks";
+                            self.report.add_limit(limit.to_owned());
+                        }
                     }
                     for recovery in recoveries.iter().filter(|it| !self.findings.uses(it.id)) {
                         self.pool.saved.forget(recovery.id).await?;
@@ -284,11 +301,13 @@ impl CrashPipeline<'_, '_, '_> {
         if self.goes_on() {
             self.report.warnings.extend(unusable.or_else(|| recovery::gap(&coverage)));
         }
+        let tried = coverage.recorded + coverage.without_writes;
+        coverage.untried = self.report.checked.saturating_sub(tried);
         self.report.recovery = Some(coverage);
         Ok(())
     }
 
-    async fn search_faults(&mut self) -> Result<()> {
+    async fn search_faults(&mut self, without_fault: &WorkloadRun) -> Result<()> {
         let test = self.test;
         let runner = FaultRunner {
             pool: self.pool,
@@ -303,7 +322,8 @@ impl CrashPipeline<'_, '_, '_> {
             report: RefCell::new(&mut self.report),
             found: RefCell::default(),
         };
-        for failed in Box::pin(sweep.run(self.layout)).await? {
+        for mut failed in Box::pin(sweep.run(self.layout)).await? {
+            failed.run.assume_changes_of(without_fault);
             Box::pin(self.findings.add(failed.confirmed(), Some(failed.fault), Vec::new())).await?;
         }
         Ok(())

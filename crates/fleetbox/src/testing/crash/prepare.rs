@@ -2,6 +2,7 @@
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
 use super::layout::DiskLayout;
+use super::restart::VolatileState;
 use super::settings::{CheckSettings, DiskRole};
 use super::{CrashTest, DISK, FileSystem, container};
 use crate::api::vm::Vm;
@@ -13,6 +14,7 @@ use crate::testing::trial::overdue;
 pub(super) struct PreparedDisk {
     pub agent: CrashAgent,
     pub layout: DiskLayout,
+    pub left_by_setup: VolatileState,
 }
 
 /// Leaves the disk unmounted, with the files that the setup wrote, and the agent ready for a snapshot.
@@ -86,8 +88,9 @@ pub(super) async fn prepare(
             "stop any processes that the setup starts; start servers in the workload, and again in the check",
         )
     })?;
+    let left_by_setup = agent.ask(AgentRequest::VolatileState, AGENT_TIMEOUT).await?;
     agent.ask::<()>(AgentRequest::ListenForForks, AGENT_TIMEOUT).await?;
-    Ok(PreparedDisk { agent, layout: layout.sorted() })
+    Ok(PreparedDisk { agent, layout: layout.sorted(), left_by_setup })
 }
 
 /// Runs the user's setup or workload within its timeout.

@@ -37,7 +37,7 @@ pub(super) struct WorkloadRun {
 /// The steps of a workload that an eager recording has not separated.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct RecordingGaps {
-    /// On btrfs, several changes may have gone into one commit.
+    /// Several changes may have gone into one commit.
     pub lacks_commits: bool,
     /// Some of the files that were mapped for writing.
     pub mapped: Vec<String>,
@@ -56,6 +56,15 @@ impl WorkloadRun {
         self.events
             .iter()
             .position(|event| matches!(event.note(), Some(RecordingNote::RecoveryBegins { .. })))
+    }
+
+    /// A run with an I/O error does not track its files, since its file system may have shut down. If it has made the same
+    /// marks as a run without errors, it has promised the same changes.
+    pub(super) fn assume_changes_of(&mut self, without_fault: &Self) {
+        let marks = self.uncrashed().marks(&self.events);
+        if without_fault.uncrashed().marks(&without_fault.events).starts_with(&marks) {
+            self.changes.clone_from(&without_fault.changes);
+        }
     }
 
     pub(super) fn uncrashed(&self) -> CrashState {

@@ -95,12 +95,14 @@ async fn record_under(
     let recover: CrashWorkload<'_> = &|vm, _| pool.call_check(vm, crash.marks.clone());
     let recorder = WorkloadRecorder { test, saved, workload: recover, expected_flushes: 0 };
     let recorded = async {
+        pool.restart(&mut fork).await?;
         let health = HealthCheck::of_kernel(&vm, &saved.allowed).await?;
         saved.show(&vm, crash.recording, &crash.state).await?;
         let start = RecordingStart::Recovery { first_cut, marks: &shell::as_lines(&crash.marks) };
-        recorder
-            .record_recovery(saved.new_recording(model), &vm, &mut fork.agent, &health, start)
-            .await
+        let id = saved.new_recording(model);
+        let run = recorder.record_recovery(id, &vm, &mut fork.agent, &health, start).await?;
+        pool.restarts.end(&vm, &mut fork.agent).await;
+        Ok(run)
     };
     let recorded = Box::pin(recorded).await;
     if recorded.is_ok() {

@@ -8,6 +8,7 @@ use super::fault_run::FaultRunner;
 use super::forks::{self, CheckFailure, CheckInput, ForkPool, HealthTiming};
 use super::groups::{FindingKey, SearchMode};
 use super::record::WorkloadRun;
+use super::restart::Restarts;
 use super::saved::SavedSetup;
 use super::search::ConfirmedFailure;
 use super::settings::CheckSettings;
@@ -112,6 +113,10 @@ impl CrashReplay {
         let settings = &self.saved.settings;
         let vm = Box::pin(self.saved.fork()?.start()).await?;
         let mut agent = self.saved.start_agent(&vm).await?;
+        let restarts = Restarts::new(settings);
+        // Whoever looks at the state may well read the journal.
+        restarts.note_log_read();
+        restarts.begin(&vm, &mut agent).await?;
         self.saved.show(&vm, self.run.id, &self.finding.state).await?;
         let mounted =
             forks::mount(&self.saved, &mut agent, &self.marks(), settings.check_timeout).await;

@@ -49,6 +49,9 @@ pub struct CrashReport {
     pub warnings: Vec<CrashWarning>,
     /// The crashes that this workload could meet, but that no model can produce. They do not affect the outcome.
     pub blind_spots: Vec<String>,
+    /// The limits that kept the test from being [exhaustive](CrashReport::is_exhaustive), one sentence each. They do not
+    /// affect the outcome. Empty if the test ended at a finding.
+    pub limits: Vec<String>,
     /// Whether warnings make the outcome inconclusive.
     pub is_strict: bool,
     /// The time spent checking states, excluding recording and shrinking.
@@ -100,6 +103,8 @@ pub struct RecoveryCoverage {
     pub recorded: usize,
     /// The number of crash states on which the check wrote nothing.
     pub without_writes: usize,
+    /// The number of the remaining crash states, whose recovery was not recorded.
+    pub untried: usize,
     /// The number of states that a second crash could leave, in all recorded recoveries.
     pub states: usize,
     /// The number of those states that were checked.
@@ -228,6 +233,7 @@ impl CrashReport {
             detects_loss: false,
             warnings: Vec::new(),
             blind_spots: Vec::new(),
+            limits: Vec::new(),
             is_strict: false,
             checking: Duration::ZERO,
             finding: None,
@@ -242,6 +248,12 @@ impl CrashReport {
         self.states += coverage.states;
         self.checked += coverage.checked;
         self.models.push(coverage);
+    }
+
+    pub(super) fn add_limit(&mut self, limit: String) {
+        if !self.limits.contains(&limit) {
+            self.limits.push(limit);
+        }
     }
 
     pub(super) fn add_finding(&mut self, finding: CrashFinding) {
@@ -288,14 +300,13 @@ impl CrashReport {
         }
     }
 
-    /// Whether every state of every model's recording was checked.
+    /// Whether every state of every model's recording was checked, and no other [limit](CrashReport::limits) was reached.
     #[must_use]
     pub fn is_exhaustive(&self) -> bool {
         let lacks_model =
             self.warnings.iter().any(|warning| warning.kind == CrashWarningKind::ModelNotCovered);
-        let has_all_subsets =
-            !self.models.is_empty() && self.models.iter().all(|model| model.has_all_subsets);
-        self.finding.is_none() && self.checked == self.states && has_all_subsets && !lacks_model
+        // A replay has no models.
+        self.finding.is_none() && !self.models.is_empty() && self.limits.is_empty() && !lacks_model
     }
 
     /// Asserts that the [outcome](CrashReport::outcome) is a pass, and prints any warnings to standard error.

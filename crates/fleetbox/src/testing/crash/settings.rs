@@ -44,6 +44,7 @@ pub(super) struct CheckSettings {
     pub check: Option<String>,
     pub allowed: Vec<String>,
     pub check_timeout: Duration,
+    pub real_boots: bool,
 }
 
 impl CheckSettings {
@@ -55,6 +56,7 @@ impl CheckSettings {
             check: finding.check,
             allowed: finding.allowed,
             check_timeout: finding.check_timeout,
+            real_boots: finding.real_boots,
         }
     }
 
@@ -71,6 +73,7 @@ impl CheckSettings {
             check: self.check,
             allowed: self.allowed,
             check_timeout: self.check_timeout,
+            real_boots: self.real_boots,
             causes: Vec::new(),
             fault: None,
             others: Vec::new(),

@@ -41,7 +41,7 @@ pub(super) struct PowerCut {
 
 pub(super) struct Enumeration {
     /// The earliest power cut for each distinct pair of disk content and marks, in the order of time. The uncrashed disk is
-    /// not among them.
+    /// among them, because the control checks it without a restart.
     pub cuts: Vec<PowerCut>,
     /// Whether these are all states of the recording.
     pub is_complete: bool,
@@ -122,10 +122,6 @@ impl StateRules<'_> {
                 }
                 points_with_subsets += 1;
                 found.is_complete &= units <= ALL_SUBSETS_UNITS && losses.len() == 1 << units;
-            }
-            if events[point..].iter().all(|event| *event == DiskEvent::Flush) {
-                // This is the uncrashed disk, which is a control.
-                seen.insert(hashes.whole);
             }
             losses.retain(|loss| seen.insert(hashes.after(loss)));
             found.cuts.extend(losses.into_iter().map(|loss| PowerCut { point, loss }));
@@ -288,8 +284,7 @@ mod tests {
             };
             let events: Vec<_> = (0..14).map(event).collect();
             let found = RULES.enumerate(&events);
-            let mut listed =
-                BTreeSet::from([content(&CrashState::whole(events.len(), false), &events)]);
+            let mut listed = BTreeSet::new();
             for cut in &found.cuts {
                 assert!(
                     listed.insert(content(&RULES.state(&events, cut), &events)),
@@ -329,7 +324,10 @@ mod tests {
     fn journal_blocks_are_lost_together() {
         let layout = DiskLayout { journal: vec![0..4096, 4096..8192], ..DiskLayout::default() };
         let rules = StateRules { grouped: &layout, ..RULES };
-        assert_eq!(losses(rules, &[Write(0, 3 * 4096)]), [vec![0, 1, 2], vec![2], vec![0, 1]]);
+        assert_eq!(
+            losses(rules, &[Write(0, 3 * 4096)]),
+            [vec![0, 1, 2], vec![], vec![2], vec![0, 1]]
+        );
     }
 
     #[test]
@@ -339,21 +337,21 @@ mod tests {
         let commit = [Write(4096, 65536), Flush, Write(0, 4096), Flush];
         let found =
             StateRules { grouped: &layout, ..RULES }.enumerate(&[&commit[..], &commit].concat());
-        assert_eq!(found.cuts.iter().map(|cut| cut.point).collect::<Vec<_>>(), [1, 3]);
+        assert_eq!(found.cuts.iter().map(|cut| cut.point).collect::<Vec<_>>(), [1, 3, 7]);
         assert!(found.is_complete);
     }
 
     #[test]
     fn a_list_without_subsets_is_not_complete() {
         let found = StateRules { samples: 0, ..RULES }.enumerate(&[Write(0, 8192)]);
-        assert!(found.cuts.len() == 1 && !found.is_complete);
+        assert!(found.cuts.len() == 2 && !found.is_complete);
     }
 
     #[test]
     fn one_block_is_torn_only_by_sector() {
         let count =
             |by_sector| losses(StateRules { by_sector, ..RULES }, &[Write(4096, 4096)]).len();
-        assert!(count(false) == 1 && count(true) > 16);
+        assert!(count(false) == 2 && count(true) > 16);
     }
 
     #[test]

@@ -57,12 +57,13 @@ fn describe_file(file: &DifferingFile) -> String {
         FileDifference::Truncated => {
             format!("{path:?} is truncated ({bytes} of {uncrashed_bytes} bytes)")
         }
+        FileDifference::Zeroed => format!("{path:?} contains only zeros ({bytes} bytes)"),
         other => format!("{path:?} is {other}"),
     }
 }
 
 fn describe_recovery(coverage: &RecoveryCoverage) -> String {
-    let RecoveryCoverage { recorded, without_writes, states, checked } = coverage;
+    let RecoveryCoverage { recorded, without_writes, states, checked, .. } = coverage;
     format!(
         "checked {checked} of {states} states (recoveries: {recorded}, without writes: {without_writes})"
     )
@@ -153,19 +154,14 @@ impl fmt::Display for CrashReport {
             writeln!(f, "  hint:     {}", warning.hint)?;
         }
         if self.finding.is_none() && !self.models.is_empty() {
-            let extent = if self.is_exhaustive() {
-                "exhaustive"
-            } else if self.models.iter().all(|model| model.has_all_subsets) {
-                "not exhaustive"
-            } else {
-                "not exhaustive, only some subsets of the unflushed blocks"
-            };
+            let extent = if self.is_exhaustive() { "exhaustive" } else { "not exhaustive" };
             let counts: Vec<_> = self
                 .models
                 .iter()
                 .map(|it| format!("{} {} of {}", it.model, it.checked, it.states))
                 .collect();
             writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
+            list(f, "limit:", self.limits.iter())?;
             list(f, "not tested:", self.blind_spots.iter())?;
         }
         list(f, "recovery:", self.recovery.iter().map(describe_recovery))?;

@@ -1,0 +1,124 @@
+//! Shows each check a machine that has restarted, and keeps track of where that falls short of a real boot.
+//!
+//! A boot takes far longer than a check. So unless the test asks for real boots, `guest/crash/restart.py` only gives the
+//! fork a new boot ID. It also observes whether the check reads something that a real boot would have changed.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
+use super::settings::CheckSettings;
+use crate::api::vm::Vm;
+use crate::base::error::Result;
+
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// The check may have stopped or killed the agent.
+const END_TIMEOUT: Duration = Duration::from_mins(1);
+
+#[derive(Deserialize)]
+struct RestartSummary {
+    /// `None` if the guest's kernel cannot tell.
+    has_read_real_boot_id: Option<bool>,
+}
+
+/// What the setup has left in the guest's memory. Checks may rely on it, so it is not removed.
+#[derive(Default, Deserialize)]
+pub(super) struct VolatileState {
+    /// One of the files in `/run` and `/dev/shm`.
+    file: Option<String>,
+    has_ipc_object: bool,
+}
+
+/// The restarts of one crash test.
+pub(super) struct Restarts<'a> {
+    settings: &'a CheckSettings,
+    reads_logs: Cell<bool>,
+    reads_real_boot_id: Cell<bool>,
+    may_read_real_boot_id: Cell<bool>,
+}
+
+impl<'a> Restarts<'a> {
+    pub(super) fn new(settings: &'a CheckSettings) -> Self {
+        Self {
+            settings,
+            reads_logs: Cell::new(false),
+            reads_real_boot_id: Cell::new(false),
+            may_read_real_boot_id: Cell::new(false),
+        }
+    }
+
+    /// Whether a check has read the system's logs. From then on, each one needs a new fork with a restarted journal.
+    pub(super) fn reads_logs(&self) -> bool {
+        self.reads_logs.get()
+    }
+
+    pub(super) fn note_log_read(&self) {
+        self.reads_logs.set(true);
+    }
+
+    pub(super) async fn begin(&self, vm: &Vm, agent: &mut CrashAgent) -> Result<()> {
+        if self.settings.real_boots {
+            Box::pin(vm.reboot()).await?;
+            *agent = CrashAgent::start(vm, self.settings).await?;
+            return Ok(());
+        }
+        let request = AgentRequest::BeginRestart { restarts_journal: self.reads_logs() };
+        let begun = agent.ask(request, AGENT_TIMEOUT).await;
+        begun.map_err(|e| {
+            e.within("cannot give the guest a new boot ID")
+                .hint("use --real-boots, which reboots the guest before each check")
+        })
+    }
+
+    /// Must come before a health check, which would take the new boot ID for a reboot.
+    pub(super) async fn end(&self, vm: &Vm, agent: &mut CrashAgent) {
+        if self.settings.real_boots {
+            return;
+        }
+        match agent.ask::<RestartSummary>(AgentRequest::EndRestart, END_TIMEOUT).await {
+            Ok(RestartSummary { has_read_real_boot_id: Some(false) }) => {}
+            Ok(RestartSummary { has_read_real_boot_id: Some(true) }) => {
+                self.reads_real_boot_id.set(true);
+            }
+            Ok(RestartSummary { has_read_real_boot_id: None }) => {
+                self.may_read_real_boot_id.set(true);
+            }
+            Err(e) => {
+                log::info!("the agent cannot tell what the check has read: {}", e.report());
+                self.note_log_read();
+                self.may_read_real_boot_id.set(true);
+                // If this fails too, the guest has rebooted or is dead. The health check deals with both.
+                let mut unmount = vm.command("umount");
+                unmount.args(["-l", BOOT_ID]).sudo().prefer_agent().timeout(END_TIMEOUT);
+                drop(unmount.output().await);
+            }
+        }
+        if agent.has_seen_log_read() {
+            self.note_log_read();
+        }
+    }
+
+    /// The effects of a real restart that the checks may have missed.
+    pub(super) fn blind_spots(&self, left_by_setup: &VolatileState) -> Vec<String> {
+        if self.settings.real_boots {
+            return Vec::new();
+        }
+        let mut effects = Vec::new();
+        let own_proc = "a new boot ID for a program with a /proc of its own, as in a container";
+        if self.reads_real_boot_id.get() {
+            effects.push(own_proc.to_owned());
+        } else if self.may_read_real_boot_id.get() {
+            effects.push(format!("{own_proc}, if there is one"));
+        }
+        if let Some(path) = &left_by_setup.file {
+            let shown = format!("{path:.200}");
+            effects.push(format!("the loss of the setup's files in memory, such as {shown:?}"));
+        }
+        if left_by_setup.has_ipc_object {
+            effects.push("the loss of the setup's System V IPC objects".to_owned());
+        }
+        effects.iter().map(|effect| format!("{effect}; --real-boots tests that")).collect()
+    }
+}
