@@ -112,7 +112,8 @@ SUITES = [
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], without=IDLE_JOURNEYS, ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 h24 m01 m02 m05 m06', uses=["small-guest"]),
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 g23 h24 i17 i18 i21 m01 m02 m05 m06',
+               uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),
         Tests("one-golden", ["fleetbox/attribute"], prefix="boots_once with_empty_state on_backend fake", is_light=True),
@@ -181,6 +182,9 @@ SUITES = [
     ]),
     Suite("crash-cases", "crash tests with known verdicts", part="images", minutes=30, steps=[
         Script("cases", 'scripts/crash-cases "$fleetbox" g h i m', uses=["debian-12-small"]),
+    ]),
+    Suite("crash-reference", "crash tests against syncs and real boots", part="images", minutes=60, steps=[
+        Tests("tests", ["crash_reference"], ignored="all", uses=["debian-12-small"]),
     ]),
     Suite("crash-modes", "I/O errors, recovery, many findings", part="images", minutes=30, uses=["debian-12-small"], steps=[
         Script("cases", 'scripts/crash-cases "$fleetbox" j k l'),

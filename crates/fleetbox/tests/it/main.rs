@@ -21,6 +21,7 @@ mod conformance;
 mod containers;
 mod crash;
 mod crash_modes;
+mod crash_reference;
 mod derived;
 #[cfg(target_os = "linux")]
 mod device_servers;
