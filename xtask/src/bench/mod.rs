@@ -57,6 +57,11 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         "a warm start and a whole test, against a release",
         warm::against_release::starts,
     ),
+    (
+        "setup-release",
+        "a test with a cached setup, against a release",
+        warm::against_release::cached_setup,
+    ),
     ("reboot-release", "a fork's reboot, against a release", warm::against_release::reboots),
     (
         "agent-test",

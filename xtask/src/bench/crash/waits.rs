@@ -10,7 +10,7 @@ use crate::bench::stage::Stage;
 use crate::failure::{Failure, Outcome};
 use crate::{process, releases};
 
-const RELEASE: &str = "e3c95275";
+const RELEASE: &str = "3873237e";
 const APPEND: &str =
     r#"for n in 1 2; do printf "record $n" >>log; echo " end" >>log; sync log; mark $n; done"#;
 /// Cuts off a torn last record. A whole one has 13 bytes.
@@ -75,7 +75,7 @@ pub(in crate::bench) fn waits(stage: &Stage) -> Outcome<Vec<Row>> {
             test.name,
             (ours_s, Some(released_s)),
             "s",
-            Bound::TimesAsLong(0.6),
+            Bound::TimesAsLong(1.15),
             test.runs,
             note,
         ));

@@ -1,4 +1,4 @@
-//! Measures a warm start, a whole test and a fork's first reboot against a release. Both sides are built with the same
+//! Measures a warm start, whole tests and a fork's first reboot against a release. Both sides are built with the same
 //! profile.
 
 use std::path::Path;
@@ -38,6 +38,14 @@ const STARTS: [TimedStep; 2] = [
     },
 ];
 
+const CACHED_SETUP: TimedStep = TimedStep {
+    name: "setup-release",
+    description: "an empty `test` whose cached setup depends on this whole repository",
+    measure: time_cached_setup,
+    ratio_max: 1.05,
+    runs: 21,
+};
+
 const REBOOTS: [TimedStep; 2] = [
     TimedStep {
         name: "reboot-release",
@@ -60,6 +68,13 @@ fn time_run(cli: &Path) -> Outcome<f64> {
         .map(seconds)
 }
 
+/// fleetbox cannot see what `ls` reads. The value gives each build a snapshot of its own, which its first run makes.
+fn time_cached_setup(cli: &Path) -> Outcome<f64> {
+    let mut test = process::command(cli);
+    test.args(["test", "--setup", "ls", "--setup-value"]).arg(cli).args(vm_options());
+    process::time(test.args(["--", "true"])).map(seconds)
+}
+
 fn time_reboot(cli: &Path, options: &[&str]) -> Outcome<f64> {
     let vm = machine_name("pairedx");
     let mut up = process::command(cli);
@@ -75,6 +90,10 @@ fn time_reboot(cli: &Path, options: &[&str]) -> Outcome<f64> {
 
 pub(in crate::bench) fn starts(stage: &Stage) -> Outcome<Vec<Row>> {
     measure(stage, &STARTS)
+}
+
+pub(in crate::bench) fn cached_setup(stage: &Stage) -> Outcome<Vec<Row>> {
+    measure(stage, &[CACHED_SETUP])
 }
 
 pub(in crate::bench) fn reboots(stage: &Stage) -> Outcome<Vec<Row>> {
