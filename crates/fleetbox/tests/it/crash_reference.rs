@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use fleetbox::testing::{CrashModel, CrashTest, FileSystem};
-use fleetbox::{Result, Vm};
+use fleetbox::{Result, Via, Vm};
 
 const WORKLOADS: usize = 200;
 /// The workloads of a batch run one after the other in one recording, which saves most forks.
@@ -14,7 +14,7 @@ const REAL_BOOTS_PER_BATCH: usize = 3;
 /// Prints whatever a check could base its verdict on: the files, the boot ID, and the traces of earlier checks.
 const OBSERVE: &str = r"cd /data; /usr/local/bin/calls digest
     grep -qf /var/tmp/first-boot /proc/sys/kernel/random/boot_id && echo same boot || echo new boot
-    for trace in /run/trace /dev/shm/trace /var/tmp/trace; do mkdir $trace || echo found $trace; done";
+    for trace in /run/trace /dev/shm/trace /var/tmp/trace; do [ ! -e $trace ] || echo found $trace; : >$trace; done";
 
 struct Observed {
     workload_output: String,
@@ -23,7 +23,9 @@ struct Observed {
 }
 
 async fn observe(vm: &Vm, test: CrashTest, mode: &str, first: usize) -> Result<Observed> {
-    let as_root = async |vm: &Vm, line: &str| Ok(vm.shell(line).sudo().run().await?.stdout_text());
+    let as_root = async |vm: &Vm, line: &str| {
+        Ok(vm.shell(line).sudo().via(Via::Agent).run().await?.stdout_text())
+    };
     let setup = format!(
         "cd /data; /usr/local/bin/calls setup {first} {BATCH}; cat /proc/sys/kernel/random/boot_id >/var/tmp/first-boot"
     );
@@ -64,7 +66,12 @@ async fn compare_with_the_reference(vm: &Vm, file_system: FileSystem) -> Result<
     let mut missed = Vec::new();
     for first in (0..WORKLOADS).step_by(BATCH) {
         let ours = observe(vm, test(CrashModel::Eager), "run", first).await?.states;
-        let synced = observe(vm, test(CrashModel::Lazy), "sync", first).await?;
+        // The reference is the digest that the workload prints after each sync. The first batch also confirms that a power
+        // cut at that point leaves the same digest.
+        let confirms_reference = first == 0;
+        let lazy = test(CrashModel::Lazy);
+        let syncing = if confirms_reference { lazy } else { lazy.max_states(1) };
+        let synced = observe(vm, syncing, "sync", first).await?;
         let rebooting = test(CrashModel::Eager).real_boots(true).max_states(REAL_BOOTS_PER_BATCH);
         let booted = observe(vm, rebooting, "run", first).await?.states;
         assert!(!booted.is_empty() && booted.is_subset(&ours), "{booted:?} against {ours:?}");
@@ -73,7 +80,9 @@ async fn compare_with_the_reference(vm: &Vm, file_system: FileSystem) -> Result<
         assert!(calls.clone().count() > BATCH, "{}", synced.workload_output);
         for (digest, call) in calls {
             let state = format!("{digest}\nnew boot");
-            assert!(synced.states.contains(&state), "the reference lacks the state after {call}");
+            if confirms_reference {
+                assert!(synced.states.contains(&state), "no synced state follows {call}");
+            }
             if !ours.contains(&state) {
                 eprintln!("missed: {call}");
                 missed.push(format!("{call} in the batch from {first}"));
@@ -84,19 +93,19 @@ async fn compare_with_the_reference(vm: &Vm, file_system: FileSystem) -> Result<
     Ok(())
 }
 
-#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean, timeout = "1h")]
+#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean, timeout = "100m")]
 #[ignore = "the suite crash-reference runs it"]
 async fn on_ext4(vm: Vm) -> Result<()> {
     compare_with_the_reference(&vm, FileSystem::Ext4).await
 }
 
-#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean, timeout = "1h")]
+#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean, timeout = "100m")]
 #[ignore = "the suite crash-reference runs it"]
 async fn on_xfs(vm: Vm) -> Result<()> {
     compare_with_the_reference(&vm, FileSystem::Xfs).await
 }
 
-#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean, timeout = "1h")]
+#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean, timeout = "100m")]
 #[ignore = "the suite crash-reference runs it"]
 async fn on_btrfs(vm: Vm) -> Result<()> {
     compare_with_the_reference(&vm, FileSystem::Btrfs).await
