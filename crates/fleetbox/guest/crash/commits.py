@@ -13,6 +13,7 @@ import os
 import select
 
 from . import watch
+from .disk import Disk
 from .system import checked, libc, process_ids, process_name
 
 REPORT_THREAD = 0x100
@@ -27,9 +28,9 @@ WAIT_FOR_THREADS = 0x40000000
 
 
 class Committer:
-    def __init__(self, mount_point: str) -> None:
+    def __init__(self, disk: Disk) -> None:
         flags = REPORT_THREAD | watch.REPORT_DIRECTORY_AND_NAME
-        events = watch.subscribe(mount_point, flags, CHANGES | watch.ON_DIRECTORY)
+        events = watch.subscribe(disk.mount_point, flags, CHANGES | watch.ON_DIRECTORY)
         self.cpus = os.sched_getaffinity(0)
         move_all_processes({min(self.cpus)})
         ending, self.ends = os.pipe()
@@ -41,7 +42,7 @@ class Committer:
                 os.dup2(events, 0)
                 os.dup2(ending, 1)
                 os.closerange(2, 1024)
-                is_complete = commit_changes(mount_point, events=0, ending=1)
+                is_complete = commit_changes(disk, events=0, ending=1)
             finally:
                 os._exit(0 if is_complete else 1)
         os.close(events)
@@ -65,8 +66,9 @@ def move_all_processes(cpus: "set[int]") -> None:
                 os.sched_setaffinity(int(thread), cpus)
 
 
-def commit_changes(mount_point: str, events: int, ending: int) -> bool:
-    root = os.open(mount_point, os.O_RDONLY)
+def commit_changes(disk: Disk, events: int, ending: int) -> bool:
+    root = os.open(disk.mount_point, os.O_RDONLY)
+    device = os.open(disk.device, os.O_RDONLY)
     is_complete = True
     while ending not in select.select([events, ending], [], [])[0]:
         threads = changing_threads(os.read(events, 65_536))
@@ -76,6 +78,10 @@ def commit_changes(mount_point: str, events: int, ending: int) -> bool:
         is_complete &= all(os.sched_getaffinity(thread) == os.sched_getaffinity(0) for thread in held)
         statuses = [os.waitpid(thread, WAIT_FOR_THREADS)[1] for thread in held]
         checked(libc.syncfs(root))
+        if disk.file_system == "xfs":
+            # XFS only flushes the disk's cache when it writes its log. The zeros at the edges of a punched hole need no log
+            # entry, so they would share a flush with the next call.
+            os.fsync(device)
         for thread, status in zip(held, statuses):
             # A stop for a signal, unlike our own, has no event number. That signal must still be delivered.
             pending = os.WSTOPSIG(status) if status >> 16 == 0 else 0

@@ -30,7 +30,7 @@ class Recorder:
         self.mappings = MappingWatch(disk.mount_point) if model == "eager" else None
         self.needs_commits = model == "eager"
         try:
-            self.committer = Committer(disk.mount_point) if self.needs_commits else None
+            self.committer = Committer(disk) if self.needs_commits else None
         except OSError:
             self.committer = None
         self.change_count = 0
