@@ -14,7 +14,7 @@ permissions:
 
 # A newer clippy has new warnings, which are errors here.
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   list:

@@ -94,8 +94,8 @@ pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
             image.arch.to_string(),
             image.snapshot.clone(),
             state.to_owned(),
-            image.created_at.as_deref().map(age).unwrap_or_default(),
-            image.size_bytes.map(mib).unwrap_or_default(),
+            image.created_at.as_deref().map_or_default(age),
+            image.size_bytes.map_or_default(mib),
             if image.disk_bytes > 0 { mib(image.disk_bytes) } else { String::new() },
             image.end_of_life.clone().unwrap_or_default(),
         ]);

@@ -97,7 +97,8 @@ fn is_one_of(attribute: &Attribute, names: &[&str]) -> bool {
 }
 
 pub(crate) fn expand(given: Tokens, item: Tokens) -> Result<Tokens> {
-    let ItemFn { mut attrs, vis, mut sig, block } = syn::parse2(item)?;
+    let ItemFn { mut attrs, vis, modifiers, mut sig, block } = syn::parse2(item)?;
+    modifiers.require_empty()?;
     if !sig.generics.params.is_empty() {
         return Err(Error::new_spanned(&sig.generics, "a fleetbox test cannot be generic"));
     }

@@ -67,7 +67,7 @@ const SWITCHES: [&str; 8] = [
 ];
 
 pub(crate) fn name(meta: &ParseNestedMeta<'_>) -> String {
-    meta.path.get_ident().map(ToString::to_string).unwrap_or_default()
+    meta.path.get_ident().map_or_default(ToString::to_string)
 }
 
 /// Turns an option of a test into a call on `Test`.

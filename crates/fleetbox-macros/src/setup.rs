@@ -9,7 +9,7 @@ use quote::{ToTokens, quote};
 use syn::{Error, ImplItem, Item, Result};
 
 pub(crate) fn version(function: &syn::Path) -> Result<String> {
-    let name = function.segments.last().map(|last| last.ident.to_string()).unwrap_or_default();
+    let name = function.segments.last().map_or_default(|last| last.ident.to_string());
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
     let sources = sources_of(&package, &name);
     if sources.is_empty() {

@@ -48,7 +48,7 @@ pub(super) fn grouped(mut root: Command) -> Command {
 }
 
 fn description(command: &Command) -> String {
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     let aliases: Vec<_> = command.get_visible_aliases().collect();
     match aliases[..] {
         [] => about,

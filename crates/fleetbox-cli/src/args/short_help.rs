@@ -81,7 +81,7 @@ fn show_if_common(arg: Arg, common: &[&str]) -> Arg {
 
 /// The command's first examples, followed by a pointer to `--help`.
 fn footer(command: &Command, path: &str) -> String {
-    let full = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let full = command.get_after_help().map_or_default(ToString::to_string);
     // The first line is the heading.
     let examples: Vec<&str> = full.lines().take(1 + EXAMPLES_SHOWN).collect();
     let examples = examples.join("\n");

@@ -89,6 +89,6 @@ async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> 
 }
 
 fn tell(image: &ImageInfo) -> Outcome {
-    let path = image.path.as_deref().map(|p| p.display().to_string()).unwrap_or_default();
+    let path = image.path.as_deref().map_or_default(|p| p.display().to_string());
     Ok(printed(writeln!(std::io::stdout(), "{} {path}", image.reference)))
 }

@@ -42,7 +42,7 @@ impl Libraries {
         let mut ldd = tokio::process::Command::new("ldd");
         ldd.arg("-v").arg(std::path::absolute(program)?).env("LC_ALL", "C").stdin(Stdio::null());
         // Without ldd, or for a foreign program, nothing is listed. The guest's loader then names what it lacks.
-        let listing = ldd.output().await.map(|output| output.stdout).unwrap_or_default();
+        let listing = ldd.output().await.map_or_default(|output| output.stdout);
         Ok(Self { listing: String::from_utf8_lossy(&listing).into_owned() })
     }
 

@@ -294,7 +294,7 @@ fn version(args: &Output) -> Outcome {
         image_tag: IMAGE_TAG,
         commit: Some(env!("SOURCE_COMMIT")).filter(|commit| !commit.is_empty()),
     };
-    let origin = version.commit.map(|commit| format!(" from commit {commit}")).unwrap_or_default();
+    let origin = version.commit.map_or_default(|commit| format!(" from commit {commit}"));
     Ok(printed(match args.output {
         Format::Text => writeln!(
             std::io::stdout(),

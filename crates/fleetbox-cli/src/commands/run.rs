@@ -70,7 +70,7 @@ async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
     let copied = Libraries::of(host.as_ref()).await?.copy_in(vm, &Scope::default()).await?;
     let given = given.map(|(_, path)| path.as_str());
     let dirs: Vec<_> = given.into_iter().chain(copied.and_then(Path::to_str)).collect();
-    let search_path = Some(dirs.join(":")).filter(|_| !dirs.is_empty());
+    let search_path = (!dirs.is_empty()).then(|| dirs.join(":"));
     let mut options = args.process.clone();
     options.env.extend(search_path.clone().map(|path| (LIBRARY_PATH.to_owned(), path)));
     let mut words = args.command.clone();

@@ -17,7 +17,7 @@ struct CachedSetup {
 }
 
 pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
-    let name_part = wanted.map(label_of).unwrap_or_default();
+    let name_part = wanted.map_or_default(label_of);
     let mut setups = Vec::new();
     let mut code = 0;
     for snapshot in answered(fleetbox::snapshots()?) {

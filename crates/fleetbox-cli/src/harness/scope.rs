@@ -144,7 +144,7 @@ impl CommandScope {
         command.env(variables::INVENTORY, self.file(INVENTORY));
         command.env(variables::TEST_DIR, self.directory.path());
         // Without this, nested calls would not know of the test's `--via`. A value that was inherited must not win.
-        let via = self.test.cluster.iter().next().map(|vm| via_of(&vm)).unwrap_or_default();
+        let via = self.test.cluster.iter().next().map_or_default(|vm| via_of(&vm));
         if via != Via::default() || std::env::var_os(VIA).is_some() {
             command.env(VIA, via.as_str());
         }

@@ -3,7 +3,6 @@
 //! The guest's FUSE messages arrive on a byte stream, but `fuser` expects one whole message from each read, as /dev/fuse
 //! gives. A pair of datagram sockets provides that, and this module cuts the stream into datagrams.
 
-use std::convert::Infallible;
 use std::io;
 
 use fleetbox::__private::as_invoking;
@@ -37,7 +36,7 @@ async fn try_serve(
     replies: impl AsyncWrite + Unpin,
     scope: Scope,
     unshared_links: UnsharedLinks,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let uid = requests.read_u32_le().await?;
     let gid = requests.read_u32_le().await?;
     let tree = Tree::new(scope, unshared_links)?;
@@ -62,10 +61,7 @@ async fn try_serve(
     }
 }
 
-async fn pass_requests(
-    mut guest: impl AsyncRead + Unpin,
-    server: &UnixDatagram,
-) -> io::Result<Infallible> {
+async fn pass_requests(mut guest: impl AsyncRead + Unpin, server: &UnixDatagram) -> io::Result<!> {
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     loop {
         let length_field = guest.read_u32_le().await?;
@@ -81,10 +77,7 @@ async fn pass_requests(
     }
 }
 
-async fn pass_replies(
-    server: &UnixDatagram,
-    mut guest: impl AsyncWrite + Unpin,
-) -> io::Result<Infallible> {
+async fn pass_replies(server: &UnixDatagram, mut guest: impl AsyncWrite + Unpin) -> io::Result<!> {
     let mut buffer = vec![0; REPLY_BYTES_MAX];
     loop {
         let length = server.recv(&mut buffer).await?;

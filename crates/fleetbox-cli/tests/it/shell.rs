@@ -85,7 +85,7 @@ fn versions_are_told_in_words_and_in_json() {
     assert_eq!(json["protocol"], fleetbox::PROTOCOL);
     let build = json["build"].as_str().unwrap();
     let commit = json["commit"].as_str();
-    let origin = commit.map(|commit| format!(" from commit {commit}")).unwrap_or_default();
+    let origin = commit.map_or_default(|commit| format!(" from commit {commit}"));
     let repository = concat!("--git-dir=", env!("CARGO_MANIFEST_DIR"), "/../../.git");
     let git_knows = |revision: &str| {
         let output =

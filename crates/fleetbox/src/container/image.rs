@@ -206,7 +206,7 @@ impl ContainerImage {
             return Ok(known);
         }
         let check = self.archive(progress).await?.description.defaults.healthcheck.clone();
-        let whole = check.as_ref().map(ImageHealthCheck::whole_json).unwrap_or_default();
+        let whole = check.as_ref().map_or_default(ImageHealthCheck::whole_json);
         Engine::write_own_setup_memo(&memo, &whole)
             .unwrap_or_else(|e| log::info!("{}", e.report()));
         Ok(check)

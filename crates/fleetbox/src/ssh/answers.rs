@@ -9,8 +9,9 @@ use super::connection::Connection;
 use crate::base::erased::task;
 
 /// After how many answers in a row without output the output of a command that has ended is complete. An sshd answers
-/// after it has read what the command wrote; the first answers may be older than that.
-const QUIET_ANSWERS: u32 = 4;
+/// after it has read what the command wrote. The first two answers may be older than that, and if the reader has paused,
+/// sshd may send two more before it uses the reopened window.
+const QUIET_ANSWERS: u32 = 6;
 /// After how many answers the output ends in any case: a background process may write for ever. What the command itself
 /// wrote has arrived after some 60.
 const ANSWERS_MAX: u32 = 200;

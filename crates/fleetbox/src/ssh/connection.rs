@@ -42,9 +42,7 @@ const KEEPALIVE_MAX: u32 = 9;
 /// How many bytes the guest may send ahead on a channel. Larger windows were not faster on loopback.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// The largest packet russh accepts. sshd uses the full size, which halves the number of packets of a bulk transfer.
-const PACKET_BYTES: u32 = 65_535;
-/// How many packets are kept for a reader that pauses, before the whole connection pauses.
-const PACKETS_AHEAD: usize = 32;
+pub(super) const PACKET_BYTES: u32 = 65_535;
 
 /// Dials a TCP port of the guest.
 pub(crate) type Dial =
@@ -94,29 +92,27 @@ fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client
         ciphers[..3].rotate_left(1);
     }
 
-    Arc::new(client::Config {
-        window_size: WINDOW_BYTES,
-        maximum_packet_size: PACKET_BYTES,
-        channel_buffer_size: PACKETS_AHEAD,
-        keepalive_interval: Some(silence / (KEEPALIVE_MAX + 1)),
-        keepalive_max: KEEPALIVE_MAX as usize,
-        nodelay: true,
-        preferred: Preferred {
-            kex: Cow::Borrowed(&[
-                kex::CURVE25519,
-                kex::CURVE25519_PRE_RFC_8731,
-                kex::MLKEM768X25519_SHA256,
-                kex::ECDH_SHA2_NISTP256,
-                kex::EXTENSION_SUPPORT_AS_CLIENT,
-                kex::EXTENSION_OPENSSH_STRICT_KEX_AS_CLIENT,
-            ]),
-            key: Cow::Owned(vec![host_key]),
-            cipher: Cow::Owned(ciphers),
-            compression: Cow::Borrowed(&[compression::NONE]),
-            ..Preferred::DEFAULT
-        },
-        ..client::Config::default()
-    })
+    let mut config = client::Config::default();
+    config.window_size = WINDOW_BYTES;
+    config.maximum_packet_size = PACKET_BYTES;
+    config.keepalive_interval = Some(silence / (KEEPALIVE_MAX + 1));
+    config.keepalive_max = KEEPALIVE_MAX as usize;
+    config.nodelay = true;
+    config.preferred = Preferred {
+        kex: Cow::Borrowed(&[
+            kex::CURVE25519,
+            kex::CURVE25519_PRE_RFC_8731,
+            kex::MLKEM768X25519_SHA256,
+            kex::ECDH_SHA2_NISTP256,
+            kex::EXTENSION_SUPPORT_AS_CLIENT,
+            kex::EXTENSION_OPENSSH_STRICT_KEX_AS_CLIENT,
+        ]),
+        key: Cow::Owned(vec![host_key]),
+        cipher: Cow::Owned(ciphers),
+        compression: Cow::Borrowed(&[compression::NONE]),
+        ..Preferred::DEFAULT
+    };
+    Arc::new(config)
 }
 
 /// A connection that has logged in.
@@ -127,7 +123,7 @@ pub(super) struct Connection {
     loss: Arc<SetOnce<String>>,
     /// A place for each session that sshd allows.
     pub(super) places: Arc<Semaphore>,
-    /// Whether the only command may pause the connection, so that nothing else can use it.
+    /// Whether one stream has the connection to itself.
     pub(super) lone: AtomicBool,
     /// Whether the settings of its login are outdated, so that no further command may use it.
     pub(super) is_stale: AtomicBool,

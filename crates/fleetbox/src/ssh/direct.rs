@@ -6,14 +6,15 @@
 //!                └──► ending ──► closed     → that reason
 //! ```
 //!
-//! The task reads the channel at all times, unless the reader of a stream pauses. That may only happen on a connection
-//! of its own, because russh pauses the whole connection when one channel is full.
+//! The task reads the channel at all times, unless the reader of a stream pauses. The channel's window then fills, and
+//! the command has to wait.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use russh::client::Msg;
 use russh::{ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Sig};
 use tokio::sync::{mpsc, oneshot};
@@ -22,6 +23,7 @@ use super::agent::AgentUse;
 use super::answers::Answers;
 use super::begin::{OpenChannel, begin, close, close_and_confirm};
 use super::command::Signal;
+use super::connection::PACKET_BYTES;
 use super::end::{self, CommandMark};
 use super::input::Feeder;
 use super::preamble::Preamble;
@@ -195,12 +197,7 @@ impl Task<'_> {
                     }
                 },
                 error = &mut too_late => return Some(CommandStop::Failed(error)),
-                permit = room => {
-                    // If the reader was dropped, the output is dropped too.
-                    if let (Some(permit), Some((_, bytes))) = (permit, self.held.take()) {
-                        permit.send(bytes);
-                    }
-                }
+                permit = room => self.pass_on(permit),
                 message = self.read.wait(), if self.held.is_none() => {
                     answers.interrupt();
                     if let Err(error) = self.take(message?) {
@@ -214,6 +211,16 @@ impl Task<'_> {
             }
         }
         None
+    }
+
+    /// Gives the reader the next piece of the held output. If the reader was dropped, the output is dropped too.
+    fn pass_on(&mut self, permit: Option<mpsc::OwnedPermit<Bytes>>) {
+        let (Some((reader, mut bytes)), Some(permit)) = (self.held.take(), permit) else { return };
+        // russh joins all queued packets into one message, but a reader's backlog is limited by its number of pieces.
+        permit.send(bytes.split_to(bytes.len().min(PACKET_BYTES as usize)));
+        if !bytes.is_empty() {
+            self.held = Some((reader, bytes));
+        }
     }
 
     /// Handles a message. Returns an error if it breaks a limit.
@@ -261,7 +268,7 @@ impl Task<'_> {
         }
     }
 
-    /// Ends the command in the guest. Its channel is read meanwhile, so that the connection does not stall.
+    /// Ends the command in the guest. Its channel is read meanwhile, so that the command is not stuck in a write.
     async fn end(&mut self, killed: bool) {
         self.stdout = Sink::Discard;
         self.stderr = Sink::Discard;
@@ -294,7 +301,7 @@ impl Task<'_> {
     /// ends a command would have to compete with the flood.
     async fn hang_up(self) -> Error {
         let Self { session, mark, label, read, write, mut lease, .. } = self;
-        // A full channel would stall the connection.
+        // russh would keep the unread output.
         drop(read);
         if let Ok(Ok(())) = tokio::time::timeout(COMMAND_CLOSE, write.close()).await {
             lease.clean();

@@ -1,7 +1,6 @@
 //! Owns ending the commands of a guest whose kernel has panicked. A dead kernel closes no connection, so they would otherwise
 //! wait for minutes.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::agent;
@@ -29,8 +28,8 @@ pub(crate) trait PanicSource: Send + Sync {
 }
 
 /// Cuts off the session's connections and logins whenever the guest's kernel is dead.
-pub(super) async fn watch(session: &Session) -> Infallible {
-    let Some(console) = session.console() else { return std::future::pending().await };
+pub(super) async fn watch(session: &Session) -> ! {
+    let Some(console) = session.console() else { std::future::pending::<!>().await };
     loop {
         tokio::time::sleep(CONSOLE_POLL).await;
         let Some(panic) = console.panic() else { continue };

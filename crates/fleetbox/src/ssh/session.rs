@@ -93,7 +93,7 @@ pub(super) enum ChannelUse {
     Shared,
     /// The same for a stream that is read at once. It may run for long, so it takes none of the limited shared places.
     Drained,
-    /// For a request whose reader may pause, which pauses the whole connection.
+    /// For a request whose reader may pause for any time. It gets a connection of its own, which is shut down if it fails.
     Lone,
     /// For short work that must get through even when every place is taken.
     Reserve,

@@ -39,7 +39,7 @@ pub(super) fn time_paused(cluster: &Name) -> Duration {
     let total = |clock: &PauseClock| {
         clock.accumulated + clock.active.map_or(Duration::ZERO, |pause| pause.since.elapsed())
     };
-    unpoisoned(&PAUSE_CLOCKS).get(cluster).map(total).unwrap_or_default()
+    unpoisoned(&PAUSE_CLOCKS).get(cluster).map_or_default(total)
 }
 
 /// Counts this cluster's test as paused until it is dropped.

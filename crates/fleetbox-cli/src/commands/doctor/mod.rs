@@ -89,7 +89,7 @@ fn own_version() -> DoctorRow {
 fn table(rows: &[DoctorRow]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     for row in rows {
-        let time = row.seconds.map(|seconds| format!("{seconds:.1} s: ")).unwrap_or_default();
+        let time = row.seconds.map_or_default(|seconds| format!("{seconds:.1} s: "));
         writeln!(out, "{:<16} {:<8} {time}{}", row.name, row.verdict.as_str(), row.detail)?;
         if let Some(fix) = &row.fix {
             writeln!(out, "{:<16} {:<8} {fix}", "", "fix:")?;

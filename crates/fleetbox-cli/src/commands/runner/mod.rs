@@ -73,7 +73,7 @@ pub(super) async fn run(args: Runner) -> Outcome {
     };
     // Only a few logs are kept for each name, and under nextest the first plain argument is the test.
     let test = args.arguments.iter().find(|word| !word.as_encoded_bytes().starts_with(b"-"));
-    let test = test.map(|test| format!("-{}", test.display())).unwrap_or_default();
+    let test = test.map_or_default(|test| format!("-{}", test.display()));
     let log_name = format!("{}{test}", name.display());
     let job = Job { vm: &vm, args: &args, plan, outputs, libraries };
     let outcome = health.judge(&vm, &log_name, Box::pin(job.run())).await;

@@ -169,7 +169,7 @@ mod tests {
         };
         assert_ne!(step, key(&first, &env("A", "b")));
         assert_ne!(key(&first, &env("A", "b")), key(&first, &env("Ab", "")), "parts are apart");
-        assert!(step.len() == 64);
+        assert_eq!(step.len(), 64);
     }
 
     #[test]

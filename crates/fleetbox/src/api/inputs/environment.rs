@@ -49,7 +49,7 @@ impl SetupEnvironment {
     }
 
     pub(super) fn digest_of(&self, name: &str) -> String {
-        self.get(name).map(|value| digest(value.as_encoded_bytes())).unwrap_or_default()
+        self.get(name).map_or_default(|value| digest(value.as_encoded_bytes()))
     }
 
     /// The digests of all variables that an unknown program may depend on.

@@ -144,7 +144,7 @@ impl VmContainer {
     pub(crate) async fn with_log(&self, error: Error) -> Error {
         let Ok(log) = self.control(&["logs", LOG_LINES_IN_ERROR]).await else { return error };
         let log = harmless(log.stdout.trim_ascii());
-        let earlier = error.detail_text().map(|text| format!("{text}\n")).unwrap_or_default();
+        let earlier = error.detail_text().map_or_default(|text| format!("{text}\n"));
         let log = if log.is_empty() {
             "its log is empty".to_owned()
         } else {

@@ -86,7 +86,7 @@ impl<'a> ImageVolume<'a> {
 
     /// A text that differs if the file was changed or replaced.
     pub(super) fn stamp(&self, path: &str) -> String {
-        self.inode(path, true).map(|inode| inode.stamp()).unwrap_or_default()
+        self.inode(path, true).map_or_default(|inode| inode.stamp())
     }
 
     /// The path after all symbolic links were followed.

@@ -62,8 +62,8 @@ pub(super) fn build(path: &str, module: &[u8]) -> Option<ModuleBuild> {
 /// The content of a section of a 64-bit ELF file. `wanted` ends with a NUL.
 fn section<'a>(module: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
     let number = packed::number;
-    let sections =
-        module.get(number(module, 40, 8)?..)?.chunks_exact(64).take(number(module, 60, 2)?);
+    let (headers, _) = module.get(number(module, 40, 8)?..)?.as_chunks::<64>();
+    let sections = headers.iter().map(<[u8; 64]>::as_slice).take(number(module, 60, 2)?);
     let content = |section| module.get(number(section, 24, 8)?..)?.get(..number(section, 32, 8)?);
     let names = content(sections.clone().nth(number(module, 62, 2)?)?)?;
     let is_it = |section: &&[u8]| {

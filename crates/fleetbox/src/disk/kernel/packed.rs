@@ -58,8 +58,8 @@ fn section(file: &[u8], name: [u8; 8]) -> Option<&[u8]> {
         return None;
     }
     let (count, optional_bytes) = (number(header, 6)? & 0xffff, number(header, 20)? & 0xffff);
-    let mut rows = header.get(24 + optional_bytes..)?.chunks_exact(40).take(count);
-    let row = rows.find(|row| row.starts_with(&name))?;
+    let (rows, _) = header.get(24 + optional_bytes..)?.as_chunks::<40>();
+    let row = rows.iter().take(count).find(|row| row.starts_with(&name))?;
     // Its size in the file is rounded up, and that in memory may have room for the kernel's variables.
     file.get(number(row, 20)?..)?.get(..number(row, 8)?.min(number(row, 16)?))
 }

@@ -93,7 +93,7 @@ fn mbr(sector: &[u8]) -> Vec<Partition> {
     const PROTECTIVE: u8 = 0xee;
     const EFI: u8 = 0xef;
     let signature = le32(sector, 440);
-    let entries = sector[446..510].chunks_exact(16).enumerate();
+    let entries = sector[446..510].as_chunks::<16>().0.iter().enumerate();
     entries
         .filter(|(_, entry)| {
             let kind = entry[4];

@@ -228,7 +228,7 @@ async fn copy_kernel(
         .clone()
         .unwrap_or_else(|| kernel::extracted(sources.paths, &record.image_digest));
     let layers: Vec<_> = record.layers.iter().map(|layer| member.layer(layer)).collect();
-    let overrides = sources.staged.map(|it| it.overrides.clone()).unwrap_or_default();
+    let overrides = sources.staged.map_or_default(|it| it.overrides.clone());
     let state = sources.paths.clone();
     let image = record.image_path.clone();
     let needs_initramfs = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;

@@ -65,8 +65,7 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
         ..VmSpec::default()
     };
     // Keep `fips`, because it decides which type of SSH key is installed.
-    spec.kernel.args =
-        kernel.argument("fips").map(|mode| format!(" fips={mode}")).unwrap_or_default();
+    spec.kernel.args = kernel.argument("fips").map_or_default(|mode| format!(" fips={mode}"));
     let request = StartRequest {
         spec,
         origin: Origin::Golden,

@@ -229,8 +229,7 @@ pub(super) fn classify_error(error: Error) -> Error {
 
 /// The progress note for a VM that boots because its memory cannot be restored.
 pub(super) fn cold_boot_note(error: &Error) -> String {
-    let detail =
-        error.detail_text().map(|detail| format!("\n{}", detail.trim_end())).unwrap_or_default();
+    let detail = error.detail_text().map_or_default(|detail| format!("\n{}", detail.trim_end()));
     format!("booting from the snapshot's disks, as if after a power cut: {}", error.line())
         + &detail
 }

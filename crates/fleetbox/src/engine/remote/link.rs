@@ -212,7 +212,7 @@ impl HostLink {
         current.get_or_insert_with(connect).clone()
     }
 
-    async fn run(&self, state: &watch::Sender<LinkState>) -> Result<std::convert::Infallible> {
+    async fn run(&self, state: &watch::Sender<LinkState>) -> Result<!> {
         let progress = std::mem::take(&mut *unpoisoned(&self.progress));
         let grace = env::duration(env::HOST_GRACE)?;
         let hello = SessionHello {
@@ -242,7 +242,7 @@ impl fmt::Display for HostLink {
 pub(super) async fn drive(
     io: impl AsyncRead + AsyncWrite + Unpin,
     up: impl FnOnce(SendRequest<Bytes>),
-) -> Result<std::convert::Infallible> {
+) -> Result<!> {
     let mut settings = h2::client::Builder::new();
     settings
         .initial_window_size(stream::WINDOW_BYTES)

@@ -341,7 +341,7 @@ const ROOM_BYTES_MIN: u64 = 64 << 20;
 pub(super) fn not_saved(vm: &Name, what: &str, target: &Path, source: io::Error) -> Error {
     let dir = target.parent().unwrap_or(Path::new("/"));
     let has_no_room = || {
-        std::fs::File::open(dir).ok().is_some_and(|open| {
+        std::fs::File::open(dir).is_ok_and(|open| {
             space::free_bytes_of(open, dir).is_ok_and(|free_bytes| free_bytes < ROOM_BYTES_MIN)
         })
     };

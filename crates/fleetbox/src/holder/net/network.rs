@@ -129,7 +129,7 @@ impl Network {
                 let ipv6 = (address::in_ipv6(*to.ip()), to.port()).into();
                 // A guest without IPv6 never replies. In that case, report the original refusal.
                 let connected = tokio::time::timeout(IPV6_CONNECT_TIMEOUT, self.connect_at(ipv6));
-                connected.await.map_or(Err(e), |connected| connected)
+                connected.await.unwrap_or(Err(e))
             }
             connected => connected,
         }

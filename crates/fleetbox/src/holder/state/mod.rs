@@ -258,7 +258,7 @@ impl Member {
 
     /// The number of the port through which the host reaches the member.
     fn main_port(&self) -> u32 {
-        self.ports.first().map(|port| port.tap).unwrap_or_default()
+        self.ports.first().map_or_default(|port| port.tap)
     }
 
     fn status(&self, subnet: Option<HostSubnet>) -> MemberStatus {

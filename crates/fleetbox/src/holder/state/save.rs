@@ -270,7 +270,7 @@ impl HolderState {
             if error.hint_text() == Some(IDENTITY_HINT) {
                 return error;
             }
-            error.detail(log.map(|log| backend::log_tail(&log)).unwrap_or_default())
+            error.detail(log.map_or_default(|log| backend::log_tail(&log)))
         }))
     }
 

@@ -266,7 +266,7 @@ impl PartReader {
         };
         let refused = |key: &str, problem: &str, hint: &str| {
             let line = text.lines().position(|line| line.starts_with(key));
-            let line = line.map(|at| format!(" in line {}", at + 1)).unwrap_or_default();
+            let line = line.map_or_default(|at| format!(" in line {}", at + 1));
             Err(Error::refused(format!("`{key}`{line} {problem}"), hint))
         };
         let is_odd = |key: &&str| {

@@ -1,6 +1,5 @@
 //! Runs one command on a connection to the guest agent, with the same limits and ways to end it as over SSH.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -194,7 +193,7 @@ async fn send_all(
     opening: BytesMut,
     mut input: Option<Input>,
     mut resizes: mpsc::UnboundedReceiver<Result<BytesMut>>,
-) -> Infallible {
+) -> ! {
     let mut next = Ok(opening);
     let mut piece = vec![0; if input.is_some() { wire::PIECE_BYTES } else { 0 }];
     while let Ok(frame) = next

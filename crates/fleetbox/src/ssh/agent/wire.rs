@@ -41,7 +41,7 @@ pub(super) struct StartFrame<'a> {
 impl StartFrame<'_> {
     pub(super) fn encode(&self) -> Result<BytesMut> {
         let term = self.terminal.map_or("", |terminal| &terminal.term);
-        let size = self.terminal.map(|it| size_text(it.columns, it.rows)).unwrap_or_default();
+        let size = self.terminal.map_or_default(|it| size_text(it.columns, it.rows));
         let input = if self.has_input { "input" } else { "" };
         let fields = [self.user, self.login, term, &size, input];
         if fields.iter().any(|field| field.contains('\0')) {

@@ -1,6 +1,5 @@
 //! Owns the keeper's side of a request.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -19,7 +18,7 @@ use crate::ssh::running::{Control, RunningCommand};
 use crate::ssh::sink::Sink;
 use crate::ssh::{ChildOutput, Session, end};
 
-/// How far the caller of a command on a shared connection may fall behind before that connection stalls: up to 64 MiB.
+/// How far the caller of a command on a shared connection may fall behind before the command has to wait: up to 64 MiB.
 const SHARED_BACKLOG_PACKETS: usize = 1024;
 
 /// Answers one request. A caller that hangs up ends its command.
@@ -98,7 +97,7 @@ async fn hear(
     reader: &mut dyn KeptReader,
     inbox: mpsc::Sender<Bytes>,
     control: mpsc::UnboundedSender<Control>,
-) -> Result<Infallible> {
+) -> Result<!> {
     loop {
         match reader.receive().await? {
             (INPUT, piece) if piece.len() <= PIECE_BYTES => {

@@ -233,11 +233,11 @@ async fn a_background_job_is_not_waited_for(lab: &Lab) {
         let text = format!("sh -c '{job_text}' & echo $! >{job}-{name}; head -c 3000000 /dev/zero");
         let output = lab.shell(&text).output().await.unwrap();
         assert!(output.status.success());
-        assert!(zeros(&output.stdout) == 3_000_000);
+        assert_eq!(zeros(&output.stdout), 3_000_000);
         let mut child = lab.shell(&text).spawn().await.unwrap();
         let mut stdout = Vec::new();
         child.stdout.take().unwrap().read_to_end(&mut stdout).await.unwrap();
-        assert!(zeros(&stdout) == 3_000_000);
+        assert_eq!(zeros(&stdout), 3_000_000);
         assert!(child.wait().await.unwrap().success());
     }
     assert!(began.elapsed() < Duration::from_secs(40), "{:?}", began.elapsed());

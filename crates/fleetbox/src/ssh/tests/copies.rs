@@ -135,7 +135,7 @@ async fn files_go_where_cp_puts_them(lab: &Lab) {
     fs::create_dir(lab.path("d2/f")).unwrap();
     let error = to(lab, "f", "d2").await.unwrap_err();
     assert!(error.report().contains("is a directory"), "{error:?}");
-    assert!(fs::read_dir(lab.path("d")).unwrap().count() == 2);
+    assert_eq!(fs::read_dir(lab.path("d")).unwrap().count(), 2);
 }
 
 async fn directories_go_where_cp_puts_them(lab: &Lab) {

@@ -1,7 +1,6 @@
 //! Owns [`Marks`], and the relay that carries a workload's marks from the guest into the recording.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -108,7 +107,7 @@ impl MarkRelay {
     }
 
     /// Runs until it is dropped, or fails.
-    pub(super) async fn run(&mut self, agent: &mut CrashAgent) -> Result<Infallible> {
+    pub(super) async fn run(&mut self, agent: &mut CrashAgent) -> Result<!> {
         // The callers that wait for the agent's answers, oldest first. Nobody waits for that of an acknowledgement.
         let mut waiting = VecDeque::new();
         let mut mark_count = 0;

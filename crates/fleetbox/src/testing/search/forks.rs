@@ -146,7 +146,7 @@ pub(super) async fn member_logs(fork: &Cluster, servers: Option<&Servers>) -> Ve
             Ok(output) => harmless(&output.stdout),
             Err(e) => format!("cannot read it: {}", e.line()),
         };
-        let output = servers.map(|servers| servers.output_of(vm.label())).unwrap_or_default();
+        let output = servers.map_or_default(|servers| servers.output_of(vm.label()));
         [
             log(SERVER_OUTPUT, output),
             log("journal, on the guest's clock", journal),

@@ -205,7 +205,7 @@ impl Servers {
     }
 
     pub(super) fn output_of(&self, label: &str) -> String {
-        self.member(label).map(|member| member.state().output.clone()).unwrap_or_default()
+        self.member(label).map_or_default(|member| member.state().output.clone())
     }
 
     /// Prepares the agents for a snapshot.

@@ -44,7 +44,7 @@ pub(super) fn run(
                 }
             }
         });
-        let tail = stderr.map(|pipe| tail(pipe, line)).unwrap_or_default();
+        let tail = stderr.map_or_default(|pipe| tail(pipe, line));
         let status = child.wait();
         ended.store(true, Ordering::Relaxed);
         cancel.wake();

@@ -37,9 +37,9 @@ impl Home {
         let dir = half_made(&self.paths, &key).unwrap();
         let own = format!("layer-{digit}.qcow2");
         std::fs::write(dir.join(&own), [2; 8192]).unwrap();
-        let below = parent.map(|parent| parent.image(&self.paths, "").layers).unwrap_or_default();
+        let below = parent.map_or_default(|parent| parent.image(&self.paths, "").layers);
         link(&below, &dir).unwrap();
-        let names = parent.map(|parent| parent.layers.clone()).unwrap_or_default();
+        let names = parent.map_or_default(|parent| parent.layers.clone());
         let layer = Layer {
             format: FORMAT.newest,
             digest: format!("{}{}", &key[..32], "f".repeat(32)),

@@ -51,7 +51,7 @@ impl Api {
             .header("accept", "application/json")
             .body(())
             .map_err(io::Error::other)?;
-        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let body = body.map_or_default(|body| body.to_string());
         let answer = crate::base::http::ask(stream, request, body.as_bytes()).await?;
         let status = answer.status();
         let words = answer.body(ANSWER_BYTES_MAX).await?;

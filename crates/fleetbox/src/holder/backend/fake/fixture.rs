@@ -26,8 +26,7 @@ pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<Mounted>>
             words[3].as_str().is_some_and(|program| program.contains("def mount_fixture"))
         })
         .and_then(Value::as_array)
-        .map(Vec::as_slice)
-        .unwrap_or_default();
+        .map_or_default(Vec::as_slice);
     let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
     // The first words are a shell, its command line, and the program that the line runs.
     for pair in words.get(4..).unwrap_or_default().chunks(2) {

@@ -78,14 +78,13 @@ pub(crate) async fn serve(listener: TcpListener, mut guest: FakeGuest) -> std::i
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     std::fs::write(&boot_id, format!("{}\n", now.as_nanos()))?;
     guest.mounted.push((HOST_BOOT_ID.to_owned(), boot_id));
-    let config = Arc::new(server::Config {
-        keys: vec![host_key],
-        auth_rejection_time: Duration::ZERO,
-        window_size: WINDOW_BYTES,
-        inactivity_timeout: None,
-        nodelay: true,
-        ..server::Config::default()
-    });
+    let mut config = server::Config::default();
+    config.keys = vec![host_key];
+    config.auth_rejection_time = Duration::ZERO;
+    config.window_size = WINDOW_BYTES;
+    config.inactivity_timeout = None;
+    config.nodelay = true;
+    let config = Arc::new(config);
     let guest = Arc::new(guest);
     // The set is dropped with this future, and so are all connections.
     let mut connections = tokio::task::JoinSet::new();

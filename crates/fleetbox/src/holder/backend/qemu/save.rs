@@ -10,7 +10,6 @@
 //! The VM's own memory is not in a file, or, if the VM was restored, in a file that must not change. So a
 //! second QEMU, whose memory is the new file, receives the VM as if from another host.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -171,7 +170,7 @@ impl<'a> Save<'a> {
 }
 
 /// Flushes the memory file again and again, so that little is left for the final flush, which also reports any error.
-async fn write_back(memory: &Path) -> Infallible {
+async fn write_back(memory: &Path) -> ! {
     loop {
         tokio::time::sleep(WRITEBACK_PAUSE).await;
         let memory = memory.to_owned();
@@ -274,7 +273,7 @@ async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcom
     if !paused {
         source.execute("cont").await?;
     }
-    let paused = still.map(|since| since.elapsed()).unwrap_or_default();
+    let paused = still.map_or_default(|since| since.elapsed());
     migration::save_device(&receiver.qmp, &plan.device).await?;
     if active && !machine.plan.durable {
         migration::end_disk_copy(source, &mut events).await?;

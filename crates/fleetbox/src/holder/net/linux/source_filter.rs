@@ -243,7 +243,7 @@ mod tests {
         let port = Port { tap: 7, mac: [2, 3, 4, 5, 6, 7], address, open: false };
         let of = |set: Set, port| {
             let found = elements(port).into_iter().find(|(of, _)| of.name == set.name);
-            found.map(|(_, elements)| elements).unwrap_or_default()
+            found.map_or_default(|(_, elements)| elements)
         };
         assert_eq!(of(MEMBERS, port), [(padded("fbtap7").to_vec(), vec![10, 213, 77, 10])]);
         let mac = [&padded("fbtap7")[..], &[2, 3, 4, 5, 6, 7, 0, 0]].concat();

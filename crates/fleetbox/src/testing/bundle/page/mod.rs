@@ -100,7 +100,7 @@ fn member(html: &mut String, number: usize, member: &Evidence) {
 
 /// Shows the stages of the start as bars, and the boot report.
 fn boot(html: &mut String, member: &Evidence) {
-    let stages = member.timings.as_ref().map(Timings::stages).unwrap_or_default();
+    let stages = member.timings.as_ref().map_or_default(Timings::stages);
     let longest = stages.iter().map(|(_, took)| *took).max().unwrap_or_default();
     if longest > Duration::ZERO {
         html.push_str("<h3>Startup time</h3><div class=\"bars\">");

@@ -330,7 +330,7 @@ impl HistoryLog {
         }
         for FaultSpan { text, began, healed, purpose } in &self.faults {
             let end = healed.map_or_else(|| "the end".to_owned(), |at| seconds(at.time));
-            let purpose = purpose.as_ref().map(|it| format!(", {it}")).unwrap_or_default();
+            let purpose = purpose.as_ref().map_or_default(|it| format!(", {it}"));
             lines
                 .insert((began.time, format!("{} to {end}  {text}{purpose}", seconds(began.time))));
         }

@@ -110,7 +110,7 @@ async fn listen(
     listener: &UnixListener,
     shared: &Arc<SharedDisk>,
     size_bytes: u64,
-) -> io::Result<std::convert::Infallible> {
+) -> io::Result<!> {
     let turn = Arc::new(tokio::sync::Mutex::new(()));
     loop {
         let socket = match listener.accept().await {

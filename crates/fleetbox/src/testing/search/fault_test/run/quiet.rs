@@ -46,8 +46,7 @@ impl TestRun<'_> {
         let _turn = self.quiet_turn.lock().await;
         let skewed = fault
             .filter(|it| it.kind() == PlanKind::ClockJump)
-            .map(|it| self.members_of(it))
-            .unwrap_or_default();
+            .map_or_default(|it| self.members_of(it));
         // A member that is cut off would only make the others wait for its timeout.
         let may_write = |progress: &ClientProgress, member: usize| {
             let state = &progress.members[member];

@@ -152,7 +152,7 @@ impl PlanMaker {
         // Nobody knows how long a boot takes, so a later fault of that member would come late.
         let mut booting = BTreeSet::new();
         let mut steps = Vec::from_iter(self.random_damage(seed));
-        let offset = steps.first().map(PlanStep::end).unwrap_or_default();
+        let offset = steps.first().map_or_default(PlanStep::end);
         for step in plan.steps() {
             if step.fault.members().iter().any(|member| booting.contains(member)) {
                 continue;
