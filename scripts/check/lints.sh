@@ -64,7 +64,7 @@ check_book() {
 }
 
 check_dependencies() {
-    get_cargo_tool deny 0.20.2
+    get_cargo_tool deny 0.22.3
     cargo deny --all-features check bans licenses sources
     # The advisories are on GitHub, which not every host reaches. An old copy is better than none.
     if [ "${CHECK_FETCH_ADVISORIES:-1}" = 1 ] && cargo deny fetch db; then

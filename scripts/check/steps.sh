@@ -42,7 +42,7 @@ build_everything() { cargo build --locked "${crates[@]}" --all-targets; }
 
 build() {
     local selection=("${crates[@]}")
-    get_cargo_tool nextest 0.9.132
+    get_cargo_tool nextest 0.9.155
     # The main suite needs neither the xtask command nor the examples' tests.
     if [ "$CHECK_SUITES" = main ]; then selection+=(--lib --bins --test it); else build_everything; fi
     cargo nextest list --locked "${selection[@]}" --list-type binaries-only --message-format json >"$reports/binaries.json"

@@ -59,8 +59,8 @@ get_virtiofsd() {
 get_python_linters() {
     [ -d "$tools/linters/pyfakefs" ] ||
         python3 -m pip install --quiet --disable-pip-version-check --upgrade --target "$tools/linters" \
-            'ruff==0.14.*' 'mypy==1.18.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*' \
-            'pytest-rerunfailures==16.*' 'pyfakefs==5.*'
+            'ruff==0.17.*' 'mypy==2.5.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*' \
+            'pytest-rerunfailures==16.*' 'pyfakefs==6.*'
 }
 
 # The tools that merge coverage must be of the compiler's LLVM.
@@ -71,9 +71,38 @@ get_coverage() {
     bin=$tools/llvm-$llvm/bin
     if [ ! -x "$bin/llvm-cov" ]; then
         command -v micromamba >/dev/null || return
-        micromamba create -q -y -p "${bin%/bin}" -c conda-forge cargo-llvm-cov "llvm-tools=$llvm" || return
+        get_conda_environment "llvm-$llvm" cargo-llvm-cov || return
+        micromamba install -q -y -p "${bin%/bin}" -c conda-forge "llvm-tools=$llvm" 2>/dev/null ||
+            get_llvm_of_sid "$llvm" "$bin" || return
     fi
     export PATH=$PATH:$bin LLVM_COV=$bin/llvm-cov LLVM_PROFDATA=$bin/llvm-profdata
+}
+
+# get_llvm_of_sid VERSION DIRECTORY: for a compiler whose LLVM is newer than conda-forge's.
+get_llvm_of_sid() {
+    local root=$tools/llvm-$1.root program
+    [ "$(uname -m)" = x86_64 ] && unpack_packages sid "llvm-$1" "$root" || return
+    for program in llvm-profdata llvm-cov; do
+        write_launcher "$2/$program" "$root" "usr/lib/llvm-$1/bin/$program"
+    done
+}
+
+# unpack_packages SUITE PACKAGES ROOT: unpacks Debian's packages and their dependencies, without installing them.
+unpack_packages() {
+    local options=()
+    # sid's index expires in a week, and a mirror may be an older snapshot. Its signature is checked all the same.
+    [ "$1" != sid ] || options=('--aptopt=Acquire::Check-Valid-Until "false"')
+    rm -rf "$3"
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include="$2" "${options[@]}" "$1" "$3" http://deb.debian.org/debian
+}
+
+# write_launcher FILE ROOT PROGRAM [ARGUMENTS [VARIABLES]]: writes a script that runs an unpacked program with its own libraries.
+write_launcher() {
+    local libraries=$2/usr/lib/x86_64-linux-gnu
+    install /dev/stdin "$1" <<END
+#!/bin/sh
+${5:-} exec '$libraries/ld-linux-x86-64.so.2' --library-path '$libraries' '$2/$3' ${4:-} "\$@"
+END
 }
 
 # build_image NAME ARGUMENT...: builds the image, unless it was built with these arguments.
@@ -105,28 +134,19 @@ get_stand_in() {
 
 # get_qemu SUITE: unpacks that suite's QEMU with its libraries, and writes $tools/qemu-SUITE/qemu-system-ARCH, which runs it.
 get_qemu() {
-    local root=$tools/qemu-$1 libraries=$tools/qemu-$1/usr/lib/x86_64-linux-gnu options=() arch
+    local root=$tools/qemu-$1 arch
     [ ! -x "$root/qemu-system-x86_64" ] || return 0
-    # sid's index expires in a week, and a mirror may be an older snapshot. Its signature is checked all the same.
-    [ "$1" != sid ] || options=('--aptopt=Acquire::Check-Valid-Until "false"')
-    rm -rf "$root"
-    mmdebstrap --quiet --mode=chrootless --variant=extract --include=qemu-system-x86,qemu-system-arm "${options[@]}" \
-        "$1" "$root" http://deb.debian.org/debian
+    unpack_packages "$1" qemu-system-x86,qemu-system-arm "$root"
     for arch in aarch64 x86_64; do
-        install /dev/stdin "$root/qemu-system-$arch" <<END
-#!/bin/sh
-QEMU_MODULE_DIR='$libraries/qemu' exec '$libraries/ld-linux-x86-64.so.2' --library-path '$libraries' \\
-    '$root/usr/bin/qemu-system-$arch' -L '$root/usr/share/qemu' -L '$root/usr/share/seabios' "\$@"
-END
+        write_launcher "$root/qemu-system-$arch" "$root" "usr/bin/qemu-system-$arch" \
+            "-L '$root/usr/share/qemu' -L '$root/usr/share/seabios'" "QEMU_MODULE_DIR='$root/usr/lib/x86_64-linux-gnu/qemu'"
     done
 }
 
 # Debian 13's kernel, as a custom kernel for debian-12.
 get_other_kernel() {
     [ ! -d "$tools/kernel" ] || return 0
-    rm -rf "$tools/kernel.new"
-    mmdebstrap --quiet --mode=chrootless --variant=extract --include="linux-image-cloud-$(dpkg --print-architecture)" \
-        trixie "$tools/kernel.new" http://deb.debian.org/debian
+    unpack_packages trixie "linux-image-cloud-$(dpkg --print-architecture)" "$tools/kernel.new"
     mv "$tools/kernel.new" "$tools/kernel"
 }
 
@@ -167,8 +187,7 @@ get_default_image() {
 get_old_redis() {
     local root=$tools/redis-6.0.root
     [ ! -d "$tools/redis-6.0" ] || return 0
-    rm -rf "$root"
-    mmdebstrap --quiet --mode=chrootless --variant=extract --include=redis-tools bullseye "$root" http://deb.debian.org/debian
+    unpack_packages bullseye redis-tools "$root"
     mkdir "$root/picked"
     cp "$root"/usr/lib/*/lib{ssl.so.1.1,crypto.so.1.1,lua5.1*.so.0} "$root/picked"
     # The program behaves according to its name.
