@@ -14,7 +14,6 @@ NEEDS = {
     ),
     "micromamba": Need("micromamba", "command -v micromamba"),
     "history": Need("the git history", '[ "$(git rev-parse --is-shallow-repository)" = false ]'),
-    "nightly": Need("a nightly compiler", "rustup toolchain list | grep ^nightly"),
     "arm64-libc": Need("libc6:arm64, and qemu-user-static in binfmt_misc", "/lib/ld-linux-aarch64.so.1 --version"),
     "cloud-hypervisor": Need("a binary in FLEETBOX_CLOUD_HYPERVISOR", '[ -x "$FLEETBOX_CLOUD_HYPERVISOR" ]'),
     "qemu-8.2": Need(
@@ -145,7 +144,7 @@ TOOLS = {
     "redis-cli": Prerequisite(packages="/usr/bin/redis-cli:redis-tools"),
     "redis-6.0": Prerequisite("get_old_redis"),
     "etcd-3.4.16": Prerequisite("get_conda_environment etcd-3.4.16 etcd=3.4.16"),
-    "node": Prerequisite("get_conda_environment node nodejs"),
+    "node": Prerequisite("get_conda_environment node nodejs=26"),
     "go": Prerequisite("get_conda_environment go go-nocgo"),
     "venv": Prerequisite(packages="/usr/share/doc/python3-venv:python3-venv"),
     "qemu-trixie": Prerequisite("get_qemu trixie"),

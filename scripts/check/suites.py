@@ -343,7 +343,7 @@ SUITES = [
         Tests("callers", ["remote::two_hundred_callers_spread_over_twenty_engines"], ignored="all"),
         Script("kills", '"$xtask" campaign', uses=GUESTS),
     ]),
-    Suite("fuzz", "each fuzz target for five minutes", part="hours", minutes=90, needs=["nightly"], steps=[
+    Suite("fuzz", "each fuzz target for five minutes", part="hours", minutes=90, steps=[
         Script("targets", '"$xtask" fuzz --minutes 5'),
     ]),
 ]  # fmt: skip

@@ -3,7 +3,7 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::thread::ScopedJoinHandle;
 
 use crate::failure::{Failure, Outcome};
@@ -48,10 +48,6 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     if let Some(unknown) = args.targets.iter().find(|target| !known.contains(target)) {
         return Err(Failure::new(format!("no target {unknown}; use one of {}", known.join(", "))));
     }
-    if process::run(nightly("rustc").arg("--version")).is_err() {
-        return Err(Failure::new("fuzzing needs a nightly compiler")
-            .hint("rustup toolchain install nightly"));
-    }
     let chosen = if args.targets.is_empty() { known } else { args.targets.clone() };
     build(root)?;
     say(&row(["target", "executions", "a second", "coverage"], "finding"))?;
@@ -83,28 +79,15 @@ fn targets(root: &Path) -> Outcome<Vec<String>> {
     Ok(names)
 }
 
-/// A program of the nightly toolchain, no matter which toolchain runs this chore.
-fn nightly(program: &str) -> Command {
-    let mut command = process::command("rustup");
-    command.args(["run", "nightly", program]);
-    for variable in ["CARGO", "RUSTC", "RUSTUP_TOOLCHAIN", "RUSTDOC", "RUSTFLAGS"] {
-        command.env_remove(variable);
-    }
-    command
-}
-
 fn triple() -> String {
     format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
 }
 
 fn build(root: &Path) -> Outcome<()> {
-    let mut cargo = nightly("cargo");
-    cargo.current_dir(root.join("fuzz")).env("RUSTFLAGS", FLAGS).args([
-        "build",
-        "--locked",
-        "--release",
-        "--bins",
-    ]);
+    let mut cargo = process::command("cargo");
+    // The option that enables the sanitizer is unstable, although the stable compiler ships its runtime.
+    cargo.env("RUSTC_BOOTSTRAP", "1").env("RUSTFLAGS", FLAGS);
+    cargo.current_dir(root.join("fuzz")).args(["build", "--locked", "--release", "--bins"]);
     cargo.args(["--target", &triple(), "--target-dir"]).arg(root.join("target/fuzz"));
     process::run(&mut cargo).map(drop)
 }
