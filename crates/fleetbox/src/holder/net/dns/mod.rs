@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use simple_dns::rdata::{A, AAAA, PTR, RData, SVCB, SVCParam};
 use simple_dns::{
-    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
+    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord,
+    SimpleDnsError, TYPE, header_buffer,
 };
 use tokio::net::TcpStream;
 
@@ -62,7 +63,15 @@ impl Resolver {
         member: Ipv4Addr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let query = Packet::parse(bytes).ok()?;
+        let query = match Packet::parse(bytes) {
+            Ok(query) => query,
+            // RFC 9619 requires this answer.
+            Err(SimpleDnsError::TooManyQuestions) => {
+                let header = Packet::new_query(header_buffer::id(bytes).ok()?);
+                return reply(&header, PacketFlag::empty(), RCODE::FormatError, &[], 0);
+            }
+            Err(_) => return None,
+        };
         let error_reply = |rcode| reply(&query, PacketFlag::empty(), rcode, &[], 0);
         let Some(reach) = self.rules.borrow().of(member).cloned() else {
             return error_reply(RCODE::Refused);
