@@ -81,8 +81,17 @@ fn attribute(manual: &str) -> Outcome<String> {
     Ok(super::lines(program))
 }
 
-/// Builds the workspace, and returns the file of each crate that the programs may use.
-pub(super) fn libraries(root: &Path) -> Outcome<BTreeMap<String, PathBuf>> {
+/// Today's build of the crates that the programs may use.
+#[derive(Default)]
+pub(super) struct Libraries {
+    /// The `rmeta` file of each crate, by its name.
+    metadata: BTreeMap<String, PathBuf>,
+    /// cargo builds each of their dependencies in a directory of its own.
+    search_dirs: BTreeSet<PathBuf>,
+}
+
+/// Builds the workspace.
+pub(super) fn libraries(root: &Path) -> Outcome<Libraries> {
     let arguments = [
         "build",
         "--locked",
@@ -92,23 +101,26 @@ pub(super) fn libraries(root: &Path) -> Outcome<BTreeMap<String, PathBuf>> {
         "--message-format=json",
     ];
     let said = run(cargo(root).args(arguments))?.stdout;
-    let library = |message: Value| {
-        let name = message["target"]["name"].as_str().filter(|name| LIBRARIES.contains(name))?;
-        // A program or a test has no such file.
-        let file =
-            message["filenames"].as_array()?.iter().filter_map(Value::as_str).map(PathBuf::from);
-        let mut file = file.filter(|file| file.extension().is_some_and(|it| it == "rmeta"));
-        Some((name.to_owned(), file.next()?))
-    };
-    Ok(serde_json::Deserializer::from_slice(&said)
-        .into_iter()
-        .flatten()
-        .filter_map(library)
-        .collect())
+    let mut libraries = Libraries::default();
+    for message in serde_json::Deserializer::from_slice(&said).into_iter::<Value>().flatten() {
+        let name = message["target"]["name"].as_str().unwrap_or_default();
+        let files = message["filenames"].as_array().into_iter().flatten();
+        for file in files.filter_map(Value::as_str).map(Path::new) {
+            // A library has metadata, and a macro is a shared object. A program or a test has neither file.
+            let extension = file.extension().unwrap_or_default();
+            if extension == "rmeta" || extension == "so" {
+                libraries.search_dirs.insert(file.with_file_name(""));
+            }
+            if extension == "rmeta" && LIBRARIES.contains(&name) {
+                libraries.metadata.insert(name.to_owned(), file.to_owned());
+            }
+        }
+    }
+    Ok(libraries)
 }
 
 /// Returns the compiler's errors for the programs in `dir`.
-pub(super) fn broken(dir: &Path, libraries: &BTreeMap<String, PathBuf>) -> Outcome<Vec<String>> {
+pub(super) fn broken(dir: &Path, libraries: &Libraries) -> Outcome<Vec<String>> {
     let out = tempfile::tempdir().map_err(Failure::by("cannot make a directory"))?;
     let is_root = |file: &PathBuf| {
         file.ends_with("main.rs") || file.parent().is_some_and(|dir| dir.ends_with("tests"))
@@ -124,16 +136,14 @@ pub(super) fn broken(dir: &Path, libraries: &BTreeMap<String, PathBuf>) -> Outco
 }
 
 /// Compiles a program as a test. `extension` selects the libraries' files: `rmeta` to check it, or `rlib` to link it.
-pub(super) fn rustc(
-    program: &Path,
-    libraries: &BTreeMap<String, PathBuf>,
-    extension: &str,
-) -> Command {
+pub(super) fn rustc(program: &Path, libraries: &Libraries, extension: &str) -> Command {
     let mut rustc = command("rustc");
     rustc.args(["--test", "--edition=2024", "--cap-lints=allow", "--crate-name=program"]);
-    for (name, file) in libraries {
+    for (name, file) in &libraries.metadata {
         rustc.arg(format!("--extern={name}={}", file.with_extension(extension).display()));
-        rustc.arg("-L").arg(file.with_file_name(""));
+    }
+    for dir in &libraries.search_dirs {
+        rustc.arg("-L").arg(dir);
     }
     rustc.env("CARGO_MANIFEST_DIR", program.with_file_name(""));
     rustc.env("CARGO_BIN_EXE_tallyd", "tallyd");

@@ -3,7 +3,7 @@
 //! The compiler cannot tell that a call which used to work is now refused. Linking takes several seconds, so all programs
 //! become modules of one test binary.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{lines, programs, read, session, write};
@@ -32,7 +32,7 @@ struct Program {
 }
 
 /// Returns how many programs have passed. `releases` are the directories of the samples.
-pub(super) fn check(releases: &[PathBuf], libraries: &BTreeMap<String, PathBuf>) -> Outcome<usize> {
+pub(super) fn check(releases: &[PathBuf], libraries: &programs::Libraries) -> Outcome<usize> {
     let mut programs = distinct_programs(releases)?;
     // Samples never change, so a program that was written for a release afterwards is kept here.
     programs.push(Program {
@@ -86,11 +86,7 @@ fn distinct_programs(releases: &[PathBuf]) -> Outcome<Vec<Program>> {
 }
 
 /// Builds the test binary `programs` in `work`, and returns its path.
-fn link(
-    programs: &[Program],
-    libraries: &BTreeMap<String, PathBuf>,
-    work: &Path,
-) -> Outcome<PathBuf> {
+fn link(programs: &[Program], libraries: &programs::Libraries, work: &Path) -> Outcome<PathBuf> {
     for program in programs {
         write(&work.join(format!("{}.rs", program.module)), &program.source)?;
     }
