@@ -160,7 +160,7 @@ Examples:
   CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER='fleetbox runner' cargo test
   go test -exec 'fleetbox runner --sudo' ./...
   meson test --wrapper 'fleetbox runner --host-root'
-  fleetbox runner --sudo target/debug/deps/it-0123456789abcdef --exact a_test";
+  fleetbox runner --sudo ./my-tests --exact a_test";
 
 pub(super) const SSH: &str = "\
 Examples:

@@ -162,11 +162,22 @@ pub(crate) fn is_system(path: &Path) -> bool {
         || SYSTEM_DIRS.iter().any(|dir| path == Path::new(dir))
 }
 
-/// cargo puts test binaries in `TARGET/PROFILE/deps`. Returns `TARGET`, if cargo or nextest has started this process.
+/// The target directory that contains a test binary, if cargo or nextest has started this process.
 pub(crate) fn cargo_target_dir(program: &Path) -> Option<&Path> {
-    // Other projects have directories of that name too.
+    // Other projects have directories of the same names.
     env::var_os("CARGO_MANIFEST_DIR")?;
-    program.parent().filter(|dir| dir.ends_with("deps"))?.ancestors().nth(2)
+    target_dir_by_layout(program)
+}
+
+/// cargo puts test binaries in `TARGET/PROFILE/build/PACKAGE/HASH/out`. Older versions use `TARGET/PROFILE/deps`.
+fn target_dir_by_layout(program: &Path) -> Option<&Path> {
+    let dir = program.parent()?;
+    let below_profile = match dir.file_name()?.to_str()? {
+        "out" => dir.ancestors().nth(3).filter(|build| build.ends_with("build"))?,
+        "deps" => dir,
+        _ => return None,
+    };
+    below_profile.parent()?.parent()
 }
 
 /// The toolchains that this host has, by the variables that name them.
@@ -240,6 +251,14 @@ mod tests {
         let (_dir, places) = home_with(&["src/project/.git", program]);
         let home = &places.homes[0];
         assert_eq!(places.build_output_of(&home.join(program)), Some(home.join("src/project")));
+    }
+
+    #[test]
+    fn both_of_cargos_layouts_lead_to_the_target_directory() {
+        for program in ["/t/debug/build/app/36e2/out/it-36e2", "/t/debug/deps/it-36e2"] {
+            assert_eq!(target_dir_by_layout(program.as_ref()), Some("/t".as_ref()), "{program}");
+        }
+        assert_eq!(target_dir_by_layout("/home/me/src/app/x/out/it".as_ref()), None);
     }
 
     #[test]

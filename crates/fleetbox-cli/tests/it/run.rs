@@ -120,7 +120,7 @@ fn new_files_come_back(option: &str, first_check: &str) {
         ("data/.env", "secret"),
         ("data/.a.rs.pending-snap", "first\n"),
         ("target/debug/tool", "#!/bin/sh\nprintf tool"),
-        ("target/debug/deps/test", &script),
+        ("target/debug/build/app/36e2/out/test", &script),
     ] {
         let path = package.path().join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -131,7 +131,7 @@ fn new_files_come_back(option: &str, first_check: &str) {
     let before = changed_at();
     let mut runner = std::process::Command::new(crate::process::FLEETBOX);
     runner.arg("runner").args(option.split_whitespace()).args(
-        "-q --memory 1G --collect data/. --collect absent --collect own/report target/debug/deps/test".split(' '),
+        "-q --memory 1G --collect data/. --collect absent --collect own/report target/debug/build/app/36e2/out/test".split(' '),
     );
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"))

@@ -35,13 +35,18 @@ fn check(dir: &str) {
 }
 fn run_sibling(name: &str) {
     let me = env::current_exe().unwrap();
-    assert!(Command::new(me.ancestors().nth(2).unwrap().join(name)).status().unwrap().success());
+    let profile = me.ancestors().find(|dir| dir.ends_with("debug")).unwrap();
+    assert!(Command::new(profile.join(name)).status().unwrap().success());
 }
 #[test] fn of_the_workspace() { check("../testdata") }
 #[test] fn hidden() { check("tests/.cases") }
 #[test] fn example() { run_sibling("examples/demo") }
 #[test] fn binary() { run_sibling("app") }
 #[test] fn out_dir() { fs::read(concat!(env!("OUT_DIR"), "/probe.o")).unwrap(); }
+#[test] fn scratch() {
+    let kind = Command::new("stat").args(["-fc%T", env!("CARGO_TARGET_TMPDIR")]).output().unwrap().stdout;
+    assert_eq!(String::from_utf8(kind).unwrap(), "ext2/ext3\n");
+}
 #[test] fn as_root_in_a_guest() {
     assert!(fs::read_to_string("/proc/sys/kernel/hostname").unwrap().starts_with("runner-"));
     fs::write("/etc/written-by-a-test", "").unwrap();
@@ -55,11 +60,11 @@ with_cargo() {
     export "CARGO_TARGET_$(rustc -vV | sed -n 's/^host: //p' | tr a-z- A-Z_)_RUNNER=$runner --sudo"
     cargo build -q --offline --examples
     exits 0 cargo test -q --offline --test it
-    prints '6 passed'
+    prints '7 passed'
     contains app/src/main.rs 'fn main'
     echo bad | tee testdata/one >app/tests/.cases/one
     exits 101 cargo test -q --offline --test it
-    prints '4 passed; 2 failed'
+    prints '5 passed; 2 failed'
     exits 100 cargo nextest run --offline --test it --no-fail-fast -E 'test(hidden) | test(as_root)'
     prints '1 passed, 1 failed'
 }
