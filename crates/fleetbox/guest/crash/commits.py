@@ -9,10 +9,12 @@ caller's next instruction, and holds the caller until the commit is done. It use
 
 import contextlib
 import ctypes
+import mmap
 import os
 import select
+import struct
 
-from . import watch
+from . import perf, watch
 from .disk import Disk
 from .system import checked, libc, process_ids, process_name
 
@@ -20,6 +22,8 @@ REPORT_THREAD = 0x100
 # One event for each system call, so MOVED_FROM is left out.
 CHANGES = watch.CREATE | watch.DELETE | watch.MOVED_TO | watch.MODIFY | watch.ATTRIB
 THREAD_OFFSET = 20
+# A sample's header and process ID come before its thread ID.
+SAMPLED_THREAD = struct.Struct("=12xI")
 
 PTRACE_DETACH = 17
 PTRACE_SEIZE = 0x4206
@@ -33,6 +37,10 @@ class Committer:
         events = watch.subscribe(disk.mount_point, flags, CHANGES | watch.ON_DIRECTORY)
         self.cpus = os.sched_getaffinity(0)
         move_all_processes({min(self.cpus)})
+        # fanotify does not report the flags that `chattr` sets. ext4 and XFS commit them by themselves, but btrfs does not.
+        needs_probe = disk.file_system == "btrfs"
+        flag_changes = probe_flag_changes(min(self.cpus)) if needs_probe else None
+        self.misses_flag_changes = needs_probe and flag_changes is None
         ending, self.ends = os.pipe()
         self.child = os.fork()
         if self.child == 0:
@@ -41,12 +49,19 @@ class Committer:
                 # Other descriptors would keep the pipes of the agent and the workload open.
                 os.dup2(events, 0)
                 os.dup2(ending, 1)
-                os.closerange(2, 1024)
-                is_complete = commit_changes(disk, events=0, ending=1)
+                if flag_changes is None:
+                    os.closerange(2, 1024)
+                    is_complete = commit_changes(disk, events=0, ending=1, flag_changes=None)
+                else:
+                    os.dup2(flag_changes, 2)
+                    os.closerange(3, 1024)
+                    is_complete = commit_changes(disk, events=0, ending=1, flag_changes=2)
             finally:
                 os._exit(0 if is_complete else 1)
         os.close(events)
         os.close(ending)
+        if flag_changes is not None:
+            os.close(flag_changes)
         # The child notices if this fails.
         with contextlib.suppress(PermissionError):
             os.sched_setscheduler(self.child, os.SCHED_FIFO, os.sched_param(1))
@@ -66,14 +81,33 @@ def move_all_processes(cpus: "set[int]") -> None:
                 os.sched_setaffinity(int(thread), cpus)
 
 
-def commit_changes(disk: Disk, events: int, ending: int) -> bool:
+def probe_flag_changes(cpu: int) -> "int | None":
+    """Returns a perf event that reports each `chattr` on btrfs, or None if the kernel cannot provide one."""
+    try:
+        return perf.sample_returns("btrfs_fileattr_set", cpu)
+    except OSError:
+        return None
+
+
+def commit_changes(disk: Disk, events: int, ending: int, flag_changes: "int | None") -> bool:
     root = os.open(disk.mount_point, os.O_RDONLY)
     device = os.open(disk.device, os.O_RDONLY)
+    sources = [events, ending]
+    samples = None
+    if flag_changes is not None:
+        sources.append(flag_changes)
+        samples = perf.Ring(flag_changes, mmap.PAGESIZE)
     is_complete = True
-    while ending not in select.select([events, ending], [], [])[0]:
-        threads = changing_threads(os.read(events, 65_536))
+    while True:
+        ready = select.select(sources, [], [])[0]
+        if ending in ready:
+            break
+        threads = changing_threads(os.read(events, 65_536)) if events in ready else []
+        if samples:
+            threads += sampled_threads(samples)
         held = [thread for thread in set(threads) if interrupt(thread)]
-        # A thread gets ahead if it makes its changes during the commit for another one.
+        # A thread that is listed twice has made a second change before the first was committed. One that cannot be stopped
+        # may do so.
         is_complete &= len(held) == len(threads)
         is_complete &= all(os.sched_getaffinity(thread) == os.sched_getaffinity(0) for thread in held)
         statuses = [os.waitpid(thread, WAIT_FOR_THREADS)[1] for thread in held]
@@ -99,6 +133,11 @@ def changing_threads(queued: bytes) -> "list[int]":
         threads += [thread] * max(1, bin(mask & CHANGES & ~watch.ATTRIB).count("1"))
         queued = queued[length:]
     return threads
+
+
+def sampled_threads(samples: perf.Ring) -> "list[int]":
+    records = samples.take_records()
+    return [SAMPLED_THREAD.unpack_from(it.content)[0] for it in records if it.kind == perf.RECORD_SAMPLE]
 
 
 def interrupt(thread: int) -> bool:

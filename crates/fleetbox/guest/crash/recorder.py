@@ -80,6 +80,7 @@ class Recorder:
             "has_all_changes": self.watch is not None,
             "gaps": {
                 "lacks_commits": self.needs_commits and not has_commits,
+                "lacks_flag_changes": self.committer is not None and self.committer.misses_flag_changes,
                 "may_map": mapped is None,
                 "mapped": [printable(path) for path in mapped or []],
             },

@@ -5,16 +5,13 @@ over it. A process that mounts a /proc of its own, as a container does, still ge
 """
 
 import contextlib
-import ctypes
 import glob
 import os
 import stat
-import struct
 from typing import Iterator
 
-from . import channel, watch
+from . import channel, perf, watch
 from .log_reads import LogReads
-from .mappings import CLOSE_ON_EXEC, PERF_EVENT_OPEN
 from .system import RUN_DIR, checked, libc, mounts, read, run
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -29,10 +26,6 @@ MNT_DETACH = 0x2
 VOLATILE_DIRS = ("/run", "/dev/shm")
 SYSTEM_DIRS = ("/run/fleetbox", "/run/log/", "/run/systemd/", "/run/udev/")
 VOLATILE_FILES_MAX = 20_000
-
-# `struct perf_event_attr` up to `config2`: the type, the size, and in `config1` the address of a function's name.
-PROBE_ATTRIBUTES = struct.Struct("=II48xQ8x")
-PROBE_TYPE = "/sys/bus/event_source/devices/kprobe/type"
 
 
 class Restart:
@@ -82,12 +75,8 @@ class RealIdReads:
     def __init__(self) -> None:
         self.counters: "list[int]" = []
         self.count_before = 0
-        function = ctypes.create_string_buffer(b"proc_do_uuid")
         try:
-            attributes = PROBE_ATTRIBUTES.pack(int(read(PROBE_TYPE)), PROBE_ATTRIBUTES.size, ctypes.addressof(function))
-            for cpu in os.sched_getaffinity(0):
-                arguments = map(ctypes.c_long, (-1, cpu, -1, CLOSE_ON_EXEC))
-                self.counters.append(checked(libc.syscall(PERF_EVENT_OPEN[os.uname().machine], attributes, *arguments)))
+            self.counters = [perf.count_calls("proc_do_uuid", cpu) for cpu in os.sched_getaffinity(0)]
         except OSError:
             self.counters = []
 

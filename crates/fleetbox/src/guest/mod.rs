@@ -174,6 +174,7 @@ pub(crate) mod crash {
             script!("crash/log_reads.py"),
             script!("crash/mappings.py"),
             script!("crash/marks.py"),
+            script!("crash/perf.py"),
             script!("crash/recorder.py"),
             script!("crash/restart.py"),
             script!("crash/start_limits.py"),

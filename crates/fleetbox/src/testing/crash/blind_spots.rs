@@ -12,6 +12,10 @@ pub(super) fn note(run: &WorkloadRun, file_system: FileSystem, report: &mut Cras
     if run.gaps.lacks_commits {
         note_missed_commits(file_system, report);
     }
+    if run.gaps.lacks_flag_changes {
+        let limit = "the eager model has no state after a `chattr`; on btrfs it needs Linux 5.13 with kprobes, and no lockdown";
+        report.add_limit(limit.to_owned());
+    }
     for spot in unreachable(run) {
         if report.blind_spots.len() < LISTED_MAX && !report.blind_spots.contains(&spot) {
             report.blind_spots.push(spot);

@@ -39,6 +39,8 @@ pub(super) struct WorkloadRun {
 pub(super) struct RecordingGaps {
     /// Several changes may have gone into one commit.
     pub lacks_commits: bool,
+    /// No commit has followed a `chattr`, if there was one.
+    pub lacks_flag_changes: bool,
     /// Some of the files that were mapped for writing.
     pub mapped: Vec<String>,
     /// The guest could not tell whether there are such files.
@@ -58,8 +60,8 @@ impl WorkloadRun {
             .position(|event| matches!(event.note(), Some(RecordingNote::RecoveryBegins { .. })))
     }
 
-    /// A run with an I/O error does not track its files, since its file system may have shut down. If it has made the same
-    /// marks as a run without errors, it has promised the same changes.
+    /// A run with an I/O error does not track its files, since its file system may have shut down. If its marks are a prefix
+    /// of those of the run without errors, that run's changes are used to explain a finding.
     pub(super) fn assume_changes_of(&mut self, without_fault: &Self) {
         let marks = self.uncrashed().marks(&self.events);
         if without_fault.uncrashed().marks(&without_fault.events).starts_with(&marks) {
