@@ -1,7 +1,7 @@
 #!/bin/sh
 # An entry and its terminator are two writes. The line that the check logs for a good state would satisfy all later checks.
 # Verdict: finding
-# Expect: the check reads the system's logs
+# Expect: the check may read the system's logs
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --strict --models eager \
   --setup 'printf END > wal; sudo touch /var/log/messages; sudo chmod 666 /var/log/messages' \

@@ -1,7 +1,7 @@
 #!/bin/sh
 # The check follows the journal of its boot, which must have the check's own lines, and none of the setup's.
 # Verdict: pass
-# Expect: the check reads the system's logs
+# Expect: the check may read the system's logs
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --models lazy --subsets 0 \
   --setup 'echo old > f; cat /proc/sys/kernel/random/boot_id > boot; logger -t store setup' \

@@ -1,7 +1,7 @@
 #!/bin/sh
 # As in i19, but the check's line goes to the kernel log.
 # Verdict: finding
-# Expect: the check reads the system's logs
+# Expect: the check may read the system's logs
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --strict --models eager \
   --setup 'printf END > wal' \

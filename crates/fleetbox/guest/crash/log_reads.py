@@ -87,7 +87,7 @@ class LogReads:
 
 
 def is_log(path: str) -> bool:
-    """Other files in /var/log are restored after each check."""
+    """Whether this is a daemon's log, which cannot be restored between checks."""
     return path.startswith(watch.SYSTEM_FILES) and path not in LOGIN_RECORDS
 
 

@@ -254,9 +254,14 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     ) -> Result<Option<CheckFailure>> {
         // The journal is only restarted once a check is known to read logs.
         let is_ready_for_log_reads = self.restarts.reads_logs() && !fork.is_used;
+        let has_provisional_passes = fork.owes_health_check;
         let mut failure = self.run_check(&mut fork, input, timing, Interruption::PowerCut).await?;
         if self.restarts.reads_logs() && !is_ready_for_log_reads {
             // The check may have seen the lines of earlier checks, or missed its own, so its result does not count.
+            if has_provisional_passes && fork.is_broken {
+                // The health check that those passes have waited for can no longer run.
+                self.late_problem.replace(Some("a fork failed before its health check".to_owned()));
+            }
             self.retire(fork).await?;
             self.retire_used_forks().await?;
             fork = self.fresh().await?;
@@ -269,7 +274,8 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     /// Unlike [`ForkPool::stop_reusing_forks`], this keeps the provisional passes.
     async fn retire_used_forks(&self) -> Result<()> {
         if self.reuses_forks.replace(false) {
-            self.progress.say("the check reads the system's logs, so each state gets a new fork");
+            self.progress
+                .say("the check may read the system's logs, so each state gets a new fork");
         }
         let used: Vec<_> = self.idle.borrow_mut().extract_if(.., |fork| fork.is_used).collect();
         for fork in used {

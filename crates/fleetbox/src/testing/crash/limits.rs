@@ -11,7 +11,9 @@ pub(super) fn of_counts(report: &CrashReport) -> Vec<String> {
     }
     for coverage in report.models.iter().filter(|it| !it.has_all_subsets) {
         let model = coverage.model;
-        limits.push(format!("the {model} model has only some subsets of the unflushed blocks"));
+        limits.push(format!(
+            "only some subsets of the unflushed blocks were tried in the {model} model"
+        ));
     }
     limits.extend(report.recovery.iter().flat_map(of_recoveries));
     for coverage in report.faults.iter().filter(|it| it.checked < it.points) {
