@@ -201,11 +201,14 @@ impl BuildEvidence {
         // The kernel only gives a name. The file's access time shows that it was this build.
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
         let was_read = self.was_read.get(&*file_name) == Some(&true) && was_accepted;
+        // A reboot empties the trace.
+        let is_trace_complete = self.accepted.is_some() && !self.has_rebooted;
+        let may_be_accepted = was_accepted || !is_trace_complete && !is_refused;
         // The log does not say which build it was, so it only counts where the access time cannot tell.
         let is_logged = self.logged_modules.contains(&build.name)
-            && (was_accepted || !is_refused)
+            && may_be_accepted
             && (self.has_rebooted || !self.was_read.contains_key(&*file_name));
-        // Neither trace of an unloaded module counts if another build may have left it.
+        // Neither the access time nor the log counts if another build may have caused it.
         let was_unloaded = match &other_at_boot {
             Some(_) => was_read && other_now.is_none(),
             None => was_read || other_now.is_none() && is_logged,
@@ -270,6 +273,8 @@ mod tests {
             ('1', '-', '-', "read refused", "unused"),
             ('1', '-', '-', "logged refused reboot", "unused"),
             ('1', '-', '-', "logged", "unused"),
+            ('1', '-', '-', "logged noatime traced", "unused"),
+            ('1', '-', '-', "logged noatime traced accepted", "loaded"),
             ('1', '-', '-', "logged reboot", "loaded"),
             ('1', '1', '-', "", "loaded"),
             ('1', '0', '0', "read", "wrong"),
@@ -297,6 +302,7 @@ mod tests {
             };
             let read =
                 if events.contains("read") { "3.0 2.0 acme.ko\n" } else { "1.0 2.0 acme.ko\n" };
+            let read = if events.contains("noatime") { "" } else { read };
             let accepted = if events.contains("accepted") { "acme O\n" } else { "other\n" };
             let trace = if events.contains("traced") { "accepted" } else { "nothing" };
             let text = format!(

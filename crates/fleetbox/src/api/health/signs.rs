@@ -158,7 +158,7 @@ const SIGNS: &[(Ailment, &[&str])] = &[
 ];
 
 /// What follows `BUG: ` in those of the kernel's own reports that have more lines before their call trace.
-const EXPLAINED_BUGS: [&str; 17] = [
+const MULTI_LINE_BUGS: [&str; 17] = [
     "Bad page",
     "Dentry ",
     "Invalid wait context",
@@ -218,9 +218,9 @@ pub(super) fn may_be_one_line(ailment: Ailment, message: &str) -> bool {
         SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| has(message, part)));
     let has_only_common_word = matching.all(|(_, parts)| *parts == ["BUG: "]);
     let is_explained =
-        |(_, rest): (&str, &str)| EXPLAINED_BUGS.iter().any(|it| rest.starts_with(it));
-    let is_of_driver = message.split_once("BUG: ").is_some_and(|parts| !is_explained(parts));
-    ailment == Ailment::KernelReport || has_only_common_word && is_of_driver
+        |(_, rest): (&str, &str)| MULTI_LINE_BUGS.iter().any(|it| rest.starts_with(it));
+    let is_driver_message = message.split_once("BUG: ").is_some_and(|parts| !is_explained(parts));
+    ailment == Ailment::KernelReport || has_only_common_word && is_driver_message
 }
 
 /// Whether the message is the result of a failed `KUnit` test (`Documentation/dev-tools/ktap.rst`).
