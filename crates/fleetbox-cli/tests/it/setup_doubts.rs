@@ -227,8 +227,9 @@ fn the_ignored_files_and_the_history_that_a_build_opens_count() {
     for (makefile, change, expected) in [
         ("all:\n\tcat dist/a", "printf two >dist/a", "two"),
         ("all:\n\tchmod 600 dist/a; cat dist/a", "printf two >dist/a", "two"),
+        ("all:\n\tcat dist/future", "printf two >dist/future", "two"),
         ("all:\n\tcat linked/a", "printf two >linked/a", "two"),
-        ("all:\n\tcat dist/*", "printf two >dist/b", "onetwo"),
+        ("all:\n\tcat dist/?", "printf two >dist/b", "onetwo"),
         ("include local.mk\nall:\n\tprintf $(WORD)", "echo WORD=two >local.mk", "two"),
         ("WORD=none\n-include local.mk\nall:\n\tprintf $(WORD)", "rm local.mk", "none"),
         ("all:\n\tgit archive HEAD a | tar xO", COMMIT, "two"),
@@ -239,7 +240,7 @@ fn the_ignored_files_and_the_history_that_a_build_opens_count() {
         project.write("local.mk", "WORD=one");
         let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), project.file("linked")).unwrap();
-        let files = "mkdir dist; printf one | tee a dist/a linked/a unread";
+        let files = "mkdir dist; printf one | tee a dist/a dist/future linked/a unread; touch -d tomorrow dist/future";
         project.run(&format!("{files}; git init -q; {COMMIT}; printf two >a")).ok();
         assert_eq!(show_app(&project, "", options).ok(), "one");
         let harmless = "date >unread; touch dist/a; git branch other;";

@@ -38,7 +38,8 @@ pub(in crate::api) struct SetupManifest {
 pub(in crate::api) struct ManifestPath {
     pub input: InputPath,
     pub digest: String,
-    /// Set for a file that git ignores, which may be left over from an earlier build. Another checkout need not have it.
+    /// For a file that git ignores: the checkout that had it. It may be left over from an earlier build, so its absence
+    /// only counts as a change in that checkout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkout: Option<String>,
 }

@@ -73,8 +73,10 @@ impl IgnoredWatch {
                 && project.may_have_inputs(path, exclusions)
         };
         // The change time would not do, because a setup may well use `chmod` or `ln` on an input.
-        let is_unwritten =
-            |file: Metadata| file.is_file() && file.modified().is_ok_and(|at| at < self.began);
+        let during_setup = self.began..=SystemTime::now();
+        let is_unwritten = |file: Metadata| {
+            file.is_file() && file.modified().is_ok_and(|at| !during_setup.contains(&at))
+        };
         for path in &opened {
             if let Some(git) = self.git_directory.as_ref().filter(|git| path.starts_with(git)) {
                 let is_history = history_directories(git).iter().any(|it| path.starts_with(it));
@@ -84,7 +86,8 @@ impl IgnoredWatch {
                     || path.starts_with(git.join("refs/heads"))
                         && path.extension().is_some_and(|it| it == "lock");
             } else if is_input(path) && path.metadata().is_ok_and(is_unwritten) {
-                // A wildcard such as `dist/*.deb` may match another file next time.
+                // A wildcard such as `dist/*.deb` may match another file next time. A directory with sources is left
+                // out, or every new build product in it would cause a rerun.
                 reads.paths.extend(path.parent().filter(|it| is_input(it)).map(Path::to_owned));
                 reads.paths.insert(path.clone());
             }
@@ -102,12 +105,16 @@ impl ProjectScan {
 }
 
 fn is_worth_watching(path: &Path, root: &Path) -> bool {
-    // Apart from its examples, cargo keeps only intermediate files and the tests' own executables there.
-    let is_of_cargo = path.with_file_name(".cargo-lock").exists() && !path.ends_with("examples");
+    // A directory beside `.cargo-lock` has only intermediate files and the tests' own executables, except `examples`.
+    let is_cargo_intermediate =
+        path.with_file_name(".cargo-lock").exists() && !path.ends_with("examples");
     // A directory has only one watch, which should have its real name.
-    let leads_back = path.is_symlink()
+    let links_into_project = path.is_symlink()
         && path.canonicalize().is_ok_and(|real| real.starts_with(root) || root.starts_with(real));
-    path.is_dir() && !is_of_cargo && !leads_back && !path.join("pyvenv.cfg").exists()
+    path.is_dir()
+        && !is_cargo_intermediate
+        && !links_into_project
+        && !path.join("pyvenv.cfg").exists()
 }
 
 fn history_directories(git_directory: &Path) -> [PathBuf; 2] {
