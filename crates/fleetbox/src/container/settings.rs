@@ -298,7 +298,7 @@ impl GuestSettings<'_> {
             }
         }
         if let Some(seconds) = self.spec.service.stop_timeout_s {
-            // podman keeps the time, so systemd's usual 90 s only begin after it.
+            // podman enforces the grace period. systemd's timeout must be longer, so this adds its default of 90 s.
             lines.push(format!("TimeoutStopSec={}", seconds.saturating_add(90)));
         }
         let unreachable = self.spec.service.peers.iter().filter(|peer| peer.names.is_empty());

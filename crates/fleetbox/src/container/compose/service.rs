@@ -128,8 +128,7 @@ impl ComposeService {
         let service = &mut container.service;
         service.hostname = keys.text("hostname");
         service.stop_signal = keys.text("stop_signal");
-        let grace_period = keys.parsed("stop_grace_period", humantime::parse_duration);
-        service.stop_timeout_s = grace_period.map(|period| period.as_secs());
+        service.stop_timeout_s = keys.parsed("stop_grace_period", grace_seconds);
         service.restart = keys.parsed("restart", restart_policy).unwrap_or_default();
 
         let options = &mut service.podman_options;
@@ -243,6 +242,14 @@ impl ComposeService {
 fn refuse_reserved(keys: &ComposeKeys<'_>, key: &str, port: u16) {
     if RESERVED_PORTS.contains(&port) {
         keys.refuse(key, &format!("has the container port {port}, which the VM uses itself"));
+    }
+}
+
+/// A container has five minutes in all to stop.
+fn grace_seconds(text: &str) -> Result<u64, String> {
+    match humantime::parse_duration(text).map_err(|e| e.to_string())?.as_secs() {
+        seconds @ ..=240 => Ok(seconds),
+        _ => Err("the limit is four minutes".to_owned()),
     }
 }
 

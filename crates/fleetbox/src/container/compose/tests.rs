@@ -120,6 +120,12 @@ fn a_key_that_many_services_have_takes_one_line() {
 }
 
 #[test]
+fn a_grace_period_must_end_before_fleetbox_stops_waiting() {
+    let found = problems(json!({"a": {"stop_grace_period": "10m"}}));
+    assert!(found[0].contains("the limit is four minutes"), "{found:?}");
+}
+
+#[test]
 fn shared_configuration_becomes_read_only() {
     let project = tempfile::tempdir().unwrap();
     let directory = project.path().join("conf");
