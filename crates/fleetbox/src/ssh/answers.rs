@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use super::connection::Connection;
 use crate::base::erased::task;
 
-/// After how many answers in a row without output the output of a command that has ended is complete. An sshd answers
+/// The number of consecutive answers without output that shows a finished command's output to be complete. sshd answers
 /// after it has read what the command wrote. The first two answers may be older than that, and if the reader has paused,
 /// sshd may send two more before it uses the reopened window.
 const QUIET_ANSWERS: u32 = 6;

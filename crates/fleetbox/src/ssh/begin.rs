@@ -50,7 +50,7 @@ pub(super) async fn uncancelled<T: Into<Option<OpenChannel>> + Send + 'static>(
 
 pub(super) async fn close(OpenChannel { channel, mut lease, .. }: OpenChannel) {
     let (read, write) = channel.split();
-    // russh would keep the unread output.
+    // Otherwise russh would buffer output that nobody reads.
     drop(read);
     close_and_confirm(&write, &mut lease, CLOSE).await;
 }

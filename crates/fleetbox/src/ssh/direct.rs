@@ -189,8 +189,8 @@ impl Task<'_> {
                     Some(Control::HangUp) => return Some(CommandStop::HungUp),
                     Some(Control::Resize { columns, rows }) => {
                         let write = self.write.clone();
-                        // This task must read on: a full connection takes the change only after that. An error means that
-                        // the channel is gone, which `read` reports.
+                        // Sending may have to wait, and this task must read on meanwhile. An error means that the channel
+                        // is gone, which `read` reports.
                         task::spawn(async move {
                             drop(write.window_change(columns, rows, 0, 0).await);
                         });
@@ -301,7 +301,7 @@ impl Task<'_> {
     /// ends a command would have to compete with the flood.
     async fn hang_up(self) -> Error {
         let Self { session, mark, label, read, write, mut lease, .. } = self;
-        // russh would keep the unread output.
+        // Otherwise russh would buffer output that nobody reads.
         drop(read);
         if let Ok(Ok(())) = tokio::time::timeout(COMMAND_CLOSE, write.close()).await {
             lease.clean();
