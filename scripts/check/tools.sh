@@ -39,7 +39,7 @@ get_from_conda() {
 
 # get_conda_environment DIRECTORY PACKAGE: installs the package below $tools.
 get_conda_environment() {
-    compgen -G "$tools/$1/conda-meta/${2%=*}-*.json" >/dev/null || micromamba create -q -y -p "$tools/$1" -c conda-forge "$2"
+    compgen -G "$tools/$1/conda-meta/${2/=/-}*.json" >/dev/null || micromamba create -q -y -p "$tools/$1" -c conda-forge "$2"
 }
 
 # get_cargo_tool NAME VERSION: unless the host has cargo-NAME, gets conda-forge's, or else builds it, which takes minutes.
@@ -57,10 +57,13 @@ get_virtiofsd() {
 }
 
 get_python_linters() {
-    [ -d "$tools/linters/pyfakefs" ] ||
-        python3 -m pip install --quiet --disable-pip-version-check --upgrade --target "$tools/linters" \
-            'ruff==0.17.*' 'mypy==2.5.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*' \
-            'pytest-rerunfailures==16.*' 'pyfakefs==6.*'
+    local stamp=$tools/linters/packages
+    local pins=('ruff==0.17.*' 'mypy==2.5.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*'
+        'pytest-rerunfailures==16.*' 'pyfakefs==6.*')
+    [ "$(cat "$stamp" 2>/dev/null)" != "${pins[*]}" ] || return 0
+    rm -rf "$tools/linters"
+    python3 -m pip install --quiet --disable-pip-version-check --target "$tools/linters" "${pins[@]}"
+    echo "${pins[*]}" >"$stamp"
 }
 
 # The tools that merge coverage must be of the compiler's LLVM.
