@@ -249,7 +249,10 @@ async fn a_background_job_is_not_waited_for(lab: &Lab) {
 async fn a_terminal_or_an_error(lab: &Lab) {
     let terminal = Terminal { term: "dumb".to_owned(), columns: 90, rows: 30 };
     let mut command = lab.command("sh");
-    command.args(["-c", "stty size; read line; stty size; echo \"$line $TERM\""]).tty(terminal);
+    // The new size may arrive after the input.
+    let script = r#"stty size; read line; while [ "$(stty size)" = "30 90" ]; do sleep 0.1; done
+        stty size; echo "$line $TERM""#;
+    command.args(["-c", script]).tty(terminal);
     let mut child = match command.timeout(Duration::from_secs(20)).spawn().await {
         Ok(child) => child,
         // An sshd that does not run as root cannot change the owner of a terminal, and closes the connection.
