@@ -61,7 +61,7 @@ get_python_linters() {
     local pins=('ruff==0.17.*' 'mypy==2.5.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*'
         'pytest-rerunfailures==16.*' 'pyfakefs==6.*')
     [ "$(cat "$stamp" 2>/dev/null)" != "${pins[*]}" ] || return 0
-    rm -rf "$tools/linters"
+    rm -rf "$tools/linters" && mkdir -p "$tools/linters"
     python3 -m pip install --quiet --disable-pip-version-check --target "$tools/linters" "${pins[@]}"
     echo "${pins[*]}" >"$stamp"
 }
