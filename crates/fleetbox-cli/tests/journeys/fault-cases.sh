@@ -102,6 +102,9 @@ undone_faults() {
 standards() {
     exits 0 lean './quorum serve gateway,no-takeover' --scenarios isolate-leader --recovery-timeout 15s
     prints '--availability majority requires them' '--require-all-reads requires them'
+    exits 1 lean './quorum serve gateway,no-takeover,keeps-leading,sloppy' --scenarios isolate-leader --recovery-timeout 15s \
+        --availability majority --allow-stale
+    prints 'although a majority could communicate, except by a member outside it'
     exits 2 lean './quorum serve gateway' --require-all-reads --recovery-timeout 15s
     prints 'reads still fail'
 }

@@ -70,13 +70,8 @@ pub(super) fn spares_a_majority(phase: &FaultPlan, members: &[String]) -> bool {
             PlannedFault::Link { .. }
             | PlannedFault::SlowFlush { .. }
             | PlannedFault::Run { .. } => return false,
-            PlannedFault::Cut { from, to } => broken_links.push([from.as_str(), to]),
-            PlannedFault::Partition { groups } => {
-                for (place, group) in groups.iter().enumerate() {
-                    for other in groups[..place].iter().flatten() {
-                        broken_links.extend(group.iter().map(|member| [member.as_str(), other]));
-                    }
-                }
+            PlannedFault::Cut { .. } | PlannedFault::Partition { .. } => {
+                broken_links.extend(links_broken_by(&step.fault));
             }
             fault => healthy.retain(|member| !fault.members().contains(member)),
         }
@@ -91,6 +86,37 @@ pub(super) fn spares_a_majority(phase: &FaultPlan, members: &[String]) -> bool {
             _ => return healthy.len() * 2 > members.len(),
         };
     }
+}
+
+/// Whether these faults leave a member without working links, in both directions, to enough others for a majority.
+pub(super) fn is_cut_off(member: &str, faults: &[PlannedFault], members: &[String]) -> bool {
+    let is_isolated = |name: &str| {
+        faults.iter().any(|fault| matches!(fault, PlannedFault::Isolate { vm } if vm == name))
+    };
+    let broken_links: Vec<_> = faults.iter().flat_map(links_broken_by).collect();
+    let is_reachable = |other: &str| {
+        let is_broken = |link: &[&str; 2]| link.contains(&member) && link.contains(&other);
+        other == member || !is_isolated(other) && !broken_links.iter().any(is_broken)
+    };
+    let reachable = members.iter().filter(|other| is_reachable(other)).count();
+    is_isolated(member) || reachable * 2 <= members.len()
+}
+
+/// The pairs of members that a cut or a partition separates, in at least one direction.
+fn links_broken_by(fault: &PlannedFault) -> Vec<[&str; 2]> {
+    let mut links = Vec::new();
+    match fault {
+        PlannedFault::Cut { from, to } => links.push([from.as_str(), to]),
+        PlannedFault::Partition { groups } => {
+            for (place, group) in groups.iter().enumerate() {
+                for other in groups[..place].iter().flatten() {
+                    links.extend(group.iter().map(|member| [member.as_str(), other]));
+                }
+            }
+        }
+        _ => {}
+    }
+    links
 }
 
 /// A late fault still lasts its full time. It only spoils a run if it has missed a fault that it should have overlapped.
@@ -151,6 +177,25 @@ mod tests {
         ] {
             let plan = format!("0s +1s {}", faults.replace(';', "\n0s +1s")).parse().unwrap();
             assert_eq!(spares_a_majority(&plan, &members()), expected, "{faults}");
+        }
+    }
+
+    #[test]
+    fn a_member_is_cut_off_unless_it_reaches_a_majority() {
+        for (faults, expected) in [
+            ("isolate a", "a"),
+            ("cut b a; cut c a", "a"),
+            ("cut b a", ""),
+            ("partition a / c", ""),
+            ("partition a,b / c", "c"),
+            ("clock a --by=1h", ""),
+        ] {
+            let plan: FaultPlan =
+                format!("0s +1s {}", faults.replace(';', "\n0s +1s")).parse().unwrap();
+            let active: Vec<_> = plan.steps().iter().map(|step| step.fault.clone()).collect();
+            let mut cut_off = members();
+            cut_off.retain(|member| is_cut_off(member, &active, &members()));
+            assert_eq!(cut_off.concat(), expected, "{faults}");
         }
     }
 

@@ -19,8 +19,12 @@ use crate::api::vm::damage::{DamagedFile, PreparedDamage};
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::agent::MemberRequest;
-use crate::testing::search::fault_test::clients::{ClientHold, RETRY_INTERVAL, wake};
-use crate::testing::search::fault_test::phases::{PlanPhase, missed_overlap, spares_a_majority};
+use crate::testing::search::fault_test::clients::{
+    ClientHold, ClientProgress, RETRY_INTERVAL, wake,
+};
+use crate::testing::search::fault_test::phases::{
+    PlanPhase, is_cut_off, missed_overlap, spares_a_majority,
+};
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::trial::failure_of;
 
@@ -191,13 +195,31 @@ impl PhaseRun<'_> {
         let latest_fault = unpoisoned(&self.state).begun.last().map_or(planned_end, |it| it.at);
         // A doomed leader may still acknowledge writes early in the fault.
         let since = latest_fault.max(planned_end - length / 2);
-        if clients.wait_for(*patience, |progress| progress.has_write_since(since)).await {
+        // What a member acknowledges by itself shows nothing about the majority, and would end the fault before a failover.
+        let connected = self.connected_members();
+        let has_majority_write = |progress: &ClientProgress| {
+            connected.iter().any(|member| progress.members[*member].written >= Some(since))
+        };
+        if clients.wait_for(*patience, has_majority_write).await {
             // The old leader needs a chance to contradict a new one that has only just appeared.
             sleep(planned_end.elapsed().min(length / 2)).await;
         } else {
-            let why = self.run.no_writes("although a majority could communicate");
+            let mut when = "although a majority could communicate".to_owned();
+            if clients.progress.borrow().has_write_since(since) {
+                when += ", except by a member outside it";
+            }
+            let why = self.run.no_writes(&when);
             self.run.note(RunEvent::Stalled { awaited: AwaitedState::MajorityWrite, why });
         }
+    }
+
+    /// The indexes of the members that can reach a majority despite the current faults.
+    fn connected_members(&self) -> Vec<usize> {
+        let begun = &unpoisoned(&self.state).begun;
+        let active = begun.iter().filter(|it| !it.is_healed);
+        let faults: Vec<_> = active.map(|it| it.step.fault.clone()).collect();
+        let labels = self.run.labels();
+        (0..labels.len()).filter(|member| !is_cut_off(&labels[*member], &faults, &labels)).collect()
     }
 
     /// What an isolated member acknowledges by itself is not missed by it.
