@@ -66,25 +66,25 @@ get_python_linters() {
     echo "${pins[*]}" >"$stamp"
 }
 
-# The tools that merge coverage must be of the compiler's LLVM.
 get_coverage() {
     cargo llvm-cov --version >/dev/null 2>&1 && return
-    local llvm bin
+    local llvm bin version=0.9.4
+    # The tools that merge coverage must be of the compiler's LLVM.
     llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
     bin=$tools/llvm-$llvm/bin
     if [ ! -x "$bin/llvm-cov" ]; then
-        command -v micromamba >/dev/null || return
-        get_conda_environment "llvm-$llvm" cargo-llvm-cov || return
-        micromamba install -q -y -p "${bin%/bin}" -c conda-forge "llvm-tools=$llvm" 2>/dev/null ||
-            get_llvm_of_sid "$llvm" "$bin" || return
+        get_conda_environment "llvm-$llvm" "llvm-tools=$llvm" 2>/dev/null || get_llvm_of_sid "$llvm" "$bin" || return
     fi
-    export PATH=$PATH:$bin LLVM_COV=$bin/llvm-cov LLVM_PROFDATA=$bin/llvm-profdata
+    # conda-forge's is too old to find the binaries of cargo 1.100. cargo does nothing if this version is installed.
+    cargo install --quiet --locked --debug --version $version --root "$tools/llvm-cov" cargo-llvm-cov || return
+    export PATH=$PATH:$tools/llvm-cov/bin LLVM_COV=$bin/llvm-cov LLVM_PROFDATA=$bin/llvm-profdata
 }
 
 # get_llvm_of_sid VERSION DIRECTORY: for a compiler whose LLVM is newer than conda-forge's.
 get_llvm_of_sid() {
     local root=$tools/llvm-$1.root program
     [ "$(uname -m)" = x86_64 ] && unpack_packages sid "llvm-$1" "$root" || return
+    mkdir -p "$2"
     for program in llvm-profdata llvm-cov; do
         write_launcher "$2/$program" "$root" "usr/lib/llvm-$1/bin/$program"
     done
