@@ -230,23 +230,55 @@ fn the_ignored_files_and_the_history_that_a_build_opens_count() {
         ("all:\n\tcat dist/future", "printf two >dist/future", "two"),
         ("all:\n\tcat linked/a", "printf two >linked/a", "two"),
         ("all:\n\tcat dist/?", "printf two >dist/b", "onetwo"),
+        ("all:\n\tcat kept/?", "printf two >kept/b", "onetwo"),
+        ("all:\n\tcat *.deb", "printf two >b.deb", "onetwo"),
         ("include local.mk\nall:\n\tprintf $(WORD)", "echo WORD=two >local.mk", "two"),
         ("WORD=none\n-include local.mk\nall:\n\tprintf $(WORD)", "rm local.mk", "none"),
         ("all:\n\tgit archive HEAD a | tar xO", COMMIT, "two"),
     ] {
         let project = Project::new();
         project.write("Makefile", makefile);
-        project.write(".gitignore", "dist/\nlinked\nlocal.mk\nunread");
+        project.write(".gitignore", "dist/\nkept/?\n*.deb\nlinked\nlocal.mk\nunread*");
         project.write("local.mk", "WORD=one");
         let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), project.file("linked")).unwrap();
-        let files = "mkdir dist; printf one | tee a dist/a dist/future linked/a unread; touch -d tomorrow dist/future";
+        let files =
+            "mkdir dist kept; printf one | tee a a.deb dist/a dist/future kept/a linked/a unread
+            touch kept/.gitkeep; touch -d tomorrow dist/future";
         project.run(&format!("{files}; git init -q; {COMMIT}; printf two >a")).ok();
         assert_eq!(show_app(&project, "", options).ok(), "one");
-        let harmless = "date >unread; touch dist/a; git branch other;";
+        let harmless = "date | tee unread unread.xml >/dev/null; touch dist/a; git branch other;";
         assert_eq!(reason(&show_app(&project, harmless, options)), None, "{makefile}");
         assert_eq!(show_app(&project, &format!("{change};"), options).ok(), expected);
     }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_ignored_file_that_changes_after_the_build_has_read_it_costs_a_rerun() {
+    let project = Project::new();
+    // The last line stands for the user, who rebuilds `dist/a` meanwhile. A compiler would rewrite `a.d` like this.
+    let makefile = "-include a.d\nall:\n\tcat dist/a; echo >a.d\n\t[ ! -e next ] || mv next dist/a";
+    project.write("Makefile", makefile);
+    project.write(".gitignore", "dist/\nnext\n*.d");
+    project.run("git init -q; mkdir dist; printf one >dist/a; printf two >next; echo >a.d").ok();
+    let options = "--strict --setup 'make -s | fleetbox exec vm tee app'";
+    assert_eq!(show_app(&project, "", options).ok(), "one");
+    assert_eq!(show_app(&project, "", options).ok(), "two");
+    assert_eq!(reason(&show_app(&project, "", options)), None);
+}
+
+#[test]
+fn a_new_checkout_needs_no_outputs_in_a_directory_that_the_build_has_searched() {
+    let project = Project::new();
+    project.run("mkdir origin; echo build >origin/.gitignore").ok();
+    project.write("origin/Makefile", "all:\n\tcat build/*.conf | tee build/app");
+    project.run(&format!("cd origin; git init -q; {COMMIT}")).ok();
+    let job =
+        "rm -rf work; git clone -q origin work; cd work; mkdir build; printf one >build/a.conf;";
+    let options = "--strict --setup 'make -s | fleetbox exec vm tee app'";
+    assert_eq!(show_app(&project, job, options).ok(), "one");
+    assert_eq!(reason(&show_app(&project, job, options)), None);
 }
 
 #[test]

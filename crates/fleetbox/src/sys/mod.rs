@@ -17,6 +17,7 @@ pub(crate) mod macos;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) mod memory_file;
 pub(crate) mod nofollow;
+pub(crate) mod opened;
 pub(crate) mod packages;
 pub(crate) mod process;
 pub(crate) mod random;

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::InputRules;
 use super::memo::InputMemo;
-use super::project::{self, IgnoredReads, IgnoredWatch, SetupOutputs, TestSources};
+use super::project::{
+    self, IgnoredReads, IgnoredWatch, SearchedDirectory, SetupOutputs, TestSources,
+};
 use super::scan::{InputContent, changed_at, first_difference, read_path, write_path};
 use crate::base::env;
 use crate::sys::process;
@@ -49,6 +51,8 @@ pub(in crate::api) struct ManifestProject {
     /// The digest of its repository's state, if the setup has opened the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    searched: Vec<SearchedDirectory>,
 }
 
 impl SetupDoubts {
@@ -76,7 +80,9 @@ impl SetupDoubts {
         {
             return Some("the commit, branch or index changed".to_owned());
         }
-        self.projects.iter().find_map(|project| project.change(rules, memo))
+        self.projects.iter().find_map(|project| {
+            project.change(rules, memo).or_else(|| project.new_ignored_file(rules))
+        })
     }
 
     /// Whether the path is a directory in one of the projects.
@@ -94,6 +100,11 @@ impl SetupDoubts {
 }
 
 impl ManifestProject {
+    fn new_ignored_file(&self, rules: &InputRules) -> Option<String> {
+        let file = self.searched.iter().find_map(|it| it.new_file(&rules.exclusions))?;
+        Some(format!("{} is new", super::shown(&file)))
+    }
+
     fn change(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {
         let scan = match rules.projects.scan(&self.root) {
             Ok(scan) => scan,
@@ -146,6 +157,8 @@ pub(super) struct RecordedDoubts {
     pub contents: Vec<InputContent>,
     /// What the setup has opened, although git ignores it.
     pub ignored: Vec<PathBuf>,
+    /// The ignored files that changed after the setup had read them.
+    pub changed_ignored: Vec<PathBuf>,
     /// Tells the user what the doubt costs. The text reads on after the setup's name.
     pub notice: Option<String>,
 }
@@ -240,7 +253,14 @@ impl RecordedDoubts {
         rules: &InputRules,
     ) -> Result<(), String> {
         let scan = rules.projects.scan(&root)?;
-        let reads = baseline.ignored.finish(&scan, &rules.exclusions).map_err(|e| e.to_string())?;
+        let mut reads =
+            baseline.ignored.finish(&scan, &rules.exclusions).map_err(|e| e.to_string())?;
+        let searched = std::mem::take(&mut reads.searched);
+        if searched.iter().map(SearchedDirectory::name_count).sum::<usize>() > IGNORED_FILES_MAX {
+            return Err(format!(
+                "it searches more than {IGNORED_FILES_MAX} files that git ignores"
+            ));
+        }
         let repository = reads.reads_history.then(|| project::repository_digest(&root));
         self.add_ignored(reads)?;
         let now = scan.content(&rules.exclusions, outputs);
@@ -256,7 +276,8 @@ impl RecordedDoubts {
                 .get_or_insert(format!("{file} changed after its code was compiled"));
         }
         let file_count = now.files.len();
-        let project = ManifestProject { root, file_count, digest: now.digest.clone(), repository };
+        let digest = now.digest.clone();
+        let project = ManifestProject { root, file_count, digest, repository, searched };
         self.stored.projects.push(project);
         self.contents.push(now);
         Ok(())
@@ -267,6 +288,7 @@ impl RecordedDoubts {
             return Err(format!("it opens more than {IGNORED_FILES_MAX} files that git ignores"));
         }
         self.ignored.extend(reads.paths);
+        self.changed_ignored.extend(reads.changed);
         if reads.reads_history && reads.has_head_moved {
             self.stored.single_run.get_or_insert("the commit changed while it last ran".to_owned());
         }

@@ -234,7 +234,7 @@ impl InputRecorder {
             std::mem::take(&mut *unpoisoned(&self.state));
         error.map_or(Ok(()), Err)?;
         let written = doubts.outputs.written.clone();
-        let RecordedDoubts { stored: mut doubts, contents, ignored, notice } =
+        let RecordedDoubts { stored: mut doubts, contents, ignored, changed_ignored, notice } =
             doubts.finish(&self.rules);
         let mut recorded = RecordedInputs {
             manifest,
@@ -277,6 +277,12 @@ impl InputRecorder {
                 recorded.manifest.unsettled = Some(file);
             }
             recorded.add_path(input, seen.content, seen.stamp, None);
+        }
+        // fleetbox itself reads the inputs above to compare them, which the watch takes for reads of the setup.
+        let is_compared =
+            |file: &String| recorded.contents.iter().any(|it| it.files.contains_key(file));
+        if let Some(file) = changed_ignored.iter().map(|it| shown(it)).find(|it| !is_compared(it)) {
+            doubts.note_concurrent_change(&file, EXCLUDE_HINT);
         }
         for path in ignored {
             let input = InputPath { path, extent: InputExtent::Content };

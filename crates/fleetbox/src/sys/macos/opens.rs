@@ -1,8 +1,9 @@
 //! Stands in for Linux's observation of opened files. On macOS, that would require an entitlement.
 
-use std::collections::HashSet;
 use std::io;
 use std::path::PathBuf;
+
+use crate::sys::opened::OpenedFiles;
 
 pub(crate) enum OpenWatch {}
 
@@ -11,7 +12,7 @@ impl OpenWatch {
         Err(io::Error::other("macOS does not report opened files"))
     }
 
-    pub(crate) fn finish(self) -> io::Result<HashSet<PathBuf>> {
+    pub(crate) fn finish(self) -> io::Result<OpenedFiles> {
         match self {}
     }
 }

@@ -3,15 +3,17 @@
 //! The other files count whether they are opened or not, because a build tool only looks at the times of a source that it
 //! has already compiled. Another process that opens a file meanwhile adds an input, which at worst costs a rerun.
 
-use std::collections::{BTreeSet, HashSet};
-use std::fs::Metadata;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::listing::{git_directory, is_never_a_source};
+use super::searched::SearchedDirectory;
 use super::{ProjectScan, TestSources};
 use crate::api::inputs::exclusions::InputExclusions;
+use crate::api::inputs::scan::changed_at;
+use crate::sys::opened::{FileUse, OpenedFiles};
 use crate::sys::system::opens::OpenWatch;
 
 /// Before Linux 5.11, a user has only 8,192 watches.
@@ -27,8 +29,12 @@ pub(in crate::api) struct IgnoredWatch {
 
 #[derive(Default)]
 pub(in crate::api) struct IgnoredReads {
-    /// The files that were opened but not written, and the directories in which the setup has looked for them.
+    /// The files that the setup has read, without its own outputs.
     pub paths: BTreeSet<PathBuf>,
+    /// The files that changed after they were read, so the snapshot may have their old content.
+    pub changed: Vec<PathBuf>,
+    /// The directories of the `paths`, if they were listed too.
+    pub searched: Vec<SearchedDirectory>,
     pub reads_history: bool,
     /// Whether a commit or checkout happened meanwhile.
     pub has_head_moved: bool,
@@ -66,34 +72,72 @@ impl IgnoredWatch {
             Err(e) => return Ok(IgnoredReads { gap: Some(e.to_string()), ..reads }),
         };
         reads.gap = self.is_partial.then(|| "the project is too large to watch".to_owned());
-        let listed: HashSet<_> = project.files.iter().flat_map(|it| it.path.ancestors()).collect();
-        let is_input = |path: &Path| {
-            !listed.contains(path)
-                && opened.contains(path)
-                && project.may_have_inputs(path, exclusions)
-        };
-        // The change time would not do, because a setup may well use `chmod` or `ln` on an input.
+        if let Some(git) = &self.git_directory {
+            reads.note_history(git, &opened);
+        }
+
+        let sources: HashSet<_> = project.files.iter().map(|it| it.path.as_path()).collect();
         let during_setup = self.began..=SystemTime::now();
-        let is_unwritten = |file: Metadata| {
-            file.is_file() && file.modified().is_ok_and(|at| !during_setup.contains(&at))
-        };
-        for path in &opened {
-            if let Some(git) = self.git_directory.as_ref().filter(|git| path.starts_with(git)) {
-                let is_history = history_directories(git).iter().any(|it| path.starts_with(it));
-                reads.reads_history |=
-                    is_history && path.is_file() || path.ends_with("packed-refs");
-                reads.has_head_moved |= path.ends_with("HEAD.lock")
-                    || path.starts_with(git.join("refs/heads"))
-                        && path.extension().is_some_and(|it| it == "lock");
-            } else if is_input(path) && path.metadata().is_ok_and(is_unwritten) {
-                // A wildcard such as `dist/*.deb` may match another file next time. A directory with sources is left
-                // out, or every new build product in it would cause a rerun.
-                reads.paths.extend(path.parent().filter(|it| is_input(it)).map(Path::to_owned));
+        for (path, file_use) in &opened {
+            let is_in_git = self.git_directory.as_ref().is_some_and(|git| path.starts_with(git));
+            if is_in_git || sources.contains(&**path) || !project.may_have_inputs(path, exclusions)
+            {
+                continue;
+            }
+            let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
+                continue;
+            };
+            // The change time would not do here, because a setup may well use `chmod` or `ln` on an input.
+            let is_unwritten = file.modified().is_ok_and(|at| !during_setup.contains(&at));
+            if *file_use == FileUse::ReadThenWritten && changed_at(&file) >= self.began {
+                reads.changed.extend((!is_build_record(path)).then(|| path.clone()));
+            } else if *file_use == FileUse::Read || is_unwritten {
                 reads.paths.insert(path.clone());
             }
         }
+        reads.note_searches(&opened, project);
         Ok(reads)
     }
+}
+
+impl IgnoredReads {
+    fn note_history(&mut self, git_directory: &Path, opened: &OpenedFiles) {
+        let history = history_directories(git_directory);
+        let branches = git_directory.join("refs/heads");
+        for path in opened.keys().filter(|path| path.starts_with(git_directory)) {
+            let is_history = history.iter().any(|it| path.starts_with(it));
+            self.reads_history |= is_history && path.is_file() || path.ends_with("packed-refs");
+            let is_lock = path.extension().is_some_and(|it| it == "lock");
+            self.has_head_moved |=
+                path.ends_with("HEAD.lock") || is_lock && path.starts_with(&branches);
+        }
+    }
+
+    fn note_searches(&mut self, opened: &OpenedFiles, project: &ProjectScan) {
+        let mut read_in: BTreeMap<&Path, Vec<&Path>> = BTreeMap::new();
+        for path in &self.paths {
+            // Listing a directory opens it.
+            if let Some(directory) = path.parent().filter(|it| opened.contains_key(*it)) {
+                read_in.entry(directory).or_default().push(path);
+            }
+        }
+        // A hidden file such as `.gitkeep` only keeps a directory of build products in git.
+        let is_hidden =
+            |path: &Path| path.file_name().unwrap_or_default().as_bytes().starts_with(b".");
+        let visible_sources = project.files.iter().filter(|it| !is_hidden(&it.path));
+        let source_directories: HashSet<_> =
+            visible_sources.flat_map(|it| it.path.ancestors()).collect();
+        for (directory, read) in read_in {
+            let has_sources = source_directories.contains(directory);
+            self.searched.push(SearchedDirectory::of(directory, &read, has_sources));
+        }
+    }
+}
+
+/// Whether a build tool reads this file to see what is up to date, and rewrites it whenever it compiles something.
+fn is_build_record(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    name.ends_with(b".d") || name.starts_with(b".ninja_") || name == b".rustc_info.json"
 }
 
 impl ProjectScan {

@@ -2,12 +2,13 @@
 //!
 //! `listing` finds the files. If their metadata is as before, that is all. Otherwise `index` reads the changed ones, and
 //! uses `runs` to leave out what the tests wrote. `test_code` leaves out the tests themselves. `ignored` adds the files that git
-//! ignores, if the setup opens them.
+//! ignores, if the setup opens them, and `searched` the new files that appear beside those.
 
 mod ignored;
 mod index;
 mod listing;
 mod runs;
+mod searched;
 mod test_code;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ pub(in crate::api) use self::index::SetupOutputs;
 pub(in crate::api) use self::listing::repository_digest;
 use self::listing::{FILES_MAX, ListedFile, TooManyFiles};
 use self::runs::{ProjectRuns, RunMembership};
+pub(in crate::api) use self::searched::SearchedDirectory;
 pub use self::test_code::TestSources;
 use super::exclusions::InputExclusions;
 use super::scan::{InputContent, append_stamp, changed_at, is_settled};

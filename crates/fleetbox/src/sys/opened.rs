@@ -1,0 +1,19 @@
+//! What `system::opens` has observed about the files in some directories.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+pub(crate) type OpenedFiles = HashMap<PathBuf, FileUse>;
+
+/// The order in which a file was read and written. A read or write only counts once the file is closed again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(target_os = "macos", expect(dead_code, reason = "macOS reports nothing"))]
+pub(crate) enum FileUse {
+    StillOpen,
+    /// It was created or written before anything read it.
+    WrittenFirst,
+    /// Its first use and its last use were reads.
+    Read,
+    /// It was read first, and nothing has read it since it was last written.
+    ReadThenWritten,
+}
