@@ -4,11 +4,10 @@ The mount options `sync,dirsync` promise that, but ext4 leaves out fallocate, at
 and btrfs ignores `dirsync`.
 
 fanotify reports a change before its system call returns. A real-time process on the same CPU therefore runs before the
-caller's next instruction, and holds the caller until the commit is done. It uses ptrace, since a parent would see SIGSTOP.
+caller's next instruction, and holds the caller until a commit has covered the change.
 """
 
 import contextlib
-import ctypes
 import mmap
 import os
 import select
@@ -16,6 +15,7 @@ import struct
 
 from . import perf, watch
 from .disk import Disk
+from .holds import ThreadHolds
 from .system import checked, libc, process_ids, process_name
 
 REPORT_THREAD = 0x100
@@ -24,11 +24,6 @@ CHANGES = watch.CREATE | watch.DELETE | watch.MOVED_TO | watch.MODIFY | watch.AT
 THREAD_OFFSET = 20
 # A sample's header and process ID come before its thread ID.
 SAMPLED_THREAD = struct.Struct("=12xI")
-
-PTRACE_DETACH = 17
-PTRACE_SEIZE = 0x4206
-PTRACE_INTERRUPT = 0x4207
-WAIT_FOR_THREADS = 0x40000000
 
 
 class Committer:
@@ -49,13 +44,12 @@ class Committer:
                 # Other descriptors would keep the pipes of the agent and the workload open.
                 os.dup2(events, 0)
                 os.dup2(ending, 1)
-                if flag_changes is None:
-                    os.closerange(2, 1024)
-                    is_complete = commit_changes(disk, events=0, ending=1, flag_changes=None)
-                else:
+                if flag_changes is not None:
                     os.dup2(flag_changes, 2)
-                    os.closerange(3, 1024)
-                    is_complete = commit_changes(disk, events=0, ending=1, flag_changes=2)
+                    flag_changes = 2
+                os.closerange(2 if flag_changes is None else 3, 1024)
+                with contextlib.closing(SyncProcess(disk)) as syncs:
+                    is_complete = commit_changes(syncs, events=0, ending=1, flag_changes=flag_changes)
             finally:
                 os._exit(0 if is_complete else 1)
         os.close(events)
@@ -89,14 +83,64 @@ def probe_flag_changes(cpu: int) -> "int | None":
         return None
 
 
-def commit_changes(disk: Disk, events: int, ending: int, flag_changes: "int | None") -> bool:
+class SyncProcess:
+    """Commits the file system on request.
+
+    Other threads keep running during a commit. If the real-time process waited for it, one of them could make two changes
+    in that time, and the kernel might even merge them into one event.
+    """
+
+    def __init__(self, disk: Disk) -> None:
+        requests, self.requests = os.pipe()
+        self.answers, answers = os.pipe()
+        self.is_busy = False
+        self.pid = os.fork()
+        if self.pid == 0:
+            try:
+                os.close(self.requests)
+                serve_syncs(disk, requests, answers)
+            finally:
+                os._exit(0)
+        os.close(answers)
+
+    def start(self) -> None:
+        os.write(self.requests, b"s")
+        self.is_busy = True
+
+    def take_answer(self) -> None:
+        if not os.read(self.answers, 1):
+            raise OSError("the file system cannot be synced")
+        self.is_busy = False
+
+    def close(self) -> None:
+        """Waits for the process, which keeps the disk in use."""
+        os.close(self.requests)
+        os.waitpid(self.pid, 0)
+
+
+def serve_syncs(disk: Disk, requests: int, answers: int) -> None:
     root = os.open(disk.mount_point, os.O_RDONLY)
     device = os.open(disk.device, os.O_RDONLY)
-    sources = [events, ending]
+    while os.read(requests, 1):
+        checked(libc.syncfs(root))
+        if disk.file_system == "xfs":
+            # XFS only flushes the disk's cache when it writes its log. The zeros at the edges of a punched hole need no log
+            # entry, so they would share a flush with the next call.
+            os.fsync(device)
+        os.write(answers, b"d")
+
+
+def commit_changes(syncs: SyncProcess, events: int, ending: int, flag_changes: "int | None") -> bool:
+    """Runs until `ending` is closed. Returns whether each change was committed before its thread made another."""
+    holds = ThreadHolds()
+    sources = [events, ending, holds.stops, syncs.answers]
     samples = None
     if flag_changes is not None:
         sources.append(flag_changes)
         samples = perf.Ring(flag_changes, mmap.PAGESIZE)
+    # A commit that has already begun may lack a change, so its thread has to wait for the next one.
+    in_this_commit: "set[int]" = set()
+    in_next_commit: "set[int]" = set()
     is_complete = True
     while True:
         ready = select.select(sources, [], [])[0]
@@ -105,21 +149,25 @@ def commit_changes(disk: Disk, events: int, ending: int, flag_changes: "int | No
         threads = changing_threads(os.read(events, 65_536)) if events in ready else []
         if samples:
             threads += sampled_threads(samples)
-        held = [thread for thread in set(threads) if interrupt(thread)]
-        # A thread that is listed twice has made a second change before the first was committed. One that cannot be stopped
-        # may do so.
-        is_complete &= len(held) == len(threads)
-        is_complete &= all(os.sched_getaffinity(thread) == os.sched_getaffinity(0) for thread in held)
-        statuses = [os.waitpid(thread, WAIT_FOR_THREADS)[1] for thread in held]
-        checked(libc.syncfs(root))
-        if disk.file_system == "xfs":
-            # XFS only flushes the disk's cache when it writes its log. The zeros at the edges of a punched hole need no log
-            # entry, so they would share a flush with the next call.
-            os.fsync(device)
-        for thread, status in zip(held, statuses):
-            # A stop for a signal, unlike our own, has no event number. That signal must still be delivered.
-            pending = os.WSTOPSIG(status) if status >> 16 == 0 else 0
-            libc.ptrace(PTRACE_DETACH, thread, None, ctypes.c_long(pending))
+        # A thread that is listed twice has made a second change before it was held.
+        is_complete &= len(set(threads)) == len(threads)
+        for thread in set(threads):
+            if holds.hold(thread):
+                # On another CPU, it would not have to wait for this process.
+                is_complete &= os.sched_getaffinity(thread) == os.sched_getaffinity(0)
+            else:
+                is_complete = False
+                in_next_commit.add(thread)
+        if holds.stops in ready:
+            in_next_commit.update(holds.take_stopped())
+        if syncs.answers in ready:
+            syncs.take_answer()
+            holds.release(in_this_commit)
+        if in_next_commit and not syncs.is_busy:
+            in_this_commit = in_next_commit
+            in_next_commit = set()
+            syncs.start()
+    holds.release(in_this_commit | in_next_commit)
     return is_complete and os.sched_getscheduler(0) == os.SCHED_FIFO
 
 
@@ -138,8 +186,3 @@ def changing_threads(queued: bytes) -> "list[int]":
 def sampled_threads(samples: perf.Ring) -> "list[int]":
     records = samples.take_records()
     return [SAMPLED_THREAD.unpack_from(it.content)[0] for it in records if it.kind == perf.RECORD_SAMPLE]
-
-
-def interrupt(thread: int) -> bool:
-    """Fails if the thread has ended, or has a tracer already."""
-    return all(libc.ptrace(request, thread, None, None) == 0 for request in (PTRACE_SEIZE, PTRACE_INTERRUPT))

@@ -169,6 +169,7 @@ pub(crate) mod crash {
             script!("crash/ext4.py"),
             script!("crash/fault_run.py"),
             script!("crash/files.py"),
+            script!("crash/holds.py"),
             script!("crash/layout.py"),
             script!("crash/leftovers.py"),
             script!("crash/log_reads.py"),

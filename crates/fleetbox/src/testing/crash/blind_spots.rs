@@ -5,6 +5,9 @@ use super::{CrashReport, CrashWarning, CrashWarningKind, FileSystem};
 use crate::model::crash::CrashModel;
 
 const LISTED_MAX: usize = 10;
+/// What `guest/crash/commits.py` needs to hold a thread after each of its changes.
+const COMMIT_NEEDS: &str = "needs Linux 5.9, and a workload without a debugger, a real-time priority, its own CPU affinity \
+    or RENAME_EXCHANGE";
 
 /// A model that has not kept its promise is a warning. What no model promises is only listed, since a correct program could
 /// do nothing to pass a strict test then.
@@ -26,16 +29,17 @@ pub(super) fn note(run: &WorkloadRun, file_system: FileSystem, report: &mut Cras
 fn note_missed_commits(file_system: FileSystem, report: &mut CrashReport) {
     // The mount options of ext4 and XFS still sync each write and each change of a directory.
     if file_system != FileSystem::Btrfs {
-        let limit = "the eager model may lack the state after an fallocate, a truncation or a change of attributes; it \
-            needs Linux 5.9, and a workload that changes files from one thread at a time";
-        report.add_limit(limit.to_owned());
+        report.add_limit(format!(
+            "the eager model may lack the state after an fallocate, a truncation or a change of attributes; it {COMMIT_NEEDS}"
+        ));
         return;
     }
     let incomplete = CrashWarning::new(
         CrashWarningKind::ModelNotCovered,
         "the eager model has missed crashes between some directory changes or truncations on btrfs",
-        "this needs Linux 5.9, and a workload that changes files from one thread at a time; otherwise use \
-         --models lazy,reordered, and test the eager model on ext4",
+        &format!(
+            "this {COMMIT_NEEDS}; otherwise use --models lazy,reordered, and test the eager model on ext4"
+        ),
     );
     if !report.warnings.contains(&incomplete) {
         report.warnings.push(incomplete);
