@@ -1,6 +1,7 @@
 #!/bin/sh
 # h00 as a unit of systemd with its state in /var/lib, which is a link to /data.
 # Verdict: finding
+# Expect: lost mark:  "1"
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --subsets 0 \
   --setup 'sudo ln -s /data /var/lib/app; : > log' \

@@ -12,6 +12,7 @@ from .system import RUN_DIR, Failure, mounts, process_ids, process_name, read, r
 BACKUP_BYTES_MAX = 1 << 20
 # Processes that logins and mounts start. systemd puts a name in parentheses until it has executed the program.
 SYSTEM_PROCESSES = ("systemd", "(", "sshd")
+SYSTEM_SERVICES = ("systemd-", "ssh", "system-ssh", "fleetbox")
 PROCESS_PATIENCE_S = 0.5
 SYSTEM_MOUNTS = ("/run/user/", "/run/credentials/", RUN_DIR)
 
@@ -58,8 +59,8 @@ class Baseline:
     def wait_for_processes(self) -> None:
         deadline = time.monotonic() + PROCESS_PATIENCE_S
         while True:
-            names = [process_name(pid) for pid in process_ids() - self.processes if not is_of_snapshot_helper(pid)]
-            running = [name for name in names if name and not name.startswith(SYSTEM_PROCESSES)]
+            names = [process_name(pid) for pid in process_ids() - self.processes if not is_of_system(pid)]
+            running = [name for name in names if name]
             if not running:
                 return
             if time.monotonic() >= deadline:
@@ -107,12 +108,19 @@ class Baseline:
         return True
 
 
-def is_of_snapshot_helper(pid: str) -> bool:
-    """The helper restarts timers in a new fork. It runs in the root cgroup, where systemd puts no login or service."""
+def is_of_system(pid: str) -> bool:
+    """Whether a new process belongs to systemd, sshd or fleetbox, rather than to a check."""
+    name = process_name(pid)
     try:
-        return process_name(pid) in ("systemctl", "networkctl") and read(f"/proc/{pid}/cgroup") == "0::/\n"
+        cgroups = read(f"/proc/{pid}/cgroup")
     except OSError:
-        return False
+        cgroups = ""
+    if name in ("systemctl", "networkctl"):
+        # The snapshot helper restarts timers in a new fork. It runs in the root cgroup, where systemd puts no login or service.
+        return cgroups == "0::/\n"
+    # A service that a check has just started still has one of systemd's names, so only its cgroup gives it away.
+    service = cgroups.partition("/system.slice/")[2]
+    return name.startswith(SYSTEM_PROCESSES) and (not service or service.startswith(SYSTEM_SERVICES))
 
 
 def has_ancestor_in(path: str, paths: "set[str]") -> bool:

@@ -85,6 +85,25 @@ def test_a_change_that_cannot_be_undone_forbids_reuse(tmp_path, monkeypatch, eve
     assert file.exists()
 
 
+@pytest.mark.parametrize(
+    ("name", "cgroup", "is_of_system"),
+    [
+        ("(sleep)", "/system.slice/app.service", False),
+        ("systemd", "/system.slice/app.service", False),
+        ("sleep", "/user.slice/session-1.scope", False),
+        ("systemctl", "/user.slice/session-1.scope", False),
+        ("systemctl", "/", True),
+        ("(sd-pam)", "/user.slice/user@1000.service/init.scope", True),
+        ("(udev-worker)", "/system.slice/systemd-udevd.service/udev", True),
+        ("sshd", "/system.slice/ssh.service", True),
+    ],
+)
+def test_a_service_is_a_leftover_even_before_it_executes_its_program(monkeypatch, name, cgroup, is_of_system):
+    monkeypatch.setattr(leftovers, "process_name", lambda _: name)
+    monkeypatch.setattr(leftovers, "read", lambda _: f"0::{cgroup}\n")
+    assert leftovers.is_of_system("1") == is_of_system
+
+
 def test_start_limits_are_reset_only_after_a_unit_has_started(tmp_path, monkeypatch):
     commands = []
     monkeypatch.setattr(start_limits, "run", lambda *words, **_: commands.append(" ".join(words)))

@@ -70,6 +70,20 @@ pub(super) async fn lost_marks(
         return Ok(Vec::new());
     }
     let input = CheckInput::of(found.run, found.state.clone());
+    let mut count = fewest_failing_marks(pool, &input).await?;
+    if count < input.marks.len() && pool.reuses_forks() {
+        // A check may also fail because of what an earlier one has left in its fork.
+        let fewer = input.with_first_marks(count);
+        if pool.check(pool.fresh().await?, &fewer, HealthTiming::Now).await?.is_none() {
+            pool.stop_reusing_forks().await;
+            count = fewest_failing_marks(pool, &input).await?;
+        }
+    }
+    Ok(count.checked_sub(1).map_or_else(Vec::new, |first| input.marks[first..].to_vec()))
+}
+
+/// The check is known to fail with all of the input's marks.
+async fn fewest_failing_marks(pool: &ForkPool<'_, '_>, input: &CheckInput) -> Result<usize> {
     // A bisection: the check passes with fewer than `low` marks, and fails with `high`.
     let mut low = 0;
     let mut high = input.marks.len();
@@ -85,5 +99,5 @@ pub(super) async fn lost_marks(
             low = count + 1;
         }
     }
-    Ok(high.checked_sub(1).map_or_else(Vec::new, |first| input.marks[first..].to_vec()))
+    Ok(high)
 }
