@@ -112,7 +112,7 @@ SUITES = [
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], without=IDLE_JOURNEYS, ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 g23 h24 i17 i18 i21 m01 m02 m05 m06',
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 g23 h24 i17 i18 i21 m01 m02 m05 m06 m10',
                uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),

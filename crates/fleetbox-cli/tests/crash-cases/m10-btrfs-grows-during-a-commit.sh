@@ -3,7 +3,7 @@
 # Verdict: finding
 # Expect: "/data/log" was extended before its data was written
 # shellcheck disable=SC2016
-exec "${FLEETBOX:-fleetbox}" crash test --strict --models eager --subsets 0 \
+exec "${FLEETBOX:-fleetbox}" crash test --strict --fs btrfs --models eager --subsets 0 \
   --setup ': > log; : > other' \
   --workload 'python3 -IS -c "
 import os
