@@ -1,7 +1,7 @@
 #!/bin/sh
-# Several processes change directories at once, and each has to wait for a commit of its own changes.
+# Several processes change directories at once, so a commit can contain one change of each.
 # Verdict: pass
-# Expect: coverage:   exhaustive
+# Expect: limit:      two threads changed files at the same time
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --fs btrfs --models eager \
   --setup 'echo old > f' \

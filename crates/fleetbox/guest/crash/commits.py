@@ -25,6 +25,12 @@ THREAD_OFFSET = 20
 # A sample's header and process ID come before its thread ID.
 SAMPLED_THREAD = struct.Struct("=12xI")
 
+# The bits of the real-time process's exit code.
+# A thread may have made a second change before its first one was committed.
+MISSED_COMMIT = 1
+# The changes of two threads may be in one commit.
+SHARED_COMMIT = 2
+
 
 class Committer:
     def __init__(self, disk: Disk) -> None:
@@ -36,36 +42,36 @@ class Committer:
         needs_probe = disk.file_system == "btrfs"
         flag_changes = probe_flag_changes(min(self.cpus)) if needs_probe else None
         self.misses_flag_changes = needs_probe and flag_changes is None
-        ending, self.ends = os.pipe()
+        stop_reader, self.stop_writer = os.pipe()
         self.child = os.fork()
         if self.child == 0:
-            is_complete = False
+            gaps = MISSED_COMMIT
             try:
                 # Other descriptors would keep the pipes of the agent and the workload open.
                 os.dup2(events, 0)
-                os.dup2(ending, 1)
+                os.dup2(stop_reader, 1)
                 if flag_changes is not None:
                     os.dup2(flag_changes, 2)
                     flag_changes = 2
                 os.closerange(2 if flag_changes is None else 3, 1024)
                 with contextlib.closing(SyncProcess(disk)) as syncs:
-                    is_complete = commit_changes(syncs, events=0, ending=1, flag_changes=flag_changes)
+                    gaps = commit_changes(syncs, events=0, stop_reader=1, flag_changes=flag_changes)
             finally:
-                os._exit(0 if is_complete else 1)
+                os._exit(gaps)
         os.close(events)
-        os.close(ending)
+        os.close(stop_reader)
         if flag_changes is not None:
             os.close(flag_changes)
         # The child notices if this fails.
         with contextlib.suppress(PermissionError):
             os.sched_setscheduler(self.child, os.SCHED_FIFO, os.sched_param(1))
 
-    def finish(self) -> bool:
-        """Returns whether each change was committed before its thread made another."""
-        os.close(self.ends)
+    def finish(self) -> int:
+        """Returns the bits MISSED_COMMIT and SHARED_COMMIT, or 0 if each change had a commit of its own."""
+        os.close(self.stop_writer)
         status = os.waitpid(self.child, 0)[1]
         move_all_processes(self.cpus)
-        return status == 0
+        return os.WEXITSTATUS(status) if os.WIFEXITED(status) else MISSED_COMMIT
 
 
 def move_all_processes(cpus: "set[int]") -> None:
@@ -130,10 +136,10 @@ def serve_syncs(disk: Disk, requests: int, answers: int) -> None:
         os.write(answers, b"d")
 
 
-def commit_changes(syncs: SyncProcess, events: int, ending: int, flag_changes: "int | None") -> bool:
-    """Runs until `ending` is closed. Returns whether each change was committed before its thread made another."""
+def commit_changes(syncs: SyncProcess, events: int, stop_reader: int, flag_changes: "int | None") -> int:
+    """Runs until the other end of `stop_reader` is closed. Returns the result of `Committer.finish`."""
     holds = ThreadHolds()
-    sources = [events, ending, holds.stops, syncs.answers]
+    sources = [events, stop_reader, holds.stops, syncs.answers]
     samples = None
     if flag_changes is not None:
         sources.append(flag_changes)
@@ -141,34 +147,41 @@ def commit_changes(syncs: SyncProcess, events: int, ending: int, flag_changes: "
     # A commit that has already begun may lack a change, so its thread has to wait for the next one.
     in_this_commit: "set[int]" = set()
     in_next_commit: "set[int]" = set()
-    is_complete = True
+    has_unheld_change = False
+    gaps = 0
     while True:
         ready = select.select(sources, [], [])[0]
-        if ending in ready:
+        if stop_reader in ready:
             break
         threads = changing_threads(os.read(events, 65_536)) if events in ready else []
         if samples:
             threads += sampled_threads(samples)
-        # A thread that is listed twice has made a second change before it was held.
-        is_complete &= len(set(threads)) == len(threads)
         for thread in set(threads):
-            if holds.hold(thread):
-                # On another CPU, it would not have to wait for this process.
-                is_complete &= os.sched_getaffinity(thread) == os.sched_getaffinity(0)
-            else:
-                is_complete = False
-                in_next_commit.add(thread)
+            is_held = holds.hold(thread)
+            has_unheld_change |= not is_held
+            # A thread that is listed twice has made a second change before it was held.
+            if not is_held or threads.count(thread) > 1 or can_outrun_us(thread):
+                gaps |= MISSED_COMMIT
+        if len(holds.held) > 1:
+            gaps |= SHARED_COMMIT
         if holds.stops in ready:
             in_next_commit.update(holds.take_stopped())
         if syncs.answers in ready:
             syncs.take_answer()
             holds.release(in_this_commit)
-        if in_next_commit and not syncs.is_busy:
+        if (in_next_commit or has_unheld_change) and not syncs.is_busy:
             in_this_commit = in_next_commit
             in_next_commit = set()
+            has_unheld_change = False
             syncs.start()
     holds.release(in_this_commit | in_next_commit)
-    return is_complete and os.sched_getscheduler(0) == os.SCHED_FIFO
+    return gaps if os.sched_getscheduler(0) == os.SCHED_FIFO else gaps | MISSED_COMMIT
+
+
+def can_outrun_us(thread: int) -> bool:
+    """Whether the thread can keep running although this process has been woken."""
+    has_real_time_priority = os.sched_getparam(thread).sched_priority > 0
+    return has_real_time_priority or os.sched_getaffinity(thread) != os.sched_getaffinity(0)
 
 
 def changing_threads(queued: bytes) -> "list[int]":

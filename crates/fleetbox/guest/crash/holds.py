@@ -10,6 +10,7 @@ from .system import libc
 PTRACE_DETACH = 17
 PTRACE_SEIZE = 0x4206
 PTRACE_INTERRUPT = 0x4207
+# This is __WALL of waitpid(2).
 WAIT_FOR_THREADS = 0x40000000
 
 
@@ -29,10 +30,12 @@ class ThreadHolds:
 
     def hold(self, thread: int) -> bool:
         """Fails if the thread has ended, or has another tracer."""
-        if thread not in self.held:
-            if any(libc.ptrace(request, thread, None, None) != 0 for request in (PTRACE_SEIZE, PTRACE_INTERRUPT)):
-                return False
-            self.held[thread] = 0
+        # The list is not enough: if another thread calls exec, the new program gets the ID of the first one.
+        if thread in self.held and libc.ptrace(PTRACE_INTERRUPT, thread, None, None) == 0:
+            return True
+        if any(libc.ptrace(request, thread, None, None) != 0 for request in (PTRACE_SEIZE, PTRACE_INTERRUPT)):
+            return False
+        self.held[thread] = 0
         return True
 
     def take_stopped(self) -> "list[int]":
@@ -40,7 +43,7 @@ class ThreadHolds:
         with contextlib.suppress(BlockingIOError):
             os.read(self.stops, 4096)
         stopped = []
-        # This includes a thread that was killed before its release. Its parent cannot wait for it until its tracer has.
+        # This also reaps threads that were killed while they were held. Their parents cannot wait for them before that.
         with contextlib.suppress(ChildProcessError):
             while True:
                 thread, status = os.waitpid(-1, WAIT_FOR_THREADS | os.WNOHANG)

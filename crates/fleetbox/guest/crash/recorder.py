@@ -4,7 +4,7 @@ import os
 import signal
 
 from . import channel, watch, writeback
-from .commits import Committer
+from .commits import MISSED_COMMIT, SHARED_COMMIT, Committer
 from .disk import Disk
 from .mappings import MappingWatch
 from .marks import MarkCollector
@@ -67,7 +67,7 @@ class Recorder:
         for writer in self.writers:
             os.kill(writer, signal.SIGKILL)
             os.waitpid(writer, 0)
-        has_commits = self.committer is not None and self.committer.finish()
+        commit_gaps = self.committer.finish() if self.committer else MISSED_COMMIT
         mapped = self.mappings.finish() if self.mappings else []
         has_written = bool(run("find", self.disk.mount_point, "-cnewer", STAMP, "-print", "-quit", check=False))
         self.disk.settle()
@@ -79,7 +79,8 @@ class Recorder:
             "has_written": has_written,
             "has_all_changes": self.watch is not None,
             "gaps": {
-                "lacks_commits": self.needs_commits and not has_commits,
+                "lacks_commits": self.needs_commits and bool(commit_gaps & MISSED_COMMIT),
+                "has_shared_commits": bool(commit_gaps & SHARED_COMMIT),
                 "lacks_flag_changes": self.committer is not None and self.committer.misses_flag_changes,
                 "may_map": mapped is None,
                 "mapped": [printable(path) for path in mapped or []],

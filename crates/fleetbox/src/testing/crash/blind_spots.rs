@@ -6,14 +6,18 @@ use crate::model::crash::CrashModel;
 
 const LISTED_MAX: usize = 10;
 /// What `guest/crash/commits.py` needs to hold a thread after each of its changes.
-const COMMIT_NEEDS: &str = "needs Linux 5.9, and a workload without a debugger, a real-time priority, its own CPU affinity \
-    or RENAME_EXCHANGE";
+const COMMIT_NEEDS: &str = "needs Linux 5.9, and a workload that uses no debugger, real-time priority, CPU affinity or \
+    RENAME_EXCHANGE";
 
 /// A model that has not kept its promise is a warning. What no model promises is only listed, since a correct program could
 /// do nothing to pass a strict test then.
 pub(super) fn note(run: &WorkloadRun, file_system: FileSystem, report: &mut CrashReport) {
     if run.gaps.lacks_commits {
         note_missed_commits(file_system, report);
+    }
+    if run.gaps.has_shared_commits {
+        let limit = "two threads changed files at the same time, and the eager model may lack the state with only one of those changes";
+        report.add_limit(limit.to_owned());
     }
     if run.gaps.lacks_flag_changes {
         let limit = "the eager model has no state after a `chattr`; on btrfs it needs Linux 5.13 with kprobes, and no lockdown";

@@ -36,9 +36,12 @@ pub(super) struct WorkloadRun {
 
 /// The steps of a workload that an eager recording has not separated.
 #[derive(Debug, Default, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "any of these can happen together")]
 pub(super) struct RecordingGaps {
     /// Several changes may have gone into one commit.
     pub lacks_commits: bool,
+    /// The changes of different threads may have gone into one commit.
+    pub has_shared_commits: bool,
     /// No commit has followed a `chattr`, if there was one.
     pub lacks_flag_changes: bool,
     /// Some of the files that were mapped for writing.
