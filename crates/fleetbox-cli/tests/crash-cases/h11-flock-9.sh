@@ -2,6 +2,7 @@
 # h00 inside the idiom of flock(1), with descriptor 9.
 # Verdict: finding
 # Expect: "/data/log" was written, but not synced before the mark
+# Expect not: likely:     "/data/lock"
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test \
   --setup ': > log' \

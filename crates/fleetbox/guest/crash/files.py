@@ -111,11 +111,14 @@ class Comparison:
         )
         # A name that is not UTF-8 comes back from the host with backslashes, and would wrongly seem to be missing.
         wanted = {path for path in also if "\\" not in path and path not in self.unreadable}
+        previous = self.listings.get("previous", crashed)
+        just_changed = {it for it in crashed.keys() | previous.keys() if not is_same(crashed.get(it), previous.get(it))}
         files = []
         for path in sorted(wanted.union(differing[:DIFFERENCES_MAX])):
             file: "dict[str, object]" = {
                 "path": printable(path)[:SHOWN_PATH_CHARS],
                 "differs": differs(crashed.get(path), uncrashed.get(path)),
+                "has_just_changed": path in just_changed,
             }
             if path in crashed and path in uncrashed:
                 file["attributes_differ"] = attributes_differ(crashed[path], uncrashed[path])
@@ -124,13 +127,24 @@ class Comparison:
                 if path in listing:
                     file[state] = {"inode": listing[path].inode, "bytes": listing[path].size}
             files.append(file)
-        return {"files": files, "differing": len(differing), "unreadable": len(self.unreadable)}
+        return {
+            "files": files,
+            "differing": len(differing),
+            "just_changed": len(just_changed),
+            "unreadable": len(self.unreadable),
+        }
 
 
 def differs(one: "Version | None", other: "Version | None") -> bool:
     if one is None or other is None:
         return one != other
     return (one.size, one.content) != (other.size, other.content)
+
+
+def is_same(one: "Version | None", other: "Version | None") -> bool:
+    if one is None or other is None:
+        return one == other
+    return one.inode == other.inode and not differs(one, other)
 
 
 def attributes_differ(one: Version, other: Version) -> bool:

@@ -18,6 +18,8 @@ pub(super) struct CrashEvidence<'a> {
     pub marks_before_crash: usize,
     /// Whether the power was cut right after a mark, and the check passes without some of the marks.
     pub loses_mark: bool,
+    /// How many files the last writes have changed, including those that are not in `files`. Unknown if a mark is lost.
+    pub just_changed_count: usize,
     /// The owners of the unflushed blocks that the state lacks, and of those that it has.
     pub lost_owners: BTreeSet<&'a str>,
     pub kept_owners: BTreeSet<&'a str>,
@@ -26,24 +28,49 @@ pub(super) struct CrashEvidence<'a> {
 impl CrashEvidence<'_> {
     pub(super) fn likely_causes(&self) -> Vec<String> {
         if self.loses_mark {
-            return self
-                .files
-                .iter()
-                .filter_map(|file| self.missing_sync(file))
-                .take(CAUSES_MAX)
-                .collect();
+            return self.missing_syncs();
         }
         // The state is shrunk, so the failure depends on each of its lost blocks.
         let mut causes: Vec<_> = if self.lost_owners.is_empty() {
-            self.files.iter().filter_map(|file| self.half_done_update(file)).collect()
+            self.single_out(Self::half_done_update).into_iter().collect()
         } else {
             self.lost_owners.iter().filter_map(|path| self.unordered_write(path)).collect()
         };
         // Many correct programs preallocate their logs, so this only counts if nothing else explains the failure.
         if causes.is_empty() {
-            causes.extend(self.files.iter().filter_map(|file| self.unfilled_growth(file)));
+            causes.extend(self.single_out(Self::unfilled_growth));
         }
         causes.truncate(CAUSES_MAX);
+        causes
+    }
+
+    /// Half-written files are normal after a crash: think of a debug log or a temporary file. So one is only blamed if the
+    /// last writes have changed it, and either no other file is half written, or no other file has changed.
+    fn single_out(&self, describe: fn(&Self, &ComparedFile) -> Option<String>) -> Option<String> {
+        let suspects: Vec<_> =
+            self.files.iter().filter(|file| describe(self, file).is_some()).collect();
+        if suspects.len() > 1 && self.just_changed_count > 1 {
+            return None;
+        }
+        describe(self, suspects.into_iter().find(|file| file.has_just_changed)?)
+    }
+
+    fn missing_syncs(&self) -> Vec<String> {
+        // A new, empty file is usually a lock, so it only counts if nothing else explains the loss.
+        let is_new_and_empty = |file: &&ComparedFile| {
+            let at_mark = self.last_marked_change(file).and_then(|change| change.now);
+            file.before.is_none() && at_mark.is_some_and(|version| version.bytes == 0)
+        };
+        let not_locks = self.files.iter().filter(|file| !is_new_and_empty(file));
+        let mut causes: Vec<_> = not_locks.filter_map(|file| self.missing_sync(file)).collect();
+        if causes.is_empty() {
+            causes.extend(self.files.iter().filter_map(|file| self.missing_sync(file)));
+        }
+        if causes.len() > CAUSES_MAX {
+            // Nothing says which of them the check needs, so a selection would mislead.
+            let count = causes.len();
+            return vec![format!("the changes to {count} files were not synced before the mark")];
+        }
         causes
     }
 
@@ -175,7 +202,7 @@ impl CrashEvidence<'_> {
         }
         match old {
             Some(old) if crashed.bytes == old.bytes => None,
-            Some(old) if crashed.bytes < old.bytes => Some(format!(
+            Some(old) if crashed.inode == old.inode && crashed.bytes < old.bytes => Some(format!(
                 "{path:?} was truncated and rewritten in place: write a new file, sync it, and rename it instead"
             )),
             _ => Some(format!("{path:?} was only partly written when the power was cut")),
@@ -215,6 +242,7 @@ mod tests {
         let files = &[ComparedFile {
             path: "f".into(),
             differs: true,
+            has_just_changed: true,
             before,
             crashed,
             uncrashed,
@@ -245,6 +273,60 @@ mod tests {
             let cause = cause(shapes, &[change(0, what, shapes[2])], marks);
             assert!(cause.contains(expected), "{cause:?} lacks {expected:?}");
         }
+    }
+
+    fn new_file(path: &str, crashed: Shape, at_end: Shape) -> (ComparedFile, FileChange) {
+        let file = ComparedFile {
+            path: path.into(),
+            differs: true,
+            has_just_changed: true,
+            crashed: version(crashed),
+            uncrashed: version(at_end),
+            ..ComparedFile::default()
+        };
+        (file, FileChange { path: path.into(), ..change(0, "create", at_end) })
+    }
+
+    fn causes_of(new_files: Vec<(ComparedFile, FileChange)>, marks: usize) -> Vec<String> {
+        let (files, changes): (Vec<_>, Vec<_>) = new_files.into_iter().unzip();
+        let evidence = CrashEvidence {
+            just_changed_count: files.iter().filter(|file| file.has_just_changed).count(),
+            files: &files,
+            changes: &changes,
+            marks_before_crash: marks,
+            loses_mark: marks > 0,
+            ..Default::default()
+        };
+        evidence.likely_causes()
+    }
+
+    #[test]
+    fn a_lost_lock_file_is_not_blamed_beside_lost_data() {
+        let lock = || new_file("lock", ABSENT, (1, 0));
+        let causes = causes_of(vec![lock(), new_file("log", ABSENT, (2, 4))], 1);
+        assert!(matches!(&causes[..], [cause] if cause.contains("log")), "{causes:?}");
+        assert_eq!(causes_of(vec![lock()], 1).len(), 1);
+    }
+
+    #[test]
+    fn none_of_many_unsynced_files_is_singled_out() {
+        let files = (1..=6).map(|inode| new_file(&inode.to_string(), ABSENT, (inode, 4)));
+        let causes = causes_of(files.collect(), 1);
+        assert_eq!(causes, ["the changes to 6 files were not synced before the mark"]);
+    }
+
+    #[test]
+    fn a_half_written_file_that_the_check_has_accepted_is_not_blamed() {
+        let mut debug_log = new_file("debug", (1, 0), (1, 4));
+        debug_log.0.has_just_changed = false;
+        let causes = causes_of(vec![debug_log, new_file("data", (2, 2), (2, 4))], 0);
+        assert_eq!(causes, ["\"data\" was only partly written when the power was cut"]);
+    }
+
+    #[test]
+    fn neither_of_two_half_written_files_is_blamed_if_both_have_just_changed() {
+        let files = vec![new_file("table", (1, 0), (1, 4)), new_file("log", (2, 2), (2, 4))];
+        assert_eq!(causes_of(files, 0), [""; 0]);
     }
 
     #[test]

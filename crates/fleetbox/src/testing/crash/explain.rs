@@ -37,6 +37,7 @@ pub(super) struct ExplainedFinding {
 struct FileComparison {
     files: Vec<ComparedFile>,
     differing: usize,
+    just_changed: usize,
     unreadable: usize,
 }
 
@@ -63,8 +64,10 @@ pub(super) async fn explain(
     let mut offsets = BTreeSet::new();
     offsets.extend(lost_offsets.iter().chain(&kept_offsets).chain(&failed_offset));
     offsets.extend(page::labelled_offsets(&run.events, state.point));
+    let loses_mark = !lost_marks.is_empty() && follows_mark(&run.events, state.point);
+    let previous = (!loses_mark && fault.is_none()).then(|| previous_state(&run.events, state));
     let mut inspector =
-        FileInspector { saved: pool.saved, found, offsets, owners: BlockOwners::new() };
+        FileInspector { saved: pool.saved, found, previous, offsets, owners: BlockOwners::new() };
     let mut fork = pool.any().await?;
     let vm = fork.vm.clone();
     let compared = unless_panicked(&vm, inspector.compare(&mut fork, marks.len())).await;
@@ -81,7 +84,7 @@ pub(super) async fn explain(
         }
         Ok(_) => None,
     };
-    let mut files = compared.unwrap_or_default().files;
+    let FileComparison { mut files, just_changed, .. } = compared.unwrap_or_default();
     files.truncate(2 * LOOKUPS_MAX);
 
     let owners_of = |offsets: &[u64]| {
@@ -91,7 +94,8 @@ pub(super) async fn explain(
         files: &files,
         changes: run.changes.as_deref().unwrap_or_default(),
         marks_before_crash: marks.len(),
-        loses_mark: !lost_marks.is_empty() && follows_mark(&run.events, state.point),
+        loses_mark,
+        just_changed_count: just_changed,
         lost_owners: owners_of(&lost_offsets),
         kept_owners: owners_of(&kept_offsets),
     };
@@ -133,6 +137,14 @@ pub(super) async fn explain(
     Ok(ExplainedFinding { finding, owners })
 }
 
+/// The flushed disk from before the state's last write. It lacks this failure, because a finding is the earliest of its kind.
+fn previous_state(events: &[DiskEvent], state: &CrashState) -> CrashState {
+    let is_write = |event: &DiskEvent| !event.range().is_empty();
+    let last_write = events.iter().take(state.point).rposition(is_write).unwrap_or(0);
+    let last_barrier = events[..last_write].iter().rposition(DiskEvent::is_barrier);
+    CrashState::whole(last_barrier.map_or(0, |index| index + 1), false)
+}
+
 /// Where the fault struck, since a request's number means little to the workload's author.
 fn describe_failed_request(
     events: &[DiskEvent],
@@ -155,6 +167,8 @@ fn describe_failed_request(
 struct FileInspector<'a> {
     saved: &'a SavedSetup,
     found: &'a ConfirmedFailure<'a>,
+    /// From [`previous_state`], if the causes need it.
+    previous: Option<CrashState>,
     offsets: BTreeSet<u64>,
     owners: BlockOwners,
 }
@@ -168,6 +182,9 @@ impl FileInspector<'_> {
         let ConfirmedFailure { run, state, .. } = self.found;
         self.list(fork, "before", &CrashState::whole(0, false)).await?;
         self.list(fork, "uncrashed", &run.uncrashed()).await?;
+        if let Some(previous) = self.previous.take() {
+            self.list(fork, "previous", &previous).await?;
+        }
         // Blocks are reused, so owners from the time of the crash replace those from the end.
         let nothing_lost = state.losing([]);
         if nothing_lost != *state {

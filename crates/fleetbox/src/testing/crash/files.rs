@@ -38,6 +38,8 @@ pub(super) struct ComparedFile {
     /// Whether they disagree on its mode, owner or extended attributes.
     #[serde(default)]
     pub attributes_differ: bool,
+    /// Whether the crashed disk's last writes have changed it.
+    pub has_just_changed: bool,
     /// The offset from which the crashed file has only zeros, where the uncrashed one has data.
     pub unfilled_from: Option<u64>,
     /// Before the workload.
