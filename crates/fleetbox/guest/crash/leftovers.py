@@ -12,7 +12,7 @@ from .system import RUN_DIR, Failure, mounts, process_ids, process_name, read, r
 BACKUP_BYTES_MAX = 1 << 20
 # Processes that logins and mounts start. systemd puts a name in parentheses until it has executed the program.
 SYSTEM_PROCESSES = ("systemd", "(", "sshd")
-SYSTEM_SERVICES = ("systemd-", "ssh", "system-ssh", "fleetbox")
+SYSTEM_SERVICES = ("systemd-", "ssh.", "sshd", "system-ssh", "fleetbox")
 PROCESS_PATIENCE_S = 0.5
 SYSTEM_MOUNTS = ("/run/user/", "/run/credentials/", RUN_DIR)
 
@@ -59,7 +59,7 @@ class Baseline:
     def wait_for_processes(self) -> None:
         deadline = time.monotonic() + PROCESS_PATIENCE_S
         while True:
-            names = [process_name(pid) for pid in process_ids() - self.processes if not is_of_system(pid)]
+            names = [process_name(pid) for pid in process_ids() - self.processes if not is_system_process(pid)]
             running = [name for name in names if name]
             if not running:
                 return
@@ -108,7 +108,7 @@ class Baseline:
         return True
 
 
-def is_of_system(pid: str) -> bool:
+def is_system_process(pid: str) -> bool:
     """Whether a new process belongs to systemd, sshd or fleetbox, rather than to a check."""
     name = process_name(pid)
     try:

@@ -86,7 +86,7 @@ def test_a_change_that_cannot_be_undone_forbids_reuse(tmp_path, monkeypatch, eve
 
 
 @pytest.mark.parametrize(
-    ("name", "cgroup", "is_of_system"),
+    ("name", "cgroup", "is_system"),
     [
         ("(sleep)", "/system.slice/app.service", False),
         ("systemd", "/system.slice/app.service", False),
@@ -98,10 +98,10 @@ def test_a_change_that_cannot_be_undone_forbids_reuse(tmp_path, monkeypatch, eve
         ("sshd", "/system.slice/ssh.service", True),
     ],
 )
-def test_a_service_is_a_leftover_even_before_it_executes_its_program(monkeypatch, name, cgroup, is_of_system):
+def test_a_service_is_a_leftover_even_before_it_executes_its_program(monkeypatch, name, cgroup, is_system):
     monkeypatch.setattr(leftovers, "process_name", lambda _: name)
     monkeypatch.setattr(leftovers, "read", lambda _: f"0::{cgroup}\n")
-    assert leftovers.is_of_system("1") == is_of_system
+    assert leftovers.is_system_process("1") == is_system
 
 
 def test_start_limits_are_reset_only_after_a_unit_has_started(tmp_path, monkeypatch):
