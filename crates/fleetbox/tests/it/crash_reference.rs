@@ -63,7 +63,6 @@ async fn compare_with_the_reference(vm: &Vm, file_system: FileSystem) -> Result<
     vm.ssh("sudo install /tmp/calls /usr/local/bin").await?;
 
     let test = |model| CrashTest::new().file_system(file_system).models([model]).subsets(0);
-    let mut missed = Vec::new();
     for first in (0..WORKLOADS).step_by(BATCH) {
         let ours = observe(vm, test(CrashModel::Eager), "run", first).await?.states;
         // The reference is the digest that the workload prints after each sync. The first batch also confirms that a power
@@ -78,18 +77,18 @@ async fn compare_with_the_reference(vm: &Vm, file_system: FileSystem) -> Result<
 
         let calls = synced.workload_output.lines().filter_map(|line| line.split_once(' '));
         assert!(calls.clone().count() > BATCH, "{}", synced.workload_output);
+        let mut missed = Vec::new();
         for (digest, call) in calls {
             let state = format!("{digest}\nnew boot");
             if confirms_reference {
                 assert!(synced.states.contains(&state), "no synced state follows {call}");
             }
             if !ours.contains(&state) {
-                eprintln!("missed: {call}");
-                missed.push(format!("{call} in the batch from {first}"));
+                missed.push(call);
             }
         }
+        assert!(missed.is_empty(), "the batch from {first} lacks the state after {missed:#?}");
     }
-    assert!(missed.is_empty(), "the eager model lacks the state after {missed:#?}");
     Ok(())
 }
 
