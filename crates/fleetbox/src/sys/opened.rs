@@ -12,7 +12,7 @@ pub(crate) enum FileUse {
     StillOpen,
     /// It was created or written before anything read it.
     WrittenFirst,
-    /// Its first use and its last use were reads.
+    /// Its first use and its last use were reads. It may have been written in between.
     Read,
     /// It was read first, and nothing has read it since it was last written.
     ReadThenWritten,

@@ -257,9 +257,7 @@ impl RecordedDoubts {
             baseline.ignored.finish(&scan, &rules.exclusions).map_err(|e| e.to_string())?;
         let searched = std::mem::take(&mut reads.searched);
         if searched.iter().map(SearchedDirectory::name_count).sum::<usize>() > IGNORED_FILES_MAX {
-            return Err(format!(
-                "it searches more than {IGNORED_FILES_MAX} files that git ignores"
-            ));
+            return Err(format!("it lists more than {IGNORED_FILES_MAX} files that git ignores"));
         }
         let repository = reads.reads_history.then(|| project::repository_digest(&root));
         self.add_ignored(reads)?;

@@ -1,7 +1,8 @@
 //! Observes which of a project's ignored files a setup opens, and whether it reads the repository's history.
 //!
 //! The other files count whether they are opened or not, because a build tool only looks at the times of a source that it
-//! has already compiled. Another process that opens a file meanwhile adds an input, which at worst costs a rerun.
+//! has already compiled. The watch cannot tell the setup from other processes. Their reads add inputs, which only costs a
+//! rerun. Their writes look like the setup's own, unless the file was read before and not read again.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::ffi::OsStrExt;
@@ -33,7 +34,7 @@ pub(in crate::api) struct IgnoredReads {
     pub paths: BTreeSet<PathBuf>,
     /// The files that changed after they were read, so the snapshot may have their old content.
     pub changed: Vec<PathBuf>,
-    /// The directories of the `paths`, if they were listed too.
+    /// The listed directories from which a file was read.
     pub searched: Vec<SearchedDirectory>,
     pub reads_history: bool,
     /// Whether a commit or checkout happened meanwhile.
