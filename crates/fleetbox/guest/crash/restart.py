@@ -7,6 +7,7 @@ over it. A process that mounts a /proc of its own, as a container does, still ge
 import contextlib
 import glob
 import os
+import re
 import stat
 from typing import Iterator
 
@@ -25,6 +26,8 @@ MNT_DETACH = 0x2
 # A real restart empties these.
 VOLATILE_DIRS = ("/run", "/dev/shm")
 SYSTEM_DIRS = ("/run/fleetbox", "/run/log/", "/run/systemd/", "/run/udev/")
+# Each login may create these.
+SESSION_FILES = re.compile(r"/run/user/\d+/(systemd|bus|dbus-1|gnupg|pk-debconf-socket|snapd-session-agent\.socket)$")
 VOLATILE_FILES_MAX = 20_000
 
 
@@ -92,7 +95,11 @@ class RealIdReads:
 
 
 def volatile_files() -> Iterator[str]:
-    """The regular files that a real restart would remove, except for those of systemd and fleetbox."""
+    """What a real restart would remove, except for the files of systemd and fleetbox.
+
+    A lock can also be a link, a socket or an empty directory. Any other directory is left out, because its time changes with
+    each of the system's files in it.
+    """
     in_memory = {mount.path for mount in mounts() if mount.file_system == "tmpfs"}
     other_mounts = {mount.path for mount in mounts()} - in_memory
     pending = list(VOLATILE_DIRS)
@@ -100,13 +107,12 @@ def volatile_files() -> Iterator[str]:
         if not pending:
             return
         path = pending.pop()
-        if path in other_mounts or (path + "/").startswith(SYSTEM_DIRS):
+        if path in other_mounts or (path + "/").startswith(SYSTEM_DIRS) or SESSION_FILES.match(path):
             continue
         with contextlib.suppress(OSError):
-            mode = os.lstat(path).st_mode
-            if stat.S_ISDIR(mode):
-                pending.extend(f"{path}/{name}" for name in os.listdir(path))
-            elif stat.S_ISREG(mode):
+            names = os.listdir(path) if stat.S_ISDIR(os.lstat(path).st_mode) else []
+            pending.extend(f"{path}/{name}" for name in names)
+            if not names and path not in in_memory and path not in VOLATILE_DIRS:
                 yield path
 
 

@@ -6,7 +6,7 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
-from crash import channel, ext4, files, leftovers, marks, start_limits, system, watch
+from crash import channel, ext4, files, leftovers, marks, restart, start_limits, system, watch
 
 
 @pytest.fixture
@@ -102,6 +102,14 @@ def test_a_service_is_a_leftover_even_before_it_executes_its_program(monkeypatch
     monkeypatch.setattr(leftovers, "process_name", lambda _: name)
     monkeypatch.setattr(leftovers, "read", lambda _: f"0::{cgroup}\n")
     assert leftovers.is_system_process("1") == is_system
+
+
+@pytest.mark.parametrize("create", [os.mkdir, os.mkfifo, lambda path: os.symlink("owner", path)])
+def test_a_lock_in_memory_need_not_be_a_regular_file(tmp_path, monkeypatch, create):
+    monkeypatch.setattr(restart, "VOLATILE_DIRS", (str(tmp_path),))
+    assert restart.volatile_file_since(0) is None
+    create(tmp_path / "lock")
+    assert restart.volatile_file_since(0) == str(tmp_path / "lock")
 
 
 def test_start_limits_are_reset_only_after_a_unit_has_started(tmp_path, monkeypatch):
