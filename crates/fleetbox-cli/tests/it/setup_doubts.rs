@@ -230,6 +230,7 @@ fn the_ignored_files_and_the_history_that_a_build_opens_count() {
         ("all:\n\tcat dist/future", "printf two >dist/future", "two"),
         ("all:\n\tcat linked/a", "printf two >linked/a", "two"),
         ("all:\n\tcat dist/?", "printf two >dist/b", "onetwo"),
+        ("all:\n\tcat dist/*/?", "printf two >dist/second/a", "onetwo"),
         ("all:\n\tcat kept/?", "printf two >kept/b", "onetwo"),
         ("all:\n\tcat *.deb", "printf two >b.deb", "onetwo"),
         ("include local.mk\nall:\n\tprintf $(WORD)", "echo WORD=two >local.mk", "two"),
@@ -243,7 +244,7 @@ fn the_ignored_files_and_the_history_that_a_build_opens_count() {
         let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), project.file("linked")).unwrap();
         let files =
-            "mkdir dist kept; printf one | tee a a.deb dist/a dist/future kept/a linked/a unread
+            "mkdir -p dist/first dist/second kept; printf one | tee a a.deb dist/a dist/first/a dist/future kept/a linked/a unread
             touch kept/.gitkeep; touch -d tomorrow dist/future";
         project.run(&format!("{files}; git init -q; {COMMIT}; printf two >a")).ok();
         assert_eq!(show_app(&project, "", options).ok(), "one");

@@ -34,7 +34,7 @@ pub(in crate::api) struct IgnoredReads {
     pub paths: BTreeSet<PathBuf>,
     /// The files that changed after they were read, so the snapshot may have their old content.
     pub changed: Vec<PathBuf>,
-    /// The listed directories from which a file was read.
+    /// The directories in which the setup has looked for those files.
     pub searched: Vec<SearchedDirectory>,
     pub reads_history: bool,
     /// Whether a commit or checkout happened meanwhile.
@@ -52,9 +52,7 @@ impl IgnoredWatch {
         let is_rust = matches!(project.tests, TestSources::Rust);
         let test_executable = std::env::current_exe().ok().filter(|_| is_rust).unwrap_or_default();
         let is_partial = !add_subdirectories(&mut directories, |path| {
-            !test_executable.starts_with(path)
-                && project.may_have_inputs(path, exclusions)
-                && is_worth_watching(path, &project.root)
+            !test_executable.starts_with(path) && project.is_worth_watching(path, exclusions)
         });
         directories.extend(git_directory.clone());
         let watch = OpenWatch::start(directories);
@@ -96,7 +94,7 @@ impl IgnoredWatch {
                 reads.paths.insert(path.clone());
             }
         }
-        reads.note_searches(&opened, project);
+        reads.note_searches(&opened, project, exclusions);
         Ok(reads)
     }
 }
@@ -114,23 +112,39 @@ impl IgnoredReads {
         }
     }
 
-    fn note_searches(&mut self, opened: &OpenedFiles, project: &ProjectScan) {
-        let mut read_in: BTreeMap<&Path, Vec<&Path>> = BTreeMap::new();
-        for path in &self.paths {
-            // Listing a directory opens it.
-            if let Some(directory) = path.parent().filter(|it| opened.contains_key(*it)) {
-                read_in.entry(directory).or_default().push(path);
-            }
-        }
+    fn note_searches(
+        &mut self,
+        opened: &OpenedFiles,
+        project: &ProjectScan,
+        exclusions: &InputExclusions,
+    ) {
         // A hidden file such as `.gitkeep` only keeps a directory of build products in git.
         let is_hidden =
             |path: &Path| path.file_name().unwrap_or_default().as_bytes().starts_with(b".");
         let visible_sources = project.files.iter().filter(|it| !is_hidden(&it.path));
-        let source_directories: HashSet<_> =
+        let mut with_sources: HashSet<_> =
             visible_sources.flat_map(|it| it.path.ancestors()).collect();
-        for (directory, read) in read_in {
-            let has_sources = source_directories.contains(directory);
-            self.searched.push(SearchedDirectory::of(directory, &read, has_sources));
+        with_sources.insert(&project.root);
+
+        let mut read_beside_sources: BTreeMap<&Path, Vec<&Path>> = BTreeMap::new();
+        // `dist/*/*.deb` also searches the directories in which it finds nothing, so all of `dist` counts.
+        let mut ignored_trees = HashSet::new();
+        for path in &self.paths {
+            let parents = path.ancestors().skip(1);
+            if let Some(top) = parents.take_while(|it| !with_sources.contains(it)).last() {
+                ignored_trees.insert(top);
+            } else if let Some(directory) = path.parent() {
+                read_beside_sources.entry(directory).or_default().push(path);
+            }
+        }
+        // Listing a directory opens it, which counts as a read.
+        let listed = opened.iter().filter(|(_, file_use)| **file_use == FileUse::Read);
+        for (path, _) in listed.filter(|(path, _)| project.is_worth_watching(path, exclusions)) {
+            if path.ancestors().any(|it| ignored_trees.contains(it)) {
+                self.searched.push(SearchedDirectory::for_any_file(path));
+            } else if let Some(read) = read_beside_sources.get(path.as_path()) {
+                self.searched.push(SearchedDirectory::for_files_like(path, read));
+            }
         }
     }
 }
@@ -147,19 +161,22 @@ impl ProjectScan {
             && !self.skipped.iter().any(|skipped| path.starts_with(skipped))
             && !exclusions.covers(path)
     }
-}
 
-fn is_worth_watching(path: &Path, root: &Path) -> bool {
-    // A directory beside `.cargo-lock` has only intermediate files and the tests' own executables, except `examples`.
-    let is_cargo_intermediate =
-        path.with_file_name(".cargo-lock").exists() && !path.ends_with("examples");
-    // A directory has only one watch, which should have its real name.
-    let links_into_project = path.is_symlink()
-        && path.canonicalize().is_ok_and(|real| real.starts_with(root) || root.starts_with(real));
-    path.is_dir()
-        && !is_cargo_intermediate
-        && !links_into_project
-        && !path.join("pyvenv.cfg").exists()
+    fn is_worth_watching(&self, path: &Path, exclusions: &InputExclusions) -> bool {
+        if !path.is_dir() || !self.may_have_inputs(path, exclusions) {
+            return false;
+        }
+        let root = &self.root;
+        // A directory beside `.cargo-lock` has only intermediate files and the tests' own executables, except `examples`.
+        let is_cargo_intermediate =
+            path.with_file_name(".cargo-lock").exists() && !path.ends_with("examples");
+        // A directory has only one watch, which should have its real name.
+        let links_into_project = path.is_symlink()
+            && path
+                .canonicalize()
+                .is_ok_and(|real| real.starts_with(root) || root.starts_with(real));
+        !is_cargo_intermediate && !links_into_project && !path.join("pyvenv.cfg").exists()
+    }
 }
 
 fn history_directories(git_directory: &Path) -> [PathBuf; 2] {

@@ -22,9 +22,16 @@ pub(in crate::api) struct SearchedDirectory {
 }
 
 impl SearchedDirectory {
+    pub(super) fn for_any_file(path: &Path) -> Self {
+        Self::list(path, None)
+    }
+
     /// Builds and tests leave all kinds of files beside sources. There, a new file must resemble one that was `read`.
-    pub(super) fn of(path: &Path, read: &[&Path], has_sources: bool) -> Self {
-        let extensions = has_sources.then(|| read.iter().map(|it| extension(it)).collect());
+    pub(super) fn for_files_like(path: &Path, read: &[&Path]) -> Self {
+        Self::list(path, Some(read.iter().map(|it| extension(it)).collect()))
+    }
+
+    fn list(path: &Path, extensions: Option<BTreeSet<String>>) -> Self {
         let mut searched = Self { path: path.to_owned(), extensions, names: BTreeSet::new() };
         searched.names = searched.files().map(|file| name(&file)).collect();
         searched
