@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 UNTRACKED_CALLERS = ("importlib", "_frozen_importlib", "pkg_resources", "fleetbox.")
 STANDARD_LIBRARY = os.path.dirname(os.__file__) + "/"
 # The native code of these packages opens none of the user's files.
-FILELESS_EXTENSIONS = """_brotli _cffi_backend _yaml bcrypt charset_normalizer coverage cryptography greenlet gssapi markupsafe
-    msgpack nacl pydantic_core rpds simplejson yaml zstandard""".split()
+FILELESS_EXTENSIONS = """_brotli _cffi_backend _yaml bcrypt charset_normalizer coverage cryptography greenlet gssapi kerberos
+    markupsafe msgpack nacl pydantic_core rpds selinux simplejson yaml zstandard""".split()
 # Ansible reads a file itself before it passes it to one of these.
 ANSIBLE_TRANSPORTS = ("ssh", "sshpass", "scp", "sftp")
 # These ask programs and native libraries about the host, or pass on the environment as it is.
