@@ -71,7 +71,8 @@ fn time_run(cli: &Path) -> Outcome<f64> {
 /// fleetbox cannot see what `ls` reads. The value gives each build a snapshot of its own, which its first run makes.
 fn time_cached_setup(cli: &Path) -> Outcome<f64> {
     let mut test = process::command(cli);
-    test.args(["test", "--setup", "ls", "--setup-value"]).arg(cli).args(vm_options());
+    let value = format!("BUILD={}", cli.display());
+    test.args(["test", "--setup", "ls", "--setup-value", &value]).args(vm_options());
     process::time(test.args(["--", "true"])).map(seconds)
 }
 
