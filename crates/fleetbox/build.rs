@@ -1,5 +1,5 @@
-//! Owns the one error of a build for a host other than Linux and macOS. Without it the compiler would report each part of
-//! unix that the library misses there. It also tells the library whether it is optimised, and the digest of its source.
+//! Fails with one clear error on a host other than Linux and macOS, where the compiler would otherwise report every
+//! missing Unix API. Also tells the library whether it is optimized, and the digest of its source.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

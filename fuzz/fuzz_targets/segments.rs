@@ -1,4 +1,4 @@
-//! Owns the fuzz target `segments`. The checks are in the library.
+//! The fuzz target `segments`. The checks are in the library.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| fleetbox::fuzz::run("segments", data));

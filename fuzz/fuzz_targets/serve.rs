@@ -1,4 +1,4 @@
-//! Owns the fuzz target `serve`. The checks are in the library.
+//! The fuzz target `serve`. The checks are in the library.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| fleetbox::fuzz::run("serve", data));

@@ -1,5 +1,5 @@
-//! Owns the tests of files and options as users bring them: each is done, named or refused. The files are in the library's
-//! `tests/cases`.
+//! Tests files and options as users really write them: each is applied, reported as ignored, or refused. The files are
+//! in the library's `tests/cases`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

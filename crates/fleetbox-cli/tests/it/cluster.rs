@@ -1,5 +1,5 @@
-//! Owns the tests of commands about clusters: which cluster a VM joins, that all VMs start or none, and what
-//! a cluster's name stands for.
+//! Tests the commands for clusters: which cluster a VM joins, that either all VMs start or none, and what a cluster's
+//! name refers to.
 
 use std::path::PathBuf;
 

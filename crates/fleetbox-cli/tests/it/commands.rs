@@ -1,4 +1,4 @@
-//! Owns the tests of commands that work on a VM, with the fake backend.
+//! Tests the commands that act on a VM, on the fake backend.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

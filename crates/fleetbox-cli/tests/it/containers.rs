@@ -1,4 +1,4 @@
-//! Owns the tests of what the commands say about containers before any VM starts, and of how they call the host's tools.
+//! Tests the checks of container options before any VM starts, and the calls to the host's container tools.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Owns the tests of `cp`: both directions, and the requests that it refuses.
+//! Tests `cp` in both directions, and the requests that it refuses.
 
 use crate::home::Home;
 

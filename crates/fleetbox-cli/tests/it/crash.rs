@@ -1,4 +1,4 @@
-//! Owns the tests of `crash`, and of the faults of write caches.
+//! Tests the `crash` commands and write cache faults.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;

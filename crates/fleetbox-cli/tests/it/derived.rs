@@ -1,5 +1,5 @@
-//! Owns the tests of `image build -f` with the fake backend: which steps run, what a failed build keeps, two builds at
-//! once, and a build that is killed.
+//! Tests `image build -f` on the fake backend: which steps run, what a failed build keeps, two concurrent builds, and a
+//! build that is killed.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;

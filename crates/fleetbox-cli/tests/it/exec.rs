@@ -1,5 +1,4 @@
-//! Owns the tests of `exec`: arguments reach the guest's program unchanged, with the right environment, directory and
-//! user.
+//! Tests that `exec` passes arguments to the guest's program unchanged, with the right environment, directory and user.
 
 use std::io::Read;
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! Owns the tests of `fault` and `prune`.
+//! Tests `fault` and `prune`.
 
 use crate::home::Home;
 

@@ -1,5 +1,5 @@
-//! Owns the tests of fixtures given to commands: which are refused before any work, when their content is read, and
-//! that a killed process never leaves an incomplete fixture. The library's tests check fixtures inside guests.
+//! Tests fixture options: which fixtures are refused before any work, when their content is read, and that a killed
+//! process never leaves an incomplete one. The library's tests check fixtures inside guests.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! Owns running shell lines that use the command on real guests, in the state directory that all tests share.
+//! Runs shell lines that use the CLI on real guests, in the state directory that all tests share.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Owns the tests of how a guest's health decides the exit code of `run` and `runner`.
+//! Tests how a guest's health affects the exit code of `run` and `runner`.
 
 use crate::guest::Workbench;
 use crate::home::Home;

@@ -1,5 +1,4 @@
-//! Owns the comparison of all help texts and of the errors of invalid calls with files. `SNAPSHOTS=overwrite` rewrites
-//! the files.
+//! Compares all help texts and usage errors with snapshot files. `SNAPSHOTS=overwrite` rewrites the files.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! Owns a private state directory for a test. Dropping it deletes its VMs through the command, and fails the test if
-//! anything is left.
+//! A private state directory for a test. Dropping it deletes its VMs through the CLI, and fails the test if anything is
+//! left.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,4 @@
-//! Owns the tests on hosts that lack something: the exit code is right, and a hint names the fix.
+//! Tests that a host with a missing requirement gets the right exit code and a hint that names the fix.
 
 use std::process::Command;
 

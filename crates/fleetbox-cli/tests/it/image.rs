@@ -1,4 +1,5 @@
-//! Owns the tests of images that need other programs: a build that is killed, and servers that only this host trusts.
+//! Tests image operations that involve other programs: a build that is killed, and downloads from servers that only
+//! this host trusts.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! Owns the tests of bad input: it is refused with the right exit code and a hint, and leaves nothing behind.
+//! Tests that bad input is refused with the right exit code and a hint, and leaves nothing behind.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Owns the tests of the connection that the command keeps.
+//! Tests the keeper, which keeps an SSH connection open between CLI commands.
 
 use std::io::Read;
 use std::process::Stdio;

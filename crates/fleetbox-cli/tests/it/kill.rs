@@ -1,4 +1,4 @@
-//! Owns the tests of processes that are killed at any moment: no process may be left running.
+//! Kills fleetbox's processes at various moments, and checks that no process is left running.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixStream;

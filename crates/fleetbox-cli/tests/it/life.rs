@@ -1,4 +1,4 @@
-//! Owns the tests of a VM's life from `up` to `rm`: what each command keeps and what it deletes.
+//! Tests a VM's lifecycle from `up` to `rm`: what each command keeps and what it deletes.
 
 use crate::home::{GONE, Home};
 use crate::process::{has_tool, run};

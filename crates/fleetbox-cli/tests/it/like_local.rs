@@ -1,4 +1,4 @@
-//! Owns the differential tests: each probe runs on this host and in a real guest, and must give the same output and exit code.
+//! Differential tests: each probe runs on this host and in a real guest, and must give the same output and exit code.
 
 use fleetbox::Vm;
 

@@ -1,6 +1,6 @@
-//! Owns the tests of the built command: real processes, real holders, and what they leave behind. Most tests use the
-//! fake backend, where a VM starts in milliseconds; `real` boots real VMs. They look at processes as
-//! Linux shows them.
+//! Tests the built CLI with real processes and holders, and checks what they leave behind. Most tests use the fake
+//! backend, where a VM starts in milliseconds; `real` boots real VMs. The tests inspect processes in Linux-specific
+//! ways.
 #![cfg(target_os = "linux")]
 #![expect(
     clippy::disallowed_methods,

@@ -1,5 +1,5 @@
-//! Owns the tests of memory reservations: many processes together start no more VMs than fit into memory, even if
-//! some processes are killed.
+//! Tests memory reservations: concurrent processes start no more VMs than fit into memory, even if some of the
+//! processes are killed.
 
 use std::fs::File;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Owns the tests of `net`: its commands, which process keeps a fault, and what faults leave behind.
+//! Tests the `net` commands: which process keeps a fault alive, and what faults leave behind.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,4 @@
-//! Owns the tests of the OpenSSH client with the configuration that `ssh-config` prints.
+//! Tests the OpenSSH client with the configuration that `ssh-config` prints.
 
 use std::io::Read;
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! Owns the tests of a holder's peers: which processes may connect to it, and how it treats malformed requests.
+//! Tests which processes may connect to a holder, and how it treats malformed requests.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;

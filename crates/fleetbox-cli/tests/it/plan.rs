@@ -1,4 +1,4 @@
-//! Owns the tests of `fault plan` and `fault replay`, and of what is left when they are killed.
+//! Tests `fault plan` and `fault replay`, including what is left when they are killed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};

@@ -1,4 +1,4 @@
-//! Owns helpers to run processes, to wait for their effects, and to find those that are left.
+//! Runs processes for tests, waits for their effects, and finds leftover processes.
 
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;

@@ -1,4 +1,4 @@
-//! Owns the test of a real VM that an ordinary user starts, and whose holder is killed meanwhile.
+//! Tests a real VM that an ordinary user starts, and whose holder is then killed.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{PermissionsExt, chown};

@@ -1,4 +1,4 @@
-//! Owns the tests of records that cannot be read: each takes only itself out, stays, and can be removed.
+//! Tests that an unreadable record affects nothing else, is not overwritten, and can be removed.
 
 use std::path::{Path, PathBuf};
 

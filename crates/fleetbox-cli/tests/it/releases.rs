@@ -1,5 +1,5 @@
-//! Owns the tests of today's command against the samples in `releases/`: what each release stored, printed, and answered
-//! as a holder.
+//! Tests the current CLI against the samples in `releases/`: what each release stored and printed, and how its holder
+//! answered.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

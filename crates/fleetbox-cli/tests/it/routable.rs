@@ -1,5 +1,5 @@
-//! Owns the tests of host-routable members and of several clusters at once, and of what they leave behind. A network
-//! namespace stands for the host, so that tests do not affect each other.
+//! Tests host-routable members and concurrent clusters, including what they leave behind. A network namespace stands in
+//! for the host, so that tests do not affect each other.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{PermissionsExt, chown};

@@ -1,4 +1,4 @@
-//! Owns the tests of `run` and `runner`: a VM for one command.
+//! Tests `run` and `runner`, which start a VM for one command.
 
 use crate::home::Home;
 

@@ -1,4 +1,4 @@
-//! Owns the test that fleetbox refuses to work if its executable has a set-user-id bit.
+//! Tests that fleetbox refuses to work if its executable has the set-user-ID bit.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;

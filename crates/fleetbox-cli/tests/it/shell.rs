@@ -1,4 +1,4 @@
-//! Owns the tests of usage, help, versions, completion, manual pages and `doctor`.
+//! Tests usage, help, versions, completion, manual pages and `doctor`.
 
 use std::process::Command;
 

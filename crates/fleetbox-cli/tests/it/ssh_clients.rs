@@ -1,5 +1,5 @@
-//! Owns the tests of SSH clients other than OpenSSH's `ssh`, which read the configuration that `ssh-config` prints:
-//! rsync, paramiko and Ansible. The same checks run against the fake guest and a real one.
+//! Tests rsync, paramiko and Ansible with the configuration that `ssh-config` prints. The same checks run against the
+//! fake guest and a real one.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

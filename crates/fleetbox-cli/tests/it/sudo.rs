@@ -1,5 +1,4 @@
-//! Owns the tests of root under sudo: which files it creates in a user's state directory, and whether the user can still use
-//! them.
+//! Tests which files root creates in a user's state directory under sudo, and that the user can still use them.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;

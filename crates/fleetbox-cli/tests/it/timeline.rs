@@ -1,4 +1,4 @@
-//! Owns the tests of `fault timeline`, and of what is left of a timeline when processes are killed.
+//! Tests `fault timeline`, including what remains of a timeline when processes are killed.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;

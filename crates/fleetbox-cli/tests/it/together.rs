@@ -1,4 +1,4 @@
-//! Owns the tests of many processes that use one state directory at once.
+//! Tests many processes that use one state directory at once.
 
 use std::process::{Child, Stdio};
 

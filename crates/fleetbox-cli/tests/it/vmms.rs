@@ -1,5 +1,5 @@
-//! Owns the tests of VMMs as hosts have them installed. Scripts stand in for other installations; most end by running
-//! the host's own QEMU.
+//! Tests the different ways in which hosts have a VMM installed. Scripts stand in for those installations, and most of
+//! them end by running the host's own QEMU.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Owns the tests of golden snapshots and snapshots with many processes: one process creates them and all use them. If a
-//! process is killed at any moment, a snapshot is left either complete or not at all.
+//! Tests snapshots and golden snapshots with many processes: one process creates the snapshot and all of them use it.
+//! Whenever a process is killed, the snapshot is either complete or absent.
 
 use std::fs::File;
 use std::path::PathBuf;

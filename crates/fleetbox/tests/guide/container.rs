@@ -1,4 +1,4 @@
-//! Owns the book's test of a container.
+//! The book's example of a container test.
 
 use fleetbox::{Container, Vm, wait};
 

@@ -1,4 +1,4 @@
-//! Owns the recipe of a crash test.
+//! The book's example of a crash test.
 
 use fleetbox::Vm;
 use fleetbox::testing::CrashTest;

@@ -1,4 +1,4 @@
-//! Owns the recipe that configures a guest at its first boot.
+//! The recipe that configures a guest at its first boot.
 
 use fleetbox::Vm;
 

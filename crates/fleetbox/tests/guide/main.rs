@@ -1,4 +1,4 @@
-//! Owns the book's Rust examples that an ordinary test run leaves out. `tests/it/recipes.rs` runs the others.
+//! The book's Rust examples that an ordinary test run leaves out. `tests/it/recipes.rs` runs the others.
 //!
 //! `./check --part recipes` runs these one at a time in an empty state directory, because their VMs have fixed names.
 //! `cluster`, `container`, `derived`, `raft` and `upgrade` need the internet or a reader's own program, so they are only

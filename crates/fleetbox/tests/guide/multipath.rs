@@ -1,4 +1,4 @@
-//! Owns the recipe that tests the failover of a multipath disk.
+//! The recipe that tests the failover of a multipath disk.
 
 use fleetbox::Vm;
 

@@ -1,4 +1,4 @@
-//! Owns the recipe for clusters with further networks.
+//! The recipe for clusters with extra networks.
 
 use fleetbox::{Cluster, Nic};
 

@@ -1,4 +1,4 @@
-//! Owns the recipe that dumps a kernel which has crashed.
+//! The recipe that saves a dump of a crashed kernel.
 
 use fleetbox::Vm;
 

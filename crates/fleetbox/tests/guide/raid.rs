@@ -1,4 +1,4 @@
-//! Owns the recipe that tests LVM on a RAID.
+//! The recipe that tests LVM on a RAID.
 
 use fleetbox::Vm;
 

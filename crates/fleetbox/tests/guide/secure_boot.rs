@@ -1,4 +1,4 @@
-//! Owns the recipe that tests Secure Boot. `tests/it/firmware.rs` makes its two images and calls it.
+//! The recipe that tests Secure Boot. `tests/it/firmware.rs` builds its two images and calls it.
 
 use fleetbox::{BootCause, Firmware, Vm};
 

@@ -1,4 +1,4 @@
-//! Owns the recipe that sets two machines up once, for a matrix of tests.
+//! The recipe that sets up two VMs once, for a matrix of tests.
 
 use fleetbox::wait::{file, port};
 use fleetbox::{Result, Vm};

@@ -1,5 +1,5 @@
-//! Owns the tests of additions to a stock VM that need a boot of their own, or that are refused before any.
-//! `conformance` has the others. `./check --part machines` prepares and runs the ignored ones.
+//! Tests the additions to a stock VM that need a boot of their own, or that are refused before booting. `conformance`
+//! tests the others. `./check --part machines` prepares and runs the ignored tests.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;

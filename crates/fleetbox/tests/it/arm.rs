@@ -1,5 +1,5 @@
-//! Owns the tests of aarch64 guests, as a Mac with Apple silicon has them. On other processors their image takes long to
-//! build, so only `./check --part arm` runs them.
+//! Tests aarch64 guests, which a Mac with Apple silicon runs. Their image takes long to build on other processors, so
+//! only `./check --part arm` runs these tests.
 
 use fleetbox::{Arch, Backend, Result, Vm};
 

@@ -1,4 +1,4 @@
-//! Owns the tests of `#[fleetbox::test]` as users write it. With `FLEETBOX_BACKEND=fake` they need no real VM.
+//! Tests `#[fleetbox::test]` as users write it. With `FLEETBOX_BACKEND=fake`, no real VM is needed.
 
 use fleetbox::{State, Vm};
 

@@ -1,4 +1,4 @@
-//! Owns running one test of this binary in a process of its own, with settings of its own.
+//! Runs one test of this binary in a separate process with its own settings.
 
 use std::process::Command;
 

@@ -1,5 +1,5 @@
-//! Owns the tests of a cluster's coordination over the fake backend: members start together or not at all, clusters
-//! grow and shrink, and members keep names and addresses. `conformance` tests what members see of each other.
+//! Tests cluster coordination on the fake backend: members start together or not at all, clusters grow and shrink, and
+//! members keep their names and addresses. `conformance` tests what members see of each other.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};

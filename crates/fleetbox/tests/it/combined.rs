@@ -1,5 +1,4 @@
-//! Owns the tests of `#[fleetbox::test]` with matrices, with the attributes of other crates, and with mistakes, over the fake
-//! backend.
+//! Tests `#[fleetbox::test]` with matrices, with other crates' attributes and with mistakes, on the fake backend.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Owns the tests of containers and Compose files in real guests. The part `containers` runs them with a local registry.
+//! Tests containers and Compose files in real guests. The suite `containers` runs these tests with a local registry.
 
 use std::path::PathBuf;
 use std::time::Duration;

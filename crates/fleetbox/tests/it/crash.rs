@@ -1,5 +1,5 @@
-//! Owns the tests of crash tests, recordings and the faults of write caches, in real guests. `examples/lost-writes` has those
-//! with real programs.
+//! Tests crash testing, recordings and write cache faults in real guests. The tests with real programs are in
+//! `examples/lost-writes`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Owns the library's tests of single disk faults and of a crash test's optional modes, in real guests. The part
-//! `crash-modes` runs them, beside the command's cases.
+//! Tests single disk faults and a crash test's optional modes through the library, in real guests. The suite
+//! `crash-modes` runs these tests together with the CLI's cases.
 
 use std::cell::RefCell;
 

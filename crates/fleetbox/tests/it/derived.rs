@@ -1,5 +1,5 @@
-//! Owns the tests of derived images through the library: a build's progress and the layers it leaves, over the fake
-//! backend, and one real image with a VM that boots it. The command's tests build in several processes at once.
+//! Tests derived images through the library: a build's progress and layers on the fake backend, and one real image with
+//! a VM that boots it. The CLI's tests cover concurrent builds.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! Owns the tests of the programs that serve a device, when they are installed outside of `/usr`. No guest boots.
+//! Tests device servers that are installed outside `/usr`. No guest boots.
 
 use std::os::unix::fs::PermissionsExt;
 

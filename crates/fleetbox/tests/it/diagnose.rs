@@ -1,5 +1,4 @@
-//! Owns the tests of boots that fail: a real guest is broken from inside and booted again, and the error must name the
-//! cause.
+//! Tests failed boots: a real guest is broken from inside and booted again, and the error must name the cause.
 
 use std::time::{Duration, Instant};
 

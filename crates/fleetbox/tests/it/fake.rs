@@ -1,5 +1,5 @@
-//! Owns the tests of coordination over the fake backend: callers, holders, namespaces and processes are real, only the
-//! VMs are not. `conformance` tests what a single VM does.
+//! Tests coordination on the fake backend, where callers, holders, namespaces and processes are real, and only the VMs
+//! are not. `conformance` tests what a single VM does.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Owns the tests of running fault plans over the fake backend: all faults are healed, however the plan ends. Tests of
-//! a plan's text and seeds are beside the code.
+//! Tests on the fake backend that all faults of a fault plan are healed, however the plan ends. The tests of a plan's
+//! text and seeds are next to the code.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

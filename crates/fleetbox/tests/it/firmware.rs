@@ -1,5 +1,5 @@
-//! Owns the tests of boots by firmware. The image's kernel is on its EFI system partition, where fleetbox does not look
-//! for kernels, beside the boot loader that stock images have.
+//! Tests firmware boots. The image keeps its kernel on the EFI system partition, next to the stock boot loader, where
+//! fleetbox does not look for kernels.
 
 use std::ffi::OsStr;
 use std::fs::File;

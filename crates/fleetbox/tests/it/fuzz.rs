@@ -1,4 +1,4 @@
-//! Owns the replay of `fuzz/corpus`: the inputs that fuzzing begins with, and the inputs of mended findings.
+//! Replays `fuzz/corpus`, which contains the initial inputs for fuzzing and the inputs of fixed bugs.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Owns the comparison of the Rust examples in `docs/src/` with the files in `tests/guide/`, which are compiled and, as far
-//! as this host can, run; and the checks of the book's configurations for CI.
+//! Compares the Rust examples in `docs/src/` with the files in `tests/guide/`, which are compiled, and run if this host
+//! can run them. Also checks the book's CI configurations.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

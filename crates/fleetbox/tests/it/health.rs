@@ -1,5 +1,5 @@
-//! Owns the tests of finding a guest's problems. Each problem is provoked in a real guest, or written to the console of
-//! a fake VM if no stock kernel can be made to have it.
+//! Tests the health check. Each problem is provoked in a real guest, or written to a fake VM's console if it cannot be
+//! provoked in a stock kernel.
 
 use std::path::Path;
 use std::time::Duration;

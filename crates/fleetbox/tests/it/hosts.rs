@@ -1,4 +1,4 @@
-//! Owns the tests of other hosts' VMMs. The parts `qemus` and `vz-modes` of `./check` bring those.
+//! Tests the VMMs that other hosts use. The suites `qemus` and `vz-modes` provide them.
 
 use fleetbox::{Backend, Cluster, Progress, Result, Stage, Vm};
 

@@ -1,4 +1,4 @@
-//! Owns the tests that bad input is refused with a kind and a hint, before any work.
+//! Tests that bad input is refused with an error kind and a hint, before any work.
 
 use std::time::Instant;
 

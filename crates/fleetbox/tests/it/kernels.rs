@@ -1,4 +1,4 @@
-//! Owns the tests of the arguments that fleetbox adds to a guest's kernel.
+//! Tests the arguments that fleetbox adds to a guest's kernel command line.
 
 use fleetbox::{Result, Vm};
 

@@ -1,4 +1,4 @@
-//! Owns the tests of looking at a test while it runs, over the fake backend: breakpoints, traces, progress, and files that come back.
+//! Tests the ways to inspect a running test, on the fake backend: breakpoints, traces, progress, and collected files.
 
 use std::process::Stdio;
 use std::time::Duration;

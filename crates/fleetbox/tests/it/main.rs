@@ -1,5 +1,5 @@
-//! Owns the tests of the public API, as users call it: over the fake backend where only coordination counts, and with
-//! real VMs if this host can run them. `FLEETBOX_REQUIRE` turns a skipped test into a failure.
+//! Tests the public API as users call it: on the fake backend where only coordination matters, and with real VMs if
+//! this host can run them. `FLEETBOX_REQUIRE` turns a skipped test into a failure.
 #![expect(clippy::print_stderr, reason = "a skipped test says why")]
 
 mod additions;

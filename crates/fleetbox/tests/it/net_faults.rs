@@ -1,5 +1,5 @@
-//! Owns the tests of how long network faults last and which faults are refused, over the fake backend. Its members have
-//! taps that faults act on, but no traffic: the effect of faults on frames is tested beside `net/plane.rs`.
+//! Tests how long network faults last and which ones are refused, on the fake backend. Its members have taps but send
+//! no traffic, so the effect of faults on frames is tested in `holder/net/`.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Owns the README's example, which is compiled and run as it is printed there.
+//! The README's example, which is compiled and run exactly as it is printed there.
 
 use fleetbox::Vm;
 

@@ -1,5 +1,4 @@
-//! Owns the tests that need several real VMs, or one that fails to boot. `conformance` tests what a single VM
-//! does.
+//! Tests that need several real VMs, or one that fails to boot. `conformance` tests what a single VM does.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Owns running the recipes of the book in `docs/src/` on real guests: each `#[fleetbox::test]` in the files below is a
-//! test of this binary. The others belong to `tests/guide/main.rs`.
+//! Runs the book's recipes on real guests: each `#[fleetbox::test]` in the files below is a test of this binary. The
+//! other recipes belong to `tests/guide/main.rs`.
 
 use std::path::Path;
 

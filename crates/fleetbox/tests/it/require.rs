@@ -1,5 +1,5 @@
-//! Owns the question whether this host can run a test's VMs. If it cannot, the test is skipped with the reason, or
-//! fails if `FLEETBOX_REQUIRE` names the backend.
+//! Checks whether this host can run a test's VMs. If it cannot, the test is skipped with the reason, or fails if
+//! `FLEETBOX_REQUIRE` names the backend.
 
 use fleetbox::{Backend, ErrorKind, Result};
 

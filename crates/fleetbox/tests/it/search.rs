@@ -1,4 +1,4 @@
-//! Owns the tests of the course of a fault search, and of blackouts, on the fake backend.
+//! Tests the steps of a fault search, and blackouts, on the fake backend.
 
 use std::time::Duration;
 

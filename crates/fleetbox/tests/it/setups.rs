@@ -1,4 +1,4 @@
-//! Owns the tests of setups and of tests from snapshots, over the fake backend.
+//! Tests setups, and tests that start from snapshots, on the fake backend.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Owns the tests of guests like those of other distributions. `./check --part stand-ins` builds their images.
+//! Tests guests that resemble other distributions. `./check --part stand-ins` builds their images.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

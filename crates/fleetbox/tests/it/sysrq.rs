@@ -1,4 +1,4 @@
-//! Owns crashing a guest's kernel without failing the command that does it.
+//! Crashes a guest's kernel without failing the command that triggers the crash.
 
 use fleetbox::{Child, Result, Stdio, Vm};
 use tokio::io::AsyncWriteExt;

@@ -1,5 +1,5 @@
-//! Owns the tests of `fleetbox::testing` as users call it, over the fake backend: a test's settings, how a test ends,
-//! and the files that it leaves.
+//! Tests `fleetbox::testing` as users call it, on the fake backend: a test's settings, how a test ends, and the files
+//! that it leaves.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! Owns the tests of a cluster's timeline, over the fake backend: it has every event in order, whichever process caused
-//! the event.
+//! Tests on the fake backend that a cluster's timeline lists every event in order, whichever process caused it.
 
 use std::time::Duration;
 

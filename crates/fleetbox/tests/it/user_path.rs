@@ -1,5 +1,5 @@
-//! Owns the tests of what nearly every user does, on whichever backend fleetbox chooses. Each fails if a start that is to
-//! be warm boots instead. The suite `machines` runs all of them, and `nested` runs most on a working KVM.
+//! Tests what nearly every user does, on whichever backend fleetbox chooses. Each test fails if a start that should be
+//! warm boots instead. The suite `machines` runs all of them, and `nested` runs most on a working KVM.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Owns the tests of waiting for conditions: those that the host checks alone over the fake backend, and all of them in
-//! a real guest.
+//! Tests waiting for conditions: on the fake backend those that the host checks alone, and all of them in a real guest.
 
 use std::time::{Duration, Instant};
 

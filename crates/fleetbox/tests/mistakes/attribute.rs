@@ -1,4 +1,4 @@
-//! Owns tests that must not compile. The errors are in the file beside this one.
+//! Tests that must not compile. The file next to this one contains the expected errors.
 
 #[fleetbox::test]
 async fn takes_nothing() {}

@@ -1,4 +1,4 @@
-//! Owns the faults that etcd must survive. It must not know how etcd is called.
+//! The faults that etcd must survive. The calls to etcd itself are in `etcd.rs`.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! Owns forming an etcd cluster, and reading from and writing to it. It must not cause faults.
+//! Forms an etcd cluster, and reads from and writes to it. The faults are in `acts.rs`.
 
 use std::time::{Duration, Instant};
 

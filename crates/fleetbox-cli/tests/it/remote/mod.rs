@@ -1,4 +1,5 @@
-//! Owns the tests of other hosts: a transport that breaks, several hosts, and the real ones of `scripts/*-host`.
+//! Tests remote hosts: a transport that breaks, pools of several hosts, and the real hosts that `scripts/*-host` set
+//! up.
 
 mod lists;
 mod over_kubernetes;

@@ -1,5 +1,5 @@
-//! Owns the scenarios that boot a fork again. A boot is slow, so each checks all that must outlast it. The VM is the
-//! second member of a cluster, whose address and NIC are not those of its golden snapshot.
+//! Scenarios that reboot a fork. A boot is slow, so each scenario checks everything that must survive it. The VM is the
+//! second member of a cluster, so its address and NIC differ from its golden snapshot's.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

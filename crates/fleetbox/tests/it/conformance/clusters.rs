@@ -1,4 +1,4 @@
-//! Owns the scenarios for the promises of a [`Cluster`]. `net_faults` tests faults between members, and `boots` members
+//! Scenarios for the guarantees of a [`Cluster`]. `net_faults` tests faults between members, and `boots` tests members
 //! that stop and come back.
 
 use std::net::IpAddr;

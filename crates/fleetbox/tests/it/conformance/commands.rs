@@ -1,4 +1,4 @@
-//! Owns the scenarios for commands in a guest: their input, their output, and how they end.
+//! Scenarios for commands in a guest: their input, their output, and how they end.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,4 @@
-//! Owns the test of how VMMs and holders are confined: facts from `/proc` are compared with the table of
-//! `SECURITY.md`.
+//! Tests the sandbox of VMMs and holders, by comparing what `/proc` shows with the table in `SECURITY.md`.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Owns the scenarios for faults of the root disk.
+//! Scenarios for faults of the root disk.
 
 use fleetbox::{Result, Vm};
 

@@ -1,4 +1,4 @@
-//! Owns the scenarios that end a VM, and check what is left of it.
+//! Scenarios that end a VM and check what is left of it.
 
 use std::time::{Duration, Instant};
 

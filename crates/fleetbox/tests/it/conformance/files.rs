@@ -1,4 +1,4 @@
-//! Owns the scenarios for copies to and from the guest.
+//! Scenarios for copies to and from the guest.
 
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Owns the scenarios for the promises of fixtures, and the VM that has them. `boots` tests them across boots.
+//! Scenarios for the guarantees of fixtures, and the VM that they share. `boots` tests fixtures across boots.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -1,5 +1,5 @@
-//! Owns the scenarios for what the gateway keeps a guest from. Each runs in a network namespace of its own, which has
-//! nothing but mocks that count what arrives. So a broken guard fails a test, and reaches nothing real.
+//! Scenarios for the destinations that the gateway blocks. Each runs in its own network namespace, which contains only
+//! mocks that count what arrives. So a broken guard fails a test without reaching anything real.
 
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};

@@ -1,5 +1,5 @@
-//! Owns the test that the system of `hardened.sh` is hardened. `./check --part hardened` builds its image, and runs this test
-//! and the scenarios of `commands` and `files` on it.
+//! Tests that the guest which `hardened.sh` configures really is hardened. `./check --part hardened` builds its image,
+//! and runs this test and the scenarios of `commands` and `files` on it.
 
 use std::path::Path;
 

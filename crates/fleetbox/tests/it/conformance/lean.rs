@@ -1,4 +1,4 @@
-//! Owns the scenarios of the lean boot, and of kernels as people have them.
+//! Scenarios for lean boots, and for custom kernels in the forms that users bring.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Owns the scenarios for a running VM: its identity and size, pause, balloon and clock.
+//! Scenarios for a running VM: its identity and size, pausing, the balloon and the clock.
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -1,5 +1,5 @@
-//! Owns the scenarios for the promises of VMs and clusters, which every backend must keep. Those that do not
-//! damage their guest share forks (see `crate::shared`).
+//! Scenarios for the guarantees of VMs and clusters, which every backend must keep. Scenarios that do not damage their
+//! guest share forks (see `crate::shared`).
 //!
 //! `FLEETBOX_BACKEND` and `FLEETBOX_NETWORK` choose what is tested, and `CONFORMANCE_IMAGE` the system that
 //! `commands` and `files` run on. Coordination between processes and handles is tested elsewhere.

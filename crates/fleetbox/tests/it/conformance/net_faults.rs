@@ -1,5 +1,5 @@
-//! Owns the tests of faults between two real guests: the effect of each fault as the guests see it, and that the host
-//! still reaches both. The precision of a fault depends on the host's load, so only its rough size is checked.
+//! Tests network faults between two real guests: the effect that the guests see, and that the host still reaches both.
+//! A fault's precision depends on the host's load, so only its rough size is checked.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Owns the scenarios for connections to a guest, and for names in it. They connect to the SSH server, which every
-//! backend's guest has and which sends the first bytes.
+//! Scenarios for connections to a guest, and for name resolution in it. They connect to the SSH server, because every
+//! backend's guest runs one and it sends the first bytes.
 
 use fleetbox::{ErrorKind, Result, Vm};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};

@@ -1,4 +1,4 @@
-//! Owns the kinds of VMs that several tests use. Each kind has one golden snapshot, so a new kind costs a boot.
+//! The VM configurations that several tests use. Each has one golden snapshot, so a new one costs a boot.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! Owns the scenarios for extra disks. Their reads and writes go past the guest's cache.
+//! Scenarios for extra disks. Their reads and writes bypass the guest's page cache.
 
 use fleetbox::{Disk, ErrorKind, Result, Vm};
 

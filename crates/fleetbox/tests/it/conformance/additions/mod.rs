@@ -1,5 +1,5 @@
-//! Owns the scenarios for what a caller adds to a stock VM: extra disks, a TPM, user data and the console. All
-//! VMs are restored from one golden snapshot that has everything.
+//! Scenarios for what a caller adds to a stock VM: extra disks, a TPM, user data and the console. All VMs are forks of
+//! one golden snapshot that includes all of these.
 
 mod disks;
 

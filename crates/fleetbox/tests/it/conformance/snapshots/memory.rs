@@ -1,4 +1,4 @@
-//! Owns the scenarios for the memory of forks.
+//! Scenarios for the memory of forks.
 
 use std::time::Duration;
 

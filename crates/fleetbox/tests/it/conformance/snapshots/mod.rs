@@ -1,4 +1,4 @@
-//! Owns the scenarios for the promises of snapshots, forks and warm starts.
+//! Scenarios for the guarantees of snapshots, forks and warm starts.
 
 mod memory;
 
