@@ -18,7 +18,8 @@ fn write_program(path: &Path, script: &str) {
 
 #[test]
 fn what_cannot_run_is_refused_before_any_work() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("text.tar"), "hello").unwrap();
     // Docker's client without its daemon.
     write_program(
@@ -59,7 +60,8 @@ esac"#;
 
 #[test]
 fn docker_builds_or_pulls_an_image_and_its_architecture_is_checked() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     let script = r#"echo "$*" >>calls
 case $* in
 *config*) echo '{"name": "shop", "services": {"my_api": {"build": {"context": "."}}}}' ;;
@@ -103,7 +105,8 @@ esac"#;
 #[test]
 #[ignore = "the part containers runs it"]
 fn a_registry_that_refuses_is_reported_with_the_service() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("compose.yaml");
     for (image, said) in [
         ("${TEST_REGISTRY}/library/none", "manifest unknown"),

@@ -80,7 +80,9 @@ impl Bench {
 #[test]
 fn a_step_is_run_once_and_those_after_a_changed_one_again() {
     let bench = Bench::new();
-    let (a, b, c) = (bench.step("a"), bench.step("b"), bench.step("c"));
+    let a = bench.step("a");
+    let b = bench.step("b");
+    let c = bench.step("c");
     let built = bench.build("web", &["from debian-12", &a, &b]);
     assert!(built.stderr.contains("web: step 1/2: run echo a"), "{}", built.stderr);
     assert!(built.stderr.contains("booting"), "{}", built.stderr);

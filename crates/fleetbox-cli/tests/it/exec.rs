@@ -153,7 +153,8 @@ fn a_guest_may_stand_still_for_as_long_as_the_setting_says() {
         child.stdout.as_mut().unwrap().read_exact(&mut on).unwrap();
         child
     };
-    let (patient, impatient) = (start(None), start(Some("10s")));
+    let patient = start(None);
+    let impatient = start(Some("10s"));
     home.ok(["fault", "pause", "web"]);
     let given_up: Ran = impatient.wait_with_output().unwrap().into();
     given_up.refused(255, &["lost its connection", "stopped answering"]);

@@ -149,7 +149,8 @@ fn modes_and_links_arrive() {
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(dir.join("run"), mode).unwrap();
     std::os::unix::fs::symlink("nowhere", dir.join("link")).unwrap();
-    let (plain, kept) = (lab.at("tools", "/srv/plain"), lab.at("tools", "/srv/kept") + ":modes");
+    let plain = lab.at("tools", "/srv/plain");
+    let kept = lab.at("tools", "/srv/kept") + ":modes";
     let said = lab.home.ok([
         "run",
         "-q",

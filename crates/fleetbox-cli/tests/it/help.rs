@@ -189,7 +189,8 @@ fn what_is_said_of_wrong_calls_is_kept() {
         let at = line.iter().take_while(|word| word.contains('=')).count();
         let (settings, words) = line.split_at(at);
         let call = [settings, &["fleetbox".to_owned()], words].concat().join(" ");
-        let (said, code) = (ran.stderr, ran.code);
+        let said = ran.stderr;
+        let code = ran.code;
         text += &["$ ", &call, "\n", &said, "? ", &code.to_string(), "\n\n"].concat();
     }
     compare(text, "wrong-calls.txt");

@@ -107,7 +107,8 @@ fn https(home: &Home, dir: &Path, mode: &str) -> Option<(Server, String)> {
 
 #[test]
 fn a_certificate_authority_of_the_host_is_trusted() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     let Some((_server, url)) = https(&home, dir.path(), "-WWW") else { return };
     std::fs::write(dir.path().join("disk.raw"), disk()).unwrap();
     let url = format!("{url}/disk.raw");
@@ -149,7 +150,8 @@ fn assert_nothing_cached(home: &Home) {
 
 #[test]
 fn only_a_checksum_allows_a_redirect_to_http() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     let Some((_server, url)) = https(&home, dir.path(), "-HTTP") else { return };
     let ((archive, asked), (proxy, proxied)) = (http(), proxy());
     let redirect = format!(

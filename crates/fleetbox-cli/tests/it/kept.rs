@@ -44,7 +44,8 @@ fn one_keeper_serves_the_commands_and_goes_with_its_machine() {
 
 #[test]
 fn a_keeper_that_hangs_or_dies_runs_no_command_twice() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     let count = format!("echo >>{}/runs", dir.path().display());
     home.up("web");
     home.ok(["ssh", "web", &count]);

@@ -347,7 +347,8 @@ fn collect(child: &mut Child) -> Ran {
     let status = child.wait().unwrap();
     let mut ran =
         Ran::from(std::process::Output { status, stdout: Vec::new(), stderr: Vec::new() });
-    (ran.stdout, ran.stderr) = (stdout, stderr);
+    ran.stdout = stdout;
+    ran.stderr = stderr;
     ran
 }
 

@@ -78,7 +78,8 @@ fn a_machine_keeps_its_nics_on_further_networks() {
     home.run([&["up", "node-1", "--backend", "fake"], &nics[..]].concat()).ok();
     home.ok(["up", "node-2", "--backend", "fake", "--nic", "front"]);
     let said = |at: usize| home.rows()[at]["nics"].clone();
-    let (first, second) = (said(0), said(1));
+    let first = said(0);
+    let second = said(1);
     assert_eq!(first[0]["network"], "back");
     assert_eq!(first[0]["address"], "10.213.78.10");
     assert_eq!((&first[1]["network"], first[1]["address"].is_null()), (&first[0]["network"], true));

@@ -56,7 +56,8 @@ fn assert_row(table: &str, name: &str, word: &str) {
 /// A state directory with the image `mine`.
 fn with_image() -> Home {
     let home = Home::below("home");
-    let (disk, mut bytes) = (home.path().with_file_name("disk.raw"), vec![0; 1 << 20]);
+    let disk = home.path().with_file_name("disk.raw");
+    let mut bytes = vec![0; 1 << 20];
     bytes[510..512].copy_from_slice(b"\x55\xaa");
     std::fs::write(&disk, bytes).unwrap();
     home.ok(["image", "import", disk.to_str().unwrap(), "mine"]);

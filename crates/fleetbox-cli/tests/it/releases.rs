@@ -59,10 +59,11 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// A state directory with the release's records, and an empty disk for each image.
 fn stored(release: &Path) -> Home {
-    let (home, state) = (Home::below("home"), release.join("state"));
+    let home = Home::below("home");
+    let state = release.join("state");
     for sample in tree(&state).into_keys() {
-        let (file, text) =
-            (home.path().join(sample.strip_prefix(&state).unwrap()), placed(&sample, &home));
+        let file = home.path().join(sample.strip_prefix(&state).unwrap());
+        let text = placed(&sample, &home);
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -110,7 +111,8 @@ fn the_commands_of_each_release_work_and_print_its_json() {
     for release in releases() {
         let home = Home::below("home");
         for released in lines(&release.join("session.jsonl"), &home) {
-            let (mut today, mut expected) = (step(&home, &released), released["json"].clone());
+            let mut today = step(&home, &released);
+            let mut expected = released["json"].clone();
             if released["line"].as_str().unwrap().contains("doctor") {
                 // Only a check that has found something has a fix.
                 let checks = [&mut today, &mut expected]
@@ -144,7 +146,8 @@ fn what_each_release_stored_is_read_whole_and_left_unchanged() {
                     .filter(|row| row["state"] != "available" && row["kind"] != "golden");
                 rows.cloned().collect::<Vec<_>>()
             };
-            let (today, expected) = (rows(&step(&home, released)), rows(&released["json"]));
+            let today = rows(&step(&home, released));
+            let expected = rows(&released["json"]);
             assert!(
                 !expected.is_empty() && today.len() == expected.len(),
                 "{released}\ntoday: {today:?}"
@@ -296,7 +299,8 @@ fn the_golden_snapshot_of_1d7dc80_is_listed_and_pruned() {
 /// Answers as the release's holder did, and tells each request that it has carried out.
 fn replay(listener: &UnixListener, exchanges: &[Value], done: &mpsc::Sender<String>) {
     for stream in listener.incoming() {
-        let (mut stream, mut line) = (stream.unwrap(), String::new());
+        let mut stream = stream.unwrap();
+        let mut line = String::new();
         BufReader::new(&stream).read_line(&mut line).unwrap();
         let mut request: Value = serde_json::from_str(&line).unwrap();
         request["version"] = "9.9.9".into();

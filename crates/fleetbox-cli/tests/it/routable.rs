@@ -173,7 +173,8 @@ fn a_holder_killed_with_every_fault_active_leaves_nothing() {
         fleetbox(&["down", "node"]);
     }
     home.assert_no_process_within(GONE);
-    let (files_before, before) = (files(&home), host.state(&home));
+    let files_before = files(&home);
+    let before = host.state(&home);
 
     fleetbox(&up);
     fleetbox(&["net", "partition", "node-1,node-2", "/", "node-3"]);

@@ -72,7 +72,8 @@ fn a_program_of_the_host_runs_in_a_vm_of_its_own() {
 
 #[test]
 fn run_copies_in_a_program_that_begins_with_a_dot() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("out")).unwrap();
     std::fs::copy("/bin/sh", dir.path().join("out/sh")).unwrap();
     let mut run =

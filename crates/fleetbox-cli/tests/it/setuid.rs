@@ -14,7 +14,8 @@ fn one_with_a_set_user_id_bit_refuses_to_work() {
     }
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let (program, home) = (dir.path().join("fleetbox"), dir.path().join("home"));
+    let program = dir.path().join("fleetbox");
+    let home = dir.path().join("home");
     std::fs::copy(env!("CARGO_BIN_EXE_fleetbox"), &program).unwrap();
     std::fs::create_dir(&home).unwrap();
     chown(&home, Some(USER), Some(USER)).unwrap();

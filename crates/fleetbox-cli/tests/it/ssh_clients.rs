@@ -77,8 +77,8 @@ impl Target {
         let source = self.dir.path().join("source");
         std::fs::create_dir_all(source.join("sub dir")).unwrap();
         std::fs::write(source.join("sub dir/file"), "content\n").unwrap();
-        let (shell, remote) =
-            (format!("ssh -F {}", self.config().display()), format!("{}:copied/", self.name));
+        let shell = format!("ssh -F {}", self.config().display());
+        let remote = format!("{}:copied/", self.name);
         self.run("rsync", &["-a", "-e", &shell, "source/", &remote]);
         self.run("rsync", &["-a", "-e", &shell, &remote, "back/"]);
         let back = std::fs::read_to_string(self.dir.path().join("back/sub dir/file")).unwrap();
@@ -91,8 +91,8 @@ impl Target {
     }
 
     fn ansible(&self) {
-        let (hosts, arguments) =
-            (format!("{},", self.name), format!("-F {}", self.config().display()));
+        let hosts = format!("{},", self.name);
+        let arguments = format!("-F {}", self.config().display());
         let common = ["-i", &hosts, &self.name, "--ssh-common-args", &arguments, "-m"];
         let pong = self.run("ansible", &[&common[..], &["ping"]].concat());
         assert!(pong.contains("SUCCESS") && pong.contains("pong"), "{pong}");

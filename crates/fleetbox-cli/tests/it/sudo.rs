@@ -81,7 +81,8 @@ fn no_option_reads_a_file_of_root() {
         crate::process::skipped("only root can be sudo");
         return;
     }
-    let (home, secret) = (Home::new(), tempfile::NamedTempFile::new().unwrap());
+    let home = Home::new();
+    let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, "#!/bin/sh\n").unwrap();
     chown(home.path(), Some(USER), Some(USER)).unwrap();
     let path = secret.path().to_str().unwrap();
@@ -162,7 +163,8 @@ struct Prepared {
 
 impl Prepared {
     fn new() -> Self {
-        let (home, outside) = (Home::new(), tempfile::tempdir_in("/tmp").unwrap());
+        let home = Home::new();
+        let outside = tempfile::tempdir_in("/tmp").unwrap();
         chown(home.path(), Some(USER), Some(USER)).unwrap();
         run_as(&home, Some(USER), &["up", "web", "--backend", "fake"]).ok();
         run_as(&home, Some(USER), &["down", "web"]).ok();
@@ -243,7 +245,8 @@ fn a_machine_of_the_invoking_user_gets_no_file_of_root() {
     let refused = |what: &str, ran: &Ran| {
         assert!(!ran.stderr.contains("the program ran"), "{what}: {ran:?}");
     };
-    let (outside, file) = (prepared.outside.path(), prepared.outside.path().join("file"));
+    let outside = prepared.outside.path();
+    let file = prepared.outside.path().join("file");
     // QEMU gets neither directory nor console from before: both may be links, and lead nowhere.
     for (name, target) in [("scratch", outside), ("console.log", &*file), ("vmm.log", &*file)] {
         let link = prepared.member().join(name);
@@ -254,7 +257,8 @@ fn a_machine_of_the_invoking_user_gets_no_file_of_root() {
         drop(std::fs::remove_file(&link));
     }
     for name in ["disk.qcow2", "seed.img"] {
-        let (path, kept) = (prepared.member().join(name), prepared.home.path().join("kept"));
+        let path = prepared.member().join(name);
+        let kept = prepared.home.path().join("kept");
         std::fs::rename(&path, &kept).unwrap();
         symlink(&file, &path).unwrap();
         refused(name, &prepared.up(name));

@@ -166,7 +166,8 @@ fn one_that_cannot_be_saved_or_restored_costs_once_and_is_told_in_the_vmms_words
             assert_eq!(ran.code, 0, "{step}: {}", ran.stderr);
             ran.stderr
         };
-        let (first, second) = (said(), said());
+        let first = said();
+        let second = said();
         for said in [&first, &second] {
             assert!(
                 said.contains("a cold boot") && said.contains("its own words"),

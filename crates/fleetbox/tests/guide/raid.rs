@@ -11,7 +11,8 @@ use fleetbox::Vm;
 #[ignore = "needs the image debian-12-storage"]
 async fn a_volume_survives_the_loss_of_a_disk(vm: Vm) -> fleetbox::Result<()> {
     let sh = async |line: &str| vm.shell(line).sudo().run().await;
-    let (left, right) = (vm.attach_disk("left:64M").await?, vm.attach_disk("right:64M").await?);
+    let left = vm.attach_disk("left:64M").await?;
+    let right = vm.attach_disk("right:64M").await?;
     sh(&format!("mdadm --create /dev/md0 --run --assume-clean -l 1 -n 2 {left} {right}")).await?;
     sh("vgcreate pool /dev/md0 && lvcreate -n data -L 32M pool").await?;
     sh("mkfs.ext4 /dev/pool/data && mount /dev/pool/data /mnt").await?;

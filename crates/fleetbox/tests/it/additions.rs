@@ -72,7 +72,8 @@ async fn a_machine_that_does_not_boot_is_kept_for_the_debugger() -> Result<()> {
         return Ok(());
     }
     // This is no archive, so the image's kernel has no driver for its root.
-    let (name, dir) = (unique("kept"), tempfile::tempdir().unwrap());
+    let name = unique("kept");
+    let dir = tempfile::tempdir().unwrap();
     let vm = small(&name).initrd("Cargo.toml").kernel_args("root=/dev/none").gdb(true);
     let error = vm.keep_failed(true).start().await.unwrap_err();
     let vm = Vm::find(&name)?;
@@ -82,7 +83,8 @@ async fn a_machine_that_does_not_boot_is_kept_for_the_debugger() -> Result<()> {
         vm.console().since_start().expect("(?s)nokaslr.*Kernel panic").await?;
         vm.dump_memory(&core).await?;
         let Some(address) = vm.info().await?.gdb else { return Ok([0; 2]) };
-        let (mut gdb, mut answer) = (std::net::TcpStream::connect(address)?, [0; 2]);
+        let mut gdb = std::net::TcpStream::connect(address)?;
+        let mut answer = [0; 2];
         gdb.write_all(b"$?#3f")?;
         gdb.read_exact(&mut answer)?;
         Ok::<_, fleetbox::Error>(answer)
@@ -238,7 +240,8 @@ mod slow {
         // Only the guest can find what is wrong with this.
         let included = "## template: jinja\n#cloud-config\nusers: [{name: alice}]\nssh_quiet_keygen: {{ no_such_variable }}\nlocale: false";
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (name, port) = (unique("hardware"), server.local_addr().unwrap().port());
+        let name = unique("hardware");
+        let port = server.local_addr().unwrap().port();
         std::thread::spawn(move || {
             for mut client in server.incoming().flatten() {
                 drop(

@@ -209,9 +209,11 @@ async fn a_bound_cluster_ends_with_its_last_handle_and_a_detached_one_does_not()
 
 #[tokio::test]
 async fn two_clusters_have_equal_addresses_and_do_not_meet() -> Result<()> {
-    let (one, two) = (unique("one"), unique("two"));
+    let one = unique("one");
+    let two = unique("two");
     let both = tokio::join!(fake(&one).size(2).start(), fake(&two).size(2).start());
-    let (one, two) = (both.0?, both.1?);
+    let one = both.0?;
+    let two = both.1?;
     assert_eq!(addresses(&one), addresses(&two));
     one.stop().await?;
     for vm in &two {

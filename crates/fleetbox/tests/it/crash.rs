@@ -139,8 +139,8 @@ async fn flushes_are_slow_and_a_cut_tears(vm: Vm) -> Result<()> {
     vm.ssh("echo kept > file; sync").await?;
     let snapshot = vm.snapshot(&crate::unique("durable")).await?;
     vm.revert().await?;
-    let (slow, began) =
-        (vm.disk("root").flush_delay(Duration::from_secs(3)).apply().await?, Instant::now());
+    let slow = vm.disk("root").flush_delay(Duration::from_secs(3)).apply().await?;
+    let began = Instant::now();
     vm.ssh("echo too >> file; sync file").await?;
     assert!(began.elapsed() >= Duration::from_secs(3));
     slow.heal().await?;
@@ -158,8 +158,9 @@ async fn flushes_are_slow_and_a_cut_tears(vm: Vm) -> Result<()> {
 /// The content that a log of dm-log-writes gives each sector, at each flush and after each FUA.
 fn durable_states(log: &[u8]) -> Vec<BTreeMap<u64, &[u8]>> {
     let number = |sector: &[u8], place: usize| u64::from_le_bytes(sector.as_chunks().0[place]);
-    let (mut sectors, mut disk, mut states) =
-        (log.chunks(512).skip(1), BTreeMap::new(), Vec::new());
+    let mut sectors = log.chunks(512).skip(1);
+    let mut disk = BTreeMap::new();
+    let mut states = Vec::new();
     for _ in 0..number(log, 2) {
         let entry = sectors.next().unwrap();
         let [first, count, flags] = [0, 1, 2].map(|place| number(entry, place));
@@ -178,7 +179,8 @@ fn durable_states(log: &[u8]) -> Vec<BTreeMap<u64, &[u8]>> {
 #[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
 #[ignore = "the part lost-writes runs it"]
 async fn the_recorder_agrees_with_dm_log_writes(vm: Vm) -> Result<()> {
-    let (device, dir) = (vm.attach_disk("data:32M,durable").await?, tempfile::tempdir()?);
+    let device = vm.attach_disk("data:32M,durable").await?;
+    let dir = tempfile::tempdir()?;
     vm.ssh(&format!("sudo mkfs.ext4 -q -b 4096 -E lazy_itable_init=0 {device}")).await?;
     let recording = vm.disk("data").record(dir.path().join("log"), 16).await?;
     let script = format!(
@@ -192,7 +194,8 @@ async fn the_recorder_agrees_with_dm_log_writes(vm: Vm) -> Result<()> {
     recording.stop().await?;
     let ours = std::fs::read(dir.path().join("log"))?;
     assert_eq!((&ours[..16], &ours[24..28]), (&kernels[..16], &kernels[24..28]));
-    let (ours, kernels) = (durable_states(&ours), durable_states(&kernels));
+    let ours = durable_states(&ours);
+    let kernels = durable_states(&kernels);
     assert!(
         ours.len() > 15 && ours == kernels,
         "{} states, and the kernel has {}",

@@ -48,7 +48,8 @@ mod fake {
     #[tokio::test]
     async fn a_build_tells_its_steps_and_output_and_a_second_one_only_what_is_there() -> Result<()>
     {
-        let (name, told) = (unique("derived"), Told::default());
+        let name = unique("derived");
+        let told = Told::default();
         let build = || {
             let image = image(&name).run("cat mark >&2").name(&name).on_progress(told.sink());
             image.build()
@@ -69,7 +70,8 @@ mod fake {
     fn a_test_has_its_machine_of_a_derived_image() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let name = unique("derived");
-        let (built, told) = (image(&name).name(&name).build(), name.clone());
+        let built = image(&name).name(&name).build();
+        let told = name.clone();
         runtime.block_on(built).unwrap();
         let image = name.clone();
         fleetbox::testing::run(
@@ -138,7 +140,8 @@ mod fake {
 
     #[tokio::test]
     async fn a_build_that_is_dropped_leaves_nothing_running() -> Result<()> {
-        let (mark, told) = (unique("mark"), Told::default());
+        let mark = unique("mark");
+        let told = Told::default();
         let hangs = image(&mark).run("echo hangs; sleep 1000").on_progress(told.sink());
         let task = tokio::spawn(hangs.build());
         while !told.0.lock().unwrap().iter().any(|text| text == "| hangs") {
@@ -164,7 +167,9 @@ mod slow {
         if !can_boot().await {
             return Ok(());
         }
-        let (name, told, dir) = (unique("derived"), Told::default(), tempfile::tempdir().unwrap());
+        let name = unique("derived");
+        let told = Told::default();
+        let dir = tempfile::tempdir().unwrap();
         let site = dir.path().join("site");
         std::fs::create_dir(&site).unwrap();
         std::fs::write(site.join("index.html"), &name).unwrap();
@@ -195,7 +200,8 @@ mod slow {
         assert_eq!(vm.ssh("cat /opt/who").await?, "root / root:root");
         assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
         assert_eq!(vm.ssh("hostname -f").await?, format!("{name}.fleetbox.internal"));
-        let (own, builder) = (vm.ssh("cat /etc/machine-id").await?, vm.ssh("cat /opt/id").await?);
+        let own = vm.ssh("cat /etc/machine-id").await?;
+        let builder = vm.ssh("cat /opt/id").await?;
         assert!(own.len() == 32 && builder.len() == 32 && own != builder, "{own} {builder}");
         let of_builder = "grep -rlwF -e $(cat /opt/host) /etc /var/lib/systemd || true";
         assert_eq!(vm.command("sh").args(["-c", of_builder]).sudo().run().await?.stdout_text(), "");

@@ -89,7 +89,8 @@ async fn a_guest_that_says_nothing_is_told() -> Result<()> {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let (tree, image) = (dir.path().join("tree"), dir.path().join("mute.raw"));
+    let tree = dir.path().join("tree");
+    let image = dir.path().join("mute.raw");
     std::fs::create_dir_all(tree.join("boot"))?;
     std::fs::create_dir_all(tree.join("etc"))?;
     std::fs::write(tree.join("etc/os-release"), "ID=mute\n")?;

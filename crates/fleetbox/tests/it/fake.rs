@@ -195,7 +195,8 @@ async fn twenty_members_of_one_cluster_start_at_once_with_addresses_of_their_own
 async fn two_starts_of_one_name_at_once_give_one_machine() -> Result<()> {
     let name = unique("twice");
     let (one, two) = tokio::join!(fake(&name).start(), fake(&name).start());
-    let (one, two) = (one?, two?);
+    let one = one?;
+    let two = two?;
     one.ssh("echo same > mark").await?;
     assert_eq!(two.ssh("cat mark").await?, "same");
     assert_eq!(one.info().await?.holder_pid, two.info().await?.holder_pid);

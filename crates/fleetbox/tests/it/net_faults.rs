@@ -165,7 +165,8 @@ async fn a_capture_has_what_passes_and_is_whole_at_any_time() -> Result<()> {
         return Ok(());
     }
     let dir = tempfile::tempdir().unwrap();
-    let (of_all, of_one) = (dir.path().join("all.pcap"), dir.path().join("one.pcap"));
+    let of_all = dir.path().join("all.pcap");
+    let of_one = dir.path().join("one.pcap");
     let all = cluster.capture(&of_all).await?;
     let member = cluster.vm(&names(&cluster)[0])?;
     let one = member.capture(&of_one).await?;
@@ -236,7 +237,8 @@ async fn datagrams_and_published_ports_reach_a_guest() -> Result<()> {
 async fn bad_input_is_refused_before_any_work() -> Result<()> {
     let cluster = three("refused").await?;
     let vm = names(&cluster);
-    let (a, b) = (vm[0].as_str(), vm[1].as_str());
+    let a = vm[0].as_str();
+    let b = vm[1].as_str();
     let nearly = format!("{a}x");
     let unknown = cluster.cut(a, &nearly).await.unwrap_err();
     assert_eq!(unknown.kind(), ErrorKind::NotFound);

@@ -35,8 +35,8 @@ async fn a_failing_plan_is_shrunk_repeated_and_can_be_replayed() -> Result<()> {
         &cluster,
         async |_, _| Ok(()),
         async |fork, _| {
-            let (name, mut timeline) =
-                (fork.vm(&weak)?.name().to_owned(), fork.timeline()?.into_iter());
+            let name = fork.vm(&weak)?.name().to_owned();
+            let mut timeline = fork.timeline()?.into_iter();
             assert!(
                 !timeline
                     .any(|it| it.event == TimelineEvent::PowerCut && it.vm.as_ref() == Some(&name)),
@@ -46,7 +46,8 @@ async fn a_failing_plan_is_shrunk_repeated_and_can_be_replayed() -> Result<()> {
         },
     );
     let report = report.await?;
-    let (plan, found) = (report.to_string().parse::<FaultPlan>()?, report.finding.unwrap());
+    let plan = report.to_string().parse::<FaultPlan>()?;
+    let found = report.finding.unwrap();
     let steps: Vec<_> = plan.steps().iter().map(|step| (step.at, step.fault.to_string())).collect();
     assert_eq!(steps, [(Duration::ZERO, format!("blackout {weak}"))]);
     assert!(found.drawn.steps().len() > 1 && found.history.to_json().contains("nemesis"));

@@ -23,7 +23,8 @@ journalctl -q -b -u ssh -p err | grep -i bind || true"#;
 
 /// Checks that the second member has nothing of its golden snapshot, and that both find each other.
 async fn is_itself(nodes: &Cluster) -> Result<()> {
-    let (vm, address) = (&nodes[1], nodes[1].address());
+    let vm = &nodes[1];
+    let address = nodes[1].address();
     let certificate = std::fs::read_to_string(CERTIFICATE).unwrap();
     let found = vm
         .command("sh")
@@ -56,7 +57,8 @@ fn lives(image: &'static str, traits: &str) -> Result<()> {
         vm.ca_certificate(CERTIFICATE).needs(Capability::HotPlug)
     });
     test.timeout(Duration::from_mins(30)).run(async |nodes: Cluster| {
-        let (first, vm) = (&nodes[0], &nodes[1]);
+        let first = &nodes[0];
+        let vm = &nodes[1];
         assert!(!booted(first) && !booted(vm));
         vm.ssh(traits).await?;
         is_itself(&nodes).await?;
@@ -78,7 +80,8 @@ fn lives(image: &'static str, traits: &str) -> Result<()> {
         vm.ssh(&format!("sudo systemd-run -q --wait true && ! {time_service}")).await?;
 
         catches_up(first).await?;
-        let (began, grace) = (Instant::now(), Duration::from_mins(3));
+        let began = Instant::now();
+        let grace = Duration::from_mins(3);
         first.stop_within(grace).await?;
         assert!(began.elapsed() < grace, "the guest did not shut down");
         Ok(())

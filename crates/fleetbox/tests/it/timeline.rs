@@ -21,7 +21,8 @@ async fn everything_done_to_a_cluster_is_told_in_order() -> Result<()> {
     let name = unique("told");
     let cluster =
         Cluster::builder(&name).size(2).boots_at_once(1).backend(Backend::Fake).start().await?;
-    let (one, two) = (format!("{name}-1"), format!("{name}-2"));
+    let one = format!("{name}-1");
+    let two = format!("{name}-2");
     let alone = cluster.isolate(&one).await?;
     let cut = cluster.cut(&one, &two).await?;
     let cut_id = cut.id();

@@ -113,7 +113,8 @@ impl Echo {
 
 #[test]
 fn a_command_goes_on_after_its_transport_was_killed_or_has_stalled() {
-    let (caller, far) = (Home::new(), Home::new());
+    let caller = Home::new();
+    let far = Home::new();
     // Each signal only takes effect after the grace time.
     let mut echo = Echo::with_grace(&caller, &address(&far, ""), "4s");
     for signal in ["KILL", "STOP", "KILL"] {
@@ -129,14 +130,15 @@ fn a_command_goes_on_after_its_transport_was_killed_or_has_stalled() {
 
 #[test]
 fn a_hundred_killed_callers_leave_only_the_stored_machine() {
-    let (caller, far) = (Home::new(), Home::new());
-    let (host, files) = (address(&far, ""), tempfile::tempdir().unwrap());
+    let caller = Home::new();
+    let far = Home::new();
+    let host = address(&far, "");
+    let files = tempfile::tempdir().unwrap();
     run(&caller, &host, "up stored --backend fake").ok();
     run(&caller, &host, "down stored").ok();
-    let (words, began) = (
-        format!("run -q --cold --backend fake --fixture {}:/srv/f -- true", files.path().display()),
-        Instant::now(),
-    );
+    let words =
+        format!("run -q --cold --backend fake --fixture {}:/srv/f -- true", files.path().display());
+    let began = Instant::now();
     run(&caller, &host, &words).ok();
     let whole = began.elapsed().min(Duration::from_millis(600));
     for round in 0..100 {
@@ -156,7 +158,8 @@ fn a_hundred_killed_callers_leave_only_the_stored_machine() {
 
 #[test]
 fn a_cluster_goes_whole_to_a_host_with_room_and_is_found_there() {
-    let (caller, far) = (Home::new(), [Home::new(), Home::new()]);
+    let caller = Home::new();
+    let far = [Home::new(), Home::new()];
     let list = far.each_ref().map(|home| address(home, "FLEETBOX_MEMORY_MIB=1100")).join(",");
     let with_dead = format!("exec:false,{list}");
     for (hosts, name) in [(&list, "a"), (&with_dead, "b"), (&list, "a")] {
@@ -200,7 +203,8 @@ async fn a_stalled_stream_holds_up_none_of_a_hundred() -> fleetbox::Result<()> {
     let vm = Vm::builder("many").host(&host).backend(Backend::Fake).start().await?;
     let mut unread = vm.command("yes").spawn().await?;
     unread.stdout.as_mut().unwrap().read_u8().await?;
-    let (address, mut streams) = (vm.forward(22).await?, Vec::new());
+    let address = vm.forward(22).await?;
+    let mut streams = Vec::new();
     for _ in 0..100 {
         streams.push(tokio::net::TcpStream::connect(address).await?);
     }

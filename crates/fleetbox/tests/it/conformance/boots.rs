@@ -120,7 +120,8 @@ fn on_pair(name: &str, body: impl AsyncFnOnce(&Cluster, &HostFiles) -> Result<()
 #[test]
 fn a_power_cut_takes_one_alone_and_keeps_only_what_was_synced() -> Result<()> {
     on_pair("power_cut", async |nodes, _| {
-        let (first, vm) = (&nodes[0], &nodes[1].clone());
+        let first = &nodes[0];
+        let vm = &nodes[1].clone();
         if has_guest(vm).await? {
             members_reach_each_other_by_name(nodes).await?;
             // Otherwise the file system flushes every five seconds.
@@ -152,7 +153,8 @@ mod slow {
         on_pair("reboot", async |nodes, files| {
             let vm = &nodes[1];
             let before = Before::of(vm).await?;
-            let (holder, console) = (vm.info().await?.holder_pid, vm.console_log().await?);
+            let holder = vm.info().await?.holder_pid;
+            let console = vm.console_log().await?;
             if has_guest(vm).await? {
                 // Ubuntu's console is as quiet.
                 vm.ssh("sudo dmesg --console-level 4").await?;
@@ -183,7 +185,8 @@ mod slow {
     fn a_reset_keeps_all_that_was_synced_and_resumes_a_paused_one() -> Result<()> {
         on_pair("reset", async |nodes, _| {
             let vm = &nodes[1];
-            let (before, boot) = (Before::of(vm).await?, boot_id(&nodes[0]).await?);
+            let before = Before::of(vm).await?;
+            let boot = boot_id(&nodes[0]).await?;
             vm.pause().await?;
             vm.reset().await?;
             // The VMM goes on, with the kernel that it has loaded.
@@ -201,7 +204,8 @@ mod slow {
     #[test]
     fn a_stop_is_polite_even_to_a_paused_one_and_a_start_brings_all_back() -> Result<()> {
         on_pair("stop", async |nodes, files| {
-            let (first, vm) = (&nodes[0], &nodes[1]);
+            let first = &nodes[0];
+            let vm = &nodes[1];
             let before = Before::of(vm).await?;
             let forwarded = vm.forward(22).await?;
             vm.pause().await?;

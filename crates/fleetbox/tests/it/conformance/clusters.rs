@@ -64,7 +64,9 @@ pub(super) async fn members_reach_each_other_by_name(nodes: &Cluster) -> Result<
     }
     needs!(has_guest(&nodes[0]).await?, "guest");
     for (from, to) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-        let (name, label, main) = (to.name(), to.label(), to.address());
+        let name = to.name();
+        let label = to.label();
+        let main = to.address();
         let names = format!("{name} {label} {name}.fleetbox.internal {name}.{BACK}");
         let found = from.ssh(&format!("getent hosts {names} | cut -d ' ' -f 1")).await?;
         assert_eq!(found, format!("{main}\n{main}\n{main}\n{}", to.address_on(BACK)?));
@@ -81,7 +83,8 @@ async fn a_running_cluster_takes_one_in_and_forgets_one_that_is_removed(
 ) -> Result<()> {
     let first = &nodes[0].clone();
     let added = nodes.add("late").await?;
-    let (old, new) = (first.info().await?, added.info().await?);
+    let old = first.info().await?;
+    let new = added.info().await?;
     assert_eq!((new.holder_pid, new.memory_mib), (old.holder_pid, old.memory_mib));
     reaches(first, &added).await?;
     reaches(&added, first).await?;
@@ -93,7 +96,8 @@ async fn a_running_cluster_takes_one_in_and_forgets_one_that_is_removed(
 
 /// Only members are on a further network. It has a subnet of its own.
 async fn a_further_network_has_no_way_out(nodes: &Cluster) -> Result<()> {
-    let (first, second) = (&nodes[0], &nodes[1]);
+    let first = &nodes[0];
+    let second = &nodes[1];
     let subnet = |address| match address {
         IpAddr::V4(address) => address.octets()[..3].to_vec(),
         IpAddr::V6(_) => panic!("an address of IPv6"),
@@ -120,7 +124,8 @@ async fn a_further_network_has_no_way_out(nodes: &Cluster) -> Result<()> {
 
 /// A fault of one network leaves the other alone. Packets there may be large.
 async fn a_network_breaks_alone(nodes: &Cluster) -> Result<()> {
-    let (first, second) = (&nodes[0], &nodes[1]);
+    let first = &nodes[0];
+    let second = &nodes[1];
     let [main, further] = [second.address(), second.address_on(BACK)?];
     let unknown = nodes.on_network("front").isolate(first.name()).await.unwrap_err();
     assert_eq!(unknown.kind(), ErrorKind::NotFound, "{}", unknown.report());
@@ -144,7 +149,8 @@ async fn a_network_breaks_alone(nodes: &Cluster) -> Result<()> {
 
 /// The guest sees that the link is down, and only that one.
 async fn a_cable_is_pulled(nodes: &Cluster) -> Result<()> {
-    let (first, second) = (&nodes[0], &nodes[1]);
+    let first = &nodes[0];
+    let second = &nodes[1];
     needs!(can(first).await?.unplug, "cables to pull");
     let mac = first.info().await?.nics[0].mac.clone();
     let carriers = async || {
@@ -201,7 +207,8 @@ mod slow {
     /// The guests get interfaces, by which they reach each other, and lose them again.
     #[fleetbox::test(with = small, vms = 2)]
     async fn a_nic_comes_and_goes(nodes: &Cluster) -> Result<()> {
-        let (first, second) = (&nodes[0], &nodes[1]);
+        let first = &nodes[0];
+        let second = &nodes[1];
         needs!(can(first).await?.hot_plug, "hot plug");
         assert_eq!(first.attach_nic("front").await.unwrap_err().kind(), ErrorKind::NotFound);
         let interface =

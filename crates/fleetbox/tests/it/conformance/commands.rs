@@ -146,7 +146,8 @@ async fn a_dropped_one_is_ended(vm: &Vm) -> Result<()> {
 
 async fn streams_flow_both_ways(vm: &Vm) -> Result<()> {
     let mut child = vm.command("cat").stdin(Stdio::Piped).spawn().await?;
-    let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let mut stdin = child.stdin.take().unwrap();
+    let mut stdout = child.stdout.take().unwrap();
     for part in [&b"first"[..], b"then"] {
         stdin.write_all(part).await?;
         let mut back = vec![0; part.len()];
@@ -190,7 +191,8 @@ mod slow {
         let vmm = crate::conformance::vmm(vm.info().await?.holder_pid.expect("a holder"));
         let script = "began=$(date +%s); echo; read -r _; sleep 1; echo $(($(date +%s) - began))";
         let mut child = vm.shell(script).stdin(Stdio::Piped).spawn().await?;
-        let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let mut stdin = child.stdin.take().unwrap();
+        let mut stdout = child.stdout.take().unwrap();
         stdout.read_u8().await?;
         kill_process(vmm, Signal::STOP).unwrap();
         tokio::time::sleep(Duration::from_secs(STALL_S)).await;

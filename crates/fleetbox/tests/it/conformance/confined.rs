@@ -125,7 +125,8 @@ fn sees_only_its_own(vm: &Vm, vmm: u32) {
         let row = rows().into_iter().find(|[name, ..]| *name == what).expect("the row");
         quoted(row[1]).into_iter().map(str::to_owned).collect::<BTreeSet<_>>()
     };
-    let (writable, readable) = (cell("`mountinfo`, writable"), cell("`mountinfo`, read-only"));
+    let writable = cell("`mountinfo`, writable");
+    let readable = cell("`mountinfo`, read-only");
     let home =
         std::path::absolute(vm.console_path().ancestors().nth(4).expect("the state root")).unwrap();
     // The program, and the directories of its prefix.
@@ -136,7 +137,8 @@ fn sees_only_its_own(vm: &Vm, vmm: u32) {
     let mut own_writable = BTreeSet::new();
     for line in read(vmm, "mountinfo").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let (place, is_writable) = (fields[4], fields[5].split(',').any(|flag| flag == "rw"));
+        let place = fields[4];
+        let is_writable = fields[5].split(',').any(|flag| flag == "rw");
         let path = Path::new(place);
         if is_writable && path.starts_with(&home) {
             own_writable.insert(path.file_name().unwrap().to_string_lossy().into_owned());

@@ -34,7 +34,8 @@ async fn on_one_fork(vm: &Vm) -> Result<()> {
 async fn a_file_comes_back_exact(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
-    let (file, back) = (dir.path().join("file"), dir.path().join("back"));
+    let file = dir.path().join("file");
+    let back = dir.path().join("back");
     let content = bytes(1 << 18);
     std::fs::write(&file, &content)?;
     vm.copy_to(&file, &format!("{home}/renamed")).await?;
@@ -76,7 +77,8 @@ async fn a_directory_keeps_names_modes_and_links(vm: &Vm) -> Result<()> {
 async fn what_a_guest_sends_stays_in_its_place(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
-    let (back, outside) = (dir.path().join("back"), dir.path().join("outside"));
+    let back = dir.path().join("back");
+    let outside = dir.path().join("outside");
     std::fs::create_dir(&outside)?;
     std::fs::create_dir(&back)?;
     let plant = format!(
@@ -105,7 +107,8 @@ async fn what_a_guest_sends_stays_in_its_place(vm: &Vm) -> Result<()> {
 async fn holes_and_links_with_several_names_survive(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
-    let (tree, back) = (dir.path().join("holed"), dir.path().join("back"));
+    let tree = dir.path().join("holed");
+    let back = dir.path().join("back");
     std::fs::create_dir(&tree)?;
     let file = std::fs::File::create(tree.join("file"))?;
     file.write_at(b"end", 9 << 30)?;

@@ -82,7 +82,8 @@ impl HostFiles {
     }
 
     fn options(&self) -> impl FnOnce(VmBuilder) -> VmBuilder + use<> {
-        let (plain, tools) = (self.plain(), self.tools());
+        let plain = self.plain();
+        let tools = self.tools();
         move |vm| {
             let vm = vm.image(*SMALL_IMAGE).cpus(CPUS).memory_mib(MEMORY_MIB).disk_gib(DISK_GIB);
             // Other VMs with a second NIC are lean, so `boots` uses this one to test cloud-init's network.
@@ -127,7 +128,8 @@ fn what_the_host_has_is_there() -> Result<()> {
 async fn is_as_on_the_host(files: &HostFiles, vm: &Vm) -> Result<()> {
     let has_guest = has_guest(vm).await?;
     // In the guest the outer fixture has a directory for the inner one. The host gets it only for the comparison.
-    let (inner, outer) = (files.plain().join("in/side"), files.plain().join("in"));
+    let inner = files.plain().join("in/side");
+    let outer = files.plain().join("in");
     std::fs::create_dir_all(inner).unwrap();
     let line = survey(has_guest, files.plain().to_str().unwrap());
     let asked = here("sh").args(["-c", &line]).output().unwrap();

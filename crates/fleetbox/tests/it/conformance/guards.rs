@@ -72,7 +72,8 @@ struct Calls(Arc<AtomicUsize>);
 impl Calls {
     /// Starts a server at port 80 that greets.
     fn at(address: &str) -> Self {
-        let (listener, calls) = (TcpListener::bind((address, 80)).unwrap(), Self::default());
+        let listener = TcpListener::bind((address, 80)).unwrap();
+        let calls = Self::default();
         let count = calls.0.clone();
         std::thread::spawn(move || {
             for mut guest in listener.incoming().flatten() {
@@ -85,7 +86,8 @@ impl Calls {
 
     /// Starts the host's name server, which knows no name, and counts the queries for `owner.example.org`.
     fn of_name_server() -> Self {
-        let (socket, calls) = (UdpSocket::bind((OUTSIDE, 53)).unwrap(), Self::default());
+        let socket = UdpSocket::bind((OUTSIDE, 53)).unwrap();
+        let calls = Self::default();
         let count = calls.0.clone();
         std::thread::spawn(move || {
             let mut query = [0; 1500];
@@ -111,7 +113,8 @@ async fn a_policy_opens_only_what_it_names_and_never_a_forbidden_address() -> Re
     if !is_in_own_network("a_policy_opens_only_what_it_names_and_never_a_forbidden_address") {
         return Ok(());
     }
-    let (outside, queries) = (Calls::at(OUTSIDE), Calls::of_name_server());
+    let outside = Calls::at(OUTSIDE);
+    let queries = Calls::of_name_server();
     let started = stock(Vm::builder(unique("guarded"))).egress(Egress::Deny).start().await;
     let Some(vm) = require::started(started)? else { return Ok(()) };
     needs!(has_guest(&vm).await?, "guest");
@@ -140,7 +143,8 @@ async fn an_untrusted_sample_does_not_reach_its_owner() -> Result<()> {
         return Ok(());
     }
     needs!(std::env::var("FLEETBOX_BACKEND").as_deref() != Ok("fake"), "guest");
-    let (owner, queries) = (Calls::at(OUTSIDE), Calls::of_name_server());
+    let owner = Calls::at(OUTSIDE);
+    let queries = Calls::of_name_server();
     let sample = tempfile::tempdir()?;
     let sample = sample.path().join("sample");
     let calls = format!("getent hosts owner.example.org; cat </dev/tcp/{OUTSIDE}/80");

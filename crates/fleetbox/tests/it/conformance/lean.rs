@@ -18,7 +18,8 @@ fn lean(vm: VmBuilder) -> VmBuilder {
 #[fleetbox::test]
 async fn it_is_a_machine_like_any_other_but_for_systemd(full: &Vm) -> Result<()> {
     needs!(has_guest(full).await?, "guest");
-    let (files, has_disks) = (tempfile::tempdir()?, can(full).await?.disks);
+    let files = tempfile::tempdir()?;
+    let has_disks = can(full).await?.disks;
     std::fs::write(files.path().join("f"), "given")?;
     let builder =
         lean(Vm::builder(unique("lean"))).memory_mib(320).fixture(files.path(), "/srv/a b");

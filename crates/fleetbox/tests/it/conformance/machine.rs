@@ -214,7 +214,8 @@ async fn a_start_of_a_paused_one_resumes_it(vm: &Vm) -> Result<()> {
 
 async fn what_the_backend_or_the_machine_cannot_do_is_refused_at_once(vm: &Vm) -> Result<()> {
     use ErrorKind::{InvalidSpec, Unsupported};
-    let (can, began) = (can(vm).await?, Instant::now());
+    let can = can(vm).await?;
+    let began = Instant::now();
     let too_large = vm.set_balloon_mib(crate::MEMORY_MIB - 64).await;
     let mut refusals = vec![
         (too_large, if can.balloon { InvalidSpec } else { Unsupported }),

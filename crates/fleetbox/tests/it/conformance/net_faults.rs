@@ -45,7 +45,8 @@ async fn serve(vm: &Vm, program: &str, port: u16) -> Result<()> {
 
 /// The two members, of which the second has an echo server that the first reaches.
 async fn pair(nodes: &Cluster) -> Result<(&Vm, &Vm)> {
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     serve(b, ECHO, 9007).await?;
     assert!(reaches(a, b).await?, "datagrams are lost without a fault");
     Ok((a, b))
@@ -77,7 +78,8 @@ async fn ask(from: &Vm, to: &Vm, count: u32, rate: u32) -> Result<(u32, f64)> {
     let said = from.command("python3").args(["-c", ASK]).args(arguments).run().await?.stdout_text();
     let mut words = said.split_whitespace();
     let mut next = || words.next().and_then(|word| word.parse::<f64>().ok()).unwrap_or(-1.0);
-    let (came, trip_ms) = (next(), next());
+    let came = next();
+    let trip_ms = next();
     #[expect(clippy::cast_sign_loss, reason = "a count")]
     Ok((came as u32, trip_ms))
 }
@@ -150,7 +152,8 @@ async fn a_cut_has_a_direction_and_isolation_spares_the_host(cluster: &Cluster) 
 /// An open connection stops at once, and continues after the fault.
 async fn a_partition_stalls_an_open_connection(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
-    let (a, b) = (&cluster[0], &cluster[1]);
+    let a = &cluster[0];
+    let b = &cluster[1];
     let count = "wc -c < /tmp/flow";
     let receive = "import socket\nf = open('/tmp/flow', 'wb', 0)\nl = socket.create_server(('', 9010)); c, _ = l.accept()\nwhile True: f.write(c.recv(100))";
     serve(b, receive, 9010).await?;
@@ -233,7 +236,8 @@ async fn latency_is_as_asked(cluster: &Cluster) -> Result<()> {
 
 async fn bandwidth_is_as_asked(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
-    let (a, b) = (&cluster[0], &cluster[1]);
+    let a = &cluster[0];
+    let b = &cluster[1];
     serve(b, SINK, 9008).await?;
     let free_kbit = poured_kbit_per_s(a, b).await?;
     let asked_kbit = (free_kbit / 2).min(10_000);
@@ -263,7 +267,8 @@ async fn a_capture_has_each_frame(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
     let dir = tempfile::tempdir().expect("a directory");
-    let (all, one) = (dir.path().join("all.pcap"), dir.path().join("one.pcap"));
+    let all = dir.path().join("all.pcap");
+    let one = dir.path().join("one.pcap");
     let captures = (cluster.capture(&all).await?, a.capture(&one).await?);
     assert!(reaches(a, b).await?);
     captures.0.stop().await?;
@@ -351,7 +356,8 @@ async fn datagrams_and_echo_requests_pass_the_gateway() -> Result<()> {
 #[tokio::test]
 async fn a_guest_reaches_the_ports_of_the_host_that_were_asked_for_while_its_policy_allows()
 -> Result<()> {
-    let (port, other) = (host_service(), host_service());
+    let port = host_service();
+    let other = host_service();
     let started = lean(Vm::builder(unique("ports"))).ephemeral(true).host_port(port).start().await;
     let Some(a) = require::started(started)? else { return Ok(()) };
     needs!(has_guest(&a).await?, "guest");
@@ -422,7 +428,8 @@ async fn frames_under_other_addresses_are_dropped(cluster: &Cluster) -> Result<(
 /// A guest that opens many idle connections does not keep the holder from serving others.
 async fn idle_connections_of_one_guest_hinder_no_other(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
-    let (a, b) = (&cluster[0], &cluster[1]);
+    let a = &cluster[0];
+    let b = &cluster[1];
     let program = "import resource, socket, sys, time\nresource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))\nidle = []\nfor number in range(3000):\n    s = socket.socket()\n    s.setblocking(False)\n    s.connect_ex((sys.argv[1], 53))\n    idle.append(s)\nprint('there', flush=True)\ntime.sleep(600)";
     let server = a.ssh("ip -4 route show default | cut -d' ' -f3").await?;
     let mut command = a.command("sudo");

@@ -58,7 +58,8 @@ async fn connections_at_once_do_not_mix(vm: &Vm) -> Result<()> {
     let address = vm.forward(SSH_PORT).await?;
     let (one, two) = tokio::join!(vm.connect(SSH_PORT), vm.connect(SSH_PORT));
     let three = TcpStream::connect(address).await?;
-    let (one, two) = (one?, two?);
+    let one = one?;
+    let two = two?;
     assert_ne!(one.local_addr()?, two.local_addr()?);
     tokio::join!(greets(three), greets(two), greets(one));
     Ok(())

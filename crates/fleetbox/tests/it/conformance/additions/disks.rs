@@ -9,7 +9,8 @@ const SETTLE: &str = "udevadm settle";
 
 /// Writes a text to the first block of a disk.
 pub(super) async fn write(vm: &Vm, disk: &str, text: &str, flush: bool) -> Result<()> {
-    let (path, flush) = (vm.disk(disk).path()?, if flush { ",fsync" } else { "" });
+    let path = vm.disk(disk).path()?;
+    let flush = if flush { ",fsync" } else { "" };
     let line =
         format!("printf {text} | sudo dd of={path} bs=4096 oflag=direct conv=nocreat,sync{flush}");
     vm.ssh(&format!("{SETTLE}; {line}")).await.map(drop)

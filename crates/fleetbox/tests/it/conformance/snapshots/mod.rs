@@ -185,7 +185,8 @@ async fn a_cluster_of_one_golden_snapshot_has_its_addresses(cluster: Cluster) ->
 
 #[tokio::test]
 async fn a_fork_goes_on_where_it_was_saved() -> Result<()> {
-    let (snapshot, port) = (unique("snap"), host_service());
+    let snapshot = unique("snap");
+    let port = host_service();
     let started = stock(Vm::builder(unique("saved"))).egress(Egress::Deny).host_port(port).start();
     let Some(vm) = require::started(started.await)? else { return Ok(()) };
     vm.ssh("echo before > file").await?;
@@ -195,7 +196,8 @@ async fn a_fork_goes_on_where_it_was_saved() -> Result<()> {
     let saved = vm.snapshot(&snapshot).await?;
     assert_eq!((saved.name(), saved.members()), (snapshot.as_str(), vec![vm.name()]));
     vm.ssh("echo after > file").await?;
-    let (first, second) = (unique("fork"), unique("fork"));
+    let first = unique("fork");
+    let second = unique("fork");
     let forks = tokio::try_join!(
         saved.fork(&first)?.ephemeral(true).start(),
         Snapshot::find(&snapshot)?
@@ -342,7 +344,9 @@ mod slow {
 
     #[tokio::test]
     async fn a_formed_cluster_goes_on_elsewhere() -> Result<()> {
-        let (name, other, snapshot) = (unique("formed"), unique("other"), unique("snap"));
+        let name = unique("formed");
+        let other = unique("other");
+        let snapshot = unique("snap");
         let started = Cluster::builder(&name).size(2).every(stock).start().await;
         let Some(cluster) = require::started(started)? else { return Ok(()) };
         let vms = cluster.vms();
