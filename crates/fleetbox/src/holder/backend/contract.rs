@@ -20,7 +20,7 @@ use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
 /// The files in the scratch directory that the holder writes for a VMM which restores a VM from a directory.
-pub(super) const RESTORED_FROM: [&str; 2] = ["config.json", "state.json"];
+pub(super) const RESTORE_FILES: [&str; 2] = ["config.json", "state.json"];
 
 pub(crate) type VmFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
@@ -46,17 +46,17 @@ pub(crate) trait BackendVm: Send + Sync {
     /// Pulls the cables of these NICs, and plugs those of all others in, if the backend is [able](Capabilities)
     /// to. The first NIC is number 0.
     fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> VmFuture<'a, ()> {
-        let able = if nics.is_empty() { Ok(()) } else { Err(unable("pull network cables")) };
+        let able = if nics.is_empty() { Ok(()) } else { Err(unsupported("pull network cables")) };
         Box::pin(async { able })
     }
     /// Puts a NIC with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
     /// end of its port.
     fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("attach NICs")) })
+        Box::pin(async { Err(unsupported("attach NICs")) })
     }
     /// Takes out the attached NIC with that MAC address. Returns once the guest has let it go.
     fn detach_nic<'a>(&'a self, _mac: &'a str) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("detach NICs")) })
+        Box::pin(async { Err(unsupported("detach NICs")) })
     }
     /// Impairs the extra disks in these slots, and makes all others good again.
     fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
@@ -69,23 +69,23 @@ pub(crate) trait BackendVm: Send + Sync {
 
     /// Puts an extra disk into its slots, which are free.
     fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("attach disks")) })
+        Box::pin(async { Err(unsupported("attach disks")) })
     }
     /// Takes out an extra disk. Returns once the guest has let it go.
     fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("detach disks")) })
+        Box::pin(async { Err(unsupported("detach disks")) })
     }
     /// Gives the root disk a larger size.
     fn grow_disk(&self, _bytes: u64) -> VmFuture<'_, ()> {
-        Box::pin(async { Err(unable("grow disks")) })
+        Box::pin(async { Err(unsupported("grow disks")) })
     }
     /// Sends bytes to the guest's serial console.
     fn type_in<'a>(&'a self, _bytes: &'a [u8]) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("write to consoles")) })
+        Box::pin(async { Err(unsupported("write to consoles")) })
     }
     /// Writes the guest's memory and registers to the file, as an ELF core. It is an error if the VM ends meanwhile.
     fn dump_memory(&self, _file: OwnedFd) -> VmFuture<'_, ()> {
-        Box::pin(async { Err(unable("dump memory")) })
+        Box::pin(async { Err(unsupported("dump memory")) })
     }
     /// Where its stub for gdb listens, if it has one.
     fn gdb(&self) -> Option<SocketAddr> {
@@ -99,7 +99,7 @@ pub(crate) trait BackendVm: Send + Sync {
         plan: &'a SavePlan,
         paused: bool,
         ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, SaveOutcome>;
     /// Like [`BackendVm::save`] for a running VM, but begins before its guest is [prepared](SaveBarrier::prepared).
     /// Returns `None` if that does not work out. The VM then runs, and nothing is left of the attempt.
@@ -123,7 +123,7 @@ pub(crate) trait BackendVm: Send + Sync {
     fn resets(&self) -> watch::Receiver<u32>;
 }
 
-fn unable(what: &str) -> Error {
+fn unsupported(what: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("this backend cannot {what}"))
 }
 
@@ -140,7 +140,7 @@ pub(crate) struct SaveOutcome {
 pub(crate) struct SaveBarrier {
     members: usize,
     /// The number of VMs that stand still; `None` once one has failed.
-    still: watch::Sender<Option<usize>>,
+    paused_count: watch::Sender<Option<usize>>,
     /// Whether the guests are prepared for the snapshot, once that is known.
     prepared: Arc<SetOnce<bool>>,
     /// Whether this handle's VM has waited in vain.
@@ -151,7 +151,7 @@ impl SaveBarrier {
     pub(crate) fn of(members: usize) -> Self {
         Self {
             members,
-            still: watch::Sender::new(Some(0)),
+            paused_count: watch::Sender::new(Some(0)),
             prepared: Arc::default(),
             has_given_up: AtomicBool::default(),
         }
@@ -160,7 +160,7 @@ impl SaveBarrier {
     /// A handle on the same barrier, for one VM.
     pub(crate) fn for_one_vm(&self) -> Self {
         Self {
-            still: self.still.clone(),
+            paused_count: self.paused_count.clone(),
             prepared: self.prepared.clone(),
             ..Self::of(self.members)
         }
@@ -184,8 +184,8 @@ impl SaveBarrier {
 
     /// Reports that one more VM stands still. Waits until all do or one has failed; returns whether all do.
     pub(crate) async fn wait(&self) -> bool {
-        self.still.send_modify(|still| *still = still.map(|still| still + 1));
-        let mut still = self.still.subscribe();
+        self.paused_count.send_modify(|still| *still = still.map(|still| still + 1));
+        let mut still = self.paused_count.subscribe();
         let all = |still: &Option<usize>| still.is_none_or(|still| still >= self.members);
         // `self` has the sender, so waiting cannot fail.
         let are_all_still = still.wait_for(all).await.is_ok_and(|still| still.is_some());
@@ -195,7 +195,7 @@ impl SaveBarrier {
 
     /// Reports that one VM failed, so that the others do not wait for it.
     pub(crate) fn fail(&self) {
-        self.still.send_replace(None);
+        self.paused_count.send_replace(None);
     }
 }
 
@@ -205,11 +205,11 @@ mod tests {
 
     #[tokio::test]
     async fn all_wait_for_the_last_and_none_for_one_that_failed() {
-        let together = SaveBarrier::of(2);
-        let (first, second) = tokio::join!(together.wait(), together.wait());
+        let barrier = SaveBarrier::of(2);
+        let (first, second) = tokio::join!(barrier.wait(), barrier.wait());
         assert!(first && second);
-        let together = SaveBarrier::of(2);
-        let (first, ()) = tokio::join!(together.wait(), async { together.fail() });
+        let barrier = SaveBarrier::of(2);
+        let (first, ()) = tokio::join!(barrier.wait(), async { barrier.fail() });
         assert!(!first);
     }
 }

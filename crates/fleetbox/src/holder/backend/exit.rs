@@ -41,12 +41,12 @@ pub(super) fn describe(
 pub(crate) async fn killed(vm: &Name, mut ended: EndWatch) -> Option<Error> {
     // A VMM's sockets close a moment before its exit is reported.
     let why = tokio::time::timeout(timeouts::VMM_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
-    let why = why.ok()?.ok()?.clone().filter(|why| is_from_outside(why))?;
+    let why = why.ok()?.ok()?.clone().filter(|why| is_external_kill(why))?;
     let error = Error::new(ErrorKind::HolderDied, "the VM has stopped").because(&why);
     Some(error.vm(vm.as_str()).hint("start it again").of_ended_machine())
 }
 
-fn is_from_outside(why: &str) -> bool {
+fn is_external_kill(why: &str) -> bool {
     let signal =
         why.strip_prefix(KILLED_BY).and_then(|rest| rest.split(',').next()?.trim().parse().ok());
     why == ASKED_TO_QUIT
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn a_kill_is_from_outside_and_a_crash_is_not() {
         let outside = |status, memory_ran_out| {
-            is_from_outside(&describe(Ok(ExitStatus::from_raw(status)), false, memory_ran_out))
+            is_external_kill(&describe(Ok(ExitStatus::from_raw(status)), false, memory_ran_out))
         };
         assert!(outside(libc::SIGKILL, false) && outside(libc::SIGKILL, true));
         assert!(outside(libc::SIGTERM, false) && outside(0, false));

@@ -30,13 +30,13 @@ use self::unconfined as confine;
 
 #[cfg(all(feature = "unstable-fuzz", target_os = "linux"))]
 pub(crate) use self::cloud_hypervisor::fuzz as fuzz_saved_machine;
-pub(crate) use self::vmm::tail as log_tail;
+pub(crate) use self::vmm::log_tail;
 pub(crate) use self::vz::run_vmm as run_vz_vmm;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_migration, qemu::fuzz_qmp};
 
 /// The console of a VMM that only receives a VM in order to save it.
-const NOWHERE: &str = "/dev/null";
+const NO_CONSOLE: &str = "/dev/null";
 
 /// The arguments that describe the VM. A snapshot fits a VM with the same ones.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
@@ -58,7 +58,7 @@ pub(crate) async fn boot(
     control_end: Option<OwnedFd>,
 ) -> Result<Box<dyn BackendVm>> {
     let all_ends = async {
-        let mut ends = guest_ends(plan, network, ports).await?;
+        let mut ends = open_ports(plan, network, ports).await?;
         ends.extend(control_end);
         Ok::<_, Error>(ends)
     };
@@ -84,7 +84,7 @@ pub(crate) async fn boot(
 }
 
 /// Makes the ports. Returns the guest's end of each.
-async fn guest_ends(
+async fn open_ports(
     plan: &BootPlan,
     network: &crate::holder::net::Network,
     ports: &[u32],
@@ -109,7 +109,7 @@ async fn guest_ends(
 /// Why VMMs cannot have a root directory of their own here, if so, and whether landlock can keep them to their
 /// files.
 pub(crate) fn confinement_limits() -> (Option<String>, bool) {
-    confine::limits()
+    confine::host_support()
 }
 
 pub(crate) fn fake_is_off() -> Error {

@@ -9,7 +9,7 @@ use crate::base::untrusted::console::LineCutter;
 use crate::model::machine::Backend;
 
 /// The texts of the lines to leave out.
-pub(super) fn of(backend: Backend, has_memory_file: bool) -> &'static [&'static str] {
+pub(super) fn patterns(backend: Backend, has_memory_file: bool) -> &'static [&'static str] {
     match backend {
         // It has no level below warnings.
         Backend::CloudHypervisor => &[
@@ -27,7 +27,7 @@ pub(super) fn of(backend: Backend, has_memory_file: bool) -> &'static [&'static 
 }
 
 /// Appends the VMM's output to the log until it ends, without the lines that have one of those texts.
-pub(super) async fn copy_without(
+pub(super) async fn copy_filtered(
     noise: &[&str],
     mut output: impl AsyncRead + Unpin,
     mut log: File,
@@ -55,8 +55,12 @@ mod tests {
                     memory for PFN 0x1234: Fallocate fail.\n";
         let said = format!("first\n{}Error: the last words", page.repeat(2000));
         let log = tempfile::NamedTempFile::new().unwrap();
-        copy_without(of(Backend::CloudHypervisor, true), said.as_bytes(), log.reopen().unwrap())
-            .await;
+        copy_filtered(
+            patterns(Backend::CloudHypervisor, true),
+            said.as_bytes(),
+            log.reopen().unwrap(),
+        )
+        .await;
         assert_eq!(std::fs::read_to_string(log.path()).unwrap(), "first\nError: the last words\n");
     }
 }

@@ -41,18 +41,18 @@ pub(super) struct DeviceServer {
 
 /// Why a server's process could not be made. It travels inside an [`io::Error`], so that the VMM is not blamed.
 #[derive(Debug)]
-pub(super) struct ServerNotRun {
+pub(super) struct ServerSpawnError {
     pub program: PathBuf,
     reason: String,
 }
 
-impl std::fmt::Display for ServerNotRun {
+impl std::fmt::Display for ServerSpawnError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.reason)
     }
 }
 
-impl std::error::Error for ServerNotRun {}
+impl std::error::Error for ServerSpawnError {}
 
 /// Starts the servers of the plan's devices, which write to `log`. Adds the VMM's end of each to `fds`.
 pub(super) fn start_all(
@@ -64,7 +64,7 @@ pub(super) fn start_all(
     let mut start = |program: &Path, served, socket: OwnedFd, name| -> io::Result<()> {
         let named = |e: io::Error| {
             let reason = format!("{name}: {e}");
-            io::Error::new(e.kind(), ServerNotRun { program: program.to_owned(), reason })
+            io::Error::new(e.kind(), ServerSpawnError { program: program.to_owned(), reason })
         };
         let program = program.canonicalize().map_err(named)?;
         #[expect(
@@ -75,7 +75,7 @@ pub(super) fn start_all(
         command.args(arguments(served)).env_clear();
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
         fd::inherit(&mut command, vec![(socket, SOCKET_FD)]);
-        confine::of_server(plan, &program, served).map_err(named)?.apply(&mut command);
+        confine::for_server(plan, &program, served).map_err(named)?.apply(&mut command);
         let child = Command::from(command).kill_on_drop(true).spawn().map_err(named)?;
         servers.push(DeviceServer { name, child });
         Ok(())
@@ -108,7 +108,7 @@ fn connected_listener(dir: &Path) -> io::Result<(UnixStream, UnixListener)> {
 }
 
 /// The user and the group of whoever started the holder, as the holder knows them.
-pub(super) fn caller() -> (u32, u32) {
+pub(super) fn caller_ids() -> (u32, u32) {
     let own = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     user::invoking_ids().filter(|_| user::is_privileged()).unwrap_or_else(own)
 }
@@ -133,7 +133,7 @@ fn arguments(served: ServedDevice<'_>) -> Vec<String> {
         arguments.extend(["--cache=never", "--allow-mmap"].map(str::to_owned));
     }
     arguments.extend(mount.read_only.then(|| "--readonly".to_owned()));
-    let (uid, gid) = caller();
+    let (uid, gid) = caller_ids();
     for (kind, id) in [("uid", uid), ("gid", gid)] {
         arguments.push(format!("--translate-{kind}=squash-guest:0:{id}:{}", u32::MAX));
         arguments.push(format!("--translate-{kind}=host:{id}:{GUEST_ID}:1"));

@@ -16,7 +16,7 @@ use crate::sys::system::limits::Limits;
 pub(super) const QEMU_CONFINEMENT: [&str; 0] = [];
 
 /// The limits of the VMM of this plan. This also creates the file that it writes the console to.
-pub(super) fn of(
+pub(super) fn for_vmm(
     plan: &BootPlan,
     program: &Path,
     directory: &Path,
@@ -29,7 +29,7 @@ pub(super) fn of(
 }
 
 /// The limits of a program that serves a device.
-pub(super) fn of_server(
+pub(super) fn for_server(
     _plan: &BootPlan,
     _program: &Path,
     served: ServedDevice<'_>,
@@ -52,6 +52,6 @@ fn can_exit_with_parent(qemu: &Path) -> io::Result<bool> {
     Ok(String::from_utf8_lossy(&help.stdout).contains("exit-with-parent"))
 }
 
-pub(super) fn limits() -> (Option<String>, bool) {
+pub(super) fn host_support() -> (Option<String>, bool) {
     (Some("this system cannot confine them".to_owned()), false)
 }

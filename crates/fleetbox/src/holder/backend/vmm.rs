@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::server::{self, DeviceServer, ServerNotRun};
+use super::server::{self, DeviceServer, ServerSpawnError};
 use super::{BootPlan, exit, noise};
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -26,13 +26,13 @@ use crate::store::logs;
 use crate::sys::{fd, memory, nofollow};
 
 /// How long a VMM that ends may outlive the server of one of its devices.
-const VMM_AFTER_SERVER: Duration = Duration::from_secs(10);
+const EXIT_AFTER_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of the VMM's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
 /// What glibc's loader, a wrapper's shell and QEMU say of a file of the installation that they do not find.
-const NOT_IN_SANDBOX: [&str; 4] =
-    [NO_LIBRARY, ": exec: ", "could not load PC BIOS", "failed to find romfile"];
-const NO_LIBRARY: &str = "error while loading shared libraries";
+const MISSING_FILE_MESSAGES: [&str; 4] =
+    [MISSING_LIBRARY, ": exec: ", "could not load PC BIOS", "failed to find romfile"];
+const MISSING_LIBRARY: &str = "error while loading shared libraries";
 const SANDBOX_HINT: &str = "the sandbox exposes only /usr and the VMM's installation prefix; list any other \
     directories that the program needs in FLEETBOX_MONITOR_FILES, separated by colons";
 const DOCTOR_HINT: &str = "run `fleetbox doctor` to check the VMM and its dependencies";
@@ -64,11 +64,11 @@ impl Vmm {
         memory: Option<&Path>,
         fds: Vec<(OwnedFd, RawFd)>,
     ) -> io::Result<(Self, VmEvents)> {
-        Self::spawn_with(plan, arguments, None, memory, fds)
+        Self::spawn_with_env(plan, arguments, None, memory, fds)
     }
 
     /// The same, with one environment variable.
-    pub(super) fn spawn_with(
+    pub(super) fn spawn_with_env(
         plan: &BootPlan,
         arguments: &[String],
         variable: Option<(&str, String)>,
@@ -83,7 +83,7 @@ impl Vmm {
         let program = plan.program.canonicalize()?;
         #[expect(clippy::disallowed_methods, reason = "a backend starts its monitor")]
         let mut command = std::process::Command::new(&program);
-        let noise = noise::of(plan.backend, memory.is_some());
+        let noise = noise::patterns(plan.backend, memory.is_some());
         let errors = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(errors);
         // The holder has the caller's environment variables, and a VMM needs none of them.
@@ -94,9 +94,9 @@ impl Vmm {
             Some(dir) if !plan.layers.is_empty() && !plan.durable => dir,
             _ => Path::new("/"),
         };
-        super::confine::of(plan, &program, directory, memory)?.apply(&mut command);
+        super::confine::for_vmm(plan, &program, directory, memory)?.apply(&mut command);
         let mut child = Command::from(command).kill_on_drop(true).spawn()?;
-        let copy = |errors| task::spawn(noise::copy_without(noise, errors, log));
+        let copy = |errors| task::spawn(noise::copy_filtered(noise, errors, log));
         let copy = child.stderr.take().map(copy);
         let (kill, kill_asked) = mpsc::channel(1);
         let (ended_sender, ended) = watch::channel(None);
@@ -114,15 +114,22 @@ impl Vmm {
     }
 
     /// Ends a VMM that could not `what` its VM, and returns the error.
-    pub(super) async fn give_up(&self, plan: &BootPlan, what: &str, source: io::Error) -> Error {
+    pub(super) async fn abort_start(
+        &self,
+        plan: &BootPlan,
+        what: &str,
+        source: io::Error,
+    ) -> Error {
         let killed = exit::killed(&plan.vm, self.ended()).await;
         self.kill().await;
-        killed
-            .map_or_else(|| failed(plan, what, source), |killed| killed.detail(tail(&plan.vmm_log)))
+        killed.map_or_else(
+            || start_error(plan, what, source),
+            |killed| killed.detail(log_tail(&plan.vmm_log)),
+        )
     }
 
     /// Does the same as [`Vmm::kill`] for [`BackendVm::kill`](super::BackendVm::kill).
-    pub(super) fn cut_off(&self) -> VmFuture<'_, ()> {
+    pub(super) fn kill_boxed(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             self.kill().await;
             Ok(())
@@ -142,7 +149,12 @@ impl Vmm {
     }
 
     /// The outcome of a request to the VMM `name`. After the VM has ended, every request succeeds.
-    pub(super) fn outcome(&self, name: &str, request: &str, asked: io::Result<()>) -> Result<()> {
+    pub(super) fn request_result(
+        &self,
+        name: &str,
+        request: &str,
+        asked: io::Result<()>,
+    ) -> Result<()> {
         let Err(e) = asked else { return Ok(()) };
         if self.ended.borrow().is_some() {
             return Ok(());
@@ -177,7 +189,7 @@ async fn reap(
                 // This fails only if the child is gone already, which `wait` reports.
                 drop(child.start_kill());
             }
-            Some(why) = first_failure(&mut servers), if !killed => {
+            Some(why) = first_server_failure(&mut servers), if !killed => {
                 (killed, lost) = (true, Some(why));
                 drop(child.start_kill());
             }
@@ -210,14 +222,14 @@ async fn reap(
 
 /// Waits until a server fails, and says how. A server ends with success when its VMM has no more use for it, but
 /// swtpm also does on SIGTERM. So success is a failure if the VMM goes on.
-async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
+async fn first_server_failure(servers: &mut [DeviceServer]) -> Option<String> {
     let mut ends = FuturesUnordered::new();
     for DeviceServer { name, child } in servers {
         ends.push(async move { (name, child.wait().await) });
     }
     Some(match ends.next().await? {
         (name, Ok(status)) if status.success() => {
-            tokio::time::sleep(VMM_AFTER_SERVER).await;
+            tokio::time::sleep(EXIT_AFTER_SERVER_TIMEOUT).await;
             format!("its {name} was asked to quit")
         }
         (name, Ok(status)) => format!("its {name} ended with {status}"),
@@ -227,7 +239,7 @@ async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
 
 /// Waits until no other VMM has locked the VM's disk: a VMM whose holder was killed exits a moment later.
 /// If it does not exit, this returns after a while, and the new VMM reports the lock.
-pub(super) async fn await_disk(disk: &Path) -> io::Result<()> {
+pub(super) async fn wait_for_disk_unlock(disk: &Path) -> io::Result<()> {
     let file = nofollow::open_file(disk, OFlags::RDWR)?;
     let began = Instant::now();
     let mut backoff = timeouts::DISK_LOCK_POLL;
@@ -239,25 +251,25 @@ pub(super) async fn await_disk(disk: &Path) -> io::Result<()> {
 }
 
 /// The error of a VMM that did not start, with the end of its log.
-pub(super) fn failed(plan: &BootPlan, what: &str, source: io::Error) -> Error {
-    let said = tail(&plan.vmm_log);
+pub(super) fn start_error(plan: &BootPlan, what: &str, source: io::Error) -> Error {
+    let said = log_tail(&plan.vmm_log);
     // Both VMMs lock their disks (fcntl(2), open file description locks).
     let taken = said.contains("\"write\" lock") || said.to_ascii_lowercase().contains("disklock");
     let (kind, hint) = if taken {
         (ErrorKind::Conflict, "another VMM is using the VM's disk: stop it first")
-    } else if NOT_IN_SANDBOX.iter().any(|text| said.contains(text)) {
+    } else if MISSING_FILE_MESSAGES.iter().any(|text| said.contains(text)) {
         (ErrorKind::MonitorUnusable, SANDBOX_HINT)
     } else {
         (ErrorKind::BootFailed, DOCTOR_HINT)
     };
     let program = failed_program(plan, &source, &said);
-    error_of(plan, &program, kind, what, source).detail(said).hint(hint)
+    program_error(plan, &program, kind, what, source).detail(said).hint(hint)
 }
 
 /// The error of a VMM whose process could not be made.
-pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
+pub(super) fn spawn_error(plan: &BootPlan, source: io::Error) -> Error {
     let program = failed_program(plan, &source, "");
-    let error = |kind, source| error_of(plan, &program, kind, "run", source);
+    let error = |kind, source| program_error(plan, &program, kind, "run", source);
     match source.kind() {
         // The host lacks what a device needs. Only this skips a test: the VMM itself is installed.
         io::ErrorKind::Unsupported => {
@@ -270,24 +282,24 @@ pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
         io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
             error(ErrorKind::MonitorUnusable, source).hint(DOCTOR_HINT)
         }
-        _ => failed(plan, "run", source),
+        _ => start_error(plan, "run", source),
     }
 }
 
 /// The program to name in an error: a device's server if that could not run, or else the VMM.
 fn failed_program(plan: &BootPlan, source: &io::Error, log: &str) -> PathBuf {
-    if let Some(server) = source.get_ref().and_then(|it| it.downcast_ref::<ServerNotRun>()) {
+    if let Some(server) = source.get_ref().and_then(|it| it.downcast_ref::<ServerSpawnError>()) {
         return server.program.clone();
     }
     // A server that lacks a library does start. Its loader then writes to the VMM's log.
     let servers = plan.tpm.iter().map(|tpm| &tpm.swtpm).chain([&plan.virtiofsd]);
     servers
         .filter_map(|server| server.canonicalize().ok())
-        .find(|server| log.contains(&format!("{}: {NO_LIBRARY}", server.display())))
+        .find(|server| log.contains(&format!("{}: {MISSING_LIBRARY}", server.display())))
         .unwrap_or_else(|| plan.program.clone())
 }
 
-fn error_of(
+fn program_error(
     plan: &BootPlan,
     program: &Path,
     kind: ErrorKind,
@@ -299,13 +311,13 @@ fn error_of(
 }
 
 /// The VM's console as the VMM's standard output.
-pub(super) fn console(plan: &BootPlan) -> io::Result<(OwnedFd, RawFd)> {
+pub(super) fn console_as_stdout(plan: &BootPlan) -> io::Result<(OwnedFd, RawFd)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
     Ok((nofollow::open_file(&plan.console, flags)?.into(), libc::STDOUT_FILENO))
 }
 
 /// The end of a VMM's log; empty if the VMM has not written one.
-pub(crate) fn tail(path: &Path) -> String {
+pub(crate) fn log_tail(path: &Path) -> String {
     match logs::end(path, LOG_TAIL_BYTES) {
         Ok(bytes) => console::harmless(&bytes),
         Err(e) => format!("(no log: {e})"),
@@ -313,7 +325,7 @@ pub(crate) fn tail(path: &Path) -> String {
 }
 
 /// The outcome of `work`, or an error if it takes longer than `limit`.
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
@@ -322,12 +334,12 @@ pub(super) async fn within<T>(
 }
 
 /// Syncs a file that the VMM or this process wrote.
-pub(super) fn sync(file: &Path) -> io::Result<()> {
+pub(super) fn sync_file(file: &Path) -> io::Result<()> {
     nofollow::open_file(file, OFlags::RDONLY)?.sync_all()
 }
 
 /// Runs blocking work beside the async runtime.
-pub(super) async fn in_background<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     task::spawn_blocking(work).await.map_err(io::Error::other)?
@@ -335,19 +347,19 @@ pub(super) async fn in_background<T: Send + 'static>(
 
 /// With less free space than this, a failed save is taken for a full disk: a VMM whose memory file finds no space
 /// is killed and cannot report why.
-const ROOM_BYTES_MIN: u64 = 64 << 20;
+const FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// The error of a VM whose state or disk was not saved to `target`.
-pub(super) fn not_saved(vm: &Name, what: &str, target: &Path, source: io::Error) -> Error {
+pub(super) fn save_error(vm: &Name, what: &str, target: &Path, source: io::Error) -> Error {
     let dir = target.parent().unwrap_or(Path::new("/"));
     let has_no_room = || {
         std::fs::File::open(dir).is_ok_and(|open| {
-            space::free_bytes_of(open, dir).is_ok_and(|free_bytes| free_bytes < ROOM_BYTES_MIN)
+            space::free_bytes_of(open, dir).is_ok_and(|free_bytes| free_bytes < FREE_BYTES_MIN)
         })
     };
     let (kind, problem, hint) = if source.kind() == io::ErrorKind::InvalidData {
         (ErrorKind::Unsupported, "cannot", "use cloud-hypervisor 53, or QEMU")
-    } else if is_full(&source) || has_no_room() {
+    } else if is_disk_full(&source) || has_no_room() {
         let hint = "free some space on the disk that contains the state directory";
         (ErrorKind::NoSpace, "not enough space to", hint)
     } else if source.kind() == io::ErrorKind::Unsupported {
@@ -361,7 +373,7 @@ pub(super) fn not_saved(vm: &Name, what: &str, target: &Path, source: io::Error)
 }
 
 /// Whether a disk is full. VMMs tell that only by the text of the error (errno(3)).
-fn is_full(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || error.to_string().contains("No space left")
 }
@@ -373,10 +385,10 @@ mod tests {
     #[tokio::test]
     async fn a_disk_is_waited_for_until_its_vmm_is_gone() {
         let disk = tempfile::NamedTempFile::new().unwrap();
-        await_disk(disk.path()).await.unwrap();
+        wait_for_disk_unlock(disk.path()).await.unwrap();
         let vmm = disk.reopen().unwrap();
         fd::lock_as_vmm(&vmm);
-        let waiting = await_disk(disk.path());
+        let waiting = wait_for_disk_unlock(disk.path());
         tokio::pin!(waiting);
         let soon = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
         assert!(soon.is_err(), "the disk is locked");
@@ -387,8 +399,8 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_told_by_the_kind_or_by_a_vmm() {
-        assert!(is_full(&io::ErrorKind::StorageFull.into()));
-        assert!(is_full(&io::Error::other("qemu: write: No space left on device")));
-        assert!(!is_full(&io::Error::other("the machine ended")));
+        assert!(is_disk_full(&io::ErrorKind::StorageFull.into()));
+        assert!(is_disk_full(&io::Error::other("qemu: write: No space left on device")));
+        assert!(!is_disk_full(&io::Error::other("the machine ended")));
     }
 }

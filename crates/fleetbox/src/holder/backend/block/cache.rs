@@ -60,11 +60,11 @@ impl Cache {
     }
 
     /// The block in memory. A new block is read from the older layers, unless it will be overwritten completely.
-    fn block(&mut self, number: u64, overwritten: bool) -> io::Result<&mut CacheBlock> {
+    fn cached_block(&mut self, number: u64, overwritten: bool) -> io::Result<&mut CacheBlock> {
         let zeros = || Box::new([0; BLOCK_BYTES]);
         if !overwritten && !self.blocks.contains_key(&number) {
             let mut block = zeros();
-            let length = length_of(number, self.size_bytes);
+            let length = block_length(number, self.size_bytes);
             self.read(number * BLOCK_BYTES as u64, &mut block[..length])?;
             self.blocks.insert(number, block);
         }
@@ -77,11 +77,11 @@ impl Cache {
             // The spill file knows only whole blocks, so a partly discarded block becomes a written one.
             for edge in [range.start, range.end] {
                 if !edge.is_multiple_of(BLOCK_BYTES as u64) {
-                    self.block(number(edge), false)?;
+                    self.cached_block(block_number(edge), false)?;
                 }
             }
             let start = range.start.next_multiple_of(BLOCK_BYTES as u64);
-            let end = number(range.end) * BLOCK_BYTES as u64;
+            let end = block_number(range.end) * BLOCK_BYTES as u64;
             self.spill.discard(start..end)?;
         }
         write_runs(&self.blocks, self.size_bytes, |offset, run| self.spill.write(offset, run))?;
@@ -90,7 +90,7 @@ impl Cache {
         Ok(())
     }
 
-    pub(super) fn check(&self, offset: u64, length: usize) -> io::Result<()> {
+    pub(super) fn check_bounds(&self, offset: u64, length: usize) -> io::Result<()> {
         match offset.checked_add(length as u64) {
             Some(end) if end <= self.size_bytes => Ok(()),
             _ => Err(io::ErrorKind::InvalidInput.into()),
@@ -100,12 +100,12 @@ impl Cache {
 
 impl BlockDevice for Cache {
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.check(offset, into.len())?;
+        self.check_bounds(offset, into.len())?;
         self.file.read(offset, into)?;
-        self.spill.read_over(offset, into)?;
+        self.spill.overlay_onto(offset, into)?;
         let end = offset + into.len() as u64;
-        self.discarded.iter().for_each(|range| clear(into, offset, range));
-        for (&number, block) in self.blocks.range(number(offset)..=number(end)) {
+        self.discarded.iter().for_each(|range| zero_range(into, offset, range));
+        for (&number, block) in self.blocks.range(block_number(offset)..=block_number(end)) {
             let at = number * BLOCK_BYTES as u64;
             let (from, to) = (offset.max(at), end.min(at + BLOCK_BYTES as u64));
             if from < to {
@@ -118,7 +118,7 @@ impl BlockDevice for Cache {
 
     /// Caches `bytes`. They are written to the file by the next flush.
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.check(offset, bytes.len())?;
+        self.check_bounds(offset, bytes.len())?;
         // If the cache cannot spill, it takes nothing more: otherwise a guest could fill the memory.
         if self.memory_bytes() >= MEMORY_BYTES_MAX {
             self.spill_all()?;
@@ -129,7 +129,8 @@ impl BlockDevice for Cache {
             let inside = (offset % BLOCK_BYTES as u64) as usize;
             let (part, after) = rest.split_at(rest.len().min(BLOCK_BYTES - inside));
             let whole = part.len() == BLOCK_BYTES;
-            self.block(number(offset), whole)?[inside..inside + part.len()].copy_from_slice(part);
+            self.cached_block(block_number(offset), whole)?[inside..inside + part.len()]
+                .copy_from_slice(part);
             offset += part.len() as u64;
             rest = after;
         }
@@ -148,12 +149,14 @@ impl BlockDevice for Cache {
     }
 
     fn discard(&mut self, range: Range<u64>) -> io::Result<()> {
-        self.check(range.end, 0)?;
+        self.check_bounds(range.end, 0)?;
         if self.discarded.len() >= DISCARDS_MAX {
             self.spill_all()?;
         }
-        for (number, block) in self.blocks.range_mut(number(range.start)..=number(range.end)) {
-            clear(&mut block[..], number * BLOCK_BYTES as u64, &range);
+        for (number, block) in
+            self.blocks.range_mut(block_number(range.start)..=block_number(range.end))
+        {
+            zero_range(&mut block[..], number * BLOCK_BYTES as u64, &range);
         }
         match self.discarded.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
@@ -188,23 +191,23 @@ fn write_runs(
             run.clear();
             start = number * BLOCK_BYTES as u64;
         }
-        run.extend_from_slice(&block[..length_of(number, size_bytes)]);
+        run.extend_from_slice(&block[..block_length(number, size_bytes)]);
         next = number + 1;
     }
     write(start, &run)
 }
 
-fn number(offset: u64) -> u64 {
+fn block_number(offset: u64) -> u64 {
     offset / BLOCK_BYTES as u64
 }
 
 /// A disk may end inside its last block.
-fn length_of(number: u64, size_bytes: u64) -> usize {
+fn block_length(number: u64, size_bytes: u64) -> usize {
     (size_bytes - number * BLOCK_BYTES as u64).min(BLOCK_BYTES as u64) as usize
 }
 
 /// Zeroes those of the bytes from `offset` on that are in the range.
-fn clear(bytes: &mut [u8], offset: u64, range: &Range<u64>) {
+fn zero_range(bytes: &mut [u8], offset: u64, range: &Range<u64>) {
     let [from, to] = [range.start, range.end]
         .map(|at| at.saturating_sub(offset).min(bytes.len() as u64) as usize);
     bytes[from..to].fill(0);

@@ -47,7 +47,7 @@ impl CrashLayer {
         self.point = state.point;
         for WritePiece { event, range } in state.kept(&self.log.events) {
             let is_discard = matches!(self.log.events[event], DiskEvent::Discard(..));
-            self.put(
+            self.insert_extent(
                 range,
                 if is_discard { ExtentSource::Zeros } else { ExtentSource::Event(event) },
             );
@@ -65,7 +65,7 @@ impl CrashLayer {
                     continue;
                 }
                 let mut data = vec![0; bytes as usize];
-                self.read_over(offset, &mut data)?;
+                self.overlay_onto(offset, &mut data)?;
                 logger.add(&DiskEvent::Write(offset, bytes), &data)?;
             }
         }
@@ -81,11 +81,14 @@ impl CrashLayer {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.scratch.write_all_at(data, range.start)?;
-        self.put(range, if data.is_empty() { ExtentSource::Zeros } else { ExtentSource::Scratch });
+        self.insert_extent(
+            range,
+            if data.is_empty() { ExtentSource::Zeros } else { ExtentSource::Scratch },
+        );
         Ok(())
     }
 
-    fn put(&mut self, range: Range<u64>, source: ExtentSource) {
+    fn insert_extent(&mut self, range: Range<u64>, source: ExtentSource) {
         if range.is_empty() {
             return;
         }
@@ -100,7 +103,7 @@ impl CrashLayer {
     }
 
     /// Replaces those of the disk's bytes that the layer has.
-    pub(super) fn read_over(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+    pub(super) fn overlay_onto(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         let last = offset + bytes.len() as u64;
         for (&start, &(end, source)) in
             self.extents.range(..last).rev().take_while(|(_, (end, _))| *end > offset)

@@ -21,7 +21,7 @@ pub(super) trait BlockDevice {
     }
 
     /// Whether clients are offered [`BlockDevice::discard`].
-    fn discards(&self) -> bool {
+    fn supports_discard(&self) -> bool {
         false
     }
 

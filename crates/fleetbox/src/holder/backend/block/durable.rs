@@ -20,7 +20,7 @@ use super::protocol::{self, ClientEnd};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::{recovered, unpoisoned};
 use crate::disk::write_log::WriteLogger;
-use crate::holder::backend::vmm::in_background;
+use crate::holder::backend::vmm::run_blocking;
 use crate::model::crash::{CrashState, DiskEvent, END_MARK, RecordingNote};
 use crate::model::disk::DiskPlan;
 use crate::model::impairment::{DiskImpairment, FlushAim};
@@ -38,7 +38,7 @@ pub(crate) struct DurableDisk {
 
 struct ServedContent {
     cache: Cache,
-    shown: Option<CrashLayer>,
+    crash_layer: Option<CrashLayer>,
     /// The sender gets the number of entries, or why the recording has failed.
     recording: Option<(WriteLogger, oneshot::Sender<Result<u64>>)>,
 }
@@ -73,12 +73,12 @@ impl DurableDisk {
         let chain = super::open(plan, extra).await?;
         let size_bytes = chain.length_bytes();
         let (ours, theirs) = UnixStream::pair()?;
-        super::widen(&ours).and_then(|()| super::widen(&theirs))?;
+        super::enlarge_buffers(&ours).and_then(|()| super::enlarge_buffers(&theirs))?;
         let overlay = extra.map_or(&plan.disk, |disk| &disk.file).clone();
         // The system's temporary directory may be in memory.
         let scratch = tempfile::tempfile_in(overlay.with_file_name(""))?;
         let cache = Cache::new(chain, size_bytes, scratch);
-        let content = ServedContent { cache, shown: None, recording: None };
+        let content = ServedContent { cache, crash_layer: None, recording: None };
         let (report, outcome) = watch::channel(None);
         let disk = Arc::new(Self {
             overlay,
@@ -100,8 +100,8 @@ impl DurableDisk {
 
     fn run(&self, socket: &UnixStream, size_bytes: u64) -> io::Result<()> {
         let end = protocol::serve(socket, &mut &*self, size_bytes);
-        let mut cache = unpoisoned(&self.content).take().ok_or_else(ended)?.cache;
-        if end? == ClientEnd::Goodbye {
+        let mut cache = unpoisoned(&self.content).take().ok_or_else(stopped_error)?.cache;
+        if end? == ClientEnd::Disconnected {
             return cache.flush();
         }
         let seed = unpoisoned(&self.faults).keep_seed;
@@ -115,7 +115,7 @@ impl DurableDisk {
 
     /// Takes over the faults that fail a single request, because a recording must show where that happened. Returns the
     /// rest of the impairment.
-    pub(crate) fn fail_once(&self, impairment: DiskImpairment) -> DiskImpairment {
+    pub(crate) fn take_single_faults(&self, impairment: DiskImpairment) -> DiskImpairment {
         unpoisoned(&self.faults).single.set(&impairment);
         DiskImpairment { fail_write: None, fail_flush: None, ..impairment }
     }
@@ -124,7 +124,7 @@ impl DurableDisk {
     pub(crate) fn stall_at(
         self: &Arc<Self>,
         aim: FlushAim,
-        sprung: Arc<Notify>,
+        triggered: Arc<Notify>,
     ) -> Result<FlushStall> {
         let trap = &mut unpoisoned(&self.faults).flushes.trap;
         if trap.is_some() {
@@ -134,7 +134,7 @@ impl DurableDisk {
             )
             .hint("wait for that cut, or cancel it"));
         }
-        *trap = Some(FlushTrap::new(aim, sprung));
+        *trap = Some(FlushTrap::new(aim, triggered));
         Ok(FlushStall(Arc::clone(self)))
     }
 
@@ -165,13 +165,13 @@ impl DurableDisk {
 
     /// Gives the file at `target` all that the guest has written. Requests wait meanwhile.
     pub(crate) async fn copy_to(self: Arc<Self>, target: PathBuf) -> io::Result<()> {
-        in_background(move || {
-            self.with(|content| {
-                if content.shown.is_some() {
+        run_blocking(move || {
+            self.with_content(|content| {
+                if content.crash_layer.is_some() {
                     return Err(io::Error::other("its disk is currently presenting a crash state"));
                 }
                 content.cache.flush()?;
-                super::copy(&self.overlay, &target).map(drop)
+                super::copy_overlay(&self.overlay, &target).map(drop)
             })
         })
         .await
@@ -184,14 +184,14 @@ impl DurableDisk {
         file: File,
         bytes_max: u64,
     ) -> Result<oneshot::Receiver<Result<u64>>> {
-        self.change(move |content| {
+        self.change_content(move |content| {
             if content.recording.as_ref().is_some_and(|(_, end)| !end.is_closed()) {
                 return Err(Error::new(ErrorKind::Conflict, "the disk is already being recorded")
                     .hint("stop that recording first"));
             }
             let (end, ended) = oneshot::channel();
             let mut logger = WriteLogger::new(file, bytes_max)?;
-            if let Some(layer) = &content.shown {
+            if let Some(layer) = &content.crash_layer {
                 layer.copy_state_to(&mut logger)?;
             }
             content.recording = Some((logger, end));
@@ -202,9 +202,9 @@ impl DurableDisk {
 
     /// Does nothing if the recording has failed: its end tells that.
     pub(crate) async fn mark(self: Arc<Self>, text: String) -> Result<()> {
-        self.change(move |content| {
+        self.change_content(move |content| {
             let is_last = text == END_MARK;
-            content.note(&DiskEvent::Mark(text), &[]);
+            content.record_event(&DiskEvent::Mark(text), &[]);
             if let Some((logger, end)) = content.recording.take_if(|_| is_last) {
                 drop(end.send(Ok(logger.entries())));
             }
@@ -216,28 +216,31 @@ impl DurableDisk {
     /// Lays a state of the recording at `log` over the disk, and forgets what was written to the state before.
     pub(crate) async fn show(self: Arc<Self>, log: PathBuf, state: CrashState) -> Result<()> {
         let dir = self.overlay.with_file_name("");
-        self.change(move |content| {
-            let layer = match content.shown.take() {
+        self.change_content(move |content| {
+            let layer = match content.crash_layer.take() {
                 Some(layer) if layer.path == log => layer,
                 _ => CrashLayer::open(log, &dir)?,
             };
-            Ok(content.shown.insert(layer).show(&state)?)
+            Ok(content.crash_layer.insert(layer).show(&state)?)
         })
         .await
     }
 
-    async fn change<T: Send + 'static>(
+    async fn change_content<T: Send + 'static>(
         self: Arc<Self>,
         work: impl FnOnce(&mut ServedContent) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let done = in_background(move || self.with(|content| Ok(work(content)))).await;
+        let done = run_blocking(move || self.with_content(|content| Ok(work(content)))).await;
         done.map_err(|e| {
             Error::new(ErrorKind::NotRunning, "the disk is no longer available").source(e)
         })?
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut ServedContent) -> io::Result<T>) -> io::Result<T> {
-        work(unpoisoned(&self.content).as_mut().ok_or_else(ended)?)
+    fn with_content<T>(
+        &self,
+        work: impl FnOnce(&mut ServedContent) -> io::Result<T>,
+    ) -> io::Result<T> {
+        work(unpoisoned(&self.content).as_mut().ok_or_else(stopped_error)?)
     }
 
     /// Carries out a request. It is recorded before it is answered, so no mark can overtake it.
@@ -247,22 +250,22 @@ impl DurableDisk {
             self.admit_flush()?;
         }
         if let Some(note) = self.injected_failure(event) {
-            return self.with(|content| {
-                content.note(&note.into(), &[]);
+            return self.with_content(|content| {
+                content.record_event(&note.into(), &[]);
                 Err(io::Error::other("the request is made to fail"))
             });
         }
-        self.with(|content| {
+        self.with_content(|content| {
             let (cache, range) = (&mut content.cache, event.range());
-            cache.check(range.end, 0)?;
-            match (&mut content.shown, event) {
+            cache.check_bounds(range.end, 0)?;
+            match (&mut content.crash_layer, event) {
                 (Some(layer), _) => layer.change(range, data),
                 (None, DiskEvent::Write(..)) => cache.write(range.start, data),
                 (None, DiskEvent::Fua(..)) => cache.write_through(range.start, data),
                 (None, DiskEvent::Discard(..)) => cache.discard(range),
                 (None, DiskEvent::Flush | DiskEvent::Mark(_)) => cache.flush(),
             }?;
-            content.note(event, data);
+            content.record_event(event, data);
             Ok(())
         })
     }
@@ -276,7 +279,7 @@ impl DurableDisk {
         let asked = faults.flush_delay;
         let waits = |now: &mut CacheFaults| now.flush_delay == asked && !now.is_off;
         if recovered(self.changed.wait_timeout_while(faults, asked, waits)).0.is_off {
-            return Err(ended());
+            return Err(stopped_error());
         }
         Ok(())
     }
@@ -297,7 +300,7 @@ impl DurableDisk {
 
 impl ServedContent {
     /// The guest does not notice if a recording fails.
-    fn note(&mut self, event: &DiskEvent, data: &[u8]) {
+    fn record_event(&mut self, event: &DiskEvent, data: &[u8]) {
         if let Some((mut logger, end)) = self.recording.take().filter(|(_, end)| !end.is_closed()) {
             match logger.add(event, data) {
                 Ok(()) => self.recording = Some((logger, end)),
@@ -307,15 +310,15 @@ impl ServedContent {
     }
 }
 
-fn ended() -> io::Error {
+fn stopped_error() -> io::Error {
     io::Error::other("the VM has stopped")
 }
 
 impl BlockDevice for &DurableDisk {
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.with(|content| {
+        self.with_content(|content| {
             content.cache.read(offset, into)?;
-            content.shown.as_ref().map_or(Ok(()), |layer| layer.read_over(offset, into))
+            content.crash_layer.as_ref().map_or(Ok(()), |layer| layer.overlay_onto(offset, into))
         })
     }
 
@@ -331,7 +334,7 @@ impl BlockDevice for &DurableDisk {
         self.apply(&DiskEvent::Fua(offset, bytes.len() as u32), bytes)
     }
 
-    fn discards(&self) -> bool {
+    fn supports_discard(&self) -> bool {
         true
     }
 

@@ -19,12 +19,12 @@ pub(super) struct FlushWatch {
 pub(super) struct FlushTrap {
     aim: FlushAim,
     seen: u64,
-    sprung: Arc<Notify>,
+    triggered: Arc<Notify>,
 }
 
 impl FlushTrap {
-    pub(super) fn new(aim: FlushAim, sprung: Arc<Notify>) -> Self {
-        Self { aim, seen: 0, sprung }
+    pub(super) fn new(aim: FlushAim, triggered: Arc<Notify>) -> Self {
+        Self { aim, seen: 0, triggered }
     }
 }
 
@@ -43,7 +43,7 @@ impl FlushWatch {
             trap.seen += 1;
         }
         if trap.seen == trap.aim.nth {
-            trap.sprung.notify_one();
+            trap.triggered.notify_one();
         }
     }
 

@@ -35,12 +35,12 @@ use crate::sys::nofollow;
 
 /// How long a start waits for the VM that had the durable disk before: its server may still be finishing a
 /// flush.
-const DURABLE_LOCK: Duration = Duration::from_secs(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The room of a socket that carries a disk. macOS gives a socket 8 KiB, which two blocks fill.
 const SOCKET_BYTES: usize = 256 << 10;
 
-fn widen(socket: &UnixStream) -> io::Result<()> {
+fn enlarge_buffers(socket: &UnixStream) -> io::Result<()> {
     let socket = socket2::SockRef::from(socket);
     socket.set_send_buffer_size(SOCKET_BYTES)?;
     socket.set_recv_buffer_size(SOCKET_BYTES)
@@ -64,7 +64,7 @@ async fn open(plan: &BootPlan, extra: Option<&DiskPlan>) -> io::Result<WritableC
 }
 
 /// Gives the file at `target` the content of the overlay, and returns that file.
-fn copy(overlay: &Path, target: &Path) -> io::Result<File> {
+fn copy_overlay(overlay: &Path, target: &Path) -> io::Result<File> {
     let mut target = nofollow::open_file(target, OFlags::WRONLY | OFlags::TRUNC)?;
     io::copy(&mut nofollow::open_file(overlay, OFlags::RDONLY)?, &mut target)?;
     Ok(target)
@@ -75,7 +75,7 @@ async fn lock(file: &File) -> io::Result<()> {
     let mut backoff = timeouts::DISK_LOCK_POLL;
     loop {
         match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) if began.elapsed() < DURABLE_LOCK => {
+            Err(Errno::WOULDBLOCK) if began.elapsed() < LOCK_TIMEOUT => {
                 backoff.pause().await;
             }
             Err(Errno::WOULDBLOCK) => {
@@ -89,7 +89,7 @@ async fn lock(file: &File) -> io::Result<()> {
 /// Serves an empty disk with a write cache until the client leaves.
 #[cfg(feature = "unstable-bench")]
 pub fn serve_blank_disk(socket: &UnixStream, size_bytes: u64) -> io::Result<()> {
-    widen(socket)?;
+    enlarge_buffers(socket)?;
     let mut cache = cache::Cache::new(tempfile::tempfile()?, size_bytes, tempfile::tempfile()?);
     protocol::serve(socket, &mut cache, size_bytes).map(drop)
 }

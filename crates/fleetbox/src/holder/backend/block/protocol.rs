@@ -49,7 +49,7 @@ const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 /// How the client left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientEnd {
-    Goodbye,
+    Disconnected,
     /// The connection broke, as when the client is killed.
     Lost,
 }
@@ -65,16 +65,17 @@ pub(super) fn serve(
 }
 
 fn serve_on(
-    from: impl Read,
-    to: impl Write,
+    reader: impl Read,
+    writer: impl Write,
     disk: &mut impl BlockDevice,
     size_bytes: u64,
 ) -> io::Result<ClientEnd> {
-    let mut peer = BlockClient { from, to };
-    let served = peer.greet(size_bytes, disk.discards()).and_then(|greeted| match greeted {
-        Some(end) => Ok(end),
-        None => peer.answer_all(disk),
-    });
+    let mut peer = BlockClient { reader, writer };
+    let served =
+        peer.negotiate(size_bytes, disk.supports_discard()).and_then(|greeted| match greeted {
+            Some(end) => Ok(end),
+            None => peer.serve_requests(disk),
+        });
     match served {
         Err(e)
             if matches!(
@@ -91,8 +92,8 @@ fn serve_on(
 }
 
 struct BlockClient<R, W> {
-    from: R,
-    to: W,
+    reader: R,
+    writer: W,
 }
 
 struct BlockRequest {
@@ -105,28 +106,28 @@ struct BlockRequest {
 
 impl<R: Read, W: Write> BlockClient<R, W> {
     /// Answers the client's options until it begins with requests; returns how it left if it leaves before that.
-    fn greet(&mut self, size_bytes: u64, discards: bool) -> io::Result<Option<ClientEnd>> {
-        self.to.write_all(&MAGIC.to_be_bytes())?;
-        self.to.write_all(&OPTION_MAGIC.to_be_bytes())?;
-        self.to.write_all(&(FIXED_NEWSTYLE | NO_ZEROES).to_be_bytes())?;
-        self.to.flush()?;
-        let wants_zeroes = u32::from_be_bytes(self.take()?) & u32::from(NO_ZEROES) == 0;
+    fn negotiate(&mut self, size_bytes: u64, discards: bool) -> io::Result<Option<ClientEnd>> {
+        self.writer.write_all(&MAGIC.to_be_bytes())?;
+        self.writer.write_all(&OPTION_MAGIC.to_be_bytes())?;
+        self.writer.write_all(&(FIXED_NEWSTYLE | NO_ZEROES).to_be_bytes())?;
+        self.writer.flush()?;
+        let wants_zeroes = u32::from_be_bytes(self.read_array()?) & u32::from(NO_ZEROES) == 0;
         let flags = HAS_FLAGS
             | SENDS_FLUSH
             | SENDS_FUA
             | if discards { SENDS_TRIM | SENDS_WRITE_ZEROES } else { 0 };
         let export = [&size_bytes.to_be_bytes()[..], &flags.to_be_bytes()].concat();
         loop {
-            if u64::from_be_bytes(self.take()?) != OPTION_MAGIC {
-                return Err(nonsense("an option"));
+            if u64::from_be_bytes(self.read_array()?) != OPTION_MAGIC {
+                return Err(protocol_error("an option"));
             }
-            let option = u32::from_be_bytes(self.take()?);
-            let length = u32::from_be_bytes(self.take()?);
+            let option = u32::from_be_bytes(self.read_array()?);
+            let length = u32::from_be_bytes(self.read_array()?);
             if length > OPTION_BYTES_MAX {
-                return Err(nonsense("an option's length"));
+                return Err(protocol_error("an option's length"));
             }
             let mut data = vec![0; length as usize];
-            self.from.read_exact(&mut data)?;
+            self.reader.read_exact(&mut data)?;
             match option {
                 OPTION_INFO | OPTION_GO => {
                     let info = [&INFO_EXPORT.to_be_bytes()[..], &export].concat();
@@ -145,14 +146,14 @@ impl<R: Read, W: Write> BlockClient<R, W> {
                 }
                 // This is the older way to begin, whose reply has no header.
                 OPTION_EXPORT_NAME => {
-                    self.to.write_all(&export)?;
-                    self.to.write_all(if wants_zeroes { &[0; 124] } else { &[] })?;
-                    self.to.flush()?;
+                    self.writer.write_all(&export)?;
+                    self.writer.write_all(if wants_zeroes { &[0; 124] } else { &[] })?;
+                    self.writer.flush()?;
                     return Ok(None);
                 }
                 OPTION_ABORT => {
                     self.reply_option(option, REPLY_ACK, &[])?;
-                    return Ok(Some(ClientEnd::Goodbye));
+                    return Ok(Some(ClientEnd::Disconnected));
                 }
                 _ => self.reply_option(option, REPLY_UNSUPPORTED, &[])?,
             }
@@ -161,32 +162,32 @@ impl<R: Read, W: Write> BlockClient<R, W> {
 
     fn reply_option(&mut self, option: u32, kind: u32, data: &[u8]) -> io::Result<()> {
         let head = [option, kind, data.len() as u32].map(u32::to_be_bytes);
-        self.to.write_all(&OPTION_REPLY_MAGIC.to_be_bytes())?;
-        self.to.write_all(&[head.as_flattened(), data].concat())?;
-        self.to.flush()
+        self.writer.write_all(&OPTION_REPLY_MAGIC.to_be_bytes())?;
+        self.writer.write_all(&[head.as_flattened(), data].concat())?;
+        self.writer.flush()
     }
 
-    fn answer_all(&mut self, disk: &mut impl BlockDevice) -> io::Result<ClientEnd> {
+    fn serve_requests(&mut self, disk: &mut impl BlockDevice) -> io::Result<ClientEnd> {
         let mut buffer = Vec::new();
         loop {
-            let request = self.request()?;
+            let request = self.read_request()?;
             let forced = request.flags & FLAG_FUA != 0;
             let has_payload = matches!(request.command, COMMAND_READ | COMMAND_WRITE);
             let payload_bytes = if has_payload { request.length as usize } else { 0 };
             pad_to(&mut buffer, payload_bytes, 0);
             let payload = &mut buffer[..payload_bytes];
             let done = match request.command {
-                COMMAND_DISCONNECT => return Ok(ClientEnd::Goodbye),
+                COMMAND_DISCONNECT => return Ok(ClientEnd::Disconnected),
                 COMMAND_READ => disk.read(request.offset, payload),
                 COMMAND_WRITE => {
-                    self.from.read_exact(payload)?;
+                    self.reader.read_exact(payload)?;
                     if forced {
                         disk.write_through(request.offset, payload)
                     } else {
                         disk.write(request.offset, payload)
                     }
                 }
-                COMMAND_TRIM | COMMAND_WRITE_ZEROES if disk.discards() => {
+                COMMAND_TRIM | COMMAND_WRITE_ZEROES if disk.supports_discard() => {
                     let end = request.offset.saturating_add(request.length.into());
                     disk.discard(request.offset..end)
                         .and_then(|()| if forced { disk.flush() } else { Ok(()) })
@@ -194,39 +195,39 @@ impl<R: Read, W: Write> BlockClient<R, W> {
                 COMMAND_FLUSH => disk.flush(),
                 _ => Err(io::ErrorKind::InvalidInput.into()),
             };
-            let error = done.as_ref().err().map_or(0, code);
-            self.to.write_all(&REPLY_MAGIC.to_be_bytes())?;
-            self.to.write_all(&error.to_be_bytes())?;
-            self.to.write_all(&request.cookie.to_be_bytes())?;
+            let error = done.as_ref().err().map_or(0, error_code);
+            self.writer.write_all(&REPLY_MAGIC.to_be_bytes())?;
+            self.writer.write_all(&error.to_be_bytes())?;
+            self.writer.write_all(&request.cookie.to_be_bytes())?;
             if request.command == COMMAND_READ && done.is_ok() {
-                self.to.write_all(payload)?;
+                self.writer.write_all(payload)?;
             }
-            self.to.flush()?;
+            self.writer.flush()?;
         }
     }
 
-    fn request(&mut self) -> io::Result<BlockRequest> {
-        if u32::from_be_bytes(self.take()?) != REQUEST_MAGIC {
-            return Err(nonsense("a request"));
+    fn read_request(&mut self) -> io::Result<BlockRequest> {
+        if u32::from_be_bytes(self.read_array()?) != REQUEST_MAGIC {
+            return Err(protocol_error("a request"));
         }
         let request = BlockRequest {
-            flags: u16::from_be_bytes(self.take()?),
-            command: u16::from_be_bytes(self.take()?),
-            cookie: u64::from_be_bytes(self.take()?),
-            offset: u64::from_be_bytes(self.take()?),
-            length: u32::from_be_bytes(self.take()?),
+            flags: u16::from_be_bytes(self.read_array()?),
+            command: u16::from_be_bytes(self.read_array()?),
+            cookie: u64::from_be_bytes(self.read_array()?),
+            offset: u64::from_be_bytes(self.read_array()?),
+            length: u32::from_be_bytes(self.read_array()?),
         };
         if request.length > PAYLOAD_BYTES_MAX
             && matches!(request.command, COMMAND_READ | COMMAND_WRITE)
         {
-            return Err(nonsense("a request's length"));
+            return Err(protocol_error("a request's length"));
         }
         Ok(request)
     }
 
-    fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.from.read_exact(&mut bytes)?;
+        self.reader.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 }
@@ -238,7 +239,7 @@ fn wanted_infos(option: &[u8]) -> Option<&[[u8; 2]]> {
 }
 
 /// The protocol's error numbers (its section "Error values").
-fn code(error: &io::Error) -> u32 {
+fn error_code(error: &io::Error) -> u32 {
     match error.kind() {
         io::ErrorKind::InvalidInput => 22,
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => 28,
@@ -246,7 +247,7 @@ fn code(error: &io::Error) -> u32 {
     }
 }
 
-fn nonsense(what: &str) -> io::Error {
+fn protocol_error(what: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("the VMM sent invalid data instead of {what}"),

@@ -65,8 +65,8 @@ impl Spill {
 
     /// Stores whole blocks. Only the last block of the disk may be short.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        for part in by_region(offset..offset + bytes.len() as u64) {
-            let slot = self.slot(part.start / REGION_BYTES)?;
+        for part in split_by_region(offset..offset + bytes.len() as u64) {
+            let slot = self.ensure_slot(part.start / REGION_BYTES)?;
             let data = &bytes[(part.start - offset) as usize..(part.end - offset) as usize];
             // The data goes first, so that no state refers to missing data if the host's disk is full.
             self.file.write_all_at(data, data_offset(slot, part.start))?;
@@ -77,14 +77,14 @@ impl Spill {
 
     /// Discards whole blocks.
     pub(super) fn discard(&mut self, range: Range<u64>) -> io::Result<()> {
-        for part in by_region(range) {
+        for part in split_by_region(range) {
             let number = part.start / REGION_BYTES;
             // A region keeps its slot, or a guest could grow the file without limit by writing and discarding in turn.
             let has_slot = matches!(self.regions.get(&number), Some(Region::Stored(_)));
             if part.end - part.start == REGION_BYTES && !has_slot {
                 self.regions.insert(number, Region::Discarded);
             } else {
-                let slot = self.slot(number)?;
+                let slot = self.ensure_slot(number)?;
                 self.set_states(slot, &part, DISCARDED)?;
             }
         }
@@ -92,9 +92,9 @@ impl Spill {
     }
 
     /// Applies the changes to `bytes`, which were read from the disk at `offset`.
-    pub(super) fn read_over(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        for part in by_region(offset..offset + bytes.len() as u64) {
-            for ChangedRange { range, change } in self.extents(&part)? {
+    pub(super) fn overlay_onto(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        for part in split_by_region(offset..offset + bytes.len() as u64) {
+            for ChangedRange { range, change } in self.changed_ranges(&part)? {
                 let into =
                     &mut bytes[(range.start - offset) as usize..(range.end - offset) as usize];
                 match change {
@@ -139,7 +139,7 @@ impl Spill {
         for number in self.regions.keys() {
             let start = number * REGION_BYTES;
             let region = start..disk_bytes.min(start + REGION_BYTES);
-            for ChangedRange { range, change } in self.extents(&region)? {
+            for ChangedRange { range, change } in self.changed_ranges(&region)? {
                 let Change::Written { file_offset } = change else {
                     disk.discard(range)?;
                     continue;
@@ -161,7 +161,7 @@ impl Spill {
     }
 
     /// The changes within a part of one region.
-    fn extents(&self, part: &Range<u64>) -> io::Result<Vec<ChangedRange>> {
+    fn changed_ranges(&self, part: &Range<u64>) -> io::Result<Vec<ChangedRange>> {
         let slot = match self.regions.get(&(part.start / REGION_BYTES)) {
             None => return Ok(Vec::new()),
             Some(Region::Discarded) => {
@@ -188,7 +188,7 @@ impl Spill {
     }
 
     /// The offset of a region's slot, which is added if it is missing.
-    fn slot(&mut self, number: u64) -> io::Result<u64> {
+    fn ensure_slot(&mut self, number: u64) -> io::Result<u64> {
         let state = match self.regions.get(&number) {
             Some(Region::Stored(slot)) => return Ok(*slot),
             Some(Region::Discarded) => DISCARDED,
@@ -220,7 +220,7 @@ fn block_count(range: &Range<u64>) -> usize {
 }
 
 /// Splits a range of the disk at the borders of regions.
-fn by_region(mut rest: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn split_by_region(mut rest: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     std::iter::from_fn(move || {
         let border = (rest.start + 1).next_multiple_of(REGION_BYTES);
         let part = rest.start..rest.end.min(border);

@@ -248,7 +248,7 @@ fn a_request_that_cannot_be_is_refused_and_the_next_is_answered() {
         assert_eq!(answer(socket), 0);
         ask(socket, 2, 0, 0, 0, b"");
     });
-    assert_eq!(end, ClientEnd::Goodbye);
+    assert_eq!(end, ClientEnd::Disconnected);
 }
 
 #[test]

@@ -41,40 +41,40 @@ pub(super) fn fixture_id(number: usize) -> String {
 /// The arguments of a VM that boots. `landlock` is whether the host's kernel can confine the VMM to its files.
 pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
     // The console's file is the VMM's standard output. With `file=` the VMM would empty it at each reset.
-    with_serial(plan, "tty".to_owned(), OFFLOADS, landlock)
+    build(plan, "tty".to_owned(), OFFLOADS, landlock)
 }
 
 /// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
-    with_serial(plan, format!("file={}", text(&plan.console)), "", false)
+    build(plan, format!("file={}", quote_path(&plan.console)), "", false)
 }
 
-fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: bool) -> Vec<String> {
-    let mut args = connections();
+fn build(plan: &BootPlan, serial: String, nic_options: &str, landlock: bool) -> Vec<String> {
+    let mut args = control_arguments();
     let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     match &plan.boot {
         Boot::Kernel { kernel, initrd, cmdline } => {
-            add("--kernel", text(kernel));
+            add("--kernel", quote_path(kernel));
             if let Some(initrd) = initrd {
-                add("--initramfs", text(initrd));
+                add("--initramfs", quote_path(initrd));
             }
             add("--cmdline", cmdline.clone());
         }
-        Boot::Firmware(firmware) => add("--firmware", text(&firmware.code)),
+        Boot::Firmware(firmware) => add("--firmware", quote_path(&firmware.code)),
         Boot::Bios | Boot::Nothing => {}
     }
-    add("--cpus", cpus(plan));
+    add("--cpus", cpus_option(plan));
     // Nothing shares this memory, but with `shared=on` only the memory that the guest ever wrote to is saved.
     add("--memory", format!("size={}M,shared=on", plan.memory_mib));
     // All disks follow one flag: if the flag is given twice, only the last one counts.
     let disk = format!("image_type=qcow2,backing_files=on,id={DISK_ID}");
-    add("--disk", format!("path={},{disk}", text(&plan.disk)));
+    add("--disk", format!("path={},{disk}", quote_path(&plan.disk)));
     let seed = (SEED_ID.to_owned(), plan.seed.as_path(), String::new());
     let fixtures = plan.fixtures.iter().enumerate().map(|(number, drive)| {
         (fixture_id(number), drive.image.as_path(), format!(",serial={}", drive.serial))
     });
     for (id, image, more) in std::iter::once(seed).chain(fixtures) {
-        args.push(format!("path={},image_type=raw,readonly=on,id={id}{more}", text(image)));
+        args.push(format!("path={},image_type=raw,readonly=on,id={id}{more}", quote_path(image)));
     }
     // All NICs follow one flag, too.
     let nics = macs(plan).zip(nic_fds()).enumerate();
@@ -90,8 +90,9 @@ fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: boo
     add("--balloon", "size=0,deflate_on_oom=off,free_page_reporting=on".to_owned());
     if landlock {
         args.extend(["--landlock", "--landlock-rules"].map(str::to_owned));
-        let rule = |(path, access): (&Path, &str)| format!("path={},access={access}", text(path));
-        args.extend(rules(plan).map(rule));
+        let rule =
+            |(path, access): (&Path, &str)| format!("path={},access={access}", quote_path(path));
+        args.extend(landlock_rules(plan).map(rule));
     }
     args.extend_from_slice(&plan.hardware.cloud_hypervisor_args);
     args
@@ -99,9 +100,9 @@ fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: boo
 
 /// The command line for a VM that is restored: everything else is in that directory. That includes landlock,
 /// because the VMM takes `--landlock` only together with `--kernel` or `--firmware`.
-pub(super) fn restored(source: &Path, nics: usize) -> Vec<String> {
-    let mut args = connections();
-    let source = text(Path::new(&url(source)));
+pub(super) fn restore_arguments(source: &Path, nics: usize) -> Vec<String> {
+    let mut args = control_arguments();
+    let source = quote_path(Path::new(&url(source)));
     let fds = nic_fds().take(nics).enumerate();
     let fds: Vec<String> = fds.map(|(number, fd)| format!("{}@[{fd}]", nic_id(number))).collect();
     let restore = format!("source_url={source},net_fds=[{}],resume=on", fds.join(","));
@@ -114,7 +115,7 @@ pub(super) fn url(dir: &Path) -> String {
     format!("file://{}", dir.display())
 }
 
-fn connections() -> Vec<String> {
+fn control_arguments() -> Vec<String> {
     let api = ["--api-socket".to_owned(), format!("fd={API_FD}")];
     let events = ["--event-monitor".to_owned(), format!("fd={EVENTS_FD}")];
     api.into_iter().chain(events).collect()
@@ -122,12 +123,12 @@ fn connections() -> Vec<String> {
 
 /// The paths that the VMM may touch besides those of its command line: the layers of its disk, and a directory to
 /// write to.
-pub(super) fn rules(plan: &BootPlan) -> impl Iterator<Item = (&Path, &'static str)> {
+pub(super) fn landlock_rules(plan: &BootPlan) -> impl Iterator<Item = (&Path, &'static str)> {
     let below = plan.layers.iter().chain([&plan.image]).map(|path| (path.as_path(), "r"));
     below.chain([(plan.scratch.as_path(), "rw")])
 }
 
-fn cpus(plan: &BootPlan) -> String {
+fn cpus_option(plan: &BootPlan) -> String {
     let nested = match (plan.arch, plan.nested_virt) {
         (Arch::Aarch64, _) => "",
         (Arch::X86_64, true) => ",nested=on",
@@ -138,7 +139,7 @@ fn cpus(plan: &BootPlan) -> String {
 
 /// A path as a value in an option list. A value that contains a separator must be in quotes (cloud-hypervisor's
 /// `option_parser`).
-fn text(path: &Path) -> String {
+fn quote_path(path: &Path) -> String {
     let path = path.to_string_lossy();
     if path.contains([',', '=', '[', ']']) { format!("\"{path}\"") } else { path.into_owned() }
 }
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn one_that_comes_back_is_told_where_from_and_gets_its_tap() {
-        let args = restored(Path::new("/a,b/scratch"), 1);
+        let args = restore_arguments(Path::new("/a,b/scratch"), 1);
         assert_eq!(
             args.join(" "),
             "--api-socket fd=11 --event-monitor fd=12 --restore \
@@ -246,14 +247,17 @@ mod tests {
             nested_virt: true,
             ..plain.clone().with_fixture()
         };
-        let mut forms = vec![restored(Path::new("/a,b/none"), 1), restored(Path::new("/none"), 3)];
+        let mut forms = vec![
+            restore_arguments(Path::new("/a,b/none"), 1),
+            restore_arguments(Path::new("/none"), 3),
+        ];
         for (boot, plan) in boots.iter().flat_map(|boot| [(boot, &plain), (boot, &full)]) {
             let plan = BootPlan { boot: boot.clone(), ..plan.clone() };
             forms.extend([false, true].map(|landlock| arguments(&plan, landlock)));
         }
         let is_refused = |args: &[String]| {
             // Without these descriptors the VMM would end before it reads the values of other options.
-            let (code, said) = parsed_by(&program, &args[connections().len()..]);
+            let (code, said) = parsed_by(&program, &args[control_arguments().len()..]);
             let values = said.contains("Error parsing") || said.contains("Error validating");
             (values || code == Some(2) || parsed_by(&program, args).0 == Some(2)).then_some(said)
         };

@@ -32,10 +32,10 @@ use crate::model::saved::SavePlan;
 pub(crate) use self::saved::fuzz;
 
 /// How long cloud-hypervisor may take until the guest's first instruction: it has memory to map.
-const CLOUD_HYPERVISOR_BOOTED: Duration = Duration::from_secs(30);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long cloud-hypervisor may take to answer: it answers at once unless it hangs, but a pause waits for outstanding
 /// disk requests.
-const CLOUD_HYPERVISOR_ANSWER: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The version of landlock that cloud-hypervisor needs to confine itself to files (its `landlock.rs`).
 const LANDLOCK_VERSION: u32 = 3;
 /// Longer than any event: more unread bytes than this are not an event.
@@ -59,24 +59,24 @@ pub(crate) async fn boot(
     number: u32,
     ports: Vec<OwnedFd>,
 ) -> Result<CloudHypervisor> {
-    let failed = |what| move |e: io::Error| vmm::failed(plan, what, e);
-    vmm::await_disk(&plan.disk).await.map_err(failed("prepare the disk of"))?;
+    let failed = |what| move |e: io::Error| vmm::start_error(plan, what, e);
+    vmm::wait_for_disk_unlock(&plan.disk).await.map_err(failed("prepare the disk of"))?;
     let name = format!("vmm-{number}");
     let listener = network.listen_local(&name).await.map_err(failed("prepare"))?;
     let (event_sender, events) = pipe::pipe().map_err(failed("prepare"))?;
     let event_sender = event_sender.into_blocking_fd().map_err(failed("prepare"))?;
-    let console = vmm::console(plan).map_err(failed("prepare"))?;
+    let console = vmm::console_as_stdout(plan).map_err(failed("prepare"))?;
     let mut fds = vec![(listener, args::API_FD), (event_sender, args::EVENTS_FD), console];
     fds.extend(ports.into_iter().zip(args::nic_fds()));
     let arguments = arguments(plan).map_err(failed("prepare"))?;
     let memory = plan.restore.as_deref().map(|restore| restore.memory.as_path());
     let (vmm, told) =
-        Vmm::spawn(plan, &arguments, memory, fds).map_err(|e| vmm::not_run(plan, e))?;
+        Vmm::spawn(plan, &arguments, memory, fds).map_err(|e| vmm::spawn_error(plan, e))?;
     let (runs_sender, mut runs) = watch::channel(false);
     task::spawn(read_events(events, runs_sender, told));
     // The events end when the VMM exits.
     let said = async { runs.wait_for(|it| *it).await.map(|_| ()) };
-    let outcome = match tokio::time::timeout(CLOUD_HYPERVISOR_BOOTED, said).await {
+    let outcome = match tokio::time::timeout(BOOT_TIMEOUT, said).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => {
             vmm.wait().await;
@@ -86,20 +86,20 @@ pub(crate) async fn boot(
     };
     if let Err(e) = outcome {
         let what = if plan.restore.is_some() { "restore a VM with" } else { "start" };
-        return Err(vmm.give_up(plan, what, e).await);
+        return Err(vmm.abort_start(plan, what, e).await);
     }
-    save::clear(&plan.scratch).map_err(failed("clean up after"))?;
-    let api = Api::new(network.clone(), name, CLOUD_HYPERVISOR_ANSWER);
+    save::clear_scratch(&plan.scratch).map_err(failed("clean up after"))?;
+    let api = Api::new(network.clone(), name, REPLY_TIMEOUT);
     Ok(CloudHypervisor { api, vmm, plan: plan.clone() })
 }
 
 fn arguments(plan: &BootPlan) -> io::Result<Vec<String>> {
     let landlock = crate::sys::linux::landlock::version() >= LANDLOCK_VERSION;
     if let Some(restore) = &plan.restore {
-        let source = save::lay_out(plan, restore, landlock)?;
-        return Ok(args::restored(&source, args::macs(plan).count()));
+        let source = save::write_restore_files(plan, restore, landlock)?;
+        return Ok(args::restore_arguments(&source, args::macs(plan).count()));
     }
-    save::clear(&plan.scratch)?;
+    save::clear_scratch(&plan.scratch)?;
     Ok(args::arguments(plan, landlock))
 }
 
@@ -144,24 +144,24 @@ async fn read_events(
 
 impl BackendVm for CloudHypervisor {
     fn power_button(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("vm.power-button", None))
+        Box::pin(self.execute("vm.power-button", None))
     }
 
     fn reset(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("vm.reboot", None))
+        Box::pin(self.execute("vm.reboot", None))
     }
 
     fn pause(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("vm.pause", None))
+        Box::pin(self.execute("vm.pause", None))
     }
 
     fn resume(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("vm.resume", None))
+        Box::pin(self.execute("vm.resume", None))
     }
 
     fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
         let balloon_bytes = u64::from(mib) << 20;
-        Box::pin(self.ask("vm.resize", Some(json!({ "desired_balloon": balloon_bytes }))))
+        Box::pin(self.execute("vm.resize", Some(json!({ "desired_balloon": balloon_bytes }))))
     }
 
     fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()> {
@@ -181,9 +181,9 @@ impl BackendVm for CloudHypervisor {
         plan: &'a SavePlan,
         paused: bool,
         _ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, SaveOutcome> {
-        Box::pin(save::save(self, plan, paused, together))
+        Box::pin(save::save(self, plan, paused, barrier))
     }
 
     fn copy_disk<'a>(&'a self, _target: &'a Path) -> VmFuture<'a, ()> {
@@ -194,7 +194,7 @@ impl BackendVm for CloudHypervisor {
     }
 
     fn kill(&self) -> VmFuture<'_, ()> {
-        self.vmm.cut_off()
+        self.vmm.kill_boxed()
     }
 
     fn ended(&self) -> EndWatch {
@@ -207,9 +207,9 @@ impl BackendVm for CloudHypervisor {
 }
 
 impl CloudHypervisor {
-    async fn ask(&self, action: &str, body: Option<serde_json::Value>) -> Result<()> {
+    async fn execute(&self, action: &str, body: Option<serde_json::Value>) -> Result<()> {
         let asked = self.api.put(action, body).await;
-        self.vmm.outcome("cloud-hypervisor", action, asked)
+        self.vmm.request_result("cloud-hypervisor", action, asked)
     }
 }
 

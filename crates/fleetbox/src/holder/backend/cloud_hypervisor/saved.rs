@@ -10,7 +10,7 @@ use std::io;
 use serde_json::{Map, Value, json};
 
 use super::args::{self, DISK_ID, SEED_ID};
-use crate::holder::backend::contract::RESTORED_FROM;
+use crate::holder::backend::contract::RESTORE_FILES;
 use crate::model::plan::{Boot, BootPlan};
 
 /// The VMM's name for memory that has no other, and for the part of its state that describes memory
@@ -19,21 +19,21 @@ const MEMORY_ZONE: &str = "mem0";
 const MEMORY_STATE: &str = "memory-manager";
 
 /// The files that cloud-hypervisor writes and reads.
-pub(super) const CONFIG: &str = RESTORED_FROM[0];
-pub(super) const STATE: &str = RESTORED_FROM[1];
+pub(super) const CONFIG: &str = RESTORE_FILES[0];
+pub(super) const STATE: &str = RESTORE_FILES[1];
 pub(super) const MEMORY: &str = "memory-ranges";
 
 /// Makes one file of both, ready to be restored. Refuses a state that is not like that of version 53.
-pub(super) fn keep(config: &[u8], state: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn pack(config: &[u8], state: &[u8]) -> io::Result<Vec<u8>> {
     let config: Value = serde_json::from_slice(config)?;
     let mut state: Value = serde_json::from_slice(state)?;
-    memory_from_file(&mut state).ok_or_else(|| odd("the saved memory state"))?;
+    map_memory_from_file(&mut state).ok_or_else(|| format_error("the saved memory state"))?;
     Ok(json!({ "config": config, "state": state }).to_string().into_bytes())
 }
 
 /// Changes the state so that all memory is mapped from the file, and none is loaded. The file has all memory without
 /// the gaps in the guest's addresses.
-fn memory_from_file(state: &mut Value) -> Option<()> {
+fn map_memory_from_file(state: &mut Value) -> Option<()> {
     let text = state.pointer_mut(&format!("/snapshots/{MEMORY_STATE}/snapshot_data/state"))?;
     let mut memory: Value = serde_json::from_str(text.as_str()?).ok()?;
     let ranges = memory.pointer("/memory_ranges/data")?.as_array()?.clone();
@@ -62,20 +62,20 @@ fn memory_from_file(state: &mut Value) -> Option<()> {
 }
 
 /// The configuration and the state from which the plan's VM is restored.
-pub(super) fn come_back(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
+pub(super) fn unpack(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
     let mut kept: Value = serde_json::from_slice(kept)?;
     let config = kept.get_mut("config").and_then(Value::as_object_mut);
-    let config = config.ok_or_else(|| odd("the saved configuration"))?;
-    configure(config, plan).ok_or_else(|| odd("the saved configuration"))?;
-    confine(config, plan, landlock);
+    let config = config.ok_or_else(|| format_error("the saved configuration"))?;
+    apply_plan(config, plan).ok_or_else(|| format_error("the saved configuration"))?;
+    set_landlock(config, plan, landlock);
     // A VMM that has saved no clock sets none.
-    let _ = stop_clock(&mut kept["state"]);
+    let _ = hide_snapshot_age(&mut kept["state"]);
     Ok(["config", "state"].map(|part| kept[part].to_string().into_bytes()))
 }
 
 /// Lets the guest's monotonic clock go on from where it stood, as on other VMMs. cloud-hypervisor would advance it by
 /// the snapshot's age (its `restore_clock`), which ends every timeout in the guest at once, also that of the helper.
-fn stop_clock(state: &mut Value) -> Option<()> {
+fn hide_snapshot_age(state: &mut Value) -> Option<()> {
     /// The place of the flags among the bytes of `struct kvm_clock_data`, and the flag `KVM_CLOCK_REALTIME`.
     const FLAGS: &str = "/Kvm/8";
     const REALTIME: u64 = 1 << 2;
@@ -92,17 +92,17 @@ fn stop_clock(state: &mut Value) -> Option<()> {
     Some(())
 }
 
-fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
+fn apply_plan(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
     config.insert("payload".to_owned(), payload(&plan.boot));
-    named(config, "disks", DISK_ID)?.insert("path".to_owned(), json!(plan.disk));
-    named(config, "disks", SEED_ID)?.insert("path".to_owned(), json!(plan.seed));
+    find_device(config, "disks", DISK_ID)?.insert("path".to_owned(), json!(plan.disk));
+    find_device(config, "disks", SEED_ID)?.insert("path".to_owned(), json!(plan.seed));
     for (number, drive) in plan.fixtures.iter().enumerate() {
-        let disk = named(config, "disks", &args::fixture_id(number))?;
+        let disk = find_device(config, "disks", &args::fixture_id(number))?;
         disk.insert("path".to_owned(), json!(drive.image));
     }
     // Until the VM boots again, the MAC in its state counts.
     for (number, mac) in args::macs(plan).enumerate() {
-        named(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
+        find_device(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
     }
     // The console is the VMM's standard output, also if the saved VM had a file.
     *config.get_mut("serial")? = json!({ "mode": "Tty" });
@@ -119,9 +119,9 @@ fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
 }
 
 /// Sets the landlock rules: this host may lack what the host of the save had, or the other way round.
-fn confine(config: &mut Map<String, Value>, plan: &BootPlan, landlock: bool) {
+fn set_landlock(config: &mut Map<String, Value>, plan: &BootPlan, landlock: bool) {
     let rule = |(path, access)| json!({ "path": path, "access": access });
-    let rules: Vec<Value> = args::rules(plan).map(rule).collect();
+    let rules: Vec<Value> = args::landlock_rules(plan).map(rule).collect();
     config.insert("landlock_enable".to_owned(), json!(landlock));
     config.insert("landlock_rules".to_owned(), if landlock { json!(rules) } else { Value::Null });
 }
@@ -137,7 +137,7 @@ fn payload(boot: &Boot) -> Value {
     }
 }
 
-fn named<'a>(
+fn find_device<'a>(
     config: &'a mut Map<String, Value>,
     devices: &str,
     id: &str,
@@ -147,7 +147,7 @@ fn named<'a>(
 }
 
 /// The error of a VMM that wrote something else than version 53 does.
-pub(super) fn odd(what: &str) -> io::Error {
+pub(super) fn format_error(what: &str) -> io::Error {
     let text = format!("{what} does not match what cloud-hypervisor 53 writes");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
@@ -158,28 +158,28 @@ pub(crate) fn fuzz(data: &[u8]) {
     let plan = BootPlan::fuzzed();
     let mut all = vec![data.to_vec()];
     if let Some(middle) = data.iter().position(|byte| *byte == 0)
-        && let Ok(kept) = keep(&data[..middle], &data[middle + 1..])
+        && let Ok(kept) = pack(&data[..middle], &data[middle + 1..])
     {
         all.push(kept);
     }
     for kept in all {
-        let Ok([config, state]) = come_back(&kept, &plan, true) else { continue };
+        let Ok([config, state]) = unpack(&kept, &plan, true) else { continue };
         let config: Value = serde_json::from_slice(&config).expect("JSON");
         serde_json::from_slice::<Value>(&state).expect("JSON");
         // Whatever the input is, the VM has the plan's files and may open no others.
         assert_eq!(config["landlock_enable"], true);
         assert_eq!(
             config["landlock_rules"].as_array().map(Vec::len),
-            Some(args::rules(&plan).count())
+            Some(args::landlock_rules(&plan).count())
         );
-        assert_eq!(named_path(&config, DISK_ID), Some(json!(plan.disk)));
+        assert_eq!(disk_path(&config, DISK_ID), Some(json!(plan.disk)));
         assert_eq!(config["memory"]["zones"].as_array().map(Vec::len), Some(1));
     }
 }
 
 /// The file of the first disk with that id, which is the disk that counts.
 #[cfg(feature = "unstable-fuzz")]
-fn named_path(config: &Value, id: &str) -> Option<Value> {
+fn disk_path(config: &Value, id: &str) -> Option<Value> {
     let disk = config["disks"].as_array()?.iter().find(|disk| disk["id"] == id)?;
     Some(disk["path"].clone())
 }
@@ -250,8 +250,8 @@ mod tests {
         let range = |(gpa, length): (u64, u64)| json!({ "gpa": gpa, "length": length });
         let ranges = json!([range(low), range(high)]);
         let mappings = json!([mapping(high.0, high.1), mapping(low.0, low.1)]);
-        let kept = keep(&config(), &state(&ranges, &mappings)).unwrap();
-        let [_, state] = come_back(&kept, &plan(), false).unwrap();
+        let kept = pack(&config(), &state(&ranges, &mappings)).unwrap();
+        let [_, state] = unpack(&kept, &plan(), false).unwrap();
         let memory = memory_of(&state);
         assert_eq!(memory["guest_ram_mappings"][0]["file_offset"], 3_u64 << 30);
         assert_eq!(memory["guest_ram_mappings"][1]["file_offset"], 0);
@@ -268,7 +268,7 @@ mod tests {
                 json!({ "snapshot_data": { "state": json!({ "clock": clock }).to_string() } });
             let config: Value = serde_json::from_slice(&config()).unwrap();
             let kept = json!({ "config": config, "state": state }).to_string();
-            let [_, state] = come_back(kept.as_bytes(), &plan(), false).unwrap();
+            let [_, state] = unpack(kept.as_bytes(), &plan(), false).unwrap();
             let state: Value = serde_json::from_slice(&state).unwrap();
             serde_json::from_str::<Value>(state["snapshot_data"]["state"].as_str().unwrap())
                 .unwrap()["clock"]
@@ -310,16 +310,16 @@ mod tests {
                 ),
             ),
         ] {
-            let refused = keep(&config(), &state).unwrap_err();
+            let refused = pack(&config(), &state).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{what}");
         }
-        assert!(keep(&config(), &zone("mem0", false)).is_ok());
+        assert!(pack(&config(), &zone("mem0", false)).is_ok());
     }
 
     #[test]
     fn a_list_where_a_configuration_was_kept_is_refused() {
         for kept in ["[]", "7", "null", r#""config""#, r#"{"config": []}"#] {
-            let refused = come_back(kept.as_bytes(), &plan(), true).unwrap_err();
+            let refused = unpack(kept.as_bytes(), &plan(), true).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{kept}");
         }
     }
@@ -327,8 +327,8 @@ mod tests {
     #[test]
     fn it_has_its_own_files_and_the_saved_memory() {
         let ranges = json!([{ "gpa": 0, "length": 4096 }]);
-        let kept = keep(&config(), &state(&ranges, &json!([mapping(0, 4096)]))).unwrap();
-        let [config, _] = come_back(&kept, &plan(), false).unwrap();
+        let kept = pack(&config(), &state(&ranges, &json!([mapping(0, 4096)]))).unwrap();
+        let [config, _] = unpack(&kept, &plan(), false).unwrap();
         assert!(!String::from_utf8_lossy(&config).contains("old"), "something is another's");
         let config: Value = serde_json::from_slice(&config).unwrap();
         assert_eq!(config["disks"][0]["path"], "/seed.img");
@@ -347,7 +347,7 @@ mod tests {
         let code = "/CLOUDHV.fd".into();
         let boot = Boot::Firmware(FirmwareFiles { code, variables: None, format: "raw".into() });
         let layers = vec!["/a,b/layer-1.qcow2".into()];
-        let [config, _] = come_back(&kept, &BootPlan { boot, layers, ..plan() }, true).unwrap();
+        let [config, _] = unpack(&kept, &BootPlan { boot, layers, ..plan() }, true).unwrap();
         let config: Value = serde_json::from_slice(&config).unwrap();
         assert_eq!(config["payload"], json!({ "firmware": "/CLOUDHV.fd" }));
         assert_eq!(
@@ -367,12 +367,12 @@ mod tests {
         let mut with: Value = serde_json::from_slice(&config()).unwrap();
         let fixture = json!({ "id": "fixture0", "path": "/old-fixture", "readonly": true });
         with["disks"].as_array_mut().unwrap().push(fixture);
-        let kept = keep(with.to_string().as_bytes(), &state).unwrap();
-        let [with, _] = come_back(&kept, &plan().with_fixture(), false).unwrap();
+        let kept = pack(with.to_string().as_bytes(), &state).unwrap();
+        let [with, _] = unpack(&kept, &plan().with_fixture(), false).unwrap();
         let with: Value = serde_json::from_slice(&with).unwrap();
         assert_eq!(with["disks"][2]["path"], "/f,f/fixture-0.img");
-        let without = keep(&config(), &state).unwrap();
-        let refused = come_back(&without, &plan().with_fixture(), false).unwrap_err();
+        let without = pack(&config(), &state).unwrap();
+        let refused = unpack(&without, &plan().with_fixture(), false).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
     }
 
@@ -382,10 +382,7 @@ mod tests {
         let mut without: Value = serde_json::from_slice(&config()).unwrap();
         without["disks"] = json!([]);
         let state = state(&ranges, &json!([mapping(0, 4096)]));
-        let kept = keep(without.to_string().as_bytes(), &state).unwrap();
-        assert_eq!(
-            come_back(&kept, &plan(), false).unwrap_err().kind(),
-            io::ErrorKind::InvalidData
-        );
+        let kept = pack(without.to_string().as_bytes(), &state).unwrap();
+        assert_eq!(unpack(&kept, &plan(), false).unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Makes holes of the zeros in the file, if the file system supports it.
-pub(super) fn dig(file: &File) -> io::Result<()> {
+pub(super) fn punch_holes(file: &File) -> io::Result<()> {
     let (mut block, mut at) = (vec![0; HOLE_BYTES], 0);
     while let Some(part) = holes::next_part(file, at)? {
         let length = usize::try_from(part.end - part.start).unwrap_or(HOLE_BYTES).min(HOLE_BYTES);
@@ -88,7 +88,7 @@ mod tests {
         }
         std::fs::write(&path, &content).unwrap();
         let file = std::fs::OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        dig(&file).unwrap();
+        punch_holes(&file).unwrap();
         assert!(std::fs::read(&path).unwrap() == content);
         assert!(file.metadata().unwrap().blocks() < 1 << 11, "nothing was given back");
     }

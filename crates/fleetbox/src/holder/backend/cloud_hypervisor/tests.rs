@@ -50,7 +50,7 @@ fn lab() -> Option<Lab> {
 
 impl Lab {
     async fn boot(&self, plan: &BootPlan, number: u32) -> Result<CloudHypervisor> {
-        let tap = crate::holder::backend::guest_ends(plan, &self.network, &[number]).await?;
+        let tap = crate::holder::backend::open_ports(plan, &self.network, &[number]).await?;
         boot(plan, &self.network, number, tap).await
     }
 
@@ -263,9 +263,9 @@ async fn one_that_cannot_be_saved_runs_on() {
         token: String::new(),
     };
     let tap = lab.network.detached_port(spare()).await.unwrap();
-    let together = SaveBarrier::of(2);
+    let barrier = SaveBarrier::of(2);
     let (saved, fellow) =
-        tokio::join!(machine.save(&save, false, vec![tap], &together), together.wait());
+        tokio::join!(machine.save(&save, false, vec![tap], &barrier), barrier.wait());
     let error = saved.unwrap_err();
     assert!(error.report().contains("save the VM to"), "{}", error.report());
     assert!(!fellow, "another waits for it");
@@ -291,8 +291,8 @@ async fn one_that_hangs_is_told_and_can_still_be_ended() {
     let plan = lab.plan();
     let mut machine = lab.boot(&plan, 1).await.unwrap();
     rustix::process::kill_process(pid(&plan.disk), rustix::process::Signal::STOP).unwrap();
-    machine.api = machine.api.answering_within(Duration::from_millis(300));
-    let hangs = machine.ask("vm.pause", None).await.unwrap_err();
+    machine.api = machine.api.with_reply_timeout(Duration::from_millis(300));
+    let hangs = machine.execute("vm.pause", None).await.unwrap_err();
     assert!(hangs.report().contains("failed to execute vm.pause"), "{}", hangs.report());
     machine.kill().await.unwrap();
 }

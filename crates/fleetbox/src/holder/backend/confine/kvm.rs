@@ -21,7 +21,7 @@ pub(super) enum KvmAccess {
 }
 
 impl KvmAccess {
-    pub(super) fn of_this_host() -> Self {
+    pub(super) fn detect() -> Self {
         let Ok(device) = Path::new(PATH).metadata() else { return Self::Open };
         let can_make = || {
             confine::can_make_device(DeviceNode {

@@ -6,8 +6,11 @@ use std::path::Path;
 
 use rustix::thread::CapabilitySet;
 
-use super::{BootPlan, PathUse, VisiblePath, named_files, opened, seen, text, vmm_user, with};
-use crate::holder::backend::server::{ServedDevice, caller};
+use super::{
+    BootPlan, PathUse, VisiblePath, build_confinement, c_path, configured_files, open_vm_files,
+    visible_paths, vmm_user,
+};
+use crate::holder::backend::server::{ServedDevice, caller_ids};
 use crate::model::mount::LiveMount;
 use crate::sys::linux::confine::{self, ChildUser, Confinement, Files, OLD_ROOT, RootStep};
 use crate::sys::user;
@@ -18,7 +21,7 @@ const MOUNT_DESCRIPTORS_MAX: u64 = 1_000_000;
 const OWN_DIRECTORIES: [&str; 2] = ["fd", "ns"];
 const OWN_FILES: [&str; 3] = ["uid_map", "gid_map", "setgroups"];
 
-pub(in crate::holder::backend) fn of_server(
+pub(in crate::holder::backend) fn for_server(
     plan: &BootPlan,
     program: &Path,
     served: ServedDevice<'_>,
@@ -26,26 +29,32 @@ pub(in crate::holder::backend) fn of_server(
     match served {
         ServedDevice::Tpm(state) => {
             let user = confine::can_make_root().ok().and_then(|()| vmm_user(plan));
-            let own = opened(plan, vec![(state.to_owned(), PathUse::Write)], user.as_ref())?;
-            with(plan, &seen(plan, program, named_files(), own), user, state)
+            let own = open_vm_files(plan, vec![(state.to_owned(), PathUse::Write)], user.as_ref())?;
+            build_confinement(
+                plan,
+                &visible_paths(plan, program, configured_files(), own),
+                user,
+                state,
+            )
         }
-        ServedDevice::Mount(mount) => of_mount(plan, program, mount),
+        ServedDevice::Mount(mount) => for_mount(plan, program, mount),
     }
 }
 
 /// The program runs as the caller, so that the guest's files are the caller's.
-fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Confinement> {
-    let (uid, gid) = caller();
+fn for_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Confinement> {
+    let (uid, gid) = caller_ids();
     let user = user::is_privileged().then(|| ChildUser { uid, gid, groups: Vec::new() });
-    let used = if mount.read_only { PathUse::Read } else { PathUse::Write };
+    let access = if mount.read_only { PathUse::Read } else { PathUse::Write };
     // The dot makes sure that this is a directory.
     let file = user::open_as_invoking(&mount.host.join("."))?;
-    let own = vec![VisiblePath { path: mount.host.clone(), used, file }];
-    let mut more = named_files();
+    let own = vec![VisiblePath { path: mount.host.clone(), access, file }];
+    let mut more = configured_files();
     // A path inside the mount is visible already, and must not become read-only.
     more.retain(|(path, _)| !path.starts_with(&mount.host));
     more.push(("/proc/sys/fs/nr_open".into(), PathUse::Read));
-    let mut confinement = with(plan, &seen(plan, program, more, own), user, Path::new("/"))?;
+    let mut confinement =
+        build_confinement(plan, &visible_paths(plan, program, more, own), user, Path::new("/"))?;
     // A guest can ask virtiofsd for `..`, and landlock does not keep it from changing modes there.
     let Files::Root { steps, .. } = &mut confinement.files else {
         let why = "a live mount needs user namespaces or root to confine the guest to the mounted directory";
@@ -53,7 +62,7 @@ fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Co
     };
     steps.extend([c"/proc", c"/proc/self"].map(|dir| RootStep::Dir(dir.into())));
     for name in OWN_DIRECTORIES.into_iter().chain(OWN_FILES) {
-        let below = |root: &str| text(&Path::new(root).join("proc/self").join(name));
+        let below = |root: &str| c_path(&Path::new(root).join("proc/self").join(name));
         let (source, target) = (below(OLD_ROOT)?, below("/")?);
         let make = if OWN_FILES.contains(&name) { RootStep::File } else { RootStep::Dir };
         steps.extend([make(target.clone()), RootStep::BindOwn { source, target }]);

@@ -47,7 +47,7 @@ impl Lab {
 
     fn open(&self, path: &str, used: PathUse) -> io::Result<File> {
         let user = ChildUser { uid: USER, gid: USER, groups: Vec::new() };
-        open_own(&self.at("root"), &self.at(path), used, Some(&user))
+        open_vm_file(&self.at("root"), &self.at(path), used, Some(&user))
     }
 }
 
@@ -111,7 +111,7 @@ fn a_link_that_a_vmm_left_in_its_directory_is_not_shown_to_the_next() {
     let scratch = tempfile::tempdir().unwrap();
     symlink("/home", scratch.path().join("left")).unwrap();
     let sample = BootPlan::sample(Backend::CloudHypervisor, Accel::Kvm);
-    let files = own_files(&BootPlan { scratch: scratch.path().to_owned(), ..sample }, None);
+    let files = vm_files(&BootPlan { scratch: scratch.path().to_owned(), ..sample }, None);
     assert!(files.iter().any(|(path, _)| path.ends_with("state.json")), "{files:?}");
     assert!(!files.iter().any(|(path, _)| path.ends_with("left")), "{files:?}");
 }

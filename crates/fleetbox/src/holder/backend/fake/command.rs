@@ -15,10 +15,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin};
 use tokio::sync::mpsc;
 
-use super::gate::Paused;
+use super::pausable::Paused;
 
 /// The pause after which the fake backend looks again whether all output of a command that has ended is sent.
-const FAKE_OUTPUT_POLL: Duration = Duration::from_millis(2);
+const OUTPUT_POLL: Duration = Duration::from_millis(2);
 const STDERR: u32 = 1;
 /// How much of a command's output is sent at once.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -30,7 +30,7 @@ struct ProcessGroup {
 }
 
 impl ProcessGroup {
-    fn of(child: Child) -> Self {
+    fn new(child: Child) -> Self {
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         Self { child, pid }
     }
@@ -56,23 +56,23 @@ pub(super) async fn run(
     handle: server::Handle,
     mut paused: Paused,
 ) {
-    let mut group = ProcessGroup::of(child);
+    let mut group = ProcessGroup::new(child);
     let id = channel.id();
     let (mut read, write) = channel.split();
     let (input, chunks) = mpsc::unbounded_channel();
     let stdin = group.child.stdin.take();
-    let feeding = tokio::spawn(feed(stdin, chunks));
+    let feeding = tokio::spawn(feed_stdin(stdin, chunks));
     let (stdout, stderr) = (group.child.stdout.take(), group.child.stderr.take());
-    let pipes = [Pipe::of(stdout.as_ref()), Pipe::of(stderr.as_ref())];
+    let pipes = [PipeProbe::new(stdout.as_ref()), PipeProbe::new(stderr.as_ref())];
     let mut input = Some(input);
     let mut ended = None;
     let mut reported = false;
-    let mut look = tokio::time::interval(FAKE_OUTPUT_POLL);
+    let mut look = tokio::time::interval(OUTPUT_POLL);
     {
         let pumping = async {
             tokio::join!(
-                pump(stdout, &pipes[0], &write, None),
-                pump(stderr, &pipes[1], &write, Some(STDERR))
+                forward_output(stdout, &pipes[0], &write, None),
+                forward_output(stderr, &pipes[1], &write, Some(STDERR))
             )
         };
         tokio::pin!(pumping);
@@ -82,10 +82,10 @@ pub(super) async fn run(
                 status = group.child.wait(), if ended.is_none() => ended = status.ok(),
                 // Like sshd, this reports the end also while a background process holds the streams.
                 _ = look.tick(), if ended.is_some() && !reported => {
-                    if let Some(status) = ended.filter(|_| pipes.iter().all(Pipe::is_empty)) {
+                    if let Some(status) = ended.filter(|_| pipes.iter().all(PipeProbe::is_empty)) {
                         reported = true;
                         group.pid = None;
-                        report(status, id, &write, &handle).await;
+                        report_exit(status, id, &write, &handle).await;
                     }
                 }
                 Ok(()) = paused.changed() => {
@@ -101,7 +101,7 @@ pub(super) async fn run(
                     }
                     Some(ChannelMsg::Eof) => input = None,
                     Some(ChannelMsg::Signal { signal }) => {
-                        if let Some(signal) = signal_of(&signal) {
+                        if let Some(signal) = host_signal(&signal) {
                             group.signal(signal);
                         }
                     }
@@ -117,7 +117,7 @@ pub(super) async fn run(
     // The command has closed its output and may only still exit. A client that disconnects kills it.
     let status = tokio::select! {
         status = group.child.wait() => status,
-        () = gone(&mut read) => return feeding.abort(),
+        () = wait_for_close(&mut read) => return feeding.abort(),
     };
     feeding.abort();
     // A background process that the command left running is not killed, as sshd does not kill it either.
@@ -126,21 +126,21 @@ pub(super) async fn run(
         // Errors mean that the client is gone.
         let _ = write.eof().await;
         if !reported {
-            report(status, id, &write, &handle).await;
+            report_exit(status, id, &write, &handle).await;
         }
         let _ = write.close().await;
     }
 }
 
 /// What is known of an output pipe besides its content.
-struct Pipe {
+struct PipeProbe {
     fd: Option<OwnedFd>,
     /// Whether output that was read is not sent yet.
     sending: AtomicBool,
 }
 
-impl Pipe {
-    fn of(stream: Option<&impl AsFd>) -> Self {
+impl PipeProbe {
+    fn new(stream: Option<&impl AsFd>) -> Self {
         let fd = stream.and_then(|stream| stream.as_fd().try_clone_to_owned().ok());
         Self { fd, sending: AtomicBool::new(false) }
     }
@@ -151,11 +151,11 @@ impl Pipe {
     }
 }
 
-async fn gone(read: &mut russh::ChannelReadHalf) {
+async fn wait_for_close(read: &mut russh::ChannelReadHalf) {
     while !matches!(read.wait().await, Some(ChannelMsg::Close) | None) {}
 }
 
-async fn feed(stdin: Option<ChildStdin>, mut chunks: mpsc::UnboundedReceiver<Bytes>) {
+async fn feed_stdin(stdin: Option<ChildStdin>, mut chunks: mpsc::UnboundedReceiver<Bytes>) {
     let Some(mut stdin) = stdin else { return };
     while let Some(chunk) = chunks.recv().await {
         if stdin.write_all(&chunk).await.is_err() {
@@ -165,9 +165,9 @@ async fn feed(stdin: Option<ChildStdin>, mut chunks: mpsc::UnboundedReceiver<Byt
 }
 
 /// Copies a stream at the pace the client's window allows.
-async fn pump(
+async fn forward_output(
     stream: Option<impl AsyncRead + Unpin>,
-    pipe: &Pipe,
+    pipe: &PipeProbe,
     write: &ChannelWriteHalf<Msg>,
     extended: Option<u32>,
 ) {
@@ -191,7 +191,7 @@ async fn pump(
     }
 }
 
-async fn report(
+async fn report_exit(
     status: ExitStatus,
     id: ChannelId,
     write: &ChannelWriteHalf<Msg>,
@@ -225,7 +225,7 @@ const SIGNALS: &[(Signal, Sig)] = &[
     (Signal::USR1, Sig::USR1),
 ];
 
-fn signal_of(asked: &Sig) -> Option<Signal> {
+fn host_signal(asked: &Sig) -> Option<Signal> {
     let same = |name: &Sig| format!("{name:?}") == format!("{asked:?}");
     SIGNALS.iter().find(|(_, name)| same(name)).map(|(signal, _)| *signal)
 }

@@ -12,7 +12,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::holder::backend::exit;
 use crate::model::spec::Name;
 
-pub(super) async fn before(state_dir: &Path, vm: &Name, step: &str) -> Result<()> {
+pub(super) async fn inject(state_dir: &Path, vm: &Name, step: &str) -> Result<()> {
     let Ok(words) = std::fs::read_to_string(state_dir.join(format!("fake-{step}"))) else {
         return Ok(());
     };

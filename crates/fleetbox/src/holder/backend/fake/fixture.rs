@@ -13,10 +13,10 @@ use crate::base::absent::absent_is_none;
 use crate::model::plan::BootPlan;
 
 /// The fixture's path in the guest, and its path on this host.
-pub(super) type Mounted = (String, PathBuf);
+pub(super) type MountedPath = (String, PathBuf);
 
 /// Unpacks the drives that the seed mounts, as a real guest mounts them at each boot.
-pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<Mounted>> {
+pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<MountedPath>> {
     let mut mounted = Vec::new();
     let words = config["bootcmd"]
         .as_array()
@@ -48,7 +48,7 @@ pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<Mounted>>
 }
 
 /// The line with the paths of fixtures replaced by their paths on this host.
-pub(super) fn in_place(mounted: &[Mounted], line: &[u8]) -> Vec<u8> {
+pub(super) fn rewrite_paths(mounted: &[MountedPath], line: &[u8]) -> Vec<u8> {
     let goes_on = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let (mut out, mut at) = (Vec::new(), 0);
     while at < line.len() {
@@ -108,7 +108,7 @@ mod tests {
             ("ls /srv/a; ls '/srv/a/in'", "ls /1; ls '/2'"),
             ("ls /srv/a/in/y", "ls /2/y"),
         ] {
-            assert_eq!(in_place(&mounted, line.as_bytes()), asked.as_bytes());
+            assert_eq!(rewrite_paths(&mounted, line.as_bytes()), asked.as_bytes());
         }
     }
 }

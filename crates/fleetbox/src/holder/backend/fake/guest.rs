@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Child;
 
 use super::command;
-use super::gate::{PausableStream, Paused};
+use super::pausable::{PausableStream, Paused};
 
 /// The bytes that a client may send ahead. Small, so that it fits the sockets' buffers: russh, on both ends here,
 /// does not read while it cannot write.
@@ -90,16 +90,17 @@ pub(crate) async fn serve(listener: TcpListener, mut guest: FakeGuest) -> std::i
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await?;
-        connections.spawn(converse(config.clone(), stream, guest.clone()));
+        connections.spawn(serve_connection(config.clone(), stream, guest.clone()));
         while connections.try_join_next().is_some() {}
     }
 }
 
-async fn converse(config: Arc<server::Config>, stream: TcpStream, guest: Arc<FakeGuest>) {
+async fn serve_connection(config: Arc<server::Config>, stream: TcpStream, guest: Arc<FakeGuest>) {
     let result = async {
         stream.set_nodelay(true)?;
-        let _hang_up =
-            HangUp(rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(std::io::Error::from)?);
+        let _hang_up = ShutdownOnDrop(
+            rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(std::io::Error::from)?,
+        );
         let paused = guest.paused.clone();
         let handler = FakeConnection { guest, channels: HashMap::new(), commands: Vec::new() };
         let stream = PausableStream::new(stream, paused);
@@ -111,9 +112,9 @@ async fn converse(config: Arc<server::Config>, stream: TcpStream, guest: Arc<Fak
 }
 
 /// Shuts down the connection when dropped: russh runs it in a task of its own.
-struct HangUp(std::os::fd::OwnedFd);
+struct ShutdownOnDrop(std::os::fd::OwnedFd);
 
-impl Drop for HangUp {
+impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         // An error means that the connection has ended already.
         let _ = rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both);
@@ -248,7 +249,7 @@ fn spawn(guest: &FakeGuest, text: &[u8]) -> std::io::Result<Child> {
     path.push(":/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     #[expect(clippy::disallowed_methods, reason = "the fake guest's commands run on the host")]
     let mut command = std::process::Command::new("/bin/sh");
-    let text = super::fixture::in_place(&guest.mounted, text);
+    let text = super::fixture::rewrite_paths(&guest.mounted, text);
     command
         .arg("-c")
         .arg(std::ffi::OsStr::from_bytes(&text))

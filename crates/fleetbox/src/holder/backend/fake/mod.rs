@@ -5,7 +5,7 @@
 mod command;
 mod fault;
 mod fixture;
-mod gate;
+mod pausable;
 pub(crate) mod guest;
 mod layer;
 
@@ -24,8 +24,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use self::gate::{PausableStream, Paused};
 use self::guest::FakeGuest;
+use self::pausable::{PausableStream, Paused};
 use super::{BackendVm, BootPlan, exit};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -61,7 +61,7 @@ pub(super) async fn boot(
         }
     };
     if plan.restore.is_some() {
-        fault::before(&plan.state_dir, &plan.vm, "restore").await?;
+        fault::inject(&plan.state_dir, &plan.vm, "restore").await?;
     }
     let at = |port| SocketAddrV4::new(plan.address, port);
     let ssh = network.listen_at(at(SSH_PORT)).await.map_err(failed("listen as the fake guest"))?;
@@ -70,8 +70,8 @@ pub(super) async fn boot(
     let datagrams = network.bind_udp_at(at(ECHO_PORT)).await.and_then(UdpSocket::from_std);
     let datagrams = datagrams.map_err(failed("serve echo"))?;
     let (paused, pause) = watch::channel(false);
-    let is_new = !home_of(plan).exists();
-    let guest = from_seed(plan, pause.clone()).map_err(failed("read the seed"))?;
+    let is_new = !home_dir(plan).exists();
+    let guest = guest_from_seed(plan, pause.clone()).map_err(failed("read the seed"))?;
     let home = guest.home.clone();
     if is_new {
         layer::read(&plan.layers, &home).map_err(failed("read the fake guest's files"))?;
@@ -178,13 +178,13 @@ fn write_console(console: &Path) -> io::Result<()> {
 }
 
 /// Reads the guest's configuration from the seed, as a real guest does.
-fn from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
+fn guest_from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
     let config = crate::disk::seed::read_user_data(&plan.seed)?;
     let text = |value: &Value| {
         value.as_str().map(str::to_owned).ok_or_else(|| io::Error::other("the seed lacks a value"))
     };
     let user = &config["users"][0];
-    let home = home_of(plan);
+    let home = home_dir(plan);
     std::fs::create_dir_all(&home)?;
     Ok(FakeGuest {
         host_key_private_openssh: crate::disk::seed::host_key_private(&config)
@@ -198,7 +198,7 @@ fn from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
     })
 }
 
-fn home_of(plan: &BootPlan) -> PathBuf {
+fn home_dir(plan: &BootPlan) -> PathBuf {
     plan.seed.with_file_name("guest")
 }
 
@@ -220,7 +220,7 @@ impl FakeVm {
 impl BackendVm for FakeVm {
     fn power_button(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
-            fault::before(&self.state_dir, &Name::new("fake")?, "stop").await?;
+            fault::inject(&self.state_dir, &Name::new("fake")?, "stop").await?;
             self.end("the guest shut down").await
         })
     }
@@ -250,7 +250,7 @@ impl BackendVm for FakeVm {
 
     /// There is no disk to impair: tests only check who asks for a fault, and how long it lasts.
     fn set_disk(&self, _disk: DiskImpairment) -> VmFuture<'_, ()> {
-        Box::pin(async { fault::before(&self.state_dir, &Name::new("fake")?, "impair").await })
+        Box::pin(async { fault::inject(&self.state_dir, &Name::new("fake")?, "impair").await })
     }
 
     /// There is no memory to save: tests only check who saves and restores, and when.
@@ -259,13 +259,13 @@ impl BackendVm for FakeVm {
         plan: &'a SavePlan,
         paused: bool,
         _ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, SaveOutcome> {
         Box::pin(async move {
-            fault::before(&self.state_dir, &plan.vm, "save").await?;
+            fault::inject(&self.state_dir, &plan.vm, "save").await?;
             let began = Instant::now();
             self.paused.send_replace(true);
-            let all_still = together.wait().await;
+            let all_still = barrier.wait().await;
             let saved = save_files(&self.home, plan);
             self.paused.send_replace(paused);
             if !all_still {

@@ -17,21 +17,23 @@ use crate::sys::nofollow;
 
 /// The bytes before the one that says whether the clock can be relied upon: a subsection (QEMU's
 /// `migration/vmstate.c`), its name with the length before it, its version.
-const RELIABLE: &[u8] = b"\x05\x1akvmclock/clock_is_reliable\0\0\0\x01";
+const RELIABLE_FLAG_PREFIX: &[u8] = b"\x05\x1akvmclock/clock_is_reliable\0\0\0\x01";
 
 /// How much of a state is searched. Without the memory a state has some megabytes, and processors come first.
 const STATE_BYTES_MAX: u64 = 256 << 20;
 
 /// Makes a VM that is restored from that state take the clock from its memory. Without KVM there is no such
 /// clock, and nothing to change.
-pub(super) fn take_from_memory(device: &Path) -> io::Result<()> {
+pub(super) fn mark_unreliable(device: &Path) -> io::Result<()> {
     let mut file = nofollow::open_file(device, OFlags::RDWR)?;
     let mut state = Vec::new();
     file.by_ref().take(STATE_BYTES_MAX).read_to_end(&mut state)?;
-    let Some(at) = state.windows(RELIABLE.len()).position(|part| part == RELIABLE) else {
+    let Some(at) =
+        state.windows(RELIABLE_FLAG_PREFIX.len()).position(|part| part == RELIABLE_FLAG_PREFIX)
+    else {
         return Ok(());
     };
-    file.write_all_at(&[0], (at + RELIABLE.len()) as u64)
+    file.write_all_at(&[0], (at + RELIABLE_FLAG_PREFIX.len()) as u64)
 }
 
 #[cfg(test)]
@@ -42,7 +44,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let device = dir.path().join("device");
         std::fs::write(&device, state).unwrap();
-        take_from_memory(&device).unwrap();
+        mark_unreliable(&device).unwrap();
         std::fs::read(&device).unwrap()
     }
 
@@ -51,7 +53,7 @@ mod tests {
         // The layout that QEMU 7.2 and 11.1 write: a section, its clock, the subsection, the section's footer.
         let state = |reliable: u8| {
             let clock = b"\x04\0\0\0\x2d\x08kvmclock\0\0\0\0\0\0\0\x01\0\0\0\0\x12\x34\x56\x78";
-            [clock, RELIABLE, &[reliable], b"\x7e\0\0\0\x2d".as_slice()].concat()
+            [clock, RELIABLE_FLAG_PREFIX, &[reliable], b"\x7e\0\0\0\x2d".as_slice()].concat()
         };
         assert_eq!(taken(&state(1)), state(0));
         assert_eq!(taken(&state(0)), state(0));

@@ -9,26 +9,26 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::migration::{Ends, Migration, Pace};
+use super::migration::{Migration, MigrationEnds, Pace};
 use crate::holder::backend::contract::SaveBarrier;
 
 /// A guest that takes longer is saved afterwards. Until then, nobody can pause or reset it.
 const PREPARATION_MAX: Duration = Duration::from_secs(30);
 const PROGRESS_POLL: Duration = Duration::from_millis(20);
 /// The migration is slowed down when less than the inverse of this is left of the memory.
-const LEFT_FRACTION: u64 = 16;
+const REMAINING_DIVISOR: u64 = 16;
 
 /// Migrates until the guests are prepared. Returns `None` if the migration must be discarded.
 pub(super) async fn begin<'a>(
-    ends: Ends<'a>,
-    together: &SaveBarrier,
+    ends: MigrationEnds<'a>,
+    barrier: &SaveBarrier,
 ) -> io::Result<Option<Migration<'a>>> {
     let source = ends.source;
     let mut migration = Migration::begin(ends, Pace::Early).await?;
     let began = Instant::now();
     let mut is_held = false;
     loop {
-        match tokio::time::timeout(PROGRESS_POLL, together.prepared()).await {
+        match tokio::time::timeout(PROGRESS_POLL, barrier.prepared()).await {
             Ok(true) => break,
             Err(_) if began.elapsed() < PREPARATION_MAX => {}
             _ => return migration.cancel().await.map(|()| None),
@@ -39,7 +39,7 @@ pub(super) async fn begin<'a>(
         }
         let memory = &progress["ram"];
         if let (Some(left), Some(total)) = (memory["remaining"].as_u64(), memory["total"].as_u64())
-            && left < total / LEFT_FRACTION
+            && left < total / REMAINING_DIVISOR
             && !is_held
         {
             migration.set_pace(Pace::Held).await?;
@@ -64,10 +64,11 @@ mod tests {
     async fn outcome(status: serde_json::Value) -> (bool, String) {
         let (source, commands) = recorded(status).await;
         let (receiver, _) = recorded(json!({})).await;
-        let together = SaveBarrier::of(1);
-        together.set_prepared(true);
-        let ends = Ends { source: &source, accel: Accel::Tcg, receiver: &receiver, memory: None };
-        let is_kept = begin(ends, &together).await.unwrap().is_some();
+        let barrier = SaveBarrier::of(1);
+        barrier.set_prepared(true);
+        let ends =
+            MigrationEnds { source: &source, accel: Accel::Tcg, receiver: &receiver, memory: None };
+        let is_kept = begin(ends, &barrier).await.unwrap().is_some();
         (is_kept, commands.try_iter().last().unwrap())
     }
 

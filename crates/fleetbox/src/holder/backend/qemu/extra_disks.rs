@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use serde_json::json;
 
 use super::args::slots;
-use super::disk::Filters;
+use super::disk_faults::DiskFaultFilters;
 use super::{QemuVm, hot_plug};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -25,14 +25,14 @@ use crate::sys::nofollow;
 pub(super) struct ExtraDisks {
     pub attached: Vec<DiskPlan>,
     /// The filters of each slot that was ever impaired.
-    filters: BTreeMap<u8, Filters>,
+    filters: BTreeMap<u8, DiskFaultFilters>,
     /// The number of the last set of descriptors. The lower ones are for copies.
-    last_set: u32,
+    last_fdset_id: u32,
 }
 
 impl ExtraDisks {
-    pub(super) fn of(attached: Vec<DiskPlan>) -> Self {
-        Self { attached, filters: BTreeMap::new(), last_set: 100 }
+    pub(super) fn new(attached: Vec<DiskPlan>) -> Self {
+        Self { attached, filters: BTreeMap::new(), last_fdset_id: 100 }
     }
 
     pub(super) async fn impair(
@@ -50,12 +50,17 @@ impl ExtraDisks {
             for slot in &placed.slots {
                 let mut impairment = wanted.get(slot).copied().unwrap_or_default();
                 if let Some(disk) = &durable {
-                    impairment = disk.fail_once(impairment);
+                    impairment = disk.take_single_faults(impairment);
                 }
                 if wanted.contains_key(slot) || self.filters.contains_key(slot) {
                     let bus = placed.disk.bus;
-                    let new =
-                        || Filters::of(slots::drive_id(bus, *slot), slots::node_name(placed), bus);
+                    let new = || {
+                        DiskFaultFilters::new(
+                            slots::drive_id(bus, *slot),
+                            slots::node_name(placed),
+                            bus,
+                        )
+                    };
                     let filters = self.filters.entry(*slot).or_insert_with(new);
                     filters.set(machine, impairment).await?;
                 }
@@ -66,16 +71,16 @@ impl ExtraDisks {
 
     pub(super) async fn attach(&mut self, machine: &QemuVm, disk: &DiskPlan) -> Result<()> {
         let mut sets = BTreeMap::new();
-        let opened = self.open(machine, disk, &mut sets).await;
+        let opened = self.add_block_nodes(machine, disk, &mut sets).await;
         for set in sets.into_values() {
             // QEMU keeps the descriptors that it has opened.
-            machine.ask("remove-fd", json!({ "fdset-id": set })).await?;
+            machine.execute("remove-fd", json!({ "fdset-id": set })).await?;
         }
         opened.map_err(|e| {
             Error::new(ErrorKind::Io, format!("cannot open {}", disk.file.display())).source(e)
         })?;
         for device in slots::devices(&disk.placed) {
-            if let Err(e) = machine.ask("device_add", device).await {
+            if let Err(e) = machine.execute("device_add", device).await {
                 self.detach(machine, disk).await?;
                 return Err(e);
             }
@@ -86,7 +91,7 @@ impl ExtraDisks {
 
     /// Makes the disk's block nodes. A confined VMM cannot open files by their names, so each comes in a set of
     /// descriptors, which is added to `sets`.
-    async fn open(
+    async fn add_block_nodes(
         &mut self,
         machine: &QemuVm,
         disk: &DiskPlan,
@@ -108,10 +113,10 @@ impl ExtraDisks {
             ));
         }
         for (path, access) in files {
-            self.last_set += 1;
+            self.last_fdset_id += 1;
             let file = nofollow::open_file(path, access)?;
-            qmp.pass("add-fd", &json!({ "fdset-id": self.last_set }), file.as_fd()).await?;
-            sets.insert(path.clone(), self.last_set);
+            qmp.pass("add-fd", &json!({ "fdset-id": self.last_fdset_id }), file.as_fd()).await?;
+            sets.insert(path.clone(), self.last_fdset_id);
         }
         let name = |path: &Path| format!("/dev/fdset/{}", sets[path]);
         let node = slots::node(disk, machine.plan.ephemeral, &server, &name);
@@ -120,16 +125,17 @@ impl ExtraDisks {
 
     pub(super) async fn detach(&mut self, machine: &QemuVm, disk: &DiskPlan) -> Result<()> {
         for slot in &disk.placed.slots {
-            hot_plug::take_out(machine, &slots::controller_id(*slot), "disk").await?;
+            hot_plug::unplug_device(machine, &slots::controller_id(*slot), "disk").await?;
         }
         self.attached.retain(|other| other != disk);
         unpoisoned(&machine.durable).remove(disk.placed.name.as_str());
         let filters = disk.placed.slots.iter().filter_map(|slot| self.filters.remove(slot));
-        let failing: Vec<String> = filters.filter_map(Filters::into_node).collect();
+        let failing: Vec<String> =
+            filters.filter_map(DiskFaultFilters::into_blkdebug_node).collect();
         for node in failing.into_iter().chain([slots::node_name(&disk.placed)]) {
             // QEMU frees a SCSI disk a moment after it has reported its controller as gone.
             let (mut backoff, began) = (timeouts::DISK_LOCK_POLL, Instant::now());
-            while let Err(e) = machine.ask("blockdev-del", json!({ "node-name": node })).await {
+            while let Err(e) = machine.execute("blockdev-del", json!({ "node-name": node })).await {
                 if began.elapsed() > timeouts::VMM_EXIT {
                     return Err(e);
                 }

@@ -15,9 +15,9 @@ use crate::model::machine::NetworkKind;
 
 /// The MAC address of the NIC in each slot that is taken.
 #[derive(Debug, Default)]
-pub(super) struct Slots(BTreeMap<u8, String>);
+pub(super) struct NicSlots(BTreeMap<u8, String>);
 
-impl Slots {
+impl NicSlots {
     pub(super) async fn attach(
         &mut self,
         machine: &QemuVm,
@@ -33,23 +33,23 @@ impl Slots {
             Error::new(ErrorKind::Conflict, message)
                 .hint("create the VM with more slots, using the builder's `nic_slots` or `up --nic-slots`")
         })?;
-        let (bus, device) = (args::slot_id(slot), device(slot));
+        let (bus, device) = (args::slot_id(slot), nic_device_id(slot));
         // The network behind the NIC has the id of the slot's bus, which is another kind of id.
         let named = json!({ "fdname": bus });
         let passed = machine.qmp.pass("getfd", &named, port.as_fd()).await;
-        machine.vmm.outcome("QEMU", "getfd", passed)?;
+        machine.vmm.request_result("QEMU", "getfd", passed)?;
         let network = match machine.plan.network {
             NetworkKind::Kernel => json!({ "type": "tap", "id": bus, "fd": bus, "vhost": false }),
             NetworkKind::Switch => {
                 json!({ "type": "dgram", "id": bus, "local": { "type": "fd", "str": bus } })
             }
         };
-        machine.ask("netdev_add", network).await?;
+        machine.execute("netdev_add", network).await?;
         let nic = json!({
             "driver": "virtio-net-pci", "id": device, "bus": bus, "netdev": bus, "mac": mac, "romfile": "",
         });
-        if let Err(e) = machine.ask("device_add", nic).await {
-            machine.ask("netdev_del", json!({ "id": bus })).await?;
+        if let Err(e) = machine.execute("device_add", nic).await {
+            machine.execute("netdev_del", json!({ "id": bus })).await?;
             return Err(e);
         }
         self.0.insert(slot, mac.to_owned());
@@ -58,21 +58,21 @@ impl Slots {
 
     pub(super) async fn detach(&mut self, machine: &QemuVm, mac: &str) -> Result<()> {
         let Some((slot, _)) = self.0.iter().find(|(_, known)| *known == mac) else { return Ok(()) };
-        let (slot, device) = (*slot, device(*slot));
-        take_out(machine, &device, "NIC").await?;
+        let (slot, device) = (*slot, nic_device_id(*slot));
+        unplug_device(machine, &device, "NIC").await?;
         self.0.remove(&slot);
-        machine.ask("netdev_del", json!({ "id": args::slot_id(slot) })).await
+        machine.execute("netdev_del", json!({ "id": args::slot_id(slot) })).await
     }
 }
 
 /// Takes a device out of its slot, and waits until the guest has let it go.
-pub(super) async fn take_out(machine: &QemuVm, device: &str, what: &str) -> Result<()> {
+pub(super) async fn unplug_device(machine: &QemuVm, device: &str, what: &str) -> Result<()> {
     let mut events = machine.qmp.events();
     let asked = machine.qmp.execute_with("device_del", &json!({ "id": device })).await;
     // The guest let it go after an earlier call had given up.
     let is_gone = asked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
     if !is_gone {
-        machine.vmm.outcome("QEMU", "device_del", asked)?;
+        machine.vmm.request_result("QEMU", "device_del", asked)?;
         let deleted = async {
             loop {
                 match events.recv().await {
@@ -94,6 +94,6 @@ pub(super) async fn take_out(machine: &QemuVm, device: &str, what: &str) -> Resu
 }
 
 /// The id of the NIC in that slot.
-fn device(slot: u8) -> String {
+fn nic_device_id(slot: u8) -> String {
     format!("card{slot}")
 }

@@ -18,24 +18,24 @@ use tokio::sync::broadcast::error::RecvError;
 use super::qmp::{Qmp, QmpEvent};
 use super::relay;
 use crate::base::erased::task;
-use crate::holder::backend::vmm::{in_background, within};
+use crate::holder::backend::vmm::{run_blocking, with_timeout};
 use crate::model::machine::Accel;
 use crate::sys::nofollow;
 
 /// How long a guest's memory is saved while the guest runs. A guest that writes faster than the memory can be saved is
 /// then paused.
-const QEMU_LIVE_SAVE: Duration = Duration::from_secs(20);
+const LIVE_COPY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a guest may stand still for the last part of its memory, as QEMU estimates it.
-const QEMU_STILL: Duration = Duration::from_millis(100);
+const DOWNTIME_LIMIT: Duration = Duration::from_millis(100);
 /// How long saving the memory of a paused guest may take: enough for a few gigabytes on a slow host.
-const QEMU_STILL_SAVE: Duration = Duration::from_mins(3);
+const PAUSED_COPY_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long saving or loading the device state of a VM may take: it takes some 10 ms, and the rest is for a busy
 /// host.
-const QEMU_RESTORE: Duration = Duration::from_secs(30);
+const DEVICE_STATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// QEMU's name for the fd that the state goes through.
-const NAME: &str = "state";
+const FD_NAME: &str = "state";
 /// The capability that leaves out memory in shared files.
-const WITHOUT_MEMORY: &str = "x-ignore-shared";
+const IGNORE_SHARED_MEMORY: &str = "x-ignore-shared";
 /// Far more than devices and firmware have.
 const DEVICE_BYTES_MAX: u64 = 1 << 30;
 /// In effect unlimited.
@@ -56,7 +56,7 @@ pub(super) enum Pace {
 
 /// The two ends of a migration.
 #[derive(Clone, Copy)]
-pub(super) struct Ends<'a> {
+pub(super) struct MigrationEnds<'a> {
     pub source: &'a Qmp,
     pub accel: Accel,
     /// A QEMU that waits for a VM.
@@ -76,10 +76,10 @@ pub(super) struct Migration<'a> {
 }
 
 impl<'a> Migration<'a> {
-    pub(super) async fn begin(ends: Ends<'a>, pace: Pace) -> io::Result<Self> {
-        let Ends { source, accel, receiver, memory } = ends;
+    pub(super) async fn begin(ends: MigrationEnds<'a>, pace: Pace) -> io::Result<Self> {
+        let MigrationEnds { source, accel, receiver, memory } = ends;
         // No other copy of a socket may outlast this call, so that each side notices when the other exits.
-        let receiver_events = tell_events(receiver).await?;
+        let receiver_events = enable_events(receiver).await?;
         let mut to_receiver = socket(receiver, "migrate-incoming").await?;
         let mut relayed: BoxFuture<'_, _> = Box::pin(async { Ok(()) });
         if let Some(memory) = memory.cloned() {
@@ -89,9 +89,9 @@ impl<'a> Migration<'a> {
             relayed = Box::pin(async { work.await.map_err(io::Error::other)? });
         }
 
-        let source_events = tell_events(source).await?;
+        let source_events = enable_events(source).await?;
         // The source may have been restored itself, which set this capability.
-        set_capability(source, WITHOUT_MEMORY, false).await?;
+        set_capability(source, IGNORE_SHARED_MEMORY, false).await?;
         let mut migration = Self { source, source_events, receiver, receiver_events, relayed };
         migration.set_pace(pace).await?;
         // QEMU's tracking of written pages under HVF aborts up to 11.0.0, and misses parts of pages afterwards
@@ -105,7 +105,7 @@ impl<'a> Migration<'a> {
 
     pub(super) async fn set_pace(&mut self, pace: Pace) -> io::Result<()> {
         let pause_ms = match pace {
-            Pace::Finish => QEMU_STILL.as_millis() as u64,
+            Pace::Finish => DOWNTIME_LIMIT.as_millis() as u64,
             Pace::Early | Pace::Held => 1,
         };
         let bytes_per_s = match pace {
@@ -122,14 +122,22 @@ impl<'a> Migration<'a> {
         let Self { source, mut source_events, receiver, mut receiver_events, relayed } = self;
         let mut still = None;
         let migrated = async {
-            let live = ended(source, &mut source_events, &mut still);
-            if let Ok(outcome) = tokio::time::timeout(QEMU_LIVE_SAVE, live).await {
+            let live = wait_for_completion(source, &mut source_events, &mut still);
+            if let Ok(outcome) = tokio::time::timeout(LIVE_COPY_TIMEOUT, live).await {
                 outcome?;
             } else {
                 source.execute("stop").await?;
-                within(QEMU_STILL_SAVE, ended(source, &mut source_events, &mut still)).await?;
+                with_timeout(
+                    PAUSED_COPY_TIMEOUT,
+                    wait_for_completion(source, &mut source_events, &mut still),
+                )
+                .await?;
             }
-            within(QEMU_STILL_SAVE, ended(receiver, &mut receiver_events, &mut None)).await
+            with_timeout(
+                PAUSED_COPY_TIMEOUT,
+                wait_for_completion(receiver, &mut receiver_events, &mut None),
+            )
+            .await
         };
         // The receiver cannot complete before the relay has written every page, so only its failure is of interest.
         let failed_write = async {
@@ -151,7 +159,7 @@ impl<'a> Migration<'a> {
         self.source.execute("migrate_cancel").await?;
         let over = async {
             loop {
-                let QmpEvent { name, data, .. } = next(&mut self.source_events).await?;
+                let QmpEvent { name, data, .. } = next_event(&mut self.source_events).await?;
                 let status = data["status"].as_str().unwrap_or_default();
                 if name == "MIGRATION" && ["completed", "failed", "cancelled"].contains(&status) {
                     break;
@@ -163,7 +171,7 @@ impl<'a> Migration<'a> {
             }
             self.source.execute("cont").await
         };
-        within(QEMU_RESTORE, over).await
+        with_timeout(DEVICE_STATE_TIMEOUT, over).await
     }
 }
 
@@ -176,26 +184,26 @@ fn is_hang_up(error: &io::Error) -> bool {
 /// Writes the state that is not in the VM's memory file.
 pub(super) async fn save_device(receiver: &Qmp, device: &Path) -> io::Result<()> {
     let mut file = nofollow::open_file(device, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?;
-    let mut events = tell_events(receiver).await?;
-    set_capability(receiver, WITHOUT_MEMORY, true).await?;
+    let mut events = enable_events(receiver).await?;
+    set_capability(receiver, IGNORE_SHARED_MEMORY, true).await?;
     let mut state = socket(receiver, "migrate").await?.take(DEVICE_BYTES_MAX);
-    let written = in_background(move || match io::copy(&mut state, &mut file)? {
+    let written = run_blocking(move || match io::copy(&mut state, &mut file)? {
         DEVICE_BYTES_MAX => Err(io::ErrorKind::FileTooLarge.into()),
         _ => Ok(()),
     });
-    within(QEMU_RESTORE, written).await?;
-    within(QEMU_RESTORE, ended(receiver, &mut events, &mut None)).await
+    with_timeout(DEVICE_STATE_TIMEOUT, written).await?;
+    with_timeout(DEVICE_STATE_TIMEOUT, wait_for_completion(receiver, &mut events, &mut None)).await
 }
 
 /// Loads that state into a VM that has the memory file already.
 pub(super) async fn restore(qmp: &Qmp, device: &Path) -> io::Result<()> {
     let mut file = nofollow::open_file(device, OFlags::RDONLY)?;
-    let mut events = tell_events(qmp).await?;
-    set_capability(qmp, WITHOUT_MEMORY, true).await?;
+    let mut events = enable_events(qmp).await?;
+    set_capability(qmp, IGNORE_SHARED_MEMORY, true).await?;
     let mut state = socket(qmp, "migrate-incoming").await?;
     // QEMU tells whether it got all that it needs, and why it has stopped reading.
     drop(task::spawn_blocking(move || io::copy(&mut file, &mut state)));
-    within(QEMU_RESTORE, ended(qmp, &mut events, &mut None)).await
+    with_timeout(DEVICE_STATE_TIMEOUT, wait_for_completion(qmp, &mut events, &mut None)).await
 }
 
 /// Begins a transfer, and returns its other end. QEMU 11 refuses the fd of a file, and 7.2 has no other way to name one.
@@ -206,11 +214,11 @@ async fn socket(qmp: &Qmp, command: &str) -> io::Result<UnixStream> {
 
 /// Begins to send or receive the state through `fd`.
 async fn transfer(qmp: &Qmp, command: &str, fd: BorrowedFd<'_>) -> io::Result<()> {
-    qmp.pass("getfd", &json!({ "fdname": NAME }), fd).await?;
-    qmp.execute_with(command, &json!({ "uri": format!("fd:{NAME}") })).await
+    qmp.pass("getfd", &json!({ "fdname": FD_NAME }), fd).await?;
+    qmp.execute_with(command, &json!({ "uri": format!("fd:{FD_NAME}") })).await
 }
 
-async fn tell_events(qmp: &Qmp) -> io::Result<broadcast::Receiver<QmpEvent>> {
+async fn enable_events(qmp: &Qmp) -> io::Result<broadcast::Receiver<QmpEvent>> {
     let events = qmp.events();
     set_capability(qmp, "events", true).await?;
     Ok(events)
@@ -222,7 +230,7 @@ async fn set_capability(qmp: &Qmp, name: &str, state: bool) -> io::Result<()> {
 }
 
 /// The next event. Events that came too fast to be read are skipped.
-pub(super) async fn next(events: &mut broadcast::Receiver<QmpEvent>) -> io::Result<QmpEvent> {
+pub(super) async fn next_event(events: &mut broadcast::Receiver<QmpEvent>) -> io::Result<QmpEvent> {
     loop {
         match events.recv().await {
             Err(RecvError::Lagged(_)) => {}
@@ -232,23 +240,23 @@ pub(super) async fn next(events: &mut broadcast::Receiver<QmpEvent>) -> io::Resu
 }
 
 /// Waits until the move is done, and notes when the guest was stopped.
-async fn ended(
+async fn wait_for_completion(
     qmp: &Qmp,
     events: &mut broadcast::Receiver<QmpEvent>,
     still: &mut Option<Instant>,
 ) -> io::Result<()> {
     loop {
-        let QmpEvent { name, data, at } = next(events).await?;
+        let QmpEvent { name, data, received_at } = next_event(events).await?;
         match (name.as_str(), data["status"].as_str()) {
-            ("STOP", _) => *still = Some(at),
+            ("STOP", _) => *still = Some(received_at),
             ("MIGRATION", Some("completed")) => return Ok(()),
-            ("MIGRATION", Some("failed" | "cancelled")) => return Err(why(qmp).await),
+            ("MIGRATION", Some("failed" | "cancelled")) => return Err(failure_reason(qmp).await),
             _ => {}
         }
     }
 }
 
-async fn why(qmp: &Qmp) -> io::Error {
+async fn failure_reason(qmp: &Qmp) -> io::Error {
     match qmp.ask("query-migrate", &json!({})).await {
         Ok(told) => {
             let why = told["error-desc"].as_str().unwrap_or("QEMU gave no reason; see its log");
@@ -259,52 +267,52 @@ async fn why(qmp: &Qmp) -> io::Error {
 }
 
 /// Whether QEMU does not know the command: some commands exist in some releases only.
-pub(super) fn is_unknown(error: &io::Error) -> bool {
+pub(super) fn is_unknown_command(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::Unsupported
 }
 
 /// Starts copying the content of the disk's overlay, as it is now, to the empty overlay at `target`. The copy runs on
-/// after this returns; [`end_disk_copy`] waits for it.
+/// after this returns; [`finish_disk_copy`] waits for it.
 pub(super) async fn begin_disk_copy(qmp: &Qmp, node: &str, target: &Path) -> io::Result<()> {
     let file = nofollow::open_file(target, OFlags::RDWR)?;
     // A confined VMM cannot open files by their names on the host.
-    qmp.pass("add-fd", &json!({ "fdset-id": COPY_FILE }), file.as_fd()).await?;
+    qmp.pass("add-fd", &json!({ "fdset-id": COPY_FDSET_ID }), file.as_fd()).await?;
     let target = json!({
-        "driver": "qcow2", "node-name": COPY, "discard": "unmap",
-        "file": { "driver": "file", "filename": format!("/dev/fdset/{COPY_FILE}") },
+        "driver": "qcow2", "node-name": COPY_ID, "discard": "unmap",
+        "file": { "driver": "file", "filename": format!("/dev/fdset/{COPY_FDSET_ID}") },
         // Only the overlay's own content is written.
         "backing": Value::Null,
     });
     qmp.execute_with("blockdev-add", &target).await?;
-    let job = json!({ "job-id": COPY, "device": node, "target": COPY, "sync": "top" });
+    let job = json!({ "job-id": COPY_ID, "device": node, "target": COPY_ID, "sync": "top" });
     match qmp.execute_with("blockdev-backup", &job).await {
         Ok(()) => Ok(()),
         Err(e) => {
             // The first error is the one to report.
-            drop(let_go(qmp).await);
+            drop(close_copy_target(qmp).await);
             Err(e)
         }
     }
 }
 
 /// The id of a disk copy's job and node, and the number of its file.
-const COPY: &str = "copy";
-const COPY_FILE: u32 = 1;
+const COPY_ID: &str = "copy";
+const COPY_FDSET_ID: u32 = 1;
 
-async fn let_go(qmp: &Qmp) -> io::Result<()> {
-    qmp.execute_with("blockdev-del", &json!({ "node-name": COPY })).await?;
+async fn close_copy_target(qmp: &Qmp) -> io::Result<()> {
+    qmp.execute_with("blockdev-del", &json!({ "node-name": COPY_ID })).await?;
     // QEMU keeps the descriptors it has opened, but cannot open the file again.
-    qmp.execute_with("remove-fd", &json!({ "fdset-id": COPY_FILE })).await
+    qmp.execute_with("remove-fd", &json!({ "fdset-id": COPY_FDSET_ID })).await
 }
 
 /// Waits until the copy is done, and then closes its file.
-pub(super) async fn end_disk_copy(
+pub(super) async fn finish_disk_copy(
     qmp: &Qmp,
     events: &mut broadcast::Receiver<QmpEvent>,
 ) -> io::Result<()> {
     let outcome = loop {
-        let QmpEvent { name, data, .. } = next(events).await?;
-        if data["device"] != COPY {
+        let QmpEvent { name, data, .. } = next_event(events).await?;
+        if data["device"] != COPY_ID {
             continue;
         }
         match (name.as_str(), data["error"].as_str()) {
@@ -314,7 +322,7 @@ pub(super) async fn end_disk_copy(
             _ => {}
         }
     };
-    let_go(qmp).await?;
+    close_copy_target(qmp).await?;
     outcome
 }
 
@@ -352,7 +360,7 @@ pub(super) mod tests {
         for (accel, expected) in [(Accel::Hvf, "stop migrate"), (Accel::Kvm, "migrate")] {
             let ((source, commands), (receiver, _)) =
                 (recorded(json!({})).await, recorded(json!({})).await);
-            let ends = Ends { source: &source, accel, receiver: &receiver, memory: None };
+            let ends = MigrationEnds { source: &source, accel, receiver: &receiver, memory: None };
             Migration::begin(ends, Pace::Finish).await.unwrap().finish().await.unwrap();
             let commands = commands.try_iter().filter(|name| name == "stop" || name == "migrate");
             assert_eq!(commands.collect::<Vec<_>>().join(" "), expected);

@@ -3,10 +3,10 @@
 
 mod args;
 mod clock;
-mod disk;
+mod disk_faults;
 mod early_copy;
 mod extra_disks;
-mod inside;
+mod debug_access;
 mod migration;
 mod qmp;
 mod relay;
@@ -42,16 +42,16 @@ use crate::model::saved::SavePlan;
 pub(crate) use self::{qmp::fuzz as fuzz_qmp, relay::fuzz as fuzz_migration};
 
 /// How long QEMU may take to send its greeting: under emulation on a busy host it has much to map.
-const QEMU_GREETING: Duration = Duration::from_secs(30);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct QemuVm {
     qmp: Qmp,
     vmm: Vmm,
     plan: BootPlan,
-    disk: tokio::sync::Mutex<disk::Filters>,
-    slots: tokio::sync::Mutex<hot_plug::Slots>,
-    further: tokio::sync::Mutex<extra_disks::ExtraDisks>,
-    ways_in: inside::WaysIn,
+    root_faults: tokio::sync::Mutex<disk_faults::DiskFaultFilters>,
+    nic_slots: tokio::sync::Mutex<hot_plug::NicSlots>,
+    extra_disks: tokio::sync::Mutex<extra_disks::ExtraDisks>,
+    debug_access: debug_access::DebugAccess,
     durable: std::sync::Mutex<BTreeMap<String, Arc<DurableDisk>>>,
 }
 
@@ -81,40 +81,40 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuVm>
     };
     match restored {
         Ok(()) => Ok(machine),
-        Err(e) => Err(machine.vmm.give_up(plan, "restore a VM with", e).await),
+        Err(e) => Err(machine.vmm.abort_start(plan, "restore a VM with", e).await),
     }
 }
 
 /// Starts QEMU with that memory.
 async fn start(plan: &BootPlan, memory: MemoryBacking<'_>, ports: Vec<OwnedFd>) -> Result<QemuVm> {
-    let (ours, theirs) = UnixStream::pair().map_err(|e| vmm::failed(plan, "prepare", e))?;
+    let (ours, theirs) = UnixStream::pair().map_err(|e| vmm::start_error(plan, "prepare", e))?;
     let mut fds = vec![(theirs.into(), args::QMP_FD)];
     fds.extend(ports.into_iter().zip(std::iter::once(args::TAP_FD).chain(args::NICS_FD..)));
     let mut durable = BTreeMap::new();
     if !plan.durable {
-        let free = vmm::await_disk(&plan.disk).await;
-        free.map_err(|e| vmm::failed(plan, "prepare the disk of", e))?;
+        let free = vmm::wait_for_disk_unlock(&plan.disk).await;
+        free.map_err(|e| vmm::start_error(plan, "prepare the disk of", e))?;
     }
     let extra = plan.disks.iter().filter(|disk| disk.placed.disk.durable).map(Some);
     for extra in extra.chain(plan.durable.then_some(None)) {
         let served = DurableDisk::serve(plan, extra).await;
-        let (disk, socket) = served.map_err(|e| vmm::failed(plan, "prepare a disk of", e))?;
+        let (disk, socket) = served.map_err(|e| vmm::start_error(plan, "prepare a disk of", e))?;
         fds.push((
             socket.into(),
-            extra.map_or(args::DISK_FD, |it| args::slots::served_fd(&it.placed)),
+            extra.map_or(args::DISK_FD, |it| args::slots::nbd_fd(&it.placed)),
         ));
         durable.insert(extra.map_or(ROOT, |it| it.placed.name.as_str()).to_owned(), disk);
     }
-    let ways_in =
-        inside::WaysIn::open(plan, &mut fds).map_err(|e| vmm::failed(plan, "prepare", e))?;
+    let debug_access = debug_access::DebugAccess::open(plan, &mut fds)
+        .map_err(|e| vmm::start_error(plan, "prepare", e))?;
     let file = match memory {
         MemoryBacking::Anonymous => None,
         MemoryBacking::Received(file) | MemoryBacking::Restored(file) => Some(file),
     };
     let (vmm, events) = Vmm::spawn(plan, &args::arguments(plan, memory), file, fds)
-        .map_err(|e| vmm::not_run(plan, e))?;
+        .map_err(|e| vmm::spawn_error(plan, e))?;
     let greeted = tokio::select! {
-        greeted = vmm::within(QEMU_GREETING, greet(ours, events)) => greeted,
+        greeted = vmm::with_timeout(GREETING_TIMEOUT, connect_qmp(ours, events)) => greeted,
         () = vmm.wait() => Err(io::Error::other("QEMU exited immediately")),
     };
     match greeted {
@@ -122,55 +122,59 @@ async fn start(plan: &BootPlan, memory: MemoryBacking<'_>, ports: Vec<OwnedFd>) 
             qmp,
             vmm,
             plan: plan.clone(),
-            disk: disk::Filters::of(args::DISK_DEVICE.into(), args::DISK_NODE.into(), Bus::Virtio)
-                .into(),
-            slots: tokio::sync::Mutex::default(),
-            further: extra_disks::ExtraDisks::of(plan.disks.clone()).into(),
-            ways_in,
+            root_faults: disk_faults::DiskFaultFilters::new(
+                args::DISK_DEVICE.into(),
+                args::DISK_NODE.into(),
+                Bus::Virtio,
+            )
+            .into(),
+            nic_slots: tokio::sync::Mutex::default(),
+            extra_disks: extra_disks::ExtraDisks::new(plan.disks.clone()).into(),
+            debug_access,
             durable: durable.into(),
         }),
-        Err(e) => Err(vmm.give_up(plan, "start", e).await),
+        Err(e) => Err(vmm.abort_start(plan, "start", e).await),
     }
 }
 
-async fn greet(socket: UnixStream, events: vmm::VmEvents) -> io::Result<Qmp> {
+async fn connect_qmp(socket: UnixStream, events: vmm::VmEvents) -> io::Result<Qmp> {
     socket.set_nonblocking(true)?;
     Qmp::connect(tokio::net::UnixStream::from_std(socket)?, events).await
 }
 
 impl BackendVm for QemuVm {
     fn power_button(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("system_powerdown", json!({})))
+        Box::pin(self.execute("system_powerdown", json!({})))
     }
 
     fn reset(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
-            self.ask("system_reset", json!({})).await?;
+            self.execute("system_reset", json!({})).await?;
             // A reset leaves a stopped VM stopped. `cont` does nothing to a running VM.
-            self.ask("cont", json!({})).await
+            self.execute("cont", json!({})).await
         })
     }
 
     fn pause(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("stop", json!({})))
+        Box::pin(self.execute("stop", json!({})))
     }
 
     fn resume(&self) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("cont", json!({})))
+        Box::pin(self.execute("cont", json!({})))
     }
 
     fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
         // QEMU expects the amount of memory that is left to the guest.
         let left_kib = args::memory_kib(&self.plan).saturating_sub(u64::from(mib) << 10);
-        Box::pin(self.ask("balloon", json!({ "value": left_kib << 10 })))
+        Box::pin(self.execute("balloon", json!({ "value": left_kib << 10 })))
     }
 
     fn set_disk(&self, mut disk: DiskImpairment) -> VmFuture<'_, ()> {
         if let Some(root) = self.durable_disks().get(ROOT) {
             root.delay_flushes(disk.flush_delay);
-            disk = root.fail_once(disk);
+            disk = root.take_single_faults(disk);
         }
-        Box::pin(async move { self.disk.lock().await.set(self, disk).await })
+        Box::pin(async move { self.root_faults.lock().await.set(self, disk).await })
     }
 
     fn durable_disks(&self) -> BTreeMap<String, Arc<DurableDisk>> {
@@ -181,51 +185,56 @@ impl BackendVm for QemuVm {
         Box::pin(async move {
             for nic in 0..=self.plan.nics.len() {
                 let link = json!({ "name": args::nic_id(nic), "up": !nics.contains(&nic) });
-                self.ask("set_link", link).await?;
+                self.execute("set_link", link).await?;
             }
             Ok(())
         })
     }
 
     fn attach_nic<'a>(&'a self, mac: &'a str, port: OwnedFd) -> VmFuture<'a, ()> {
-        Box::pin(async move { self.slots.lock().await.attach(self, mac, port).await })
+        Box::pin(async move { self.nic_slots.lock().await.attach(self, mac, port).await })
     }
 
     fn detach_nic<'a>(&'a self, mac: &'a str) -> VmFuture<'a, ()> {
-        Box::pin(async move { self.slots.lock().await.detach(self, mac).await })
+        Box::pin(async move { self.nic_slots.lock().await.detach(self, mac).await })
     }
 
     fn set_slots<'a>(&'a self, slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
-        Box::pin(async { self.further.lock().await.impair(self, slots).await })
+        Box::pin(async { self.extra_disks.lock().await.impair(self, slots).await })
     }
 
     fn attach_disk<'a>(&'a self, disk: &'a DiskPlan) -> VmFuture<'a, ()> {
-        Box::pin(async { self.further.lock().await.attach(self, disk).await })
+        Box::pin(async { self.extra_disks.lock().await.attach(self, disk).await })
     }
 
     fn detach_disk<'a>(&'a self, disk: &'a DiskPlan) -> VmFuture<'a, ()> {
-        Box::pin(async { self.further.lock().await.detach(self, disk).await })
+        Box::pin(async { self.extra_disks.lock().await.detach(self, disk).await })
     }
 
     fn grow_disk(&self, bytes: u64) -> VmFuture<'_, ()> {
-        Box::pin(self.ask("block_resize", json!({ "node-name": args::DISK_NODE, "size": bytes })))
+        Box::pin(
+            self.execute("block_resize", json!({ "node-name": args::DISK_NODE, "size": bytes })),
+        )
     }
 
     fn type_in<'a>(&'a self, bytes: &'a [u8]) -> VmFuture<'a, ()> {
-        Box::pin(self.ways_in.type_in(bytes))
+        Box::pin(self.debug_access.type_in(bytes))
     }
 
     fn dump_memory(&self, file: OwnedFd) -> VmFuture<'_, ()> {
         Box::pin(async {
-            let dumped =
-                vmm::within(timeouts::HOLDER_SAVE, inside::dump_memory(&self.qmp, file)).await;
+            let dumped = vmm::with_timeout(
+                timeouts::HOLDER_SAVE,
+                debug_access::dump_memory(&self.qmp, file),
+            )
+            .await;
             dumped
                 .map_err(|e| Error::new(ErrorKind::Io, "cannot dump the guest's memory").source(e))
         })
     }
 
     fn gdb(&self) -> Option<SocketAddr> {
-        self.ways_in.gdb
+        self.debug_access.gdb
     }
 
     fn save<'a>(
@@ -233,18 +242,18 @@ impl BackendVm for QemuVm {
         plan: &'a SavePlan,
         paused: bool,
         ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, SaveOutcome> {
-        Box::pin(save::save(self, plan, paused, ports, together))
+        Box::pin(save::save(self, plan, paused, ports, barrier))
     }
 
     fn save_early<'a>(
         &'a self,
         plan: &'a SavePlan,
         ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, Option<SaveOutcome>> {
-        Box::pin(save::save_early(self, plan, ports, together))
+        Box::pin(save::save_early(self, plan, ports, barrier))
     }
 
     fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()> {
@@ -269,8 +278,8 @@ impl BackendVm for QemuVm {
 }
 
 impl QemuVm {
-    async fn ask(&self, command: &str, arguments: Value) -> Result<()> {
+    async fn execute(&self, command: &str, arguments: Value) -> Result<()> {
         let asked = self.qmp.execute_with(command, &arguments).await;
-        self.vmm.outcome("QEMU", command, asked)
+        self.vmm.request_result("QEMU", command, asked)
     }
 }

@@ -19,14 +19,14 @@ use crate::holder::backend::vmm::{VmEvent, VmEvents};
 use crate::sys;
 
 /// How long QEMU may take to answer a command: its main loop answers at once unless it hangs.
-const QEMU_ANSWER: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Far above any real message. The limit keeps QEMU, or an attacker in it, from filling the holder's memory.
 const LINE_BYTES_MAX: u64 = 256 << 10;
 
 /// Far more events than come before the receiver reads them.
 const EVENTS_KEPT: usize = 256;
 
-type WaitingReplies = Arc<Mutex<PendingReplies>>;
+type SharedReplies = Arc<Mutex<PendingReplies>>;
 
 /// An event of QEMU.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub(super) struct QmpEvent {
     pub name: String,
     pub data: Value,
     /// When the event was read.
-    pub at: Instant,
+    pub received_at: Instant,
 }
 
 #[derive(Default)]
@@ -46,24 +46,24 @@ struct PendingReplies {
 
 pub(super) struct Qmp {
     writer: tokio::sync::Mutex<OwnedWriteHalf>,
-    waiting: WaitingReplies,
+    replies: SharedReplies,
     /// Only the task that reads the connection has the sender, so that all who wait hear the connection's end.
     events: broadcast::WeakSender<QmpEvent>,
 }
 
 impl Qmp {
     /// Reads the greeting and leaves negotiation mode.
-    pub(super) async fn connect(stream: UnixStream, told: VmEvents) -> io::Result<Self> {
+    pub(super) async fn connect(stream: UnixStream, vm_events: VmEvents) -> io::Result<Self> {
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         if read_line(&mut reader, &mut String::new()).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let waiting = WaitingReplies::default();
+        let replies = SharedReplies::default();
         let events = broadcast::channel(EVENTS_KEPT).0;
         let weak = events.downgrade();
-        task::spawn(read_all(reader, waiting.clone(), told, events));
-        let qmp = Self { writer: tokio::sync::Mutex::new(writer), waiting, events: weak };
+        task::spawn(read_messages(reader, replies.clone(), vm_events, events));
+        let qmp = Self { writer: tokio::sync::Mutex::new(writer), replies, events: weak };
         qmp.execute("qmp_capabilities").await?;
         Ok(qmp)
     }
@@ -85,7 +85,7 @@ impl Qmp {
         arguments: &Value,
         fd: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        self.say(command, arguments, Some(fd)).await.map(drop)
+        self.request(command, arguments, Some(fd)).await.map(drop)
     }
 
     /// QEMU's events from now on, until the connection ends.
@@ -99,10 +99,10 @@ impl Qmp {
 
     /// Runs a command and returns its answer.
     pub(super) async fn ask(&self, command: &str, arguments: &Value) -> io::Result<Value> {
-        self.say(command, arguments, None).await
+        self.request(command, arguments, None).await
     }
 
-    async fn say(
+    async fn request(
         &self,
         command: &str,
         arguments: &Value,
@@ -110,7 +110,7 @@ impl Qmp {
     ) -> io::Result<Value> {
         let (sender, receiver) = oneshot::channel();
         let id = {
-            let mut pending = unpoisoned(&self.waiting);
+            let mut pending = unpoisoned(&self.replies);
             if pending.closed {
                 return Err(io::ErrorKind::NotConnected.into());
             }
@@ -124,13 +124,13 @@ impl Qmp {
         {
             let mut writer = self.writer.lock().await;
             let sent = match fd {
-                Some(fd) => send_with(&writer, line.as_bytes(), fd).await?,
+                Some(fd) => send_with_fd(&writer, line.as_bytes(), fd).await?,
                 None => 0,
             };
             writer.write_all(&line.as_bytes()[sent..]).await?;
         }
-        let answer = tokio::time::timeout(QEMU_ANSWER, receiver).await;
-        unpoisoned(&self.waiting).by_id.remove(&id);
+        let answer = tokio::time::timeout(REPLY_TIMEOUT, receiver).await;
+        unpoisoned(&self.replies).by_id.remove(&id);
         match answer {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(io::ErrorKind::NotConnected.into()),
@@ -140,7 +140,11 @@ impl Qmp {
 }
 
 /// Sends at least the first byte, and the fd with it. Returns how many bytes were sent.
-async fn send_with(writer: &OwnedWriteHalf, line: &[u8], fd: BorrowedFd<'_>) -> io::Result<usize> {
+async fn send_with_fd(
+    writer: &OwnedWriteHalf,
+    line: &[u8],
+    fd: BorrowedFd<'_>,
+) -> io::Result<usize> {
     let socket: &UnixStream = writer.as_ref();
     loop {
         socket.writable().await?;
@@ -164,10 +168,10 @@ async fn read_line(
     Ok(length)
 }
 
-async fn read_all(
+async fn read_messages(
     mut reader: impl tokio::io::AsyncBufRead + Unpin,
-    waiting: WaitingReplies,
-    told: VmEvents,
+    replies: SharedReplies,
+    vm_events: VmEvents,
     events: broadcast::Sender<QmpEvent>,
 ) {
     let mut line = String::new();
@@ -181,21 +185,21 @@ async fn read_all(
             }
         }
         match serde_json::from_str::<Value>(&line) {
-            Ok(message) => take(message, &waiting, &told, &events),
+            Ok(message) => dispatch(message, &replies, &vm_events, &events),
             Err(e) => log::warn!("a line from QEMU is not JSON: {e}"),
         }
         line.clear();
     }
-    let mut pending = unpoisoned(&waiting);
+    let mut pending = unpoisoned(&replies);
     pending.closed = true;
     // Dropping the senders wakes all callers that wait.
     pending.by_id.clear();
 }
 
-fn take(
+fn dispatch(
     mut message: Value,
-    waiting: &WaitingReplies,
-    told: &VmEvents,
+    replies: &SharedReplies,
+    vm_events: &VmEvents,
     events: &broadcast::Sender<QmpEvent>,
 ) {
     if let Some(name) = message["event"].as_str() {
@@ -207,20 +211,24 @@ fn take(
         };
         if let Some(event) = told_event {
             // There is no receiver any more once the VM is gone.
-            drop(told.send(event));
+            drop(vm_events.send(event));
         }
         let name = name.to_owned();
         // Usually there is no receiver.
-        drop(events.send(QmpEvent { name, data: message["data"].take(), at: Instant::now() }));
+        drop(events.send(QmpEvent {
+            name,
+            data: message["data"].take(),
+            received_at: Instant::now(),
+        }));
         return;
     }
-    let Some(sender) = message["id"].as_u64().and_then(|id| unpoisoned(waiting).by_id.remove(&id))
+    let Some(sender) = message["id"].as_u64().and_then(|id| unpoisoned(replies).by_id.remove(&id))
     else {
         return;
     };
     let error = &message["error"];
     let answer = match error["desc"].as_str() {
-        Some(description) => Err(io::Error::new(kind(&error["class"]), description)),
+        Some(description) => Err(io::Error::new(error_kind(&error["class"]), description)),
         None => Ok(message["return"].take()),
     };
     // The caller may have given up.
@@ -228,7 +236,7 @@ fn take(
 }
 
 /// The kind for a class of QEMU's errors. Other classes have no meaning of their own (QEMU's qapi/error.json).
-fn kind(class: &Value) -> io::ErrorKind {
+fn error_kind(class: &Value) -> io::ErrorKind {
     match class.as_str() {
         Some("CommandNotFound") => io::ErrorKind::Unsupported,
         Some("DeviceNotFound") => io::ErrorKind::NotFound,
@@ -256,7 +264,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         drop(written);
         if let Ok(qmp) = qmp {
             // The VMM is gone, so this must fail without waiting.
-            let answer = tokio::time::timeout(QEMU_ANSWER / 2, qmp.execute("stop")).await;
+            let answer = tokio::time::timeout(REPLY_TIMEOUT / 2, qmp.execute("stop")).await;
             drop(answer.expect("an answer or an error"));
         }
     });
@@ -313,8 +321,8 @@ mod tests {
         .await;
         let refused = qmp.execute("bad").await.unwrap_err();
         assert_eq!(refused.to_string(), "no such thing");
-        assert!(!migration::is_unknown(&refused));
-        assert!(migration::is_unknown(&qmp.execute("new").await.unwrap_err()));
+        assert!(!migration::is_unknown_command(&refused));
+        assert!(migration::is_unknown_command(&qmp.execute("new").await.unwrap_err()));
         assert!(qmp.execute("anything").await.is_err());
     }
     /// A VMM can close the connection and live on: no caller may wait for its events then.
@@ -331,7 +339,7 @@ mod tests {
             // A caller that begins to wait afterwards must not wait, either.
             qmp.events().recv().await
         };
-        let ended = tokio::time::timeout(QEMU_ANSWER, ended).await.expect("an end");
+        let ended = tokio::time::timeout(REPLY_TIMEOUT, ended).await.expect("an end");
         assert_eq!(ended.unwrap_err(), broadcast::error::RecvError::Closed);
     }
 

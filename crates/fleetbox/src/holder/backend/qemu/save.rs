@@ -21,12 +21,12 @@ use rustix::fs::OFlags;
 use serde_json::json;
 
 use super::args::{self, DISK_NODE, MemoryBacking};
-use super::migration::{self, Ends, Migration, Pace};
+use super::migration::{self, Migration, MigrationEnds, Pace};
 use super::{QemuVm, clock, early_copy, start};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::sparse;
 use crate::holder::backend::contract::{BackendVm, SaveBarrier, SaveOutcome};
-use crate::holder::backend::{NOWHERE, exit, vmm};
+use crate::holder::backend::{NO_CONSOLE, exit, vmm};
 use crate::model::disk::{DiskPlan, ROOT};
 use crate::model::machine::Accel;
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, TpmPlan};
@@ -36,14 +36,14 @@ use crate::store::optional;
 use crate::sys::{holes, nofollow};
 
 /// The pause between two flushes of the memory file while it is filled.
-const WRITEBACK_PAUSE: Duration = Duration::from_millis(200);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One attempt to save a VM.
-struct Save<'a> {
+struct SaveAttempt<'a> {
     machine: &'a QemuVm,
     plan: &'a SavePlan,
     paused: bool,
-    together: &'a SaveBarrier,
+    barrier: &'a SaveBarrier,
     disks: Vec<(DiskPlan, DiskSave)>,
     receiver: QemuVm,
     /// Open from the start, because the kernel reports a failed write only to those who had the file open.
@@ -55,10 +55,10 @@ pub(super) async fn save(
     plan: &SavePlan,
     paused: bool,
     ports: Vec<OwnedFd>,
-    together: &SaveBarrier,
+    barrier: &SaveBarrier,
 ) -> Result<SaveOutcome> {
-    let save = Save::new(machine, plan, paused, ports, together).await?;
-    let copied = save.watch(async {
+    let save = SaveAttempt::new(machine, plan, paused, ports, barrier).await?;
+    let copied = save.supervise(async {
         let migration = Migration::begin(save.ends(), Pace::Finish).await?;
         save.finish(migration).await
     });
@@ -70,15 +70,15 @@ pub(super) async fn save_early(
     machine: &QemuVm,
     plan: &SavePlan,
     ports: Vec<OwnedFd>,
-    together: &SaveBarrier,
+    barrier: &SaveBarrier,
 ) -> Result<Option<SaveOutcome>> {
     // Only an emulated guest takes seconds to prepare.
     if machine.plan.accel != Accel::Tcg {
         return Ok(None);
     }
-    let save = Save::new(machine, plan, false, ports, together).await?;
-    let copied = save.watch(async {
-        match early_copy::begin(save.ends(), together).await? {
+    let save = SaveAttempt::new(machine, plan, false, ports, barrier).await?;
+    let copied = save.supervise(async {
+        match early_copy::begin(save.ends(), barrier).await? {
             Some(migration) => save.finish(migration).await.map(Some),
             None => Ok(None),
         }
@@ -93,27 +93,27 @@ pub(super) async fn save_early(
     save.make_durable().await.map(|()| Some(outcome))
 }
 
-impl<'a> Save<'a> {
+impl<'a> SaveAttempt<'a> {
     async fn new(
         machine: &'a QemuVm,
         plan: &'a SavePlan,
         paused: bool,
         ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> Result<Self> {
-        let disks = extra_disks(machine, plan).await.inspect_err(|_| together.fail())?;
-        let memory = create_memory_file(machine, plan).inspect_err(|_| together.fail())?.into();
-        let receiver = receiver(machine, plan, &disks, ports).await;
-        let receiver = receiver.inspect_err(|_| together.fail())?;
-        Ok(Self { machine, plan, paused, together, disks, receiver, memory })
+        let disks = pair_extra_disks(machine, plan).await.inspect_err(|_| barrier.fail())?;
+        let memory = create_memory_file(machine, plan).inspect_err(|_| barrier.fail())?.into();
+        let receiver = start_receiver(machine, plan, &disks, ports).await;
+        let receiver = receiver.inspect_err(|_| barrier.fail())?;
+        Ok(Self { machine, plan, paused, barrier, disks, receiver, memory })
     }
 
-    fn ends(&self) -> Ends<'_> {
+    fn ends(&self) -> MigrationEnds<'_> {
         // On Arm, the size of a page in the stream depends on the VM.
         let has_known_pages = self.machine.plan.arch == Arch::X86_64;
         // The relay skips zero pages, so the receiver must not have written anything when it started.
         let is_blank = matches!(holes::next_part(&self.memory, 0), Ok(None));
-        Ends {
+        MigrationEnds {
             source: &self.machine.qmp,
             accel: self.machine.plan.accel,
             receiver: &self.receiver.qmp,
@@ -122,12 +122,12 @@ impl<'a> Save<'a> {
     }
 
     /// Runs the copy for as long as both VMMs live, and then ends the receiver. After a failure the VM runs on.
-    async fn watch<T>(&self, copy: impl Future<Output = io::Result<T>>) -> Result<T> {
+    async fn supervise<T>(&self, copy: impl Future<Output = io::Result<T>>) -> Result<T> {
         let Self { machine, plan, receiver, .. } = self;
         let copied = tokio::select! {
             copied = copy => copied,
             () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
-            never = write_back(&plan.memory) => match never {},
+            never = flush_periodically(&plan.memory) => match never {},
         };
         let killed = match copied {
             Ok(_) => None,
@@ -138,15 +138,15 @@ impl<'a> Save<'a> {
             Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
-        self.together.fail();
-        go_on(machine, self.paused).await;
-        let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| vmm::tail(log));
-        Err(killed.unwrap_or_else(|| self.failed(error).detail(logs.join("\n"))))
+        self.barrier.fail();
+        resume_after_failure(machine, self.paused).await;
+        let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| vmm::log_tail(log));
+        Err(killed.unwrap_or_else(|| self.error(error).detail(logs.join("\n"))))
     }
 
     async fn finish(&self, migration: Migration<'_>) -> io::Result<SaveOutcome> {
         tokio::select! {
-            saved = run(self, migration) => saved,
+            saved = complete_save(self, migration) => saved,
             () = self.receiver.vmm.wait() => Err(io::Error::other("the VMM that was receiving the VM's state exited")),
         }
     }
@@ -156,31 +156,31 @@ impl<'a> Save<'a> {
         let copies = plan.disks.iter().map(|disk| &disk.copy);
         let files: Vec<_> = [&plan.device, &plan.disk].into_iter().chain(copies).cloned().collect();
         let memory = self.memory.clone();
-        let finished = vmm::in_background(move || {
-            clock::take_from_memory(&files[0])?;
+        let finished = vmm::run_blocking(move || {
+            clock::mark_unreliable(&files[0])?;
             memory.sync_all()?;
-            files.iter().try_for_each(|file| vmm::sync(file))
+            files.iter().try_for_each(|file| vmm::sync_file(file))
         });
-        finished.await.map_err(|e| self.failed(e))
+        finished.await.map_err(|e| self.error(e))
     }
 
-    fn failed(&self, error: io::Error) -> Error {
-        vmm::not_saved(&self.plan.vm, "VM", &self.plan.memory, error)
+    fn error(&self, error: io::Error) -> Error {
+        vmm::save_error(&self.plan.vm, "VM", &self.plan.memory, error)
     }
 }
 
 /// Flushes the memory file again and again, so that little is left for the final flush, which also reports any error.
-async fn write_back(memory: &Path) -> ! {
+async fn flush_periodically(memory: &Path) -> ! {
     loop {
-        tokio::time::sleep(WRITEBACK_PAUSE).await;
+        tokio::time::sleep(FLUSH_INTERVAL).await;
         let memory = memory.to_owned();
-        drop(vmm::in_background(move || vmm::sync(&memory)).await);
+        drop(vmm::run_blocking(move || vmm::sync_file(&memory)).await);
     }
 }
 
 /// Each extra disk of the VM, and where to save it.
-async fn extra_disks(machine: &QemuVm, plan: &SavePlan) -> Result<Vec<(DiskPlan, DiskSave)>> {
-    let attached = machine.further.lock().await.attached.clone();
+async fn pair_extra_disks(machine: &QemuVm, plan: &SavePlan) -> Result<Vec<(DiskPlan, DiskSave)>> {
+    let attached = machine.extra_disks.lock().await.attached.clone();
     let pair = |disk: DiskPlan| {
         let save = plan.disks.iter().find(|save| save.name == disk.placed.name)?;
         Some((disk, save.clone()))
@@ -201,7 +201,7 @@ fn create_memory_file(machine: &QemuVm, plan: &SavePlan) -> Result<File> {
 }
 
 /// Starts a QEMU like the VM's own, with the plan's file as its memory.
-async fn receiver(
+async fn start_receiver(
     machine: &QemuVm,
     plan: &SavePlan,
     disks: &[(DiskPlan, DiskSave)],
@@ -217,7 +217,7 @@ async fn receiver(
         disks: disks.iter().map(spare).collect(),
         tpm: tpm.map(|(tpm, state)| TpmPlan { state, ..tpm }),
         disk: plan.spare.clone(),
-        console: NOWHERE.into(),
+        console: NO_CONSOLE.into(),
         vmm_log: plan.vmm_log.clone(),
         ephemeral: true,
         durable: false,
@@ -235,8 +235,11 @@ async fn receiver(
 }
 
 /// Completes the migration, and saves the disks and the device state.
-async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcome> {
-    let Save { machine, plan, paused, together, disks, receiver, .. } = save;
+async fn complete_save(
+    save: &SaveAttempt<'_>,
+    migration: Migration<'_>,
+) -> io::Result<SaveOutcome> {
+    let SaveAttempt { machine, plan, paused, barrier, disks, receiver, .. } = save;
     let (source, mut events) = (&machine.qmp, machine.qmp.events());
     let still = migration.finish().await?;
     // A VM whose state was sent has released its disk. QEMU 10 can take the disk back while the VM stands
@@ -244,7 +247,7 @@ async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcom
     let active = match source.execute_with("blockdev-set-active", &json!({ "active": true })).await
     {
         Ok(()) => true,
-        Err(e) if migration::is_unknown(&e) => false,
+        Err(e) if migration::is_unknown_command(&e) => false,
         Err(e) => return Err(e),
     };
     let mut durable = machine.durable_disks();
@@ -255,17 +258,17 @@ async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcom
         }
         migration::begin_disk_copy(source, &args::slots::node_name(&disk.placed), &save.copy)
             .await?;
-        migration::end_disk_copy(source, &mut events).await?;
+        migration::finish_disk_copy(source, &mut events).await?;
     }
     if let Some(root) = durable.remove(ROOT) {
         root.copy_to(plan.disk.clone()).await?;
     } else {
         migration::begin_disk_copy(source, DISK_NODE, &plan.disk).await?;
         if !active {
-            migration::end_disk_copy(source, &mut events).await?;
+            migration::finish_disk_copy(source, &mut events).await?;
         }
     }
-    if !together.wait().await {
+    if !barrier.wait().await {
         return Err(io::Error::other(
             "another VM that had to be saved at the same instant could not be saved",
         ));
@@ -276,7 +279,7 @@ async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcom
     let paused = still.map_or_default(|since| since.elapsed());
     migration::save_device(&receiver.qmp, &plan.device).await?;
     if active && !machine.plan.durable {
-        migration::end_disk_copy(source, &mut events).await?;
+        migration::finish_disk_copy(source, &mut events).await?;
     }
     Ok(SaveOutcome { paused })
 }
@@ -290,23 +293,23 @@ pub(super) async fn copy_disk(machine: &QemuVm, target: &Path) -> Result<()> {
             root.copy_to(file.clone()).await?;
         } else {
             migration::begin_disk_copy(qmp, DISK_NODE, target).await?;
-            migration::end_disk_copy(qmp, &mut events).await?;
+            migration::finish_disk_copy(qmp, &mut events).await?;
         }
-        vmm::in_background(move || vmm::sync(&file)).await
+        vmm::run_blocking(move || vmm::sync_file(&file)).await
     };
     let copied = tokio::select! {
         copied = copying => copied,
         () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
     };
-    copied.map_err(|e| vmm::not_saved(&machine.plan.vm, "disk", target, e))
+    copied.map_err(|e| vmm::save_error(&machine.plan.vm, "disk", target, e))
 }
 
 /// Lets the VM run on as before, after a failure.
-async fn go_on(machine: &QemuVm, paused: bool) {
+async fn resume_after_failure(machine: &QemuVm, paused: bool) {
     let began = Instant::now();
     // A migration that is over cannot be cancelled.
     drop(machine.qmp.execute("migrate_cancel").await);
-    if !paused && let Err(e) = machine.ask("cont", json!({})).await {
+    if !paused && let Err(e) = machine.execute("cont", json!({})).await {
         log::warn!("cannot resume a VM after its save failed: {}", e.report());
     }
     log::info!("the VM resumed {} ms after its save failed", began.elapsed().as_millis());

@@ -14,7 +14,7 @@ pub(super) const CONSOLE_FD: RawFd = 10;
 pub(super) const NICS_FD: RawFd = 11;
 
 /// The configuration of the plan's VM, whose disk is served at `socket`.
-pub(super) fn of(plan: &BootPlan, socket: &Path) -> VzConfiguration {
+pub(super) fn from_plan(plan: &BootPlan, socket: &Path) -> VzConfiguration {
     let loader = match plan.boot.clone() {
         Boot::Kernel { kernel, initrd, cmdline } => VzLoader::Linux { kernel, initrd, cmdline },
         Boot::Firmware(files) => VzLoader::Efi { variables: files.variables.unwrap_or_default() },
@@ -29,7 +29,7 @@ pub(super) fn of(plan: &BootPlan, socket: &Path) -> VzConfiguration {
         nested: plan.nested_virt,
         identifier: Vec::new(),
         loader,
-        disk_url: url(socket),
+        disk_url: nbd_url(socket),
         drives: std::iter::once(drive(&plan.seed, "seed")).chain(fixtures).collect(),
         nics: nics(plan),
         console_fd: CONSOLE_FD,
@@ -55,7 +55,7 @@ fn nics(plan: &BootPlan) -> Vec<VzNic> {
 }
 
 /// The URL of an NBD server at a socket (<https://github.com/NetworkBlockDevice/nbd/blob/master/doc/uri.md>).
-fn url(socket: &Path) -> String {
+fn nbd_url(socket: &Path) -> String {
     let escaped = socket.as_os_str().as_bytes().iter().map(|byte| {
         let is_plain = byte.is_ascii_alphanumeric() || b"/-._".contains(byte);
         if is_plain { char::from(*byte).to_string() } else { format!("%{byte:02X}") }

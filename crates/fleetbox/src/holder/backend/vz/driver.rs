@@ -26,7 +26,7 @@ pub(super) struct VzHardware {
 pub(super) struct VzDriver<F> {
     framework: F,
     /// The VM as it boots.
-    own: VzConfiguration,
+    configuration: VzConfiguration,
     state: Mutex<DriverState>,
 }
 
@@ -37,24 +37,24 @@ struct DriverState {
 }
 
 impl<F: Framework> VzDriver<F> {
-    pub(super) fn new(framework: F, own: VzConfiguration) -> Self {
-        Self { framework, own, state: Mutex::default() }
+    pub(super) fn new(framework: F, configuration: VzConfiguration) -> Self {
+        Self { framework, configuration, state: Mutex::default() }
     }
 
     pub(super) async fn boot(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
-        *state = self.create(self.own.clone()).await?;
+        *state = self.create(self.configuration.clone()).await?;
         self.call(VzCall::Start).await
     }
 
     /// Runs the VM from a saved state. Its NICs have the saved addresses until a reset; the guest sets others.
     pub(super) async fn restore(&self, saved: VzHardware, file: &Path) -> io::Result<()> {
         let mut state = self.state.lock().await;
-        if saved.macs.len() != self.own.nics.len() {
+        if saved.macs.len() != self.configuration.nics.len() {
             return Err(io::Error::other("the saved VM has different NICs"));
         }
         let mut configuration =
-            VzConfiguration { identifier: saved.identifier, ..self.own.clone() };
+            VzConfiguration { identifier: saved.identifier, ..self.configuration.clone() };
         configuration.nics.iter_mut().zip(saved.macs).for_each(|(nic, mac)| nic.mac = mac);
         *state = self.create(configuration).await?;
         self.call(VzCall::Restore { file: file.to_owned() }).await?;
@@ -71,7 +71,7 @@ impl<F: Framework> VzDriver<F> {
             Ok(()) => {}
         }
         let identifier = state.hardware.identifier.clone();
-        *state = self.create(VzConfiguration { identifier, ..self.own.clone() }).await?;
+        *state = self.create(VzConfiguration { identifier, ..self.configuration.clone() }).await?;
         self.call(VzCall::Start).await
     }
 
@@ -99,13 +99,13 @@ impl<F: Framework> VzDriver<F> {
 
     pub(super) async fn set_balloon(&self, mib: u32) -> io::Result<()> {
         let _state = self.state.lock().await;
-        let left_bytes = self.own.memory_bytes.saturating_sub(u64::from(mib) << 20);
+        let left_bytes = self.configuration.memory_bytes.saturating_sub(u64::from(mib) << 20);
         self.call(VzCall::Balloon { left_bytes }).await
     }
 
     /// Pauses the VM, and writes its state to a new file. The VM stays paused, also after an error.
     pub(super) async fn save(&self, file: &Path) -> io::Result<VzHardware> {
-        if self.own.nics.iter().any(|nic| nic.port_fd.is_none()) {
+        if self.configuration.nics.iter().any(|nic| nic.port_fd.is_none()) {
             let why = "its forks would all share the address that the host uses to reach it";
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }

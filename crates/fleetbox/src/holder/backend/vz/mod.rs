@@ -8,7 +8,7 @@
 mod configuration;
 mod console;
 mod driver;
-mod line;
+mod connection;
 mod process;
 mod save;
 
@@ -19,9 +19,9 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 
+use self::connection::VzConnection;
 use self::console::ConsoleCopy;
 use self::driver::VzDriver;
-use self::line::VmmLine;
 pub(crate) use self::process::run as run_vmm;
 use super::block::GuestDisk;
 use super::contract::{EndWatch, SaveBarrier, SaveOutcome, VmFuture};
@@ -34,7 +34,7 @@ use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 use crate::sys::reexec::{self, Invitation, Role};
 
-const NAME: &str = "Virtualization.framework";
+const FRAMEWORK_NAME: &str = "Virtualization.framework";
 
 pub(crate) struct VzVm {
     running: Arc<VzVmm>,
@@ -47,23 +47,23 @@ pub(crate) struct VzVm {
 /// A VMM, and the VM in it.
 struct VzVmm {
     process: Vmm,
-    driver: VzDriver<VmmLine>,
+    driver: VzDriver<VzConnection>,
     resets: watch::Sender<u32>,
 }
 
 /// The VM as the VMM gets it.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
-    vec![serde_json::json!(configuration::of(plan, &plan.scratch)).to_string()]
+    vec![serde_json::json!(configuration::from_plan(plan, &plan.scratch)).to_string()]
 }
 
 /// Starts a VMM, which boots or restores the VM.
 pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzVm> {
     let served = async {
-        vmm::await_disk(&plan.disk).await?;
+        vmm::wait_for_disk_unlock(&plan.disk).await?;
         GuestDisk::serve(plan).await
     };
-    let disk = served.await.map_err(|e| vmm::failed(plan, "prepare the disk of", e))?;
-    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| vmm::not_run(plan, e))?;
+    let disk = served.await.map_err(|e| vmm::start_error(plan, "prepare the disk of", e))?;
+    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| vmm::spawn_error(plan, e))?;
     let started = match &plan.restore {
         Some(restore) => save::restore(&machine, restore).await,
         None => machine.running.driver.boot().await,
@@ -71,29 +71,29 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzVm> {
     if let Err(e) = started {
         let killed = super::exit::killed(&plan.vm, machine.ended()).await;
         machine.kill().await?;
-        return Err(killed.unwrap_or_else(|| vmm::failed(plan, "start", e)));
+        return Err(killed.unwrap_or_else(|| vmm::start_error(plan, "start", e)));
     }
     Ok(machine)
 }
 
 fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Result<VzVm> {
     let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
-    let (console, guest_end) = ConsoleCopy::to(&plan.console)?;
+    let (console, guest_end) = ConsoleCopy::open(&plan.console)?;
     let mut fds = vec![theirs, (guest_end, configuration::CONSOLE_FD)];
     fds.extend(ports.into_iter().zip(configuration::NICS_FD..));
     let arguments = reexec::ARGUMENTS.map(str::to_owned);
     let state = plan.restore.as_ref().map(|restore| restore.memory.as_path());
-    let (process, events) = Vmm::spawn_with(plan, &arguments, Some(variable), state, fds)?;
+    let (process, events) = Vmm::spawn_with_env(plan, &arguments, Some(variable), state, fds)?;
     let exited = process.ended();
-    let line = VmmLine::open(ours, events)?;
+    let line = VzConnection::open(ours, events)?;
     let stopped = line.stopped.clone();
-    let driver = VzDriver::new(line, configuration::of(plan, disk.socket()));
+    let driver = VzDriver::new(line, configuration::from_plan(plan, disk.socket()));
     let running = Arc::new(VzVmm { process, driver, resets: watch::Sender::new(0) });
     let (end, ended) = watch::channel(None);
     let (watched, closed) = (Arc::downgrade(&running), disk.clone());
     task::spawn(async move {
-        let why = follow(console, exited, stopped, watched).await;
-        close(closed).await;
+        let why = supervise(console, exited, stopped, watched).await;
+        close_disk(closed).await;
         end.send_replace(Some(why));
     });
     Ok(VzVm { running, disk, ended, plan: plan.clone() })
@@ -101,7 +101,7 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
 
 /// Copies the console until the VMM has exited, and returns why it has. Resets a guest that reboots, and ends the VMM
 /// of one that stops. Apple does not say whether a reboot stops the VM, so a stop after the mark is a reboot, too.
-async fn follow(
+async fn supervise(
     mut console: ConsoleCopy,
     mut exited: EndWatch,
     mut stopped: watch::Receiver<bool>,
@@ -112,16 +112,16 @@ async fn follow(
         let is_idle = acting.is_empty() && running.strong_count() > 0;
         let reboots = tokio::select! {
             why = exited.wait_for(Option::is_some) => {
-                console.copy_the_rest();
+                console.drain();
                 return why.ok().and_then(|why| why.clone()).unwrap_or_default();
             }
-            () = console.until_reboot() => true,
+            () = console.copy_until_reboot() => true,
             Some(_) = acting.join_next() => {
                 // A second mark is of the boot before.
-                console.copy_the_rest();
+                console.drain();
                 false
             }
-            Ok(_) = stopped.wait_for(|stopped| *stopped), if is_idle => console.copy_the_rest(),
+            Ok(_) = stopped.wait_for(|stopped| *stopped), if is_idle => console.drain(),
         };
         if is_idle && let Some(running) = running.upgrade() {
             let stopped = stopped.clone();
@@ -130,21 +130,21 @@ async fn follow(
                     // A failure ends the VM.
                     drop(running.reset().await);
                 } else {
-                    running.end_if(&stopped).await;
+                    running.exit_if_stopped(&stopped).await;
                 }
             });
         }
     }
 }
 
-async fn close(disk: Arc<GuestDisk>) {
-    if let Err(e) = vmm::in_background(move || disk.close()).await {
+async fn close_disk(disk: Arc<GuestDisk>) {
+    if let Err(e) = vmm::run_blocking(move || disk.close()).await {
         log::warn!("the last writes to a disk are lost: {e}");
     }
 }
 
 impl VzVmm {
-    async fn end_if(&self, stopped: &watch::Receiver<bool>) {
+    async fn exit_if_stopped(&self, stopped: &watch::Receiver<bool>) {
         if self.driver.exit_if(|| *stopped.borrow()).await
             && tokio::time::timeout(timeouts::VZ_STOP, self.process.wait()).await.is_err()
         {
@@ -154,7 +154,8 @@ impl VzVmm {
 
     /// A VM that does not boot again ends.
     async fn reset(&self) -> Result<()> {
-        let outcome = self.process.outcome(NAME, "a reset", self.driver.reset().await);
+        let outcome =
+            self.process.request_result(FRAMEWORK_NAME, "a reset", self.driver.reset().await);
         match &outcome {
             Ok(()) => self.resets.send_modify(|resets| *resets += 1),
             Err(e) => {
@@ -167,23 +168,25 @@ impl VzVmm {
 }
 
 impl VzVm {
-    fn asked<'a>(
+    fn request<'a>(
         &'a self,
         what: &'a str,
         call: impl Future<Output = io::Result<()>> + Send + 'a,
     ) -> VmFuture<'a, ()> {
-        Box::pin(async move { self.running.process.outcome(NAME, what, call.await) })
+        Box::pin(
+            async move { self.running.process.request_result(FRAMEWORK_NAME, what, call.await) },
+        )
     }
 
     async fn copy_overlay(&self, target: &Path) -> io::Result<()> {
         let (disk, target) = (self.disk.clone(), target.to_owned());
-        vmm::in_background(move || disk.copy_to(&target)).await
+        vmm::run_blocking(move || disk.copy_to(&target)).await
     }
 }
 
 impl BackendVm for VzVm {
     fn power_button(&self) -> VmFuture<'_, ()> {
-        self.asked("a stop request", self.running.driver.power_button())
+        self.request("a stop request", self.running.driver.power_button())
     }
 
     fn reset(&self) -> VmFuture<'_, ()> {
@@ -191,15 +194,15 @@ impl BackendVm for VzVm {
     }
 
     fn pause(&self) -> VmFuture<'_, ()> {
-        self.asked("a pause request", self.running.driver.set_paused(true))
+        self.request("a pause request", self.running.driver.set_paused(true))
     }
 
     fn resume(&self) -> VmFuture<'_, ()> {
-        self.asked("a resume request", self.running.driver.set_paused(false))
+        self.request("a resume request", self.running.driver.set_paused(false))
     }
 
     fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
-        self.asked("a balloon resize", self.running.driver.set_balloon(mib))
+        self.request("a balloon resize", self.running.driver.set_balloon(mib))
     }
 
     fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()> {
@@ -212,20 +215,20 @@ impl BackendVm for VzVm {
         plan: &'a SavePlan,
         paused: bool,
         _ports: Vec<OwnedFd>,
-        together: &'a SaveBarrier,
+        barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, SaveOutcome> {
-        Box::pin(save::save(self, plan, paused, together))
+        Box::pin(save::save(self, plan, paused, barrier))
     }
 
     fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()> {
-        let failed = |e| vmm::not_saved(&self.plan.vm, "disk", target, e);
+        let failed = |e| vmm::save_error(&self.plan.vm, "disk", target, e);
         Box::pin(async move { self.copy_overlay(target).await.map_err(failed) })
     }
 
     fn kill(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             // The guest runs in a service of macOS, which outlives the VMM by a moment. So the disk goes first.
-            close(self.disk.clone()).await;
+            close_disk(self.disk.clone()).await;
             self.running.process.kill().await;
             drop(self.ended().wait_for(Option::is_some).await);
             Ok(())

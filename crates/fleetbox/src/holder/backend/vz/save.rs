@@ -21,7 +21,7 @@ pub(super) async fn save(
     machine: &VzVm,
     plan: &SavePlan,
     paused: bool,
-    together: &SaveBarrier,
+    barrier: &SaveBarrier,
 ) -> Result<SaveOutcome> {
     let (driver, state) = (&machine.running.driver, machine.plan.scratch.join("state"));
     let since = Instant::now();
@@ -31,7 +31,7 @@ pub(super) async fn save(
         let refused = |e| io::Error::new(io::ErrorKind::Unsupported, e);
         let hardware = driver.save(&state).await.map_err(refused)?;
         machine.copy_overlay(&plan.disk).await?;
-        if !together.wait().await {
+        if !barrier.wait().await {
             return Err(io::Error::other(
                 "another VM that had to be saved at the same instant could not be saved",
             ));
@@ -42,17 +42,17 @@ pub(super) async fn save(
     let written = driver.set_paused(paused).await.and(written);
     let outcome = SaveOutcome { paused: if paused { Duration::ZERO } else { since.elapsed() } };
     let SavePlan { memory, device, .. } = plan.clone();
-    let kept = vmm::in_background(move || {
+    let kept = vmm::run_blocking(move || {
         let moved = written.and_then(|hardware| {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
             nofollow::open_file(&device, flags)?.write_all(&hardware)?;
-            vmm::sync(&device)?;
+            vmm::sync_file(&device)?;
             nofollow::open_strange_file(&state, OFlags::RDONLY)?.sync_all()?;
             nofollow::rename(&state, &memory)
         });
         moved.and(absent_is_none(nofollow::remove_file(&state)))
     });
-    kept.await.map_err(|e| vmm::not_saved(&plan.vm, "VM", &plan.memory, e))?;
+    kept.await.map_err(|e| vmm::save_error(&plan.vm, "VM", &plan.memory, e))?;
     Ok(outcome)
 }
 

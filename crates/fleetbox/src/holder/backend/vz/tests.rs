@@ -19,7 +19,7 @@ fn plan() -> BootPlan {
 }
 
 fn configured(plan: &BootPlan) -> VzConfiguration {
-    configuration::of(plan, Path::new("/Users/A B/nbd"))
+    configuration::from_plan(plan, Path::new("/Users/A B/nbd"))
 }
 
 #[test]
@@ -191,7 +191,7 @@ async fn refusal(first: &'static str, then: &'static str) -> (io::Error, bool) {
         BufReader::new(&theirs).read_line(&mut String::new())?;
         writeln!(theirs, "{then}")
     });
-    let error = VmmLine::open(ours, events).unwrap().call(VzCall::Start).await.unwrap_err();
+    let error = VzConnection::open(ours, events).unwrap().call(VzCall::Start).await.unwrap_err();
     (error, heard.recv().await == Some(VmEvent::GuestShutdown))
 }
 

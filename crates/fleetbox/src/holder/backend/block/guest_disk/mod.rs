@@ -81,7 +81,7 @@ impl GuestDisk {
 
     /// Gives the file at `target` the content of the overlay, with all that the guest wrote. Requests wait meanwhile.
     pub(in crate::holder::backend) fn copy_to(&self, target: &Path) -> io::Result<()> {
-        self.shared.with_chain(|_| super::copy(&self.overlay, target))?.sync_all()
+        self.shared.with_chain(|_| super::copy_overlay(&self.overlay, target))?.sync_all()
     }
 
     /// Ends the service, and unlocks the overlay. A second call does nothing.
@@ -118,7 +118,8 @@ async fn listen(
             accepted => accepted?.0.into_std()?,
         };
         // macOS refuses options for a client that has left already.
-        if let Err(e) = socket.set_nonblocking(false).and_then(|()| super::widen(&socket)) {
+        if let Err(e) = socket.set_nonblocking(false).and_then(|()| super::enlarge_buffers(&socket))
+        {
             log::debug!("a client of a disk is not served: {e}");
             continue;
         }

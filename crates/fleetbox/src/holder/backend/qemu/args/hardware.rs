@@ -3,7 +3,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{Args, GDB_FD, MEMORY, option};
+use super::{Args, GDB_FD, MEMORY_ID, escape_commas};
 use crate::holder::backend::server::{MOUNTS_FD, TPM_FD};
 use crate::model::agent;
 use crate::model::hardware::Firmware;
@@ -23,7 +23,7 @@ fn unmanaged_control_nic() -> String {
     format!("io.systemd.credential:tmpfiles.extra=f {file} - - - - {text}")
 }
 
-pub(super) fn processors(plan: &BootPlan) -> String {
+pub(super) fn smp_option(plan: &BootPlan) -> String {
     // The processors of one socket share a cache, so they must be in one node.
     let of_nodes = plan.hardware.numa_nodes.map(|nodes| [nodes, plan.cpus / nodes.max(1), 1]);
     match plan.hardware.topology.or(of_nodes) {
@@ -35,11 +35,11 @@ pub(super) fn processors(plan: &BootPlan) -> String {
 }
 
 /// Whether the VM has memory of a kind that is never saved.
-pub(super) fn has_own_memory(plan: &BootPlan) -> bool {
+pub(super) fn has_special_memory(plan: &BootPlan) -> bool {
     plan.hardware.numa_nodes.is_some() || plan.hardware.hugepages || !plan.mounts.is_empty()
 }
 
-pub(super) fn memory(args: &mut Args, plan: &BootPlan) {
+pub(super) fn add_memory(args: &mut Args, plan: &BootPlan) {
     let kind = if plan.hardware.hugepages {
         "memory-backend-memfd,share=on,hugetlb=on"
     } else if plan.mounts.is_empty() {
@@ -50,7 +50,7 @@ pub(super) fn memory(args: &mut Args, plan: &BootPlan) {
     };
     args.add("-m", format!("{}M", plan.memory_mib));
     let Some(nodes) = plan.hardware.numa_nodes else {
-        return args.add("-object", format!("{kind},id={MEMORY},size={}M", plan.memory_mib));
+        return args.add("-object", format!("{kind},id={MEMORY_ID},size={}M", plan.memory_mib));
     };
     for node in 0..nodes {
         let (cpus, mib) = (plan.cpus / nodes, plan.memory_mib / nodes);
@@ -61,7 +61,7 @@ pub(super) fn memory(args: &mut Args, plan: &BootPlan) {
 }
 
 /// Adds all other arguments. The caller's own come last.
-pub(super) fn all(args: &mut Args, plan: &BootPlan) {
+pub(super) fn add_rest(args: &mut Args, plan: &BootPlan) {
     let (hardware, is_x86) = (&plan.hardware, plan.arch == Arch::X86_64);
     // The kernel tells this device where it is in memory, which readers of a dump need.
     args.add("-device", "vmcoreinfo");
@@ -79,7 +79,7 @@ pub(super) fn all(args: &mut Args, plan: &BootPlan) {
         );
     }
     for text in &hardware.smbios_strings {
-        args.add("-smbios", format!("type=11,value={}", option(text)));
+        args.add("-smbios", format!("type=11,value={}", escape_commas(text)));
     }
     // This comes after the caller's strings, because systemd keeps the first credential of each name.
     if plan.control_nic && matches!(plan.boot, Boot::Firmware(_) | Boot::Bios) {

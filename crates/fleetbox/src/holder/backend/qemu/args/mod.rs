@@ -6,7 +6,7 @@ pub(super) mod slots;
 use std::os::fd::RawFd;
 use std::path::Path;
 
-use crate::holder::backend::NOWHERE;
+use crate::holder::backend::NO_CONSOLE;
 use crate::holder::backend::confine::QEMU_CONFINEMENT;
 use crate::model::agent;
 use crate::model::machine::{Accel, NetworkKind};
@@ -27,7 +27,7 @@ pub(super) const GDB_FD: RawFd = 29;
 pub(super) const DISK_DEVICE: &str = "vda";
 pub(super) const DISK_NODE: &str = "disk0";
 /// The id of the guest's memory.
-pub(super) const MEMORY: &str = "ram0";
+pub(super) const MEMORY_ID: &str = "ram0";
 
 /// The size of the cache for translated code, in MiB. Without a limit QEMU takes a gigabyte; a booted Debian needs
 /// less than this.
@@ -38,7 +38,7 @@ const TRANSLATION_CACHE_NESTED_MIB: u32 = 1024;
 /// Turns off the flags with which a processor says that it copies and fills memory fastest as bytes (`rep movsb`;
 /// CPUID's leaf 7, "Enhanced REP MOVSB/STOSB"). Guests' kernels and libraries rely on them, but QEMU emulates byte by
 /// byte. Without the flags they use eight bytes at a time: a boot of Debian 12 takes an eighth less processor time.
-const SLOW_WHEN_EMULATED: &str = ",erms=off,fsrm=off";
+const NO_FAST_STRING_COPY: &str = ",erms=off,fsrm=off";
 
 /// Lima turns the same two features off: on an Intel Mac, QEMU can abort on 1 GiB pages (lima-vm/lima#1485), and macOS only
 /// enables AVX-512 after a trap. Such a Mac cannot save VMs, so no snapshot's hash depends on this.
@@ -56,15 +56,15 @@ pub(super) enum MemoryBacking<'a> {
 }
 
 pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<String> {
-    all(plan, memory, false)
+    build(plan, memory, false)
 }
 
 /// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
-    all(plan, MemoryBacking::Anonymous, true)
+    build(plan, MemoryBacking::Anonymous, true)
 }
 
-fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<String> {
+fn build(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<String> {
     let mut args = Args(Vec::new());
     // QEMU 11.0 deprecates this option, so only the description still has it.
     let thread_names = if is_description { ",debug-threads=on" } else { "" };
@@ -73,14 +73,14 @@ fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<
     args.flag("-no-user-config");
     args.0.extend(QEMU_CONFINEMENT.map(str::to_owned));
     args.add("-display", "none");
-    machine(&mut args, plan);
-    args.add("-smp", hardware::processors(plan));
-    self::memory(&mut args, plan, memory);
-    boot(&mut args, &plan.boot);
-    disks(&mut args, plan);
-    nic(&mut args, plan.network, (0, TAP_FD), &plan.mac);
+    add_machine(&mut args, plan);
+    args.add("-smp", hardware::smp_option(plan));
+    add_memory(&mut args, plan, memory);
+    add_boot(&mut args, &plan.boot);
+    add_root_and_seed_disks(&mut args, plan);
+    add_nic(&mut args, plan.network, (0, TAP_FD), &plan.mac);
     if plan.control_nic {
-        control_nic(&mut args, plan);
+        add_control_nic(&mut args, plan);
     }
     args.add("-object", "rng-random,id=rng0,filename=/dev/urandom");
     args.add("-device", "virtio-rng-pci,rng=rng0");
@@ -90,16 +90,16 @@ fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<
         args.add("-device", "vmgenid,guid=auto");
     }
     // Fixtures come last, so that they do not move the other devices.
-    fixtures(&mut args, plan);
+    add_fixtures(&mut args, plan);
     for (place, further) in (0..).zip(&plan.nics) {
-        nic(&mut args, plan.network, (place + 1, NICS_FD + place), &further.mac);
+        add_nic(&mut args, plan.network, (place + 1, NICS_FD + place), &further.mac);
     }
     for slot in 0..plan.nic_slots {
         // Nothing can be attached to the root bus of these VMs while they run.
         args.add("-device", format!("pcie-root-port,id={},chassis={}", slot_id(slot), slot + 1));
     }
     // The console's file is QEMU's standard output. Only newer versions have input for a chardev `file`.
-    let is_heard = plan.console != Path::new(NOWHERE);
+    let is_heard = plan.console != Path::new(NO_CONSOLE);
     args.add(
         "-chardev",
         if is_heard { "stdio,id=console0,signal=off" } else { "null,id=console0" },
@@ -112,8 +112,8 @@ fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<
         // QEMU 11.1 deprecates `-mon`; every version takes this form.
         args.add("-qmp", "chardev:qmp0");
     }
-    slots::all(&mut args, plan, is_description);
-    hardware::all(&mut args, plan);
+    slots::add_all(&mut args, plan, is_description);
+    hardware::add_rest(&mut args, plan);
     args.0
 }
 
@@ -128,23 +128,23 @@ pub(super) fn slot_id(slot: u8) -> String {
 }
 
 /// A NIC with its number, behind that descriptor.
-fn nic(args: &mut Args, network: NetworkKind, (number, fd): (i32, RawFd), mac: &str) {
-    netdev(args, network, &format!("net{number}"), fd);
+fn add_nic(args: &mut Args, network: NetworkKind, (number, fd): (i32, RawFd), mac: &str) {
+    add_netdev(args, network, &format!("net{number}"), fd);
     // No option ROM: nothing boots from the network.
     args.add("-device", format!("virtio-net-pci,netdev=net{number},mac={mac},romfile="));
 }
 
 /// The guest agent's NIC, whose descriptor follows those of the other NICs. Its fixed PCI address is above the ones that
 /// QEMU assigns, so no other device moves, and the guest's kernel numbers this NIC last.
-fn control_nic(args: &mut Args, plan: &BootPlan) {
+fn add_control_nic(args: &mut Args, plan: &BootPlan) {
     let fd = (NICS_FD..).nth(plan.nics.len()).expect("the range has no end");
-    netdev(args, plan.network, "control0", fd);
+    add_netdev(args, plan.network, "control0", fd);
     let mac = agent::MAC;
     // Live mounts have the address 1c, and disk slots 1d and 1e.
     args.add("-device", format!("virtio-net-pci,netdev=control0,mac={mac},romfile=,addr=1b"));
 }
 
-fn netdev(args: &mut Args, network: NetworkKind, id: &str, fd: RawFd) {
+fn add_netdev(args: &mut Args, network: NetworkKind, id: &str, fd: RawFd) {
     let netdev = match network {
         NetworkKind::Kernel => format!("tap,id={id},fd={fd},vhost=off"),
         NetworkKind::Switch => format!("dgram,id={id},local.type=fd,local.str={fd}"),
@@ -152,7 +152,7 @@ fn netdev(args: &mut Args, network: NetworkKind, id: &str, fd: RawFd) {
     args.add("-netdev", netdev);
 }
 
-fn machine(args: &mut Args, plan: &BootPlan) {
+fn add_machine(args: &mut Args, plan: &BootPlan) {
     let machine = match plan.arch {
         // An emulated guest that its own loader boots does not get `tsc=reliable`. The HPET's counter wraps after 43 s, the
         // only other one after 4.7 s.
@@ -166,7 +166,7 @@ fn machine(args: &mut Args, plan: &BootPlan) {
     };
     match plan.hardware.numa_nodes {
         Some(_) => args.add("-machine", machine),
-        None => args.add("-machine", format!("{machine},memory-backend={MEMORY}")),
+        None => args.add("-machine", format!("{machine},memory-backend={MEMORY_ID}")),
     }
     let model = plan.hardware.cpu_model.as_deref();
     match plan.accel {
@@ -202,7 +202,7 @@ fn machine(args: &mut Args, plan: &BootPlan) {
                 // two without it, in none of four with it).
                 Arch::X86_64 => "max",
             };
-            let slow = if plan.arch == Arch::X86_64 { SLOW_WHEN_EMULATED } else { "" };
+            let slow = if plan.arch == Arch::X86_64 { NO_FAST_STRING_COPY } else { "" };
             args.add("-cpu", model.unwrap_or(&format!("{cpu}{slow}")));
         }
     }
@@ -217,7 +217,7 @@ fn machine(args: &mut Args, plan: &BootPlan) {
 pub(super) fn memory_kib(plan: &BootPlan) -> u64 {
     let asked = u64::from(plan.memory_mib) << 10;
     match plan.accel {
-        Accel::Tcg if !hardware::has_own_memory(plan) => {
+        Accel::Tcg if !hardware::has_special_memory(plan) => {
             asked + (rustix::param::page_size() as u64 >> 10).max(8)
         }
         _ => asked,
@@ -225,12 +225,12 @@ pub(super) fn memory_kib(plan: &BootPlan) -> u64 {
 }
 
 /// The memory's id is the same for all three backings, because QEMU finds saved memory by the id.
-fn memory(args: &mut Args, plan: &BootPlan, memory: MemoryBacking<'_>) {
-    if hardware::has_own_memory(plan) {
-        return hardware::memory(args, plan);
+fn add_memory(args: &mut Args, plan: &BootPlan, memory: MemoryBacking<'_>) {
+    if hardware::has_special_memory(plan) {
+        return hardware::add_memory(args, plan);
     }
     let file = |file: &Path, share: &str| {
-        let file = option(&path(file));
+        let file = escape_commas(&path_text(file));
         format!("memory-backend-file,mem-path={file},share={share}")
     };
     let (kind, incoming) = match memory {
@@ -240,25 +240,28 @@ fn memory(args: &mut Args, plan: &BootPlan, memory: MemoryBacking<'_>) {
     };
     let size_kib = memory_kib(plan);
     args.add("-m", format!("{size_kib}K"));
-    args.add("-object", format!("{kind},id={MEMORY},size={size_kib}K"));
+    args.add("-object", format!("{kind},id={MEMORY_ID},size={size_kib}K"));
     if incoming {
         args.flag("-S");
         args.add("-incoming", "defer");
     }
 }
 
-fn boot(args: &mut Args, boot: &Boot) {
+fn add_boot(args: &mut Args, boot: &Boot) {
     match boot {
         Boot::Kernel { kernel, initrd, cmdline } => {
-            args.add("-kernel", path(kernel));
+            args.add("-kernel", path_text(kernel));
             if let Some(initrd) = initrd {
-                args.add("-initrd", path(initrd));
+                args.add("-initrd", path_text(initrd));
             }
             args.add("-append", cmdline.clone());
         }
         Boot::Firmware(FirmwareFiles { code, variables, format }) => {
             let flash = |unit: u8, file: &Path, more: &str| {
-                format!("if=pflash,unit={unit},format={format},file={}{more}", option(&path(file)))
+                format!(
+                    "if=pflash,unit={unit},format={format},file={}{more}",
+                    escape_commas(&path_text(file))
+                )
             };
             args.add("-drive", flash(0, code, ",readonly=on"));
             if let Some(variables) = variables {
@@ -269,7 +272,7 @@ fn boot(args: &mut Args, boot: &Boot) {
     }
 }
 
-fn disks(args: &mut Args, plan: &BootPlan) {
+fn add_root_and_seed_disks(args: &mut Args, plan: &BootPlan) {
     if plan.durable {
         let server = format!("driver=nbd,server.type=fd,server.str={DISK_FD}");
         args.add("-blockdev", format!("{server},node-name=file0,discard=unmap"));
@@ -278,9 +281,9 @@ fn disks(args: &mut Args, plan: &BootPlan) {
         // This ignores flushes, including those that keep qcow2's own tables consistent, so it is only for disks that
         // nobody reads after a crash.
         let cache = if plan.ephemeral { ",cache.no-flush=on" } else { "" };
-        let file = format!("driver=file,filename={}{cache}", option(&path(&plan.disk)));
+        let file = format!("driver=file,filename={}{cache}", escape_commas(&path_text(&plan.disk)));
         args.add("-blockdev", format!("{file},node-name=file0,discard=unmap"));
-        let backing = layers(args, plan);
+        let backing = add_layers(args, plan);
         let disk =
             format!("driver=qcow2,node-name={DISK_NODE},file=file0,discard=unmap{cache}{backing}");
         args.add("-blockdev", disk);
@@ -288,34 +291,34 @@ fn disks(args: &mut Args, plan: &BootPlan) {
     // A firmware boots from no other device. Index 0 is the kernel that QEMU itself loads.
     let device = format!("virtio-blk-pci,id={DISK_DEVICE},drive={DISK_NODE},bootindex=1");
     args.add("-device", device);
-    read_only(args, "seed0", &plan.seed);
+    add_read_only_file(args, "seed0", &plan.seed);
     args.add("-device", "virtio-blk-pci,drive=seed0");
 }
 
-fn fixtures(args: &mut Args, plan: &BootPlan) {
+fn add_fixtures(args: &mut Args, plan: &BootPlan) {
     for (number, drive) in plan.fixtures.iter().enumerate() {
         let node = format!("fixture{number}");
-        read_only(args, &node, &drive.image);
-        let device = format!("virtio-blk-pci,drive={node},serial={}", option(&drive.serial));
+        add_read_only_file(args, &node, &drive.image);
+        let device = format!("virtio-blk-pci,drive={node},serial={}", escape_commas(&drive.serial));
         args.add("-device", device);
     }
 }
 
 /// Adds a block node for a file that nobody writes to.
-fn read_only(args: &mut Args, node: &str, file: &Path) {
-    let file = option(&path(file));
+fn add_read_only_file(args: &mut Args, node: &str, file: &Path) {
+    let file = escape_commas(&path_text(file));
     args.add("-blockdev", format!("driver=file,node-name={node},filename={file},read-only=on"));
 }
 
 /// Names the layers below the disk one by one, because the names in the files are relative to the directory they were
 /// made in. Returns the option that puts the disk on it.
-fn layers(args: &mut Args, plan: &BootPlan) -> String {
+fn add_layers(args: &mut Args, plan: &BootPlan) -> String {
     // The name in the disk's own header is not trusted: a VMM that wrote the disk may have changed it.
     if plan.image.as_os_str().is_empty() {
         return String::new();
     }
     let layer = |args: &mut Args, node: &str, kind: &str, file: &Path, backing: &str| {
-        read_only(args, &format!("{node}-file"), file);
+        add_read_only_file(args, &format!("{node}-file"), file);
         let layer =
             format!("driver={kind},node-name={node},file={node}-file,read-only=on{backing}");
         args.add("-blockdev", layer);
@@ -330,12 +333,12 @@ fn layers(args: &mut Args, plan: &BootPlan) -> String {
     format!(",backing={below}")
 }
 
-fn path(path: &Path) -> String {
+fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
 /// Inside an option list a comma is doubled (qemu(1), "Options").
-fn option(value: &str) -> String {
+fn escape_commas(value: &str) -> String {
     value.replace(',', ",,")
 }
 

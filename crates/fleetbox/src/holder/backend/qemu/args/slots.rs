@@ -6,23 +6,24 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{Args, path};
+use super::{Args, path_text};
 use crate::model::disk::{Bus, DiskPlan, PlacedDisk};
 use crate::model::plan::BootPlan;
 
 /// The descriptor of the server of a durable disk in the first slot.
-const SERVED_FD: RawFd = 40;
+const FIRST_NBD_FD: RawFd = 40;
 /// The first PCI device whose eight functions are slots, and the first chassis after those for NICs.
-const SLOTS_DEVICE: u8 = 0x1d;
-const CHASSIS: u8 = 16;
+const FIRST_PCI_DEVICE: u8 = 0x1d;
+const FIRST_CHASSIS: u8 = 16;
 /// The rotation rates of SBC-3: 1 means that the medium does not spin.
-const SOLID: u32 = 1;
-const TURNS_PER_MINUTE: u32 = 7200;
+const NON_ROTATING: u32 = 1;
+const SPINNING_RPM: u32 = 7200;
 
 /// Adds the slots and the disks in them.
-pub(super) fn all(args: &mut Args, plan: &BootPlan, is_description: bool) {
+pub(super) fn add_all(args: &mut Args, plan: &BootPlan, is_description: bool) {
     for slot in 0..plan.disk_slots {
-        let (device, function, chassis) = (SLOTS_DEVICE + slot / 8, slot % 8, CHASSIS + slot);
+        let (device, function, chassis) =
+            (FIRST_PCI_DEVICE + slot / 8, slot % 8, FIRST_CHASSIS + slot);
         // There are not enough I/O ports for all slots, and these devices need none.
         let port = format!(
             "id=bay{slot},chassis={chassis},addr={device:x}.{function},multifunction=on,io-reserve=0"
@@ -30,8 +31,8 @@ pub(super) fn all(args: &mut Args, plan: &BootPlan, is_description: bool) {
         args.add("-device", format!("pcie-root-port,{port}"));
     }
     for disk in &plan.disks {
-        let server = served_fd(&disk.placed).to_string();
-        let mut node = node(disk, plan.ephemeral, &server, &path);
+        let server = nbd_fd(&disk.placed).to_string();
+        let mut node = node(disk, plan.ephemeral, &server, &path_text);
         if is_description && disk.placed.disk.durable {
             // Stored snapshots have the hash of this form.
             (node["driver"], node["backing"]) = (json!("qcow2"), Value::Null);
@@ -47,8 +48,8 @@ fn first_slot(placed: &PlacedDisk) -> u8 {
     placed.slots.first().copied().unwrap_or_default()
 }
 
-pub(crate) fn served_fd(placed: &PlacedDisk) -> RawFd {
-    SERVED_FD + RawFd::from(first_slot(placed))
+pub(crate) fn nbd_fd(placed: &PlacedDisk) -> RawFd {
+    FIRST_NBD_FD + RawFd::from(first_slot(placed))
 }
 
 /// The name of the disk's topmost block node.
@@ -113,7 +114,7 @@ pub(crate) fn devices(placed: &PlacedDisk) -> Vec<Value> {
                 devices.push(json!({ "driver": "virtio-scsi-pci", "id": controller, "bus": bay }));
                 json!({
                     "driver": "scsi-hd", "bus": format!("{controller}.0"), "wwn": disk.world_wide_name(),
-                    "rotation_rate": if disk.rotational { TURNS_PER_MINUTE } else { SOLID },
+                    "rotation_rate": if disk.rotational { SPINNING_RPM } else { NON_ROTATING },
                     "discard_granularity": if disk.discard { 4096 } else { 0 },
                 })
             }

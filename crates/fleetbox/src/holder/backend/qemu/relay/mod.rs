@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 
 use self::memory_file::{MemoryFile, PAGE_BYTES};
-use super::args::MEMORY;
+use super::args::MEMORY_ID;
 use crate::base::padding::pad_to;
 
 const MAGIC_AND_VERSION: [u8; 8] = *b"QEVM\0\0\0\x03";
@@ -46,11 +46,11 @@ pub(super) fn relay(source: impl Read, receiver: impl Write, memory: &File) -> i
         unsent: Vec::new(),
         memory: MemoryFile::new(memory)?,
         ram_section: None,
-        is_in_memory: false,
+        is_main_memory: false,
         is_forwarded: vec![false; memory.metadata()?.len() as usize / PAGE_BYTES],
     };
     if relay.forward_array()? == MAGIC_AND_VERSION {
-        while relay.part()? {}
+        while relay.relay_part()? {}
     }
     relay.flush()?;
     // The receiver acts on what it has, so nothing may wait in a buffer.
@@ -73,14 +73,14 @@ struct StreamRelay<'a, R, W> {
     memory: MemoryFile<'a>,
     ram_section: Option<[u8; 4]>,
     /// Whether the current RAM block is the guest's main memory, as opposed to a ROM.
-    is_in_memory: bool,
+    is_main_memory: bool,
     /// For each page of main memory, whether the receiver has been sent it.
     is_forwarded: Vec<bool>,
 }
 
 impl<R: Read, W: Write> StreamRelay<'_, R, W> {
     /// Relays one part of the stream. Returns false at one that it does not know, which may have been read in part.
-    fn part(&mut self) -> io::Result<bool> {
+    fn relay_part(&mut self) -> io::Result<bool> {
         match self.forward_array()? {
             [CONFIGURATION] => {
                 let name_bytes = u32::from_be_bytes(self.forward_array()?);
@@ -98,11 +98,11 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
                 }
                 let _instance_and_version: [u8; 8] = self.forward_array()?;
                 self.ram_section = Some(id);
-                return self.ram_records();
+                return self.relay_ram_records();
             }
             [SECTION_PART | SECTION_END] => {
                 let id = self.forward_array()?;
-                return Ok(Some(id) == self.ram_section && self.ram_records()?);
+                return Ok(Some(id) == self.ram_section && self.relay_ram_records()?);
             }
             [SECTION_FOOTER] => {
                 let _id: [u8; 4] = self.forward_array()?;
@@ -113,7 +113,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         Ok(true)
     }
 
-    fn ram_records(&mut self) -> io::Result<bool> {
+    fn relay_ram_records(&mut self) -> io::Result<bool> {
         loop {
             let mut head = [0; 8];
             self.source.read_exact(&mut head)?;
@@ -123,7 +123,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
             let is_page = kind == ZERO_PAGE || kind == DATA_PAGE;
             // A record that names a block is forwarded, so the receiver always knows the current one. The receiver
             // writes that page at some later time, so it must also get every newer version of the page.
-            let is_ours = is_page && flags & SAME_BLOCK != 0 && self.is_in_memory;
+            let is_ours = is_page && flags & SAME_BLOCK != 0 && self.is_main_memory;
             if is_ours && !self.is_forwarded[self.memory.index_of(offset)?] {
                 self.store_page(offset, kind)?;
                 continue;
@@ -150,9 +150,9 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
 
     fn forward_page(&mut self, offset: u64, flags: u64) -> io::Result<()> {
         if flags & SAME_BLOCK == 0 {
-            self.is_in_memory = self.forward_name()? == MEMORY.as_bytes();
+            self.is_main_memory = self.forward_name()? == MEMORY_ID.as_bytes();
         }
-        if self.is_in_memory {
+        if self.is_main_memory {
             self.is_forwarded[self.memory.index_of(offset)?] = true;
         }
         self.forward(if flags & DATA_PAGE == 0 { 1 } else { PAGE_BYTES }).map(drop)

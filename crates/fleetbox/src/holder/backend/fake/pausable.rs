@@ -22,7 +22,7 @@ impl<S> PausableStream<S> {
         Self { stream, paused, waiting: None }
     }
 
-    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    fn poll_running(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.waiting.is_none() && *self.paused.borrow() {
             let mut paused = self.paused.clone();
             // If the sender is gone, so is the VM, and this connection ends, too.
@@ -43,7 +43,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for PausableStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.poll_open(context));
+        ready!(self.poll_running(context));
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
@@ -54,17 +54,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PausableStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_open(context));
+        ready!(self.poll_running(context));
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_open(context));
+        ready!(self.poll_running(context));
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_open(context));
+        ready!(self.poll_running(context));
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -14,16 +14,16 @@ use crate::control::frame::Frames;
 use crate::holder::backend::vmm::{self, VmEvent, VmEvents};
 use crate::model::vz::{VzCall, VzReport, WIRE};
 
-type VzAnswer = oneshot::Sender<io::Result<Vec<u8>>>;
+type VzReplySender = oneshot::Sender<io::Result<Vec<u8>>>;
 
 /// Dropping it closes the connection, and the VMM then exits.
-pub(super) struct VmmLine {
-    calls: mpsc::UnboundedSender<(VzCall, VzAnswer)>,
+pub(super) struct VzConnection {
+    calls: mpsc::UnboundedSender<(VzCall, VzReplySender)>,
     /// Whether the guest has stopped the VM that was made last.
     pub stopped: watch::Receiver<bool>,
 }
 
-impl VmmLine {
+impl VzConnection {
     pub(super) fn open(socket: UnixStream, events: VmEvents) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let frames = Frames::new(tokio::net::UnixStream::from_std(socket)?);
@@ -31,12 +31,13 @@ impl VmmLine {
         let (stops, stopped) = watch::channel(false);
         task::spawn(async move {
             let mut waiting = None;
-            let Err(why) = converse(frames, &mut asked, &mut waiting, events, stops).await else {
+            let Err(why) = forward_calls(frames, &mut asked, &mut waiting, events, stops).await
+            else {
                 return;
             };
             // The call that is under way gets the reason, and so do all later ones.
             let refuse =
-                |answer: VzAnswer| drop(answer.send(Err(io::Error::other(why.to_string()))));
+                |answer: VzReplySender| drop(answer.send(Err(io::Error::other(why.to_string()))));
             waiting.into_iter().for_each(refuse);
             while let Some((_, answer)) = asked.recv().await {
                 refuse(answer);
@@ -46,7 +47,7 @@ impl VmmLine {
     }
 }
 
-impl Framework for VmmLine {
+impl Framework for VzConnection {
     async fn call(&self, call: VzCall) -> io::Result<Vec<u8>> {
         let limit = match call {
             VzCall::Save { .. } | VzCall::Restore { .. } => timeouts::VZ_DISK,
@@ -54,23 +55,23 @@ impl Framework for VmmLine {
             _ => timeouts::VZ_ANSWER,
         };
         let (answer, answered) = oneshot::channel();
-        self.calls.send((call, answer)).map_err(|_| exited())?;
-        vmm::within(limit, async { answered.await.map_err(|_| exited())? }).await
+        self.calls.send((call, answer)).map_err(|_| exited_error())?;
+        vmm::with_timeout(limit, async { answered.await.map_err(|_| exited_error())? }).await
     }
 }
 
 /// Passes calls on, one at a time, until the line is dropped. A late answer never reaches another call.
-async fn converse(
+async fn forward_calls(
     mut frames: Frames,
-    asked: &mut mpsc::UnboundedReceiver<(VzCall, VzAnswer)>,
-    waiting: &mut Option<VzAnswer>,
+    asked: &mut mpsc::UnboundedReceiver<(VzCall, VzReplySender)>,
+    waiting: &mut Option<VzReplySender>,
     events: VmEvents,
     stopped: watch::Sender<bool>,
 ) -> io::Result<()> {
     check_greeting(frames.receive().await.ok().flatten())?;
     loop {
         let report = tokio::select! {
-            report = frames.receive() => report?.ok_or_else(exited)?,
+            report = frames.receive() => report?.ok_or_else(exited_error)?,
             next = asked.recv(), if waiting.is_none() => {
                 let Some((call, answer)) = next else { return Ok(()) };
                 // A caller that has given up does not expect its call to happen later.
@@ -126,6 +127,6 @@ fn check_greeting(first: Option<VzReport>) -> io::Result<()> {
     }))
 }
 
-fn exited() -> io::Error {
+fn exited_error() -> io::Error {
     io::Error::other("the VMM has exited")
 }

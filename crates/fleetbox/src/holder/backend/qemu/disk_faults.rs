@@ -14,27 +14,34 @@ const DEVICE_PATH: &str = "/machine/peripheral/";
 const EIO: i32 = 5;
 
 /// The filters between the device and its disk now.
-pub(super) struct Filters {
+pub(super) struct DiskFaultFilters {
     /// The id of the device, and the node that it uses while it has no fault.
     device: String,
     node: String,
     bus: Bus,
     /// The node that fails requests, if there is one.
-    failing: Option<String>,
+    blkdebug_node: Option<String>,
     /// The errors of that node. A new node would restart its count of requests.
     errors: DiskImpairment,
     /// The number of nodes made so far, so that no name is used twice.
-    made: u32,
+    node_count: u32,
 }
 
-impl Filters {
-    pub(super) fn of(device: String, node: String, bus: Bus) -> Self {
-        Self { device, node, bus, failing: None, errors: DiskImpairment::default(), made: 0 }
+impl DiskFaultFilters {
+    pub(super) fn new(device: String, node: String, bus: Bus) -> Self {
+        Self {
+            device,
+            node,
+            bus,
+            blkdebug_node: None,
+            errors: DiskImpairment::default(),
+            node_count: 0,
+        }
     }
 
     /// The node that is left over when the device is gone, if there is one.
-    pub(super) fn into_node(self) -> Option<String> {
-        self.failing
+    pub(super) fn into_blkdebug_node(self) -> Option<String> {
+        self.blkdebug_node
     }
 
     /// Makes the disk behave exactly as `disk` says.
@@ -46,7 +53,7 @@ impl Filters {
             "iops": disk.iops.unwrap_or(0), "iops_rd": 0, "iops_wr": 0,
             "bps": disk.kib_per_s.map_or(0, |kib| kib << 10), "bps_rd": 0, "bps_wr": 0,
         });
-        machine.ask("block_set_io_throttle", limits).await?;
+        machine.execute("block_set_io_throttle", limits).await?;
         let errors = DiskImpairment { iops: None, kib_per_s: None, flush_delay: None, ..disk };
         if errors != self.errors {
             self.set_errors(machine, &errors).await?;
@@ -57,43 +64,43 @@ impl Filters {
 
     async fn set_errors(&mut self, machine: &QemuVm, disk: &DiskImpairment) -> Result<()> {
         if !disk.has_errors() {
-            if let Some(failing) = self.failing.take() {
+            if let Some(failing) = self.blkdebug_node.take() {
                 // The device must never be moved to the node it already uses: QEMU 7.2 crashes then.
-                stand(machine, &self.device, &self.node).await?;
-                remove(machine, &failing).await?;
+                move_device(machine, &self.device, &self.node).await?;
+                delete_node(machine, &failing).await?;
             }
             return Ok(());
         }
-        self.made += 1;
-        let node = format!("{}-failing{}", self.device, self.made);
-        machine.ask("blockdev-add", failing(&node, &self.node, disk)).await?;
-        if let Err(e) = stand(machine, &self.device, &node).await {
-            remove(machine, &node).await?;
+        self.node_count += 1;
+        let node = format!("{}-failing{}", self.device, self.node_count);
+        machine.execute("blockdev-add", error_node(&node, &self.node, disk)).await?;
+        if let Err(e) = move_device(machine, &self.device, &node).await {
+            delete_node(machine, &node).await?;
             return Err(e);
         }
-        match self.failing.replace(node) {
-            Some(before) => remove(machine, &before).await,
+        match self.blkdebug_node.replace(node) {
+            Some(before) => delete_node(machine, &before).await,
             None => Ok(()),
         }
     }
 }
 
 /// Moves the device to a node.
-async fn stand(machine: &QemuVm, device: &str, node: &str) -> Result<()> {
+async fn move_device(machine: &QemuVm, device: &str, node: &str) -> Result<()> {
     let path = format!("{DEVICE_PATH}{device}");
-    machine.ask("qom-set", json!({ "path": path, "property": "drive", "value": node })).await
+    machine.execute("qom-set", json!({ "path": path, "property": "drive", "value": node })).await
 }
 
-async fn remove(machine: &QemuVm, node: &str) -> Result<()> {
-    machine.ask("blockdev-del", json!({ "node-name": node })).await
+async fn delete_node(machine: &QemuVm, node: &str) -> Result<()> {
+    machine.execute("blockdev-del", json!({ "node-name": node })).await
 }
 
 /// A node of QEMU's blkdebug (docs/devel/blkdebug.rst), where the event `none` matches every request.
-fn failing(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value {
+fn error_node(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value {
     if let Some(nth) = disk.fail_write {
-        return failing_once(node, below, "write_aio", "write", nth);
+        return single_error_node(node, below, "write_aio", "write", nth);
     } else if let Some(nth) = disk.fail_flush {
-        return failing_once(node, below, "flush_to_disk", "flush", nth);
+        return single_error_node(node, below, "flush_to_disk", "flush", nth);
     }
     let kinds: [(bool, &[&str]); 2] =
         [(disk.read_errors, &["read"]), (disk.write_errors, &["write", "write-zeroes", "discard"])];
@@ -111,7 +118,13 @@ fn failing(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value 
 
 /// blkdebug has no counter, but it has a state that starts at 1 and that events advance. Only a format driver above it sends
 /// those events, so a `raw` node goes on top.
-fn failing_once(node: &str, below: &str, event: &str, kind: &str, nth: u64) -> serde_json::Value {
+fn single_error_node(
+    node: &str,
+    below: &str,
+    event: &str,
+    kind: &str,
+    nth: u64,
+) -> serde_json::Value {
     let advance = |state: u64| json!({ "event": event, "state": state, "new_state": state + 1 });
     let counter = json!({
         "driver": "blkdebug",
