@@ -1,5 +1,7 @@
-//! Owns the contract between the holder and a virtual machine monitor: what a running VM can be asked to do.
-//! It must not know any particular VMM.
+//! The interface between the holder and a backend. `BackendVm` lists what can be done with a running VM, and
+//! `SaveBarrier` synchronizes the VMs that are saved in one snapshot.
+//!
+//! Nothing here is specific to one VMM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -19,63 +21,65 @@ use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
-/// The files in the scratch directory that the holder writes for a VMM which restores a VM from a directory.
+/// The files that the holder writes to the scratch directory for cloud-hypervisor, which restores a VM from a
+/// directory.
 pub(super) const RESTORE_FILES: [&str; 2] = ["config.json", "state.json"];
 
+/// The boxed future that the methods of [`BackendVm`] return.
 pub(crate) type VmFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// Why a VM is no longer running; `None` while it is.
+/// Holds `None` while a VM runs, and then the reason why it ended.
 pub(crate) type EndWatch = watch::Receiver<Option<String>>;
 
-/// A running VM. Every method may be called at any time and more than once. After the VM has ended, the
-/// methods do nothing and succeed. Dropping the VM kills the VMM.
+/// A running VM. Dropping it kills the VMM.
+///
+/// Every method may be called at any time and more than once. After the VM has ended, the methods do nothing and
+/// succeed. Not every backend supports every method; `Capabilities` lists the differences.
 pub(crate) trait BackendVm: Send + Sync {
     /// Presses the power button; the guest decides how to react.
     fn power_button(&self) -> VmFuture<'_, ()>;
     /// Presses the reset button. A paused VM runs again afterwards.
     fn reset(&self) -> VmFuture<'_, ()>;
-    /// Stops the processors, if the backend is [able](Capabilities) to. Not called on a paused VM.
+    /// Stops the guest's CPUs. Never called on a paused VM.
     fn pause(&self) -> VmFuture<'_, ()>;
-    /// Starts the processors again. Not called on a VM that is not paused.
+    /// Restarts the guest's CPUs. Only called on a paused VM.
     fn resume(&self) -> VmFuture<'_, ()>;
-    /// Asks the guest to give up that much of its memory, if the backend is [able](Capabilities) to; 0 gives all of it
-    /// back. The guest decides when it follows.
+    /// Asks the guest's balloon driver to give up `mib` of its memory, which it may do later. Zero returns all memory
+    /// to the guest.
     fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()>;
-    /// Impairs the disk or makes it good again, if the backend is [able](Capabilities) to.
+    /// Replaces the root disk's impairment. The default impairment heals the disk.
     fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()>;
-    /// Pulls the cables of these NICs, and plugs those of all others in, if the backend is [able](Capabilities)
-    /// to. The first NIC is number 0.
+    /// Unplugs the cables of these NICs, and plugs in all others. The main NIC is number 0.
     fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> VmFuture<'a, ()> {
-        let able = if nics.is_empty() { Ok(()) } else { Err(unsupported("pull network cables")) };
-        Box::pin(async { able })
+        let result = if nics.is_empty() { Ok(()) } else { Err(unsupported("pull network cables")) };
+        Box::pin(async { result })
     }
-    /// Puts a NIC with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
-    /// end of its port.
+    /// Hot-plugs a NIC with this MAC address into a free slot. `port` is the guest's end of its network port.
     fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unsupported("attach NICs")) })
     }
-    /// Takes out the attached NIC with that MAC address. Returns once the guest has let it go.
+    /// Removes the hot-plugged NIC with this MAC address. Returns once the guest has released it.
     fn detach_nic<'a>(&'a self, _mac: &'a str) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unsupported("detach NICs")) })
     }
-    /// Impairs the extra disks in these slots, and makes all others good again.
+    /// Impairs the extra disks in these slots, and heals all other extra disks.
     fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
-    /// The disks whose write caches the holder has, by their names.
+    /// The VM's durable disks, by name. The holder serves these disks itself, and keeps their write caches.
     fn durable_disks(&self) -> BTreeMap<String, Arc<DurableDisk>> {
         BTreeMap::new()
     }
 
-    /// Puts an extra disk into its slots, which are free.
+    /// Hot-plugs an extra disk into the slots that its plan names, which must be free.
     fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unsupported("attach disks")) })
     }
-    /// Takes out an extra disk. Returns once the guest has let it go.
+    /// Removes an extra disk. Returns once the guest has released it.
     fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unsupported("detach disks")) })
     }
-    /// Gives the root disk a larger size.
+    /// Enlarges the root disk to this size.
     fn grow_disk(&self, _bytes: u64) -> VmFuture<'_, ()> {
         Box::pin(async { Err(unsupported("grow disks")) })
     }
@@ -87,13 +91,15 @@ pub(crate) trait BackendVm: Send + Sync {
     fn dump_memory(&self, _file: OwnedFd) -> VmFuture<'_, ()> {
         Box::pin(async { Err(unsupported("dump memory")) })
     }
-    /// Where its stub for gdb listens, if it has one.
+    /// The address of the VMM's gdb stub, if it is enabled.
     fn gdb(&self) -> Option<SocketAddr> {
         None
     }
-    /// Saves the VM as it is at one instant, if the backend is [able](Capabilities) to, and then lets it run on
-    /// unless it was `paused`. `ports` are as many spare ports as it has, which the guest does not see. When this returns, the files are
-    /// complete and on the host's disk.
+    /// Saves the VM's state at one instant, and then resumes the VM unless it was `paused` before. When this returns,
+    /// the files are complete and synced.
+    ///
+    /// `ports` contains a spare, disconnected network port for each NIC, for backends that start a second VMM in order
+    /// to save. The VM stays paused at least until all VMs that share the `barrier` have paused.
     fn save<'a>(
         &'a self,
         plan: &'a SavePlan,
@@ -101,8 +107,11 @@ pub(crate) trait BackendVm: Send + Sync {
         ports: Vec<OwnedFd>,
         barrier: &'a SaveBarrier,
     ) -> VmFuture<'a, SaveOutcome>;
-    /// Like [`BackendVm::save`] for a running VM, but begins before its guest is [prepared](SaveBarrier::prepared).
-    /// Returns `None` if that does not work out. The VM then runs, and nothing is left of the attempt.
+    /// Like [`BackendVm::save`] for a running VM, but starts copying before the guest is
+    /// [prepared](SaveBarrier::prepared).
+    ///
+    /// Returns `None` if the caller must use an ordinary save instead. The VM is then running, and the attempt has left
+    /// no files behind.
     fn save_early<'a>(
         &'a self,
         _plan: &'a SavePlan,
@@ -111,43 +120,47 @@ pub(crate) trait BackendVm: Send + Sync {
     ) -> VmFuture<'a, Option<SaveOutcome>> {
         Box::pin(async { Ok(None) })
     }
-    /// Copies the VM's own disk as it is at one instant, without its backing files, to `target`, an empty overlay
-    /// on the same backing file. Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes). The VM runs
-    /// on meanwhile. When this returns, the file is complete and on the host's disk.
+    /// Makes a point-in-time copy of the root disk's overlay, without its backing files, while the VM keeps running.
+    /// `target` must be an empty overlay on the same backing file. When this returns, it is complete and synced.
+    ///
+    /// Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes).
     fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()>;
     /// Kills the VMM at once, as a power cut would.
     fn kill(&self) -> VmFuture<'_, ()>;
-    /// A channel that gets the reason when the VM has ended.
+    /// A channel that receives the reason when the VM ends.
     fn ended(&self) -> EndWatch;
     /// Counts how often the VM was reset, by its guest or by [`BackendVm::reset`].
     fn resets(&self) -> watch::Receiver<u32>;
 }
 
-fn unsupported(what: &str) -> Error {
-    Error::new(ErrorKind::Unsupported, format!("this backend cannot {what}"))
+fn unsupported(action: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, format!("this backend cannot {action}"))
 }
 
 /// The outcome of a save.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SaveOutcome {
-    /// How long the guest stood still.
+    /// How long the guest was paused.
     pub paused: Duration,
 }
 
-/// Keeps VMs that are saved together paused until all of them stand still: a frame that one sent to another is
-/// then in the state of both, or of neither.
+/// Keeps the VMs of one snapshot paused until all of them have paused.
+///
+/// If one VM resumed earlier, it could send a frame to another that is still running. The snapshot would then contain
+/// a frame that was received but never sent.
 #[derive(Debug)]
 pub(crate) struct SaveBarrier {
     members: usize,
-    /// The number of VMs that stand still; `None` once one has failed.
+    /// The number of VMs that have paused, or `None` once one has failed.
     paused_count: watch::Sender<Option<usize>>,
-    /// Whether the guests are prepared for the snapshot, once that is known.
+    /// Whether the caller has *prepared* the guests by starting the snapshot helper in each. Unset until it reports.
     prepared: Arc<SetOnce<bool>>,
-    /// Whether this handle's VM has waited in vain.
+    /// Whether [`SaveBarrier::wait`] has returned false on this handle. Unlike the other fields, it is not shared.
     has_given_up: AtomicBool,
 }
 
 impl SaveBarrier {
+    /// Creates a barrier for this number of VMs.
     pub(crate) fn of(members: usize) -> Self {
         Self {
             members,
@@ -177,20 +190,25 @@ impl SaveBarrier {
         let _ = self.prepared.set(is_prepared);
     }
 
-    /// Waits for that report.
+    /// Waits for [`SaveBarrier::set_prepared`], and returns its value.
     pub(crate) async fn prepared(&self) -> bool {
         *self.prepared.wait().await
     }
 
-    /// Reports that one more VM stands still. Waits until all do or one has failed; returns whether all do.
+    /// Reports that one more VM has paused, and waits for the others. Returns false if one of them fails.
     pub(crate) async fn wait(&self) -> bool {
-        self.paused_count.send_modify(|still| *still = still.map(|still| still + 1));
-        let mut still = self.paused_count.subscribe();
-        let all = |still: &Option<usize>| still.is_none_or(|still| still >= self.members);
-        // `self` has the sender, so waiting cannot fail.
-        let are_all_still = still.wait_for(all).await.is_ok_and(|still| still.is_some());
-        self.has_given_up.store(!are_all_still, Ordering::Relaxed);
-        are_all_still
+        self.paused_count.send_modify(|count| {
+            if let Some(count) = count {
+                *count += 1;
+            }
+        });
+
+        let is_decided = |count: &Option<usize>| count.is_none_or(|count| count >= self.members);
+        let mut paused_count = self.paused_count.subscribe();
+        // `self` holds a sender, so the channel cannot close.
+        let all_paused = paused_count.wait_for(is_decided).await.is_ok_and(|count| count.is_some());
+        self.has_given_up.store(!all_paused, Ordering::Relaxed);
+        all_paused
     }
 
     /// Reports that one VM failed, so that the others do not wait for it.

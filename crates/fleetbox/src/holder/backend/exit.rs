@@ -1,4 +1,7 @@
-//! Owns the reasons why a VMM exits, and telling one that somebody killed from one that failed.
+//! Explains why a VMM has exited, and distinguishes a VMM that was killed from outside from one that failed.
+//!
+//! A request also fails if a user or the OOM killer ends the VMM in the middle of it. Such a failure must not be blamed
+//! on the VMM or on the snapshot that it was restoring.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -10,14 +13,16 @@ use crate::base::timeouts;
 use crate::model::spec::Name;
 
 const KILLED_BY: &str = "its VMM was killed by signal";
-/// VMMs exit with 0 on SIGTERM and SIGINT.
+/// VMMs catch SIGTERM and SIGINT, and exit with status 0.
 const ASKED_TO_QUIT: &str = "its VMM was asked to quit";
 
-/// Why a VMM that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells
-/// whether memory ran out while the VMM ran.
+/// Describes the exit of a VMM that the holder did not kill.
+///
+/// `memory_ran_out` means that the OOM killer struck in any cgroup while the VMM ran. The kernel only provides a count
+/// of such kills, so the message cannot claim that this VMM was the victim.
 pub(super) fn describe(
     status: io::Result<ExitStatus>,
-    guest_did_it: bool,
+    guest_shut_down: bool,
     memory_ran_out: bool,
 ) -> String {
     let status = match status {
@@ -25,7 +30,7 @@ pub(super) fn describe(
         Err(e) => return format!("its VMM was lost: {e}"),
     };
     match (status.code(), status.signal()) {
-        (Some(0), _) if guest_did_it => "the guest shut down".to_owned(),
+        (Some(0), _) if guest_shut_down => "the guest shut down".to_owned(),
         (Some(0), _) => ASKED_TO_QUIT.to_owned(),
         (Some(code), _) => format!("its VMM failed with status {code}"),
         (None, Some(libc::SIGKILL)) if memory_ran_out => format!(
@@ -36,21 +41,29 @@ pub(super) fn describe(
     }
 }
 
-/// The error of a request that has just failed, if the cause is that somebody killed the VMM. Such a failure says
-/// nothing about the VMM or a snapshot.
+/// Checks whether a request has just failed because the VMM was killed from outside. If so, returns the error to report
+/// in place of the request's own.
 pub(crate) async fn killed(vm: &Name, mut ended: EndWatch) -> Option<Error> {
-    // A VMM's sockets close a moment before its exit is reported.
-    let why = tokio::time::timeout(timeouts::VMM_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
-    let why = why.ok()?.ok()?.clone().filter(|why| is_external_kill(why))?;
-    let error = Error::new(ErrorKind::HolderDied, "the VM has stopped").because(&why);
+    // A VMM's sockets close a moment before its exit is reported, so the reason may not be there yet.
+    let waited =
+        tokio::time::timeout(timeouts::VMM_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
+    let reason = waited.ok()?.ok()?.clone()?;
+    if !is_external_kill(&reason) {
+        return None;
+    }
+    let error = Error::new(ErrorKind::HolderDied, "the VM has stopped").because(&reason);
     Some(error.vm(vm.as_str()).hint("start it again").of_ended_machine())
 }
 
-fn is_external_kill(why: &str) -> bool {
-    let signal =
-        why.strip_prefix(KILLED_BY).and_then(|rest| rest.split(',').next()?.trim().parse().ok());
-    why == ASKED_TO_QUIT
-        || matches!(signal, Some(libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGHUP))
+/// Whether a text from [`describe`] names a signal that another process sends, as opposed to a crash such as SIGSEGV.
+fn is_external_kill(reason: &str) -> bool {
+    if reason == ASKED_TO_QUIT {
+        return true;
+    }
+    let Some(rest) = reason.strip_prefix(KILLED_BY) else { return false };
+    // The remark about memory may follow the number, after a comma.
+    let signal = rest.split(',').next().unwrap_or_default().trim();
+    matches!(signal.parse::<i32>(), Ok(libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGHUP))
 }
 
 #[cfg(test)]

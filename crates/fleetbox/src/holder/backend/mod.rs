@@ -1,5 +1,16 @@
-//! Owns the list of backends, and starting a VM on one of them. A backend sees a [`BootPlan`] and fds; it must
-//! not see the store.
+//! Runs a VM on one of the backends: `qemu`, `cloud_hypervisor`, `vz` (Apple's Virtualization.framework) or `fake`.
+//!
+//! A backend sees only a [`BootPlan`], which describes the VM and lists its files, and some file descriptors. It never
+//! uses the store to find anything. A start takes this path:
+//!
+//! 1. `boot` opens a network port for each NIC, and calls the backend that the plan selects.
+//! 2. The backend builds the VMM's arguments. If the holder serves a disk itself, `block` starts an NBD server for it.
+//! 3. `vmm` spawns the VMM, and `server` spawns the processes that implement a TPM or a live mount. Each runs in a
+//!    sandbox from `confine`, which `unconfined` replaces on systems other than Linux.
+//! 4. The backend connects to the VMM and returns a `BackendVm` (see `contract`), through which the holder pauses,
+//!    resets, saves or kills the VM.
+//!
+//! While the VMM runs, `noise` filters its log. When it ends, `exit` explains why.
 
 pub(crate) mod block;
 #[cfg(target_os = "linux")]
@@ -35,10 +46,13 @@ pub(crate) use self::vz::run_vmm as run_vz_vmm;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_migration, qemu::fuzz_qmp};
 
-/// The console of a VMM that only receives a VM in order to save it.
+/// The console path of a VMM that needs no console, because it only receives a VM's state in order to save it.
 const NO_CONSOLE: &str = "/dev/null";
 
-/// The arguments that describe the VM. A snapshot fits a VM with the same ones.
+/// Describes the VM's virtual hardware, in the form of its VMM's arguments.
+///
+/// A snapshot stores a hash of this text, and can only be restored into a VM with the same hash. The text must
+/// therefore never change for a configuration that a release supported.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     match plan.backend {
         Backend::Qemu => qemu::command_line(plan),
@@ -49,28 +63,31 @@ pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     }
 }
 
-/// Starts the VM of `plan` on the ports with those numbers, one for each NIC. `control_end` is the descriptor for its
-/// control NIC. Returns once the VMM answers. A restored VM runs then, and its ports are not connected to the network yet.
+/// Starts the VM of `plan`, and returns once its VMM responds. A restored VM is running by then, but its ports are not
+/// connected to the network yet.
+///
+/// `ports` contains the number of a network port for each NIC. `control_end` is the descriptor for the control NIC.
 pub(crate) async fn boot(
     plan: &BootPlan,
     network: &crate::holder::net::Network,
     ports: &[u32],
     control_end: Option<OwnedFd>,
 ) -> Result<Box<dyn BackendVm>> {
-    let all_ends = async {
-        let mut ends = open_ports(plan, network, ports).await?;
-        ends.extend(control_end);
-        Ok::<_, Error>(ends)
+    // This only runs if a match arm awaits it. The fake backend opens its ports itself.
+    let open_nics = async {
+        let mut nic_fds = open_ports(plan, network, ports).await?;
+        nic_fds.extend(control_end);
+        Ok::<_, Error>(nic_fds)
     };
     match plan.backend {
         #[cfg(target_os = "linux")]
         Backend::CloudHypervisor => {
-            let ends = all_ends.await?;
-            let number = ports.first().copied().unwrap_or_default();
-            Ok(Box::new(cloud_hypervisor::boot(plan, network, number, ends).await?))
+            let nic_fds = open_nics.await?;
+            let main_port = ports.first().copied().unwrap_or_default();
+            Ok(Box::new(cloud_hypervisor::boot(plan, network, main_port, nic_fds).await?))
         }
-        Backend::Qemu => Ok(Box::new(qemu::boot(plan, all_ends.await?).await?)),
-        Backend::Vz => Ok(Box::new(vz::boot(plan, all_ends.await?).await?)),
+        Backend::Qemu => Ok(Box::new(qemu::boot(plan, open_nics.await?).await?)),
+        Backend::Vz => Ok(Box::new(vz::boot(plan, open_nics.await?).await?)),
         #[cfg(not(target_os = "linux"))]
         Backend::CloudHypervisor => {
             let message = "cloud-hypervisor runs on Linux only";
@@ -83,7 +100,7 @@ pub(crate) async fn boot(
     }
 }
 
-/// Makes the ports. Returns the guest's end of each.
+/// Creates the network ports with these numbers, and returns the guest's end of each.
 async fn open_ports(
     plan: &BootPlan,
     network: &crate::holder::net::Network,
@@ -96,22 +113,26 @@ async fn open_ports(
             "stop all VMs in the cluster, or set FLEETBOX_NETWORK to the value they were started with",
         ));
     }
-    let mut ends = Vec::new();
+    let mut guest_ends = Vec::new();
     for number in ports {
-        ends.push(match plan.restore {
+        // A restored guest still uses the addresses of the VM that was saved. Its ports stay disconnected until it has
+        // a new identity, so that no address appears twice on the network.
+        let guest_end = match plan.restore {
             None => network.port(*number).await?,
             Some(_) => network.detached_port(*number).await?,
-        });
+        };
+        guest_ends.push(guest_end);
     }
-    Ok(ends)
+    Ok(guest_ends)
 }
 
-/// Why VMMs cannot have a root directory of their own here, if so, and whether landlock can keep them to their
-/// files.
+/// Reports how well this host can sandbox a VMM: the reason if a private root directory is impossible, and whether
+/// Landlock, the fallback, is available.
 pub(crate) fn confinement_limits() -> (Option<String>, bool) {
     confine::host_support()
 }
 
+/// The error for selecting the fake backend in a build that lacks it.
 pub(crate) fn fake_is_off() -> Error {
     Error::new(ErrorKind::BackendUnavailable, "the fake backend is not built in")
         .hint("enable the feature `unstable-fake`, or unset FLEETBOX_BACKEND")

@@ -1,4 +1,7 @@
-//! Owns keeping a VMM's harmless, endless warnings out of its log, of which errors show only the end.
+//! Filters known, harmless warnings out of a VMM's log.
+//!
+//! Some warnings are repeated for every page of the guest's memory. An error report only shows the end of the log, so
+//! they would push out the lines that matter.
 
 use std::fs::File;
 use std::io::Write;
@@ -8,41 +11,47 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use crate::base::untrusted::console::LineCutter;
 use crate::model::machine::Backend;
 
-/// The texts of the lines to leave out.
+const READ_BYTES: usize = 64 << 10;
+
+/// The substrings that identify the lines to drop. `has_memory_file` is whether the guest's memory is mapped from a
+/// snapshot's file.
 pub(super) fn patterns(backend: Backend, has_memory_file: bool) -> &'static [&'static str] {
     match backend {
-        // It has no level below warnings.
+        // cloud-hypervisor has no log level that omits warnings.
         Backend::CloudHypervisor => &[
-            // Its balloon punches a hole into the memory's file for each page (`release_memory_range`). A restored
-            // VM shares that file with all other forks, so it is read-only, and must stay so.
+            // The balloon tries to punch a hole into the memory file for each page (`release_memory_range`). That fails
+            // in a fork, whose file is shared with all other forks and must stay read-only.
             "Failed to release memory for PFN",
             "Failed to release reported memory range",
-            // The tap is in another network namespace. So the guest has an MTU of 1500, not the tap's 65,521.
+            // The tap is in another network namespace. The guest therefore gets an MTU of 1500, not the tap's 65,521.
             "Failed to query tap MTU",
         ],
-        // The same for its balloon, which `confine` keeps from changing that file.
+        // QEMU's balloon tries to punch the same holes, and the seccomp filter from `confine` refuses them.
         Backend::Qemu if has_memory_file => &["Failed to fallocate"],
         _ => &[],
     }
 }
 
-/// Appends the VMM's output to the log until it ends, without the lines that have one of those texts.
+/// Appends the VMM's output to the log until the output ends. Drops empty lines, and lines that contain a pattern.
 pub(super) async fn copy_filtered(
-    noise: &[&str],
+    patterns: &[&str],
     mut output: impl AsyncRead + Unpin,
     mut log: File,
 ) {
-    let (mut lines, mut bytes) = (LineCutter::default(), vec![0; 64 << 10]);
-    let mut keep = |line: &str| {
-        if !line.is_empty() && !noise.iter().any(|text| line.contains(text)) {
-            // On a full disk the line is lost, as it would be if the VMM wrote it.
+    let mut write_line = |line: &str| {
+        let is_noise = patterns.iter().any(|pattern| line.contains(pattern));
+        if !line.is_empty() && !is_noise {
+            // On a full disk the line is lost, as it would be if the VMM wrote to the log directly.
             drop(log.write_all(format!("{line}\n").as_bytes()));
         }
     };
-    while let Ok(count @ 1..) = output.read(&mut bytes).await {
-        lines.take(&bytes[..count], &mut keep);
+
+    let mut lines = LineCutter::default();
+    let mut buffer = vec![0; READ_BYTES];
+    while let Ok(count @ 1..) = output.read(&mut buffer).await {
+        lines.take(&buffer[..count], &mut write_line);
     }
-    keep(&lines.unfinished());
+    write_line(&lines.unfinished());
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! Owns the functions of `confine.rs` for systems where a VMM runs with the rights of the holder's user. It must not
-//! start a VM.
+//! Replaces the `confine` module on systems other than Linux, where fleetbox has no sandbox for VMMs.
+//!
+//! A VMM runs there with all the rights of the holder's user. These functions only choose its working directory,
+//! whether it may dump core, and whether it exits with the holder. They start no VM.
 
 use std::io;
 use std::path::Path;
@@ -12,10 +14,10 @@ use crate::base::env;
 use crate::sys::nofollow;
 use crate::sys::system::limits::Limits;
 
-/// `-sandbox` exists on Linux only.
+/// Empty, because QEMU's `-sandbox` option only exists on Linux.
 pub(super) const QEMU_CONFINEMENT: [&str; 0] = [];
 
-/// The limits of the VMM of this plan. This also creates the file that it writes the console to.
+/// Returns the process settings for the plan's VMM. As on Linux, this also creates the console file.
 pub(super) fn for_vmm(
     plan: &BootPlan,
     program: &Path,
@@ -23,12 +25,14 @@ pub(super) fn for_vmm(
     _memory: Option<&Path>,
 ) -> io::Result<Limits> {
     nofollow::open_file(&plan.console, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)?;
-    let can_follow = plan.backend == Backend::Qemu && can_exit_with_parent(program)?;
-    let arguments: &[&str] = if can_follow { &["-run-with", "exit-with-parent=on"] } else { &[] };
+    let exits_with_holder = plan.backend == Backend::Qemu && can_exit_with_parent(program)?;
+    let arguments: &[&str] =
+        if exits_with_holder { &["-run-with", "exit-with-parent=on"] } else { &[] };
     Ok(Limits { arguments, core_files: env::vmm_core_files(), directory: directory.to_owned() })
 }
 
-/// The limits of a program that serves a device.
+/// Returns the process settings for a device server. A live mount is refused, because only a sandbox can keep the guest
+/// inside the mounted directory.
 pub(super) fn for_server(
     _plan: &BootPlan,
     _program: &Path,
@@ -39,19 +43,21 @@ pub(super) fn for_server(
             Ok(Limits { arguments: &[], core_files: false, directory: state.to_owned() })
         }
         ServedDevice::Mount(mount) => {
-            let why = format!("this system cannot confine a guest to {}", mount.host.display());
-            Err(io::Error::new(io::ErrorKind::Unsupported, why))
+            let message = format!("this system cannot confine a guest to {}", mount.host.display());
+            Err(io::Error::new(io::ErrorKind::Unsupported, message))
         }
     }
 }
 
-/// Whether this QEMU can end with its holder, even if the warden is killed, too. Older ones refuse the option.
+/// Whether this QEMU supports `exit-with-parent`, which ends it with its holder even if the warden is killed too. Older
+/// versions refuse to start with that option.
 fn can_exit_with_parent(qemu: &Path) -> io::Result<bool> {
     #[expect(clippy::disallowed_methods, reason = "only QEMU knows its options")]
     let help = std::process::Command::new(qemu).arg("-help").output()?;
     Ok(String::from_utf8_lossy(&help.stdout).contains("exit-with-parent"))
 }
 
+/// Reports that neither a private root directory nor Landlock is available.
 pub(super) fn host_support() -> (Option<String>, bool) {
     (Some("this system cannot confine them".to_owned()), false)
 }

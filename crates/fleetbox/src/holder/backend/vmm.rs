@@ -1,5 +1,7 @@
-//! Owns a VMM's process: its log, its inherited fds, and how it exits. It must not know which VMM it is, and
-//! must not talk to it.
+//! Spawns and supervises a VMM process, and turns its failures into errors with useful hints.
+//!
+//! All real backends share this code. It never sends the VMM a request: each backend speaks its own protocol, and only
+//! passes on the few `VmEvent`s that the supervising task, `reap`, needs.
 
 use std::io::{self, Write};
 use std::os::fd::{OwnedFd, RawFd};
@@ -25,11 +27,15 @@ use crate::model::spec::Name;
 use crate::store::logs;
 use crate::sys::{fd, memory, nofollow};
 
-/// How long a VMM that ends may outlive the server of one of its devices.
+/// How long a VMM may take to exit after one of its device servers has exited successfully.
 const EXIT_AFTER_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of the VMM's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
-/// What glibc's loader, a wrapper's shell and QEMU say of a file of the installation that they do not find.
+/// With less free space than this, a failed save is blamed on a full disk. A VMM that finds no space for its memory
+/// file is killed, and cannot report the cause itself.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+
+/// What glibc's loader, a wrapper script's shell and QEMU print if a file of the VMM's installation is missing.
 const MISSING_FILE_MESSAGES: [&str; 4] =
     [MISSING_LIBRARY, ": exec: ", "could not load PC BIOS", "failed to find romfile"];
 const MISSING_LIBRARY: &str = "error while loading shared libraries";
@@ -37,7 +43,7 @@ const SANDBOX_HINT: &str = "the sandbox exposes only /usr and the VMM's installa
     directories that the program needs in FLEETBOX_MONITOR_FILES, separated by colons";
 const DOCTOR_HINT: &str = "run `fleetbox doctor` to check the VMM and its dependencies";
 
-/// A running VMM. Dropping it kills the process.
+/// A handle on a running VMM. Dropping it kills the process.
 pub(super) struct Vmm {
     kill: mpsc::Sender<()>,
     ended: EndWatch,
@@ -52,83 +58,99 @@ pub(super) enum VmEvent {
     Reset,
 }
 
+/// Where a backend reports these events. It must drop the sender when its connection to the VMM closes.
 pub(super) type VmEvents = mpsc::UnboundedSender<VmEvent>;
 
 impl Vmm {
-    /// Runs the plan's program, confined to the files that the plan names and to `memory`, the file of the guest's
-    /// memory if there is one. The VMM inherits each fd under the number beside it. The log begins with the command
-    /// line; the VMM's output follows.
+    /// Spawns the plan's VMM and its device servers. The VMM's log begins with its command line.
+    ///
+    /// The sandbox exposes only the plan's files, and `memory_file` if the guest's memory is in a file. The VMM
+    /// inherits each descriptor in `fds` under the number that is paired with it.
     pub(super) fn spawn(
         plan: &BootPlan,
         arguments: &[String],
-        memory: Option<&Path>,
+        memory_file: Option<&Path>,
         fds: Vec<(OwnedFd, RawFd)>,
     ) -> io::Result<(Self, VmEvents)> {
-        Self::spawn_with_env(plan, arguments, None, memory, fds)
+        Self::spawn_with_env(plan, arguments, None, memory_file, fds)
     }
 
-    /// The same, with one environment variable.
+    /// Like [`Vmm::spawn`], but can also set one environment variable.
     pub(super) fn spawn_with_env(
         plan: &BootPlan,
         arguments: &[String],
         variable: Option<(&str, String)>,
-        memory: Option<&Path>,
+        memory_file: Option<&Path>,
         mut fds: Vec<(OwnedFd, RawFd)>,
     ) -> io::Result<(Self, VmEvents)> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let log = nofollow::open_file(&plan.vmm_log, flags)?;
         writeln!(&log, "{} {}", plan.program.display(), arguments.join(" "))?;
         let servers = server::start_all(plan, &log, &mut fds)?;
-        // A program looks for its libraries and firmware beside its file, not beside a link to it.
+
+        // A VMM looks for its libraries and firmware next to its real file, not next to a symlink.
         let program = plan.program.canonicalize()?;
-        #[expect(clippy::disallowed_methods, reason = "a backend starts its monitor")]
+        #[expect(clippy::disallowed_methods, reason = "a backend starts its VMM")]
         let mut command = std::process::Command::new(&program);
-        let noise = noise::patterns(plan.backend, memory.is_some());
-        let errors = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
-        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(errors);
-        // The holder has the caller's environment variables, and a VMM needs none of them.
+        // Standard error only takes a detour through the holder if there is something to filter out.
+        let noise = noise::patterns(plan.backend, memory_file.is_some());
+        let stderr = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
+        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(stderr);
+        // The holder's environment comes from the caller, and a VMM needs none of it.
         command.env_clear().envs(variable);
         fd::inherit(&mut command, fds);
-        // Disks name their layers without a directory, and cloud-hypervisor opens them in its working directory.
+
+        // An overlay's header refers to the layer below by its bare file name, and cloud-hypervisor resolves that name
+        // in its working directory.
         let directory = match plan.disk.parent() {
             Some(dir) if !plan.layers.is_empty() && !plan.durable => dir,
             _ => Path::new("/"),
         };
-        super::confine::for_vmm(plan, &program, directory, memory)?.apply(&mut command);
+        super::confine::for_vmm(plan, &program, directory, memory_file)?.apply(&mut command);
         let mut child = Command::from(command).kill_on_drop(true).spawn()?;
-        let copy = |errors| task::spawn(noise::copy_filtered(noise, errors, log));
-        let copy = child.stderr.take().map(copy);
-        let (kill, kill_asked) = mpsc::channel(1);
+
+        let stderr = child.stderr.take();
+        let log_filter = stderr.map(|stderr| task::spawn(noise::copy_filtered(noise, stderr, log)));
+        let (kill, kill_requests) = mpsc::channel(1);
         let (ended_sender, ended) = watch::channel(None);
         let (resets_sender, resets) = watch::channel(0);
         let (events_sender, events) = mpsc::unbounded_channel();
-        task::spawn(reap((child, copy), servers, kill_asked, events, ended_sender, resets_sender));
+        task::spawn(reap(
+            child,
+            log_filter,
+            servers,
+            kill_requests,
+            events,
+            ended_sender,
+            resets_sender,
+        ));
         Ok((Self { kill, ended, resets }, events_sender))
     }
 
     /// Kills the VMM and waits until it has exited.
     pub(super) async fn kill(&self) {
-        // The channel is full or closed if the kill was requested already, or the VMM is gone.
+        // The channel is full if a kill was already requested, and closed if the VMM is gone.
         let _ = self.kill.try_send(());
         self.wait().await;
     }
 
-    /// Ends a VMM that could not `what` its VM, and returns the error.
+    /// Kills a VMM that failed to start or restore its VM, and returns the error to report.
     pub(super) async fn abort_start(
         &self,
         plan: &BootPlan,
-        what: &str,
+        action: &str,
         source: io::Error,
     ) -> Error {
-        let killed = exit::killed(&plan.vm, self.ended()).await;
+        // This must come first, because the kill below would replace the reason for the VMM's end.
+        let external_kill = exit::killed(&plan.vm, self.ended()).await;
         self.kill().await;
-        killed.map_or_else(
-            || start_error(plan, what, source),
-            |killed| killed.detail(log_tail(&plan.vmm_log)),
-        )
+        match external_kill {
+            Some(error) => error.detail(log_tail(&plan.vmm_log)),
+            None => start_error(plan, action, source),
+        }
     }
 
-    /// Does the same as [`Vmm::kill`] for [`BackendVm::kill`](super::BackendVm::kill).
+    /// [`Vmm::kill`] with the signature of [`BackendVm::kill`](super::BackendVm::kill).
     pub(super) fn kill_boxed(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             self.kill().await;
@@ -136,6 +158,7 @@ impl Vmm {
         })
     }
 
+    /// Waits until the VMM has exited.
     pub(super) async fn wait(&self) {
         drop(self.ended.clone().wait_for(Option::is_some).await);
     }
@@ -148,136 +171,151 @@ impl Vmm {
         self.resets.clone()
     }
 
-    /// The outcome of a request to the VMM `name`. After the VM has ended, every request succeeds.
+    /// Converts the result of a request to the VMM. As `BackendVm` promises, every request succeeds once the VM has
+    /// ended.
     pub(super) fn request_result(
         &self,
-        name: &str,
+        vmm_name: &str,
         request: &str,
-        asked: io::Result<()>,
+        result: io::Result<()>,
     ) -> Result<()> {
-        let Err(e) = asked else { return Ok(()) };
+        let Err(source) = result else { return Ok(()) };
         if self.ended.borrow().is_some() {
             return Ok(());
         }
-        let hangs = e.kind() == io::ErrorKind::TimedOut;
-        let text = format!("{name} failed to execute {request}");
-        let error = Error::new(ErrorKind::HolderDied, text).source(e);
+
+        let timed_out = source.kind() == io::ErrorKind::TimedOut;
+        let message = format!("{vmm_name} failed to execute {request}");
+        let error = Error::new(ErrorKind::HolderDied, message).source(source);
         let hint = "the VMM is not responding; stop it with `fleetbox down`, which kills it after a grace period";
-        Err(if hangs { error.hint(hint) } else { error })
+        Err(if timed_out { error.hint(hint) } else { error })
     }
 }
 
-/// Waits until the child exits. Kills it when asked to, when its [`Vmm`] was dropped, and when one of its servers
-/// fails. The servers end with it. `copy` is the task that writes its log, if there is one.
+/// Supervises the VMM until it exits, cleans up, and then publishes the reason in `ended`.
+///
+/// The VMM is killed on request, when its [`Vmm`] is dropped, or when one of its device servers fails. `log_filter` is
+/// the task that copies its standard error to the log, if there is one.
 async fn reap(
-    (mut child, copy): (Child, Option<JoinHandle<()>>),
+    mut child: Child,
+    log_filter: Option<JoinHandle<()>>,
     mut servers: Vec<DeviceServer>,
-    mut kill_asked: mpsc::Receiver<()>,
+    mut kill_requests: mpsc::Receiver<()>,
     mut events: mpsc::UnboundedReceiver<VmEvent>,
     ended: watch::Sender<Option<String>>,
     resets: watch::Sender<u32>,
 ) {
-    let mut killed = false;
-    let mut guest_did_it = false;
-    let mut lost = None;
-    let kills_before = memory::out_of_memory_kills();
+    // Set once this task has killed the VMM.
+    let mut kill_reason: Option<String> = None;
+    let mut guest_shut_down = false;
+    let oom_kills_before = memory::out_of_memory_kills();
     let status = loop {
         tokio::select! {
             status = child.wait() => break status,
-            _ = kill_asked.recv(), if !killed => {
-                killed = true;
-                // This fails only if the child is gone already, which `wait` reports.
+            // This also fires when the `Vmm` is dropped, which closes the channel.
+            _ = kill_requests.recv(), if kill_reason.is_none() => {
+                kill_reason = Some("it was cut off".to_owned());
+                // This only fails if the child is already gone, which `wait` reports.
                 drop(child.start_kill());
             }
-            Some(why) = first_server_failure(&mut servers), if !killed => {
-                (killed, lost) = (true, Some(why));
+            Some(failure) = first_server_failure(&mut servers), if kill_reason.is_none() => {
+                kill_reason = Some(failure);
                 drop(child.start_kill());
             }
             Some(event) = events.recv() => match event {
-                VmEvent::GuestShutdown => guest_did_it = true,
+                VmEvent::GuestShutdown => guest_shut_down = true,
                 VmEvent::Reset => resets.send_modify(|resets| *resets += 1),
             },
         }
     };
+
     for server in &mut servers {
-        // This fails only if the server is gone already.
+        // This only fails if the server is already gone.
         drop(server.child.kill().await);
     }
-    if let Some(copy) = copy {
-        // A child of the VMM may keep the pipe open.
-        drop(tokio::time::timeout(timeouts::VMM_EXIT_TOLD, copy).await);
+    if let Some(log_filter) = log_filter {
+        // Let the last lines reach the log. The wait is bounded, because a child of the VMM may keep the pipe open.
+        drop(tokio::time::timeout(timeouts::VMM_EXIT_TOLD, log_filter).await);
     }
-    // The VMM's last messages may still be on their way until their reader reaches the end and drops its sender.
-    while !guest_did_it && let Some(event) = events.recv().await {
-        guest_did_it = event == VmEvent::GuestShutdown;
+    // The exit can be noticed before the backend has read the VMM's last messages, and only those distinguish a
+    // guest's shutdown from a SIGTERM. So keep listening until the backend drops its sender.
+    while !guest_shut_down && let Some(event) = events.recv().await {
+        guest_shut_down = event == VmEvent::GuestShutdown;
     }
-    let memory_ran_out = memory::out_of_memory_kills() > kills_before;
-    let why = if killed {
-        lost.unwrap_or_else(|| "it was cut off".to_owned())
-    } else {
-        exit::describe(status, guest_did_it, memory_ran_out)
-    };
-    ended.send_replace(Some(why));
+
+    let memory_ran_out = memory::out_of_memory_kills() > oom_kills_before;
+    let reason =
+        kill_reason.unwrap_or_else(|| exit::describe(status, guest_shut_down, memory_ran_out));
+    ended.send_replace(Some(reason));
 }
 
-/// Waits until a server fails, and says how. A server ends with success when its VMM has no more use for it, but
-/// swtpm also does on SIGTERM. So success is a failure if the VMM goes on.
+/// Waits until a device server fails, and describes the failure. Returns `None` if there are no servers.
 async fn first_server_failure(servers: &mut [DeviceServer]) -> Option<String> {
-    let mut ends = FuturesUnordered::new();
+    let mut exits = FuturesUnordered::new();
     for DeviceServer { name, child } in servers {
-        ends.push(async move { (name, child.wait().await) });
+        exits.push(async move { (name, child.wait().await) });
     }
-    Some(match ends.next().await? {
-        (name, Ok(status)) if status.success() => {
+
+    let (name, status) = exits.next().await?;
+    let failure = match status {
+        Ok(status) if status.success() => {
+            // A server exits successfully when its VMM shuts down, but swtpm also does so on SIGTERM. In the first case
+            // the VMM exits during this sleep, and the caller drops this future.
             tokio::time::sleep(EXIT_AFTER_SERVER_TIMEOUT).await;
             format!("its {name} was asked to quit")
         }
-        (name, Ok(status)) => format!("its {name} ended with {status}"),
-        (name, Err(e)) => format!("its {name} was lost: {e}"),
-    })
+        Ok(status) => format!("its {name} ended with {status}"),
+        Err(e) => format!("its {name} was lost: {e}"),
+    };
+    Some(failure)
 }
 
-/// Waits until no other VMM has locked the VM's disk: a VMM whose holder was killed exits a moment later.
-/// If it does not exit, this returns after a while, and the new VMM reports the lock.
+/// Waits until no other VMM holds a lock on the disk. A VMM whose holder was killed takes a moment to exit.
+///
+/// If the lock persists, this still succeeds after a timeout, and leaves it to the new VMM to report the conflict.
 pub(super) async fn wait_for_disk_unlock(disk: &Path) -> io::Result<()> {
     let file = nofollow::open_file(disk, OFlags::RDWR)?;
     let began = Instant::now();
     let mut backoff = timeouts::DISK_LOCK_POLL;
-    // A file system may have no locks at all, and then VMMs do without them.
+    // An error counts as unlocked: some file systems have no locks, and VMMs then run without them.
     while fd::is_locked(&file).unwrap_or(false) && began.elapsed() < timeouts::VMM_EXIT {
         backoff.pause().await;
     }
     Ok(())
 }
 
-/// The error of a VMM that did not start, with the end of its log.
-pub(super) fn start_error(plan: &BootPlan, what: &str, source: io::Error) -> Error {
-    let said = log_tail(&plan.vmm_log);
-    // Both VMMs lock their disks (fcntl(2), open file description locks).
-    let taken = said.contains("\"write\" lock") || said.to_ascii_lowercase().contains("disklock");
-    let (kind, hint) = if taken {
+/// Builds the error "cannot ACTION PROGRAM" for a failed start. The end of the VMM's log determines the kind and the
+/// hint, and is attached.
+pub(super) fn start_error(plan: &BootPlan, action: &str, source: io::Error) -> Error {
+    let log = log_tail(&plan.vmm_log);
+    // QEMU and cloud-hypervisor both lock their disks (fcntl(2), open file description locks).
+    let is_disk_locked =
+        log.contains("\"write\" lock") || log.to_ascii_lowercase().contains("disklock");
+    let (kind, hint) = if is_disk_locked {
         (ErrorKind::Conflict, "another VMM is using the VM's disk: stop it first")
-    } else if MISSING_FILE_MESSAGES.iter().any(|text| said.contains(text)) {
+    } else if MISSING_FILE_MESSAGES.iter().any(|message| log.contains(message)) {
         (ErrorKind::MonitorUnusable, SANDBOX_HINT)
     } else {
         (ErrorKind::BootFailed, DOCTOR_HINT)
     };
-    let program = failed_program(plan, &source, &said);
-    program_error(plan, &program, kind, what, source).detail(said).hint(hint)
+    let program = failed_program(plan, &source, &log);
+    program_error(plan, &program, kind, action, source).detail(log).hint(hint)
 }
 
-/// The error of a VMM whose process could not be made.
+/// Builds the error for a VMM or device server that could not even be spawned.
 pub(super) fn spawn_error(plan: &BootPlan, source: io::Error) -> Error {
     let program = failed_program(plan, &source, "");
     let error = |kind, source| program_error(plan, &program, kind, "run", source);
     match source.kind() {
-        // The host lacks what a device needs. Only this skips a test: the VMM itself is installed.
+        // The host lacks something that a device needs. This is the only kind that lets a test be skipped. In the other
+        // cases the VMM is installed but unusable.
         io::ErrorKind::Unsupported => {
             error(ErrorKind::BackendUnavailable, source).hint(DOCTOR_HINT)
         }
+        // execve(2) also reports ENOENT for a program whose interpreter is missing.
         io::ErrorKind::NotFound if program.exists() => {
-            let why = "its loader or interpreter is missing, or outside its sandbox";
-            error(ErrorKind::MonitorUnusable, io::Error::other(why)).hint(SANDBOX_HINT)
+            let cause = "its loader or interpreter is missing, or outside its sandbox";
+            error(ErrorKind::MonitorUnusable, io::Error::other(cause)).hint(SANDBOX_HINT)
         }
         io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
             error(ErrorKind::MonitorUnusable, source).hint(DOCTOR_HINT)
@@ -286,37 +324,79 @@ pub(super) fn spawn_error(plan: &BootPlan, source: io::Error) -> Error {
     }
 }
 
-/// The program to name in an error: a device's server if that could not run, or else the VMM.
+/// The program to blame in an error: a device server that could not run, or else the VMM.
 fn failed_program(plan: &BootPlan, source: &io::Error, log: &str) -> PathBuf {
-    if let Some(server) = source.get_ref().and_then(|it| it.downcast_ref::<ServerSpawnError>()) {
+    if let Some(inner) = source.get_ref()
+        && let Some(server) = inner.downcast_ref::<ServerSpawnError>()
+    {
         return server.program.clone();
     }
-    // A server that lacks a library does start. Its loader then writes to the VMM's log.
-    let servers = plan.tpm.iter().map(|tpm| &tpm.swtpm).chain([&plan.virtiofsd]);
-    servers
-        .filter_map(|server| server.canonicalize().ok())
-        .find(|server| log.contains(&format!("{}: {MISSING_LIBRARY}", server.display())))
-        .unwrap_or_else(|| plan.program.clone())
+
+    // A server that lacks a shared library is spawned successfully. Its loader then complains in the VMM's log.
+    let swtpm = plan.tpm.as_ref().map(|tpm| &tpm.swtpm);
+    for server in swtpm.into_iter().chain([&plan.virtiofsd]) {
+        if let Ok(server) = server.canonicalize()
+            && log.contains(&format!("{}: {MISSING_LIBRARY}", server.display()))
+        {
+            return server;
+        }
+    }
+    plan.program.clone()
 }
 
 fn program_error(
     plan: &BootPlan,
     program: &Path,
     kind: ErrorKind,
-    what: &str,
+    action: &str,
     source: io::Error,
 ) -> Error {
-    let message = format!("cannot {what} {}", program.display());
+    let message = format!("cannot {action} {}", program.display());
     Error::new(kind, message).vm(plan.vm.as_str()).source(source)
 }
 
-/// The VM's console as the VMM's standard output.
+/// Builds the error for a failure to save `subject`, which is "VM" or "disk", to `target`.
+pub(super) fn save_error(vm: &Name, subject: &str, target: &Path, source: io::Error) -> Error {
+    let dir = target.parent().unwrap_or(Path::new("/"));
+    let (kind, problem, hint) = if source.kind() == io::ErrorKind::InvalidData {
+        // cloud-hypervisor has written its state in an unknown format.
+        (ErrorKind::Unsupported, "cannot", Some("use cloud-hypervisor 53, or QEMU"))
+    } else if is_disk_full(&source) || is_almost_full(dir) {
+        let hint = "free some space on the disk that contains the state directory";
+        (ErrorKind::NoSpace, "not enough space to", Some(hint))
+    } else if source.kind() == io::ErrorKind::Unsupported {
+        (ErrorKind::Unsupported, "cannot", Some("use QEMU"))
+    } else {
+        (ErrorKind::HolderDied, "cannot", None)
+    };
+
+    let message = format!("{problem} save the {subject} to {}", target.display());
+    let error = Error::new(kind, message).vm(vm.as_str()).source(source);
+    match hint {
+        Some(hint) => error.hint(hint),
+        None => error,
+    }
+}
+
+/// Whether the error means that a disk is full. An error from a VMM has no kind, only the text from strerror(3).
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        || error.to_string().contains("No space left")
+}
+
+/// Whether the directory's file system is known to have less than [`FREE_BYTES_MIN`] left.
+fn is_almost_full(dir: &Path) -> bool {
+    let Ok(file) = std::fs::File::open(dir) else { return false };
+    space::free_bytes_of(file, dir).is_ok_and(|free_bytes| free_bytes < FREE_BYTES_MIN)
+}
+
+/// Opens the VM's console file for the VMM to inherit as its standard output.
 pub(super) fn console_as_stdout(plan: &BootPlan) -> io::Result<(OwnedFd, RawFd)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
     Ok((nofollow::open_file(&plan.console, flags)?.into(), libc::STDOUT_FILENO))
 }
 
-/// The end of a VMM's log; empty if the VMM has not written one.
+/// The end of a VMM's log, made safe to print. It is empty if the VMM has not written a log.
 pub(crate) fn log_tail(path: &Path) -> String {
     match logs::end(path, LOG_TAIL_BYTES) {
         Ok(bytes) => console::harmless(&bytes),
@@ -324,58 +404,27 @@ pub(crate) fn log_tail(path: &Path) -> String {
     }
 }
 
-/// The outcome of `work`, or an error if it takes longer than `limit`.
+/// Runs `work`, and fails with `TimedOut` if it takes longer than `limit`.
 pub(super) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the VMM"));
-    tokio::time::timeout(limit, work).await.unwrap_or_else(late)
+    match tokio::time::timeout(limit, work).await {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the VMM")),
+    }
 }
 
-/// Syncs a file that the VMM or this process wrote.
+/// Syncs a file to the host's disk, whether the VMM or this process wrote it.
 pub(super) fn sync_file(file: &Path) -> io::Result<()> {
     nofollow::open_file(file, OFlags::RDONLY)?.sync_all()
 }
 
-/// Runs blocking work beside the async runtime.
+/// Runs blocking I/O on tokio's thread pool.
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     task::spawn_blocking(work).await.map_err(io::Error::other)?
-}
-
-/// With less free space than this, a failed save is taken for a full disk: a VMM whose memory file finds no space
-/// is killed and cannot report why.
-const FREE_BYTES_MIN: u64 = 64 << 20;
-
-/// The error of a VM whose state or disk was not saved to `target`.
-pub(super) fn save_error(vm: &Name, what: &str, target: &Path, source: io::Error) -> Error {
-    let dir = target.parent().unwrap_or(Path::new("/"));
-    let has_no_room = || {
-        std::fs::File::open(dir).is_ok_and(|open| {
-            space::free_bytes_of(open, dir).is_ok_and(|free_bytes| free_bytes < FREE_BYTES_MIN)
-        })
-    };
-    let (kind, problem, hint) = if source.kind() == io::ErrorKind::InvalidData {
-        (ErrorKind::Unsupported, "cannot", "use cloud-hypervisor 53, or QEMU")
-    } else if is_disk_full(&source) || has_no_room() {
-        let hint = "free some space on the disk that contains the state directory";
-        (ErrorKind::NoSpace, "not enough space to", hint)
-    } else if source.kind() == io::ErrorKind::Unsupported {
-        (ErrorKind::Unsupported, "cannot", "use QEMU")
-    } else {
-        (ErrorKind::HolderDied, "cannot", "")
-    };
-    let message = format!("{problem} save the {what} to {}", target.display());
-    let error = Error::new(kind, message).vm(vm.as_str()).source(source);
-    if hint.is_empty() { error } else { error.hint(hint) }
-}
-
-/// Whether a disk is full. VMMs tell that only by the text of the error (errno(3)).
-fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        || error.to_string().contains("No space left")
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Owns which files belong to a program that is not installed below `/usr`. It must not show them to anybody.
+//! Finds the libraries and data files of a program that is installed outside `/usr`, such as a QEMU from Nix, Homebrew
+//! or a custom prefix.
+//!
+//! The sandbox always exposes the system's directories, but such a program also needs its own. This module only lists
+//! them; its parent adds them to the sandbox.
 
 use std::fs::File;
 use std::io::Read;
@@ -6,44 +10,69 @@ use std::path::{Path, PathBuf};
 
 /// The directories in which Nix and Guix keep all programs and libraries.
 const STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
-/// The directories of a prefix beside its `bin`.
+/// The directories next to `bin` in an installation prefix.
 const PREFIX_DIRS: [&str; 4] = ["lib", "lib64", "share", "libexec"];
-/// The directories of Homebrew's prefix. Each package is in `Cellar`; programs find their libraries and their loader by
-/// links in the others.
+/// The directories in Homebrew's prefix. The packages are in `Cellar`, but programs find their libraries and their
+/// loader through symlinks in the other two.
 const HOMEBREW_DIRS: [&str; 3] = ["Cellar", "opt", "lib"];
+/// A prefix that contains one of these is a QEMU installation.
+const QEMU_DATA_DIRS: [&str; 2] = ["share/qemu", "share/qemu-kvm"];
+const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
 
-/// The program's file `real`, and what was installed with it. `found` is a path that may lead there by links.
-pub(super) fn files(real: &Path, found: &Path) -> Vec<PathBuf> {
-    let mut files = vec![real.to_owned()];
-    files.extend(STORES.iter().map(PathBuf::from).filter(|store| real.starts_with(store)));
-    if let Some(prefix) = qemu_prefix(real) {
-        files.extend(PREFIX_DIRS.map(|part| prefix.join(part)));
+/// Lists the program and the directories that were installed with it. Some of them may not exist.
+///
+/// `program` is the canonical path. `found_at` is the path under which the program was found, which may contain
+/// symlinks.
+pub(super) fn files(program: &Path, found_at: &Path) -> Vec<PathBuf> {
+    let mut files = vec![program.to_owned()];
+    for store in STORES {
+        if program.starts_with(store) {
+            files.push(PathBuf::from(store));
+        }
     }
-    // Programs name the prefix as it was spelled at their installation, which may be by a link, such as `/home`.
-    let kegs = real.ancestors().find(|dir| dir.ends_with("Cellar")).and_then(Path::parent);
-    let is_same = |dir: &&Path| dir.canonicalize().ok().as_deref() == kegs;
-    let spelled = found.ancestors().filter(|dir| dir.is_absolute()).find(is_same);
-    for prefix in kegs.into_iter().chain(kegs.and(spelled)) {
-        files.extend(HOMEBREW_DIRS.map(|part| prefix.join(part)));
+    if let Some(prefix) = qemu_prefix(program) {
+        files.extend(PREFIX_DIRS.map(|dir| prefix.join(dir)));
+    }
+
+    let cellar = program.ancestors().find(|dir| dir.ends_with("Cellar"));
+    if let Some(homebrew) = cellar.and_then(Path::parent) {
+        files.extend(HOMEBREW_DIRS.map(|dir| homebrew.join(dir)));
+
+        // Homebrew's programs refer to the prefix as it was spelled at installation, which may go through a symlink
+        // such as `/home`. That spelling must work in the sandbox too.
+        let leads_to_homebrew = |dir: &&Path| {
+            dir.is_absolute() && dir.canonicalize().is_ok_and(|real| real == homebrew)
+        };
+        if let Some(alias) = found_at.ancestors().find(leads_to_homebrew) {
+            files.extend(HOMEBREW_DIRS.map(|dir| alias.join(dir)));
+        }
     }
     files
 }
 
-/// Whether the program is a binary in a prefix of its own, which may name its libraries by `$ORIGIN`. A script is not: it
-/// runs another program.
-pub(super) fn is_relocatable(real: &Path) -> bool {
+/// Whether the program is an ELF binary in its own prefix, and so may locate its libraries through `$ORIGIN`. A wrapper
+/// script does not count, because it runs another program.
+pub(super) fn is_relocatable(program: &Path) -> bool {
+    if qemu_prefix(program).is_none() {
+        return false;
+    }
+    let Ok(mut file) = File::open(program) else { return false };
     let mut magic = [0; 4];
-    let read = |magic: &mut [u8]| File::open(real).and_then(|mut file| file.read_exact(magic));
-    qemu_prefix(real).is_some() && read(&mut magic).is_ok() && magic == *b"\x7fELF"
+    file.read_exact(&mut magic).is_ok() && magic == ELF_MAGIC
 }
 
-/// The prefix of a program that was installed together with QEMU's data.
-fn qemu_prefix(real: &Path) -> Option<&Path> {
-    let bin = real.parent().filter(|dir| dir.ends_with("bin") || dir.ends_with("libexec"))?;
-    let has_qemu = |prefix: &&Path| {
-        ["share/qemu", "share/qemu-kvm"].iter().any(|dir| prefix.join(dir).is_dir())
-    };
-    bin.parent().filter(|prefix| !prefix.starts_with("/usr")).filter(has_qemu)
+/// The program's installation prefix, if that is outside `/usr` and contains QEMU's data files.
+fn qemu_prefix(program: &Path) -> Option<&Path> {
+    let bin = program.parent()?;
+    if !bin.ends_with("bin") && !bin.ends_with("libexec") {
+        return None;
+    }
+    let prefix = bin.parent()?;
+    if prefix.starts_with("/usr") {
+        return None;
+    }
+    let contains_qemu = QEMU_DATA_DIRS.iter().any(|dir| prefix.join(dir).is_dir());
+    contains_qemu.then_some(prefix)
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Owns how a VMM of root, which runs as another user, gets to open `/dev/kvm`. It must not change the host's device.
+//! Decides how a VMM gets access to `/dev/kvm` when the holder is root and the VMM runs as an unprivileged user.
+//!
+//! That user usually may not open the host's device, and fleetbox never changes the device's owner or mode.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -7,34 +9,34 @@ use crate::sys::linux::confine::{self, DeviceNode};
 
 pub(super) const PATH: &str = "/dev/kvm";
 
-/// The way to the device.
+const OTHERS_READ_WRITE: u32 = 0o006;
+const GROUP_READ_WRITE: u32 = 0o060;
+
+/// The ways to reach the device, in order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KvmAccess {
-    /// Everybody may open the host's device, or the VMM needs none.
+    /// Nothing needs to be done: everybody may open the host's device, or the VMM does not use it.
     Open,
-    /// The VMM's root directory has a node of its own with this device number, which its user may open.
+    /// The VMM's private root directory gets a new node with this device number, which belongs to the VMM's user.
     OwnNode(u64),
-    /// The VMM is in the device's group.
+    /// The VMM joins the device's group, which has this ID.
     Group(u32),
-    /// Only root may open the device, and cannot make nodes. The VMM stays root, without any capability.
+    /// Only root may open the device, and root cannot create nodes here. The VMM stays root, without any capability.
     AsRoot,
 }
 
 impl KvmAccess {
+    /// Returns the first way that works on this host.
     pub(super) fn detect() -> Self {
         let Ok(device) = Path::new(PATH).metadata() else { return Self::Open };
-        let can_make = || {
-            confine::can_make_device(DeviceNode {
-                at: c"/kvm".into(),
-                number: device.rdev(),
-                uid: 0,
-            })
-        };
-        if device.mode() & 0o006 == 0o006 {
-            Self::Open
-        } else if can_make() {
+        if device.mode() & OTHERS_READ_WRITE == OTHERS_READ_WRITE {
+            return Self::Open;
+        }
+
+        let trial_node = DeviceNode { at: c"/kvm".into(), number: device.rdev(), uid: 0 };
+        if confine::can_make_device(trial_node) {
             Self::OwnNode(device.rdev())
-        } else if device.mode() & 0o060 == 0o060 {
+        } else if device.mode() & GROUP_READ_WRITE == GROUP_READ_WRITE {
             Self::Group(device.gid())
         } else {
             Self::AsRoot

@@ -1,4 +1,4 @@
-//! Tests of which files root changes for a VMM's user. They need files of two users, so they run as root only.
+//! Tests which files root hands over to a VMM's user. Most need files of two users, so they only run as root.
 
 use std::os::unix::fs::{chown, symlink};
 
