@@ -1,11 +1,12 @@
-//! Owns correcting the one error in the state that QEMU writes for a VM which it received but never ran: the clock
-//! of a guest on KVM. It must not know the rest of the state.
+//! Patches one byte of a saved device state, so that the clock of a KVM guest keeps running after a restore.
 //!
-//! When QEMU writes the state, it reads the guest's clock again from KVM, unless its VM ran and was stopped
-//! (`kvmclock_pre_save` in its source). In a QEMU that received a VM only to save it, KVM was never given that
-//! clock, and returns its own age. A guest restored from such a state would see its time stand still until KVM's clock
-//! reaches the old value. So the state is changed to say that the clock is not reliable: QEMU then computes it from the
-//! guest's memory and the processor's counter, which are both as they were.
+//! A snapshot's device state is written by a second QEMU, which has received the VM but never run it (see `save`). When
+//! QEMU writes the state, it reads the guest's clock from KVM again, unless the VM ran and was stopped
+//! (`kvmclock_pre_save` in its source). In that second QEMU, KVM was never given the guest's clock, and returns its own
+//! age instead. A guest restored from such a state would see time stand still until KVM's clock reaches the old value.
+//!
+//! The fix is to clear the flag that marks the saved clock as reliable. QEMU then computes the clock from the guest's
+//! memory and the CPU's time stamp counter, which were both saved correctly. The rest of the state is not parsed.
 
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
@@ -15,25 +16,25 @@ use rustix::fs::OFlags;
 
 use crate::sys::nofollow;
 
-/// The bytes before the one that says whether the clock can be relied upon: a subsection (QEMU's
-/// `migration/vmstate.c`), its name with the length before it, its version.
+/// The bytes that precede the flag: the marker of a subsection (QEMU's `migration/vmstate.c`), the length of its name,
+/// the name, and its version.
 const RELIABLE_FLAG_PREFIX: &[u8] = b"\x05\x1akvmclock/clock_is_reliable\0\0\0\x01";
 
-/// How much of a state is searched. Without the memory a state has some megabytes, and processors come first.
+/// How much of a state is searched. Without the guest's memory, a state is a few megabytes, and the CPUs come first.
 const STATE_BYTES_MAX: u64 = 256 << 20;
 
-/// Makes a VM that is restored from that state take the clock from its memory. Without KVM there is no such
-/// clock, and nothing to change.
-pub(super) fn mark_unreliable(device: &Path) -> io::Result<()> {
-    let mut file = nofollow::open_file(device, OFlags::RDWR)?;
+/// Clears the flag in this state file. A VM without KVM has no such flag, and its file is left unchanged.
+pub(super) fn mark_unreliable(state_file: &Path) -> io::Result<()> {
+    let mut file = nofollow::open_file(state_file, OFlags::RDWR)?;
     let mut state = Vec::new();
     file.by_ref().take(STATE_BYTES_MAX).read_to_end(&mut state)?;
-    let Some(at) =
-        state.windows(RELIABLE_FLAG_PREFIX.len()).position(|part| part == RELIABLE_FLAG_PREFIX)
-    else {
+
+    let mut windows = state.windows(RELIABLE_FLAG_PREFIX.len());
+    let Some(prefix_offset) = windows.position(|window| window == RELIABLE_FLAG_PREFIX) else {
         return Ok(());
     };
-    file.write_all_at(&[0], (at + RELIABLE_FLAG_PREFIX.len()) as u64)
+    let flag_offset = prefix_offset + RELIABLE_FLAG_PREFIX.len();
+    file.write_all_at(&[0], flag_offset as u64)
 }
 
 #[cfg(test)]

@@ -1,136 +1,141 @@
-//! Owns making QEMU's disk slow or failing while the guest runs: limits on the device, and a node above the disk's own
-//! that fails requests. It must not decide how a disk is impaired.
+//! Makes a disk of a running QEMU VM slow or failing, as a `DiskImpairment` specifies.
+//!
+//! QEMU's throttling limits the speed. For errors, this relies on QEMU's graph of *block nodes*: a guest's device is
+//! attached to one node, which passes requests down to others. A node of the `blkdebug` driver fails the requests that
+//! match its rules, so one is inserted between the device and the disk's own node.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::QemuVm;
 use crate::base::error::Result;
 use crate::model::disk::Bus;
 use crate::model::impairment::DiskImpairment;
 
-/// The QOM path of devices with an id.
+/// Where QEMU's object tree (QOM) keeps the devices that have an ID.
 const DEVICE_PATH: &str = "/machine/peripheral/";
 
 const EIO: i32 = 5;
 
-/// The filters between the device and its disk now.
+/// Tracks what is currently inserted between one device and its disk.
 pub(super) struct DiskFaultFilters {
-    /// The id of the device, and the node that it uses while it has no fault.
+    /// The device's ID.
     device: String,
+    /// The disk's own node, which the device uses while no errors are injected.
     node: String,
     bus: Bus,
-    /// The node that fails requests, if there is one.
+    /// The inserted node that fails requests, if any.
     blkdebug_node: Option<String>,
-    /// The errors of that node. A new node would restart its count of requests.
+    /// The errors that this node injects.
     errors: DiskImpairment,
-    /// The number of nodes made so far, so that no name is used twice.
+    /// The number of nodes created so far, so that no name is used twice.
     node_count: u32,
 }
 
 impl DiskFaultFilters {
     pub(super) fn new(device: String, node: String, bus: Bus) -> Self {
-        Self {
-            device,
-            node,
-            bus,
-            blkdebug_node: None,
-            errors: DiskImpairment::default(),
-            node_count: 0,
-        }
+        let errors = DiskImpairment::default();
+        Self { device, node, bus, blkdebug_node: None, errors, node_count: 0 }
     }
 
-    /// The node that is left over when the device is gone, if there is one.
+    /// Returns the inserted node, if any. After removing the device, the caller must delete that node too.
     pub(super) fn into_blkdebug_node(self) -> Option<String> {
         self.blkdebug_node
     }
 
-    /// Makes the disk behave exactly as `disk` says.
-    pub(super) async fn set(&mut self, machine: &QemuVm, disk: DiskImpairment) -> Result<()> {
-        // The inner half of a virtio device has the drive (QEMU's qom-tree); 0 means no limit.
-        let half = if self.bus == Bus::Virtio { "/virtio-backend" } else { "" };
+    /// Replaces the disk's previous impairment.
+    pub(super) async fn set(&mut self, vm: &QemuVm, impairment: DiskImpairment) -> Result<()> {
+        // A virtio PCI device wraps an inner device, which is the one that holds the drive (see `info qom-tree`).
+        let inner_device = if self.bus == Bus::Virtio { "/virtio-backend" } else { "" };
+        // Zero means no limit.
         let limits = json!({
-            "id": format!("{DEVICE_PATH}{}{half}", self.device),
-            "iops": disk.iops.unwrap_or(0), "iops_rd": 0, "iops_wr": 0,
-            "bps": disk.kib_per_s.map_or(0, |kib| kib << 10), "bps_rd": 0, "bps_wr": 0,
+            "id": format!("{DEVICE_PATH}{}{inner_device}", self.device),
+            "iops": impairment.iops.unwrap_or(0), "iops_rd": 0, "iops_wr": 0,
+            "bps": impairment.kib_per_s.map_or(0, |kib| kib << 10), "bps_rd": 0, "bps_wr": 0,
         });
-        machine.execute("block_set_io_throttle", limits).await?;
-        let errors = DiskImpairment { iops: None, kib_per_s: None, flush_delay: None, ..disk };
+        vm.execute("block_set_io_throttle", limits).await?;
+
+        // Keep the node if only the limits have changed, because a new one would restart its count of requests.
+        let errors =
+            DiskImpairment { iops: None, kib_per_s: None, flush_delay: None, ..impairment };
         if errors != self.errors {
-            self.set_errors(machine, &errors).await?;
+            self.set_errors(vm, &errors).await?;
             self.errors = errors;
         }
         Ok(())
     }
 
-    async fn set_errors(&mut self, machine: &QemuVm, disk: &DiskImpairment) -> Result<()> {
-        if !disk.has_errors() {
-            if let Some(failing) = self.blkdebug_node.take() {
-                // The device must never be moved to the node it already uses: QEMU 7.2 crashes then.
-                move_device(machine, &self.device, &self.node).await?;
-                delete_node(machine, &failing).await?;
+    /// Moves the device to a new node that injects these errors, or back to the disk's own node if there are none.
+    async fn set_errors(&mut self, vm: &QemuVm, errors: &DiskImpairment) -> Result<()> {
+        if !errors.has_errors() {
+            // Only move the device if a node is inserted. QEMU 7.2 crashes if a device is moved to the node that it
+            // already uses.
+            if let Some(old_node) = self.blkdebug_node.take() {
+                move_device(vm, &self.device, &self.node).await?;
+                delete_node(vm, &old_node).await?;
             }
             return Ok(());
         }
+
         self.node_count += 1;
-        let node = format!("{}-failing{}", self.device, self.node_count);
-        machine.execute("blockdev-add", error_node(&node, &self.node, disk)).await?;
-        if let Err(e) = move_device(machine, &self.device, &node).await {
-            delete_node(machine, &node).await?;
+        let new_node = format!("{}-failing{}", self.device, self.node_count);
+        vm.execute("blockdev-add", error_node(&new_node, &self.node, errors)).await?;
+        if let Err(e) = move_device(vm, &self.device, &new_node).await {
+            delete_node(vm, &new_node).await?;
             return Err(e);
         }
-        match self.blkdebug_node.replace(node) {
-            Some(before) => delete_node(machine, &before).await,
-            None => Ok(()),
+        if let Some(old_node) = self.blkdebug_node.replace(new_node) {
+            delete_node(vm, &old_node).await?;
         }
+        Ok(())
     }
 }
 
-/// Moves the device to a node.
-async fn move_device(machine: &QemuVm, device: &str, node: &str) -> Result<()> {
+/// Attaches the device to another block node.
+async fn move_device(vm: &QemuVm, device: &str, node: &str) -> Result<()> {
     let path = format!("{DEVICE_PATH}{device}");
-    machine.execute("qom-set", json!({ "path": path, "property": "drive", "value": node })).await
+    vm.execute("qom-set", json!({ "path": path, "property": "drive", "value": node })).await
 }
 
-async fn delete_node(machine: &QemuVm, node: &str) -> Result<()> {
-    machine.execute("blockdev-del", json!({ "node-name": node })).await
+async fn delete_node(vm: &QemuVm, node: &str) -> Result<()> {
+    vm.execute("blockdev-del", json!({ "node-name": node })).await
 }
 
-/// A node of QEMU's blkdebug (docs/devel/blkdebug.rst), where the event `none` matches every request.
-fn error_node(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value {
-    if let Some(nth) = disk.fail_write {
-        return single_error_node(node, below, "write_aio", "write", nth);
-    } else if let Some(nth) = disk.fail_flush {
-        return single_error_node(node, below, "flush_to_disk", "flush", nth);
+/// Describes a node called `name` that injects `errors`, and passes all other requests to the node `below` (QEMU's
+/// `docs/devel/blkdebug.rst`).
+fn error_node(name: &str, below: &str, errors: &DiskImpairment) -> Value {
+    if let Some(nth) = errors.fail_write {
+        return single_error_node(name, below, "write_aio", "write", nth);
     }
-    let kinds: [(bool, &[&str]); 2] =
-        [(disk.read_errors, &["read"]), (disk.write_errors, &["write", "write-zeroes", "discard"])];
-    let rules: Vec<_> = kinds
-        .iter()
-        .filter(|(fails, _)| *fails)
-        .flat_map(|(_, kinds)| *kinds)
-        .map(|kind| json!({ "event": "none", "iotype": kind, "errno": EIO }))
-        .chain(disk.bad_sector.map(
-            |sector| json!({ "event": "none", "iotype": "read", "errno": EIO, "sector": sector }),
-        ))
-        .collect();
-    json!({ "driver": "blkdebug", "node-name": node, "image": below, "inject-error": rules })
+    if let Some(nth) = errors.fail_flush {
+        return single_error_node(name, below, "flush_to_disk", "flush", nth);
+    }
+
+    // A rule with the event `none` applies to every request of its type.
+    let fail_all = |io_type: &str| json!({ "event": "none", "iotype": io_type, "errno": EIO });
+    let mut rules = Vec::new();
+    if errors.read_errors {
+        rules.push(fail_all("read"));
+    }
+    if errors.write_errors {
+        rules.extend(["write", "write-zeroes", "discard"].map(fail_all));
+    }
+    if let Some(sector) = errors.bad_sector {
+        rules.push(json!({ "event": "none", "iotype": "read", "errno": EIO, "sector": sector }));
+    }
+    json!({ "driver": "blkdebug", "node-name": name, "image": below, "inject-error": rules })
 }
 
-/// blkdebug has no counter, but it has a state that starts at 1 and that events advance. Only a format driver above it sends
-/// those events, so a `raw` node goes on top.
-fn single_error_node(
-    node: &str,
-    below: &str,
-    event: &str,
-    kind: &str,
-    nth: u64,
-) -> serde_json::Value {
+/// Describes a node that fails only the `nth` request of one type. `event` is blkdebug's event for such a request.
+fn single_error_node(name: &str, below: &str, event: &str, io_type: &str, nth: u64) -> Value {
+    // blkdebug cannot count, but it has a state number that starts at 1 and that rules can change. With one rule for
+    // each step, the state becomes a counter.
     let advance = |state: u64| json!({ "event": event, "state": state, "new_state": state + 1 });
-    let counter = json!({
+    let blkdebug = json!({
         "driver": "blkdebug",
         "image": below,
         "set-state": (1..=nth).map(advance).collect::<Vec<_>>(),
-        "inject-error": [{ "event": event, "state": nth, "iotype": kind, "errno": EIO, "once": true }],
+        "inject-error": [{ "event": event, "state": nth, "iotype": io_type, "errno": EIO, "once": true }],
     });
-    json!({ "driver": "raw", "node-name": node, "file": counter })
+    // The events are sent by a format driver above blkdebug, so a `raw` node goes on top.
+    json!({ "driver": "raw", "node-name": name, "file": blkdebug })
 }

@@ -1,24 +1,30 @@
-//! Copies most of a guest's memory while the guest is still being prepared for its snapshot.
+//! Copies most of a guest's memory while the guest is still being *prepared* for its snapshot, which means that the
+//! snapshot helper is starting in it. Under emulation that takes longer than the copy, so overlapping the two saves
+//! time.
 //!
-//! QEMU finishes a migration as soon as little is left, and has no way to keep one open. So the bandwidth is cut to
-//! almost nothing shortly before the end, and restored when the guest is ready. If the migration finishes first anyway,
-//! it has saved a guest that could not be forked, and the caller discards it.
+//! The snapshot must show the guest after its preparation. But QEMU finishes a migration as soon as little memory is
+//! left, and has no way to keep one open. So the bandwidth is cut to almost nothing shortly before the end, and
+//! restored when the guest is ready. If the migration finishes first anyway, it has saved a guest that could not be
+//! forked, and the caller discards it.
 
 use std::io;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::migration::{Migration, MigrationEnds, Pace};
 use crate::holder::backend::contract::SaveBarrier;
 
-/// A guest that takes longer is saved afterwards. Until then, nobody can pause or reset it.
+/// How long to wait for the preparation. The wait is bounded because nobody can pause or reset the VM meanwhile. A
+/// slower guest gets an ordinary save afterwards.
 const PREPARATION_MAX: Duration = Duration::from_secs(30);
 const PROGRESS_POLL: Duration = Duration::from_millis(20);
-/// The migration is slowed down when less than the inverse of this is left of the memory.
+/// The migration is held back once the remaining memory is less than the total divided by this.
 const REMAINING_DIVISOR: u64 = 16;
 
-/// Migrates until the guests are prepared. Returns `None` if the migration must be discarded.
+/// Starts a migration, and keeps it open until the guests are prepared. Returns it at full speed, ready to finish.
+///
+/// Returns `None` if the copy is unusable. The migration is then cancelled, and the guest is running.
 pub(super) async fn begin<'a>(
     ends: MigrationEnds<'a>,
     barrier: &SaveBarrier,
@@ -31,27 +37,42 @@ pub(super) async fn begin<'a>(
         match tokio::time::timeout(PROGRESS_POLL, barrier.prepared()).await {
             Ok(true) => break,
             Err(_) if began.elapsed() < PREPARATION_MAX => {}
-            _ => return migration.cancel().await.map(|()| None),
+            // The caller has given up, or the preparation is taking too long.
+            _ => return discard(migration).await,
         }
+
         let progress = source.ask("query-migrate", &json!({})).await?;
-        if !matches!(progress["status"].as_str(), Some("setup" | "active")) {
-            return migration.cancel().await.map(|()| None);
+        let is_in_progress = matches!(progress["status"].as_str(), Some("setup" | "active"));
+        if !is_in_progress {
+            return discard(migration).await;
         }
-        let memory = &progress["ram"];
-        if let (Some(left), Some(total)) = (memory["remaining"].as_u64(), memory["total"].as_u64())
-            && left < total / REMAINING_DIVISOR
-            && !is_held
-        {
+        if !is_held && is_nearly_done(&progress) {
             migration.set_pace(Pace::Held).await?;
             is_held = true;
         }
     }
-    // The snapshot shows the instant at which the guest stops. If it still runs now, that is after its preparation.
-    if source.ask("query-status", &json!({})).await?["running"] != true {
-        return migration.cancel().await.map(|()| None);
+
+    // The snapshot shows the instant at which QEMU stops the guest, and that may have happened since the last poll.
+    // Only if the guest is still running now is that instant certain to come after the preparation.
+    let status = source.ask("query-status", &json!({})).await?;
+    if status["running"] != true {
+        return discard(migration).await;
     }
     migration.set_pace(Pace::Finish).await?;
     Ok(Some(migration))
+}
+
+async fn discard(migration: Migration<'_>) -> io::Result<Option<Migration<'_>>> {
+    migration.cancel().await?;
+    Ok(None)
+}
+
+/// Whether this reply to `query-migrate` shows that little memory is left to copy.
+fn is_nearly_done(progress: &Value) -> bool {
+    let ram = &progress["ram"];
+    let Some(remaining_bytes) = ram["remaining"].as_u64() else { return false };
+    let Some(total_bytes) = ram["total"].as_u64() else { return false };
+    remaining_bytes < total_bytes / REMAINING_DIVISOR
 }
 
 #[cfg(test)]
@@ -61,7 +82,7 @@ mod tests {
     use crate::model::machine::Accel;
 
     /// Whether the migration is kept, and the last command, if the guest is in this state once it is prepared.
-    async fn outcome(status: serde_json::Value) -> (bool, String) {
+    async fn outcome(status: Value) -> (bool, String) {
         let (source, commands) = recorded(status).await;
         let (receiver, _) = recorded(json!({})).await;
         let barrier = SaveBarrier::of(1);

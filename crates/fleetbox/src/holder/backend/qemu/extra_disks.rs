@@ -1,5 +1,8 @@
-//! Owns the extra disks of a running QEMU machine: attaching, detaching and impairing them. It must not make or remove
-//! their files.
+//! Attaches, detaches and impairs the extra disks of a running QEMU VM.
+//!
+//! A disk consists of *block nodes*, which read and write its files, and a controller in each of its hot-plug *slots*.
+//! A multipath disk occupies several slots. `args::slots` describes both parts. The disk's files are never created or
+//! removed here.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,67 +24,71 @@ use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::sys::nofollow;
 
-/// The disks that the VM has now.
+/// The fdset IDs up to this one are left for the disk copies in `migration`.
+const RESERVED_FDSET_IDS: u32 = 100;
+
 pub(super) struct ExtraDisks {
     pub attached: Vec<DiskPlan>,
-    /// The filters of each slot that was ever impaired.
+    /// The fault filters of each slot that has been impaired since its disk was attached.
     filters: BTreeMap<u8, DiskFaultFilters>,
-    /// The number of the last set of descriptors. The lower ones are for copies.
     last_fdset_id: u32,
 }
 
 impl ExtraDisks {
     pub(super) fn new(attached: Vec<DiskPlan>) -> Self {
-        Self { attached, filters: BTreeMap::new(), last_fdset_id: 100 }
+        Self { attached, filters: BTreeMap::new(), last_fdset_id: RESERVED_FDSET_IDS }
     }
 
+    /// Applies the impairment of each slot in `impairments`, and heals all other slots.
     pub(super) async fn impair(
         &mut self,
-        machine: &QemuVm,
-        wanted: &BTreeMap<u8, DiskImpairment>,
+        vm: &QemuVm,
+        impairments: &BTreeMap<u8, DiskImpairment>,
     ) -> Result<()> {
         for DiskPlan { placed, .. } in &self.attached {
-            let durable = unpoisoned(&machine.durable).get(placed.name.as_str()).cloned();
-            if let Some(disk) = &durable {
-                disk.delay_flushes(
-                    placed.slots.iter().filter_map(|slot| wanted.get(slot)?.flush_delay).max(),
-                );
+            // The server of a durable disk delays flushes and fails single requests itself. It serves all of the disk's
+            // slots, so the longest delay applies.
+            let durable = unpoisoned(&vm.durable).get(placed.name.as_str()).cloned();
+            if let Some(server) = &durable {
+                let delays =
+                    placed.slots.iter().filter_map(|slot| impairments.get(slot)?.flush_delay);
+                server.delay_flushes(delays.max());
             }
+
             for slot in &placed.slots {
-                let mut impairment = wanted.get(slot).copied().unwrap_or_default();
-                if let Some(disk) = &durable {
-                    impairment = disk.take_single_faults(impairment);
+                let mut impairment = impairments.get(slot).copied().unwrap_or_default();
+                if let Some(server) = &durable {
+                    impairment = server.take_single_faults(impairment);
                 }
-                if wanted.contains_key(slot) || self.filters.contains_key(slot) {
+                // A slot that has never been impaired needs no healing.
+                if !impairments.contains_key(slot) && !self.filters.contains_key(slot) {
+                    continue;
+                }
+                let filters = self.filters.entry(*slot).or_insert_with(|| {
                     let bus = placed.disk.bus;
-                    let new = || {
-                        DiskFaultFilters::new(
-                            slots::drive_id(bus, *slot),
-                            slots::node_name(placed),
-                            bus,
-                        )
-                    };
-                    let filters = self.filters.entry(*slot).or_insert_with(new);
-                    filters.set(machine, impairment).await?;
-                }
+                    let device = slots::drive_id(bus, *slot);
+                    DiskFaultFilters::new(device, slots::node_name(placed), bus)
+                });
+                filters.set(vm, impairment).await?;
             }
         }
         Ok(())
     }
 
-    pub(super) async fn attach(&mut self, machine: &QemuVm, disk: &DiskPlan) -> Result<()> {
-        let mut sets = BTreeMap::new();
-        let opened = self.add_block_nodes(machine, disk, &mut sets).await;
-        for set in sets.into_values() {
-            // QEMU keeps the descriptors that it has opened.
-            machine.execute("remove-fd", json!({ "fdset-id": set })).await?;
+    pub(super) async fn attach(&mut self, vm: &QemuVm, disk: &DiskPlan) -> Result<()> {
+        let mut fdsets = BTreeMap::new();
+        let added = self.add_block_nodes(vm, disk, &mut fdsets).await;
+        // The fdsets are removed after a failure too. After a success, QEMU keeps the descriptors that it has opened.
+        for fdset_id in fdsets.into_values() {
+            vm.execute("remove-fd", json!({ "fdset-id": fdset_id })).await?;
         }
-        opened.map_err(|e| {
+        added.map_err(|e| {
             Error::new(ErrorKind::Io, format!("cannot open {}", disk.file.display())).source(e)
         })?;
+
         for device in slots::devices(&disk.placed) {
-            if let Err(e) = machine.execute("device_add", device).await {
-                self.detach(machine, disk).await?;
+            if let Err(e) = vm.execute("device_add", device).await {
+                self.detach(vm, disk).await?;
                 return Err(e);
             }
         }
@@ -89,59 +96,78 @@ impl ExtraDisks {
         Ok(())
     }
 
-    /// Makes the disk's block nodes. A confined VMM cannot open files by their names, so each comes in a set of
-    /// descriptors, which is added to `sets`.
+    /// Creates the disk's block nodes.
+    ///
+    /// The sandbox only contains the files that the VM started with, so QEMU cannot open this disk's files by name.
+    /// Each is passed as a descriptor in an *fdset*, which QEMU opens as `/dev/fdset/ID`. The IDs are recorded in
+    /// `fdsets`.
     async fn add_block_nodes(
         &mut self,
-        machine: &QemuVm,
+        vm: &QemuVm,
         disk: &DiskPlan,
-        sets: &mut BTreeMap<PathBuf, u32>,
+        fdsets: &mut BTreeMap<PathBuf, u32>,
     ) -> io::Result<()> {
-        let (qmp, placed) = (&machine.qmp, &disk.placed);
-        let server = slots::node_name(placed);
-        let mut files: Vec<_> =
-            disk.layers.iter().chain(&disk.base).map(|file| (file, OFlags::RDONLY)).collect();
+        let placed = &disk.placed;
+        let nbd_fd_name = slots::node_name(placed);
+
+        let mut files = Vec::new();
         if placed.disk.durable {
-            files.clear();
-            let (durable, served) = DurableDisk::serve(&machine.plan, Some(disk)).await?;
-            unpoisoned(&machine.durable).insert(placed.name.to_string(), durable);
-            qmp.pass("getfd", &json!({ "fdname": server }), served.as_fd()).await?;
+            // The holder opens the files itself, and QEMU only gets an NBD connection.
+            let (durable, socket) = DurableDisk::serve(&vm.plan, Some(disk)).await?;
+            unpoisoned(&vm.durable).insert(placed.name.to_string(), durable);
+            vm.qmp.pass("getfd", &json!({ "fdname": nbd_fd_name }), socket.as_fd()).await?;
         } else {
-            files.push((
-                &disk.file,
-                if placed.disk.read_only { OFlags::RDONLY } else { OFlags::RDWR },
-            ));
+            for backing_file in disk.layers.iter().chain(&disk.base) {
+                files.push((backing_file, OFlags::RDONLY));
+            }
+            let access = if placed.disk.read_only { OFlags::RDONLY } else { OFlags::RDWR };
+            files.push((&disk.file, access));
         }
+
         for (path, access) in files {
             self.last_fdset_id += 1;
             let file = nofollow::open_file(path, access)?;
-            qmp.pass("add-fd", &json!({ "fdset-id": self.last_fdset_id }), file.as_fd()).await?;
-            sets.insert(path.clone(), self.last_fdset_id);
+            vm.qmp.pass("add-fd", &json!({ "fdset-id": self.last_fdset_id }), file.as_fd()).await?;
+            fdsets.insert(path.clone(), self.last_fdset_id);
         }
-        let name = |path: &Path| format!("/dev/fdset/{}", sets[path]);
-        let node = slots::node(disk, machine.plan.ephemeral, &server, &name);
-        qmp.execute_with("blockdev-add", &node).await
+
+        let fdset_path = |path: &Path| format!("/dev/fdset/{}", fdsets[path]);
+        let node = slots::node(disk, vm.plan.ephemeral, &nbd_fd_name, &fdset_path);
+        vm.qmp.execute_with("blockdev-add", &node).await
     }
 
-    pub(super) async fn detach(&mut self, machine: &QemuVm, disk: &DiskPlan) -> Result<()> {
+    pub(super) async fn detach(&mut self, vm: &QemuVm, disk: &DiskPlan) -> Result<()> {
         for slot in &disk.placed.slots {
-            hot_plug::unplug_device(machine, &slots::controller_id(*slot), "disk").await?;
+            hot_plug::unplug_device(vm, &slots::controller_id(*slot), "disk").await?;
         }
         self.attached.retain(|other| other != disk);
-        unpoisoned(&machine.durable).remove(disk.placed.name.as_str());
-        let filters = disk.placed.slots.iter().filter_map(|slot| self.filters.remove(slot));
-        let failing: Vec<String> =
-            filters.filter_map(DiskFaultFilters::into_blkdebug_node).collect();
-        for node in failing.into_iter().chain([slots::node_name(&disk.placed)]) {
-            // QEMU frees a SCSI disk a moment after it has reported its controller as gone.
-            let (mut backoff, began) = (timeouts::DISK_LOCK_POLL, Instant::now());
-            while let Err(e) = machine.execute("blockdev-del", json!({ "node-name": node })).await {
-                if began.elapsed() > timeouts::VMM_EXIT {
-                    return Err(e);
-                }
-                backoff.pause().await;
+        unpoisoned(&vm.durable).remove(disk.placed.name.as_str());
+
+        // Any node that injects errors sits on top of the disk's own node, so it is deleted first.
+        let mut nodes = Vec::new();
+        for slot in &disk.placed.slots {
+            if let Some(filters) = self.filters.remove(slot) {
+                nodes.extend(filters.into_blkdebug_node());
             }
+        }
+        nodes.push(slots::node_name(&disk.placed));
+        for node in nodes {
+            delete_node_when_unused(vm, &node).await?;
         }
         Ok(())
     }
+}
+
+/// Deletes a block node, with retries: QEMU only frees a SCSI disk a moment after it has reported the controller as
+/// gone.
+async fn delete_node_when_unused(vm: &QemuVm, node: &str) -> Result<()> {
+    let began = Instant::now();
+    let mut backoff = timeouts::DISK_LOCK_POLL;
+    while let Err(e) = vm.execute("blockdev-del", json!({ "node-name": node })).await {
+        if began.elapsed() > timeouts::VMM_EXIT {
+            return Err(e);
+        }
+        backoff.pause().await;
+    }
+    Ok(())
 }

@@ -1,99 +1,113 @@
-//! Owns the slots of a QEMU machine for NICs that are attached while it runs. It must not know what is behind
-//! a NIC.
+//! Attaches NICs to a running QEMU VM and detaches them. `unplug_device` also serves for extra disks.
+//!
+//! A device can only be hot-plugged into a *slot*, an empty PCI Express root port that was on QEMU's command line. Each
+//! NIC consists of two QEMU objects: the device that the guest sees, and a *netdev* that carries its frames to a
+//! descriptor from the caller.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use serde_json::json;
+use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
+use super::qmp::QmpEvent;
 use super::{QemuVm, args};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::model::machine::NetworkKind;
 
-/// The MAC address of the NIC in each slot that is taken.
+/// The MAC address of the NIC in each occupied slot.
 #[derive(Debug, Default)]
 pub(super) struct NicSlots(BTreeMap<u8, String>);
 
 impl NicSlots {
-    pub(super) async fn attach(
-        &mut self,
-        machine: &QemuVm,
-        mac: &str,
-        port: OwnedFd,
-    ) -> Result<()> {
-        let free = (0..machine.plan.nic_slots).find(|slot| !self.0.contains_key(slot));
-        let slot = free.ok_or_else(|| {
-            let message = match machine.plan.nic_slots {
-                0 => "the VM has no slot for attaching a NIC".to_owned(),
-                slots => format!("no NIC slot is free (the VM has {slots} in total)"),
-            };
-            Error::new(ErrorKind::Conflict, message)
-                .hint("create the VM with more slots, using the builder's `nic_slots` or `up --nic-slots`")
-        })?;
-        let (bus, device) = (args::slot_id(slot), nic_device_id(slot));
-        // The network behind the NIC has the id of the slot's bus, which is another kind of id.
-        let named = json!({ "fdname": bus });
-        let passed = machine.qmp.pass("getfd", &named, port.as_fd()).await;
-        machine.vmm.request_result("QEMU", "getfd", passed)?;
-        let network = match machine.plan.network {
-            NetworkKind::Kernel => json!({ "type": "tap", "id": bus, "fd": bus, "vhost": false }),
+    /// Plugs a NIC into the first free slot. `port` is the guest's end of its network port.
+    pub(super) async fn attach(&mut self, vm: &QemuVm, mac: &str, port: OwnedFd) -> Result<()> {
+        let slot_count = vm.plan.nic_slots;
+        let Some(slot) = (0..slot_count).find(|slot| !self.0.contains_key(slot)) else {
+            return Err(no_free_slot(slot_count));
+        };
+        // Buses, netdevs and descriptors have separate namespaces in QEMU, so the slot's ID can name all three.
+        let id = args::slot_id(slot);
+
+        let fd_name = json!({ "fdname": id });
+        let passed = vm.qmp.pass("getfd", &fd_name, port.as_fd()).await;
+        vm.vmm.request_result("QEMU", "getfd", passed)?;
+
+        let netdev = match vm.plan.network {
+            NetworkKind::Kernel => json!({ "type": "tap", "id": id, "fd": id, "vhost": false }),
             NetworkKind::Switch => {
-                json!({ "type": "dgram", "id": bus, "local": { "type": "fd", "str": bus } })
+                json!({ "type": "dgram", "id": id, "local": { "type": "fd", "str": id } })
             }
         };
-        machine.execute("netdev_add", network).await?;
-        let nic = json!({
-            "driver": "virtio-net-pci", "id": device, "bus": bus, "netdev": bus, "mac": mac, "romfile": "",
+        vm.execute("netdev_add", netdev).await?;
+
+        let device = json!({
+            "driver": "virtio-net-pci", "id": nic_device_id(slot), "bus": id, "netdev": id, "mac": mac, "romfile": "",
         });
-        if let Err(e) = machine.execute("device_add", nic).await {
-            machine.execute("netdev_del", json!({ "id": bus })).await?;
+        if let Err(e) = vm.execute("device_add", device).await {
+            vm.execute("netdev_del", json!({ "id": id })).await?;
             return Err(e);
         }
         self.0.insert(slot, mac.to_owned());
         Ok(())
     }
 
-    pub(super) async fn detach(&mut self, machine: &QemuVm, mac: &str) -> Result<()> {
-        let Some((slot, _)) = self.0.iter().find(|(_, known)| *known == mac) else { return Ok(()) };
-        let (slot, device) = (*slot, nic_device_id(*slot));
-        unplug_device(machine, &device, "NIC").await?;
-        self.0.remove(&slot);
-        machine.execute("netdev_del", json!({ "id": args::slot_id(slot) })).await
-    }
-}
-
-/// Takes a device out of its slot, and waits until the guest has let it go.
-pub(super) async fn unplug_device(machine: &QemuVm, device: &str, what: &str) -> Result<()> {
-    let mut events = machine.qmp.events();
-    let asked = machine.qmp.execute_with("device_del", &json!({ "id": device })).await;
-    // The guest let it go after an earlier call had given up.
-    let is_gone = asked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
-    if !is_gone {
-        machine.vmm.request_result("QEMU", "device_del", asked)?;
-        let deleted = async {
-            loop {
-                match events.recv().await {
-                    Ok(event) if event.name != "DEVICE_DELETED" => {}
-                    Ok(event) if event.data["device"] != device => {}
-                    Err(RecvError::Lagged(_)) => {}
-                    // The VM has ended, or the device is gone.
-                    Ok(_) | Err(RecvError::Closed) => return,
-                }
-            }
+    /// Removes the NIC with this MAC address, if there is one.
+    pub(super) async fn detach(&mut self, vm: &QemuVm, mac: &str) -> Result<()> {
+        let Some((&slot, _)) = self.0.iter().find(|(_, attached)| *attached == mac) else {
+            return Ok(());
         };
-        tokio::time::timeout(timeouts::DEVICE_LET_GO, deleted).await.map_err(|_| {
-            Error::new(ErrorKind::TimedOut, format!("the guest did not release the {what}")).hint(
-                "a guest cannot release devices while it is booting; try again once it has booted",
-            )
-        })?;
+        unplug_device(vm, &nic_device_id(slot), "NIC").await?;
+        self.0.remove(&slot);
+        vm.execute("netdev_del", json!({ "id": args::slot_id(slot) })).await
     }
-    Ok(())
 }
 
-/// The id of the NIC in that slot.
+fn no_free_slot(slot_count: u8) -> Error {
+    let message = if slot_count == 0 {
+        "the VM has no slot for attaching a NIC".to_owned()
+    } else {
+        format!("no NIC slot is free (the VM has {slot_count} in total)")
+    };
+    Error::new(ErrorKind::Conflict, message)
+        .hint("create the VM with more slots, using the builder's `nic_slots` or `up --nic-slots`")
+}
+
+/// Removes a device from its slot, and waits until the guest has released it. `noun` names the device in errors.
+pub(super) async fn unplug_device(vm: &QemuVm, device: &str, noun: &str) -> Result<()> {
+    // `device_del` only asks the guest to release the device, and an event reports when it has. Subscribe first, so
+    // that the event cannot be missed.
+    let mut events = vm.qmp.events();
+    let result = vm.qmp.execute_with("device_del", &json!({ "id": device })).await;
+    if result.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
+        // An earlier call timed out, and the guest has released the device since.
+        return Ok(());
+    }
+    vm.vmm.request_result("QEMU", "device_del", result)?;
+
+    let deleted = wait_until_deleted(&mut events, device);
+    tokio::time::timeout(timeouts::DEVICE_LET_GO, deleted).await.map_err(|_| {
+        Error::new(ErrorKind::TimedOut, format!("the guest did not release the {noun}")).hint(
+            "a guest cannot release devices while it is booting; try again once it has booted",
+        )
+    })
+}
+
+/// Waits until the device is gone, or the VM has ended.
+async fn wait_until_deleted(events: &mut Receiver<QmpEvent>, device: &str) {
+    loop {
+        match events.recv().await {
+            Ok(event) if event.name == "DEVICE_DELETED" && event.data["device"] == device => return,
+            Err(RecvError::Closed) => return,
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
+        }
+    }
+}
+
+/// QEMU's ID for the NIC in this slot.
 fn nic_device_id(slot: u8) -> String {
     format!("card{slot}")
 }

@@ -1,5 +1,12 @@
-//! Owns the QEMU backend: its command line, its QMP connection, and the commands sent over it. The oldest supported
-//! version is QEMU 7.2, which Debian 12 has. It must not see the store.
+//! The QEMU backend. It starts QEMU, and implements each `BackendVm` method with commands of the QEMU Machine Protocol
+//! (QMP). The oldest supported version is QEMU 7.2, as in Debian 12.
+//!
+//! - **Start.** `args` builds the command line. QEMU inherits its sockets as descriptors, including the one for `qmp`
+//!   and those from `debug_access`. To restore a snapshot, QEMU maps the memory file and `migration` loads the rest.
+//! - **Changes to a running VM.** `hot_plug` adds and removes NICs, and `extra_disks` does the same for disks.
+//!   `disk_faults` makes a disk slow or failing.
+//! - **Save.** `save` runs a live `migration` to a second QEMU, which `early_copy` can start ahead of time. On the way,
+//!   `relay` writes the guest's memory to a file. `clock` then corrects one byte of the saved state.
 
 mod args;
 mod clock;
@@ -16,7 +23,7 @@ mod hot_plug;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,6 +33,10 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use self::args::MemoryBacking;
+use self::debug_access::DebugAccess;
+use self::disk_faults::DiskFaultFilters;
+use self::extra_disks::ExtraDisks;
+use self::hot_plug::NicSlots;
 use self::qmp::Qmp;
 use super::block::DurableDisk;
 use super::vmm::{self, Vmm};
@@ -41,100 +52,119 @@ use crate::model::saved::SavePlan;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{qmp::fuzz as fuzz_qmp, relay::fuzz as fuzz_migration};
 
-/// How long QEMU may take to send its greeting: under emulation on a busy host it has much to map.
+/// How long QEMU may take to send its QMP greeting. Mapping its memory can be slow under emulation on a busy host.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct QemuVm {
     qmp: Qmp,
     vmm: Vmm,
     plan: BootPlan,
-    root_faults: tokio::sync::Mutex<disk_faults::DiskFaultFilters>,
-    nic_slots: tokio::sync::Mutex<hot_plug::NicSlots>,
-    extra_disks: tokio::sync::Mutex<extra_disks::ExtraDisks>,
-    debug_access: debug_access::DebugAccess,
+    root_faults: tokio::sync::Mutex<DiskFaultFilters>,
+    nic_slots: tokio::sync::Mutex<NicSlots>,
+    extra_disks: tokio::sync::Mutex<ExtraDisks>,
+    debug_access: DebugAccess,
+    /// The disks that the holder serves over NBD, by name.
     durable: std::sync::Mutex<BTreeMap<String, Arc<DurableDisk>>>,
 }
 
-/// The arguments that describe the VM.
+/// The text whose hash a snapshot stores.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     args::description(plan)
 }
 
-/// Starts QEMU and waits for its greeting. A restored VM runs when this returns.
+/// Starts QEMU, and restores the plan's snapshot if there is one. `ports` contains a descriptor for each NIC.
 pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuVm> {
     let Some(restore) = &plan.restore else {
         return start(plan, MemoryBacking::Anonymous, ports).await;
     };
-    let machine = start(plan, MemoryBacking::Restored(&restore.memory), ports).await?;
-    let restored = async {
-        migration::restore(&machine.qmp, &restore.device).await?;
-        // A cable that was pulled when the VM was saved is pulled in the saved state, too.
+
+    let vm = start(plan, MemoryBacking::Restored(&restore.memory), ports).await?;
+    let load_and_resume = async {
+        migration::restore(&vm.qmp, &restore.device).await?;
+        // The saved state includes any cable that a fault had unplugged, so plug them all in again.
         for nic in 0..=plan.nics.len() {
             let link = json!({ "name": args::nic_id(nic), "up": true });
-            machine.qmp.execute_with("set_link", &link).await?;
+            vm.qmp.execute_with("set_link", &link).await?;
         }
-        machine.qmp.execute("cont").await
+        vm.qmp.execute("cont").await
     };
     let restored = tokio::select! {
-        restored = restored => restored,
-        () = machine.vmm.wait() => Err(io::Error::other("QEMU exited")),
+        restored = load_and_resume => restored,
+        () = vm.vmm.wait() => Err(io::Error::other("QEMU exited")),
     };
     match restored {
-        Ok(()) => Ok(machine),
-        Err(e) => Err(machine.vmm.abort_start(plan, "restore a VM with", e).await),
+        Ok(()) => Ok(vm),
+        Err(e) => Err(vm.vmm.abort_start(plan, "restore a VM with", e).await),
     }
 }
 
-/// Starts QEMU with that memory.
+/// Spawns QEMU and connects to it. Unless its `memory` is anonymous, QEMU then waits for an incoming migration.
 async fn start(plan: &BootPlan, memory: MemoryBacking<'_>, ports: Vec<OwnedFd>) -> Result<QemuVm> {
-    let (ours, theirs) = UnixStream::pair().map_err(|e| vmm::start_error(plan, "prepare", e))?;
-    let mut fds = vec![(theirs.into(), args::QMP_FD)];
-    fds.extend(ports.into_iter().zip(std::iter::once(args::TAP_FD).chain(args::NICS_FD..)));
-    let mut durable = BTreeMap::new();
+    // Collect the descriptors that QEMU inherits, each with the number that its command line refers to.
+    let (qmp_socket, qemu_end) =
+        UnixStream::pair().map_err(|e| vmm::start_error(plan, "prepare", e))?;
+    let mut fds = vec![(qemu_end.into(), args::QMP_FD)];
+    let nic_fd_numbers = std::iter::once(args::TAP_FD).chain(args::NICS_FD..);
+    fds.extend(ports.into_iter().zip(nic_fd_numbers));
+
+    // The server of a durable disk waits for its own lock on the file.
     if !plan.durable {
-        let free = vmm::wait_for_disk_unlock(&plan.disk).await;
-        free.map_err(|e| vmm::start_error(plan, "prepare the disk of", e))?;
+        let unlocked = vmm::wait_for_disk_unlock(&plan.disk).await;
+        unlocked.map_err(|e| vmm::start_error(plan, "prepare the disk of", e))?;
     }
-    let extra = plan.disks.iter().filter(|disk| disk.placed.disk.durable).map(Some);
-    for extra in extra.chain(plan.durable.then_some(None)) {
-        let served = DurableDisk::serve(plan, extra).await;
-        let (disk, socket) = served.map_err(|e| vmm::start_error(plan, "prepare a disk of", e))?;
-        fds.push((
-            socket.into(),
-            extra.map_or(args::DISK_FD, |it| args::slots::nbd_fd(&it.placed)),
-        ));
-        durable.insert(extra.map_or(ROOT, |it| it.placed.name.as_str()).to_owned(), disk);
-    }
-    let debug_access = debug_access::DebugAccess::open(plan, &mut fds)
-        .map_err(|e| vmm::start_error(plan, "prepare", e))?;
-    let file = match memory {
+    let durable = serve_durable_disks(plan, &mut fds).await;
+    let durable = durable.map_err(|e| vmm::start_error(plan, "prepare a disk of", e))?;
+    let debug_access =
+        DebugAccess::open(plan, &mut fds).map_err(|e| vmm::start_error(plan, "prepare", e))?;
+
+    let memory_file = match memory {
         MemoryBacking::Anonymous => None,
         MemoryBacking::Received(file) | MemoryBacking::Restored(file) => Some(file),
     };
-    let (vmm, events) = Vmm::spawn(plan, &args::arguments(plan, memory), file, fds)
+    let (vmm, events) = Vmm::spawn(plan, &args::arguments(plan, memory), memory_file, fds)
         .map_err(|e| vmm::spawn_error(plan, e))?;
-    let greeted = tokio::select! {
-        greeted = vmm::with_timeout(GREETING_TIMEOUT, connect_qmp(ours, events)) => greeted,
+    let connected = tokio::select! {
+        connected = vmm::with_timeout(GREETING_TIMEOUT, connect_qmp(qmp_socket, events)) => connected,
         () = vmm.wait() => Err(io::Error::other("QEMU exited immediately")),
     };
-    match greeted {
-        Ok(qmp) => Ok(QemuVm {
-            qmp,
-            vmm,
-            plan: plan.clone(),
-            root_faults: disk_faults::DiskFaultFilters::new(
-                args::DISK_DEVICE.into(),
-                args::DISK_NODE.into(),
-                Bus::Virtio,
-            )
-            .into(),
-            nic_slots: tokio::sync::Mutex::default(),
-            extra_disks: extra_disks::ExtraDisks::new(plan.disks.clone()).into(),
-            debug_access,
-            durable: durable.into(),
-        }),
-        Err(e) => Err(vmm.abort_start(plan, "start", e).await),
+    let qmp = match connected {
+        Ok(qmp) => qmp,
+        Err(e) => return Err(vmm.abort_start(plan, "start", e).await),
+    };
+
+    let root_faults =
+        DiskFaultFilters::new(args::DISK_DEVICE.into(), args::DISK_NODE.into(), Bus::Virtio);
+    Ok(QemuVm {
+        qmp,
+        vmm,
+        plan: plan.clone(),
+        root_faults: root_faults.into(),
+        nic_slots: tokio::sync::Mutex::default(),
+        extra_disks: ExtraDisks::new(plan.disks.clone()).into(),
+        debug_access,
+        durable: durable.into(),
+    })
+}
+
+/// Starts an NBD server for each durable disk, and adds QEMU's end of each connection to `fds`.
+async fn serve_durable_disks(
+    plan: &BootPlan,
+    fds: &mut Vec<(OwnedFd, RawFd)>,
+) -> io::Result<BTreeMap<String, Arc<DurableDisk>>> {
+    let mut disks = BTreeMap::new();
+    for extra in &plan.disks {
+        if extra.placed.disk.durable {
+            let (disk, socket) = DurableDisk::serve(plan, Some(extra)).await?;
+            fds.push((socket.into(), args::slots::nbd_fd(&extra.placed)));
+            disks.insert(extra.placed.name.as_str().to_owned(), disk);
+        }
     }
+    if plan.durable {
+        let (disk, socket) = DurableDisk::serve(plan, None).await?;
+        fds.push((socket.into(), args::DISK_FD));
+        disks.insert(ROOT.to_owned(), disk);
+    }
+    Ok(disks)
 }
 
 async fn connect_qmp(socket: UnixStream, events: vmm::VmEvents) -> io::Result<Qmp> {
@@ -164,17 +194,18 @@ impl BackendVm for QemuVm {
     }
 
     fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
-        // QEMU expects the amount of memory that is left to the guest.
+        // QEMU takes the number of bytes that the guest keeps, not the size of the balloon.
         let left_kib = args::memory_kib(&self.plan).saturating_sub(u64::from(mib) << 10);
         Box::pin(self.execute("balloon", json!({ "value": left_kib << 10 })))
     }
 
-    fn set_disk(&self, mut disk: DiskImpairment) -> VmFuture<'_, ()> {
+    fn set_disk(&self, mut impairment: DiskImpairment) -> VmFuture<'_, ()> {
+        // The server of a durable disk delays flushes and fails single requests itself. QEMU does the rest.
         if let Some(root) = self.durable_disks().get(ROOT) {
-            root.delay_flushes(disk.flush_delay);
-            disk = root.take_single_faults(disk);
+            root.delay_flushes(impairment.flush_delay);
+            impairment = root.take_single_faults(impairment);
         }
-        Box::pin(async move { self.root_faults.lock().await.set(self, disk).await })
+        Box::pin(async move { self.root_faults.lock().await.set(self, impairment).await })
     }
 
     fn durable_disks(&self) -> BTreeMap<String, Arc<DurableDisk>> {
@@ -223,12 +254,9 @@ impl BackendVm for QemuVm {
 
     fn dump_memory(&self, file: OwnedFd) -> VmFuture<'_, ()> {
         Box::pin(async {
-            let dumped = vmm::with_timeout(
-                timeouts::HOLDER_SAVE,
-                debug_access::dump_memory(&self.qmp, file),
-            )
-            .await;
-            dumped
+            let dump = debug_access::dump_memory(&self.qmp, file);
+            vmm::with_timeout(timeouts::HOLDER_SAVE, dump)
+                .await
                 .map_err(|e| Error::new(ErrorKind::Io, "cannot dump the guest's memory").source(e))
         })
     }
@@ -263,7 +291,10 @@ impl BackendVm for QemuVm {
     fn kill(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             self.vmm.kill().await;
-            self.durable_disks().values().for_each(|disk| disk.switch_off());
+            // A flush that a fault is holding back must not reach the disk after this power cut.
+            for disk in self.durable_disks().values() {
+                disk.switch_off();
+            }
             Ok(())
         })
     }
@@ -278,8 +309,9 @@ impl BackendVm for QemuVm {
 }
 
 impl QemuVm {
+    /// Runs a QMP command. Unlike [`Qmp::execute_with`], this succeeds if the VM has ended.
     async fn execute(&self, command: &str, arguments: Value) -> Result<()> {
-        let asked = self.qmp.execute_with(command, &arguments).await;
-        self.vmm.request_result("QEMU", command, asked)
+        let result = self.qmp.execute_with(command, &arguments).await;
+        self.vmm.request_result("QEMU", command, result)
     }
 }

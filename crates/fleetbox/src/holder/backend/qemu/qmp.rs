@@ -1,5 +1,8 @@
-//! Owns the QEMU Machine Protocol: JSON lines, commands answered by id, events in between
-//! (qemu-qmp-ref(7)). It must not know what the commands mean.
+//! A client for the QEMU Machine Protocol (QMP, see qemu-qmp-ref(7)), which exchanges JSON lines over a socket.
+//!
+//! Each command carries an ID that QEMU repeats in its reply, and events can arrive at any time in between. So one
+//! background task reads all messages, hands each reply to the caller that waits for it, and broadcasts the events. The
+//! meaning of the commands is up to the callers.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,17 +21,17 @@ use crate::base::mutex::unpoisoned;
 use crate::holder::backend::vmm::{VmEvent, VmEvents};
 use crate::sys;
 
-/// How long QEMU may take to answer a command: its main loop answers at once unless it hangs.
+/// How long QEMU may take to reply to a command. Its main loop replies at once unless it hangs.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Far above any real message. The limit keeps QEMU, or an attacker in it, from filling the holder's memory.
 const LINE_BYTES_MAX: u64 = 256 << 10;
 
-/// Far more events than come before the receiver reads them.
+/// The capacity of the event channel. Far fewer events arrive between two reads by a subscriber.
 const EVENTS_KEPT: usize = 256;
 
 type SharedReplies = Arc<Mutex<PendingReplies>>;
 
-/// An event of QEMU.
+/// An asynchronous event from QEMU.
 #[derive(Debug, Clone)]
 pub(super) struct QmpEvent {
     pub name: String,
@@ -37,48 +40,53 @@ pub(super) struct QmpEvent {
     pub received_at: Instant,
 }
 
+/// The commands that are waiting for a reply.
 #[derive(Default)]
 struct PendingReplies {
     next_id: u64,
     by_id: HashMap<u64, oneshot::Sender<io::Result<Value>>>,
+    /// Whether the connection has ended, so that no more replies can come.
     closed: bool,
 }
 
 pub(super) struct Qmp {
     writer: tokio::sync::Mutex<OwnedWriteHalf>,
     replies: SharedReplies,
-    /// Only the task that reads the connection has the sender, so that all who wait hear the connection's end.
+    /// This sender is weak so that the channel closes when the reading task ends, which wakes all subscribers.
     events: broadcast::WeakSender<QmpEvent>,
 }
 
 impl Qmp {
-    /// Reads the greeting and leaves negotiation mode.
+    /// Reads QEMU's greeting, and ends the capability negotiation so that commands are accepted. Shutdowns and resets
+    /// are reported to `vm_events`.
     pub(super) async fn connect(stream: UnixStream, vm_events: VmEvents) -> io::Result<Self> {
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         if read_line(&mut reader, &mut String::new()).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let replies = SharedReplies::default();
-        let events = broadcast::channel(EVENTS_KEPT).0;
-        let weak = events.downgrade();
-        task::spawn(read_messages(reader, replies.clone(), vm_events, events));
-        let qmp = Self { writer: tokio::sync::Mutex::new(writer), replies, events: weak };
+        let (event_sender, _) = broadcast::channel(EVENTS_KEPT);
+        let events = event_sender.downgrade();
+        task::spawn(read_messages(reader, replies.clone(), vm_events, event_sender));
+
+        let qmp = Self { writer: tokio::sync::Mutex::new(writer), replies, events };
         qmp.execute("qmp_capabilities").await?;
         Ok(qmp)
     }
 
-    /// Runs a command without arguments and waits for its answer.
+    /// Runs a command without arguments, and waits until it has succeeded.
     pub(super) async fn execute(&self, command: &str) -> io::Result<()> {
         self.execute_with(command, &json!({})).await
     }
 
-    /// Runs a command and waits for its answer.
+    /// Runs a command, and waits until it has succeeded.
     pub(super) async fn execute_with(&self, command: &str, arguments: &Value) -> io::Result<()> {
         self.ask(command, arguments).await.map(drop)
     }
 
-    /// Runs a command that gives QEMU a copy of `fd`.
+    /// Runs a command such as `getfd`, and passes QEMU a copy of `fd` along with it.
     pub(super) async fn pass(
         &self,
         command: &str,
@@ -88,16 +96,16 @@ impl Qmp {
         self.request(command, arguments, Some(fd)).await.map(drop)
     }
 
-    /// QEMU's events from now on, until the connection ends.
+    /// Subscribes to QEMU's events from now on. The channel closes when the connection ends.
     pub(super) fn events(&self) -> broadcast::Receiver<QmpEvent> {
         match self.events.upgrade() {
             Some(events) => events.subscribe(),
-            // A closed channel: the connection has ended already.
+            // The connection has already ended, so return a channel without a sender.
             None => broadcast::channel(1).1,
         }
     }
 
-    /// Runs a command and returns its answer.
+    /// Runs a command, and returns its result.
     pub(super) async fn ask(&self, command: &str, arguments: &Value) -> io::Result<Value> {
         self.request(command, arguments, None).await
     }
@@ -108,7 +116,8 @@ impl Qmp {
         arguments: &Value,
         fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Value> {
-        let (sender, receiver) = oneshot::channel();
+        // Register before sending, so that the reading task cannot see the reply first.
+        let (reply_sender, reply_receiver) = oneshot::channel();
         let id = {
             let mut pending = unpoisoned(&self.replies);
             if pending.closed {
@@ -116,30 +125,35 @@ impl Qmp {
             }
             pending.next_id += 1;
             let id = pending.next_id;
-            pending.by_id.insert(id, sender);
+            pending.by_id.insert(id, reply_sender);
             id
         };
+
         let mut line = json!({ "execute": command, "arguments": arguments, "id": id }).to_string();
         line.push('\n');
         {
+            // The descriptor travels with the first bytes of the line. The lock keeps other commands from getting in
+            // between those bytes and the rest.
             let mut writer = self.writer.lock().await;
-            let sent = match fd {
+            let sent_bytes = match fd {
                 Some(fd) => send_with_fd(&writer, line.as_bytes(), fd).await?,
                 None => 0,
             };
-            writer.write_all(&line.as_bytes()[sent..]).await?;
+            writer.write_all(&line.as_bytes()[sent_bytes..]).await?;
         }
-        let answer = tokio::time::timeout(REPLY_TIMEOUT, receiver).await;
+
+        let reply = tokio::time::timeout(REPLY_TIMEOUT, reply_receiver).await;
         unpoisoned(&self.replies).by_id.remove(&id);
-        match answer {
-            Ok(Ok(answer)) => answer,
+        match reply {
+            Ok(Ok(result)) => result,
+            // The reading task has dropped the sender, because the connection ended.
             Ok(Err(_)) => Err(io::ErrorKind::NotConnected.into()),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
 
-/// Sends at least the first byte, and the fd with it. Returns how many bytes were sent.
+/// Sends `fd` together with at least the first byte of the line. Returns how many bytes were sent.
 async fn send_with_fd(
     writer: &OwnedWriteHalf,
     line: &[u8],
@@ -148,15 +162,15 @@ async fn send_with_fd(
     let socket: &UnixStream = writer.as_ref();
     loop {
         socket.writable().await?;
-        let sent = || sys::fd::send(socket.as_fd(), line, Some(fd));
-        match socket.try_io(Interest::WRITABLE, sent) {
+        let send = || sys::fd::send(socket.as_fd(), line, Some(fd));
+        match socket.try_io(Interest::WRITABLE, send) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
             sent => return sent,
         }
     }
 }
 
-/// Reads a line; 0 bytes at the end of the connection. A line without an end is an error.
+/// Reads a line and returns its length, which is 0 at the end of the connection. An overlong line is an error.
 async fn read_line(
     reader: &mut (impl tokio::io::AsyncBufRead + Unpin),
     line: &mut String,
@@ -168,6 +182,7 @@ async fn read_line(
     Ok(length)
 }
 
+/// Reads and dispatches messages until the connection ends, and then fails all pending commands.
 async fn read_messages(
     mut reader: impl tokio::io::AsyncBufRead + Unpin,
     replies: SharedReplies,
@@ -196,6 +211,7 @@ async fn read_messages(
     pending.by_id.clear();
 }
 
+/// Delivers one message, which is either an event or the reply to a command.
 fn dispatch(
     mut message: Value,
     replies: &SharedReplies,
@@ -204,38 +220,35 @@ fn dispatch(
 ) {
     if let Some(name) = message["event"].as_str() {
         log::debug!("QEMU event {name}");
-        let told_event = match name {
+        let vm_event = match name {
             "SHUTDOWN" if message["data"]["guest"] == true => Some(VmEvent::GuestShutdown),
             "RESET" => Some(VmEvent::Reset),
             _ => None,
         };
-        if let Some(event) = told_event {
-            // There is no receiver any more once the VM is gone.
-            drop(vm_events.send(event));
+        if let Some(vm_event) = vm_event {
+            // This fails once the VM is gone.
+            drop(vm_events.send(vm_event));
         }
+
         let name = name.to_owned();
-        // Usually there is no receiver.
-        drop(events.send(QmpEvent {
-            name,
-            data: message["data"].take(),
-            received_at: Instant::now(),
-        }));
+        let event = QmpEvent { name, data: message["data"].take(), received_at: Instant::now() };
+        // This fails if nobody has subscribed, which is the usual case.
+        drop(events.send(event));
         return;
     }
-    let Some(sender) = message["id"].as_u64().and_then(|id| unpoisoned(replies).by_id.remove(&id))
-    else {
-        return;
-    };
+
+    let Some(id) = message["id"].as_u64() else { return };
+    let Some(reply_sender) = unpoisoned(replies).by_id.remove(&id) else { return };
     let error = &message["error"];
-    let answer = match error["desc"].as_str() {
+    let result = match error["desc"].as_str() {
         Some(description) => Err(io::Error::new(error_kind(&error["class"]), description)),
         None => Ok(message["return"].take()),
     };
-    // The caller may have given up.
-    drop(sender.send(answer));
+    // The caller may have stopped waiting.
+    drop(reply_sender.send(result));
 }
 
-/// The kind for a class of QEMU's errors. Other classes have no meaning of their own (QEMU's qapi/error.json).
+/// Maps a QMP error class to an error kind. The other classes carry no useful meaning (QEMU's `qapi/error.json`).
 fn error_kind(class: &Value) -> io::ErrorKind {
     match class.as_str() {
         Some("CommandNotFound") => io::ErrorKind::Unsupported,
@@ -244,7 +257,7 @@ fn error_kind(class: &Value) -> io::ErrorKind {
     }
 }
 
-/// Fuzzes a VMM that may send anything.
+/// Fuzzes the client with a VMM that sends arbitrary bytes after the handshake, and then hangs up.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let runtime =
@@ -252,11 +265,11 @@ pub(crate) fn fuzz(data: &[u8]) {
     runtime.block_on(async {
         let (ours, mut theirs) = UnixStream::pair().expect("sockets");
         let greeting = b"{\"QMP\": {}}\r\n{\"return\": {}, \"id\": 1}\r\n";
-        let said = [greeting, &data[..data.len().min(1 << 16)]].concat();
+        let input = [greeting, &data[..data.len().min(1 << 16)]].concat();
         let (sender, _shutdown) = tokio::sync::mpsc::unbounded_channel();
         let (written, qmp) = tokio::join!(
             async {
-                let written = theirs.write_all(&said).await;
+                let written = theirs.write_all(&input).await;
                 theirs.shutdown().await.and(written)
             },
             Qmp::connect(ours, sender)

@@ -1,14 +1,15 @@
-//! Owns saving a running QEMU machine: its memory to a file that other VMs can map, the rest of its state, and a
-//! copy of its disk. It must not end the VM, which runs on unchanged.
+//! Saves a running QEMU VM to a snapshot: its memory to a file that forks can map, the state of its devices, and copies
+//! of its disks. The VM keeps running afterwards.
+//!
+//! The VM's memory is not in a file or, if the VM is a fork, is in a file that must not change. So the VM, the
+//! *source*, is live-migrated to a second QEMU, the *receiver*, whose memory is the new file. The receiver never runs
+//! the guest. It only writes out the device state, and is then killed.
 //!
 //! ```text
 //! source ══ live migration ══► relay ══► receiver, whose memory is the file ──► device state
-//!    │ stands still briefly      └─► pages of the memory file
+//!    │ pauses briefly            └─► pages of the memory file
 //!    └─ backup of its disk's overlay
 //! ```
-//!
-//! The VM's own memory is not in a file, or, if the VM was restored, in a file that must not change. So a
-//! second QEMU, whose memory is the new file, receives the VM as if from another host.
 
 use std::fs::File;
 use std::io;
@@ -35,115 +36,137 @@ use crate::model::spec::Arch;
 use crate::store::optional;
 use crate::sys::{holes, nofollow};
 
-/// The pause between two flushes of the memory file while it is filled.
+/// How often the memory file is synced while it is being filled.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One attempt to save a VM.
 struct SaveAttempt<'a> {
-    machine: &'a QemuVm,
+    vm: &'a QemuVm,
     plan: &'a SavePlan,
-    paused: bool,
+    /// Whether the VM was already paused, and must stay so.
+    was_paused: bool,
     barrier: &'a SaveBarrier,
-    disks: Vec<(DiskPlan, DiskSave)>,
+    extra_disks: Vec<ExtraDiskSave>,
     receiver: QemuVm,
-    /// Open from the start, because the kernel reports a failed write only to those who had the file open.
+    /// The memory file. It is open from the start, because the kernel only reports a failed writeback to descriptors
+    /// that were open at the time.
     memory: Arc<File>,
 }
 
+/// An attached extra disk, and the files for saving it.
+struct ExtraDiskSave {
+    disk: DiskPlan,
+    files: DiskSave,
+}
+
+/// Implements [`BackendVm::save`].
 pub(super) async fn save(
-    machine: &QemuVm,
+    vm: &QemuVm,
     plan: &SavePlan,
-    paused: bool,
+    was_paused: bool,
     ports: Vec<OwnedFd>,
     barrier: &SaveBarrier,
 ) -> Result<SaveOutcome> {
-    let save = SaveAttempt::new(machine, plan, paused, ports, barrier).await?;
-    let copied = save.supervise(async {
-        let migration = Migration::begin(save.ends(), Pace::Finish).await?;
-        save.finish(migration).await
+    let attempt = SaveAttempt::new(vm, plan, was_paused, ports, barrier).await?;
+    let copy = attempt.supervise(async {
+        let migration = Migration::begin(attempt.ends(), Pace::Finish).await?;
+        attempt.finish(migration).await
     });
-    let outcome = copied.await?;
-    save.make_durable().await.map(|()| outcome)
+    let outcome = copy.await?;
+    attempt.make_durable().await?;
+    Ok(outcome)
 }
 
+/// Implements [`BackendVm::save_early`].
 pub(super) async fn save_early(
-    machine: &QemuVm,
+    vm: &QemuVm,
     plan: &SavePlan,
     ports: Vec<OwnedFd>,
     barrier: &SaveBarrier,
 ) -> Result<Option<SaveOutcome>> {
-    // Only an emulated guest takes seconds to prepare.
-    if machine.plan.accel != Accel::Tcg {
+    // Only an emulated guest takes seconds to prepare, so the others would gain nothing.
+    if vm.plan.accel != Accel::Tcg {
         return Ok(None);
     }
-    let save = SaveAttempt::new(machine, plan, false, ports, barrier).await?;
-    let copied = save.supervise(async {
-        match early_copy::begin(save.ends(), barrier).await? {
-            Some(migration) => save.finish(migration).await.map(Some),
+
+    let attempt = SaveAttempt::new(vm, plan, false, ports, barrier).await?;
+    let copy = attempt.supervise(async {
+        match early_copy::begin(attempt.ends(), barrier).await? {
+            Some(migration) => attempt.finish(migration).await.map(Some),
             None => Ok(None),
         }
     });
-    let Some(outcome) = copied.await? else {
+    let Some(outcome) = copy.await? else {
         log::info!("{} was not prepared in time, so its memory is copied again", plan.vm);
+        // The ordinary save that follows creates these again.
         optional::remove_file(&plan.memory)?;
         optional::remove_file(&plan.spare.with_extension(SPARE_VARIABLES))?;
-        plan.spare_tpm.as_deref().map_or(Ok(()), optional::remove_dir)?;
+        if let Some(spare_tpm) = &plan.spare_tpm {
+            optional::remove_dir(spare_tpm)?;
+        }
         return Ok(None);
     };
-    save.make_durable().await.map(|()| Some(outcome))
+    attempt.make_durable().await?;
+    Ok(Some(outcome))
 }
 
 impl<'a> SaveAttempt<'a> {
+    /// Creates the memory file and starts the receiver. A failure releases the other VMs from the barrier.
     async fn new(
-        machine: &'a QemuVm,
+        vm: &'a QemuVm,
         plan: &'a SavePlan,
-        paused: bool,
+        was_paused: bool,
         ports: Vec<OwnedFd>,
         barrier: &'a SaveBarrier,
     ) -> Result<Self> {
-        let disks = pair_extra_disks(machine, plan).await.inspect_err(|_| barrier.fail())?;
-        let memory = create_memory_file(machine, plan).inspect_err(|_| barrier.fail())?.into();
-        let receiver = start_receiver(machine, plan, &disks, ports).await;
+        let extra_disks = pair_extra_disks(vm, plan).await.inspect_err(|_| barrier.fail())?;
+        let memory = create_memory_file(vm, plan).inspect_err(|_| barrier.fail())?.into();
+        let receiver = start_receiver(vm, plan, &extra_disks, ports).await;
         let receiver = receiver.inspect_err(|_| barrier.fail())?;
-        Ok(Self { machine, plan, paused, barrier, disks, receiver, memory })
+        Ok(Self { vm, plan, was_paused, barrier, extra_disks, receiver, memory })
     }
 
     fn ends(&self) -> MigrationEnds<'_> {
-        // On Arm, the size of a page in the stream depends on the VM.
-        let has_known_pages = self.machine.plan.arch == Arch::X86_64;
-        // The relay skips zero pages, so the receiver must not have written anything when it started.
-        let is_blank = matches!(holes::next_part(&self.memory, 0), Ok(None));
+        // The relay assumes pages of 4 KiB, but on Arm their size in the stream depends on the VM.
+        let has_known_page_size = self.vm.plan.arch == Arch::X86_64;
+        // The relay skips zero pages, so the receiver must not have written to the file when it started.
+        let is_file_blank = matches!(holes::next_part(&self.memory, 0), Ok(None));
+        let can_relay = has_known_page_size && is_file_blank;
         MigrationEnds {
-            source: &self.machine.qmp,
-            accel: self.machine.plan.accel,
+            source: &self.vm.qmp,
+            accel: self.vm.plan.accel,
             receiver: &self.receiver.qmp,
-            memory: (has_known_pages && is_blank).then_some(&self.memory),
+            memory: can_relay.then_some(&self.memory),
         }
     }
 
-    /// Runs the copy for as long as both VMMs live, and then ends the receiver. After a failure the VM runs on.
+    /// Runs `copy` until it ends or the VM does, and then kills the receiver. After a failure, this resumes the VM.
     async fn supervise<T>(&self, copy: impl Future<Output = io::Result<T>>) -> Result<T> {
-        let Self { machine, plan, receiver, .. } = self;
+        let Self { vm, plan, receiver, .. } = self;
         let copied = tokio::select! {
             copied = copy => copied,
-            () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
+            () = vm.vmm.wait() => Err(io::Error::other("the VM stopped")),
             never = flush_periodically(&plan.memory) => match never {},
         };
-        let killed = match copied {
+
+        // If the receiver was killed from outside, that is the real cause. Find out before killing it here.
+        let external_kill = match copied {
             Ok(_) => None,
             Err(_) => exit::killed(&plan.vm, receiver.vmm.ended()).await,
         };
         receiver.vmm.kill().await;
-        let error = match copied {
+        let cause = match copied {
             Ok(outcome) => return Ok(outcome),
-            Err(error) => error,
+            Err(cause) => cause,
         };
+
         self.barrier.fail();
-        resume_after_failure(machine, self.paused).await;
-        let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| vmm::log_tail(log));
-        Err(killed.unwrap_or_else(|| self.error(error).detail(logs.join("\n"))))
+        resume_after_failure(vm, self.was_paused).await;
+        let logs = [&vm.plan.vmm_log, &plan.vmm_log].map(|log| vmm::log_tail(log));
+        Err(external_kill.unwrap_or_else(|| self.error(cause).detail(logs.join("\n"))))
     }
 
+    /// Runs [`complete_save`], and fails early if the receiver exits.
     async fn finish(&self, migration: Migration<'_>) -> io::Result<SaveOutcome> {
         tokio::select! {
             saved = complete_save(self, migration) => saved,
@@ -151,25 +174,29 @@ impl<'a> SaveAttempt<'a> {
         }
     }
 
+    /// Corrects the clock in the device state, and syncs all of the snapshot's files.
     async fn make_durable(&self) -> Result<()> {
-        let plan = self.plan;
-        let copies = plan.disks.iter().map(|disk| &disk.copy);
-        let files: Vec<_> = [&plan.device, &plan.disk].into_iter().chain(copies).cloned().collect();
+        let device_state = self.plan.device.clone();
+        let mut disk_copies = vec![self.plan.disk.clone()];
+        disk_copies.extend(self.plan.disks.iter().map(|disk| disk.copy.clone()));
         let memory = self.memory.clone();
-        let finished = vmm::run_blocking(move || {
-            clock::mark_unreliable(&files[0])?;
+
+        let synced = vmm::run_blocking(move || {
+            clock::mark_unreliable(&device_state)?;
             memory.sync_all()?;
-            files.iter().try_for_each(|file| vmm::sync_file(file))
+            vmm::sync_file(&device_state)?;
+            disk_copies.iter().try_for_each(|file| vmm::sync_file(file))
         });
-        finished.await.map_err(|e| self.error(e))
+        synced.await.map_err(|e| self.error(e))
     }
 
-    fn error(&self, error: io::Error) -> Error {
-        vmm::save_error(&self.plan.vm, "VM", &self.plan.memory, error)
+    fn error(&self, cause: io::Error) -> Error {
+        vmm::save_error(&self.plan.vm, "VM", &self.plan.memory, cause)
     }
 }
 
-/// Flushes the memory file again and again, so that little is left for the final flush, which also reports any error.
+/// Keeps syncing the memory file, so that little is left for the final sync. Errors are ignored here, because the final
+/// sync reports them.
 async fn flush_periodically(memory: &Path) -> ! {
     loop {
         tokio::time::sleep(FLUSH_INTERVAL).await;
@@ -178,44 +205,61 @@ async fn flush_periodically(memory: &Path) -> ! {
     }
 }
 
-/// Each extra disk of the VM, and where to save it.
-async fn pair_extra_disks(machine: &QemuVm, plan: &SavePlan) -> Result<Vec<(DiskPlan, DiskSave)>> {
-    let attached = machine.extra_disks.lock().await.attached.clone();
-    let pair = |disk: DiskPlan| {
-        let save = plan.disks.iter().find(|save| save.name == disk.placed.name)?;
-        Some((disk, save.clone()))
-    };
-    let pairs: Option<Vec<_>> = attached.into_iter().map(pair).collect();
-    pairs.filter(|pairs| pairs.len() == plan.disks.len()).ok_or_else(|| {
+/// Finds the plan's files for each attached extra disk. Fails unless the plan lists exactly the disks that are
+/// attached.
+async fn pair_extra_disks(vm: &QemuVm, plan: &SavePlan) -> Result<Vec<ExtraDiskSave>> {
+    let mismatch = || {
         Error::new(ErrorKind::Conflict, "one of the VM's disks is being attached or detached")
             .hint("if the attach or detach call was interrupted, repeat it, then save the VM")
-    })
+    };
+    let attached = vm.extra_disks.lock().await.attached.clone();
+    if attached.len() != plan.disks.len() {
+        return Err(mismatch());
+    }
+
+    let mut pairs = Vec::new();
+    for disk in attached {
+        let Some(files) = plan.disks.iter().find(|files| files.name == disk.placed.name) else {
+            return Err(mismatch());
+        };
+        pairs.push(ExtraDiskSave { disk, files: files.clone() });
+    }
+    Ok(pairs)
 }
 
-fn create_memory_file(machine: &QemuVm, plan: &SavePlan) -> Result<File> {
+/// Creates the memory file as one hole of the size of the guest's memory.
+fn create_memory_file(vm: &QemuVm, plan: &SavePlan) -> Result<File> {
     let failed = |e| Error::io("create", &plan.memory, e);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
     let memory = nofollow::open_file(&plan.memory, flags).map_err(failed)?;
-    memory.set_len(args::memory_kib(&machine.plan) << 10).map_err(failed)?;
+    memory.set_len(args::memory_kib(&vm.plan) << 10).map_err(failed)?;
     Ok(memory)
 }
 
-/// Starts a QEMU like the VM's own, with the plan's file as its memory.
+/// Starts the receiver, with the plan's memory file as its memory.
+///
+/// A migration needs the same devices on both sides, but the source is still using its own files. So the receiver gets
+/// a *spare* for each writable file: a throwaway disk or directory from the plan.
 async fn start_receiver(
-    machine: &QemuVm,
+    vm: &QemuVm,
     plan: &SavePlan,
-    disks: &[(DiskPlan, DiskSave)],
+    extra_disks: &[ExtraDiskSave],
     ports: Vec<OwnedFd>,
 ) -> Result<QemuVm> {
-    let spare = |(disk, save): &(DiskPlan, DiskSave)| {
-        let mut spare = DiskPlan { file: save.spare.clone(), ..disk.clone() };
+    let mut spare_disks = Vec::new();
+    for ExtraDiskSave { disk, files } in extra_disks {
+        let mut spare = DiskPlan { file: files.spare.clone(), ..disk.clone() };
         spare.placed.disk.durable = false;
-        spare
+        spare_disks.push(spare);
+    }
+    let spare_tpm = match (&vm.plan.tpm, &plan.spare_tpm) {
+        (Some(tpm), Some(state)) => Some(TpmPlan { state: state.clone(), ..tpm.clone() }),
+        _ => None,
     };
-    let tpm = machine.plan.tpm.clone().zip(plan.spare_tpm.clone());
-    let mut like = BootPlan {
-        disks: disks.iter().map(spare).collect(),
-        tpm: tpm.map(|(tpm, state)| TpmPlan { state, ..tpm }),
+
+    let mut receiver_plan = BootPlan {
+        disks: spare_disks,
+        tpm: spare_tpm,
         disk: plan.spare.clone(),
         console: NO_CONSOLE.into(),
         vmm_log: plan.vmm_log.clone(),
@@ -223,93 +267,107 @@ async fn start_receiver(
         durable: false,
         restore: None,
         memory: None,
-        ..machine.plan.clone()
+        ..vm.plan.clone()
     };
-    like.hardware.gdb = false;
-    // Each VMM needs a file of its own, which may belong to a user of its own. The content comes with the VM.
-    if let Boot::Firmware(FirmwareFiles { variables: Some(variables), .. }) = &mut like.boot {
+    receiver_plan.hardware.gdb = false;
+    // The two VMMs may run as different users, so each needs its own file for the firmware's variables. Their current
+    // values arrive with the migration.
+    if let Boot::Firmware(FirmwareFiles { variables: Some(variables), .. }) =
+        &mut receiver_plan.boot
+    {
         let spare = plan.spare.with_extension(SPARE_VARIABLES);
-        sparse::copy(&std::mem::replace(variables, spare), variables)?;
+        sparse::copy(variables, &spare)?;
+        *variables = spare;
     }
-    start(&like, MemoryBacking::Received(&plan.memory), ports).await
+    start(&receiver_plan, MemoryBacking::Received(&plan.memory), ports).await
 }
 
-/// Completes the migration, and saves the disks and the device state.
+/// Completes the migration, copies the disks, resumes the guest, and writes the device state.
+///
+/// The disks must be copied as they were at the instant when the migration paused the guest. Everything that can wait
+/// until the guest has resumed does so, to keep the pause short.
 async fn complete_save(
-    save: &SaveAttempt<'_>,
+    attempt: &SaveAttempt<'_>,
     migration: Migration<'_>,
 ) -> io::Result<SaveOutcome> {
-    let SaveAttempt { machine, plan, paused, barrier, disks, receiver, .. } = save;
-    let (source, mut events) = (&machine.qmp, machine.qmp.events());
-    let still = migration.finish().await?;
-    // A VM whose state was sent has released its disk. QEMU 10 can take the disk back while the VM stands
-    // still. Older versions cannot, so the disk is copied completely before the VM runs on.
-    let active = match source.execute_with("blockdev-set-active", &json!({ "active": true })).await
-    {
+    let SaveAttempt { vm, plan, was_paused, barrier, extra_disks, receiver, .. } = attempt;
+    let source = &vm.qmp;
+    let mut events = source.events();
+    let paused_at = migration.finish().await?;
+
+    // After a migration, QEMU has released its disks for the destination's sake. QEMU 10 can take them back while the
+    // guest is paused, so the copy of the root disk can continue after it resumes. Older versions cannot, and must
+    // finish the copy during the pause.
+    let activated = source.execute_with("blockdev-set-active", &json!({ "active": true })).await;
+    let can_copy_while_running = match activated {
         Ok(()) => true,
         Err(e) if migration::is_unknown_command(&e) => false,
         Err(e) => return Err(e),
     };
-    let mut durable = machine.durable_disks();
-    for (disk, save) in disks {
-        if let Some(disk) = durable.remove(save.name.as_str()) {
-            disk.copy_to(save.copy.clone()).await?;
-            continue;
+
+    // The holder serves the durable disks, so it copies those itself. QEMU copies the others, one at a time.
+    let mut durable = vm.durable_disks();
+    for ExtraDiskSave { disk, files } in extra_disks {
+        if let Some(served) = durable.remove(files.name.as_str()) {
+            served.copy_to(files.copy.clone()).await?;
+        } else {
+            let node = args::slots::node_name(&disk.placed);
+            migration::begin_disk_copy(source, &node, &files.copy).await?;
+            migration::finish_disk_copy(source, &mut events).await?;
         }
-        migration::begin_disk_copy(source, &args::slots::node_name(&disk.placed), &save.copy)
-            .await?;
-        migration::finish_disk_copy(source, &mut events).await?;
     }
     if let Some(root) = durable.remove(ROOT) {
         root.copy_to(plan.disk.clone()).await?;
     } else {
         migration::begin_disk_copy(source, DISK_NODE, &plan.disk).await?;
-        if !active {
+        if !can_copy_while_running {
             migration::finish_disk_copy(source, &mut events).await?;
         }
     }
+
     if !barrier.wait().await {
         return Err(io::Error::other(
             "another VM that had to be saved at the same instant could not be saved",
         ));
     }
-    if !paused {
+    if !was_paused {
         source.execute("cont").await?;
     }
-    let paused = still.map_or_default(|since| since.elapsed());
+    let pause_duration = paused_at.map_or_default(|instant| instant.elapsed());
+
     migration::save_device(&receiver.qmp, &plan.device).await?;
-    if active && !machine.plan.durable {
+    if can_copy_while_running && !vm.plan.durable {
         migration::finish_disk_copy(source, &mut events).await?;
     }
-    Ok(SaveOutcome { paused })
+    Ok(SaveOutcome { paused: pause_duration })
 }
 
-/// Copies the disk's own overlay, as it is now, to the empty overlay at `target`.
-pub(super) async fn copy_disk(machine: &QemuVm, target: &Path) -> Result<()> {
-    let (qmp, mut events) = (&machine.qmp, machine.qmp.events());
-    let file = target.to_owned();
-    let copying = async {
-        if let Some(root) = machine.durable_disks().remove(ROOT) {
-            root.copy_to(file.clone()).await?;
+/// Implements [`BackendVm::copy_disk`].
+pub(super) async fn copy_disk(vm: &QemuVm, target: &Path) -> Result<()> {
+    let mut events = vm.qmp.events();
+    let owned_target = target.to_owned();
+    let copy = async {
+        if let Some(root) = vm.durable_disks().remove(ROOT) {
+            root.copy_to(owned_target.clone()).await?;
         } else {
-            migration::begin_disk_copy(qmp, DISK_NODE, target).await?;
-            migration::finish_disk_copy(qmp, &mut events).await?;
+            migration::begin_disk_copy(&vm.qmp, DISK_NODE, target).await?;
+            migration::finish_disk_copy(&vm.qmp, &mut events).await?;
         }
-        vmm::run_blocking(move || vmm::sync_file(&file)).await
+        vmm::run_blocking(move || vmm::sync_file(&owned_target)).await
     };
     let copied = tokio::select! {
-        copied = copying => copied,
-        () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
+        copied = copy => copied,
+        () = vm.vmm.wait() => Err(io::Error::other("the VM stopped")),
     };
-    copied.map_err(|e| vmm::save_error(&machine.plan.vm, "disk", target, e))
+    copied.map_err(|e| vmm::save_error(&vm.plan.vm, "disk", target, e))
 }
 
-/// Lets the VM run on as before, after a failure.
-async fn resume_after_failure(machine: &QemuVm, paused: bool) {
+/// Returns the VM to the state that it had before a failed save.
+async fn resume_after_failure(vm: &QemuVm, was_paused: bool) {
     let began = Instant::now();
-    // A migration that is over cannot be cancelled.
-    drop(machine.qmp.execute("migrate_cancel").await);
-    if !paused && let Err(e) = machine.execute("cont", json!({})).await {
+    // The migration may be over already, in which case there is nothing to cancel.
+    drop(vm.qmp.execute("migrate_cancel").await);
+    if !was_paused && let Err(e) = vm.execute("cont", json!({})).await {
         log::warn!("cannot resume a VM after its save failed: {}", e.report());
     }
     log::info!("the VM resumed {} ms after its save failed", began.elapsed().as_millis());

@@ -1,4 +1,11 @@
-//! Owns QEMU's command line: a plan in, arguments out. It must not do any I/O.
+//! Builds QEMU's command line from a boot plan. Nothing here does I/O.
+//!
+//! `arguments` is what QEMU is started with. `description` is almost the same text, and snapshots store its hash to
+//! tell whether they fit a VM. **For any plan that a release supported, no byte of the description may change, nor the
+//! order of its arguments.** When QEMU deprecates an option, only `arguments` switches to the new form.
+//!
+//! This file adds the devices that every VM has. `slots` then adds the extra disks, and `hardware` the optional
+//! hardware. Sockets are not named by path: QEMU inherits them under the descriptor numbers that are defined here.
 
 mod hardware;
 pub(super) mod slots;
@@ -13,72 +20,79 @@ use crate::model::machine::{Accel, NetworkKind};
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, QemuWorkaround, Turns};
 use crate::model::spec::Arch;
 
-/// The descriptors of QEMU's tap and of its QMP connection.
+/// The descriptor of the main NIC's port, which is a tap or a socket to the switch.
 pub(super) const TAP_FD: RawFd = 10;
 pub(super) const QMP_FD: RawFd = 11;
-
-/// The descriptor of the connection to the server of a durable VM's disk.
+/// The descriptor of the NBD connection to a durable root disk.
 pub(super) const DISK_FD: RawFd = 12;
-/// The descriptor of the first extra NIC; the others follow.
+/// The descriptor of the first extra NIC. The other extra NICs follow, and then the control NIC.
 pub(super) const NICS_FD: RawFd = 13;
 /// The descriptor of the listener for gdb.
 pub(super) const GDB_FD: RawFd = 29;
-/// The ids of the disk's device, and of the block node that it uses while it has no fault.
+/// The IDs of the root disk's device, and of the block node that it uses while no errors are injected.
 pub(super) const DISK_DEVICE: &str = "vda";
 pub(super) const DISK_NODE: &str = "disk0";
-/// The id of the guest's memory.
+/// The ID of the guest's main memory.
 pub(super) const MEMORY_ID: &str = "ram0";
 
-/// The size of the cache for translated code, in MiB. Without a limit QEMU takes a gigabyte; a booted Debian needs
+/// The size of the emulator's cache for translated code. Without a limit, QEMU takes a gigabyte. A booted Debian needs
 /// less than this.
 const TRANSLATION_CACHE_MIB: u32 = 512;
-/// The same for a guest that has guests of its own, whose code is translated, too.
+/// The size for a guest that runs nested guests, whose code must be translated too.
 const TRANSLATION_CACHE_NESTED_MIB: u32 = 1024;
 
-/// Turns off the flags with which a processor says that it copies and fills memory fastest as bytes (`rep movsb`;
-/// CPUID's leaf 7, "Enhanced REP MOVSB/STOSB"). Guests' kernels and libraries rely on them, but QEMU emulates byte by
-/// byte. Without the flags they use eight bytes at a time: a boot of Debian 12 takes an eighth less processor time.
+/// Turns off the CPU flags that advertise `rep movsb` as the fastest way to copy and fill memory (CPUID leaf 7,
+/// "Enhanced REP MOVSB/STOSB"). Guest kernels and libraries believe them, but QEMU emulates that instruction byte by
+/// byte. Without the flags, guests copy eight bytes at a time, and a boot of Debian 12 takes an eighth less CPU time.
 const NO_FAST_STRING_COPY: &str = ",erms=off,fsrm=off";
 
-/// Lima turns the same two features off: on an Intel Mac, QEMU can abort on 1 GiB pages (lima-vm/lima#1485), and macOS only
-/// enables AVX-512 after a trap. Such a Mac cannot save VMs, so no snapshot's hash depends on this.
+/// The host CPU without two features that cause trouble on an Intel Mac, as in Lima. QEMU can abort on 1 GiB pages
+/// (lima-vm/lima#1485), and macOS only enables AVX-512 after a trap. Such a Mac cannot save VMs, so no snapshot's hash
+/// depends on this text.
 const INTEL_MAC_CPU: &str = "host,pdpe1gb=off,avx512vl=off";
 
-/// The backing of the guest's memory.
+/// Where the guest's memory is stored. With a file, QEMU starts paused and waits for an incoming migration.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum MemoryBacking<'a> {
-    /// Anonymous memory of the VMM.
+    /// Anonymous memory, for a VM that boots.
     Anonymous,
-    /// A file that always has the content of the guest's memory. A guest is received over QMP and stays paused.
+    /// A shared mapping of a new snapshot's memory file, for the QEMU that receives a VM in order to save it.
     Received(&'a Path),
-    /// The content of a file, mapped privately, so that what the guest writes is its own. A guest is received over QMP.
+    /// A private mapping of a snapshot's memory file, for a fork. The guest's writes never reach the file.
     Restored(&'a Path),
 }
 
+/// The arguments that QEMU is started with.
 pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<String> {
     build(plan, memory, false)
 }
 
-/// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
+/// Describes the hardware that the guest can observe. Snapshots store the hash of this text, so it must never change.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
     build(plan, MemoryBacking::Anonymous, true)
 }
 
 fn build(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<String> {
     let mut args = Args(Vec::new());
-    // QEMU 11.0 deprecates this option, so only the description still has it.
+    // QEMU 11.0 deprecates `debug-threads`, so it only remains in the description.
     let thread_names = if is_description { ",debug-threads=on" } else { "" };
     args.add("-name", format!("guest={}{thread_names}", plan.vm));
     args.flag("-nodefaults");
     args.flag("-no-user-config");
     args.0.extend(QEMU_CONFINEMENT.map(str::to_owned));
     args.add("-display", "none");
+
     add_machine(&mut args, plan);
+    args.add("-accel", accel_option(plan));
+    args.add("-cpu", cpu_option(plan));
     args.add("-smp", hardware::smp_option(plan));
     add_memory(&mut args, plan, memory);
     add_boot(&mut args, &plan.boot);
+
+    // QEMU assigns PCI addresses in the order of the arguments. The devices that every VM has come first, so that
+    // fixtures and extra NICs do not move them.
     add_root_and_seed_disks(&mut args, plan);
-    add_nic(&mut args, plan.network, (0, TAP_FD), &plan.mac);
+    add_nic(&mut args, plan.network, &nic_id(0), TAP_FD, &plan.mac);
     if plan.control_nic {
         add_control_nic(&mut args, plan);
     }
@@ -86,61 +100,65 @@ fn build(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Ve
     args.add("-device", "virtio-rng-pci,rng=rng0");
     args.add("-device", "virtio-balloon-pci");
     if plan.arch == Arch::X86_64 {
-        // A guest with the driver of this device renews its randomness when it is restored as another VM.
+        // A guest with a driver for this device reseeds its random number generator when it is restored as a fork.
         args.add("-device", "vmgenid,guid=auto");
     }
-    // Fixtures come last, so that they do not move the other devices.
+
     add_fixtures(&mut args, plan);
-    for (place, further) in (0..).zip(&plan.nics) {
-        add_nic(&mut args, plan.network, (place + 1, NICS_FD + place), &further.mac);
+    for (index, nic) in plan.nics.iter().enumerate() {
+        add_nic(&mut args, plan.network, &nic_id(index + 1), extra_nic_fd(index), &nic.mac);
     }
     for slot in 0..plan.nic_slots {
-        // Nothing can be attached to the root bus of these VMs while they run.
+        // The root bus does not support hot-plugging, so each NIC that may be attached later needs an empty port.
         args.add("-device", format!("pcie-root-port,id={},chassis={}", slot_id(slot), slot + 1));
     }
-    // The console's file is QEMU's standard output. Only newer versions have input for a chardev `file`.
-    let is_heard = plan.console != Path::new(NO_CONSOLE);
-    args.add(
-        "-chardev",
-        if is_heard { "stdio,id=console0,signal=off" } else { "null,id=console0" },
-    );
+
+    // The console file is QEMU's standard output. A `file` chardev would only accept input in newer versions.
+    let has_console = plan.console != Path::new(NO_CONSOLE);
+    let console = if has_console { "stdio,id=console0,signal=off" } else { "null,id=console0" };
+    args.add("-chardev", console);
     args.add("-serial", "chardev:console0");
+
     args.add("-chardev", format!("socket,id=qmp0,fd={QMP_FD}"));
+    // QEMU 11.1 deprecates `-mon`, so it only remains in the description. Every version accepts `-qmp`.
     if is_description {
         args.add("-mon", "chardev=qmp0,mode=control");
     } else {
-        // QEMU 11.1 deprecates `-mon`; every version takes this form.
         args.add("-qmp", "chardev:qmp0");
     }
+
     slots::add_all(&mut args, plan, is_description);
     hardware::add_rest(&mut args, plan);
     args.0
 }
 
-/// The id of the network behind the NIC with that number.
+/// The ID of a NIC's *netdev*, the QEMU object that carries its frames. The main NIC is number 0.
 pub(super) fn nic_id(number: usize) -> String {
     format!("net{number}")
 }
 
-/// The id of a slot for a NIC that is attached later.
+/// The ID of a port into which a NIC can be hot-plugged.
 pub(super) fn slot_id(slot: u8) -> String {
     format!("slot{slot}")
 }
 
-/// A NIC with its number, behind that descriptor.
-fn add_nic(args: &mut Args, network: NetworkKind, (number, fd): (i32, RawFd), mac: &str) {
-    add_netdev(args, network, &format!("net{number}"), fd);
-    // No option ROM: nothing boots from the network.
-    args.add("-device", format!("virtio-net-pci,netdev=net{number},mac={mac},romfile="));
+/// The descriptor of the NIC at this index among the NICs after the main one.
+fn extra_nic_fd(index: usize) -> RawFd {
+    (NICS_FD..).nth(index).expect("the range has no end")
 }
 
-/// The guest agent's NIC, whose descriptor follows those of the other NICs. Its fixed PCI address is above the ones that
-/// QEMU assigns, so no other device moves, and the guest's kernel numbers this NIC last.
+fn add_nic(args: &mut Args, network: NetworkKind, id: &str, fd: RawFd, mac: &str) {
+    add_netdev(args, network, id, fd);
+    // The empty `romfile` omits the option ROM, since nothing boots from the network.
+    args.add("-device", format!("virtio-net-pci,netdev={id},mac={mac},romfile="));
+}
+
+/// Adds the guest agent's NIC, whose descriptor follows the descriptors of the extra NICs.
 fn add_control_nic(args: &mut Args, plan: &BootPlan) {
-    let fd = (NICS_FD..).nth(plan.nics.len()).expect("the range has no end");
-    add_netdev(args, plan.network, "control0", fd);
+    add_netdev(args, plan.network, "control0", extra_nic_fd(plan.nics.len()));
+    // The fixed PCI address is above the ones that QEMU assigns, so no other device moves, and the guest's kernel
+    // numbers this NIC last. Live mounts use the address 1c, and disk slots use 1d and 1e.
     let mac = agent::MAC;
-    // Live mounts have the address 1c, and disk slots 1d and 1e.
     args.add("-device", format!("virtio-net-pci,netdev=control0,mac={mac},romfile=,addr=1b"));
 }
 
@@ -153,34 +171,31 @@ fn add_netdev(args: &mut Args, network: NetworkKind, id: &str, fd: RawFd) {
 }
 
 fn add_machine(args: &mut Args, plan: &BootPlan) {
-    let machine = match plan.arch {
-        // An emulated guest that its own loader boots does not get `tsc=reliable`. The HPET's counter wraps after 43 s, the
-        // only other one after 4.7 s.
-        Arch::X86_64
-            if plan.accel == Accel::Tcg && matches!(plan.boot, Boot::Firmware(_) | Boot::Bios) =>
-        {
-            "q35"
-        }
+    // An emulated guest that boots through its own boot loader does not get the kernel argument `tsc=reliable`. It
+    // keeps time with a counter that wraps, and loses time if it stalls for that long. So it gets the HPET, whose
+    // counter wraps after 43 s. The only other one wraps after 4.7 s.
+    let uses_boot_loader = matches!(plan.boot, Boot::Firmware(_) | Boot::Bios);
+    let needs_hpet = plan.accel == Accel::Tcg && uses_boot_loader;
+    let machine_type = match plan.arch {
+        Arch::X86_64 if needs_hpet => "q35",
         Arch::X86_64 => "q35,hpet=off",
         Arch::Aarch64 => "virt",
     };
+    // With NUMA, each node names its own memory backend instead.
     match plan.hardware.numa_nodes {
-        Some(_) => args.add("-machine", machine),
-        None => args.add("-machine", format!("{machine},memory-backend={MEMORY_ID}")),
+        Some(_) => args.add("-machine", machine_type),
+        None => args.add("-machine", format!("{machine_type},memory-backend={MEMORY_ID}")),
     }
-    let model = plan.hardware.cpu_model.as_deref();
+}
+
+/// The value of `-accel`: KVM on Linux, HVF on macOS, or QEMU's emulator, TCG.
+fn accel_option(plan: &BootPlan) -> String {
     match plan.accel {
-        Accel::Kvm => {
-            args.add("-accel", "kvm");
-            args.add("-cpu", model.unwrap_or("host"));
+        Accel::Kvm => "kvm".to_owned(),
+        Accel::Hvf if plan.workaround == Some(QemuWorkaround::EmulatedInterruptController) => {
+            "hvf,kernel-irqchip=off".to_owned()
         }
-        Accel::Hvf => {
-            let emulates_irqchip =
-                plan.workaround == Some(QemuWorkaround::EmulatedInterruptController);
-            args.add("-accel", if emulates_irqchip { "hvf,kernel-irqchip=off" } else { "hvf" });
-            let host = if plan.arch == Arch::X86_64 { INTEL_MAC_CPU } else { "host" };
-            args.add("-cpu", model.unwrap_or(host));
-        }
+        Accel::Hvf => "hvf".to_owned(),
         Accel::Tcg => {
             let cache_mib =
                 if plan.nested_virt { TRANSLATION_CACHE_NESTED_MIB } else { TRANSLATION_CACHE_MIB };
@@ -188,60 +203,78 @@ fn add_machine(args: &mut Args, plan: &BootPlan) {
                 Turns::SideBySide => "multi",
                 Turns::InTurn => "single",
             };
-            args.add("-accel", format!("tcg,thread={threads},tb-size={cache_mib}"));
-            let cpu = match plan.arch {
-                // This is an Armv8.2 CPU, and E0PD came with Armv8.5. `max` has no property to turn it off.
-                Arch::Aarch64 if plan.workaround == Some(QemuWorkaround::CpuWithoutE0pd) => {
-                    "neoverse-n1"
-                }
-                // The architected pointer authentication is very slow to emulate (QEMU's
-                // docs/system/arm/cpu-features.rst).
-                Arch::Aarch64 => "max,pauth-impdef=on",
-                Arch::X86_64 if plan.nested_virt => "max,svm=on,npt=on",
-                // `max` has svm, too. Without svm, mounts and udev fail in a Debian 12 guest (QEMU 7.2: in two boots of
-                // two without it, in none of four with it).
-                Arch::X86_64 => "max",
-            };
-            let slow = if plan.arch == Arch::X86_64 { NO_FAST_STRING_COPY } else { "" };
-            args.add("-cpu", model.unwrap_or(&format!("{cpu}{slow}")));
+            format!("tcg,thread={threads},tb-size={cache_mib}")
         }
     }
 }
 
-/// How much memory a VM has. An emulated VM has two pages more than asked for: QEMU before 9.0 loses what a
-/// guest writes while its memory is copied, if the memory is a multiple of 64 pages. When QEMU collects the dirty marks
-/// page by page, it makes the emulated processors' TLBs notice writes again; when it collects them for 64 pages at
-/// once, it forgets to (`cpu_physical_memory_sync_dirty_bitmap`; fixed by "physmem: Fix migration dirty bitmap
-/// coherency with TCG memory access"). QEMU refuses a memory file that does not end at a page of the host, which has 16 KiB on
-/// Apple silicon.
-pub(super) fn memory_kib(plan: &BootPlan) -> u64 {
-    let asked = u64::from(plan.memory_mib) << 10;
+/// The value of `-cpu`. A model that the user has chosen is passed unchanged.
+fn cpu_option(plan: &BootPlan) -> String {
+    if let Some(model) = plan.hardware.cpu_model.as_deref() {
+        return model.to_owned();
+    }
     match plan.accel {
-        Accel::Tcg if !hardware::has_special_memory(plan) => {
-            asked + (rustix::param::page_size() as u64 >> 10).max(8)
-        }
-        _ => asked,
+        Accel::Hvf if plan.arch == Arch::X86_64 => INTEL_MAC_CPU.to_owned(),
+        Accel::Kvm | Accel::Hvf => "host".to_owned(),
+        Accel::Tcg => emulated_cpu(plan),
     }
 }
 
-/// The memory's id is the same for all three backings, because QEMU finds saved memory by the id.
+fn emulated_cpu(plan: &BootPlan) -> String {
+    match plan.arch {
+        // This is an Armv8.2 CPU, and E0PD came with Armv8.5. The model `max` has no property that turns it off.
+        Arch::Aarch64 if plan.workaround == Some(QemuWorkaround::CpuWithoutE0pd) => {
+            "neoverse-n1".to_owned()
+        }
+        // The standard algorithm for pointer authentication is very slow to emulate (QEMU's
+        // docs/system/arm/cpu-features.rst).
+        Arch::Aarch64 => "max,pauth-impdef=on".to_owned(),
+        Arch::X86_64 if plan.nested_virt => format!("max,svm=on,npt=on{NO_FAST_STRING_COPY}"),
+        // `max` includes SVM, AMD's virtualization extension, even here. Turning it off makes mounts and udev fail in a
+        // Debian 12 guest: on QEMU 7.2, two of two boots failed without it, and none of four with it.
+        Arch::X86_64 => format!("max{NO_FAST_STRING_COPY}"),
+    }
+}
+
+/// The actual size of the guest's memory. An emulated VM gets slightly more than it asked for, to avoid a QEMU bug.
+///
+/// QEMU before 9.0 loses some of an emulated guest's writes during a migration if the memory size is a multiple of 64
+/// pages. It then collects the dirty bits for 64 pages at once, and forgets to make the emulated CPUs' TLBs notice the
+/// next write (`cpu_physical_memory_sync_dirty_bitmap`; fixed by "physmem: Fix migration dirty bitmap coherency with
+/// TCG memory access"). With any other size it collects them page by page, which works.
+pub(super) fn memory_kib(plan: &BootPlan) -> u64 {
+    const TWO_GUEST_PAGES_KIB: u64 = 8;
+
+    let requested_kib = u64::from(plan.memory_mib) << 10;
+    if plan.accel != Accel::Tcg || hardware::has_special_memory(plan) {
+        return requested_kib;
+    }
+    // QEMU refuses a memory file that does not end at a host page, and those are 16 KiB on Apple silicon.
+    let host_page_kib = rustix::param::page_size() as u64 >> 10;
+    requested_kib + host_page_kib.max(TWO_GUEST_PAGES_KIB)
+}
+
 fn add_memory(args: &mut Args, plan: &BootPlan, memory: MemoryBacking<'_>) {
     if hardware::has_special_memory(plan) {
         return hardware::add_memory(args, plan);
     }
-    let file = |file: &Path, share: &str| {
+    let file_backend = |file: &Path, share: &str| {
         let file = escape_commas(&path_text(file));
         format!("memory-backend-file,mem-path={file},share={share}")
     };
-    let (kind, incoming) = match memory {
-        MemoryBacking::Anonymous => ("memory-backend-ram".to_owned(), false),
-        MemoryBacking::Received(memory) => (file(memory, "on"), true),
-        MemoryBacking::Restored(memory) => (file(memory, "off"), true),
+    let backend = match memory {
+        MemoryBacking::Anonymous => "memory-backend-ram".to_owned(),
+        MemoryBacking::Received(file) => file_backend(file, "on"),
+        MemoryBacking::Restored(file) => file_backend(file, "off"),
     };
+
     let size_kib = memory_kib(plan);
     args.add("-m", format!("{size_kib}K"));
-    args.add("-object", format!("{kind},id={MEMORY_ID},size={size_kib}K"));
-    if incoming {
+    // A migration matches memory by its ID, so all three backings use the same one.
+    args.add("-object", format!("{backend},id={MEMORY_ID},size={size_kib}K"));
+
+    if !matches!(memory, MemoryBacking::Anonymous) {
+        // Stay paused, and wait for the QMP command `migrate-incoming`.
         args.flag("-S");
         args.add("-incoming", "defer");
     }
@@ -257,11 +290,9 @@ fn add_boot(args: &mut Args, boot: &Boot) {
             args.add("-append", cmdline.clone());
         }
         Boot::Firmware(FirmwareFiles { code, variables, format }) => {
-            let flash = |unit: u8, file: &Path, more: &str| {
-                format!(
-                    "if=pflash,unit={unit},format={format},file={}{more}",
-                    escape_commas(&path_text(file))
-                )
+            let flash = |unit: u8, file: &Path, options: &str| {
+                let file = escape_commas(&path_text(file));
+                format!("if=pflash,unit={unit},format={format},file={file}{options}")
             };
             args.add("-drive", flash(0, code, ",readonly=on"));
             if let Some(variables) = variables {
@@ -272,14 +303,16 @@ fn add_boot(args: &mut Args, boot: &Boot) {
     }
 }
 
+/// Adds the root disk and the cloud-init seed. Each is a stack of *block nodes*, with a guest device on top.
 fn add_root_and_seed_disks(args: &mut Args, plan: &BootPlan) {
     if plan.durable {
+        // The holder handles the qcow2 files itself, and serves their content as a raw disk.
         let server = format!("driver=nbd,server.type=fd,server.str={DISK_FD}");
         args.add("-blockdev", format!("{server},node-name=file0,discard=unmap"));
         args.add("-blockdev", format!("driver=raw,node-name={DISK_NODE},file=file0,discard=unmap"));
     } else {
-        // This ignores flushes, including those that keep qcow2's own tables consistent, so it is only for disks that
-        // nobody reads after a crash.
+        // `no-flush` also ignores the flushes that keep qcow2's own tables consistent. It is therefore only used for
+        // ephemeral disks, which nobody reads after a crash.
         let cache = if plan.ephemeral { ",cache.no-flush=on" } else { "" };
         let file = format!("driver=file,filename={}{cache}", escape_commas(&path_text(&plan.disk)));
         args.add("-blockdev", format!("{file},node-name=file0,discard=unmap"));
@@ -288,7 +321,7 @@ fn add_root_and_seed_disks(args: &mut Args, plan: &BootPlan) {
             format!("driver=qcow2,node-name={DISK_NODE},file=file0,discard=unmap{cache}{backing}");
         args.add("-blockdev", disk);
     }
-    // A firmware boots from no other device. Index 0 is the kernel that QEMU itself loads.
+    // `bootindex` keeps a firmware from booting any other device. Index 0 belongs to a kernel that QEMU loads itself.
     let device = format!("virtio-blk-pci,id={DISK_DEVICE},drive={DISK_NODE},bootindex=1");
     args.add("-device", device);
     add_read_only_file(args, "seed0", &plan.seed);
@@ -304,40 +337,44 @@ fn add_fixtures(args: &mut Args, plan: &BootPlan) {
     }
 }
 
-/// Adds a block node for a file that nobody writes to.
+/// Adds a read-only block node for a file.
 fn add_read_only_file(args: &mut Args, node: &str, file: &Path) {
     let file = escape_commas(&path_text(file));
     args.add("-blockdev", format!("driver=file,node-name={node},filename={file},read-only=on"));
 }
 
-/// Names the layers below the disk one by one, because the names in the files are relative to the directory they were
-/// made in. Returns the option that puts the disk on it.
+/// Adds a block node for the image and for each layer above it. Returns the `backing` option that puts the root disk on
+/// top of them.
+///
+/// QEMU could follow the backing file names in the qcow2 headers, but those are relative to the directory in which each
+/// file was created. They are also untrusted, because a VMM that wrote a disk may have changed its header.
 fn add_layers(args: &mut Args, plan: &BootPlan) -> String {
-    // The name in the disk's own header is not trusted: a VMM that wrote the disk may have changed it.
     if plan.image.as_os_str().is_empty() {
         return String::new();
     }
-    let layer = |args: &mut Args, node: &str, kind: &str, file: &Path, backing: &str| {
-        add_read_only_file(args, &format!("{node}-file"), file);
-        let layer =
-            format!("driver={kind},node-name={node},file={node}-file,read-only=on{backing}");
-        args.add("-blockdev", layer);
-    };
-    layer(args, "image0", "raw", &plan.image, "");
+    add_layer(args, "image0", "raw", &plan.image, "");
+
+    // The plan lists the top layer first, and each node must come after the one below it.
     let mut below = "image0".to_owned();
     for (number, file) in plan.layers.iter().enumerate().rev() {
         let node = format!("layer{number}");
-        layer(args, &node, "qcow2", file, &format!(",backing={below}"));
+        add_layer(args, &node, "qcow2", file, &format!(",backing={below}"));
         below = node;
     }
     format!(",backing={below}")
+}
+
+fn add_layer(args: &mut Args, node: &str, driver: &str, file: &Path, backing: &str) {
+    add_read_only_file(args, &format!("{node}-file"), file);
+    let layer = format!("driver={driver},node-name={node},file={node}-file,read-only=on{backing}");
+    args.add("-blockdev", layer);
 }
 
 fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Inside an option list a comma is doubled (qemu(1), "Options").
+/// Escapes a value for a comma-separated option list, by doubling its commas (qemu(1), "Options").
 fn escape_commas(value: &str) -> String {
     value.replace(',', ",,")
 }
@@ -356,145 +393,4 @@ impl Args {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::machine::Backend;
-
-    fn plan() -> BootPlan {
-        BootPlan::sample(Backend::Qemu, Accel::Tcg)
-    }
-
-    fn line(plan: &BootPlan) -> String {
-        arguments(plan, MemoryBacking::Anonymous).join(" ")
-    }
-
-    #[test]
-    fn emulation_bounds_its_cache_and_kvm_takes_the_hosts_processor() {
-        assert!(
-            line(&plan())
-                .contains("-accel tcg,thread=multi,tb-size=512 -cpu max,erms=off,fsrm=off -smp 2")
-        );
-        let in_turn = BootPlan { turns: Turns::InTurn, ..plan() };
-        assert!(line(&in_turn).contains("-accel tcg,thread=single,tb-size=512 -cpu max,"));
-        let kvm = BootPlan { accel: Accel::Kvm, ..plan() };
-        assert!(line(&kvm).contains("-accel kvm -cpu host"));
-    }
-
-    #[test]
-    fn guests_with_guests_get_the_extension_and_a_larger_cache() {
-        let nested = BootPlan { nested_virt: true, ..plan() };
-        assert!(line(&nested).contains("tb-size=1024 -cpu max,svm=on,npt=on,erms=off,fsrm=off"));
-        let kvm = BootPlan { accel: Accel::Kvm, ..nested };
-        assert!(line(&kvm).contains("-accel kvm -cpu host -smp"));
-    }
-
-    #[test]
-    fn arm_guests_get_the_virt_machine() {
-        let arm = BootPlan { arch: Arch::Aarch64, ..plan() };
-        assert!(line(&arm).contains(
-            "-machine virt,memory-backend=ram0 -accel tcg,thread=multi,tb-size=512 -cpu max,pauth-impdef=on"
-        ));
-    }
-
-    #[test]
-    fn a_workaround_changes_both_the_arguments_and_the_description() {
-        for (accel, workaround, words) in [
-            (
-                Accel::Hvf,
-                QemuWorkaround::EmulatedInterruptController,
-                "hvf,kernel-irqchip=off -cpu host",
-            ),
-            (Accel::Tcg, QemuWorkaround::CpuWithoutE0pd, "-cpu neoverse-n1 "),
-        ] {
-            let usual = BootPlan { accel, arch: Arch::Aarch64, ..plan() };
-            let changed = BootPlan { workaround: Some(workaround), ..usual.clone() };
-            assert!(line(&changed).contains(words) && !line(&usual).contains(words));
-            assert_ne!(description(&changed), description(&usual));
-        }
-    }
-
-    #[test]
-    fn only_throw_away_disks_ignore_flushes() {
-        assert!(!line(&plan()).contains("no-flush"));
-        let ephemeral = line(&BootPlan { ephemeral: true, ..plan() });
-        assert_eq!(ephemeral.matches("cache.no-flush=on").count(), 2, "{ephemeral}");
-    }
-
-    #[test]
-    fn a_durable_disk_is_served() {
-        let line = line(&BootPlan { durable: true, ..plan() });
-        assert!(line.contains("driver=nbd,server.type=fd,server.str=12,node-name=file0"), "{line}");
-        assert!(!line.contains("disk.qcow2"));
-    }
-
-    #[test]
-    fn an_emulated_machine_has_memory_that_is_saved_page_by_page() {
-        const TOGETHER_KIB: u64 = 64 * 4;
-        let kib = |accel| memory_kib(&BootPlan { accel, ..plan() });
-        assert_eq!(kib(Accel::Kvm), 1 << 20);
-        assert!(!kib(Accel::Tcg).is_multiple_of(TOGETHER_KIB));
-        assert!((kib(Accel::Tcg) << 10).is_multiple_of(rustix::param::page_size() as u64));
-        assert!(line(&plan()).contains(&format!("-m {}K -object", kib(Accel::Tcg))));
-    }
-
-    #[test]
-    fn a_machine_that_comes_in_has_its_memory_in_a_file() {
-        let file = Path::new("/m,m");
-        let restored = arguments(&plan(), MemoryBacking::Restored(file)).join(" ");
-        let size = format!("id=ram0,size={}K", memory_kib(&plan()));
-        assert!(restored.contains(&format!(
-            "-object memory-backend-file,mem-path=/m,,m,share=off,{size} -S -incoming defer"
-        )));
-        let received = arguments(&plan(), MemoryBacking::Received(file)).join(" ");
-        assert!(received.contains("mem-path=/m,,m,share=on"), "{received}");
-        assert!(line(&plan()).contains(&format!("-object memory-backend-ram,{size} -kernel")));
-    }
-
-    #[test]
-    fn layers_are_told_from_the_image_up() {
-        let layers = vec!["/top.qcow2".into(), "/low.qcow2".into()];
-        let line = line(&BootPlan { layers, ..plan() });
-        assert!(
-            line.contains("driver=raw,node-name=image0,file=image0-file,read-only=on"),
-            "{line}"
-        );
-        assert!(line.contains("node-name=layer1,file=layer1-file,read-only=on,backing=image0"));
-        assert!(line.contains("node-name=layer0,file=layer0-file,read-only=on,backing=layer1"));
-        assert!(line.contains("node-name=disk0,file=file0,discard=unmap,backing=layer0"));
-    }
-
-    #[test]
-    fn fixtures_are_drives_that_cannot_be_written_to() {
-        let line = line(&plan().with_fixture());
-        assert!(line.contains(
-            "-device vmgenid,guid=auto -blockdev driver=file,node-name=fixture0,filename=/f,,f/fixture-0.img,read-only=on \
-             -device virtio-blk-pci,drive=fixture0,serial=fleetbox-0 -chardev"
-        ), "{line}");
-    }
-
-    #[test]
-    fn commas_in_paths_stay_in_the_path() {
-        assert!(line(&plan()).contains("driver=file,filename=/a,,b/disk.qcow2,node-name=file0"));
-    }
-
-    #[test]
-    fn the_initrd_is_optional() {
-        assert!(line(&plan()).contains("-kernel /k -initrd /i -append root=/dev/vda1"));
-        let boot = Boot::Kernel { kernel: "/k".into(), initrd: None, cmdline: String::new() };
-        assert!(!line(&BootPlan { boot, ..plan() }).contains("-initrd"));
-    }
-
-    #[test]
-    fn a_firmware_is_read_only_and_its_variables_are_the_machines() {
-        let boot = Boot::Firmware(FirmwareFiles {
-            code: "/CODE.fd".into(),
-            variables: Some("/own.fd".into()),
-            format: "raw".into(),
-        });
-        let line = line(&BootPlan { boot, ..plan() });
-        assert!(line.contains(
-            "-drive if=pflash,unit=0,format=raw,file=/CODE.fd,readonly=on -drive if=pflash,unit=1,format=raw,file=/own.fd"
-        ));
-        assert!(!line.contains("-kernel") && !line.contains("-append"), "{line}");
-    }
-}
+mod tests;

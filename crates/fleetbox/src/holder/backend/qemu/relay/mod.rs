@@ -1,11 +1,17 @@
-//! Takes the guest's memory out of a migration stream and writes it straight to the memory file. The rest of the stream
-//! goes on to the receiving QEMU.
+//! Speeds up a save by taking the guest's memory out of the migration stream and writing it straight to the memory
+//! file. The rest of the stream goes on to the *receiver*, the second QEMU that maps this file (see `save`).
 //!
-//! QEMU would write through a mapping, at the cost of a page fault for every page, and would read every zero page to see
-//! whether it must be cleared. That is most of the CPU time of a save.
+//! The receiver could write the pages itself, but it would take a page fault for every page, and would read every zero
+//! page to see whether it must be cleared. That is most of the CPU time of a save.
 //!
-//! The format is that of QEMU's `migration/savevm.c` and `migration/ram.c`, without optional capabilities. From the
-//! first thing that is not understood, the stream passes unchanged, so a new format only makes a save slower.
+//! The stream consists of *parts*, such as sections and their footers. A RAM section contains a *record* for each page
+//! that it sends, and a page is sent again whenever the guest has changed it. Each page belongs to a *RAM block*, which
+//! is either main memory or something small like a ROM. This file parses the stream, and `memory_file` writes the
+//! pages.
+//!
+//! The format is defined in QEMU's `migration/savevm.c` and `migration/ram.c`, and no optional capabilities are
+//! supported. From the first unknown part or record on, the stream passes unchanged, so a new format only makes a save
+//! slower.
 
 mod memory_file;
 #[cfg(test)]
@@ -30,7 +36,10 @@ const COMMAND: u8 = 0x08;
 const SECTION_FOOTER: u8 = 0x7e;
 
 // A record in a RAM section begins with an offset, whose low bits are these flags.
+
+/// One byte follows, which fills the whole page.
 const ZERO_PAGE: u64 = 0x02;
+/// The names and sizes of all RAM blocks follow. The offset is their total size.
 const BLOCK_LIST: u64 = 0x04;
 const DATA_PAGE: u64 = 0x08;
 const END_OF_RECORDS: u64 = 0x10;
@@ -53,7 +62,8 @@ pub(super) fn relay(source: impl Read, receiver: impl Write, memory: &File) -> i
         while relay.relay_part()? {}
     }
     relay.flush()?;
-    // The receiver acts on what it has, so nothing may wait in a buffer.
+
+    // Pass the rest through unparsed. The receiver acts on the data as it arrives, so nothing may wait in a buffer.
     loop {
         let bytes = relay.source.fill_buf()?;
         if bytes.is_empty() {
@@ -68,18 +78,20 @@ pub(super) fn relay(source: impl Read, receiver: impl Write, memory: &File) -> i
 struct StreamRelay<'a, R, W> {
     source: BufReader<R>,
     receiver: W,
-    /// What has been read for the receiver.
+    /// The bytes that have been read and must still be sent to the receiver.
     unsent: Vec<u8>,
     memory: MemoryFile<'a>,
+    /// The section ID that the stream uses for RAM, once that section has started.
     ram_section: Option<[u8; 4]>,
     /// Whether the current RAM block is the guest's main memory, as opposed to a ROM.
     is_main_memory: bool,
-    /// For each page of main memory, whether the receiver has been sent it.
+    /// For each page of main memory, whether a version of it has gone to the receiver.
     is_forwarded: Vec<bool>,
 }
 
 impl<R: Read, W: Write> StreamRelay<'_, R, W> {
-    /// Relays one part of the stream. Returns false at one that it does not know, which may have been read in part.
+    /// Relays one part of the stream. Returns false if the part is unknown. Whatever was read of it is then in
+    /// `unsent`.
     fn relay_part(&mut self) -> io::Result<bool> {
         match self.forward_array()? {
             [CONFIGURATION] => {
@@ -88,6 +100,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
                 self.forward(name_bytes.into())?;
             }
             [COMMAND] => {
+                // Two bytes identify the command, and two give the length of its data.
                 let [_, _, high, low] = self.forward_array()?;
                 self.forward(u16::from_be_bytes([high, low]).into())?;
             }
@@ -102,7 +115,10 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
             }
             [SECTION_PART | SECTION_END] => {
                 let id = self.forward_array()?;
-                return Ok(Some(id) == self.ram_section && self.relay_ram_records()?);
+                if Some(id) != self.ram_section {
+                    return Ok(false);
+                }
+                return self.relay_ram_records();
             }
             [SECTION_FOOTER] => {
                 let _id: [u8; 4] = self.forward_array()?;
@@ -113,23 +129,27 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         Ok(true)
     }
 
+    /// Relays the records of a RAM section up to its end marker. Returns false at an unknown record.
     fn relay_ram_records(&mut self) -> io::Result<bool> {
         loop {
-            let mut head = [0; 8];
-            self.source.read_exact(&mut head)?;
-            let offset = u64::from_be_bytes(head) & !FLAGS;
-            let flags = u64::from_be_bytes(head) & FLAGS;
+            let mut header = [0; 8];
+            self.source.read_exact(&mut header)?;
+            let offset = u64::from_be_bytes(header) & !FLAGS;
+            let flags = u64::from_be_bytes(header) & FLAGS;
             let kind = flags & !SAME_BLOCK;
             let is_page = kind == ZERO_PAGE || kind == DATA_PAGE;
-            // A record that names a block is forwarded, so the receiver always knows the current one. The receiver
-            // writes that page at some later time, so it must also get every newer version of the page.
-            let is_ours = is_page && flags & SAME_BLOCK != 0 && self.is_main_memory;
-            if is_ours && !self.is_forwarded[self.memory.index_of(offset)?] {
+
+            // Pages of main memory go to the file, with two exceptions. A record that names its RAM block is forwarded,
+            // because the receiver must always know the current block. And once a page has been forwarded, so are all
+            // its newer versions: the receiver writes it at some later time, which could undo a write made here.
+            let names_block = flags & SAME_BLOCK == 0;
+            let can_store = is_page && !names_block && self.is_main_memory;
+            if can_store && !self.is_forwarded[self.memory.index_of(offset)?] {
                 self.store_page(offset, kind)?;
                 continue;
             }
 
-            self.unsent.extend_from_slice(&head);
+            self.unsent.extend_from_slice(&header);
             match flags {
                 END_OF_RECORDS => return Ok(true),
                 BLOCK_LIST => self.forward_block_list(offset)?,
@@ -139,6 +159,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         }
     }
 
+    /// Reads the body of a page record into the memory file.
     fn store_page(&mut self, offset: u64, kind: u64) -> io::Result<()> {
         if kind == DATA_PAGE {
             return self.source.read_exact(self.memory.page(offset)?);
@@ -148,6 +169,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         self.memory.fill_page(offset, fill[0])
     }
 
+    /// Forwards the body of a page record, and keeps track of the current RAM block.
     fn forward_page(&mut self, offset: u64, flags: u64) -> io::Result<()> {
         if flags & SAME_BLOCK == 0 {
             self.is_main_memory = self.forward_name()? == MEMORY_ID.as_bytes();
@@ -155,18 +177,22 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         if self.is_main_memory {
             self.is_forwarded[self.memory.index_of(offset)?] = true;
         }
-        self.forward(if flags & DATA_PAGE == 0 { 1 } else { PAGE_BYTES }).map(drop)
+        let body_bytes = if flags & DATA_PAGE == 0 { 1 } else { PAGE_BYTES };
+        self.forward(body_bytes)?;
+        Ok(())
     }
 
     /// Forwards the names and sizes of the RAM blocks.
     fn forward_block_list(&mut self, mut total_bytes: u64) -> io::Result<()> {
         while total_bytes > 0 {
             self.forward_name()?;
-            total_bytes = total_bytes.saturating_sub(u64::from_be_bytes(self.forward_array()?));
+            let block_bytes = u64::from_be_bytes(self.forward_array()?);
+            total_bytes = total_bytes.saturating_sub(block_bytes);
         }
         Ok(())
     }
 
+    /// Forwards a name that is preceded by a length byte, and returns it.
     fn forward_name(&mut self) -> io::Result<&[u8]> {
         let [length] = self.forward_array()?;
         self.forward(length.into())
@@ -178,7 +204,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         Ok(bytes)
     }
 
-    /// Reads bytes for the receiver, and returns them.
+    /// Reads `count` bytes, queues them for the receiver, and returns them.
     fn forward(&mut self, count: usize) -> io::Result<&[u8]> {
         if self.unsent.len() > BUFFER_BYTES {
             self.flush()?;
@@ -189,8 +215,9 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         Ok(&self.unsent[begin..])
     }
 
-    /// The file comes first: the receiver overwrites pages with newer versions, and its devices read the memory.
     fn flush(&mut self) -> io::Result<()> {
+        // The file must be written first. The queued bytes may contain newer versions of its pages, or the state of
+        // devices that read the guest's memory as they are loaded.
         self.memory.flush()?;
         self.receiver.write_all(&self.unsent)?;
         self.unsent.clear();

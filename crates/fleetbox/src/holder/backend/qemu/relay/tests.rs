@@ -1,4 +1,4 @@
-//! Tests the relay with made-up streams. Every snapshot of a real guest tests it with QEMU's.
+//! Tests the relay with synthetic migration streams. Every snapshot of a real guest also tests it with QEMU's stream.
 
 use super::*;
 
