@@ -1,5 +1,7 @@
-//! Owns the VMM's REST interface: each request has a connection of its own and gets one answer (cloud-hypervisor's
-//! `docs/api.md`). It must not know what the requests mean.
+//! A minimal client for cloud-hypervisor's REST API (its `docs/api.md`).
+//!
+//! Each request is an HTTP PUT on a new connection, and only its success or error is returned. The callers choose the
+//! actions, such as `vm.pause`.
 
 use std::io;
 use std::time::Duration;
@@ -12,17 +14,18 @@ use crate::holder::net::Network;
 
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
-/// The client of the VMM's interface. Its socket's name exists only in the cluster's network namespace.
+/// The client for one VMM. It connects through `network`, because the API socket is an abstract one whose name only
+/// exists in the cluster's network namespace.
 #[derive(Debug, Clone)]
 pub(super) struct Api {
     network: Network,
-    name: String,
+    socket_name: String,
     reply_timeout: Duration,
 }
 
 impl Api {
-    pub(super) fn new(network: Network, name: String, reply_timeout: Duration) -> Self {
-        Self { network, name, reply_timeout }
+    pub(super) fn new(network: Network, socket_name: String, reply_timeout: Duration) -> Self {
+        Self { network, socket_name, reply_timeout }
     }
 
     #[cfg(test)]
@@ -30,12 +33,12 @@ impl Api {
         Self { reply_timeout, ..self.clone() }
     }
 
-    /// Sends a request for an action.
+    /// Requests an action, with the usual timeout.
     pub(super) async fn put(&self, action: &str, body: Option<Value>) -> io::Result<()> {
         self.put_with_timeout(self.reply_timeout, action, body).await
     }
 
-    /// Sends a request for an action that may take that long.
+    /// Requests an action that may take as long as `reply_timeout`.
     pub(super) async fn put_with_timeout(
         &self,
         reply_timeout: Duration,
@@ -46,20 +49,22 @@ impl Api {
     }
 
     async fn exchange(&self, action: &str, body: Option<Value>) -> io::Result<()> {
-        let stream = self.network.connect_local(&self.name).await?;
+        let stream = self.network.connect_local(&self.socket_name).await?;
         let request = Request::put(format!("http://localhost/api/v1/{action}"))
             .header("accept", "application/json")
             .body(())
             .map_err(io::Error::other)?;
         let body = body.map_or_default(|body| body.to_string());
-        let answer = crate::base::http::ask(stream, request, body.as_bytes()).await?;
-        let status = answer.status();
-        let words = answer.body(REPLY_BYTES_MAX).await?;
-        if (200..300).contains(&status) { Ok(()) } else { Err(parse_error(status, &words)) }
+        let response = crate::base::http::ask(stream, request, body.as_bytes()).await?;
+        let status = response.status();
+        let response_body = response.body(REPLY_BYTES_MAX).await?;
+        let is_success = (200..300).contains(&status);
+        if is_success { Ok(()) } else { Err(parse_error(status, &response_body)) }
     }
 }
 
-/// The VMM's own error: a list of texts, from the outermost to the cause.
+/// Converts an error response. Its body is a JSON list of messages, from the outermost error to the root cause. They
+/// are escaped, because the VMM is not trusted.
 fn parse_error(status: u16, body: &[u8]) -> io::Error {
     let chain: Vec<String> = serde_json::from_slice(body).unwrap_or_default();
     if chain.is_empty() {

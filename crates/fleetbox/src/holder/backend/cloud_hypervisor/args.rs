@@ -1,4 +1,8 @@
-//! Owns cloud-hypervisor's command line: a plan in, arguments out. It must not do any I/O.
+//! Builds cloud-hypervisor's command line from a boot plan. Nothing here does I/O.
+//!
+//! `arguments` boots a VM, and `restore_arguments` restores one. `description` is almost the same text as `arguments`,
+//! and snapshots store its hash to tell whether they fit a VM. For any plan that a release supported, no byte of the
+//! description may change, nor the order of its arguments.
 
 use std::os::fd::RawFd;
 use std::path::Path;
@@ -7,125 +11,149 @@ use crate::model::agent;
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Arch;
 
-/// The descriptors of cloud-hypervisor's tap, its API's listener and the pipe for its events.
+/// The descriptor numbers under which the VMM inherits the main NIC's tap, the API's listener and the event pipe.
 pub(super) const TAP_FD: RawFd = 10;
 pub(super) const API_FD: RawFd = 11;
 pub(super) const EVENTS_FD: RawFd = 12;
-/// The names of the devices that belong to one VM.
+/// The device IDs of the root disk and the cloud-init seed. A restore finds them by ID to replace their paths.
 pub(super) const DISK_ID: &str = "disk0";
 pub(super) const SEED_ID: &str = "seed0";
-/// These are the defaults of version 53. Naming them gives the guest the same NIC on versions whose defaults differ.
+/// The defaults of version 53. Stating them gives the guest the same NIC on versions with other defaults.
 const OFFLOADS: &str = ",offload_tso=on,offload_ufo=on,offload_csum=on";
 
-/// The descriptors of the NICs, in their order.
+/// The descriptor numbers of the NICs, in order.
 pub(super) fn nic_fds() -> impl Iterator<Item = RawFd> {
     std::iter::once(TAP_FD).chain(EVENTS_FD + 1..)
 }
 
-/// The MAC addresses of the NICs, in their order.
+/// The MAC addresses of the NICs, in order: the main NIC, the extra NICs, and the control NIC.
 pub(super) fn macs(plan: &BootPlan) -> impl Iterator<Item = &str> {
     let extra = plan.nics.iter().map(|nic| nic.mac.as_str());
-    std::iter::once(plan.mac.as_str()).chain(extra).chain(plan.control_nic.then_some(agent::MAC))
+    let control = plan.control_nic.then_some(agent::MAC);
+    std::iter::once(plan.mac.as_str()).chain(extra).chain(control)
 }
 
-/// The id of the NIC with that number; the first one is 0.
+/// The device ID of a NIC. The main NIC is number 0.
 pub(super) fn nic_id(number: usize) -> String {
     format!("net{number}")
 }
 
-/// The id of the drive of the fixture with that number.
+/// The device ID of a fixture's drive.
 pub(super) fn fixture_id(number: usize) -> String {
     format!("fixture{number}")
 }
 
-/// The arguments of a VM that boots. `landlock` is whether the host's kernel can confine the VMM to its files.
+/// The arguments that boot the VM. `landlock` is whether the host's kernel lets the VMM restrict its own file access.
 pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
-    // The console's file is the VMM's standard output. With `file=` the VMM would empty it at each reset.
+    // `tty` writes the console to the VMM's standard output, which is the console file. With `file=`, the VMM would
+    // truncate that file at each reset, and lose the panic that caused the reset.
     build(plan, "tty".to_owned(), OFFLOADS, landlock)
 }
 
-/// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
+/// Describes the hardware that the guest can observe. Snapshots store the hash of this text, so it must never change.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
     build(plan, format!("file={}", quote_path(&plan.console)), "", false)
 }
 
+/// Builds both of the above. `serial` is the value of `--serial`, and `nic_options` is appended to each NIC.
 fn build(plan: &BootPlan, serial: String, nic_options: &str, landlock: bool) -> Vec<String> {
     let mut args = control_arguments();
-    let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     match &plan.boot {
         Boot::Kernel { kernel, initrd, cmdline } => {
-            add("--kernel", quote_path(kernel));
+            add(&mut args, "--kernel", quote_path(kernel));
             if let Some(initrd) = initrd {
-                add("--initramfs", quote_path(initrd));
+                add(&mut args, "--initramfs", quote_path(initrd));
             }
-            add("--cmdline", cmdline.clone());
+            add(&mut args, "--cmdline", cmdline.clone());
         }
-        Boot::Firmware(firmware) => add("--firmware", quote_path(&firmware.code)),
+        Boot::Firmware(firmware) => add(&mut args, "--firmware", quote_path(&firmware.code)),
         Boot::Bios | Boot::Nothing => {}
     }
-    add("--cpus", cpus_option(plan));
-    // Nothing shares this memory, but with `shared=on` only the memory that the guest ever wrote to is saved.
-    add("--memory", format!("size={}M,shared=on", plan.memory_mib));
-    // All disks follow one flag: if the flag is given twice, only the last one counts.
-    let disk = format!("image_type=qcow2,backing_files=on,id={DISK_ID}");
-    add("--disk", format!("path={},{disk}", quote_path(&plan.disk)));
-    let seed = (SEED_ID.to_owned(), plan.seed.as_path(), String::new());
-    let fixtures = plan.fixtures.iter().enumerate().map(|(number, drive)| {
-        (fixture_id(number), drive.image.as_path(), format!(",serial={}", drive.serial))
-    });
-    for (id, image, more) in std::iter::once(seed).chain(fixtures) {
-        args.push(format!("path={},image_type=raw,readonly=on,id={id}{more}", quote_path(image)));
-    }
-    // All NICs follow one flag, too.
-    let nics = macs(plan).zip(nic_fds()).enumerate();
+    add(&mut args, "--cpus", cpus_option(plan));
+    // Nothing shares this memory, but with `shared=on`, a save only writes the pages that the guest has written.
+    add(&mut args, "--memory", format!("size={}M,shared=on", plan.memory_mib));
+
+    // If a flag is repeated, only its last use counts. So all disks follow a single flag, and so do all NICs.
+    args.push("--disk".to_owned());
+    args.extend(disk_options(plan));
     args.push("--net".to_owned());
-    args.extend(nics.map(|(number, (mac, fd))| {
-        format!("fd=[{fd}],mac={mac},id={}{nic_options}", nic_id(number))
-    }));
-    let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
-    add("--serial", serial);
-    add("--console", "off".to_owned());
-    // Memory that the guest frees is given back to the host. The balloon keeps its memory when the guest runs out of
-    // memory, as with QEMU.
-    add("--balloon", "size=0,deflate_on_oom=off,free_page_reporting=on".to_owned());
+    for (number, (mac, fd)) in macs(plan).zip(nic_fds()).enumerate() {
+        args.push(format!("fd=[{fd}],mac={mac},id={}{nic_options}", nic_id(number)));
+    }
+
+    add(&mut args, "--serial", serial);
+    add(&mut args, "--console", "off".to_owned());
+    // Free page reporting returns memory that the guest frees to the host. As with QEMU, the balloon does not shrink
+    // when the guest runs out of memory.
+    add(&mut args, "--balloon", "size=0,deflate_on_oom=off,free_page_reporting=on".to_owned());
+
     if landlock {
         args.extend(["--landlock", "--landlock-rules"].map(str::to_owned));
-        let rule =
-            |(path, access): (&Path, &str)| format!("path={},access={access}", quote_path(path));
-        args.extend(landlock_rules(plan).map(rule));
+        for (path, access) in landlock_rules(plan) {
+            args.push(format!("path={},access={access}", quote_path(path)));
+        }
     }
     args.extend_from_slice(&plan.hardware.cloud_hypervisor_args);
     args
 }
 
-/// The command line for a VM that is restored: everything else is in that directory. That includes landlock,
-/// because the VMM takes `--landlock` only together with `--kernel` or `--firmware`.
-pub(super) fn restore_arguments(source: &Path, nics: usize) -> Vec<String> {
+fn add(args: &mut Vec<String>, flag: &str, value: String) {
+    args.push(flag.to_owned());
+    args.push(value);
+}
+
+/// The values of `--disk`: the root disk, the cloud-init seed, and the fixtures.
+fn disk_options(plan: &BootPlan) -> Vec<String> {
+    let read_only = |image: &Path, id: &str| {
+        format!("path={},image_type=raw,readonly=on,id={id}", quote_path(image))
+    };
+    let root = quote_path(&plan.disk);
+    let mut disks = vec![
+        format!("path={root},image_type=qcow2,backing_files=on,id={DISK_ID}"),
+        read_only(&plan.seed, SEED_ID),
+    ];
+    for (number, drive) in plan.fixtures.iter().enumerate() {
+        let options = read_only(&drive.image, &fixture_id(number));
+        disks.push(format!("{options},serial={}", drive.serial));
+    }
+    disks
+}
+
+/// The arguments that restore a VM from the directory `source`, and give it new taps.
+///
+/// All other settings come from the configuration in that directory. That includes Landlock, because the VMM only
+/// accepts `--landlock` together with `--kernel` or `--firmware`.
+pub(super) fn restore_arguments(source: &Path, nic_count: usize) -> Vec<String> {
+    let source_url = quote_path(Path::new(&url(source)));
+    let mut taps = Vec::new();
+    for (number, fd) in nic_fds().take(nic_count).enumerate() {
+        taps.push(format!("{}@[{fd}]", nic_id(number)));
+    }
+
     let mut args = control_arguments();
-    let source = quote_path(Path::new(&url(source)));
-    let fds = nic_fds().take(nics).enumerate();
-    let fds: Vec<String> = fds.map(|(number, fd)| format!("{}@[{fd}]", nic_id(number))).collect();
-    let restore = format!("source_url={source},net_fds=[{}],resume=on", fds.join(","));
-    args.extend(["--restore".to_owned(), restore]);
+    let restore = format!("source_url={source_url},net_fds=[{}],resume=on", taps.join(","));
+    add(&mut args, "--restore", restore);
     args
 }
 
-/// The URL of a directory for cloud-hypervisor, in which nothing is escaped.
+/// A directory's URL as cloud-hypervisor expects it, without any percent-encoding.
 pub(super) fn url(dir: &Path) -> String {
     format!("file://{}", dir.display())
 }
 
+/// The arguments that connect the VMM to the holder.
 fn control_arguments() -> Vec<String> {
-    let api = ["--api-socket".to_owned(), format!("fd={API_FD}")];
-    let events = ["--event-monitor".to_owned(), format!("fd={EVENTS_FD}")];
-    api.into_iter().chain(events).collect()
+    let mut args = Vec::new();
+    add(&mut args, "--api-socket", format!("fd={API_FD}"));
+    add(&mut args, "--event-monitor", format!("fd={EVENTS_FD}"));
+    args
 }
 
-/// The paths that the VMM may touch besides those of its command line: the layers of its disk, and a directory to
-/// write to.
+/// The paths that the VMM needs besides those in its other options, each with its Landlock access: the root disk's
+/// backing files, and the scratch directory for saves.
 pub(super) fn landlock_rules(plan: &BootPlan) -> impl Iterator<Item = (&Path, &'static str)> {
-    let below = plan.layers.iter().chain([&plan.image]).map(|path| (path.as_path(), "r"));
-    below.chain([(plan.scratch.as_path(), "rw")])
+    let backing_files = plan.layers.iter().chain([&plan.image]);
+    backing_files.map(|path| (path.as_path(), "r")).chain([(plan.scratch.as_path(), "rw")])
 }
 
 fn cpus_option(plan: &BootPlan) -> String {
@@ -137,7 +165,7 @@ fn cpus_option(plan: &BootPlan) -> String {
     format!("boot={}{nested}", plan.cpus)
 }
 
-/// A path as a value in an option list. A value that contains a separator must be in quotes (cloud-hypervisor's
+/// Formats a path as a value in an option list, in quotes if it contains a separator (cloud-hypervisor's
 /// `option_parser`).
 fn quote_path(path: &Path) -> String {
     let path = path.to_string_lossy();
@@ -218,7 +246,7 @@ mod tests {
     /// Returns the VMM's exit code and its message. No kernel, disk or snapshot of the arguments exists, so the VMM
     /// ends after it has parsed them.
     fn parsed_by(program: &Path, args: &[String]) -> (Option<i32>, String) {
-        #[expect(clippy::disallowed_methods, reason = "only the monitor knows its grammar")]
+        #[expect(clippy::disallowed_methods, reason = "only the VMM knows its grammar")]
         let output = std::process::Command::new(program).args(args).output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     }
@@ -239,7 +267,8 @@ mod tests {
             Boot::Kernel { kernel: "/k".into(), initrd: None, cmdline: String::new() },
             Boot::Firmware(FirmwareFiles { code, variables: None, format: "raw".into() }),
         ];
-        let (network, mac) = ("storage".to_owned(), "52:54:00:00:01:01".to_owned());
+        let network = "storage".to_owned();
+        let mac = "52:54:00:00:01:01".to_owned();
         let nic = PlacedNic { network, number: 1, mac, address: None, mtu: None };
         let full = BootPlan {
             layers: vec![first, second],

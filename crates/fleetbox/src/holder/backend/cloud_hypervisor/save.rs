@@ -1,13 +1,17 @@
-//! Owns saving a running VM and laying out the files from which one is restored: the requests to cloud-hypervisor,
-//! and the places of its files. The content of the files is `saved`'s part.
+//! Saves a running cloud-hypervisor VM to a snapshot's files, and prepares the files from which a fork is restored.
+//! `saved` deals with their content.
+//!
+//! cloud-hypervisor cannot migrate to a file, so the VM is paused for as long as it takes to write its memory. The
+//! disk's file is simply copied during that pause. It is complete, because the guest was told beforehand to flush each
+//! write.
 //!
 //! ```text
-//! the guest flushes each write ─► pause ─┬─► memory and state, to the scratch directory
-//!                                        └─► a copy of its disk's file
-//!                     all stand still ─► resume ─► to the host's disk, in their places
+//! pause ─┬─► memory and state, to the scratch directory ─┬─► wait for the other VMs ─► resume ─► sync and move
+//!        └─► a copy of the disk's file ──────────────────┘
 //! ```
 //!
-//! cloud-hypervisor may write to its own scratch directory only, so all its files are made there.
+//! The VMM creates its files in its *scratch directory*, the only one that it may write to. A guest may have taken over
+//! the VMM, so nothing in that directory is trusted.
 
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -26,100 +30,112 @@ use crate::model::plan::BootPlan;
 use crate::model::saved::{Restore, SavePlan};
 use crate::sys::nofollow;
 
-/// How long cloud-hypervisor may take to save a VM: enough for a few gigabytes on a slow host.
+/// How long cloud-hypervisor may take to save a VM. This is enough for a few gigabytes on a slow host.
 const SAVE_TIMEOUT: Duration = Duration::from_mins(3);
-/// The largest state that is read; usually it has some hundred kilobytes.
+/// The limit on the size of a saved configuration or state, which is usually a few hundred kilobytes.
 const STATE_BYTES_MAX: u64 = 64 << 20;
 
+/// Implements `BackendVm::save`.
 pub(super) async fn save(
-    machine: &CloudHypervisor,
+    vm: &CloudHypervisor,
     plan: &SavePlan,
-    paused: bool,
+    was_paused: bool,
     barrier: &SaveBarrier,
 ) -> Result<SaveOutcome> {
     let failed = |e| vmm::save_error(&plan.vm, "VM", &plan.memory, e);
-    let saved = tokio::select! {
-        saved = write_while_paused(machine, plan, paused, barrier) => saved,
-        () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
+    let written = tokio::select! {
+        written = write_while_paused(vm, plan, was_paused, barrier) => written,
+        () = vm.vmm.wait() => Err(io::Error::other("the VM stopped")),
     };
-    let saved = match saved {
-        Ok(saved) => saved,
+    let outcome = match written {
+        Ok(outcome) => outcome,
         Err(e) => {
             barrier.fail();
-            resume_after_failure(machine, paused).await;
+            resume_after_failure(vm, was_paused).await;
             return Err(failed(e));
         }
     };
-    let (scratch, places) = (machine.plan.scratch.clone(), plan.clone());
-    let put = vmm::run_blocking(move || move_into_snapshot(&scratch, &places)).await;
-    put.map(|()| saved).map_err(failed)
+
+    let scratch = vm.plan.scratch.clone();
+    let owned_plan = plan.clone();
+    vmm::run_blocking(move || move_into_snapshot(&scratch, &owned_plan)).await.map_err(failed)?;
+    Ok(outcome)
 }
 
+/// Pauses the VM, writes its state and copies its disk. Resumes it once all VMs of the snapshot have got that far.
 async fn write_while_paused(
-    machine: &CloudHypervisor,
+    vm: &CloudHypervisor,
     plan: &SavePlan,
-    paused: bool,
+    was_paused: bool,
     barrier: &SaveBarrier,
 ) -> io::Result<SaveOutcome> {
-    let scratch = &machine.plan.scratch;
+    let scratch = &vm.plan.scratch;
     clear_scratch(scratch)?;
-    let since = Instant::now();
-    if !paused {
-        machine.api.put("vm.pause", None).await?;
+    let paused_at = Instant::now();
+    if !was_paused {
+        vm.api.put("vm.pause", None).await?;
     }
-    let target = json!({ "destination_url": args::url(scratch) });
-    let write = machine.api.put_with_timeout(SAVE_TIMEOUT, "vm.snapshot", Some(target));
-    let (from, to) = (machine.plan.disk.clone(), plan.disk.clone());
-    let copy = vmm::run_blocking(move || sparse::copy(&from, &to));
-    let (written, copied) = tokio::join!(write, copy);
-    written.and(copied)?;
-    log::info!("{} is written after {:?}", plan.vm, since.elapsed());
+
+    let destination = json!({ "destination_url": args::url(scratch) });
+    let write_state = vm.api.put_with_timeout(SAVE_TIMEOUT, "vm.snapshot", Some(destination));
+    let disk = vm.plan.disk.clone();
+    let disk_copy = plan.disk.clone();
+    let copy_disk = vmm::run_blocking(move || sparse::copy(&disk, &disk_copy));
+    let (written, copied) = tokio::join!(write_state, copy_disk);
+    written?;
+    copied?;
+    log::info!("{} is written after {:?}", plan.vm, paused_at.elapsed());
+
     if !barrier.wait().await {
         return Err(io::Error::other(
             "another VM that had to be saved at the same instant could not be saved",
         ));
     }
-    if paused {
+    if was_paused {
         return Ok(SaveOutcome { paused: Duration::ZERO });
     }
-    machine.api.put("vm.resume", None).await?;
-    Ok(SaveOutcome { paused: since.elapsed() })
+    vm.api.put("vm.resume", None).await?;
+    Ok(SaveOutcome { paused: paused_at.elapsed() })
 }
 
-/// Lets the VM run on as before, after a failure.
-async fn resume_after_failure(machine: &CloudHypervisor, paused: bool) {
-    // A VM that was not paused refuses this, which is fine.
-    if !paused && let Err(e) = machine.api.put("vm.resume", None).await {
+/// Returns the VM to the state that it had before a failed save, and removes the partial files.
+async fn resume_after_failure(vm: &CloudHypervisor, was_paused: bool) {
+    // If the save failed before it paused the VM, the VMM refuses this request, which is harmless.
+    if !was_paused && let Err(e) = vm.api.put("vm.resume", None).await {
         log::warn!("cannot resume a VM after its save failed: {e}");
     }
-    if let Err(e) = clear_scratch(&machine.plan.scratch) {
+    if let Err(e) = clear_scratch(&vm.plan.scratch) {
         log::warn!("the files of a failed save cannot be removed: {e}");
     }
 }
 
+/// Turns the VMM's files in `scratch` into the snapshot's device file and memory file, and syncs the snapshot.
 fn move_into_snapshot(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
-    let kept = saved::pack(
-        &read_untrusted(&scratch.join(saved::CONFIG))?,
-        &read_untrusted(&scratch.join(saved::STATE))?,
-    )?;
-    write_file(&plan.device, &kept)?;
-    let memory = scratch.join(saved::MEMORY);
-    let file = nofollow::open_strange_file(&memory, OFlags::RDWR)?;
-    // A VM that was itself restored writes all of its memory.
-    sparse::punch_holes(&file)?;
-    file.sync_all()?;
+    let config = read_untrusted(&scratch.join(saved::CONFIG))?;
+    let state = read_untrusted(&scratch.join(saved::STATE))?;
+    write_file(&plan.device, &saved::pack(&config, &state)?)?;
+
+    let memory_path = scratch.join(saved::MEMORY);
+    let memory = nofollow::open_strange_file(&memory_path, OFlags::RDWR)?;
+    // The VMM of a fork writes all of its memory, including the zeros.
+    sparse::punch_holes(&memory)?;
+    memory.sync_all()?;
     vmm::sync_file(&plan.device)?;
     vmm::sync_file(&plan.disk)?;
-    nofollow::rename(&memory, &plan.memory)?;
-    // The VMM still runs and could have exchanged the file in its directory, but it cannot do so in the new place.
-    let (taken, seen) = (plan.memory.symlink_metadata()?, file.metadata()?);
-    if (taken.dev(), taken.ino()) != (seen.dev(), seen.ino()) {
+
+    // The VMM is still running, and could have swapped the memory file for something else since it was opened. It
+    // cannot reach the snapshot's directory, so the check that this is the same file comes after the move.
+    nofollow::rename(&memory_path, &plan.memory)?;
+    let moved = plan.memory.symlink_metadata()?;
+    let opened = memory.metadata()?;
+    if moved.dev() != opened.dev() || moved.ino() != opened.ino() {
         nofollow::remove_file(&plan.memory)?;
         return Err(saved::format_error("a memory file that was replaced after it was written"));
     }
     clear_scratch(scratch)
 }
 
+/// Reads a file that the VMM wrote. Refuses links, special files and oversized files.
 fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let file = nofollow::open_strange_file(path, OFlags::RDONLY)?;
@@ -130,22 +146,24 @@ fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes the files from which the plan's VM is restored into its scratch directory. Returns that directory.
+/// Writes the configuration and state from which the plan's VM is restored to its scratch directory. Returns that
+/// directory.
 pub(super) fn write_restore_files(
     plan: &BootPlan,
     restore: &Restore,
     landlock: bool,
 ) -> io::Result<PathBuf> {
     clear_scratch(&plan.scratch)?;
-    let mut kept = Vec::new();
-    nofollow::open_file(&restore.device, OFlags::RDONLY)?.read_to_end(&mut kept)?;
-    let [config, state] = saved::unpack(&kept, plan, landlock)?;
+    let mut packed = Vec::new();
+    nofollow::open_file(&restore.device, OFlags::RDONLY)?.read_to_end(&mut packed)?;
+
+    let [config, state] = saved::unpack(&packed, plan, landlock)?;
     write_file(&plan.scratch.join(saved::CONFIG), &config)?;
     write_file(&plan.scratch.join(saved::STATE), &state)?;
     Ok(plan.scratch.clone())
 }
 
-/// Makes the directory, or removes the files of a save from it.
+/// Creates the scratch directory if necessary, and removes the files of an earlier save or restore from it.
 pub(super) fn clear_scratch(scratch: &Path) -> io::Result<()> {
     nofollow::make_dirs(scratch)?;
     for name in [saved::CONFIG, saved::STATE, saved::MEMORY] {

@@ -1,9 +1,12 @@
-//! Owns the configuration and the state that cloud-hypervisor writes for a saved VM, both JSON: they are kept in
-//! one file, and adapted to the VM that is restored from it. It must not do any I/O.
+//! Edits the two JSON files that cloud-hypervisor writes for a saved VM, its configuration and its state, so that forks
+//! can be restored from them. Nothing here does I/O.
 //!
-//! The memory of the restored VM is the saved VM's file, mapped privately: pages are read when they are
-//! needed and shared with all other VMs, and pages that the VM writes are its own. Version 53 offers this for
-//! memory with a file; the saved state must then have no memory left to load.
+//! `pack` combines both into a snapshot's device file. `unpack` splits that file again, and substitutes the fork's own
+//! disks and addresses.
+//!
+//! An ordinary restore copies the saved memory into each VM. But version 53 can also map memory privately from a file,
+//! so that pages are read on demand and are shared by all forks until one writes them. To get that, the configuration
+//! must name the memory file, and the state must list no memory to load.
 
 use std::io;
 
@@ -13,9 +16,9 @@ use super::args::{self, DISK_ID, SEED_ID};
 use crate::holder::backend::contract::RESTORE_FILES;
 use crate::model::plan::{Boot, BootPlan};
 
-/// The VMM's name for memory that has no other, and for the part of its state that describes memory
-/// (`DEFAULT_MEMORY_ZONE` and `MEMORY_MANAGER_SNAPSHOT_ID` in its source).
+/// The VMM's default name for a memory zone (`DEFAULT_MEMORY_ZONE` in its source).
 const MEMORY_ZONE: &str = "mem0";
+/// The part of the state that describes memory (`MEMORY_MANAGER_SNAPSHOT_ID`).
 const MEMORY_STATE: &str = "memory-manager";
 
 /// The files that cloud-hypervisor writes and reads.
@@ -23,7 +26,15 @@ pub(super) const CONFIG: &str = RESTORE_FILES[0];
 pub(super) const STATE: &str = RESTORE_FILES[1];
 pub(super) const MEMORY: &str = "memory-ranges";
 
-/// Makes one file of both, ready to be restored. Refuses a state that is not like that of version 53.
+/// A range of guest memory, and its place in the memory file.
+struct SavedMemoryRange {
+    /// The guest physical address, which cloud-hypervisor calls `gpa`.
+    address: u64,
+    length: u64,
+    file_offset: u64,
+}
+
+/// Combines a saved VM's configuration and state into one file. Refuses a state that is not laid out as in version 53.
 pub(super) fn pack(config: &[u8], state: &[u8]) -> io::Result<Vec<u8>> {
     let config: Value = serde_json::from_slice(config)?;
     let mut state: Value = serde_json::from_slice(state)?;
@@ -31,67 +42,82 @@ pub(super) fn pack(config: &[u8], state: &[u8]) -> io::Result<Vec<u8>> {
     Ok(json!({ "config": config, "state": state }).to_string().into_bytes())
 }
 
-/// Changes the state so that all memory is mapped from the file, and none is loaded. The file has all memory without
-/// the gaps in the guest's addresses.
+/// Changes the state so that all memory is mapped from the memory file, and none is loaded. Returns `None` if the state
+/// has an unexpected form.
 fn map_memory_from_file(state: &mut Value) -> Option<()> {
-    let text = state.pointer_mut(&format!("/snapshots/{MEMORY_STATE}/snapshot_data/state"))?;
-    let mut memory: Value = serde_json::from_str(text.as_str()?).ok()?;
-    let ranges = memory.pointer("/memory_ranges/data")?.as_array()?.clone();
-    let mut mapped = Vec::new();
+    // Each component's state is a JSON document of its own, embedded as a string.
+    let embedded = state.pointer_mut(&format!("/snapshots/{MEMORY_STATE}/snapshot_data/state"))?;
+    let mut memory: Value = serde_json::from_str(embedded.as_str()?).ok()?;
+
+    // The file contains the saved ranges back to back, without the gaps between their guest addresses.
+    let mut ranges = Vec::new();
     let mut file_offset: u64 = 0;
-    for range in &ranges {
-        let (gpa, length) = (range["gpa"].as_u64()?, range["length"].as_u64()?);
-        mapped.push((gpa, length, file_offset));
+    for range in memory.pointer("/memory_ranges/data")?.as_array()? {
+        let address = range["gpa"].as_u64()?;
+        let length = range["length"].as_u64()?;
+        ranges.push(SavedMemoryRange { address, length, file_offset });
         file_offset = file_offset.checked_add(length)?;
     }
+
+    // Each mapping of guest RAM must be exactly one of those ranges. Point it at that range's place in the file.
     let mappings = memory["guest_ram_mappings"].as_array_mut()?;
-    if mappings.len() != mapped.len() || mappings.is_empty() {
+    if mappings.len() != ranges.len() || mappings.is_empty() {
         return None;
     }
     for mapping in mappings {
-        let (gpa, size) = (mapping["gpa"].as_u64()?, mapping["size"].as_u64()?);
-        let (.., offset) = mapped.iter().find(|(at, length, _)| (*at, *length) == (gpa, size))?;
+        let address = mapping["gpa"].as_u64()?;
+        let length = mapping["size"].as_u64()?;
+        let range =
+            ranges.iter().find(|range| range.address == address && range.length == length)?;
         if mapping["zone_id"] != MEMORY_ZONE || mapping["virtio_mem"] != false {
             return None;
         }
-        mapping["file_offset"] = json!(offset);
+        mapping["file_offset"] = json!(range.file_offset);
     }
+
+    // Leave nothing for the VMM to load.
     memory["memory_ranges"]["data"] = json!([]);
-    *text = Value::String(memory.to_string());
+    *embedded = Value::String(memory.to_string());
     Some(())
 }
 
-/// The configuration and the state from which the plan's VM is restored.
-pub(super) fn unpack(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
-    let mut kept: Value = serde_json::from_slice(kept)?;
-    let config = kept.get_mut("config").and_then(Value::as_object_mut);
+/// Splits a file from [`pack`] into the configuration and the state, in that order, and adapts them to the plan's VM.
+pub(super) fn unpack(packed: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
+    let mut packed: Value = serde_json::from_slice(packed)?;
+    let config = packed.get_mut("config").and_then(Value::as_object_mut);
     let config = config.ok_or_else(|| format_error("the saved configuration"))?;
     apply_plan(config, plan).ok_or_else(|| format_error("the saved configuration"))?;
     set_landlock(config, plan, landlock);
-    // A VMM that has saved no clock sets none.
-    let _ = hide_snapshot_age(&mut kept["state"]);
-    Ok(["config", "state"].map(|part| kept[part].to_string().into_bytes()))
+
+    // A state without a clock needs no change, because the VMM then does not set one.
+    let _ = hide_snapshot_age(&mut packed["state"]);
+    Ok(["config", "state"].map(|part| packed[part].to_string().into_bytes()))
 }
 
-/// Lets the guest's monotonic clock go on from where it stood, as on other VMMs. cloud-hypervisor would advance it by
-/// the snapshot's age (its `restore_clock`), which ends every timeout in the guest at once, also that of the helper.
+/// Makes the guest's monotonic clock continue from its saved value, as it does on other VMMs.
+///
+/// cloud-hypervisor would advance it by the snapshot's age (its `restore_clock`). Every timeout in the guest would then
+/// expire at once, including the snapshot helper's.
 fn hide_snapshot_age(state: &mut Value) -> Option<()> {
-    /// The place of the flags among the bytes of `struct kvm_clock_data`, and the flag `KVM_CLOCK_REALTIME`.
-    const FLAGS: &str = "/Kvm/8";
-    const REALTIME: u64 = 1 << 2;
-    let text = state.pointer_mut("/snapshot_data/state")?;
-    let mut machine: Value = serde_json::from_str(text.as_str()?).ok()?;
-    let clock = machine.get_mut("clock")?;
-    if let Some(flags) = clock.pointer_mut(FLAGS) {
-        *flags = json!(flags.as_u64()? & !REALTIME);
+    /// On x86, the clock is saved as the bytes of `struct kvm_clock_data`. This is the byte that contains the flags.
+    const FLAGS_POINTER: &str = "/Kvm/8";
+    /// The flag that makes KVM add the real time that has passed.
+    const KVM_CLOCK_REALTIME: u64 = 1 << 2;
+
+    let embedded = state.pointer_mut("/snapshot_data/state")?;
+    let mut vm_state: Value = serde_json::from_str(embedded.as_str()?).ok()?;
+    let clock = vm_state.get_mut("clock")?;
+    if let Some(flags) = clock.pointer_mut(FLAGS_POINTER) {
+        *flags = json!(flags.as_u64()? & !KVM_CLOCK_REALTIME);
     } else {
-        // On aarch64 the VMM computes the age itself. That of a snapshot from the future is zero.
+        // On aarch64, the VMM computes the age itself, and gets zero for a snapshot that is dated in the future.
         *clock.get_mut("host_realtime_ns")? = json!(u64::MAX);
     }
-    *text = Value::String(machine.to_string());
+    *embedded = Value::String(vm_state.to_string());
     Some(())
 }
 
+/// Replaces the saved VM's files and MAC addresses with the plan's. Returns `None` if a device is missing.
 fn apply_plan(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
     config.insert("payload".to_owned(), payload(&plan.boot));
     find_device(config, "disks", DISK_ID)?.insert("path".to_owned(), json!(plan.disk));
@@ -100,28 +126,30 @@ fn apply_plan(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
         let disk = find_device(config, "disks", &args::fixture_id(number))?;
         disk.insert("path".to_owned(), json!(drive.image));
     }
-    // Until the VM boots again, the MAC in its state counts.
+    // These addresses only take effect at the next boot. Until then, each NIC keeps the one in the saved state.
     for (number, mac) in args::macs(plan).enumerate() {
         find_device(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
     }
-    // The console is the VMM's standard output, also if the saved VM had a file.
+    // The console goes to the VMM's standard output, even if the saved VM wrote it to a file.
     *config.get_mut("serial")? = json!({ "mode": "Tty" });
+
+    // Replace the plain memory with one zone, which is a private mapping of the snapshot's memory file.
     let memory = config.get_mut("memory")?.as_object_mut()?;
     let file = &plan.restore.as_ref()?.memory;
     let size_bytes = u64::from(plan.memory_mib) << 20;
+    let zone = json!({ "id": MEMORY_ZONE, "size": size_bytes, "file": file, "shared": false });
     memory.insert("size".to_owned(), json!(0));
     memory.insert("shared".to_owned(), json!(false));
-    memory.insert(
-        "zones".to_owned(),
-        json!([{ "id": MEMORY_ZONE, "size": size_bytes, "file": file, "shared": false }]),
-    );
+    memory.insert("zones".to_owned(), json!([zone]));
     Some(())
 }
 
-/// Sets the landlock rules: this host may lack what the host of the save had, or the other way round.
+/// Replaces the Landlock settings. This host may support Landlock although the saving host did not, or the reverse.
 fn set_landlock(config: &mut Map<String, Value>, plan: &BootPlan, landlock: bool) {
-    let rule = |(path, access)| json!({ "path": path, "access": access });
-    let rules: Vec<Value> = args::landlock_rules(plan).map(rule).collect();
+    let mut rules = Vec::new();
+    for (path, access) in args::landlock_rules(plan) {
+        rules.push(json!({ "path": path, "access": access }));
+    }
     config.insert("landlock_enable".to_owned(), json!(landlock));
     config.insert("landlock_rules".to_owned(), if landlock { json!(rules) } else { Value::Null });
 }
@@ -137,36 +165,39 @@ fn payload(boot: &Boot) -> Value {
     }
 }
 
+/// Finds the device with this ID in one of the configuration's lists, such as `disks`.
 fn find_device<'a>(
     config: &'a mut Map<String, Value>,
-    devices: &str,
+    list: &str,
     id: &str,
 ) -> Option<&'a mut Map<String, Value>> {
-    let devices = config.get_mut(devices)?.as_array_mut()?;
+    let devices = config.get_mut(list)?.as_array_mut()?;
     devices.iter_mut().find(|device| device["id"] == id)?.as_object_mut()
 }
 
-/// The error of a VMM that wrote something else than version 53 does.
-pub(super) fn format_error(what: &str) -> io::Error {
-    let text = format!("{what} does not match what cloud-hypervisor 53 writes");
-    io::Error::new(io::ErrorKind::InvalidData, text)
+/// The error for saved data that version 53 would not have written.
+pub(super) fn format_error(subject: &str) -> io::Error {
+    let message = format!("{subject} does not match what cloud-hypervisor 53 writes");
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// The files that a VMM saved of its VM: its configuration, a zero byte, its state; or one file with both.
+/// Fuzzes [`pack`] and [`unpack`]. The input is tried as a packed file, and also as a configuration and a state that
+/// are separated by a zero byte.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let plan = BootPlan::fuzzed();
-    let mut all = vec![data.to_vec()];
-    if let Some(middle) = data.iter().position(|byte| *byte == 0)
-        && let Ok(kept) = pack(&data[..middle], &data[middle + 1..])
+    let mut packed_files = vec![data.to_vec()];
+    if let Some(separator) = data.iter().position(|byte| *byte == 0)
+        && let Ok(packed) = pack(&data[..separator], &data[separator + 1..])
     {
-        all.push(kept);
+        packed_files.push(packed);
     }
-    for kept in all {
-        let Ok([config, state]) = unpack(&kept, &plan, true) else { continue };
+
+    for packed in packed_files {
+        let Ok([config, state]) = unpack(&packed, &plan, true) else { continue };
         let config: Value = serde_json::from_slice(&config).expect("JSON");
         serde_json::from_slice::<Value>(&state).expect("JSON");
-        // Whatever the input is, the VM has the plan's files and may open no others.
+        // Whatever the input is, the VM uses the plan's files and may open no others.
         assert_eq!(config["landlock_enable"], true);
         assert_eq!(
             config["landlock_rules"].as_array().map(Vec::len),
@@ -177,7 +208,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     }
 }
 
-/// The file of the first disk with that id, which is the disk that counts.
+/// The path of the first disk with this ID, which is the one that [`apply_plan`] edits.
 #[cfg(feature = "unstable-fuzz")]
 fn disk_path(config: &Value, id: &str) -> Option<Value> {
     let disk = config["disks"].as_array()?.iter().find(|disk| disk["id"] == id)?;
@@ -229,7 +260,8 @@ mod tests {
 
     fn plan() -> BootPlan {
         let identity = Identity::sample();
-        let (memory, device) = ("/m/memory".into(), "/m/device".into());
+        let memory = "/m/memory".into();
+        let device = "/m/device".into();
         let restore =
             Restore { memory, device, identity, mounts: Vec::new(), stays_in_past: false };
         BootPlan {
@@ -246,7 +278,9 @@ mod tests {
 
     #[test]
     fn memory_lies_in_its_file_without_the_hole_in_the_guests_addresses() {
-        let (low, high) = ((0, 3 << 30), (4_u64 << 30, 1 << 30));
+        let low = (0, 3 << 30);
+        let high = (4_u64 << 30, 1 << 30);
+
         let range = |(gpa, length): (u64, u64)| json!({ "gpa": gpa, "length": length });
         let ranges = json!([range(low), range(high)]);
         let mappings = json!([mapping(high.0, high.1), mapping(low.0, low.1)]);

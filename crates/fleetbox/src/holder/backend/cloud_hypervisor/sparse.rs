@@ -1,5 +1,6 @@
-//! Owns files with holes: copying a file that nobody writes to at the moment, as a clone if the file system supports
-//! it, and freeing the disk space of zeros. It must not know what is in the files.
+//! Copies sparse files without filling their holes, and turns a file's zeros into holes.
+//!
+//! A save uses this to keep the disk's copy and the memory file small. The content of the files does not matter here.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,44 +12,51 @@ use rustix::io::Errno;
 
 use crate::sys::{holes, nofollow};
 
-/// The size of the blocks that are made holes if they are zero.
+/// The size of the blocks that are checked for zeros.
 const HOLE_BYTES: usize = 64 << 10;
 
-/// Gives the file at `to` the content of the file at `from`.
+/// Replaces the content of the existing file `to` with a copy of `from`, which nobody may write to meanwhile.
 pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let source = nofollow::open_file(from, OFlags::RDONLY)?;
-    let target = nofollow::open_file(to, OFlags::WRONLY | OFlags::TRUNC)?;
+    let mut source = nofollow::open_file(from, OFlags::RDONLY)?;
+    let mut target = nofollow::open_file(to, OFlags::WRONLY | OFlags::TRUNC)?;
+    // Some file systems can share the data between both files, without copying it.
     if ioctl_ficlone(&target, &source).is_ok() {
         return Ok(());
     }
+
+    // Otherwise, start with one large hole, and copy only the ranges that contain data.
     target.set_len(source.metadata()?.len())?;
-    let (mut source, mut target, mut at) = (&source, &target, 0);
-    while let Some(part) = holes::next_part(source, at)? {
-        at = part.end;
-        source.seek(SeekFrom::Start(part.start))?;
-        target.seek(SeekFrom::Start(part.start))?;
-        let length = part.end - part.start;
-        if io::copy(&mut source.take(length), &mut target)? < length {
+    let mut offset = 0;
+    while let Some(data) = holes::next_part(&source, offset)? {
+        source.seek(SeekFrom::Start(data.start))?;
+        target.seek(SeekFrom::Start(data.start))?;
+        let length = data.end - data.start;
+        let copied_bytes = io::copy(&mut (&source).take(length), &mut target)?;
+        if copied_bytes < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        offset = data.end;
     }
     Ok(())
 }
 
-/// Makes holes of the zeros in the file, if the file system supports it.
+/// Frees the disk space of each block that contains only zeros. Does nothing if the file system cannot punch holes.
 pub(super) fn punch_holes(file: &File) -> io::Result<()> {
-    let (mut block, mut at) = (vec![0; HOLE_BYTES], 0);
-    while let Some(part) = holes::next_part(file, at)? {
-        let length = usize::try_from(part.end - part.start).unwrap_or(HOLE_BYTES).min(HOLE_BYTES);
-        at = part.start + length as u64;
-        file.read_exact_at(&mut block[..length], part.start)?;
-        if block[..length].iter().all(|byte| *byte == 0) {
-            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            match fallocate(file, hole, part.start, length as u64) {
+    let mut buffer = vec![0; HOLE_BYTES];
+    let mut offset = 0;
+    // Each round skips any existing hole, and checks the first block after it.
+    while let Some(data) = holes::next_part(file, offset)? {
+        let length = (data.end - data.start).min(HOLE_BYTES as u64);
+        let block = &mut buffer[..length as usize];
+        file.read_exact_at(block, data.start)?;
+        if block.iter().all(|byte| *byte == 0) {
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            match fallocate(file, flags, data.start, length) {
                 Err(Errno::OPNOTSUPP) => return Ok(()),
-                dug => dug?,
+                result => result?,
             }
         }
+        offset = data.start + length;
     }
     Ok(())
 }
@@ -62,7 +70,9 @@ mod tests {
     #[test]
     fn a_copy_has_the_same_content_and_holes() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
+
         let file = File::create(&from).unwrap();
         for at in [0, 5 << 20, (9 << 20) + 123] {
             file.write_all_at(&[7; 10_000], at).unwrap();

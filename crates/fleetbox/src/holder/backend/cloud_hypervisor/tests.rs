@@ -1,5 +1,5 @@
-//! Tests of the real VMM that need no guest that makes progress: it starts, answers, refuses, hangs, dies. They
-//! need `FLEETBOX_CLOUD_HYPERVISOR`, /dev/kvm and root, and are skipped without them.
+//! Tests how the real cloud-hypervisor starts, replies, saves, hangs and dies, with a guest that does nothing. The
+//! tests need `FLEETBOX_CLOUD_HYPERVISOR`, `/dev/kvm` and root, and are skipped without them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -214,7 +214,9 @@ async fn what_is_saved_comes_back_side_by_side_on_one_memory_and_can_be_saved_ag
     machine.pause().await.expect("it runs on");
     machine.kill().await.unwrap();
 
-    let (one, other) = (lab.fork(&plan, &saved, "one"), lab.fork(&plan, &saved, "other"));
+    let one = lab.fork(&plan, &saved, "one");
+    let other = lab.fork(&plan, &saved, "other");
+
     let (first, second) = tokio::try_join!(lab.boot(&one, 2), lab.boot(&other, 3)).unwrap();
     for plan in [&one, &other] {
         assert_eq!(mappings(&plan.console, &saved.memory), ["rw-p"]);

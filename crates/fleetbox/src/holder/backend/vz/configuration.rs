@@ -1,4 +1,7 @@
-//! Owns the VM that the framework builds: a plan in, a configuration out. It must not do any I/O.
+//! Translates a boot plan into the configuration from which Virtualization.framework builds a VM.
+//!
+//! Snapshots store a hash of this configuration, so it must not change for a plan that a release supported. Nothing
+//! here does I/O.
 
 use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
@@ -9,16 +12,17 @@ use crate::model::agent;
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::vz::{VzConfiguration, VzDrive, VzLoader, VzNic};
 
-/// The VMM's descriptor of the console, and that of the first NIC's port; the other ports follow.
+/// The descriptor number under which the VMM inherits the console's pipe.
 pub(super) const CONSOLE_FD: RawFd = 10;
+/// The descriptor number of the main NIC's port. The extra NICs follow, and then the control NIC.
 pub(super) const NICS_FD: RawFd = 11;
 
-/// The configuration of the plan's VM, whose disk is served at `socket`.
+/// Describes the plan's VM. `socket` is where the holder serves its root disk over NBD.
 pub(super) fn from_plan(plan: &BootPlan, socket: &Path) -> VzConfiguration {
     let loader = match plan.boot.clone() {
         Boot::Kernel { kernel, initrd, cmdline } => VzLoader::Linux { kernel, initrd, cmdline },
         Boot::Firmware(files) => VzLoader::Efi { variables: files.variables.unwrap_or_default() },
-        // Only plans without a guest have this. The framework refuses the empty path.
+        // This only occurs in plans without a guest. The framework would refuse the empty path.
         Boot::Bios | Boot::Nothing => VzLoader::Efi { variables: PathBuf::new() },
     };
     let drive = |image: &Path, serial: &str| VzDrive { image: image.into(), serial: serial.into() };
@@ -36,29 +40,37 @@ pub(super) fn from_plan(plan: &BootPlan, socket: &Path) -> VzConfiguration {
     }
 }
 
+/// Lists the NICs in the order in which the guest sees them.
 fn nics(plan: &BootPlan) -> Vec<VzNic> {
-    let further = plan.nics.iter().map(|nic| (&nic.mac, nic.mtu));
-    let switched = std::iter::once((&plan.mac, plan.mtu)).chain(further).zip(NICS_FD..);
-    let switched = switched.map(|((mac, mtu), fd)| VzNic {
-        mac: mac.clone(),
-        port_fd: Some(fd),
-        // The framework refuses a smaller one. The guest sets its own.
+    let mut port_fds = NICS_FD..;
+    let mut on_switch = |mac: &str, mtu: Option<u32>| VzNic {
+        mac: mac.to_owned(),
+        port_fd: port_fds.next(),
+        // The framework refuses an MTU below the default. The guest sets a smaller one itself.
         mtu: mtu.unwrap_or(MTU).max(MTU),
-    });
-    let for_host = plan.host_mac.clone().map(|mac| VzNic { mac, port_fd: None, mtu: MTU });
-    let control = plan.control_nic.then(|| VzNic {
-        mac: agent::MAC.to_owned(),
-        port_fd: (NICS_FD..).nth(1 + plan.nics.len()),
-        mtu: MTU,
-    });
-    switched.chain(for_host).chain(control).collect()
+    };
+
+    let mut nics = vec![on_switch(&plan.mac, plan.mtu)];
+    for nic in &plan.nics {
+        nics.push(on_switch(&nic.mac, nic.mtu));
+    }
+    if let Some(mac) = &plan.host_mac {
+        // A NIC without a port is on the framework's NAT, where the host can reach it.
+        nics.push(VzNic { mac: mac.clone(), port_fd: None, mtu: MTU });
+    }
+    if plan.control_nic {
+        nics.push(on_switch(agent::MAC, None));
+    }
+    nics
 }
 
-/// The URL of an NBD server at a socket (<https://github.com/NetworkBlockDevice/nbd/blob/master/doc/uri.md>).
+/// The URL of an NBD server at a Unix socket, whose path is percent-encoded
+/// (<https://github.com/NetworkBlockDevice/nbd/blob/master/doc/uri.md>).
 fn nbd_url(socket: &Path) -> String {
-    let escaped = socket.as_os_str().as_bytes().iter().map(|byte| {
+    let encode = |byte: &u8| {
         let is_plain = byte.is_ascii_alphanumeric() || b"/-._".contains(byte);
         if is_plain { char::from(*byte).to_string() } else { format!("%{byte:02X}") }
-    });
-    format!("nbd+unix:///disk?socket={}", escaped.collect::<String>())
+    };
+    let path: String = socket.as_os_str().as_bytes().iter().map(encode).collect();
+    format!("nbd+unix:///disk?socket={path}")
 }

@@ -1,5 +1,9 @@
-//! Owns the holder's end of the connection to a VMM: the greeting, and the answer to each call. It must not know what
-//! a call does.
+//! The holder's end of the connection to a `vz` VMM. It sends Virtualization.framework calls as JSON lines, and matches
+//! each with its reply.
+//!
+//! The VMM's messages are called *reports*. The first is a greeting with the protocol version. Each later one is either
+//! the reply to a call, or says that the VM has stopped. Replies carry no ID, so a background task keeps at most one
+//! call in flight. `driver` decides which calls to make.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -14,33 +18,38 @@ use crate::control::frame::Frames;
 use crate::holder::backend::vmm::{self, VmEvent, VmEvents};
 use crate::model::vz::{VzCall, VzReport, WIRE};
 
+/// Delivers the result of one call to its caller.
 type VzReplySender = oneshot::Sender<io::Result<Vec<u8>>>;
 
-/// Dropping it closes the connection, and the VMM then exits.
+/// Dropping this closes the connection, and the VMM then exits.
 pub(super) struct VzConnection {
     calls: mpsc::UnboundedSender<(VzCall, VzReplySender)>,
-    /// Whether the guest has stopped the VM that was made last.
+    /// Whether the guest has stopped the VM. Creating a new VM, as a reset does, clears this.
     pub stopped: watch::Receiver<bool>,
 }
 
 impl VzConnection {
+    /// Starts the task that owns the socket. A guest's shutdown is reported to `events`.
     pub(super) fn open(socket: UnixStream, events: VmEvents) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let frames = Frames::new(tokio::net::UnixStream::from_std(socket)?);
-        let (calls, mut asked) = mpsc::unbounded_channel();
-        let (stops, stopped) = watch::channel(false);
+        let (calls, mut queue) = mpsc::unbounded_channel();
+        let (stopped_sender, stopped) = watch::channel(false);
         task::spawn(async move {
-            let mut waiting = None;
-            let Err(why) = forward_calls(frames, &mut asked, &mut waiting, events, stops).await
-            else {
-                return;
+            let mut in_flight = None;
+            let result =
+                forward_calls(frames, &mut queue, &mut in_flight, events, stopped_sender).await;
+            let Err(cause) = result else { return };
+
+            // The connection is broken. Give the cause to the call in flight, and to all later calls.
+            let fail = |reply: VzReplySender| {
+                drop(reply.send(Err(io::Error::other(cause.to_string()))));
             };
-            // The call that is under way gets the reason, and so do all later ones.
-            let refuse =
-                |answer: VzReplySender| drop(answer.send(Err(io::Error::other(why.to_string()))));
-            waiting.into_iter().for_each(refuse);
-            while let Some((_, answer)) = asked.recv().await {
-                refuse(answer);
+            if let Some(reply) = in_flight {
+                fail(reply);
+            }
+            while let Some((_, reply)) = queue.recv().await {
+                fail(reply);
             }
         });
         Ok(Self { calls, stopped })
@@ -49,22 +58,26 @@ impl VzConnection {
 
 impl Framework for VzConnection {
     async fn call(&self, call: VzCall) -> io::Result<Vec<u8>> {
-        let limit = match call {
+        let timeout = match call {
             VzCall::Save { .. } | VzCall::Restore { .. } => timeouts::VZ_DISK,
             VzCall::Stop | VzCall::Exit => timeouts::VZ_STOP,
             _ => timeouts::VZ_ANSWER,
         };
-        let (answer, answered) = oneshot::channel();
-        self.calls.send((call, answer)).map_err(|_| exited_error())?;
-        vmm::with_timeout(limit, async { answered.await.map_err(|_| exited_error())? }).await
+        let (reply_sender, reply) = oneshot::channel();
+        self.calls.send((call, reply_sender)).map_err(|_| exited_error())?;
+        vmm::with_timeout(timeout, async { reply.await.map_err(|_| exited_error())? }).await
     }
 }
 
-/// Passes calls on, one at a time, until the line is dropped. A late answer never reaches another call.
+/// Sends the queued calls one at a time, and handles the VMM's reports. Returns `Ok` when the [`VzConnection`] is
+/// dropped, and an error when the VMM is gone or violates the protocol.
+///
+/// A call stays `in_flight` until its reply arrives, even if its caller has timed out. A late reply therefore cannot be
+/// mistaken for the reply to the next call.
 async fn forward_calls(
     mut frames: Frames,
-    asked: &mut mpsc::UnboundedReceiver<(VzCall, VzReplySender)>,
-    waiting: &mut Option<VzReplySender>,
+    queue: &mut mpsc::UnboundedReceiver<(VzCall, VzReplySender)>,
+    in_flight: &mut Option<VzReplySender>,
     events: VmEvents,
     stopped: watch::Sender<bool>,
 ) -> io::Result<()> {
@@ -72,59 +85,65 @@ async fn forward_calls(
     loop {
         let report = tokio::select! {
             report = frames.receive() => report?.ok_or_else(exited_error)?,
-            next = asked.recv(), if waiting.is_none() => {
-                let Some((call, answer)) = next else { return Ok(()) };
-                // A caller that has given up does not expect its call to happen later.
-                if !answer.is_closed() {
-                    *waiting = Some(answer);
-                    // If the VMM is gone, its last report tells why.
+            next = queue.recv(), if in_flight.is_none() => {
+                let Some((call, reply)) = next else { return Ok(()) };
+                // A caller that has timed out in the queue does not expect its call to happen later.
+                if !reply.is_closed() {
+                    *in_flight = Some(reply);
+                    // If the VMM is gone, its last report gives a better reason than this write error.
                     drop(frames.send(&call, None).await);
                 }
                 continue;
             }
         };
-        let failed = |kind, why: String| io::Error::new(kind, harmless(why.as_bytes()));
-        let outcome = match report {
+
+        let result = match report {
             VzReport::Done => Ok(Vec::new()),
             VzReport::Created { identifier } => {
                 stopped.send_replace(false);
                 Ok(identifier)
             }
-            VzReport::Failed { why } => Err(failed(io::ErrorKind::Other, why)),
-            VzReport::Unable { why } => Err(failed(io::ErrorKind::Unsupported, why)),
+            VzReport::Failed { why } => Err(reported_error(io::ErrorKind::Other, &why)),
+            VzReport::Unable { why } => Err(reported_error(io::ErrorKind::Unsupported, &why)),
             VzReport::GuestStopped => {
                 drop(events.send(VmEvent::GuestShutdown));
                 stopped.send_replace(true);
                 continue;
             }
             VzReport::Crashed { why } => {
-                let why = failed(io::ErrorKind::Other, why);
-                log::warn!("Virtualization.framework has stopped a VM: {why}");
-                return Err(why);
+                let error = reported_error(io::ErrorKind::Other, &why);
+                log::warn!("Virtualization.framework has stopped a VM: {error}");
+                return Err(error);
             }
             VzReport::Hello { .. } => {
                 return Err(io::Error::other("the VMM sent its handshake twice"));
             }
         };
-        let answer = waiting.take().ok_or_else(|| {
-            io::Error::other("the VMM sent a reply although no request was pending")
-        })?;
-        drop(answer.send(outcome));
+        let Some(reply) = in_flight.take() else {
+            return Err(io::Error::other("the VMM sent a reply although no request was pending"));
+        };
+        drop(reply.send(result));
     }
 }
 
+/// Checks that the VMM's first report is a greeting with a protocol version that this holder speaks.
 fn check_greeting(first: Option<VzReport>) -> io::Result<()> {
-    let ours = env!("CARGO_PKG_VERSION");
-    Err(io::Error::other(match first {
-        Some(VzReport::Hello { wire: 1..=WIRE, .. }) => return Ok(()),
+    match first {
+        Some(VzReport::Hello { wire: 1..=WIRE, .. }) => Ok(()),
         Some(VzReport::Hello { version, .. }) => {
-            format!(
-                "the VMM is from fleetbox {}, which is incompatible with {ours}",
+            let holder_version = env!("CARGO_PKG_VERSION");
+            Err(io::Error::other(format!(
+                "the VMM is from fleetbox {}, which is incompatible with {holder_version}",
                 version.escape_debug()
-            )
+            )))
         }
-        _ => "the program did not identify itself as a fleetbox VMM".to_owned(),
-    }))
+        _ => Err(io::Error::other("the program did not identify itself as a fleetbox VMM")),
+    }
+}
+
+/// An error with a message from the VMM, which is escaped because it is untrusted.
+fn reported_error(kind: io::ErrorKind, message: &str) -> io::Error {
+    io::Error::new(kind, harmless(message.as_bytes()))
 }
 
 fn exited_error() -> io::Error {

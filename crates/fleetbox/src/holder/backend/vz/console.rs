@@ -1,5 +1,7 @@
-//! Owns copying a guest's console to its file. The framework does not tell when a guest reboots, so this also looks for the
-//! guest's last line before a reboot. It must not act on that line.
+//! Copies a `vz` guest's console from a pipe to the console file, and watches it for a line that announces a reboot.
+//!
+//! Virtualization.framework does not report reboots, so that line is the only way to notice one. The caller decides
+//! what to do about it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,30 +15,34 @@ use tokio::net::unix::pipe;
 use crate::model::vz::REBOOT_MARK;
 use crate::sys::nofollow;
 
-/// The second is for guests without the seed's hook. systemd prints it when it has synced the disks, unless the console is
-/// quiet. The kernel's own line comes after it has shut the console's device down.
+/// The texts that announce a reboot if they end a line.
+///
+/// The first comes from a hook that the cloud-init seed installs. The second is for guests without that hook: systemd
+/// prints it after syncing the disks, unless the console is quiet. The kernel's own message is of no use, because the
+/// kernel has shut down the console device by then.
 const REBOOT_LINES: [&str; 2] = [REBOOT_MARK, "systemd-shutdown[1]: Rebooting."];
-/// No mark is longer.
+/// How much output is kept between reads. This is at least the length of each of those texts.
 const TAIL_BYTES: usize = 64;
-/// A pipe holds this much.
+/// The capacity of a pipe, so that one read can empty it.
 const PIPE_BYTES: usize = 64 << 10;
 
 pub(super) struct ConsoleCopy {
     pipe: pipe::Receiver,
     file: File,
-    /// The last bytes, which may be the beginning of the line.
+    /// The most recent output, which may contain the start of an announcement that the next read completes.
     tail: Vec<u8>,
 }
 
 impl ConsoleCopy {
-    /// Also returns the end that the guest writes to.
+    /// Opens the console file. Also returns the write end of the pipe, for the VMM to inherit.
     pub(super) fn open(path: &Path) -> io::Result<(Self, OwnedFd)> {
         let file = nofollow::open_file(path, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)?;
         let (guest_end, pipe) = pipe::pipe()?;
         Ok((Self { pipe, file, tail: Vec::new() }, guest_end.into_blocking_fd()?))
     }
 
-    /// Copies until the guest announces a reboot, which may be never. Nothing is lost if it is cancelled.
+    /// Copies output until the guest announces a reboot. If the pipe closes first, this never returns. It is cancel
+    /// safe.
     pub(super) async fn copy_until_reboot(&mut self) {
         let mut bytes = vec![0; PIPE_BYTES];
         while let Ok(count @ 1..) = self.pipe.read(&mut bytes).await {
@@ -47,27 +53,37 @@ impl ConsoleCopy {
         std::future::pending::<()>().await;
     }
 
-    /// Copies what is in the pipe now. Returns whether that announces a reboot.
+    /// Copies what is in the pipe now, without waiting. Returns whether that output announces a reboot.
     pub(super) fn drain(&mut self) -> bool {
         let mut bytes = vec![0; PIPE_BYTES];
-        rustix::io::read(&self.pipe, &mut bytes[..]).is_ok_and(|count| self.append(&bytes[..count]))
+        let Ok(count) = rustix::io::read(&self.pipe, &mut bytes[..]) else { return false };
+        self.append(&bytes[..count])
     }
 
-    /// Writes the bytes to the file. Returns whether they complete the line.
+    /// Appends output to the file. Returns whether it completes the announcement of a reboot.
     fn append(&mut self, bytes: &[u8]) -> bool {
-        // A guest must run on when the host's disk is full.
+        // A guest must keep running even if the host's disk is full.
         if let Err(e) = self.file.write_all(bytes) {
             log::debug!("a part of a console is lost: {e}");
         }
+
         self.tail.extend(bytes);
-        // A guest that prints its user data shows a mark in the middle of a line.
-        let reboots = REBOOT_LINES.iter().any(|mark| {
-            memchr::memmem::find_iter(&self.tail, mark.as_bytes())
-                .any(|at| matches!(self.tail.get(at + mark.len()), Some(b'\r' | b'\n')))
-        });
-        self.tail.drain(..self.tail.len().saturating_sub(if reboots { 0 } else { TAIL_BYTES }));
-        reboots
+        if REBOOT_LINES.iter().any(|text| ends_a_line(&self.tail, text)) {
+            // Forget the announcement, so that it is only reported once.
+            self.tail.clear();
+            return true;
+        }
+        let excess_bytes = self.tail.len().saturating_sub(TAIL_BYTES);
+        self.tail.drain(..excess_bytes);
+        false
     }
+}
+
+/// Whether `text` occurs in the output directly before a line break. In the middle of a line it means nothing: a guest
+/// that prints its user data also prints the hook's text.
+fn ends_a_line(output: &[u8], text: &str) -> bool {
+    memchr::memmem::find_iter(output, text.as_bytes())
+        .any(|start| matches!(output.get(start + text.len()), Some(b'\r' | b'\n')))
 }
 
 #[cfg(test)]

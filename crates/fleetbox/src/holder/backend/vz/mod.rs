@@ -1,9 +1,17 @@
-//! Owns the backend for Apple's Virtualization.framework: a VMM process, the disk that the holder serves to it, and its
-//! console. It must not call the framework; the VMM does, by `sys`.
+//! The `vz` backend, which runs a VM with Apple's Virtualization.framework.
+//!
+//! The framework is a library that only a signed program may use. So the VMM is a signed copy of the current
+//! executable, which makes the calls that the holder sends it. The holder never calls the framework itself.
 //!
 //! ```text
-//! plan ─► configuration ─► driver ─► line ══ a JSON line for each call ══► process ─► sys ─► the framework
+//! plan ─► configuration ─► driver ─► connection ══ a JSON line for each call ══► process ─► sys ─► the framework
 //! ```
+//!
+//! `configuration` describes the VM, `driver` decides which calls to make, and `process` is the VMM's main loop. `save`
+//! writes and reads a snapshot's files.
+//!
+//! The holder makes up for two gaps in the framework. It only reads raw disks, so the holder serves the qcow2 disk over
+//! NBD (`block::GuestDisk`). It does not report a reboot, so `console` watches the guest's output for one.
 
 mod configuration;
 mod console;
@@ -39,98 +47,111 @@ const FRAMEWORK_NAME: &str = "Virtualization.framework";
 pub(crate) struct VzVm {
     running: Arc<VzVmm>,
     disk: Arc<GuestDisk>,
-    /// It gets the reason only when the disk's file is complete.
+    /// Unlike the process's own channel, this one only reports the end once the disk's file is complete.
     ended: EndWatch,
     plan: BootPlan,
 }
 
-/// A VMM, and the VM in it.
+/// The VMM process and the VM in it. The supervising task shares this through a weak reference, so that dropping the
+/// [`VzVm`] still kills the process.
 struct VzVmm {
     process: Vmm,
     driver: VzDriver<VzConnection>,
     resets: watch::Sender<u32>,
 }
 
-/// The VM as the VMM gets it.
+/// The text whose hash a snapshot stores. The VMM has no meaningful arguments, so this is the VM's configuration as
+/// JSON.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     vec![serde_json::json!(configuration::from_plan(plan, &plan.scratch)).to_string()]
 }
 
-/// Starts a VMM, which boots or restores the VM.
+/// Starts a VMM, and has it boot or restore the VM. `ports` contains a descriptor for each NIC on the switch.
 pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzVm> {
-    let served = async {
-        vmm::wait_for_disk_unlock(&plan.disk).await?;
-        GuestDisk::serve(plan).await
-    };
-    let disk = served.await.map_err(|e| vmm::start_error(plan, "prepare the disk of", e))?;
-    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| vmm::spawn_error(plan, e))?;
+    let disk_failed = |e| vmm::start_error(plan, "prepare the disk of", e);
+    vmm::wait_for_disk_unlock(&plan.disk).await.map_err(disk_failed)?;
+    let disk = GuestDisk::serve(plan).await.map_err(disk_failed)?;
+
+    let vm = spawn(plan, Arc::new(disk), ports).map_err(|e| vmm::spawn_error(plan, e))?;
     let started = match &plan.restore {
-        Some(restore) => save::restore(&machine, restore).await,
-        None => machine.running.driver.boot().await,
+        Some(restore) => save::restore(&vm, restore).await,
+        None => vm.running.driver.boot().await,
     };
     if let Err(e) = started {
-        let killed = super::exit::killed(&plan.vm, machine.ended()).await;
-        machine.kill().await?;
-        return Err(killed.unwrap_or_else(|| vmm::start_error(plan, "start", e)));
+        let external_kill = super::exit::killed(&plan.vm, vm.ended()).await;
+        vm.kill().await?;
+        return Err(external_kill.unwrap_or_else(|| vmm::start_error(plan, "start", e)));
     }
-    Ok(machine)
+    Ok(vm)
 }
 
+/// Spawns the VMM and the task that supervises it. The VM itself is not created yet.
 fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Result<VzVm> {
+    // The invitation's environment variable makes the executable act as a VMM, with a socket to the holder.
     let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
-    let (console, guest_end) = ConsoleCopy::open(&plan.console)?;
-    let mut fds = vec![theirs, (guest_end, configuration::CONSOLE_FD)];
+    let (console, console_writer) = ConsoleCopy::open(&plan.console)?;
+    let mut fds = vec![theirs, (console_writer, configuration::CONSOLE_FD)];
     fds.extend(ports.into_iter().zip(configuration::NICS_FD..));
     let arguments = reexec::ARGUMENTS.map(str::to_owned);
-    let state = plan.restore.as_ref().map(|restore| restore.memory.as_path());
-    let (process, events) = Vmm::spawn_with_env(plan, &arguments, Some(variable), state, fds)?;
+    let state_file = plan.restore.as_ref().map(|restore| restore.memory.as_path());
+    let (process, events) = Vmm::spawn_with_env(plan, &arguments, Some(variable), state_file, fds)?;
+
     let exited = process.ended();
-    let line = VzConnection::open(ours, events)?;
-    let stopped = line.stopped.clone();
-    let driver = VzDriver::new(line, configuration::from_plan(plan, disk.socket()));
+    let connection = VzConnection::open(ours, events)?;
+    let guest_stopped = connection.stopped.clone();
+    let driver = VzDriver::new(connection, configuration::from_plan(plan, disk.socket()));
     let running = Arc::new(VzVmm { process, driver, resets: watch::Sender::new(0) });
-    let (end, ended) = watch::channel(None);
-    let (watched, closed) = (Arc::downgrade(&running), disk.clone());
+
+    let (ended_sender, ended) = watch::channel(None);
+    let supervised = Arc::downgrade(&running);
+    let disk_to_close = disk.clone();
     task::spawn(async move {
-        let why = supervise(console, exited, stopped, watched).await;
-        close_disk(closed).await;
-        end.send_replace(Some(why));
+        let reason = supervise(console, exited, guest_stopped, supervised).await;
+        close_disk(disk_to_close).await;
+        ended_sender.send_replace(Some(reason));
     });
     Ok(VzVm { running, disk, ended, plan: plan.clone() })
 }
 
-/// Copies the console until the VMM has exited, and returns why it has. Resets a guest that reboots, and ends the VMM
-/// of one that stops. Apple does not say whether a reboot stops the VM, so a stop after the mark is a reboot, too.
+/// Copies the console until the VMM exits, and returns the reason. Meanwhile, this resets the VM when its guest
+/// reboots, and ends the VMM when its guest shuts down.
+///
+/// Apple does not document whether a reboot stops the VM, so both behaviours must work. The only sign of a reboot is a
+/// line on the console. A stop that follows such a line is a reboot, and any other stop is a shutdown.
 async fn supervise(
     mut console: ConsoleCopy,
     mut exited: EndWatch,
-    mut stopped: watch::Receiver<bool>,
+    mut guest_stopped: watch::Receiver<bool>,
     running: Weak<VzVmm>,
 ) -> String {
-    let mut acting = TaskSet::new();
+    // The reset or exit that is in progress, if any. It runs as a task, so that the console is still copied meanwhile.
+    let mut reaction = TaskSet::new();
     loop {
-        let is_idle = acting.is_empty() && running.strong_count() > 0;
-        let reboots = tokio::select! {
-            why = exited.wait_for(Option::is_some) => {
+        let can_react = reaction.is_empty() && running.strong_count() > 0;
+        let is_reboot = tokio::select! {
+            reason = exited.wait_for(Option::is_some) => {
                 console.drain();
-                return why.ok().and_then(|why| why.clone()).unwrap_or_default();
+                return reason.ok().and_then(|reason| reason.clone()).unwrap_or_default();
             }
             () = console.copy_until_reboot() => true,
-            Some(_) = acting.join_next() => {
-                // A second mark is of the boot before.
+            Some(_) = reaction.join_next() => {
+                // A guest can announce one reboot with two lines. Skip what the previous boot has left in the pipe, so
+                // that it causes no second reset. `can_react` is false here, so nothing else happens in this round.
                 console.drain();
                 false
             }
-            Ok(_) = stopped.wait_for(|stopped| *stopped), if is_idle => console.drain(),
+            // The line that announces a reboot may still be in the pipe.
+            Ok(_) = guest_stopped.wait_for(|stopped| *stopped), if can_react => console.drain(),
         };
-        if is_idle && let Some(running) = running.upgrade() {
-            let stopped = stopped.clone();
-            acting.spawn(async move {
-                if reboots {
-                    // A failure ends the VM.
+
+        if can_react && let Some(running) = running.upgrade() {
+            let guest_stopped = guest_stopped.clone();
+            reaction.spawn(async move {
+                if is_reboot {
+                    // A failed reset kills the VMM, which ends this loop.
                     drop(running.reset().await);
                 } else {
-                    running.exit_if_stopped(&stopped).await;
+                    running.exit_if_stopped(&guest_stopped).await;
                 }
             });
         }
@@ -144,42 +165,47 @@ async fn close_disk(disk: Arc<GuestDisk>) {
 }
 
 impl VzVmm {
-    async fn exit_if_stopped(&self, stopped: &watch::Receiver<bool>) {
-        if self.driver.exit_if(|| *stopped.borrow()).await
-            && tokio::time::timeout(timeouts::VZ_STOP, self.process.wait()).await.is_err()
-        {
+    /// Asks the VMM to exit, unless a reset has restarted the VM in the meantime. Kills a VMM that does not comply.
+    async fn exit_if_stopped(&self, guest_stopped: &watch::Receiver<bool>) {
+        if !self.driver.exit_if(|| *guest_stopped.borrow()).await {
+            return;
+        }
+        if tokio::time::timeout(timeouts::VZ_STOP, self.process.wait()).await.is_err() {
             self.process.kill().await;
         }
     }
 
-    /// A VM that does not boot again ends.
+    /// Resets the VM. If it does not boot again, the VMM is killed.
     async fn reset(&self) -> Result<()> {
-        let outcome =
-            self.process.request_result(FRAMEWORK_NAME, "a reset", self.driver.reset().await);
-        match &outcome {
+        let result = self.driver.reset().await;
+        let result = self.process.request_result(FRAMEWORK_NAME, "a reset", result);
+        match &result {
             Ok(()) => self.resets.send_modify(|resets| *resets += 1),
             Err(e) => {
                 log::warn!("{}", e.report());
                 self.process.kill().await;
             }
         }
-        outcome
+        result
     }
 }
 
 impl VzVm {
+    /// Wraps a call of the driver for `BackendVm`. `description` names the call in errors.
     fn request<'a>(
         &'a self,
-        what: &'a str,
+        description: &'a str,
         call: impl Future<Output = io::Result<()>> + Send + 'a,
     ) -> VmFuture<'a, ()> {
-        Box::pin(
-            async move { self.running.process.request_result(FRAMEWORK_NAME, what, call.await) },
-        )
+        Box::pin(async move {
+            let result = call.await;
+            self.running.process.request_result(FRAMEWORK_NAME, description, result)
+        })
     }
 
     async fn copy_overlay(&self, target: &Path) -> io::Result<()> {
-        let (disk, target) = (self.disk.clone(), target.to_owned());
+        let disk = self.disk.clone();
+        let target = target.to_owned();
         vmm::run_blocking(move || disk.copy_to(&target)).await
     }
 }
@@ -227,7 +253,9 @@ impl BackendVm for VzVm {
 
     fn kill(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
-            // The guest runs in a service of macOS, which outlives the VMM by a moment. So the disk goes first.
+            // The guest runs in a macOS service that outlives the VMM by a moment. The disk is closed first, so that
+            // the guest cannot write to it after this power cut.
+
             close_disk(self.disk.clone()).await;
             self.running.process.kill().await;
             drop(self.ended().wait_for(Option::is_some).await);

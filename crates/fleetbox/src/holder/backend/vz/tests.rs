@@ -1,4 +1,5 @@
-//! Tests of the backend without the framework: the configuration of each option, the order of calls, and the connection.
+//! Tests the `vz` backend without Apple's framework: the configuration for each option, the order of calls, and the
+//! connection to the VMM.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -153,7 +154,8 @@ async fn only_calls_that_the_state_allows_are_made() {
 
 #[tokio::test]
 async fn a_fork_has_the_saved_hardware_until_it_boots() {
-    let (framework, file) = (Recorded::default(), Path::new("/state"));
+    let framework = Recorded::default();
+    let file = Path::new("/state");
     let driver = driver(&framework);
     driver.restore(VzHardware::default(), file).await.unwrap_err();
     let saved = VzHardware { identifier: vec![3], macs: vec!["golden".into()] };
@@ -216,7 +218,9 @@ async fn what_goes_wrong_with_a_vmm_is_named() {
 
 #[test]
 fn this_executable_becomes_a_vmm_and_ends_with_its_holder() {
-    let (own, log) = (std::env::current_exe().unwrap(), tempfile::tempfile().unwrap());
+    let own = std::env::current_exe().unwrap();
+    let log = tempfile::tempfile().unwrap();
+
     let (mut child, control) = reexec::spawn(&own, Role::Vmm, "monitor", log.into()).unwrap();
     writeln!(&control, "{}", json!(VzCall::Start)).unwrap();
     let reports = BufReader::new(control).lines().take(2);
