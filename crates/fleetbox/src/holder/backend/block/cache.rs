@@ -1,4 +1,9 @@
-//! Owns the blocks of a file that were written and not flushed. It must not know who writes them.
+//! The write cache of a durable disk. It holds writes and discards until the guest flushes, so that a power cut can
+//! lose them.
+//!
+//! A real disk writes some of its cache out when the cache is full. This one never does, because that would hide a
+//! missing `fsync` after a large write. To bound its memory, it moves changes to a temporary file instead (see
+//! `spill`).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,7 +14,7 @@ use super::device::BlockDevice;
 use super::spill::{BLOCK_BYTES, Spill};
 use crate::base::splitmix;
 
-/// Beyond these limits, the changes in memory move to the spill file.
+/// When the written blocks or the discarded ranges in memory reach their limit, all of them move to the spill file.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 const DISCARDS_MAX: usize = 256;
 /// The most bytes of adjacent blocks that are written at once.
@@ -17,27 +22,30 @@ const RUN_BYTES_MAX: usize = 4 << 20;
 
 type CacheBlock = Box<[u8; BLOCK_BYTES]>;
 
-/// A file, and the changes that are not written to it yet. Dropping the cache loses these changes.
+/// A disk, and the changes that have not been written to it yet. Dropping the cache loses these changes.
 ///
-/// A real disk writes a full cache out. This one never does, because that would hide a missing `fsync` after a large write.
-/// From the oldest to the newest, the layers are `file`, `spill`, `discarded` and `blocks`.
+/// The content consists of four layers, in which a newer one hides the older ones. From oldest to newest, they are
+/// `disk`, `spill`, `discarded` and `blocks`.
 pub(super) struct Cache {
-    file: Box<dyn BlockDevice + Send>,
+    disk: Box<dyn BlockDevice + Send>,
     size_bytes: u64,
     spill: Spill,
+    /// The byte ranges that have been discarded.
     discarded: Vec<Range<u64>>,
+    /// The complete content of each written block, by block number.
     blocks: BTreeMap<u64, CacheBlock>,
 }
 
 impl Cache {
-    /// A cache for `file`. The bytes from the file's end up to the size read as zeros. `scratch` is an empty file.
+    /// Creates an empty cache for `disk`. If that is shorter than `size_bytes`, the rest reads as zeros. `scratch` is
+    /// an empty file to spill to.
     pub(super) fn new(
-        file: impl BlockDevice + Send + 'static,
+        disk: impl BlockDevice + Send + 'static,
         size_bytes: u64,
         scratch: File,
     ) -> Self {
         Self {
-            file: Box::new(file),
+            disk: Box::new(disk),
             size_bytes,
             spill: Spill::new(scratch),
             discarded: Vec::new(),
@@ -49,23 +57,27 @@ impl Cache {
         self.blocks.len() * BLOCK_BYTES
     }
 
-    /// Loses what is cached. With a seed, each block is written instead with a probability of one half.
+    /// Simulates a power cut. Without a seed, all unflushed changes are lost. With one, the cut is *torn*: each written
+    /// block still reaches the disk with a probability of one half, and only the discards are all lost.
     pub(super) fn lose_power(mut self, seed: Option<u64>) -> io::Result<()> {
         let Some(seed) = seed else { return Ok(()) };
-        let keeps = |number| splitmix::after(seed, number) & 1 == 1;
-        self.spill.retain_writes(keeps)?;
+        // The choice only depends on the seed and the block's number, so it is the same in memory and in the spill
+        // file.
+        let survives = |number| splitmix::after(seed, number) & 1 == 1;
+        self.spill.retain_writes(survives)?;
         self.discarded.clear();
-        self.blocks.retain(|number, _| keeps(*number));
+        self.blocks.retain(|number, _| survives(*number));
         self.flush()
     }
 
-    /// The block in memory. A new block is read from the older layers, unless it will be overwritten completely.
-    fn cached_block(&mut self, number: u64, overwritten: bool) -> io::Result<&mut CacheBlock> {
+    /// Returns a block in memory for writing. If it is not there yet, it is first read from the older layers, unless
+    /// the caller is going to overwrite all of it.
+    fn cached_block(&mut self, number: u64, overwrites_all: bool) -> io::Result<&mut CacheBlock> {
         let zeros = || Box::new([0; BLOCK_BYTES]);
-        if !overwritten && !self.blocks.contains_key(&number) {
+        if !overwrites_all && !self.blocks.contains_key(&number) {
             let mut block = zeros();
             let length = block_length(number, self.size_bytes);
-            self.read(number * BLOCK_BYTES as u64, &mut block[..length])?;
+            self.read(block_start(number), &mut block[..length])?;
             self.blocks.insert(number, block);
         }
         Ok(self.blocks.entry(number).or_insert_with(zeros))
@@ -74,22 +86,25 @@ impl Cache {
     /// Moves all changes from memory to the spill file. If that fails, they stay in memory.
     fn spill_all(&mut self) -> io::Result<()> {
         for range in self.discarded.clone() {
-            // The spill file knows only whole blocks, so a partly discarded block becomes a written one.
+            // The spill file only tracks whole blocks. A partly discarded block is loaded, which zeroes that part, and
+            // is then spilled as a written block.
             for edge in [range.start, range.end] {
                 if !edge.is_multiple_of(BLOCK_BYTES as u64) {
                     self.cached_block(block_number(edge), false)?;
                 }
             }
             let start = range.start.next_multiple_of(BLOCK_BYTES as u64);
-            let end = block_number(range.end) * BLOCK_BYTES as u64;
+            let end = block_start(block_number(range.end));
             self.spill.discard(start..end)?;
         }
+
         write_runs(&self.blocks, self.size_bytes, |offset, run| self.spill.write(offset, run))?;
         self.discarded.clear();
         self.blocks.clear();
         Ok(())
     }
 
+    /// Fails unless the range lies within the disk.
     pub(super) fn check_bounds(&self, offset: u64, length: usize) -> io::Result<()> {
         match offset.checked_add(length as u64) {
             Some(end) if end <= self.size_bytes => Ok(()),
@@ -101,38 +116,43 @@ impl Cache {
 impl BlockDevice for Cache {
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.check_bounds(offset, into.len())?;
-        self.file.read(offset, into)?;
+
+        // Apply the layers from oldest to newest.
+        self.disk.read(offset, into)?;
         self.spill.overlay_onto(offset, into)?;
+        for range in &self.discarded {
+            zero_range(into, offset, range);
+        }
         let end = offset + into.len() as u64;
-        self.discarded.iter().for_each(|range| zero_range(into, offset, range));
         for (&number, block) in self.blocks.range(block_number(offset)..=block_number(end)) {
-            let at = number * BLOCK_BYTES as u64;
-            let (from, to) = (offset.max(at), end.min(at + BLOCK_BYTES as u64));
+            // Copy the part of the block that overlaps the request.
+            let block_offset = block_start(number);
+            let from = offset.max(block_offset);
+            let to = end.min(block_offset + BLOCK_BYTES as u64);
             if from < to {
-                into[(from - offset) as usize..(to - offset) as usize]
-                    .copy_from_slice(&block[(from - at) as usize..(to - at) as usize]);
+                let source = &block[(from - block_offset) as usize..(to - block_offset) as usize];
+                into[(from - offset) as usize..(to - offset) as usize].copy_from_slice(source);
             }
         }
         Ok(())
     }
 
-    /// Caches `bytes`. They are written to the file by the next flush.
-    fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    /// Caches `bytes` until the next flush.
+    fn write(&mut self, mut offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.check_bounds(offset, bytes.len())?;
-        // If the cache cannot spill, it takes nothing more: otherwise a guest could fill the memory.
+        // If spilling fails, so does the write. Otherwise a guest could fill the holder's memory.
         if self.memory_bytes() >= MEMORY_BYTES_MAX {
             self.spill_all()?;
         }
-        let mut rest = bytes;
-        let mut offset = offset;
-        while !rest.is_empty() {
-            let inside = (offset % BLOCK_BYTES as u64) as usize;
-            let (part, after) = rest.split_at(rest.len().min(BLOCK_BYTES - inside));
-            let whole = part.len() == BLOCK_BYTES;
-            self.cached_block(block_number(offset), whole)?[inside..inside + part.len()]
-                .copy_from_slice(part);
-            offset += part.len() as u64;
-            rest = after;
+
+        let mut remaining = bytes;
+        while !remaining.is_empty() {
+            let offset_in_block = (offset % BLOCK_BYTES as u64) as usize;
+            let length = remaining.len().min(BLOCK_BYTES - offset_in_block);
+            let block = self.cached_block(block_number(offset), length == BLOCK_BYTES)?;
+            block[offset_in_block..offset_in_block + length].copy_from_slice(&remaining[..length]);
+            offset += length as u64;
+            remaining = &remaining[length..];
         }
         Ok(())
     }
@@ -140,12 +160,13 @@ impl BlockDevice for Cache {
     /// Makes only these bytes durable. Other unflushed writes can still be lost.
     fn write_through(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.write(offset, bytes)?;
-        // A flush writes the older layers first, and would undo this write if the holder died halfway. Spilling merges the
-        // layers.
+        // The older layers may contain stale data or a discard for this range. A later flush writes those layers first,
+        // so if the holder died halfway through it, this durable write would be undone. Spilling merges the layers,
+        // which leaves only the newest version of each block.
         if !self.spill.is_empty() || !self.discarded.is_empty() {
             self.spill_all()?;
         }
-        self.file.write_through(offset, bytes)
+        self.disk.write_through(offset, bytes)
     }
 
     fn discard(&mut self, range: Range<u64>) -> io::Result<()> {
@@ -153,10 +174,11 @@ impl BlockDevice for Cache {
         if self.discarded.len() >= DISCARDS_MAX {
             self.spill_all()?;
         }
-        for (number, block) in
-            self.blocks.range_mut(block_number(range.start)..=block_number(range.end))
-        {
-            zero_range(&mut block[..], number * BLOCK_BYTES as u64, &range);
+
+        // Cached blocks hide the discarded ranges, so this discard must be applied to them directly.
+        let numbers = block_number(range.start)..=block_number(range.end);
+        for (&number, block) in self.blocks.range_mut(numbers) {
+            zero_range(&mut block[..], block_start(number), &range);
         }
         match self.discarded.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
@@ -165,50 +187,59 @@ impl BlockDevice for Cache {
         Ok(())
     }
 
-    /// Writes everything to the file, and the file to the host's disk. After an error it can be called again.
+    /// Writes all layers to the disk, oldest first, and flushes it. After an error, it can be called again.
     fn flush(&mut self) -> io::Result<()> {
-        self.spill.write_back(&mut *self.file, self.size_bytes)?;
-        self.discarded.iter().try_for_each(|range| self.file.discard(range.clone()))?;
+        self.spill.write_back(&mut *self.disk, self.size_bytes)?;
+
+        for range in &self.discarded {
+            self.disk.discard(range.clone())?;
+        }
         self.discarded.clear();
-        write_runs(&self.blocks, self.size_bytes, |offset, run| self.file.write(offset, run))?;
+
+        write_runs(&self.blocks, self.size_bytes, |offset, run| self.disk.write(offset, run))?;
         self.blocks.clear();
-        self.file.flush()
+        self.disk.flush()
     }
 }
 
-/// Calls `write` with the offset and the bytes of all blocks, adjacent ones together.
+/// Calls `write` with the offset and the bytes of each run of adjacent blocks. A run may be empty.
 fn write_runs(
     blocks: &BTreeMap<u64, CacheBlock>,
     size_bytes: u64,
     mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut run: Vec<u8> = Vec::new();
-    let mut start = 0;
-    let mut next = 0;
+    let mut run_offset = 0;
+    let mut next_number = 0;
     for (&number, block) in blocks {
-        if number != next || run.len() >= RUN_BYTES_MAX {
-            write(start, &run)?;
+        if number != next_number || run.len() >= RUN_BYTES_MAX {
+            write(run_offset, &run)?;
             run.clear();
-            start = number * BLOCK_BYTES as u64;
+            run_offset = block_start(number);
         }
         run.extend_from_slice(&block[..block_length(number, size_bytes)]);
-        next = number + 1;
+        next_number = number + 1;
     }
-    write(start, &run)
+    write(run_offset, &run)
 }
 
 fn block_number(offset: u64) -> u64 {
     offset / BLOCK_BYTES as u64
 }
 
-/// A disk may end inside its last block.
-fn block_length(number: u64, size_bytes: u64) -> usize {
-    (size_bytes - number * BLOCK_BYTES as u64).min(BLOCK_BYTES as u64) as usize
+fn block_start(number: u64) -> u64 {
+    number * BLOCK_BYTES as u64
 }
 
-/// Zeroes those of the bytes from `offset` on that are in the range.
+/// The number of bytes in a block. The last block is short if the disk ends inside it.
+fn block_length(number: u64, size_bytes: u64) -> usize {
+    (size_bytes - block_start(number)).min(BLOCK_BYTES as u64) as usize
+}
+
+/// Zeroes the part of `bytes` that lies in `range` of the disk. `bytes` is the disk's content at `offset`.
 fn zero_range(bytes: &mut [u8], offset: u64, range: &Range<u64>) {
-    let [from, to] = [range.start, range.end]
-        .map(|at| at.saturating_sub(offset).min(bytes.len() as u64) as usize);
+    let length = bytes.len() as u64;
+    let from = range.start.saturating_sub(offset).min(length) as usize;
+    let to = range.end.saturating_sub(offset).min(length) as usize;
     bytes[from..to].fill(0);
 }

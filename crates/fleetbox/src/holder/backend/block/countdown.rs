@@ -1,7 +1,8 @@
-//! Owns counting a served disk's requests, for the faults that fail only the n-th one.
+//! Counts the requests to a served disk, for the faults that fail only the n-th write or the n-th flush.
 
 use crate::model::impairment::DiskImpairment;
 
+/// The counters for both kinds of request.
 #[derive(Default, Clone, Copy, PartialEq)]
 pub(super) struct SingleFaults {
     pub write: RequestCountdown,
@@ -10,7 +11,9 @@ pub(super) struct SingleFaults {
 
 #[derive(Default, Clone, Copy, PartialEq)]
 pub(super) struct RequestCountdown {
+    /// The number of the request that fails, counted from 1, or `None` if none does.
     nth: Option<u64>,
+    /// The number of requests since `nth` was set.
     seen: u64,
 }
 
@@ -22,7 +25,8 @@ impl SingleFaults {
 }
 
 impl RequestCountdown {
-    /// A disk is given its whole impairment whenever any fault changes. That must not restart the count.
+    /// Restarts the count, but only if `nth` has changed. A disk is given its whole impairment again whenever any of
+    /// its faults changes, and an unrelated fault must not disturb the count.
     fn set(&mut self, nth: Option<u64>) {
         if nth != self.nth {
             *self = Self { nth, seen: 0 };

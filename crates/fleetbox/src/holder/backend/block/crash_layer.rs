@@ -1,5 +1,9 @@
-//! Owns a crash state as a layer over a disk: a map from ranges of the disk to places in a recording. Showing a state
-//! copies no recorded data, and never changes the disk.
+//! Makes a disk appear as it would be after a crash, without changing the disk.
+//!
+//! A crash test first makes a *recording*, a log of the guest's writes, discards and flushes. A *crash state* is a
+//! point in that log, together with a choice of the unflushed writes that were lost. To show one, this layer maps each
+//! surviving range of the disk to its data in the recording. No data is copied, so switching to another state is cheap.
+//! What the guest writes on top goes to a scratch file, and is forgotten at the next switch.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,107 +16,131 @@ use crate::base::error::{Error, Result};
 use crate::disk::write_log::{WriteLog, WriteLogger};
 use crate::model::crash::{CrashState, DiskEvent, WritePiece};
 
-/// More than the sectors of the largest recording. It bounds the memory that a guest's writes take.
+/// Bounds the memory that a guest's writes can take. This is more than the number of sectors in the largest recording.
 const EXTENTS_MAX: usize = 3 << 20;
-
+/// The largest event that [`CrashLayer::copy_state_to`] records.
 const COPY_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) struct CrashLayer {
+    /// The recording's file.
     pub path: PathBuf,
     log: WriteLog,
-    /// What the guest has written to this state, at the offsets of the disk. The file has no name.
+    /// An unnamed file with what the guest has written on top of this state, at the same offsets as on the disk.
     scratch: File,
-    /// The end and the source of each range, by its start. None overlap.
-    extents: BTreeMap<u64, (u64, ExtentSource)>,
-    /// How many events of the recording came before the state.
+    /// The ranges that this layer covers, by their start. They never overlap.
+    extents: BTreeMap<u64, CrashExtent>,
+    /// The number of recorded events that came before the crash.
     point: usize,
 }
 
 #[derive(Clone, Copy)]
+struct CrashExtent {
+    end: u64,
+    source: ExtentSource,
+}
+
+/// Where an extent's data is. Each source is read by disk offset, so an extent can be cut without adjusting it.
+#[derive(Clone, Copy)]
 enum ExtentSource {
+    /// The recorded write with this index.
     Event(usize),
     Scratch,
     Zeros,
 }
 
 impl CrashLayer {
+    /// Opens the recording at `path`. The layer is empty until [`CrashLayer::show`] is called.
     pub(super) fn open(path: PathBuf, scratch_dir: &Path) -> Result<Self> {
         let scratch = tempfile::tempfile_in(scratch_dir)
             .map_err(|e| Error::io("write to", scratch_dir, e))?;
-        Ok(Self { log: WriteLog::open(&path)?, path, scratch, extents: BTreeMap::new(), point: 0 })
+        let log = WriteLog::open(&path)?;
+        Ok(Self { path, log, scratch, extents: BTreeMap::new(), point: 0 })
     }
 
+    /// Switches to a crash state, and forgets what the guest wrote on top of the previous one.
     pub(super) fn show(&mut self, state: &CrashState) -> io::Result<()> {
         self.extents.clear();
         self.point = state.point;
         for WritePiece { event, range } in state.kept(&self.log.events) {
-            let is_discard = matches!(self.log.events[event], DiskEvent::Discard(..));
-            self.insert_extent(
-                range,
-                if is_discard { ExtentSource::Zeros } else { ExtentSource::Event(event) },
-            );
+            let source = match self.log.events[event] {
+                DiskEvent::Discard(..) => ExtentSource::Zeros,
+                _ => ExtentSource::Event(event),
+            };
+            self.insert_extent(range, source);
         }
         self.scratch.set_len(0)
     }
 
-    /// Records the layer as flushed writes, followed by the marks from before the crash.
+    /// Starts a new recording with the layer's content as flushed writes, followed by the workload's marks from before
+    /// the crash.
     pub(super) fn copy_state_to(&self, logger: &mut WriteLogger) -> Result<()> {
-        for (&start, &(end, source)) in &self.extents {
-            for offset in (start..end).step_by(COPY_BYTES_MAX as usize) {
-                let bytes = (end - offset).min(COPY_BYTES_MAX) as u32;
-                if matches!(source, ExtentSource::Zeros) {
-                    logger.add(&DiskEvent::Discard(offset, bytes), &[])?;
-                    continue;
+        for (&start, extent) in &self.extents {
+            for offset in (start..extent.end).step_by(COPY_BYTES_MAX as usize) {
+                let length = (extent.end - offset).min(COPY_BYTES_MAX) as u32;
+                if matches!(extent.source, ExtentSource::Zeros) {
+                    logger.add(&DiskEvent::Discard(offset, length), &[])?;
+                } else {
+                    let mut data = vec![0; length as usize];
+                    self.overlay_onto(offset, &mut data)?;
+                    logger.add(&DiskEvent::Write(offset, length), &data)?;
                 }
-                let mut data = vec![0; bytes as usize];
-                self.overlay_onto(offset, &mut data)?;
-                logger.add(&DiskEvent::Write(offset, bytes), &data)?;
             }
         }
         logger.add(&DiskEvent::Flush, &[])?;
-        let mut marks =
-            self.log.events.iter().take(self.point).filter(|event| event.mark().is_some());
-        marks.try_for_each(|mark| logger.add(mark, &[]))
+
+        for event in self.log.events.iter().take(self.point) {
+            if event.mark().is_some() {
+                logger.add(event, &[])?;
+            }
+        }
+        Ok(())
     }
 
-    /// Writes to the range, or discards it if there is no data.
+    /// Applies a guest's write to the range, or a discard if `data` is empty.
     pub(super) fn change(&mut self, range: Range<u64>, data: &[u8]) -> io::Result<()> {
         if self.extents.len() > EXTENTS_MAX {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.scratch.write_all_at(data, range.start)?;
-        self.insert_extent(
-            range,
-            if data.is_empty() { ExtentSource::Zeros } else { ExtentSource::Scratch },
-        );
+        let source = if data.is_empty() { ExtentSource::Zeros } else { ExtentSource::Scratch };
+        self.insert_extent(range, source);
         Ok(())
     }
 
+    /// Maps the range to `source`, in place of whatever covered it before.
     fn insert_extent(&mut self, range: Range<u64>, source: ExtentSource) {
         if range.is_empty() {
             return;
         }
-        while let Some((&start, &(end, old))) = self.extents.range(..range.end).next_back()
-            && end > range.start
+        // Remove the overlapping extents from right to left, and put back any part that sticks out on either side.
+        while let Some((&old_start, &old)) = self.extents.range(..range.end).next_back()
+            && old.end > range.start
         {
-            self.extents.remove(&start);
-            self.extents.extend((start < range.start).then_some((start, (range.start, old))));
-            self.extents.extend((end > range.end).then_some((range.end, (end, old))));
+            self.extents.remove(&old_start);
+            if old_start < range.start {
+                self.extents.insert(old_start, CrashExtent { end: range.start, ..old });
+            }
+            if old.end > range.end {
+                self.extents.insert(range.end, old);
+            }
         }
-        self.extents.insert(range.start, (range.end, source));
+        self.extents.insert(range.start, CrashExtent { end: range.end, source });
     }
 
-    /// Replaces those of the disk's bytes that the layer has.
+    /// Applies the layer to `bytes`, which were read from the disk at `offset`.
     pub(super) fn overlay_onto(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        let last = offset + bytes.len() as u64;
-        for (&start, &(end, source)) in
-            self.extents.range(..last).rev().take_while(|(_, (end, _))| *end > offset)
-        {
-            let at = start.max(offset);
-            let part = &mut bytes[(at - offset) as usize..(end.min(last) - offset) as usize];
-            match source {
-                ExtentSource::Event(event) => self.log.read(event, at, part)?,
-                ExtentSource::Scratch => self.scratch.read_exact_at(part, at)?,
+        let end = offset + bytes.len() as u64;
+        // Walk backwards from the end of the request, because the first overlapping extent may start before `offset`.
+        for (&start, extent) in self.extents.range(..end).rev() {
+            if extent.end <= offset {
+                break;
+            }
+            let from = start.max(offset);
+            let to = extent.end.min(end);
+            let part = &mut bytes[(from - offset) as usize..(to - offset) as usize];
+            match extent.source {
+                ExtentSource::Event(event) => self.log.read(event, from, part)?,
+                ExtentSource::Scratch => self.scratch.read_exact_at(part, from)?,
                 ExtentSource::Zeros => part.fill(0),
             }
         }

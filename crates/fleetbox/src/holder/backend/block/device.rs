@@ -1,4 +1,5 @@
-//! Owns what the server asks of a disk, and how files and overlays answer. It must not cache.
+//! Defines `BlockDevice`, the interface through which the NBD server reads and writes a disk, and implements it for
+//! plain files and for qcow2 overlays. Neither implementation has a cache of its own.
 
 use std::fs::File;
 use std::io;
@@ -7,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::disk::qcow2::WritableChain;
 
-/// Bytes that can be read and written at any offset.
+/// A disk that can be read and written at any byte offset.
 pub(super) trait BlockDevice {
     /// Fills `into` from `offset` on. What was never written reads as zeros.
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
@@ -15,12 +16,13 @@ pub(super) trait BlockDevice {
     /// Makes all earlier writes survive a power cut.
     fn flush(&mut self) -> io::Result<()>;
 
-    /// Writes with FUA: these bytes survive a power cut.
+    /// Handles a write with the FUA (force unit access) flag, which must survive a power cut without a separate flush.
     fn write_through(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.write(offset, bytes).and_then(|()| self.flush())
+        self.write(offset, bytes)?;
+        self.flush()
     }
 
-    /// Whether clients are offered [`BlockDevice::discard`].
+    /// Whether the server offers [`BlockDevice::discard`] to its client.
     fn supports_discard(&self) -> bool {
         false
     }
@@ -33,16 +35,17 @@ pub(super) trait BlockDevice {
 
 impl BlockDevice for File {
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        let mut done = 0;
-        while done < into.len() {
-            match self.read_at(&mut into[done..], offset + done as u64) {
+        let mut filled_bytes = 0;
+        while filled_bytes < into.len() {
+            match self.read_at(&mut into[filled_bytes..], offset + filled_bytes as u64) {
                 Ok(0) => break,
-                Ok(count) => done += count,
+                Ok(count) => filled_bytes += count,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(e),
             }
         }
-        into[done..].fill(0);
+        // The file may be shorter than the disk.
+        into[filled_bytes..].fill(0);
         Ok(())
     }
 
@@ -61,11 +64,13 @@ impl BlockDevice for WritableChain {
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        // Newly allocated clusters are only entered in the qcow2 tables by `flush`, so that many writes share one sync.
         self.write_unnamed(bytes, offset)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.name_clusters().and_then(|()| self.sync())
+        self.name_clusters()?;
+        self.sync()
     }
 
     fn discard(&mut self, range: Range<u64>) -> io::Result<()> {

@@ -1,4 +1,8 @@
 //! Measures a durable disk's flushes, and recognizes the one at which a power cut is aimed.
+//!
+//! A fault test can cut the power just before a certain flush completes. For that it sets a *trap*, which counts
+//! flushes. At the chosen flush, the trap notifies the holder, and the disk stalls until the power is cut or the trap
+//! is removed. The *size* of a flush is the amount of data that was written since the previous one.
 
 use std::sync::Arc;
 
@@ -11,13 +15,14 @@ const SIZES_KEPT: usize = 1024;
 #[derive(Default)]
 pub(super) struct FlushWatch {
     unflushed_bytes: u64,
-    /// Of the first flushes since they were last taken.
+    /// The sizes of the first [`SIZES_KEPT`] flushes since this list was last emptied.
     pub sizes_kib: Vec<u64>,
     pub trap: Option<FlushTrap>,
 }
 
 pub(super) struct FlushTrap {
     aim: FlushAim,
+    /// The number of flushes that have counted towards the aim.
     seen: u64,
     triggered: Arc<Notify>,
 }
@@ -33,12 +38,15 @@ impl FlushWatch {
         self.unflushed_bytes += bytes as u64;
     }
 
+    /// Records the size of a flush that is about to happen, and triggers the trap if this is the chosen one.
     pub(super) fn count_flush(&mut self) {
         let size_kib = std::mem::take(&mut self.unflushed_bytes).div_ceil(1024);
         if self.sizes_kib.len() < SIZES_KEPT {
             self.sizes_kib.push(size_kib);
         }
+
         let Some(trap) = &mut self.trap else { return };
+        // Counting begins with the first flush that is large enough. From then on, every flush counts.
         if trap.seen > 0 || size_kib >= trap.aim.from_kib {
             trap.seen += 1;
         }
@@ -47,6 +55,7 @@ impl FlushWatch {
         }
     }
 
+    /// Whether the trap has been triggered, so that the current flush must wait.
     pub(super) fn is_stalled(&self) -> bool {
         self.trap.as_ref().is_some_and(|trap| trap.seen == trap.aim.nth)
     }

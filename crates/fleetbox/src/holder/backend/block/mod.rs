@@ -1,7 +1,15 @@
-//! Owns disks that the holder serves to a VMM by the network block device protocol, as their guests see them. It must not
-//! know what is on a disk.
+//! Serves a VM's disks from the holder over the network block device protocol (NBD), for the cases in which the VMM
+//! cannot open the disk's qcow2 files itself. The content of a disk is never interpreted.
 //!
-//! A [`DurableDisk`] has a write cache that a power cut loses. A [`GuestDisk`] has none.
+//! `protocol` reads the VMM's requests and passes them to a `BlockDevice` (see `device`), which is one of two kinds:
+//!
+//! - A `DurableDisk` (`durable`) loses its unflushed writes in a power cut. Killing a VMM would not achieve that,
+//!   because its writes are already in the host's page cache. So writes wait in a `cache`, which overflows into a
+//!   `spill` file, until the guest flushes. `flush_watch` can aim a power cut at a certain flush, and `crash_layer`
+//!   lets a crash test present the disk as it would be after a crash.
+//! - A `GuestDisk` (`guest_disk`) has no cache. The `vz` backend uses it, because Apple's framework cannot read qcow2.
+//!
+//! Both use `countdown` to fail a single request, and both store the data in the disk's qcow2 overlay.
 
 mod cache;
 mod countdown;
@@ -33,11 +41,10 @@ use crate::model::disk::DiskPlan;
 use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
 
-/// How long a start waits for the VM that had the durable disk before: its server may still be finishing a
-/// flush.
+/// How long a start waits for the disk's previous server, which may still be finishing a flush.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The room of a socket that carries a disk. macOS gives a socket 8 KiB, which two blocks fill.
+/// The buffer size of an NBD socket. The default on macOS is 8 KiB, which only holds two blocks.
 const SOCKET_BYTES: usize = 256 << 10;
 
 fn enlarge_buffers(socket: &UnixStream) -> io::Result<()> {
@@ -46,30 +53,45 @@ fn enlarge_buffers(socket: &UnixStream) -> io::Result<()> {
     socket.set_recv_buffer_size(SOCKET_BYTES)
 }
 
-/// Opens the root disk or an extra one. If another thread still serves it, this waits until that has written its cache.
+/// Opens an extra disk, or the root disk if `extra` is `None`, along with its backing files.
+///
+/// The top overlay stays locked for as long as it is open. A boot after a power cut therefore waits here until the
+/// previous server has written its last blocks.
 async fn open(plan: &BootPlan, extra: Option<&DiskPlan>) -> io::Result<WritableChain> {
-    let (top, layers, base): (_, Vec<_>, _) = match extra {
-        Some(disk) => (&disk.file, disk.layers.iter().rev().collect(), disk.base.as_ref()),
-        None => (&plan.disk, plan.layers.iter().collect(), Some(&plan.image)),
+    let top = match extra {
+        Some(disk) => &disk.file,
+        None => &plan.disk,
     };
     let file = nofollow::open_file(top, OFlags::RDWR)?;
     lock(&file).await?;
-    let overlays = std::iter::once(top).chain(layers);
+
+    // The chain takes the overlays from the top down, but an extra disk lists its layers from the bottom up.
+    let mut overlays = vec![top];
+    let base = if let Some(disk) = extra {
+        overlays.extend(disk.layers.iter().rev());
+        disk.base.as_ref()
+    } else {
+        overlays.extend(&plan.layers);
+        Some(&plan.image)
+    };
     let chain = match base {
         Some(base) => DiskChain::open(&plan.state_dir, base, overlays),
         None => DiskChain::on_zeros(overlays),
     };
-    // Nobody reads an ephemeral disk after a crash of the host.
-    WritableChain::new(chain.map_err(io::Error::other)?, file, !plan.ephemeral)
+
+    // Nobody reads an ephemeral disk after a crash of the host, so it is never synced.
+    let syncs = !plan.ephemeral;
+    WritableChain::new(chain.map_err(io::Error::other)?, file, syncs)
 }
 
-/// Gives the file at `target` the content of the overlay, and returns that file.
+/// Copies the overlay into the existing file at `target`, and returns that file, which is not synced yet.
 fn copy_overlay(overlay: &Path, target: &Path) -> io::Result<File> {
     let mut target = nofollow::open_file(target, OFlags::WRONLY | OFlags::TRUNC)?;
     io::copy(&mut nofollow::open_file(overlay, OFlags::RDONLY)?, &mut target)?;
     Ok(target)
 }
 
+/// Takes an exclusive lock on the file, and waits up to [`LOCK_TIMEOUT`] for it.
 async fn lock(file: &File) -> io::Result<()> {
     let began = Instant::now();
     let mut backoff = timeouts::DISK_LOCK_POLL;
@@ -86,7 +108,7 @@ async fn lock(file: &File) -> io::Result<()> {
     }
 }
 
-/// Serves an empty disk with a write cache until the client leaves.
+/// Serves an empty disk with a write cache until the client disconnects, for benchmarks.
 #[cfg(feature = "unstable-bench")]
 pub fn serve_blank_disk(socket: &UnixStream, size_bytes: u64) -> io::Result<()> {
     enlarge_buffers(socket)?;

@@ -1,9 +1,12 @@
-//! Owns the unflushed writes and discards that do not fit into the cache's memory. They wait in a scratch file without a
-//! name, which disappears with the holder however that ends. It must not decide when they reach the disk.
+//! Stores the unflushed writes and discards of a durable disk that do not fit into the `cache`'s memory. The cache
+//! decides when they reach the disk. They wait in an unnamed temporary file, which disappears however the holder ends.
 //!
-//! An index of blocks in memory would grow with what the guest writes. So the disk is divided into regions, and memory
-//! holds only one entry for each region that has changed. The region's slot in the sparse scratch file begins with one
-//! state byte for each block, followed by the blocks themselves.
+//! An index of blocks in memory would grow with what the guest writes. So the disk is divided into *regions* of 64 MiB,
+//! and memory only holds one entry for each region that has changed. Such a region gets a *slot* in the sparse file:
+//!
+//! ```text
+//! │ one state byte for each block │ the data of each block, at its offset within the region │
+//! ```
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,30 +16,31 @@ use std::os::unix::fs::FileExt;
 
 use super::device::BlockDevice;
 
-/// The unit in which a power cut tears writes.
+/// The unit in which a torn power cut keeps or loses data.
 pub(super) const BLOCK_BYTES: usize = 4096;
 const REGION_BLOCKS: usize = 16 * 1024;
 const REGION_BYTES: u64 = (REGION_BLOCKS * BLOCK_BYTES) as u64;
 const SLOT_BYTES: u64 = REGION_BLOCKS as u64 + REGION_BYTES;
 /// The most bytes that are copied to the disk at once.
 const COPY_BYTES_MAX: usize = 1 << 20;
-/// An overlay keeps a list of its new clusters in memory until it is flushed, so a long write-back flushes on the way.
+/// How often a long write-back flushes the disk. A qcow2 overlay keeps a list of its new clusters in memory until it is
+/// flushed, and this bounds that list.
 const COPIES_PER_FLUSH: usize = 4096;
 
-// The states of a block.
+// The values of a block's state byte.
 const UNCHANGED: u8 = 0;
 const WRITTEN: u8 = 1;
 const DISCARDED: u8 = 2;
 
 #[derive(Clone, Copy)]
 enum Region {
-    /// All of it is discarded. This takes no space in the file, so trimming a huge disk is cheap.
+    /// The whole region is discarded. This needs no slot, so trimming a huge disk is cheap.
     Discarded,
-    /// The offset of its slot in the file.
+    /// The region has a slot, at this offset in the file.
     Stored(u64),
 }
 
-/// Adjacent bytes of the disk that are in one region and in the same state.
+/// A byte range of the disk, within one region, whose blocks are all in the same state.
 struct ChangedRange {
     range: Range<u64>,
     change: Change,
@@ -50,7 +54,9 @@ enum Change {
 /// Changes to whole blocks of a disk. Only the latest change of each block is kept.
 pub(super) struct Spill {
     file: File,
+    /// The regions that have changed, by region number.
     regions: BTreeMap<u64, Region>,
+    /// The file offset for the next new slot.
     next_slot: u64,
 }
 
@@ -68,7 +74,7 @@ impl Spill {
         for part in split_by_region(offset..offset + bytes.len() as u64) {
             let slot = self.ensure_slot(part.start / REGION_BYTES)?;
             let data = &bytes[(part.start - offset) as usize..(part.end - offset) as usize];
-            // The data goes first, so that no state refers to missing data if the host's disk is full.
+            // The data is written first, so that no block is marked as written without it if the host's disk is full.
             self.file.write_all_at(data, data_offset(slot, part.start))?;
             self.set_states(slot, &part, WRITTEN)?;
         }
@@ -79,9 +85,11 @@ impl Spill {
     pub(super) fn discard(&mut self, range: Range<u64>) -> io::Result<()> {
         for part in split_by_region(range) {
             let number = part.start / REGION_BYTES;
-            // A region keeps its slot, or a guest could grow the file without limit by writing and discarding in turn.
+            // Slots are only freed by a write-back. So a region that has one keeps it, or a guest could grow the file
+            // without limit by writing and discarding in turn.
             let has_slot = matches!(self.regions.get(&number), Some(Region::Stored(_)));
-            if part.end - part.start == REGION_BYTES && !has_slot {
+            let is_whole_region = part.end - part.start == REGION_BYTES;
+            if is_whole_region && !has_slot {
                 self.regions.insert(number, Region::Discarded);
             } else {
                 let slot = self.ensure_slot(number)?;
@@ -108,14 +116,15 @@ impl Spill {
         Ok(())
     }
 
-    /// Forgets all discards, and the written blocks whose numbers `keeps` rejects.
+    /// Simulates a torn power cut: forgets all discards, and each written block whose number `keeps` rejects.
     pub(super) fn retain_writes(&mut self, keeps: impl Fn(u64) -> bool) -> io::Result<()> {
         self.regions.retain(|_, region| matches!(region, Region::Stored(_)));
         let mut states = vec![UNCHANGED; REGION_BLOCKS];
         for (number, region) in &self.regions {
             let Region::Stored(slot) = *region else { continue };
             self.file.read_exact_at(&mut states, slot)?;
-            for (block, state) in (number * REGION_BLOCKS as u64..).zip(&mut states) {
+            let first_block = number * REGION_BLOCKS as u64;
+            for (block, state) in (first_block..).zip(&mut states) {
                 if *state != WRITTEN || !keeps(block) {
                     *state = UNCHANGED;
                 }
@@ -145,7 +154,8 @@ impl Spill {
                     continue;
                 };
                 for offset in range.clone().step_by(COPY_BYTES_MAX) {
-                    let data = &mut buffer[..COPY_BYTES_MAX.min((range.end - offset) as usize)];
+                    let length = COPY_BYTES_MAX.min((range.end - offset) as usize);
+                    let data = &mut buffer[..length];
                     self.file.read_exact_at(data, file_offset + (offset - range.start))?;
                     disk.write(offset, data)?;
                     copies += 1;
@@ -155,12 +165,14 @@ impl Spill {
                 }
             }
         }
+
+        // Nothing is forgotten until everything is written, so a retry simply starts over.
         self.regions.clear();
         self.next_slot = 0;
         self.file.set_len(0)
     }
 
-    /// The changes within a part of one region.
+    /// Lists the changes within `part`, a byte range of the disk that must lie in one region.
     fn changed_ranges(&self, part: &Range<u64>) -> io::Result<Vec<ChangedRange>> {
         let slot = match self.regions.get(&(part.start / REGION_BYTES)) {
             None => return Ok(Vec::new()),
@@ -171,7 +183,10 @@ impl Spill {
         };
         let mut states = vec![UNCHANGED; block_count(part)];
         self.file.read_exact_at(&mut states, state_offset(slot, part.start))?;
-        let mut extents = Vec::new();
+
+        // Each run of blocks in the same state becomes one range. `part` may begin or end inside a block, so the ranges
+        // are clipped to it.
+        let mut changes = Vec::new();
         let mut run_start = part.start - part.start % BLOCK_BYTES as u64;
         for run in states.chunk_by(u8::eq) {
             let run_end = run_start + (run.len() * BLOCK_BYTES) as u64;
@@ -182,12 +197,13 @@ impl Spill {
                 DISCARDED => Change::Discarded,
                 _ => continue,
             };
-            extents.push(ChangedRange { range, change });
+            changes.push(ChangedRange { range, change });
         }
-        Ok(extents)
+        Ok(changes)
     }
 
-    /// The offset of a region's slot, which is added if it is missing.
+    /// Returns the file offset of a region's slot. A new slot starts with all blocks in the state that the whole region
+    /// had.
     fn ensure_slot(&mut self, number: u64) -> io::Result<u64> {
         let state = match self.regions.get(&number) {
             Some(Region::Stored(slot)) => return Ok(*slot),
@@ -206,10 +222,12 @@ impl Spill {
     }
 }
 
+/// The file offset of the state byte for the block that contains `disk_offset`.
 fn state_offset(slot: u64, disk_offset: u64) -> u64 {
     slot + disk_offset % REGION_BYTES / BLOCK_BYTES as u64
 }
 
+/// The file offset at which the disk's byte at `disk_offset` is stored.
 fn data_offset(slot: u64, disk_offset: u64) -> u64 {
     slot + REGION_BLOCKS as u64 + disk_offset % REGION_BYTES
 }

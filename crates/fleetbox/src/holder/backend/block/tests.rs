@@ -1,4 +1,4 @@
-//! Tests of the cache, the protocol and durable disks. QEMU judges their overlays, if it is installed.
+//! Tests the write cache, the NBD protocol and durable disks. If `qemu-img` is installed, it verifies the overlays.
 
 use std::io::{Read, Write};
 use std::thread;
@@ -226,7 +226,8 @@ fn a_client_that_is_gone_loses_what_it_did_not_flush() {
         assert_eq!([0; 4].map(|_: i32| answer(socket)), [0; 4]);
         ask(socket, 0, 0, 0, 3, b"");
         assert_eq!(answer(socket), 0);
-        let (mut seen, mut socket) = ([0; 3], socket);
+        let mut seen = [0; 3];
+        let mut socket = socket;
         socket.read_exact(&mut seen).unwrap();
         assert_eq!(&seen, b"new");
     });
@@ -289,7 +290,8 @@ fn content(disk: &DurableDisk) -> Vec<u8> {
 /// Sends a drawn write, discard or flush, and does the same to the model.
 fn drawn_request(socket: &UnixStream, model: &mut [u8], number: u8) {
     let [kind, at, length] = [1, 2, 3].map(|seed| splitmix::after(seed, number.into()));
-    let (at, length) = (at % 1600 * 512, (1 + length % 400) as usize * 512);
+    let at = at % 1600 * 512;
+    let length = (1 + length % 400) as usize * 512;
     let (command, data) = match kind % 6 {
         0 => (3, vec![]),
         1 => (4, vec![]),
@@ -306,7 +308,8 @@ fn drawn_request(socket: &UnixStream, model: &mut [u8], number: u8) {
 #[tokio::test]
 async fn each_point_of_a_recording_shows_what_the_disk_had_then() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (first, log) = (plan(dirs[0].path()), dirs[0].path().join("log"));
+    let first = plan(dirs[0].path());
+    let log = dirs[0].path().join("log");
     let (disk, socket) = DurableDisk::serve(&first, None).await.unwrap();
     let file = File::create(&log).unwrap();
     let ended = disk.clone().record(file.try_clone().unwrap(), 1 << 30).await.unwrap();

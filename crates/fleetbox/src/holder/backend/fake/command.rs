@@ -1,5 +1,5 @@
-//! Owns one running command of the fake guest: its streams, its signals and its exit. It must not start the command;
-//! `guest` does.
+//! Connects one command of the fake guest to its SSH channel, as sshd would: it relays the standard streams and
+//! signals, and reports the exit status. `guest` has already spawned the command on the host.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
@@ -17,8 +17,9 @@ use tokio::sync::mpsc;
 
 use super::pausable::Paused;
 
-/// The pause after which the fake backend looks again whether all output of a command that has ended is sent.
+/// After a command has exited, how often to check whether all of its output has been sent.
 const OUTPUT_POLL: Duration = Duration::from_millis(2);
+/// The SSH extended data type for standard error.
 const STDERR: u32 = 1;
 /// How much of a command's output is sent at once.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -26,6 +27,7 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// A command and all processes in its process group. Dropping it kills them.
 struct ProcessGroup {
     child: Child,
+    /// The ID of the group. Clearing it spares the group from any further signal.
     pid: Option<Pid>,
 }
 
@@ -49,7 +51,10 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Does sshd's part for one command: streams, signals and the exit status.
+/// Relays a command's streams and signals until it ends or the client closes the channel.
+///
+/// The command's exit and the end of its output can come in either order. If the command leaves a background process
+/// that holds its output open, sshd still reports the exit, and so must this function.
 pub(super) async fn run(
     child: Child,
     channel: Channel<Msg>,
@@ -59,43 +64,51 @@ pub(super) async fn run(
     let mut group = ProcessGroup::new(child);
     let id = channel.id();
     let (mut read, write) = channel.split();
-    let (input, chunks) = mpsc::unbounded_channel();
-    let stdin = group.child.stdin.take();
-    let feeding = tokio::spawn(feed_stdin(stdin, chunks));
-    let (stdout, stderr) = (group.child.stdout.take(), group.child.stderr.take());
-    let pipes = [PipeProbe::new(stdout.as_ref()), PipeProbe::new(stderr.as_ref())];
+
+    // Input goes through a queue, so that a command that does not read it cannot block the loop below. Dropping the
+    // sender closes the command's standard input.
+    let (input, input_queue) = mpsc::unbounded_channel();
     let mut input = Some(input);
-    let mut ended = None;
-    let mut reported = false;
-    let mut look = tokio::time::interval(OUTPUT_POLL);
+    let input_task = tokio::spawn(feed_stdin(group.child.stdin.take(), input_queue));
+
+    let stdout = group.child.stdout.take();
+    let stderr = group.child.stderr.take();
+    let stdout_probe = PipeProbe::new(stdout.as_ref());
+    let stderr_probe = PipeProbe::new(stderr.as_ref());
+
+    let mut exit_status = None;
+    let mut is_exit_reported = false;
+    let mut output_poll = tokio::time::interval(OUTPUT_POLL);
     {
-        let pumping = async {
+        let forwarding = async {
             tokio::join!(
-                forward_output(stdout, &pipes[0], &write, None),
-                forward_output(stderr, &pipes[1], &write, Some(STDERR))
+                forward_output(stdout, &stdout_probe, &write, None),
+                forward_output(stderr, &stderr_probe, &write, Some(STDERR))
             )
         };
-        tokio::pin!(pumping);
+        tokio::pin!(forwarding);
         loop {
             tokio::select! {
-                _ = &mut pumping => break,
-                status = group.child.wait(), if ended.is_none() => ended = status.ok(),
-                // Like sshd, this reports the end also while a background process holds the streams.
-                _ = look.tick(), if ended.is_some() && !reported => {
-                    if let Some(status) = ended.filter(|_| pipes.iter().all(PipeProbe::is_empty)) {
-                        reported = true;
+                _ = &mut forwarding => break,
+                status = group.child.wait(), if exit_status.is_none() => exit_status = status.ok(),
+                // The command has exited, but its pipes are still open. Report the exit once they are empty, so that it
+                // comes after all of the command's own output.
+                _ = output_poll.tick(), if exit_status.is_some() && !is_exit_reported => {
+                    let is_all_sent = stdout_probe.is_empty() && stderr_probe.is_empty();
+                    if is_all_sent && let Some(status) = exit_status {
+                        is_exit_reported = true;
                         group.pid = None;
                         report_exit(status, id, &write, &handle).await;
                     }
                 }
                 Ok(()) = paused.changed() => {
-                    let stands_still = *paused.borrow_and_update();
-                    group.signal(if stands_still { Signal::STOP } else { Signal::CONT });
+                    let is_paused = *paused.borrow_and_update();
+                    group.signal(if is_paused { Signal::STOP } else { Signal::CONT });
                 }
                 message = read.wait() => match message {
                     Some(ChannelMsg::Data { data }) => {
                         if let Some(input) = &input {
-                            // A command that closed its input ignores the rest.
+                            // If the command has closed its input, the rest is dropped.
                             let _ = input.send(data);
                         }
                     }
@@ -106,7 +119,7 @@ pub(super) async fn run(
                         }
                     }
                     Some(ChannelMsg::Close) | None => {
-                        feeding.abort();
+                        input_task.abort();
                         return;
                     }
                     Some(_) => {}
@@ -114,28 +127,31 @@ pub(super) async fn run(
             }
         }
     }
-    // The command has closed its output and may only still exit. A client that disconnects kills it.
+
+    // The output has ended, but the command may still be running. If the client leaves first, dropping `group` kills
+    // it.
     let status = tokio::select! {
         status = group.child.wait() => status,
-        () = wait_for_close(&mut read) => return feeding.abort(),
+        () = wait_for_close(&mut read) => return input_task.abort(),
     };
-    feeding.abort();
-    // A background process that the command left running is not killed, as sshd does not kill it either.
+    input_task.abort();
+    // Like sshd, leave any background processes of the command running.
     group.pid = None;
     if let Ok(status) = status {
         // Errors mean that the client is gone.
         let _ = write.eof().await;
-        if !reported {
+        if !is_exit_reported {
             report_exit(status, id, &write, &handle).await;
         }
         let _ = write.close().await;
     }
 }
 
-/// What is known of an output pipe besides its content.
+/// Tells whether an output pipe still contains data, while [`forward_output`] owns the pipe itself.
 struct PipeProbe {
+    /// A duplicate of the pipe's descriptor.
     fd: Option<OwnedFd>,
-    /// Whether output that was read is not sent yet.
+    /// Whether a chunk has been read from the pipe, but not sent yet.
     sending: AtomicBool,
 }
 
@@ -145,9 +161,13 @@ impl PipeProbe {
         Self { fd, sending: AtomicBool::new(false) }
     }
 
+    /// Whether everything that was written to the pipe so far has been sent.
     fn is_empty(&self) -> bool {
-        let left = self.fd.as_ref().map_or(0, |fd| rustix::io::ioctl_fionread(fd).unwrap_or(0));
-        left == 0 && !self.sending.load(Ordering::Relaxed)
+        let unread_bytes = match &self.fd {
+            Some(fd) => rustix::io::ioctl_fionread(fd).unwrap_or(0),
+            None => 0,
+        };
+        unread_bytes == 0 && !self.sending.load(Ordering::Relaxed)
     }
 }
 
@@ -164,7 +184,8 @@ async fn feed_stdin(stdin: Option<ChildStdin>, mut chunks: mpsc::UnboundedReceiv
     }
 }
 
-/// Copies a stream at the pace the client's window allows.
+/// Sends a stream to the client, as fast as the channel's window allows. `extended` is the SSH data type, or `None` for
+/// standard output.
 async fn forward_output(
     stream: Option<impl AsyncRead + Unpin>,
     pipe: &PipeProbe,
@@ -191,6 +212,7 @@ async fn forward_output(
     }
 }
 
+/// Tells the client the command's exit code, or the signal that killed it.
 async fn report_exit(
     status: ExitStatus,
     id: ChannelId,
@@ -201,15 +223,16 @@ async fn report_exit(
     if let Some(code) = status.code() {
         let _ = write.exit_status(code.cast_unsigned()).await;
     } else if let Some(number) = status.signal() {
-        let name = SIGNALS
-            .iter()
-            .find(|(signal, _)| signal.as_raw() == number)
-            .map_or_else(|| Sig::Custom(number.to_string()), |(_, name)| name.clone());
+        let name = match SIGNALS.iter().find(|(signal, _)| signal.as_raw() == number) {
+            Some((_, name)) => name.clone(),
+            None => Sig::Custom(number.to_string()),
+        };
         let core = status.core_dumped();
         let _ = handle.exit_signal_request(id, name, core, String::new(), String::new()).await;
     }
 }
 
+/// The signals that the SSH protocol has names for.
 const SIGNALS: &[(Signal, Sig)] = &[
     (Signal::ABORT, Sig::ABRT),
     (Signal::ALARM, Sig::ALRM),
@@ -225,7 +248,8 @@ const SIGNALS: &[(Signal, Sig)] = &[
     (Signal::USR1, Sig::USR1),
 ];
 
-fn host_signal(asked: &Sig) -> Option<Signal> {
-    let same = |name: &Sig| format!("{name:?}") == format!("{asked:?}");
-    SIGNALS.iter().find(|(_, name)| same(name)).map(|(signal, _)| *signal)
+fn host_signal(requested: &Sig) -> Option<Signal> {
+    // `Sig` does not implement `PartialEq`.
+    let is_requested = |name: &Sig| format!("{name:?}") == format!("{requested:?}");
+    SIGNALS.iter().find(|(_, name)| is_requested(name)).map(|(signal, _)| *signal)
 }

@@ -1,6 +1,8 @@
-//! Owns the faults of the fake VMM, which a test asks for by a file in the state directory: `fake-save`, `fake-restore`,
-//! `fake-impair` or `fake-stop`. If the file says `killed`, the VMM is killed in that step. Otherwise it refuses, with
-//! the file's text as its log.
+//! Lets a test make one step of the fake backend fail.
+//!
+//! The test creates a file in the state directory: `fake-save`, `fake-restore`, `fake-impair` or `fake-stop`. If it
+//! contains `killed`, the step fails as if the VMM had been killed from outside. Otherwise, it fails as if the VMM had
+//! crashed, with the file's text as its log.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -12,15 +14,21 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::holder::backend::exit;
 use crate::model::spec::Name;
 
+/// Returns an error if the test has asked for this step to fail.
 pub(super) async fn inject(state_dir: &Path, vm: &Name, step: &str) -> Result<()> {
-    let Ok(words) = std::fs::read_to_string(state_dir.join(format!("fake-{step}"))) else {
+    let Ok(text) = std::fs::read_to_string(state_dir.join(format!("fake-{step}"))) else {
         return Ok(());
     };
-    let status =
-        ExitStatus::from_raw(if words == "killed" { libc::SIGKILL } else { libc::SIGABRT });
-    let (_end, ended) = watch::channel(Some(exit::describe(Ok(status), false, false)));
-    // These are the kinds that real VMMs' refusals have.
+
+    // No process really dies. A made-up exit status goes through the code that classifies a real VMM's exit.
+    let signal = if text == "killed" { libc::SIGKILL } else { libc::SIGABRT };
+    let reason = exit::describe(Ok(ExitStatus::from_raw(signal)), false, false);
+    let (_sender, ended) = watch::channel(Some(reason));
+    if let Some(error) = exit::killed(vm, ended).await {
+        return Err(error);
+    }
+
+    // The real backends report their failures with these kinds.
     let kind = if step == "save" { ErrorKind::HolderDied } else { ErrorKind::BootFailed };
-    let refusal = || Error::new(kind, format!("cannot {step} the fake VM")).detail(words);
-    Err(exit::killed(vm, ended).await.unwrap_or_else(refusal))
+    Err(Error::new(kind, format!("cannot {step} the fake VM")).detail(text))
 }

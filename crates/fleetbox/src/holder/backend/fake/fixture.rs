@@ -1,6 +1,10 @@
-//! Owns the fake guest's substitute for mounted fixtures: their images are unpacked, and their paths are replaced in
-//! commands. The directories stay writable, so that the guest can be removed. It must not pack fixtures.
+//! Imitates mounted fixtures for the fake guest, whose commands run on the host and cannot mount anything.
+//!
+//! Each fixture's ext4 image is unpacked into a host directory. Before a command runs, the fixture's guest path in its
+//! text is replaced with that directory. Unlike in a real fixture, directories stay writable, so that the VM can be
+//! removed.
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,85 +16,101 @@ use serde_json::Value;
 use crate::base::absent::absent_is_none;
 use crate::model::plan::BootPlan;
 
-/// The fixture's path in the guest, and its path on this host.
+/// The position of the mount program's source code in the seed's command. The words before it start a shell.
+const PROGRAM_INDEX: usize = 3;
+
+/// A path in the guest, and the host path that replaces it.
 pub(super) type MountedPath = (String, PathBuf);
 
-/// Unpacks the drives that the seed mounts, as a real guest mounts them at each boot.
+/// Unpacks the fixtures that the cloud-init seed, `config`, makes a real guest mount at each boot.
 pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<MountedPath>> {
     let mut mounted = Vec::new();
-    let words = config["bootcmd"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|words| {
-            words[3].as_str().is_some_and(|program| program.contains("def mount_fixture"))
-        })
-        .and_then(Value::as_array)
-        .map_or_default(Vec::as_slice);
-    let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
-    // The first words are a shell, its command line, and the program that the line runs.
-    for pair in words.get(4..).unwrap_or_default().chunks(2) {
-        let [serial, path] = pair else { continue };
-        let drive = plan.fixtures.iter().find(|drive| drive.serial == *serial);
-        let drive = drive.ok_or_else(|| io::Error::other(format!("there is no drive {serial}")))?;
+    for pair in mount_arguments(config).chunks(2) {
+        let [serial, guest_path] = pair else { continue };
+        let Some(drive) = plan.fixtures.iter().find(|drive| drive.serial == *serial) else {
+            return Err(io::Error::other(format!("there is no drive {serial}")));
+        };
+
         let dir = plan.seed.with_file_name("mounted").join(serial);
         absent_is_none(std::fs::remove_dir_all(&dir))?;
         std::fs::create_dir_all(&dir)?;
         let ext4 = Ext4::load_from_path(&drive.image).map_err(io::Error::other)?;
         unpack(&ext4, b"/", &dir)?;
-        // The path may also stand within single quotes.
-        mounted.push((path.replace('\'', "'\\''"), dir.clone()));
-        mounted.push(((*path).to_owned(), dir));
+
+        // A command may contain the path in single quotes, where a quote in the path is escaped.
+        mounted.push((guest_path.replace('\'', "'\\''"), dir.clone()));
+        mounted.push(((*guest_path).to_owned(), dir));
     }
-    // The innermost fixture has the longest path.
+    // The first match wins, and a fixture inside another one must win, so the longest paths come first.
     mounted.sort_by_key(|(path, _)| std::cmp::Reverse(path.len()));
     Ok(mounted)
 }
 
-/// The line with the paths of fixtures replaced by their paths on this host.
-pub(super) fn rewrite_paths(mounted: &[MountedPath], line: &[u8]) -> Vec<u8> {
-    let goes_on = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let (mut out, mut at) = (Vec::new(), 0);
-    while at < line.len() {
-        let rest = &line[at..];
-        let found = mounted.iter().find(|(path, _)| {
-            rest.starts_with(path.as_bytes())
-                && !rest.get(path.len()).is_some_and(|byte| goes_on(*byte))
-        });
-        if let Some((path, dir)) = found {
-            out.extend_from_slice(dir.as_os_str().as_bytes());
-            at += path.len();
-        } else {
-            out.push(rest[0]);
-            at += 1;
+/// Finds the seed's boot command that mounts the fixtures, and returns its arguments: a drive's serial number and a
+/// guest path for each fixture.
+fn mount_arguments(config: &Value) -> Vec<&str> {
+    let Some(commands) = config["bootcmd"].as_array() else { return Vec::new() };
+    for words in commands {
+        let program = words[PROGRAM_INDEX].as_str().unwrap_or_default();
+        if program.contains("def mount_fixture")
+            && let Some(words) = words.as_array()
+        {
+            return words.iter().filter_map(Value::as_str).skip(PROGRAM_INDEX + 1).collect();
         }
     }
-    out
+    Vec::new()
 }
 
+/// Replaces each guest path from `mounted` in a command line with its host path.
+pub(super) fn rewrite_paths(mounted: &[MountedPath], line: &[u8]) -> Vec<u8> {
+    let mut rewritten = Vec::new();
+    let mut rest = line;
+    while !rest.is_empty() {
+        let found = mounted.iter().find(|(guest_path, _)| starts_with_path(rest, guest_path));
+        if let Some((guest_path, host_path)) = found {
+            rewritten.extend_from_slice(host_path.as_os_str().as_bytes());
+            rest = &rest[guest_path.len()..];
+        } else {
+            rewritten.push(rest[0]);
+            rest = &rest[1..];
+        }
+    }
+    rewritten
+}
+
+/// Whether the text starts with the path, and the path's last name ends there. `/srv/a` does not match `/srv/ab`.
+fn starts_with_path(text: &[u8], path: &str) -> bool {
+    let Some(after) = text.strip_prefix(path.as_bytes()) else { return false };
+    let continues_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.-".contains(byte);
+    !after.first().is_some_and(continues_name)
+}
+
+/// Recursively copies the directory `from` in the image into the host directory `to`.
 fn unpack(ext4: &Ext4, from: &[u8], to: &Path) -> io::Result<()> {
-    let path = |bytes: &[u8]| ext4_view::PathBuf::try_from(bytes).map_err(io::Error::other);
-    for entry in ext4.read_dir(&path(from)?).map_err(io::Error::other)? {
+    let ext4_path = |bytes: &[u8]| ext4_view::PathBuf::try_from(bytes).map_err(io::Error::other);
+    for entry in ext4.read_dir(&ext4_path(from)?).map_err(io::Error::other)? {
         let entry = entry.map_err(io::Error::other)?;
         let name = entry.file_name();
         let name: &[u8] = name.as_ref();
         if name == b"." || name == b".." {
             continue;
         }
-        let inner = [from.strip_suffix(b"/").unwrap_or(from), b"/", name].concat();
-        let target = to.join(std::ffi::OsStr::from_bytes(name));
-        let (kind, inner_path) = (entry.file_type().map_err(io::Error::other)?, path(&inner)?);
-        if kind.is_dir() {
+
+        let source_bytes = [from.strip_suffix(b"/").unwrap_or(from), b"/", name].concat();
+        let target = to.join(OsStr::from_bytes(name));
+        let file_type = entry.file_type().map_err(io::Error::other)?;
+        let source = ext4_path(&source_bytes)?;
+        if file_type.is_dir() {
             std::fs::create_dir(&target)?;
-            unpack(ext4, &inner, &target)?;
-        } else if kind.is_symlink() {
-            let leads = ext4.read_link(&inner_path).map_err(io::Error::other)?;
-            symlink(std::ffi::OsStr::from_bytes(leads.as_ref()), &target)?;
+            unpack(ext4, &source_bytes, &target)?;
+        } else if file_type.is_symlink() {
+            let link_text = ext4.read_link(&source).map_err(io::Error::other)?;
+            symlink(OsStr::from_bytes(link_text.as_ref()), &target)?;
         } else {
-            std::fs::write(&target, ext4.read(&inner_path).map_err(io::Error::other)?)?;
-            let mode = ext4.metadata(&inner_path).map_err(io::Error::other)?.mode();
-            let mode = std::fs::Permissions::from_mode(u32::from(mode & 0o777));
-            std::fs::set_permissions(&target, mode)?;
+            std::fs::write(&target, ext4.read(&source).map_err(io::Error::other)?)?;
+            let mode = ext4.metadata(&source).map_err(io::Error::other)?.mode();
+            let permissions = std::fs::Permissions::from_mode(u32::from(mode & 0o777));
+            std::fs::set_permissions(&target, permissions)?;
         }
     }
     Ok(())

@@ -1,6 +1,8 @@
-//! Owns the guest of the fake backend: an SSH server that runs commands on this host, in a private directory. It is for
-//! tests of coordination, not of guests: it isolates nothing, has no terminals, and buffers any amount of input that
-//! its commands do not read.
+//! The guest of the fake backend: an SSH server that runs each command on the host, in a private home directory.
+//!
+//! Programs such as `sudo`, `reboot` and `systemctl` are replaced with harmless scripts. Otherwise it isolates nothing.
+//! It also has no terminals, and buffers any amount of input that a command does not read. It is only good for testing
+//! how fleetbox's processes work together.
 
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
@@ -19,14 +21,15 @@ use tokio::process::Child;
 use super::command;
 use super::pausable::{PausableStream, Paused};
 
-/// The bytes that a client may send ahead. Small, so that it fits the sockets' buffers: russh, on both ends here,
-/// does not read while it cannot write.
+/// The SSH window: how much a client may send before it must wait. It must fit into the socket buffers, because russh,
+/// which runs on both ends here, stops reading while it cannot write.
 const WINDOW_BYTES: u32 = 256 * 1024;
 
-/// The program of sshd's SFTP subsystem, where Debian's package openssh-sftp-server has it.
+/// The SFTP server, at its path in Debian's package openssh-sftp-server.
 const SFTP_SERVER: &str = "/usr/lib/openssh/sftp-server";
 
-/// Substitutes for programs of a guest that this host must not run, or would answer wrongly.
+/// Shell scripts that come first in the guest's `PATH`. They replace programs that must not run on the host, or that
+/// would report the host's state.
 const PROGRAMS: &[(&str, &str)] = &[
     (
         "sudo",
@@ -46,9 +49,9 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("ip", "echo no network of its own\n"),
     ("ss", "echo no sockets of its own\n"),
 ];
-/// There is no system manager, which systemctl(1) calls offline.
+/// Fails every call, and reports the state `offline`, which is what systemctl(1) prints if systemd is not running.
 const SYSTEMCTL: &str = "[ \"$1\" != is-system-running ] || echo offline; exit 1\n";
-/// The file in which the host's kernel has the id of the host's boot.
+/// Where Linux publishes the boot ID. In commands, this path is replaced with the guest's own file.
 const HOST_BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const REFUSE: &str = "echo \"${0##*/}: the fake guest has no machine to do this to\" >&2; exit 1\n";
 
@@ -62,9 +65,9 @@ pub(crate) struct FakeGuest {
     pub hostname: String,
     /// A private directory: HOME and working directory of every command.
     pub home: PathBuf,
-    /// Paths of the guest, and their paths on this host.
+    /// Guest paths, and the host paths that replace them in commands.
     pub mounted: Vec<(String, PathBuf)>,
-    /// While this is true, no bytes are received or sent and every command stands still.
+    /// While this is true, no bytes are received or sent, and all commands are stopped.
     pub paused: Paused,
 }
 
@@ -73,11 +76,13 @@ pub(crate) async fn serve(listener: TcpListener, mut guest: FakeGuest) -> std::i
     let host_key =
         PrivateKey::from_openssh(&guest.host_key_private_openssh).map_err(std::io::Error::other)?;
     write_programs(&guest)?;
-    // Each call is a boot, and gets its boot id from the clock.
-    let (now, boot_id) = (SystemTime::now(), guest.home.join(".bin/boot_id"));
-    let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    std::fs::write(&boot_id, format!("{}\n", now.as_nanos()))?;
-    guest.mounted.push((HOST_BOOT_ID.to_owned(), boot_id));
+
+    // Each call of this function is a boot, so the guest gets a new boot ID, for which the current time serves.
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let boot_id_file = guest.home.join(".bin/boot_id");
+    std::fs::write(&boot_id_file, format!("{}\n", now.as_nanos()))?;
+    guest.mounted.push((HOST_BOOT_ID.to_owned(), boot_id_file));
+
     let mut config = server::Config::default();
     config.keys = vec![host_key];
     config.auth_rejection_time = Duration::ZERO;
@@ -86,11 +91,13 @@ pub(crate) async fn serve(listener: TcpListener, mut guest: FakeGuest) -> std::i
     config.nodelay = true;
     let config = Arc::new(config);
     let guest = Arc::new(guest);
-    // The set is dropped with this future, and so are all connections.
+
+    // Dropping this future drops the set, which aborts all connections.
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await?;
         connections.spawn(serve_connection(config.clone(), stream, guest.clone()));
+        // Forget the connections that have ended.
         while connections.try_join_next().is_some() {}
     }
 }
@@ -98,9 +105,10 @@ pub(crate) async fn serve(listener: TcpListener, mut guest: FakeGuest) -> std::i
 async fn serve_connection(config: Arc<server::Config>, stream: TcpStream, guest: Arc<FakeGuest>) {
     let result = async {
         stream.set_nodelay(true)?;
-        let _hang_up = ShutdownOnDrop(
-            rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(std::io::Error::from)?,
-        );
+        // russh runs the connection in its own task, which would outlive this future. Shutting the socket down ends it.
+        let socket = rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(std::io::Error::from)?;
+        let _shutdown = ShutdownOnDrop(socket);
+
         let paused = guest.paused.clone();
         let handler = FakeConnection { guest, channels: HashMap::new(), commands: Vec::new() };
         let stream = PausableStream::new(stream, paused);
@@ -111,7 +119,7 @@ async fn serve_connection(config: Arc<server::Config>, stream: TcpStream, guest:
     }
 }
 
-/// Shuts down the connection when dropped: russh runs it in a task of its own.
+/// Shuts down a socket when dropped.
 struct ShutdownOnDrop(std::os::fd::OwnedFd);
 
 impl Drop for ShutdownOnDrop {
@@ -132,7 +140,7 @@ fn write_programs(guest: &FakeGuest) -> std::io::Result<()> {
     Ok(())
 }
 
-/// One client. It is dropped when its connection ends, and its commands with it.
+/// The state of one client's connection. It is dropped when the connection ends, which kills its commands.
 struct FakeConnection {
     guest: Arc<FakeGuest>,
     /// Channels that are open and have no command yet.
@@ -157,8 +165,9 @@ impl server::Handler for FakeConnection {
         key: VerifiedPublicKey<'_>,
     ) -> Result<Auth, russh::Error> {
         let authorized = PublicKey::from_openssh(&self.guest.authorized_key)?;
-        let known = user == self.guest.user && key.public_key.key_data() == authorized.key_data();
-        Ok(if known { Auth::Accept } else { Auth::reject() })
+        let is_authorized =
+            user == self.guest.user && key.public_key.key_data() == authorized.key_data();
+        Ok(if is_authorized { Auth::Accept } else { Auth::reject() })
     }
 
     async fn channel_open_session(
@@ -218,7 +227,7 @@ impl server::Handler for FakeConnection {
 }
 
 impl FakeConnection {
-    /// Runs a command line for a channel.
+    /// Starts a command line, and attaches it to an open channel.
     fn run(
         &mut self,
         id: ChannelId,
@@ -244,6 +253,7 @@ impl FakeConnection {
     }
 }
 
+/// Spawns a shell for the command line, in a new session and with only the guest's environment.
 fn spawn(guest: &FakeGuest, text: &[u8]) -> std::io::Result<Child> {
     let mut path = guest.home.join(".bin").into_os_string();
     path.push(":/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
@@ -263,7 +273,8 @@ fn spawn(guest: &FakeGuest, text: &[u8]) -> std::io::Result<Child> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     crate::sys::session::lead_new_session(&mut command);
-    // A holder is pid 1; a test that serves from its own process is not.
+    // A holder is PID 1 of its own PID namespace, so its commands can get a `/proc` without the host's processes. That
+    // is not possible if a test runs this server in its own process.
     if std::process::id() == 1 {
         crate::sys::system::process::see_own_processes(&mut command);
     }

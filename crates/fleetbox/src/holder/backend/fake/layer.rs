@@ -1,5 +1,5 @@
-//! Owns the fake guest's substitute for the layer of a disk: an archive of all its files. It must not know its
-//! caller.
+//! Saves and restores the fake guest's "disk", which is its home directory. A tar archive of the whole directory takes
+//! the place of a qcow2 layer, so that snapshots and derived images keep the guest's files.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use rustix::fs::OFlags;
 
 use crate::sys::nofollow;
 
-/// The guest's programs, which every start writes again.
+/// The directory of substitute programs. It is not archived, because every start writes it again.
 const PROGRAMS: &str = ".bin";
 
 /// Writes the content of `home` to the file at `target`.
@@ -19,7 +19,8 @@ pub(super) fn write(home: &Path, target: &Path) -> io::Result<()> {
     archive.follow_symlinks(false);
     for entry in std::fs::read_dir(home)? {
         let entry = entry?;
-        let (name, path) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let path = entry.path();
         if name == PROGRAMS {
             continue;
         }
@@ -32,7 +33,8 @@ pub(super) fn write(home: &Path, target: &Path) -> io::Result<()> {
     archive.into_inner()?.sync_all()
 }
 
-/// Fills `home` from the first layer, which has the files of the layers below, too.
+/// Fills `home` from the top layer, if there is one. Each archive is complete, so the lower layers are not needed.
 pub(super) fn read(layers: &[PathBuf], home: &Path) -> io::Result<()> {
-    layers.first().map_or(Ok(()), |layer| tar::Archive::new(File::open(layer)?).unpack(home))
+    let Some(top_layer) = layers.first() else { return Ok(()) };
+    tar::Archive::new(File::open(top_layer)?).unpack(home)
 }

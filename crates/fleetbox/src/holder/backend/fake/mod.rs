@@ -1,6 +1,12 @@
-//! Owns the fake backend: a process that does nothing in place of the VMM, and an SSH server that runs commands on
-//! the host in place of the guest. It tests callers, control and holder across processes; it must not be taken as a
-//! proof of anything about VMs.
+//! The fake backend, which tests how callers, the engine and the holder work together without running a VM. A test that
+//! passes here proves nothing about real VMs.
+//!
+//! An idle shell stands in for the VMM, so that there is a process to kill. The "guest" is a set of servers in the
+//! holder, and a private *home* directory on the host stands in for its disk.
+//!
+//! `boot` reads the guest's keys from the cloud-init seed, fills the home directory from a `layer`, and unpacks each
+//! `fixture`. Then `guest` accepts SSH connections and spawns commands on the host, whose streams `command` relays. All
+//! connections are `pausable`, and `fault` lets a test make a step fail.
 
 mod command;
 mod fault;
@@ -36,20 +42,23 @@ use crate::model::saved::SavePlan;
 use crate::model::spec::Name;
 use crate::sys::nofollow;
 
-/// Besides SSH, the fake guest serves echo (RFC 862), for tests of connections.
 const SSH_PORT: u16 = 22;
+/// The fake guest also runs an echo service (RFC 862) over TCP and UDP, for tests of connections.
 const ECHO_PORT: u16 = 7;
+const DATAGRAM_BYTES_MAX: usize = 65_535;
 
 struct FakeVm {
+    /// Asks for the process to be killed, with the reason to report.
     end: mpsc::Sender<&'static str>,
     ended: EndWatch,
+    /// Restarts the SSH server, which ends all its connections and commands.
     reboot: Box<dyn Fn() + Send + Sync>,
     paused: watch::Sender<bool>,
     home: PathBuf,
     state_dir: PathBuf,
 }
 
-/// Boots the fake VM. Its guest answers when this returns.
+/// Boots the fake VM. Its guest accepts connections when this returns.
 pub(super) async fn boot(
     plan: &BootPlan,
     network: &Network,
@@ -63,25 +72,27 @@ pub(super) async fn boot(
     if plan.restore.is_some() {
         fault::inject(&plan.state_dir, &plan.vm, "restore").await?;
     }
-    let at = |port| SocketAddrV4::new(plan.address, port);
-    let ssh = network.listen_at(at(SSH_PORT)).await.map_err(failed("listen as the fake guest"))?;
-    let echo = network.listen_at(at(ECHO_PORT)).await.and_then(TcpListener::from_std);
-    let echo = echo.map_err(failed("serve echo"))?;
-    let datagrams = network.bind_udp_at(at(ECHO_PORT)).await.and_then(UdpSocket::from_std);
-    let datagrams = datagrams.map_err(failed("serve echo"))?;
-    let (paused, pause) = watch::channel(false);
-    let is_new = !home_dir(plan).exists();
-    let guest = guest_from_seed(plan, pause.clone()).map_err(failed("read the seed"))?;
+
+    // The holder listens at the guest's address on its behalf.
+    let ssh_address = SocketAddrV4::new(plan.address, SSH_PORT);
+    let ssh = network.listen_at(ssh_address).await.map_err(failed("listen as the fake guest"))?;
+    let echo_address = SocketAddrV4::new(plan.address, ECHO_PORT);
+    let tcp_echo = network.listen_at(echo_address).await.and_then(TcpListener::from_std);
+    let tcp_echo = tcp_echo.map_err(failed("serve echo"))?;
+    let udp_echo = network.bind_udp_at(echo_address).await.and_then(UdpSocket::from_std);
+    let udp_echo = udp_echo.map_err(failed("serve echo"))?;
+
+    // The home directory is only filled at the first boot, so that the guest's files survive a restart.
+    let (paused, is_paused) = watch::channel(false);
+    let is_first_boot = !home_dir(plan).exists();
+    let guest = guest_from_seed(plan, is_paused.clone()).map_err(failed("read the seed"))?;
     let home = guest.home.clone();
-    if is_new {
+    if is_first_boot {
         layer::read(&plan.layers, &home).map_err(failed("read the fake guest's files"))?;
     }
     write_console(&plan.console).map_err(failed("write the console"))?;
-    #[expect(clippy::disallowed_methods, reason = "a backend starts its monitor")]
-    let mut command = std::process::Command::new(&plan.program);
-    // The process reads until the holder's end of the pipe closes, which happens only when the holder dies.
-    command.args(["-c", "read -r forever"]).stdin(Stdio::piped()).stdout(Stdio::null());
-    // The tap carries nothing, but faults of the network need it. Without it such faults fail and all else works.
+
+    // No frame crosses these taps, but network faults are applied to them. Without taps, only those faults fail.
     let mut taps = Vec::new();
     for number in ports {
         match network.port(*number).await {
@@ -89,28 +100,31 @@ pub(super) async fn boot(
             Err(e) => log::warn!("the fake guest lacks a tap: {}", e.report()),
         }
     }
-    let child =
-        Command::from(command).kill_on_drop(true).spawn().map_err(failed("run the fake VMM"))?;
+    let child = spawn_idle_vmm(&plan.program).map_err(failed("run the fake VMM"))?;
 
-    let (end, end_asked) = mpsc::channel(1);
-    let (ended_sender, ended) = watch::channel(None);
-    let serving: Arc<Mutex<JoinHandle<()>>> = Arc::new(Mutex::new(serve(&ssh, &guest)));
-    let echoing = tokio::spawn(async move {
-        tokio::join!(serve_echo(echo, pause), echo_datagrams(datagrams));
+    // A reboot replaces the SSH server's task, and the VM's end aborts whichever task is current.
+    let ssh_task = Arc::new(Mutex::new(serve_ssh(&ssh, &guest)));
+    let echo_task = tokio::spawn(async move {
+        tokio::join!(serve_echo(tcp_echo, is_paused), echo_datagrams(udp_echo));
     });
-    let (serving_end, console) = (serving.clone(), plan.console.clone());
+
+    let (end, end_requests) = mpsc::channel(1);
+    let (ended_sender, ended) = watch::channel(None);
+    let ssh_task_to_abort = ssh_task.clone();
     tokio::spawn(async move {
-        let why = reap(child, end_asked).await;
-        unpoisoned(&serving_end).abort();
-        echoing.abort();
-        ended_sender.send_replace(Some(why));
-        // The kernel is slow to remove a tap, and nothing must wait for that.
+        let reason = reap(child, end_requests).await;
+        unpoisoned(&ssh_task_to_abort).abort();
+        echo_task.abort();
+        ended_sender.send_replace(Some(reason));
+        // The kernel is slow to remove a tap, and nothing should wait for that.
         tokio::task::spawn_blocking(move || drop(taps));
     });
+
+    let console = plan.console.clone();
     let reboot = Box::new(move || {
-        let mut serving = unpoisoned(&serving);
-        serving.abort();
-        *serving = serve(&ssh, &guest);
+        let mut ssh_task = unpoisoned(&ssh_task);
+        ssh_task.abort();
+        *ssh_task = serve_ssh(&ssh, &guest);
         if let Err(e) = write_console(&console) {
             log::warn!("cannot write the fake console: {e}");
         }
@@ -118,8 +132,18 @@ pub(super) async fn boot(
     Ok(FakeVm { end, ended, reboot, paused, home, state_dir: plan.state_dir.clone() })
 }
 
-fn serve(ssh: &std::net::TcpListener, guest: &FakeGuest) -> JoinHandle<()> {
-    let (listener, guest) = (ssh.try_clone().and_then(TcpListener::from_std), guest.clone());
+/// Spawns the shell that stands in for the VMM. It waits for input that never comes, and so exits if the holder dies.
+fn spawn_idle_vmm(shell: &Path) -> io::Result<Child> {
+    #[expect(clippy::disallowed_methods, reason = "a backend starts its VMM")]
+    let mut command = std::process::Command::new(shell);
+    command.args(["-c", "read -r forever"]).stdin(Stdio::piped()).stdout(Stdio::null());
+    Command::from(command).kill_on_drop(true).spawn()
+}
+
+/// Spawns the SSH server on a clone of the listener, so that the listener itself survives a reboot.
+fn serve_ssh(ssh: &std::net::TcpListener, guest: &FakeGuest) -> JoinHandle<()> {
+    let listener = ssh.try_clone().and_then(TcpListener::from_std);
+    let guest = guest.clone();
     tokio::spawn(async move {
         let served = match listener {
             Ok(listener) => guest::serve(listener, guest).await,
@@ -143,41 +167,45 @@ async fn serve_echo(listener: TcpListener, paused: Paused) {
 }
 
 async fn echo_datagrams(socket: UdpSocket) {
-    let mut datagram = vec![0; 65_535];
+    let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // A question that cannot be answered is lost, as datagrams are.
+        // Errors are ignored, since UDP may lose a datagram anyway.
         if let Ok((length, peer)) = socket.recv_from(&mut datagram).await {
             drop(socket.send_to(&datagram[..length], peer).await);
         }
     }
 }
 
-async fn reap(mut child: Child, mut end_asked: mpsc::Receiver<&'static str>) -> String {
-    // `wait` would close the child's input, and the child would exit.
-    let _forever = child.stdin.take();
-    let mut asked = None;
+/// Waits until the fake VMM exits, and returns the reason. Kills it on request, or when the [`FakeVm`] is dropped.
+async fn reap(mut child: Child, mut end_requests: mpsc::Receiver<&'static str>) -> String {
+    // `wait` would close the child's input, and the child would then exit.
+    let _open_stdin = child.stdin.take();
+    let mut requested_reason: Option<&'static str> = None;
     loop {
         tokio::select! {
             status = child.wait() => {
-                return asked.map_or_else(|| exit::describe(status, false, false), str::to_owned);
+                return match requested_reason {
+                    Some(reason) => reason.to_owned(),
+                    None => exit::describe(status, false, false),
+                };
             }
-            why = end_asked.recv(), if asked.is_none() => {
-                asked = Some(why.unwrap_or("it was cut off"));
-                // This fails only if the child is gone already, which `wait` reports.
+            reason = end_requests.recv(), if requested_reason.is_none() => {
+                requested_reason = Some(reason.unwrap_or("it was cut off"));
+                // This only fails if the child is already gone, which `wait` reports.
                 drop(child.start_kill());
             }
         }
     }
 }
 
-/// Writes the lines by which a real guest's console shows its stages.
+/// Writes the console lines from which the engine recognizes the stages of a boot.
 fn write_console(console: &Path) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
     let mut file = nofollow::open_file(console, flags)?;
     file.write_all(b"Linux version 0 (fake)\nsystemd[1]: fake\nCloud-init v. 0 fake\n")
 }
 
-/// Reads the guest's configuration from the seed, as a real guest does.
+/// Reads the guest's configuration from the cloud-init seed, as a real guest does. Also creates its home directory.
 fn guest_from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
     let config = crate::disk::seed::read_user_data(&plan.seed)?;
     let text = |value: &Value| {
@@ -202,6 +230,7 @@ fn home_dir(plan: &BootPlan) -> PathBuf {
     plan.seed.with_file_name("guest")
 }
 
+/// Writes a snapshot's files. Only the disk has real content.
 fn save_files(home: &Path, plan: &SavePlan) -> io::Result<()> {
     std::fs::write(&plan.memory, b"")?;
     std::fs::write(&plan.device, b"fake")?;
@@ -209,9 +238,10 @@ fn save_files(home: &Path, plan: &SavePlan) -> io::Result<()> {
 }
 
 impl FakeVm {
-    async fn end(&self, why: &'static str) -> Result<()> {
-        // The channel is full or closed if the VM is ending already.
-        let _ = self.end.try_send(why);
+    /// Kills the fake VMM and waits for its exit, which is reported with this reason.
+    async fn end(&self, reason: &'static str) -> Result<()> {
+        // The channel is full or closed if the VM is already ending.
+        let _ = self.end.try_send(reason);
         drop(self.ended.clone().wait_for(Option::is_some).await);
         Ok(())
     }
@@ -265,10 +295,10 @@ impl BackendVm for FakeVm {
             fault::inject(&self.state_dir, &plan.vm, "save").await?;
             let began = Instant::now();
             self.paused.send_replace(true);
-            let all_still = barrier.wait().await;
+            let all_paused = barrier.wait().await;
             let saved = save_files(&self.home, plan);
             self.paused.send_replace(paused);
-            if !all_still {
+            if !all_paused {
                 return Err(Error::new(
                     ErrorKind::HolderDied,
                     "another VM that had to be saved at the same instant could not be saved",
@@ -293,7 +323,8 @@ impl BackendVm for FakeVm {
         self.ended.clone()
     }
 
-    /// There is no kernel that could be another one after a reset.
+    /// Never reports a reset. The holder watches resets because a guest may boot another kernel, and this guest has
+    /// none.
     fn resets(&self) -> watch::Receiver<u32> {
         watch::channel(0).1
     }

@@ -1,4 +1,7 @@
-//! Owns a connection that stands still while the fake VM is paused. It must not know what the connection carries.
+//! Wraps a stream so that it neither reads nor writes while the fake VM is paused.
+//!
+//! The fake guest's servers run in the holder, which is never paused. Blocking their connections makes the guest look
+//! frozen to its clients.
 
 use std::future::Future;
 use std::io;
@@ -14,6 +17,7 @@ pub(super) type Paused = watch::Receiver<bool>;
 pub(super) struct PausableStream<S> {
     stream: S,
     paused: Paused,
+    /// Resolves when the VM resumes. It is kept between polls, so that its waker stays registered.
     waiting: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -22,12 +26,14 @@ impl<S> PausableStream<S> {
         Self { stream, paused, waiting: None }
     }
 
+    /// Returns `Ready` if the VM is running. Otherwise, the task is woken when it resumes.
     fn poll_running(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.waiting.is_none() && *self.paused.borrow() {
             let mut paused = self.paused.clone();
-            // If the sender is gone, so is the VM, and this connection ends, too.
-            self.waiting =
-                Some(Box::pin(async move { drop(paused.wait_for(|paused| !paused).await) }));
+            self.waiting = Some(Box::pin(async move {
+                // An error means that the VM is gone, in which case this connection is about to end too.
+                drop(paused.wait_for(|paused| !paused).await);
+            }));
         }
         if let Some(waiting) = &mut self.waiting {
             ready!(waiting.as_mut().poll(context));

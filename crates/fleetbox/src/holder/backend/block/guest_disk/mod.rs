@@ -1,7 +1,8 @@
-//! Owns serving a VM's disk as its guest sees it, at a socket, with the faults that a test asks for. The VMM may
-//! connect again at any time. It must not know the VMM.
+//! Serves a VM's qcow2 disk as a raw disk over NBD, for the `vz` backend, whose framework only reads raw disks. It also
+//! applies the disk faults that a test asks for.
 //!
-//! Apple's client sends no flush and no goodbye. So there is no cache: a write is in the overlay when it is answered.
+//! Apple's NBD client never sends a flush or a disconnect request. So this disk has no cache, and each write is in the
+//! overlay before it is answered. The server listens on a Unix socket, to which the client may reconnect at any time.
 
 use std::io;
 use std::net::Shutdown;
@@ -25,7 +26,7 @@ use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
 use crate::sys::socket_path::SocketPath;
 
-/// A disk that is being served.
+/// A disk that is being served. Dropping it ends the connection.
 pub(in crate::holder::backend) struct GuestDisk {
     shared: Arc<SharedDisk>,
     socket: SocketPath,
@@ -33,68 +34,77 @@ pub(in crate::holder::backend) struct GuestDisk {
     overlay: PathBuf,
 }
 
-/// The thread of a connection shares this state with the disk's owner.
+/// The state that a connection's thread shares with the [`GuestDisk`].
 struct SharedDisk {
-    /// `None` once the disk is closed.
+    /// The disk's overlay and its backing files, or `None` once the disk is closed.
     chain: Mutex<Option<WritableChain>>,
+    /// A handle on the current connection, through which it can be shut down.
     connection: Mutex<Option<UnixStream>>,
     impairment: Mutex<DiskImpairment>,
-    impaired: Condvar,
+    /// Wakes a request that is being slowed down.
+    impairment_changed: Condvar,
     single: Mutex<SingleFaults>,
 }
 
 impl GuestDisk {
-    /// Serves the plan's disk at a socket. If a former server still has the disk, this waits.
+    /// Serves the plan's root disk at a socket in the scratch directory. Waits if a previous server still has the disk
+    /// open.
     pub(in crate::holder::backend) async fn serve(plan: &BootPlan) -> io::Result<Self> {
-        let disk = super::open(plan, None).await?;
-        let size_bytes = disk.length_bytes();
+        let chain = super::open(plan, None).await?;
+        let size_bytes = chain.length_bytes();
+
         nofollow::make_dirs(&plan.scratch)?;
         let path = plan.scratch.join("nbd");
         absent_is_none(nofollow::remove_file(&path))?;
         let socket = SocketPath::for_vmm(&path)?;
         let listener = UnixListener::bind(socket.path())?;
+
         let shared = Arc::new(SharedDisk {
-            chain: Mutex::new(Some(disk)),
+            chain: Mutex::new(Some(chain)),
             connection: Mutex::default(),
             impairment: Mutex::default(),
-            impaired: Condvar::new(),
+            impairment_changed: Condvar::new(),
             single: Mutex::default(),
         });
-        let (served, vm) = (shared.clone(), plan.vm.clone());
+        let served = shared.clone();
+        let vm = plan.vm.clone();
         let listening = task::spawn(async move {
             let Err(e) = listen(&listener, &served, size_bytes).await;
             log::warn!("the disk of {vm} accepts no more connections: {e}");
         });
-        let (listening, overlay) = (listening.abort_handle(), plan.disk.clone());
-        Ok(Self { shared, socket, listening, overlay })
+        Ok(Self { shared, socket, listening: listening.abort_handle(), overlay: plan.disk.clone() })
     }
 
     pub(in crate::holder::backend) fn socket(&self) -> &Path {
         self.socket.path()
     }
 
+    /// Replaces the disk's impairment.
     pub(in crate::holder::backend) fn impair(&self, impairment: DiskImpairment) {
         *unpoisoned(&self.shared.impairment) = impairment;
         unpoisoned(&self.shared.single).set(&impairment);
-        self.shared.impaired.notify_all();
+        self.shared.impairment_changed.notify_all();
     }
 
-    /// Gives the file at `target` the content of the overlay, with all that the guest wrote. Requests wait meanwhile.
+    /// Copies the overlay, with everything that the guest has written, to `target`. Requests wait during the copy.
     pub(in crate::holder::backend) fn copy_to(&self, target: &Path) -> io::Result<()> {
-        self.shared.with_chain(|_| super::copy_overlay(&self.overlay, target))?.sync_all()
+        let copy = self.shared.with_chain(|_| super::copy_overlay(&self.overlay, target))?;
+        copy.sync_all()
     }
 
-    /// Ends the service, and unlocks the overlay. A second call does nothing.
+    /// Stops serving, and flushes and unlocks the overlay. A second call does nothing.
     pub(in crate::holder::backend) fn close(&self) -> io::Result<()> {
         self.disconnect();
-        // The mutex stays locked, so that a second call does not return before the overlay is complete.
-        let mut chain = unpoisoned(&self.shared.chain);
-        chain.take().map_or(Ok(()), |mut chain| chain.flush())
+        // The mutex is held during the flush, so that a concurrent call does not return before the overlay is complete.
+        let mut guard = unpoisoned(&self.shared.chain);
+        let Some(mut chain) = guard.take() else { return Ok(()) };
+        chain.flush()
     }
 
     fn disconnect(&self) {
         self.listening.abort();
         self.shared.replace_connection(None);
+        // This releases a request that is being slowed down.
         self.impair(DiskImpairment::default());
     }
 }
@@ -105,40 +115,46 @@ impl Drop for GuestDisk {
     }
 }
 
-/// Serves one connection at a time: a new one ends the one before.
+/// Accepts connections, and serves each on a thread. A new connection ends the previous one.
 async fn listen(
     listener: &UnixListener,
     shared: &Arc<SharedDisk>,
     size_bytes: u64,
 ) -> io::Result<!> {
-    let turn = Arc::new(tokio::sync::Mutex::new(()));
+    let server_lock = Arc::new(tokio::sync::Mutex::new(()));
     loop {
         let socket = match listener.accept().await {
+            Ok((socket, _)) => socket.into_std()?,
             Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
-            accepted => accepted?.0.into_std()?,
+            Err(e) => return Err(e),
         };
-        // macOS refuses options for a client that has left already.
-        if let Err(e) = socket.set_nonblocking(false).and_then(|()| super::enlarge_buffers(&socket))
-        {
+        // macOS refuses to set socket options if the client has already left.
+        let configured =
+            socket.set_nonblocking(false).and_then(|()| super::enlarge_buffers(&socket));
+        if let Err(e) = configured {
             log::debug!("a client of a disk is not served: {e}");
             continue;
         }
+
+        // The previous connection's thread may still be in the middle of a write, which must not land on top of a newer
+        // one. So after ending that connection, wait until its thread releases the lock.
         shared.replace_connection(Some(socket.try_clone()?));
         let shared = shared.clone();
-        // A late write of the connection before must not overtake those of this one.
-        let serving = turn.clone().lock_owned().await;
+        let server_guard = server_lock.clone().lock_owned().await;
         std::thread::Builder::new().name("disk".into()).spawn(move || {
-            let _serving = serving;
+            let _server_guard = server_guard;
             if let Err(e) = protocol::serve(&socket, &mut &*shared, size_bytes) {
                 log::warn!("cannot serve a disk: {e}");
             }
-            // The client may wait for this. It fails only if the client is gone.
+            // The client may be waiting for the connection to close, and dropping this socket would leave its clone
+            // open. This only fails if the client is gone.
             drop(socket.shutdown(Shutdown::Both));
         })?;
     }
 }
 
 impl SharedDisk {
+    /// Shuts down the current connection, and remembers the new one.
     fn replace_connection(&self, new: Option<UnixStream>) {
         if let Some(old) = std::mem::replace(&mut *unpoisoned(&self.connection), new) {
             // This fails only if the connection has ended already.
@@ -146,6 +162,7 @@ impl SharedDisk {
         }
     }
 
+    /// Runs `work` with the overlay locked. Fails if the disk is closed.
     fn with_chain<T>(
         &self,
         work: impl FnOnce(&mut WritableChain) -> io::Result<T>,
@@ -154,28 +171,31 @@ impl SharedDisk {
         work(unpoisoned(&self.chain).as_mut().ok_or_else(closed)?)
     }
 
-    /// Fails a request of that length, or holds it back, as the impairment says. A new impairment ends the wait.
-    fn admit(&self, bytes: usize, fails: fn(&DiskImpairment) -> bool) -> io::Result<()> {
-        let impairment = unpoisoned(&self.impairment);
-        if fails(&impairment) {
+    /// Applies the impairment to a request of this length: fails it if `must_fail` says so, and otherwise delays it
+    /// according to the speed limits. A new impairment ends the delay.
+    fn admit(&self, bytes: usize, must_fail: fn(&DiskImpairment) -> bool) -> io::Result<()> {
+        let guard = unpoisoned(&self.impairment);
+        let impairment = *guard;
+        if must_fail(&impairment) {
             return Err(io::Error::other("the disk is made to fail"));
         }
-        let asked = *impairment;
-        let time = service_time(&asked, bytes as u64);
-        if !time.is_zero() {
-            drop(self.impaired.wait_timeout_while(impairment, time, |now| *now == asked));
+
+        let delay = service_time(&impairment, bytes as u64);
+        if !delay.is_zero() {
+            let is_unchanged = |current: &mut DiskImpairment| *current == impairment;
+            drop(self.impairment_changed.wait_timeout_while(guard, delay, is_unchanged));
         }
         Ok(())
     }
 }
 
-/// How long a request of that length takes on a disk with these limits.
+/// How long a request of this length takes under the stricter of the two speed limits.
 fn service_time(limits: &DiskImpairment, bytes: u64) -> Duration {
-    let share =
+    let time_at_rate =
         |amount: u64, per_s: u64| Duration::from_nanos(amount * 1_000_000_000 / per_s.max(1));
-    let by_count = limits.iops.map(|iops| share(1, iops));
-    let by_length = limits.kib_per_s.map(|kib| share(bytes, kib.saturating_mul(1024)));
-    by_count.max(by_length).unwrap_or_default()
+    let by_request_rate = limits.iops.map(|iops| time_at_rate(1, iops));
+    let by_throughput = limits.kib_per_s.map(|kib| time_at_rate(bytes, kib.saturating_mul(1024)));
+    by_request_rate.max(by_throughput).unwrap_or_default()
 }
 
 impl BlockDevice for &SharedDisk {
@@ -189,6 +209,7 @@ impl BlockDevice for &SharedDisk {
         if unpoisoned(&self.single).write.fails_next() {
             return Err(io::Error::other("the write is made to fail"));
         }
+        // Unlike `BlockDevice::write`, this updates the qcow2 tables at once, since no flush may ever come.
         self.with_chain(|chain| chain.write_at(bytes, offset))
     }
 

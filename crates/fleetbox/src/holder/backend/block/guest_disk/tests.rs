@@ -1,4 +1,4 @@
-//! Tests of a served disk, with QEMU's tools as its client and as the judge of its overlay.
+//! Tests a `GuestDisk` with real NBD clients, `qemu-io` and a guest's kernel, and verifies its overlay with `qemu-img`.
 
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -86,7 +86,8 @@ async fn random_writes_read_back_also_beyond_the_first_block_of_counts() {
     let mut expected = [vec![1; IMAGE_BYTES], vec![0; IMAGE_BYTES]].concat();
     for turn in 0..=u8::MAX {
         let [at, length] = [1, 2].map(|seed| splitmix::after(seed, turn.into()));
-        let (at, length) = (at % (5 << 20), length as usize % 100_000);
+        let at = at % (5 << 20);
+        let length = length as usize % 100_000;
         expected[at as usize..][..length].fill(turn);
         disk.write(at, &vec![turn; length]).unwrap();
         if turn % 32 == 31 {
@@ -178,7 +179,8 @@ async fn the_kernels_client_keeps_a_file_system_on_the_disk() -> crate::Result<(
     }
     let disk = GuestDisk::serve(&plan).await.unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, socket) = (listener.local_addr().unwrap().port(), disk.socket().to_owned());
+    let port = listener.local_addr().unwrap().port();
+    let socket = disk.socket().to_owned();
     tokio::spawn(async move {
         let mut guest = listener.accept().await?.0;
         guest.set_nodelay(true)?;
