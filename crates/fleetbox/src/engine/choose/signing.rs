@@ -9,9 +9,7 @@ use std::process::{Command, Stdio};
 
 use rustix::fs::OFlags;
 
-use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::text::hex;
 use crate::base::untrusted::console;
 use crate::base::{env, timeouts};
 use crate::model::spec::Arch;
@@ -24,16 +22,9 @@ use crate::sys::{fd, nofollow};
 
 const ENTITLEMENTS: &str = include_str!("entitlements.plist");
 const FILE: &str = "fleetbox-monitor";
-/// A VMM has these parts. Executables with the same parts share one copy, so that snapshots, which belong to their
-/// VMM, outlive each new build of a test.
-const PARTS: [&str; 6] = [
-    env!("CARGO_PKG_VERSION"),
-    ENTITLEMENTS,
-    include_str!("../../holder/backend/vz/process.rs"),
-    include_str!("../../model/vz.rs"),
-    include_str!("../../sys/macos/virtualization/mod.rs"),
-    include_str!("../../sys/macos/virtualization/devices.rs"),
-];
+/// Names the directory of the signed copy. A snapshot can only be restored by the VMM that saved it, so all executables
+/// with this ID share one copy, and snapshots survive the rebuild of a test. Change it when the VMM's behavior changes.
+const VMM_ID: &str = "ddf4d3da3680961d";
 
 /// Numbers of `mach-o/loader.h`.
 const MACH_O_64: u32 = 0xfeed_facf;
@@ -57,7 +48,7 @@ pub(super) fn copy(
             Error::new(ErrorKind::BackendUnavailable, message).hint("run this without sudo")
         );
     }
-    let dir = paths.vmm(&format!("vz-{}", hex(&Sha256::digest(PARTS.concat())[..8])));
+    let dir = paths.vmm(&format!("vz-{VMM_ID}"));
     let signed = dir.join(FILE);
     let was_there = signed.is_file();
     if was_there && runs(&signed).is_ok() {
@@ -193,6 +184,8 @@ fn processor(arch: Arch) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::digest::Sha256;
+    use crate::base::text::hex;
 
     /// A file with two load commands and this signature. Like every real one, it has the entitlement's name as data.
     fn program(dir: &Path, processor: u32, signature: &str) -> PathBuf {
@@ -202,6 +195,24 @@ mod tests {
         let bytes: Vec<u8> = numbers.chain(signature.bytes()).chain(ENTITLEMENT.bytes()).collect();
         std::fs::write(dir.join("program"), bytes).unwrap();
         dir.join("program")
+    }
+
+    #[test]
+    fn a_change_to_the_vmm_does_not_go_unnoticed() {
+        let sources = [
+            ENTITLEMENTS,
+            include_str!("../../holder/backend/vz/process.rs"),
+            include_str!("../../model/vz.rs"),
+            include_str!("../../sys/macos/virtualization/mod.rs"),
+            include_str!("../../sys/macos/virtualization/devices.rs"),
+        ];
+        let lines = sources.iter().flat_map(|source| source.lines()).map(str::trim);
+        let code: String = lines.filter(|line| !line.starts_with("//")).collect();
+        assert_eq!(
+            hex(&Sha256::digest(code)[..8]),
+            "0347c932f019f5ee",
+            "the VMM's code has changed: update this digest, and `VMM_ID` too if the VMM behaves differently"
+        );
     }
 
     #[test]
