@@ -1,5 +1,8 @@
-//! Owns the executable that may use Virtualization.framework: a copy of the running one that is signed ad hoc, or one that
-//! the user names. It must not change the running executable.
+//! Provides the executable that runs as the VMM of the `vz` backend.
+//!
+//! macOS only lets a program use Virtualization.framework if its code signature grants an *entitlement*, and a test
+//! binary has none. So fleetbox signs a copy of the running executable ad hoc (without a certificate), or checks a signed
+//! binary that the user names. The running executable itself is never changed.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -26,21 +29,31 @@ const FILE: &str = "fleetbox-monitor";
 /// with this ID share one copy, and snapshots survive the rebuild of a test. Change it when the VMM's behavior changes.
 const VMM_ID: &str = "ddf4d3da3680961d";
 
-/// Numbers of `mach-o/loader.h`.
+// The layout of a 64-bit Mach-O file, from `mach-o/loader.h`. Load commands follow the header, and each starts with its
+// type and size. The command `LC_CODE_SIGNATURE` says where in the file the signature is.
 const MACH_O_64: u32 = 0xfeed_facf;
+const HEADER_CPU_TYPE: u64 = 4;
+const HEADER_COMMAND_COUNT: u64 = 16;
 const HEADER_BYTES: u64 = 32;
+const COMMAND_SIZE: u64 = 4;
 const CODE_SIGNATURE: u32 = 0x1d;
-/// A program has some dozen load commands, and its signature a hundredth of its size.
+const SIGNATURE_OFFSET: u64 = 8;
+const SIGNATURE_SIZE: u64 = 12;
+
+/// A real program has a few dozen load commands.
 const COMMANDS_MAX: u32 = 4096;
+/// A real signature is about a hundredth of the program's size.
 const SIGNATURE_BYTES_MAX: u32 = 64 << 20;
 
-/// The signed copy of `executable`. It is made now if there is none that `runs`: that of another project may need a library
-/// which is gone.
+/// Returns the shared signed copy, and creates it from `executable` if necessary.
+///
+/// `try_start` tests whether a program starts. An existing copy may not: it can come from another project, and need a
+/// library that has since been removed. Such a copy is replaced.
 pub(super) fn copy(
     paths: &Paths,
     executable: &Path,
     codesign: &Path,
-    runs: fn(&Path) -> io::Result<()>,
+    try_start: fn(&Path) -> io::Result<()>,
 ) -> Result<PathBuf> {
     if crate::sys::user::invoking_uid().is_some() {
         let message = "refusing to run a VMM from another user's directory as root";
@@ -50,30 +63,34 @@ pub(super) fn copy(
     }
     let dir = paths.vmm(&format!("vz-{VMM_ID}"));
     let signed = dir.join(FILE);
-    let was_there = signed.is_file();
-    if was_there && runs(&signed).is_ok() {
+    let has_copy = signed.is_file();
+    if has_copy && try_start(&signed).is_ok() {
         return Ok(signed);
     }
+
+    // Sign and test the copy in a temporary directory, so that other processes never see an unusable one.
     make_private_dir(&paths.vmms())?;
-    let new = half_made_dir(&paths.vmms())?;
-    let (program, entitlements) = (new.path().join(FILE), new.path().join("entitlements.plist"));
+    let staging = half_made_dir(&paths.vmms())?;
+    let program = staging.path().join(FILE);
+    let entitlements = staging.path().join("entitlements.plist");
     write_atomic(&entitlements, ENTITLEMENTS.as_bytes())?;
-    sign(executable, &program, &entitlements, codesign).and_then(|()| runs(&program)).map_err(
-        |e| {
-            Error::new(
-                ErrorKind::BackendUnavailable,
-                format!("cannot create a signed VMM from {}", executable.display()),
-            )
-            .source(e)
-            .hint(format!("set {} to a signed fleetbox binary", env::HELPER))
-        },
-    )?;
-    if was_there {
+    let signing = sign(executable, &program, &entitlements, codesign);
+    signing.and_then(|()| try_start(&program)).map_err(|e| {
+        Error::new(
+            ErrorKind::BackendUnavailable,
+            format!("cannot create a signed VMM from {}", executable.display()),
+        )
+        .source(e)
+        .hint(format!("set {} to a signed fleetbox binary", env::HELPER))
+    })?;
+
+    // A directory cannot be renamed over one that contains files, so an old copy is replaced by itself.
+    if has_copy {
         nofollow::rename(&program, &signed).map_err(|e| Error::io("replace", &signed, e))?;
         return Ok(signed);
     }
-    match nofollow::rename(new.path(), &dir) {
-        Ok(()) => new.keep(),
+    match nofollow::rename(staging.path(), &dir) {
+        Ok(()) => staging.keep(),
         // Another process was faster.
         Err(_) if signed.is_file() => {}
         Err(e) => return Err(Error::io("create", &dir, e)),
@@ -81,28 +98,32 @@ pub(super) fn copy(
     Ok(signed)
 }
 
-/// Starts the program as a holder starts a VMM, without any environment, and waits for its greeting.
+/// Tests that `program` works as a VMM: starts it as a holder would, without any environment, and waits for its first
+/// message. On failure, the error contains the start of the program's standard error.
 pub(super) fn greets(program: &Path) -> io::Result<()> {
     let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
     ours.set_read_timeout(Some(timeouts::VZ_ANSWER))?;
     let log = tempfile::tempfile()?;
-    #[expect(clippy::disallowed_methods, reason = "only a start shows what the loader misses")]
+    #[expect(clippy::disallowed_methods, reason = "only a real start reveals a missing library")]
     let mut command = Command::new(program);
     command.args(reexec::ARGUMENTS).env_clear().envs([variable]).current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone()?);
     fd::inherit(&mut command, vec![theirs]);
     let mut child = command.spawn()?;
+    // The command still holds the child's end of the socket, which would keep the read below from seeing the child exit.
     drop(command);
+
     let first = serde_json::Deserializer::from_reader(ours.take(1024)).into_iter().next();
     child.kill()?;
     child.wait()?;
     if let Some(Ok(VzReport::Hello { .. })) = first {
         return Ok(());
     }
-    let mut said = [0; 1024];
-    let length = log.read_at(&mut said, 0)?;
-    let why = format!("it does not start as a VMM: {}", console::harmless(&said[..length]));
-    Err(io::Error::other(why.trim_end_matches([':', ' ', '\n'])))
+
+    let mut stderr = [0; 1024];
+    let length = log.read_at(&mut stderr, 0)?;
+    let message = format!("it does not start as a VMM: {}", console::harmless(&stderr[..length]));
+    Err(io::Error::other(message.trim_end_matches([':', ' ', '\n'])))
 }
 
 fn sign(executable: &Path, copy: &Path, entitlements: &Path, codesign: &Path) -> io::Result<()> {
@@ -110,32 +131,36 @@ fn sign(executable: &Path, copy: &Path, entitlements: &Path, codesign: &Path) ->
     io::copy(&mut File::open(executable)?, &mut file)?;
     file.set_permissions(PermissionsExt::from_mode(0o700))?;
     drop(file);
-    #[expect(clippy::disallowed_methods, reason = "the system's own program signs")]
+
+    #[expect(clippy::disallowed_methods, reason = "signing is left to the system's codesign")]
     let mut command = Command::new(codesign);
     command.args(["--force", "--sign", "-", "--entitlements"]).args([entitlements, copy]);
-    let said = command.output()?;
-    if !said.status.success() {
-        let why = String::from_utf8_lossy(&said.stderr);
+    let output = command.output()?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(format!(
             "codesign failed with {}: {}",
-            said.status,
-            why.trim()
+            output.status,
+            stderr.trim()
         )));
     }
+
     let signed = File::open(copy)?;
     check(&signed, Arch::host())?;
     signed.sync_all()
 }
 
-/// Checks the VMM that the user names, and removes the mark with which macOS refuses to run a download.
-pub(super) fn accept(named: &Path, runs: fn(&Path) -> io::Result<()>) -> Result<PathBuf> {
+/// Checks a VMM that the user has named, and returns its absolute path. Removes the quarantine attribute, because macOS
+/// refuses to run a downloaded file that has it.
+pub(super) fn accept(named: &Path, try_start: fn(&Path) -> io::Result<()>) -> Result<PathBuf> {
     let accepted = File::open(named).and_then(|file| {
         check(&file, Arch::host())?;
         if rustix::fs::fgetxattr(&file, QUARANTINE, &mut [0; 1024]).is_ok() {
             rustix::fs::fremovexattr(&file, QUARANTINE)?;
         }
-        let named = std::path::absolute(named)?;
-        runs(&named).map(|()| named)
+        let absolute = std::path::absolute(named)?;
+        try_start(&absolute)?;
+        Ok(absolute)
     });
     accepted.map_err(|e| {
         let message = format!("cannot use {}={} as the VMM", env::HELPER, named.display());
@@ -145,35 +170,39 @@ pub(super) fn accept(named: &Path, runs: fn(&Path) -> io::Result<()>) -> Result<
     })
 }
 
-/// Refuses a Mach-O file for another processor, or without the entitlement. Whether a signature is genuine, and whether
-/// other files run, such as scripts and universal binaries, is left to the system.
+/// Refuses a Mach-O file that is built for another processor or lacks the entitlement. macOS itself decides whether the
+/// signature is genuine, and whether other kinds of files, such as scripts and universal binaries, can run.
 fn check(program: &File, arch: Arch) -> io::Result<()> {
-    let number = |at: u64| {
+    let read_u32 = |offset: u64| {
         let mut bytes = [0; 4];
-        let read = program.read_exact_at(&mut bytes, at).map(|()| u32::from_le_bytes(bytes));
+        let read = program.read_exact_at(&mut bytes, offset).map(|()| u32::from_le_bytes(bytes));
         read.map_err(|e| io::Error::new(e.kind(), format!("it is not a complete executable: {e}")))
     };
-    if number(0)? != MACH_O_64 {
+    if read_u32(0)? != MACH_O_64 {
         return Ok(());
     }
-    if number(4)? != processor(arch) {
+    if read_u32(HEADER_CPU_TYPE)? != processor(arch) {
         return Err(io::Error::other(format!("it is not built for {arch}")));
     }
-    let mut at = HEADER_BYTES;
-    for _ in 0..number(16)?.min(COMMANDS_MAX) {
-        if number(at)? == CODE_SIGNATURE {
-            let mut signature = vec![0; number(at + 12)?.min(SIGNATURE_BYTES_MAX) as usize];
-            program.read_exact_at(&mut signature, number(at + 8)?.into())?;
+
+    // Every fleetbox binary contains the entitlement's name as ordinary data, so only the signature is searched for it.
+    let mut command = HEADER_BYTES;
+    for _ in 0..read_u32(HEADER_COMMAND_COUNT)?.min(COMMANDS_MAX) {
+        if read_u32(command)? == CODE_SIGNATURE {
+            let size = read_u32(command + SIGNATURE_SIZE)?.min(SIGNATURE_BYTES_MAX);
+            let mut signature = vec![0; size as usize];
+            let offset = read_u32(command + SIGNATURE_OFFSET)?;
+            program.read_exact_at(&mut signature, offset.into())?;
             if signature.windows(ENTITLEMENT.len()).any(|part| part == ENTITLEMENT.as_bytes()) {
                 return Ok(());
             }
         }
-        at += u64::from(number(at + 4)?);
+        command += u64::from(read_u32(command + COMMAND_SIZE)?);
     }
     Err(io::Error::other(format!("it is not signed with the entitlement {ENTITLEMENT}")))
 }
 
-/// The numbers of `mach/machine.h`.
+/// The Mach-O CPU type, from `mach/machine.h`.
 fn processor(arch: Arch) -> u32 {
     match arch {
         Arch::X86_64 => 0x0100_0007,
@@ -217,7 +246,8 @@ mod tests {
 
     #[test]
     fn a_named_vmm_is_refused_for_what_it_lacks() {
-        let (dir, own) = (tempfile::tempdir().unwrap(), processor(Arch::host()));
+        let dir = tempfile::tempdir().unwrap();
+        let own = processor(Arch::host());
         let why = |path: &Path| accept(path, |_| Ok(())).unwrap_err().report();
         assert!(why(&program(dir.path(), own, "by the linker")).contains("not signed with"));
         assert!(why(&program(dir.path(), 18, ENTITLEMENTS)).contains("not built for"));
@@ -243,7 +273,8 @@ mod tests {
 
     #[test]
     fn a_copy_is_signed_once_and_kept_only_with_the_entitlement() {
-        let (dir, own) = (tempfile::tempdir().unwrap(), processor(Arch::host()));
+        let dir = tempfile::tempdir().unwrap();
+        let own = processor(Arch::host());
         let paths = Paths::at(dir.path()).unwrap();
         let made = |signature, codesign| {
             copy(&paths, &program(dir.path(), own, signature), Path::new(codesign), |_| Ok(()))
@@ -260,11 +291,12 @@ mod tests {
     #[test]
     fn a_copy_that_does_not_start_is_not_kept() {
         if crate::sys::user::invoking_uid().is_some() {
-            return crate::base::skip::skipped("no monitor is signed under sudo");
+            return crate::base::skip::skipped("no VMM is signed under sudo");
         }
         greets(&std::env::current_exe().unwrap()).unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let (paths, script) = (Paths::at(dir.path()).unwrap(), dir.path().join("script"));
+        let paths = Paths::at(dir.path()).unwrap();
+        let script = dir.path().join("script");
         let made = |library: &str| {
             let hello = r#"echo '{"report":"hello","wire":2,"version":""}' >&3; cat <&3"#;
             let library = dir.path().join(library);

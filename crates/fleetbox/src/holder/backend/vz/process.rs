@@ -1,5 +1,5 @@
-//! Owns the life of a VMM: it is entered before `main` in a signed copy of the executable, passes the holder's calls to
-//! the framework, and exits with its holder. It must not decide anything.
+//! The main loop of a `vz` VMM. It runs before `main` in a signed copy of the executable, passes the holder's calls to
+//! Virtualization.framework, and exits when the holder does. The holder makes all decisions.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -21,7 +21,8 @@ pub(crate) fn run(control: UnixStream) -> ! {
     };
     report(VzReport::Hello { wire: WIRE, version: env!("CARGO_PKG_VERSION").to_owned() });
     let queue = VmQueue::new(Arc::new(report));
-    // No call is waited for, so the holder's end is noticed even while the framework hangs.
+    // Calls are only queued, and their results are reported later. So this loop sees the holder close the socket even
+    // while the framework hangs.
     let served = BufReader::new(control).lines().try_for_each(|line| -> io::Result<()> {
         queue.call(serde_json::from_str::<VzCall>(&line?)?);
         Ok(())
