@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::TestRecord;
-use super::gather::Evidence;
+use super::gather::VmEvidence;
 use crate::base::erased::sort::Sort;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
@@ -19,7 +19,7 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub(super) enum EventKind {
         Command = "command",
-        BackendVm = "machine",
+        Vm = "machine",
         Fault = "fault",
         Heal = "heal",
         Finding = "finding",
@@ -37,7 +37,7 @@ pub(super) struct BundleEvent {
     pub vm: Option<String>,
     pub kind: EventKind,
     pub text: String,
-    pub took: Option<Duration>,
+    pub duration: Option<Duration>,
     /// How a command ended.
     pub end: Option<String>,
     pub failed: bool,
@@ -46,10 +46,10 @@ pub(super) struct BundleEvent {
 }
 
 /// All events, the oldest first.
-pub(super) fn all(record: &TestRecord, evidence: &[Evidence]) -> Vec<BundleEvent> {
+pub(super) fn list_events(record: &TestRecord, evidence: &[VmEvidence]) -> Vec<BundleEvent> {
     let mut events: Vec<BundleEvent> =
-        record.transcript.commands().into_iter().map(command).collect();
-    events.extend(done(record));
+        record.transcript.commands().into_iter().map(command_event).collect();
+    events.extend(cluster_events(record));
     events.extend(record.body_failure.iter().map(|(at, text)| BundleEvent {
         text: harmless(without_credentials(text).as_bytes()),
         failed: true,
@@ -90,7 +90,7 @@ impl BundleEvent {
             vm,
             kind,
             text: String::new(),
-            took: None,
+            duration: None,
             end: None,
             failed: false,
             stdout: String::new(),
@@ -99,7 +99,7 @@ impl BundleEvent {
     }
 }
 
-fn command(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
+fn command_event(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
     let (end, failed) = match &spoken.end {
         End::None => ("it runs".to_owned(), false),
         End::Done => ("done".to_owned(), false),
@@ -108,7 +108,7 @@ fn command(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
     };
     BundleEvent {
         text: harmless(spoken.label.as_bytes()),
-        took: spoken.took,
+        duration: spoken.took,
         end: Some(end),
         failed,
         stdout: harmless(&spoken.stdout),
@@ -118,7 +118,7 @@ fn command(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
 }
 
 /// The events in the clusters' timelines since the test began.
-fn done(record: &TestRecord) -> Vec<BundleEvent> {
+fn cluster_events(record: &TestRecord) -> Vec<BundleEvent> {
     let mut clusters: Vec<_> =
         record.members.iter().map(|vm| (vm.engine(), &vm.record().cluster)).collect();
     clusters.dedup();
@@ -138,7 +138,7 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
             let kind = match &entry.event {
                 TimelineEvent::Fault { .. } => EventKind::Fault,
                 TimelineEvent::Heal { .. } => EventKind::Heal,
-                _ => EventKind::BackendVm,
+                _ => EventKind::Vm,
             };
             let text = harmless(labelled(entry.event.to_string()).as_bytes());
             events.push(BundleEvent {
@@ -160,7 +160,7 @@ mod tests {
         secrets::remember(secret.as_bytes());
         let mut record = TestRecord::new("it::x");
         record.body_failure = Some((SystemTime::now(), format!("it is {secret:?}")));
-        let timeline = super::super::lines(&all(&record, &[]));
+        let timeline = super::super::to_json_lines(&list_events(&record, &[]));
         assert!(timeline.contains("[secret]") && !timeline.contains("4417"), "{timeline}");
     }
 }

@@ -65,7 +65,7 @@ const GUEST: FileName = FileName::fixed("guest");
 
 /// The evidence of one VM.
 #[derive(Debug)]
-pub(super) struct Evidence {
+pub(super) struct VmEvidence {
     pub vm: String,
     /// The directory of its files.
     pub dir: FileName,
@@ -78,9 +78,9 @@ pub(super) struct Evidence {
     pub facts: Vec<(&'static str, String)>,
 }
 
-impl Evidence {
+impl VmEvidence {
     /// The evidence of a VM whose boot failed, which comes from the error.
-    pub(super) fn of_failed_boot(error: &Error) -> Option<Self> {
+    pub(super) fn from_failed_boot(error: &Error) -> Option<Self> {
         let report = error.boot_report()?;
         let files = vec![
             (FileName::fixed("error.txt"), error.report().into()),
@@ -90,7 +90,7 @@ impl Evidence {
         let vm = error.vm_name().unwrap_or("machine");
         Some(Self {
             vm: vm.to_owned(),
-            dir: Name::new(vm).map_or(FileName::fixed("machine"), |vm| FileName::of_member(&vm)),
+            dir: Name::new(vm).map_or(FileName::fixed("machine"), |vm| FileName::for_member(&vm)),
             state: "did not boot".to_owned(),
             files,
             boot: Some(report.clone()),
@@ -100,7 +100,7 @@ impl Evidence {
     }
 
     /// The text of a file, made harmless.
-    pub(super) fn text(&self, file: &str) -> Option<String> {
+    pub(super) fn file_text(&self, file: &str) -> Option<String> {
         let (_, text) = self.files.iter().find(|(name, _)| name.as_str() == file)?;
         Some(text.to_string())
     }
@@ -108,24 +108,30 @@ impl Evidence {
 
 /// Collects the evidence of all VMs concurrently, and returns it in their order. Guests of the `dead` VMs are
 /// not asked.
-pub(super) async fn all(vms: &[Vm], dead: &[&str]) -> Vec<Evidence> {
+pub(super) async fn gather_all(vms: &[Vm], dead: &[&str]) -> Vec<VmEvidence> {
     let asked = vms.iter().cloned().enumerate().map(|(place, vm)| {
         let dead = dead.contains(&vm.label());
-        async move { (place, of(&vm, dead).await) }
+        async move { (place, gather_one(&vm, dead).await) }
     });
     let mut evidence = asked.collect::<TaskSet<_>>().join_all().await;
     evidence.order_by_key(|(place, _)| *place);
     evidence.into_iter().map(|(_, evidence)| evidence).collect()
 }
 
-async fn of(vm: &Vm, dead: bool) -> Evidence {
+async fn gather_one(vm: &Vm, dead: bool) -> VmEvidence {
     let mut files = vec![
-        noted(
+        content_or_error(
             FileName::fixed("console.log"),
             vm.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await,
         ),
-        noted(FileName::fixed("monitor.log"), vm.log_end(LogKind::Vmm, LOG_BYTES_MAX).await),
-        noted(FileName::fixed("holder.log"), vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await),
+        content_or_error(
+            FileName::fixed("monitor.log"),
+            vm.log_end(LogKind::Vmm, LOG_BYTES_MAX).await,
+        ),
+        content_or_error(
+            FileName::fixed("holder.log"),
+            vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await,
+        ),
     ];
     let mut facts = vm.facts();
     let (state, boot) = match vm.info().await {
@@ -138,8 +144,11 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
     };
     let boot = if boot {
         // The other commands may block on whatever these tasks hold.
-        let (stacks, told) = tokio::join!(blocked_tasks(vm), ask_running(vm));
-        files.push(noted(FileName::fixed("blocked-tasks.txt"), stacks.map(String::into_bytes)));
+        let (stacks, told) = tokio::join!(blocked_tasks(vm), query_current_guest(vm));
+        files.push(content_or_error(
+            FileName::fixed("blocked-tasks.txt"),
+            stacks.map(String::into_bytes),
+        ));
         match told {
             Ok(told) => files.extend(told),
             Err(e) => files.push((GUEST.missing(), e.report().into())),
@@ -162,12 +171,12 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
         files.push((FileName::fixed("boot.txt"), boot.to_string().into()));
     }
     let timings = Some(vm.timings().clone());
-    let dir = FileName::of_member(vm.record().label());
-    Evidence { vm: vm.label().to_owned(), dir, state, files, boot, timings, facts }
+    let dir = FileName::for_member(vm.record().label());
+    VmEvidence { vm: vm.label().to_owned(), dir, state, files, boot, timings, facts }
 }
 
 /// The file with the content, or a file that says why it is missing.
-fn noted(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
+fn content_or_error(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
     match content {
         Ok(content) => (name, content.into()),
         Err(e) => (name.missing(), e.report().into()),
@@ -175,24 +184,24 @@ fn noted(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
 }
 
 /// Also asks a guest that the test has stopped, and then started through another handle.
-async fn ask_running(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
-    match Box::pin(ask(vm)).await {
+async fn query_current_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
+    match Box::pin(query_guest(vm)).await {
         Err(e) if e.kind() == ErrorKind::NotRunning => {
-            Box::pin(ask(&vm.reopened().await?.ok_or(e)?)).await
+            Box::pin(query_guest(&vm.reopened().await?.ok_or(e)?)).await
         }
         answer => answer,
     }
 }
 
 /// Reads the guest's own state with one command, and then copies its core dumps.
-async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
+async fn query_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let mark = format!("fleetbox-{}", random::hex::<16>()?);
     let mut command = vm.script(guest::health::WITHOUT_ASLR);
-    command.args([&script(), &mark]);
+    command.args([&evidence_script(), &mark]);
     command.sudo().prefer_agent().for_fleetbox();
     let mut output = Vec::new();
     let ended = answer::read(&mut command, &mut output).await;
-    let mut files = parts(&output, &mark);
+    let mut files = split_into_parts(&output, &mark);
     let last = files.iter().map(|(name, _)| name).rfind(|name| **name != NOTES).cloned();
     files.retain(|(name, text)| *name != CONTAINER_LOG || !text.to_string().trim().is_empty());
     if let Err(e) = ended {
@@ -204,13 +213,13 @@ async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let cores = cores.map_or(0, |(_, names)| names.line_count());
     for number in 1..=cores.min(CORES_MAX) {
         let name = FileName::numbered("core-", number, "");
-        files.push(noted(name, core(vm, number).await));
+        files.push(content_or_error(name, copy_core_dump(vm, number).await));
     }
     Ok(files)
 }
 
 /// Copies one core dump. The guest finds the file by its number, so the host never uses a path that the guest chose.
-async fn core(vm: &Vm, number: usize) -> Result<Vec<u8>> {
+async fn copy_core_dump(vm: &Vm, number: usize) -> Result<Vec<u8>> {
     let script = format!(r#"path=$({FIND_CORES} | sed -n "$1p"); exec cat -- "$path""#);
     let mut command = vm.command("sh");
     command.args(["-c", &script, "sh", &number.to_string()]).sudo().prefer_agent().for_fleetbox();
@@ -220,7 +229,7 @@ async fn core(vm: &Vm, number: usize) -> Result<Vec<u8>> {
 
 /// The shell script that runs the commands of all parts. Before each part it prints a line with a random word and the
 /// part's number.
-fn script() -> String {
+fn evidence_script() -> String {
     let mut script = "exec 2>&1\n".to_owned();
     for (number, (_, commands)) in PARTS.iter().enumerate() {
         // Writing to a String cannot fail.
@@ -233,7 +242,7 @@ fn script() -> String {
 /// shell that runs the script, and can print any line. So a line with the word begins a part only if the part's number
 /// is higher than the last one, and the names of files come from [`PARTS`]. Any other line with the word is noted, and
 /// stays in the current part.
-fn parts(output: &[u8], mark: &str) -> Vec<(FileName, GuestText)> {
+fn split_into_parts(output: &[u8], mark: &str) -> Vec<(FileName, GuestText)> {
     let mut files: Vec<(usize, Vec<u8>)> = Vec::new();
     let mut notes = Vec::new();
     for line in output.split_inclusive(|byte| *byte == b'\n') {
@@ -264,7 +273,7 @@ fn parts(output: &[u8], mark: &str) -> Vec<(FileName, GuestText)> {
 /// A guest's answer, with the mark that a hostile one knows.
 #[cfg(feature = "unstable-fuzz")]
 pub(super) fn fuzz(data: &[u8]) {
-    assert!(parts(data, "mark").len() <= PARTS.len() + 1);
+    assert!(split_into_parts(data, "mark").len() <= PARTS.len() + 1);
 }
 
 #[cfg(test)]
@@ -278,25 +287,25 @@ mod tests {
 
     #[test]
     fn an_answer_is_cut_into_the_parts_that_were_asked_for() {
-        let files = parts(b"before\nm-1 0\none\nm-2 1\n\n\nm-1 1\nm-1 5\nlast", "m-1");
+        let files = split_into_parts(b"before\nm-1 0\none\nm-2 1\n\n\nm-1 1\nm-1 5\nlast", "m-1");
         assert_eq!(files.len(), 3);
         assert_eq!(text(&files, "kernel.txt"), "one\nm-2 1\n\n\n");
         assert_eq!(text(&files, "container.log"), "");
         assert_eq!(text(&files, "network.txt"), "last");
-        assert!(parts(b"", "mark").is_empty());
+        assert!(split_into_parts(b"", "mark").is_empty());
     }
 
     #[test]
     fn a_guest_that_knows_the_word_names_no_file() {
         let hostile = b"m 0\nm /tmp/evil\nx\nm ../../evil\nm 99\nm 18446744073709551616\nm \xff\nm 1\ny\nm 0\nm 1\n";
-        let files = parts(hostile, "m");
+        let files = split_into_parts(hostile, "m");
         let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["kernel.txt", "container.log", "guest-notes.txt"]);
         assert!(text(&files, "kernel.txt").contains("m /tmp/evil\nx\n"));
         assert_eq!(text(&files, "container.log"), "y\nm 0\nm 1\n");
         assert_eq!(text(&files, "guest-notes.txt").lines().count(), 7);
         // A guest that prints many separators does not cause many files or notes.
-        let files = parts("m ../x\n".repeat(10_000).as_bytes(), "m");
+        let files = split_into_parts("m ../x\n".repeat(10_000).as_bytes(), "m");
         assert_eq!(files.len(), 1);
         assert_eq!(files[0].1.line_count(), NOTES_MAX);
     }
@@ -305,9 +314,10 @@ mod tests {
     fn the_script_has_each_part_after_its_mark() {
         #[expect(clippy::disallowed_methods, reason = "it stands for a guest's shell")]
         let mut shell = std::process::Command::new("sh");
-        let script = script().replace("ps auxww", "printf %s all").replace("systemctl", "echo");
+        let script =
+            evidence_script().replace("ps auxww", "printf %s all").replace("systemctl", "echo");
         let out = shell.args(["-c", &script, "sh", "mark-1"]).output().unwrap();
-        let files = parts(&out.stdout, "mark-1");
+        let files = split_into_parts(&out.stdout, "mark-1");
         assert_eq!(text(&files, "processes.txt"), "all\n");
         assert_eq!(
             text(&files, "units.txt"),

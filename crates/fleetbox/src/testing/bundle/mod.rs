@@ -21,7 +21,7 @@ use std::time::SystemTime;
 use serde_json::json;
 
 use self::event::BundleEvent;
-use self::gather::Evidence;
+use self::gather::VmEvidence;
 use self::tree::FileName;
 use crate::api::health::{Ailment, Finding};
 use crate::api::vm::Vm;
@@ -79,33 +79,33 @@ impl TestRecord {
 /// Collects evidence from all members concurrently and writes the bundle. Its directory appears complete or not at all.
 /// If a member does not answer, the bundle says so and has the rest.
 pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf> {
-    let place = place::BundleDir::of(&record.test)?;
+    let place = place::BundleDir::for_test(&record.test)?;
     let failure = &secrets::redacted(&without_credentials(failure));
     let panics = record.findings.iter().filter(|finding| finding.ailment == Ailment::Panic);
     let dead: Vec<&str> = panics.map(|finding| finding.vm.as_str()).collect();
-    let mut evidence = gather::all(&record.members, &dead).await;
-    evidence.extend(record.boot.as_ref().and_then(Evidence::of_failed_boot));
+    let mut evidence = gather::gather_all(&record.members, &dead).await;
+    evidence.extend(record.boot.as_ref().and_then(VmEvidence::from_failed_boot));
     for (_, content) in evidence.iter_mut().flat_map(|member| &mut member.files) {
         content.redact();
     }
-    let events = event::all(record, &evidence);
+    let events = event::list_events(record, &evidence);
     let mut half = place.begin()?;
     let tree = &mut half.tree;
     for member in &evidence {
-        tree.fill(&member.dir, &member.files)?;
+        tree.write_dir(&member.dir, &member.files)?;
     }
     for (number, path) in record.transcript.captures().iter().enumerate() {
-        tree.copy(&FileName::numbered("capture-", number + 1, ".pcap"), path)?;
+        tree.copy_file(&FileName::numbered("capture-", number + 1, ".pcap"), path)?;
     }
     let page =
-        page::page(&page::PageContent { record, failure, evidence: &evidence, events: &events });
+        page::render(&page::PageContent { record, failure, evidence: &evidence, events: &events });
     for (name, content) in [
         ("failure.txt", harmless(failure.as_bytes())),
-        ("timeline.jsonl", lines(&events)),
-        ("REPRODUCE.md", reproduce::text(record, failure, &evidence)),
+        ("timeline.jsonl", to_json_lines(&events)),
+        ("REPRODUCE.md", reproduce::render(record, failure, &evidence)),
         (PAGE, page),
     ] {
-        tree.put(&FileName::fixed(name), &content.into())?;
+        tree.write_file(&FileName::fixed(name), &content.into())?;
     }
     place.finish(half)
 }
@@ -118,12 +118,12 @@ pub(super) async fn write_finding_page(
     engine: &Engine,
     finding: &Name,
 ) -> Result<PathBuf> {
-    let place = place::BundleDir::of(test)?;
+    let place = place::BundleDir::for_test(test)?;
     // Several state directories and hosts may share this directory, and each knows only its own findings.
     let suffix =
         format!("-{:08x}", engine.setting().bytes().map(u64::from).fold(0, splitmix::after) >> 32);
     // List the pages first. Then a finding that another process stores meanwhile cannot seem to be gone.
-    let pages = place.bundles();
+    let pages = place.list_bundles();
     let snapshots = engine.snapshot_names().await?;
     for old in pages {
         let of_finding = old.to_str().ok().and_then(|name| name.strip_suffix(&suffix));
@@ -132,7 +132,7 @@ pub(super) async fn write_finding_page(
         }
     }
     let mut half = place.begin()?;
-    half.tree.put(&FileName::fixed(PAGE), &page.into())?;
+    half.tree.write_file(&FileName::fixed(PAGE), &page.into())?;
     place.finish_as(half, &format!("{finding}{suffix}"))
 }
 
@@ -142,12 +142,12 @@ pub(super) fn write_named(
     name: &str,
     files: Vec<(&'static str, String)>,
 ) -> Result<PathBuf> {
-    let place = place::BundleDir::of(test)?;
+    let place = place::BundleDir::for_test(test)?;
     let mut half = place.begin()?;
     for (file, content) in files {
-        half.tree.put(&FileName::fixed(file), &content.into())?;
+        half.tree.write_file(&FileName::fixed(file), &content.into())?;
     }
-    if let Some(old) = place.bundles().iter().find(|old| old.to_bytes() == name.as_bytes()) {
+    if let Some(old) = place.list_bundles().iter().find(|old| old.to_bytes() == name.as_bytes()) {
         place.remove(old);
     }
     place.finish_as(half, name)
@@ -156,21 +156,21 @@ pub(super) fn write_named(
 /// Writes a bundle that is only the VM's console log, and returns the log's path.
 pub async fn keep_console(vm: &Vm, name: &str) -> Result<PathBuf> {
     let console = vm.console_log().await?;
-    let place = place::BundleDir::of(name)?;
+    let place = place::BundleDir::for_test(name)?;
     let mut half = place.begin()?;
-    half.tree.put(&FileName::fixed("console.log"), &console.into())?;
+    half.tree.write_file(&FileName::fixed("console.log"), &console.into())?;
     Ok(place.finish(half)?.join("console.log"))
 }
 
 /// The events as JSON, one object per line.
-fn lines(events: &[BundleEvent]) -> String {
+fn to_json_lines(events: &[BundleEvent]) -> String {
     let line = |event: &BundleEvent| {
         let line = json!({
             "at": humantime::format_rfc3339_micros(event.at).to_string(),
             "vm": event.vm,
             "what": event.kind.as_str(),
             "text": event.text,
-            "took_us": event.took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
+            "took_us": event.duration.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
             "end": event.end,
             "stdout": event.stdout,
             "stderr": event.stderr,

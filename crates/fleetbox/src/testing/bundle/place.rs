@@ -18,13 +18,13 @@ use crate::sys::nofollow::{make_dirs, open_child_dir, open_dir, remove_below};
 use crate::sys::{random, user};
 
 /// The number of bundles that are kept per test.
-const KEPT: usize = 5;
+const BUNDLES_KEPT: usize = 5;
 /// A file that marks cargo's target directory, wherever that is (Cache Directory Tagging Specification).
-const TARGET_MARK: &str = "CACHEDIR.TAG";
+const TARGET_DIR_MARKER: &str = "CACHEDIR.TAG";
 /// A file that marks a bundle: a directory without it is never removed.
-const BUNDLE_MARK: &str = ".fleetbox-bundle";
-const HALF_MADE: &str = ".half-";
-const NAME_CHARS: usize = 150;
+const BUNDLE_MARKER: &str = ".fleetbox-bundle";
+const UNFINISHED_PREFIX: &str = ".half-";
+const NAME_CHARS_MAX: usize = 150;
 
 /// The directory of one test's bundles. It is held open, and its owner is checked: in a place where everybody can
 /// create directories, another user might have prepared it.
@@ -38,34 +38,34 @@ pub(super) struct BundleDir {
 /// A bundle that is being written. Dropping it deletes it, unless it is finished.
 #[derive(Debug)]
 pub(super) struct UnfinishedBundle<'a> {
-    place: &'a BundleDir,
+    parent: &'a BundleDir,
     name: String,
     pub tree: BundleTree,
 }
 
 impl BundleDir {
     /// Opens the test's directory in `FLEETBOX_BUNDLE_DIR`, else in cargo's target directory, else in the state directory.
-    pub(super) fn of(test: &str) -> Result<Self> {
+    pub(super) fn for_test(test: &str) -> Result<Self> {
         let root = match env::path(env::BUNDLE_DIR) {
             Some(root) => root,
-            None => match target() {
-                Some(target) => own_dir(&target, OsStr::new("fleetbox"))?.path,
+            None => match cargo_target_dir() {
+                Some(target) => open_private_dir(&target, OsStr::new("fleetbox"))?.path,
                 None => Engine::bundle_dir()?,
             },
         };
-        own_dir(&root, OsStr::new(&name(test)))
+        open_private_dir(&root, OsStr::new(&dir_name(test)))
     }
 
     /// Creates a temporary directory for a new bundle.
     pub(super) fn begin(&self) -> Result<UnfinishedBundle<'_>> {
-        let name = format!("{HALF_MADE}{}", random::hex::<8>()?);
+        let name = format!("{UNFINISHED_PREFIX}{}", random::hex::<8>()?);
         let path = self.path.join(&name);
         let io = |e: Errno| Error::io("create", &path, e.into());
         rustix::fs::mkdirat(&self.dir, &name, Mode::RWXU).map_err(io)?;
         let dir = open_child_dir(&self.dir, &name).map_err(io)?;
         let mark = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        rustix::fs::openat(&dir, BUNDLE_MARK, mark, Mode::RUSR | Mode::WUSR).map_err(io)?;
-        Ok(UnfinishedBundle { place: self, name, tree: BundleTree::new(dir, path) })
+        rustix::fs::openat(&dir, BUNDLE_MARKER, mark, Mode::RUSR | Mode::WUSR).map_err(io)?;
+        Ok(UnfinishedBundle { parent: self, name, tree: BundleTree::new(dir, path) })
     }
 
     /// Names the bundle by the time, and deletes the oldest ones of that kind.
@@ -73,10 +73,10 @@ impl BundleDir {
         let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
         let stamp: String = now.chars().filter(char::is_ascii_alphanumeric).collect();
         let path = self.finish_as(half, &format!("{stamp}-{}", std::process::id()))?;
-        let mut bundles = self.bundles();
+        let mut bundles = self.list_bundles();
         bundles.retain(|name| name.to_bytes().first().is_some_and(u8::is_ascii_digit));
         bundles.sort();
-        for old in &bundles[..bundles.len().saturating_sub(KEPT)] {
+        for old in &bundles[..bundles.len().saturating_sub(BUNDLES_KEPT)] {
             self.remove(old);
         }
         Ok(path)
@@ -93,7 +93,7 @@ impl BundleDir {
     }
 
     /// The names of the finished bundles.
-    pub(super) fn bundles(&self) -> Vec<CString> {
+    pub(super) fn list_bundles(&self) -> Vec<CString> {
         let Ok(entries) = Dir::read_from(&self.dir) else { return Vec::new() };
         entries
             .filter_map(|entry| Some(entry.ok()?.file_name().to_owned()))
@@ -112,7 +112,7 @@ impl BundleDir {
     fn is_bundle(&self, name: &CString) -> bool {
         let marked = || {
             let dir = open_child_dir(&self.dir, name.as_c_str())?;
-            let mark = rustix::fs::statat(&dir, BUNDLE_MARK, AtFlags::SYMLINK_NOFOLLOW)?;
+            let mark = rustix::fs::statat(&dir, BUNDLE_MARKER, AtFlags::SYMLINK_NOFOLLOW)?;
             let is_file = FileType::from_raw_mode(mark.st_mode) == FileType::RegularFile;
             Ok::<_, Errno>(is_file && is_ours(&mark) && is_ours(&rustix::fs::fstat(&dir)?))
         };
@@ -127,15 +127,15 @@ impl Drop for UnfinishedBundle<'_> {
         }
         let removed = CString::new(self.name.as_bytes())
             .map_err(std::io::Error::from)
-            .and_then(|name| remove_below(&self.place.dir, &name));
+            .and_then(|name| remove_below(&self.parent.dir, &name));
         if let Err(e) = removed {
-            log::warn!("cannot remove {} in {}: {e}", self.name, self.place.path.display());
+            log::warn!("cannot remove {} in {}: {e}", self.name, self.parent.path.display());
         }
     }
 }
 
 /// Opens or creates a directory in `root` that belongs to this user and that nobody else can write to.
-fn own_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
+fn open_private_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
     let root = std::path::absolute(root).map_err(|e| Error::io("find", root, e))?;
     make_dirs(&root).map_err(|e| Error::io("create", &root, e))?;
     let above = open_dir(&root).map_err(|e| Error::io("open", &root, e))?;
@@ -145,11 +145,12 @@ fn own_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(e) => return Err(io(e)),
     }
-    let dir = open_child_dir(&above, name.as_bytes())
-        .map_err(|_| refused(&path, "it is not a directory, or it is a symbolic link"))?;
+    let dir = open_child_dir(&above, name.as_bytes()).map_err(|_| {
+        unusable_dir_error(&path, "it is not a directory, or it is a symbolic link")
+    })?;
     let stat = rustix::fs::fstat(&dir).map_err(io)?;
     if !is_ours(&stat) {
-        return Err(refused(&path, &format!("it belongs to user {}", stat.st_uid)));
+        return Err(unusable_dir_error(&path, &format!("it belongs to user {}", stat.st_uid)));
     }
     let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.intersects(Mode::WGRP | Mode::WOTH) {
@@ -164,7 +165,7 @@ fn is_ours(stat: &Stat) -> bool {
     stat.st_uid == rustix::process::geteuid().as_raw() || Some(stat.st_uid) == user::invoking_uid()
 }
 
-fn refused(path: &Path, why: &str) -> Error {
+fn unusable_dir_error(path: &Path, why: &str) -> Error {
     Error::new(
         ErrorKind::InvalidPath,
         format!("cannot store failure bundles in {}", path.display()),
@@ -174,18 +175,18 @@ fn refused(path: &Path, why: &str) -> Error {
 }
 
 /// The target directory into which cargo built this executable.
-fn target() -> Option<PathBuf> {
+fn cargo_target_dir() -> Option<PathBuf> {
     let exe = std::env::current_exe().ok()?;
-    exe.ancestors().find(|dir| dir.join(TARGET_MARK).exists()).map(Path::to_owned)
+    exe.ancestors().find(|dir| dir.join(TARGET_DIR_MARKER).exists()).map(Path::to_owned)
 }
 
 /// The test's name as the name of a directory.
-fn name(test: &str) -> String {
+fn dir_name(test: &str) -> String {
     let name: String = test
         .replace("::", ".")
         .chars()
         .map(|c| if c.is_alphanumeric() || "._-".contains(c) { c } else { '_' })
-        .take(NAME_CHARS)
+        .take(NAME_CHARS_MAX)
         .collect();
     let name = name.trim_matches('.').to_owned();
     if name.is_empty() { "test".to_owned() } else { name }
@@ -199,15 +200,15 @@ mod tests {
     use super::*;
 
     fn place(root: &Path) -> BundleDir {
-        own_dir(root, OsStr::new("test")).unwrap()
+        open_private_dir(root, OsStr::new("test")).unwrap()
     }
 
     #[test]
     fn names_of_tests_are_names_of_directories() {
-        assert_eq!(name("it::attribute::boots"), "it.attribute.boots");
-        assert_eq!(name("../../etc"), "_.._etc");
-        assert_eq!(name("::"), "test");
-        assert_eq!(name(&"x".repeat(1000)).len(), NAME_CHARS);
+        assert_eq!(dir_name("it::attribute::boots"), "it.attribute.boots");
+        assert_eq!(dir_name("../../etc"), "_.._etc");
+        assert_eq!(dir_name("::"), "test");
+        assert_eq!(dir_name(&"x".repeat(1000)).len(), NAME_CHARS_MAX);
     }
 
     #[test]
@@ -217,13 +218,13 @@ mod tests {
         let count = || std::fs::read_dir(root.path().join("test")).unwrap().count();
         drop(place.begin().unwrap());
         assert_eq!(count(), 0);
-        for _ in 0..KEPT + 3 {
+        for _ in 0..BUNDLES_KEPT + 3 {
             let mut half = place.begin().unwrap();
-            half.tree.put(&FileName::fixed("x"), &"x".into()).unwrap();
+            half.tree.write_file(&FileName::fixed("x"), &"x".into()).unwrap();
             let path = place.finish(half).unwrap();
             assert!(path.join("x").exists());
         }
-        assert_eq!(count(), KEPT);
+        assert_eq!(count(), BUNDLES_KEPT);
     }
 
     #[test]
@@ -233,18 +234,18 @@ mod tests {
         let (dir, outside) = (root.path().join("test"), root.path().join("outside"));
         std::fs::create_dir_all(dir.join("0-not-ours/sub")).unwrap();
         std::fs::create_dir(&outside).unwrap();
-        std::fs::write(outside.join(BUNDLE_MARK), "").unwrap();
+        std::fs::write(outside.join(BUNDLE_MARKER), "").unwrap();
         symlink(&outside, dir.join("1-link")).unwrap();
         std::fs::create_dir(dir.join("2-marked-by-a-link")).unwrap();
-        let mark = dir.join("2-marked-by-a-link").join(BUNDLE_MARK);
-        symlink(outside.join(BUNDLE_MARK), mark).unwrap();
-        for _ in 0..=KEPT {
+        let mark = dir.join("2-marked-by-a-link").join(BUNDLE_MARKER);
+        symlink(outside.join(BUNDLE_MARKER), mark).unwrap();
+        for _ in 0..=BUNDLES_KEPT {
             let half = place.begin().unwrap();
             let path = place.finish(half).unwrap();
             symlink(&outside, path.join("link")).unwrap();
         }
-        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), KEPT + 3);
-        assert!(dir.join("0-not-ours/sub").exists() && outside.join(BUNDLE_MARK).exists());
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), BUNDLES_KEPT + 3);
+        assert!(dir.join("0-not-ours/sub").exists() && outside.join(BUNDLE_MARKER).exists());
     }
 
     #[test]
@@ -252,7 +253,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("test");
         symlink("/tmp", &dir).unwrap();
-        let refused = own_dir(root.path(), OsStr::new("test")).unwrap_err();
+        let refused = open_private_dir(root.path(), OsStr::new("test")).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::InvalidPath);
         assert!(refused.hint_text().is_some());
         std::fs::remove_file(&dir).unwrap();
@@ -267,13 +268,13 @@ mod tests {
             return;
         }
         chown(&dir, Some(54_321), None).unwrap();
-        let refused = own_dir(root.path(), OsStr::new("test")).unwrap_err();
+        let refused = open_private_dir(root.path(), OsStr::new("test")).unwrap_err();
         assert!(refused.report().contains("54321"), "{}", refused.report());
     }
 
     #[test]
     fn tests_find_cargos_target_directory() {
-        let target = target().expect("cargo builds tests into one");
+        let target = cargo_target_dir().expect("cargo builds tests into one");
         assert!(std::env::current_exe().unwrap().starts_with(target));
     }
 }

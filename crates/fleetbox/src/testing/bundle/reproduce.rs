@@ -4,19 +4,19 @@
 use std::fmt::Write;
 
 use super::TestRecord;
-use super::gather::Evidence;
+use super::gather::VmEvidence;
 use crate::base::env::{self, Setting};
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
 
-pub(super) fn text(record: &TestRecord, failure: &str, evidence: &[Evidence]) -> String {
-    with_settings(record, failure, evidence, &env::settings())
+pub(super) fn render(record: &TestRecord, failure: &str, evidence: &[VmEvidence]) -> String {
+    render_with_settings(record, failure, evidence, &env::settings())
 }
 
-fn with_settings(
+fn render_with_settings(
     record: &TestRecord,
     failure: &str,
-    evidence: &[Evidence],
+    evidence: &[VmEvidence],
     settings: &[Setting],
 ) -> String {
     let mut text = format!("# {}\n\n", record.test);
@@ -30,11 +30,11 @@ fn with_settings(
         "Prefix the command with `FLEETBOX_KEEP=failed` to keep the VMs running if the test fails.\n\n## \
          Environment\n\n",
     );
-    let _ = writeln!(text, "- fleetbox {}, host {}", env!("CARGO_PKG_VERSION"), host());
+    let _ = writeln!(text, "- fleetbox {}, host {}", env!("CARGO_PKG_VERSION"), describe_host());
     for member in evidence {
         let facts: Vec<String> =
             member.facts.iter().map(|(what, value)| format!("{what} {value}")).collect();
-        let state = quoted(&member.state);
+        let state = as_code_span(&member.state);
         let _ = writeln!(text, "- {} ({state}): {}", member.vm, facts.join(", "));
     }
     if !settings.is_empty() {
@@ -60,7 +60,7 @@ fn with_settings(
 }
 
 /// The text on one line and without markup, because it may come from a guest.
-fn quoted(text: &str) -> String {
+fn as_code_span(text: &str) -> String {
     format!("`{}`", one_line(text).replace('`', "'"))
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn command(test: &str) -> String {
     format!("cargo test{package} {target} -- --include-ignored --exact {name}")
 }
 
-fn host() -> String {
+fn describe_host() -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     format!("{} {}, {cores} cores", std::env::consts::ARCH, kernel.trim())
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn no_secret_and_no_markup_of_a_guest_is_in_it() {
-        let evidence = Evidence {
+        let evidence = VmEvidence {
             vm: "web".to_owned(),
             dir: FileName::fixed("web"),
             state: "unknown: it said\n# `[x](javascript:y)` \x1b[2J".to_owned(),
@@ -109,7 +109,7 @@ mod tests {
             Setting { name: "FLEETBOX_PASSWORD".to_owned(), value: None },
         ];
         let failure = "fetch http://me:word@h: no\nmore";
-        let text = with_settings(&TestRecord::new("it::x"), failure, &[evidence], &settings);
+        let text = render_with_settings(&TestRecord::new("it::x"), failure, &[evidence], &settings);
         assert!(!text.contains("word@") && !text.contains("token=word"), "{text}");
         assert!(text.contains("fetch http://***@h: no"), "{text}");
         assert!(text.contains("(`unknown: it said # '[x](javascript:y)' ^[[2J`): image"), "{text}");

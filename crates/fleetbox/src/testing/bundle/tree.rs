@@ -18,7 +18,7 @@ use crate::sys::nofollow::{self, open_child_dir};
 const BYTES_MAX: usize = 2 << 30;
 const FILES_MAX: usize = 2000;
 /// Lists the files that are incomplete or missing.
-const CUT: FileName = FileName::fixed("cut.txt");
+const CUT_LIST: FileName = FileName::fixed("cut.txt");
 
 /// The name of a file or directory of a bundle, which the host chose.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl FileName {
     }
 
     /// The directory of a member.
-    pub(super) fn of_member(vm: &Name) -> Self {
+    pub(super) fn for_member(vm: &Name) -> Self {
         Self(vm.as_str().to_owned().into())
     }
 
@@ -59,74 +59,84 @@ pub(super) struct BundleTree {
     dir: OwnedFd,
     /// The path, only for errors: it is not opened again.
     path: PathBuf,
-    room: BundleRoom,
+    budget: BundleBudget,
 }
 
 /// The files and bytes that may still be written, and what did not fit.
 #[derive(Debug)]
-struct BundleRoom {
-    bytes: usize,
-    files: usize,
+struct BundleBudget {
+    bytes_left: usize,
+    files_left: usize,
     cut: Vec<String>,
 }
 
 impl BundleTree {
     pub(super) fn new(dir: OwnedFd, path: PathBuf) -> Self {
-        let room = BundleRoom { bytes: BYTES_MAX, files: FILES_MAX, cut: Vec::new() };
-        Self { dir, path, room }
+        let budget = BundleBudget { bytes_left: BYTES_MAX, files_left: FILES_MAX, cut: Vec::new() };
+        Self { dir, path, budget }
     }
 
     /// Creates a directory with these files.
-    pub(super) fn fill(&mut self, name: &FileName, files: &[(FileName, GuestText)]) -> Result<()> {
+    pub(super) fn write_dir(
+        &mut self,
+        name: &FileName,
+        files: &[(FileName, GuestText)],
+    ) -> Result<()> {
         let path = self.path.join(name.as_str());
         let below = rustix::fs::mkdirat(&self.dir, name.as_str(), Mode::RWXU)
             .and_then(|()| open_child_dir(&self.dir, name.as_str()))
             .map_err(|e| Error::io("create", &path, e.into()))?;
         for (file, content) in files {
             let write = |target, bytes| content.write_to(target, bytes);
-            self.room.put(&below, &path, file, content.len(), write)?;
+            self.budget.write_file(&below, &path, file, content.len(), write)?;
         }
         Ok(())
     }
 
-    pub(super) fn put(&mut self, name: &FileName, content: &GuestText) -> Result<()> {
+    pub(super) fn write_file(&mut self, name: &FileName, content: &GuestText) -> Result<()> {
         let write = |target, bytes| content.write_to(target, bytes);
-        self.room.put(&self.dir, &self.path, name, content.len(), write)
+        self.budget.write_file(&self.dir, &self.path, name, content.len(), write)
     }
 
     /// Copies a file of the host. Skips it if it no longer exists or is not a regular file.
-    pub(super) fn copy(&mut self, name: &FileName, from: &Path) -> Result<()> {
+    pub(super) fn copy_file(&mut self, name: &FileName, from: &Path) -> Result<()> {
         let opened = nofollow::open_file(from, OFlags::RDONLY | OFlags::NONBLOCK);
         let why = match opened.and_then(|source| Ok((source.metadata()?, source))) {
             Ok((data, source)) if data.is_file() => {
                 let length = usize::try_from(data.len()).unwrap_or(usize::MAX);
-                return self.room.put(&self.dir, &self.path, name, length, |mut target, bytes| {
-                    io::copy(&mut source.take(bytes as u64), &mut target).map(drop)
-                });
+                return self.budget.write_file(
+                    &self.dir,
+                    &self.path,
+                    name,
+                    length,
+                    |mut target, bytes| {
+                        io::copy(&mut source.take(bytes as u64), &mut target).map(drop)
+                    },
+                );
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Ok(_) => "it is not a regular file".to_owned(),
             Err(e) => e.to_string(),
         };
         let from = from.display();
-        self.room.cut.push(format!("{}: {from} was not copied: {why}", name.as_str()));
+        self.budget.cut.push(format!("{}: {from} was not copied: {why}", name.as_str()));
         Ok(())
     }
 
     /// Writes the list of incomplete files, if there are any.
     pub(super) fn finish(&mut self) -> Result<()> {
-        if self.room.cut.is_empty() {
+        if self.budget.cut.is_empty() {
             return Ok(());
         }
-        let text = GuestText::from(self.room.cut.join("\n") + "\n");
-        (self.room.bytes, self.room.files) = (text.len(), 1);
-        self.put(&CUT, &text)
+        let text = GuestText::from(self.budget.cut.join("\n") + "\n");
+        (self.budget.bytes_left, self.budget.files_left) = (text.len(), 1);
+        self.write_file(&CUT_LIST, &text)
     }
 }
 
-impl BundleRoom {
+impl BundleBudget {
     /// Creates a file, into which `write` puts the given number of bytes: all of them, or as many as there is room for.
-    fn put(
+    fn write_file(
         &mut self,
         dir: &OwnedFd,
         path: &Path,
@@ -134,24 +144,24 @@ impl BundleRoom {
         length: usize,
         write: impl FnOnce(File, usize) -> io::Result<()>,
     ) -> Result<()> {
-        if self.files == 0 {
+        if self.files_left == 0 {
             self.cut.push(format!("{}: omitted because there are too many files", name.as_str()));
             return Ok(());
         }
-        let bytes = length.min(self.bytes);
+        let bytes = length.min(self.bytes_left);
         if bytes < length {
             self.cut.push(format!("{}: truncated after {bytes} of {length} bytes", name.as_str()));
         }
-        self.files -= 1;
-        self.bytes -= bytes;
+        self.files_left -= 1;
+        self.bytes_left -= bytes;
         let path = path.join(name.as_str());
-        let file = create(dir, &path, name)?;
+        let file = create_new_file(dir, &path, name)?;
         write(file, bytes).map_err(|e| Error::io("write", &path, e))
     }
 }
 
 /// Creates a file, and fails if the name exists, even as a symbolic link.
-fn create(dir: &OwnedFd, path: &Path, name: &FileName) -> Result<File> {
+fn create_new_file(dir: &OwnedFd, path: &Path, name: &FileName) -> Result<File> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     rustix::fs::openat(dir, name.as_str(), flags, Mode::RUSR | Mode::WUSR)
         .map(File::from)
@@ -178,27 +188,27 @@ mod tests {
         symlink(&outside, dir.join("web")).unwrap();
         let mut tree = tree(&dir);
         let name = FileName::fixed("console.log");
-        assert!(tree.put(&name, &"x".into()).is_err());
-        assert!(tree.copy(&name, Path::new("/etc/hostname")).is_err());
-        let member = FileName::of_member(&Name::new("web").unwrap());
-        assert!(tree.fill(&member, &[(name.clone(), "x".into())]).is_err());
+        assert!(tree.write_file(&name, &"x".into()).is_err());
+        assert!(tree.copy_file(&name, Path::new("/etc/hostname")).is_err());
+        let member = FileName::for_member(&Name::new("web").unwrap());
+        assert!(tree.write_dir(&member, &[(name.clone(), "x".into())]).is_err());
         assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 0);
-        tree.put(&name.missing(), &"why".into()).unwrap();
-        assert!(tree.put(&name.missing(), &"again".into()).is_err());
+        tree.write_file(&name.missing(), &"why".into()).unwrap();
+        assert!(tree.write_file(&name.missing(), &"again".into()).is_err());
     }
 
     #[test]
     fn what_does_not_fit_is_cut_and_said() {
         let dir = tempfile::tempdir().unwrap();
         let mut tree = tree(dir.path());
-        tree.room = BundleRoom { bytes: 5, files: 3, cut: Vec::new() };
-        tree.put(&FileName::fixed("a"), &"123".into()).unwrap();
-        tree.copy(&FileName::fixed("b"), &dir.path().join("a")).unwrap();
-        tree.put(&FileName::fixed("c"), &"789".into()).unwrap();
-        tree.put(&FileName::fixed("d"), &"x".into()).unwrap();
-        tree.copy(&FileName::fixed("e"), &dir.path().join("a")).unwrap();
-        tree.copy(&FileName::fixed("f"), &dir.path().join("none")).unwrap();
-        tree.copy(&FileName::fixed("g"), Path::new("/dev/zero")).unwrap();
+        tree.budget = BundleBudget { bytes_left: 5, files_left: 3, cut: Vec::new() };
+        tree.write_file(&FileName::fixed("a"), &"123".into()).unwrap();
+        tree.copy_file(&FileName::fixed("b"), &dir.path().join("a")).unwrap();
+        tree.write_file(&FileName::fixed("c"), &"789".into()).unwrap();
+        tree.write_file(&FileName::fixed("d"), &"x".into()).unwrap();
+        tree.copy_file(&FileName::fixed("e"), &dir.path().join("a")).unwrap();
+        tree.copy_file(&FileName::fixed("f"), &dir.path().join("none")).unwrap();
+        tree.copy_file(&FileName::fixed("g"), Path::new("/dev/zero")).unwrap();
         tree.finish().unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         assert_eq!((read("a"), read("b"), read("c")), ("123".into(), "12".into(), String::new()));

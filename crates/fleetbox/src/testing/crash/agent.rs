@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::DISK;
+use super::DISK_NAME;
 use super::files::FileChange;
 use super::settings::CheckSettings;
 use crate::api::vm::Vm;
@@ -19,7 +19,7 @@ use crate::ssh::channel::{ProgramChannel, answer_within, invalid_message};
 
 /// The agent writes the marks of a state here when it mounts that state.
 pub(super) const MARKS_FILE: &str = "/run/fleetbox-crash/marks";
-const NAME: &str = "the crash test's agent";
+const AGENT_NAME: &str = "the crash test's agent";
 const RUN_DIR: &str = "/run/fleetbox-crash";
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// For requests whose work does not depend on the user's program.
@@ -81,7 +81,7 @@ pub(super) struct CrashAgent {
 impl CrashAgent {
     pub(super) async fn start(vm: &Vm, settings: &CheckSettings) -> Result<Self> {
         let mut command = vm.python(&guest::crash::AGENT);
-        command.prefer_agent().arg(Disk::blank(DISK, "1").guest_path());
+        command.prefer_agent().arg(Disk::blank(DISK_NAME, "1").guest_path());
         command.args([settings.mount_point(), &settings.file_system, &settings.mount_options]);
         answer_within(AGENT_TIMEOUT, Self::spawn(command)).await.map_err(|e| {
             e.within("cannot start the crash test's agent in the guest")
@@ -90,16 +90,16 @@ impl CrashAgent {
     }
 
     /// Connects to the agent that was running in the snapshot, after [`AgentRequest::ListenForForks`].
-    pub(super) async fn take_over(fork: &Vm) -> Result<Self> {
+    pub(super) async fn reconnect(fork: &Vm) -> Result<Self> {
         let command = Command::handover(fork.session(), RUN_DIR);
         answer_within(AGENT_TIMEOUT, Self::spawn(command)).await
     }
 
     async fn spawn(mut command: Command) -> Result<Self> {
-        let channel = ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await?;
+        let channel = ProgramChannel::open(&mut command, AGENT_NAME, LINE_BYTES_MAX).await?;
         let mut agent = Self { channel, has_seen_log_read: false };
         // The agent says when it is ready.
-        agent.answer::<()>().await.map(|()| agent)
+        agent.receive_answer::<()>().await.map(|()| agent)
     }
 
     /// Sends the request and waits for its answer. After a timeout the agent cannot be used again.
@@ -110,7 +110,7 @@ impl CrashAgent {
     ) -> Result<T> {
         let asked = async {
             self.send(&request).await?;
-            self.answer().await
+            self.receive_answer().await
         };
         answer_within(timeout, asked).await
     }
@@ -134,7 +134,7 @@ impl CrashAgent {
     }
 
     /// Completes once a check has read the system's logs. Can be cancelled. No request may be waiting for its answer.
-    pub(super) async fn log_read(&mut self) {
+    pub(super) async fn wait_for_log_read(&mut self) {
         while !self.has_seen_log_read {
             match self.channel.messages.receive().await {
                 Ok(AgentMessage::LogRead) => self.has_seen_log_read = true,
@@ -144,7 +144,7 @@ impl CrashAgent {
         }
     }
 
-    async fn answer<T: DeserializeOwned>(&mut self) -> Result<T> {
+    async fn receive_answer<T: DeserializeOwned>(&mut self) -> Result<T> {
         self.receive().await?.into_answer()
     }
 
@@ -172,5 +172,5 @@ impl AgentMessage {
 }
 
 pub(super) fn invalid_answer() -> Error {
-    invalid_message(NAME)
+    invalid_message(AGENT_NAME)
 }

@@ -4,16 +4,16 @@ use super::record::WorkloadRun;
 use super::{CrashReport, CrashWarning, CrashWarningKind, FileSystem};
 use crate::model::crash::CrashModel;
 
-const LISTED_MAX: usize = 10;
+const BLIND_SPOTS_MAX: usize = 10;
 /// What `guest/crash/commits.py` needs to hold a thread after each of its changes.
 const COMMIT_NEEDS: &str = "needs Linux 5.9, and a workload that uses no debugger, real-time priority, CPU affinity or \
     RENAME_EXCHANGE";
 
 /// A model that has not kept its promise is a warning. What no model promises is only listed, since a correct program could
 /// do nothing to pass a strict test then.
-pub(super) fn note(run: &WorkloadRun, file_system: FileSystem, report: &mut CrashReport) {
+pub(super) fn add_to_report(run: &WorkloadRun, file_system: FileSystem, report: &mut CrashReport) {
     if run.gaps.lacks_commits {
-        note_missed_commits(file_system, report);
+        report_missed_commits(file_system, report);
     }
     if run.gaps.has_shared_commits {
         let limit = "two threads changed files at the same time, and the eager model may lack the state with only one of those changes";
@@ -23,14 +23,14 @@ pub(super) fn note(run: &WorkloadRun, file_system: FileSystem, report: &mut Cras
         let limit = "the eager model has no state after a `chattr`; on btrfs it needs Linux 5.13 with kprobes, and no lockdown";
         report.add_limit(limit.to_owned());
     }
-    for spot in unreachable(run) {
-        if report.blind_spots.len() < LISTED_MAX && !report.blind_spots.contains(&spot) {
+    for spot in list_blind_spots(run) {
+        if report.blind_spots.len() < BLIND_SPOTS_MAX && !report.blind_spots.contains(&spot) {
             report.blind_spots.push(spot);
         }
     }
 }
 
-fn note_missed_commits(file_system: FileSystem, report: &mut CrashReport) {
+fn report_missed_commits(file_system: FileSystem, report: &mut CrashReport) {
     // The mount options of ext4 and XFS still sync each write and each change of a directory.
     if file_system != FileSystem::Btrfs {
         report.add_limit(format!(
@@ -50,10 +50,10 @@ fn note_missed_commits(file_system: FileSystem, report: &mut CrashReport) {
     }
 }
 
-fn unreachable(run: &WorkloadRun) -> Vec<String> {
+fn list_blind_spots(run: &WorkloadRun) -> Vec<String> {
     let quoted = |path: &str| format!("{:?}", format!("{path:.200}"));
     let stores = |path: &String| format!("crashes between mmap stores to {}", quoted(path));
-    let mut spots: Vec<_> = run.gaps.mapped.iter().take(LISTED_MAX).map(stores).collect();
+    let mut spots: Vec<_> = run.gaps.mapped.iter().take(BLIND_SPOTS_MAX).map(stores).collect();
     if run.gaps.may_map {
         spots.push("crashes between mmap stores, if there are any".to_owned());
     }

@@ -88,7 +88,7 @@ impl CrashEvidence<'_> {
     }
 
     fn last_marked_change(&self, file: &ComparedFile) -> Option<&FileChange> {
-        self.changes_of(file).filter(|change| change.marks_before < self.marks_before_crash).last()
+        self.changes_to(file).filter(|change| change.marks_before < self.marks_before_crash).last()
     }
 
     /// A program may well have synced an `O_TMPFILE`, but btrfs ignores that while the file has no name.
@@ -117,13 +117,13 @@ impl CrashEvidence<'_> {
         })
     }
 
-    fn changes_of(&self, file: &ComparedFile) -> impl Iterator<Item = &FileChange> {
+    fn changes_to(&self, file: &ComparedFile) -> impl Iterator<Item = &FileChange> {
         self.changes.iter().filter(|change| change.path == file.path)
     }
 
     fn missing_sync(&self, file: &ComparedFile) -> Option<String> {
         let (earlier, later): (Vec<_>, Vec<_>) =
-            self.changes_of(file).partition(|change| change.marks_before < self.marks_before_crash);
+            self.changes_to(file).partition(|change| change.marks_before < self.marks_before_crash);
         let last = earlier.last()?;
         let path = &file.path;
         let unsynced_directory =
@@ -175,7 +175,7 @@ impl CrashEvidence<'_> {
         // The crash came between these two versions. Without the changes, only the ends of the workload are known.
         let previous = self.last_marked_change(file);
         let current =
-            self.changes_of(file).find(|change| change.marks_before == self.marks_before_crash);
+            self.changes_to(file).find(|change| change.marks_before == self.marks_before_crash);
         if current.is_none() && (self.marks_before_crash > 0 || !self.changes.is_empty()) {
             // The update is over, but the kernel may write it back after the mark.
             let renamed = previous.filter(|change| change.was_renamed_here)?.now?;

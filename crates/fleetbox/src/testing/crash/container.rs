@@ -10,11 +10,11 @@ use crate::api::wait;
 use crate::base::error::{Error, Result};
 
 pub(super) fn is_tested(settings: &CheckSettings) -> bool {
-    settings.role == DiskRole::ContainerVolumes
+    settings.disk_role == DiskRole::ContainerVolumes
 }
 
 /// Takes the container away from systemd, before the recorded disk replaces its volumes.
-pub(super) async fn take_over(vm: &Vm) -> Result<()> {
+pub(super) async fn detach_from_systemd(vm: &Vm) -> Result<()> {
     vm.container().control(&["disable"]).await?;
     if !vm.command("test").args(["-d", VOLUMES_DIR]).for_fleetbox().status().await?.success() {
         return Err(Error::refused(

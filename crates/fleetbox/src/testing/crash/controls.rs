@@ -8,7 +8,7 @@ use crate::base::error::{Error, Result};
 use crate::model::crash::{CrashModel, CrashState};
 
 /// How many shorter lists of marks the negative control tries.
-const SHORTER_LISTS: usize = 4;
+const MARK_PREFIXES_MAX: usize = 4;
 
 /// The result of checking the disk from before the workload against the workload's marks.
 pub(super) enum NegativeControl {
@@ -30,36 +30,43 @@ pub(super) async fn run(
     // This fork gets its memory first. The other one stays, so on a small host this one would wait for ever.
     let vm = pool.start_vm().await?;
     let positive = async {
-        match pool.check_uncrashed(pool.equip(vm).await?, run).await? {
+        match pool.check_uncrashed(pool.prepare_fork(vm).await?, run).await? {
             None => Ok(()),
             Some(failure) => {
                 let hint = "the check must pass when none of the workload's writes are lost; it runs in a VM where \
                     only the setup has run";
                 let mut detail = vec![failure.message];
-                detail.extend(data_elsewhere(run).map(|warning| warning.message));
+                detail.extend(data_elsewhere_warning(run).map(|warning| warning.message));
                 Err(Error::refused("the check fails without a crash", hint)
                     .detail(detail.join("\n")))
             }
         }
     };
     if is_concurrent {
-        return tokio::try_join!(positive, negative(pool, run)).map(|((), control)| control);
+        return tokio::try_join!(positive, run_negative_control(pool, run))
+            .map(|((), control)| control);
     }
     positive.await?;
-    negative(pool, run).await
+    run_negative_control(pool, run).await
 }
 
-async fn negative(pool: &ForkPool<'_, '_>, run: &WorkloadRun) -> Result<NegativeControl> {
-    let untouched =
-        CheckInput { state: CrashState::whole(0, false), ..CheckInput::of(run, run.uncrashed()) };
+async fn run_negative_control(
+    pool: &ForkPool<'_, '_>,
+    run: &WorkloadRun,
+) -> Result<NegativeControl> {
+    let untouched = CheckInput {
+        state: CrashState::whole(0, false),
+        ..CheckInput::new(run, run.uncrashed_state())
+    };
     let all = untouched.marks.len();
     if all == 0 {
         return Ok(NegativeControl::NoMarks);
     }
     // A workload may end as it began, like a queue that is filled and drained. Then only earlier marks demand anything.
-    for count in std::iter::once(all).chain((1..all).take(SHORTER_LISTS)) {
+    for count in std::iter::once(all).chain((1..all).take(MARK_PREFIXES_MAX)) {
         let input = untouched.with_first_marks(count);
-        if let Some(failure) = pool.check(pool.any().await?, &input, HealthTiming::Now).await? {
+        if let Some(failure) = pool.check(pool.any_fork().await?, &input, HealthTiming::Now).await?
+        {
             return Ok(NegativeControl::Failed { input, kind: failure.kind });
         }
     }
@@ -68,24 +75,24 @@ async fn negative(pool: &ForkPool<'_, '_>, run: &WorkloadRun) -> Result<Negative
 
 /// Detects a check that only verifies its first mark, typically because a program in its `while read` loop consumes the
 /// others. The negative control cannot see that, since the first mark is enough to fail it.
-pub(super) async fn ignored_marks(
+pub(super) async fn detect_ignored_marks(
     pool: &ForkPool<'_, '_>,
     run: &WorkloadRun,
 ) -> Result<Option<CrashWarning>> {
-    let uncrashed = CheckInput::of(run, run.uncrashed());
+    let uncrashed = CheckInput::new(run, run.uncrashed_state());
     let first_mark = run.events.iter().position(|event| event.mark().is_some());
     let (Some(first_mark), [_, .., last]) = (first_mark, uncrashed.marks.as_slice()) else {
         return Ok(None);
     };
     let passes = async |state: &CrashState, marks: &[String]| {
         let input = CheckInput { recording: run.id, state: state.clone(), marks: marks.to_vec() };
-        pool.check(pool.any().await?, &input, HealthTiming::Now)
+        pool.check(pool.any_fork().await?, &input, HealthTiming::Now)
             .await
             .map(|failure| failure.is_none())
     };
     let early = CrashState::whole(first_mark + 1, false);
     let all = uncrashed.marks.len();
-    for count in std::iter::once(all).chain((2..all).take(SHORTER_LISTS)) {
+    for count in std::iter::once(all).chain((2..all).take(MARK_PREFIXES_MAX)) {
         if !passes(&early, &uncrashed.marks[..count]).await? {
             return Ok(None);
         }
@@ -128,7 +135,7 @@ pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<C
             "flush the program's output after each mark, and do not send it through a pipe",
         ));
     }
-    warnings.extend(runs.iter().find_map(data_elsewhere));
+    warnings.extend(runs.iter().find_map(data_elsewhere_warning));
     warnings
 }
 
@@ -145,7 +152,7 @@ fn has_only_final_marks(run: &WorkloadRun) -> bool {
     marks > 1 && adjacent == marks && !changes_follow
 }
 
-fn data_elsewhere(run: &WorkloadRun) -> Option<CrashWarning> {
+fn data_elsewhere_warning(run: &WorkloadRun) -> Option<CrashWarning> {
     let paths: Vec<_> =
         run.outside.iter().take(3).map(|path| format!("{:?}", format!("{path:.200}"))).collect();
     (!paths.is_empty()).then(|| {

@@ -51,7 +51,8 @@ pub(super) async fn explain(
     let marks = state.marks(&run.events);
     // The page cache is gone by now, so the check cannot be repeated with fewer marks.
     let is_cached = fault.is_some_and(|fault| fault.page_cache_kept);
-    let lost_marks = if is_cached { Vec::new() } else { minimize::lost_marks(pool, found).await? };
+    let lost_marks =
+        if is_cached { Vec::new() } else { minimize::find_lost_marks(pool, found).await? };
     let failed_offset = run.events.iter().find_map(|event| match event.note()? {
         RecordingNote::FailedWrite { offset } => Some(offset),
         _ => None,
@@ -68,7 +69,7 @@ pub(super) async fn explain(
     let previous = (!loses_mark && fault.is_none()).then(|| previous_state(&run.events, state));
     let mut inspector =
         FileInspector { saved: pool.saved, found, previous, offsets, owners: BlockOwners::new() };
-    let mut fork = pool.any().await?;
+    let mut fork = pool.any_fork().await?;
     let vm = fork.vm.clone();
     let compared = unless_panicked(&vm, inspector.compare(&mut fork, marks.len())).await;
     // It has seen the uncrashed disk.
@@ -180,17 +181,17 @@ impl FileInspector<'_> {
         marks_before_crash: usize,
     ) -> Result<FileComparison> {
         let ConfirmedFailure { run, state, .. } = self.found;
-        self.list(fork, "before", &CrashState::whole(0, false)).await?;
-        self.list(fork, "uncrashed", &run.uncrashed()).await?;
+        self.list_files(fork, "before", &CrashState::whole(0, false)).await?;
+        self.list_files(fork, "uncrashed", &run.uncrashed_state()).await?;
         if let Some(previous) = self.previous.take() {
-            self.list(fork, "previous", &previous).await?;
+            self.list_files(fork, "previous", &previous).await?;
         }
         // Blocks are reused, so owners from the time of the crash replace those from the end.
         let nothing_lost = state.losing([]);
         if nothing_lost != *state {
-            self.list(fork, "sent", &nothing_lost).await?;
+            self.list_files(fork, "sent", &nothing_lost).await?;
         }
-        self.list(fork, "crashed", state).await?;
+        self.list_files(fork, "crashed", state).await?;
         // A file can be lost although the uncrashed disk lacks it too, because the workload deletes it later.
         let changed = run
             .changes
@@ -202,13 +203,13 @@ impl FileInspector<'_> {
         fork.agent.ask(AgentRequest::CompareFiles { also }, AGENT_TIMEOUT).await
     }
 
-    async fn list(
+    async fn list_files(
         &mut self,
         fork: &mut CheckFork,
         name: &'static str,
         state: &CrashState,
     ) -> Result<()> {
-        self.saved.show(&fork.vm, self.found.run.id, state).await?;
+        self.saved.load_state(&fork.vm, self.found.run.id, state).await?;
         let offsets = self.offsets.iter().copied().collect();
         let request =
             AgentRequest::ListFiles { state: name, offsets, limit_s: LISTING_TIME.as_secs() };
@@ -252,7 +253,7 @@ pub(super) fn describe_moment(events: &[DiskEvent], point: usize) -> String {
 
 fn replay_command(saved: &SavedSetup, name: &str) -> String {
     let place = saved.snapshot.engine.setting();
-    if saved.settings.check.is_some() {
+    if saved.settings.check_command.is_some() {
         return format!("{place}fleetbox crash replay {name}");
     }
     let test = format!("::{}", std::thread::current().name().unwrap_or_default());

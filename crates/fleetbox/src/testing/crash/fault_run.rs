@@ -12,7 +12,7 @@ use super::marks::{MarkRelay, Marks};
 use super::panics::unless_panicked;
 use super::record::WorkloadRun;
 use super::saved::RecordingFailure;
-use super::{CrashFailure, CrashWorkload, DISK, container, shell};
+use super::{CrashFailure, CrashWorkload, DISK_NAME, container, shell};
 use crate::api::health::Finding;
 use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
@@ -36,10 +36,10 @@ pub(super) struct FaultRun {
     pub is_reached: bool,
     /// The file system has shut itself down, so the check could not run with the page cache kept.
     pub is_read_only: bool,
-    pub cached_failure: Option<CheckFailure>,
+    pub page_cache_failure: Option<CheckFailure>,
     /// The most space that the workload has taken. Only a run without a fault measures it.
     pub used_bytes: u64,
-    pub took: Duration,
+    pub duration: Duration,
 }
 
 /// The agent's answer, once it has killed the workload's processes.
@@ -52,7 +52,7 @@ struct FaultRunSummary {
 
 struct RecordedWorkload {
     end: WorkloadEnd,
-    took: Duration,
+    duration: Duration,
 }
 
 pub(super) struct FaultRunner<'a, 'c, 'w> {
@@ -72,34 +72,36 @@ impl FaultRunner<'_, '_, '_> {
 
     async fn run_in(&self, vm: &Vm, fault: Option<InjectedFault>) -> Result<FaultRun> {
         let saved = self.pool.saved;
-        let health = HealthCheck::of_kernel(vm, &saved.allowed).await?;
+        let health = HealthCheck::of_kernel(vm, &saved.allowed_health).await?;
         let mut agent = saved.start_agent(vm).await?;
-        let id = saved.new_recording(CrashModel::Lazy);
+        let id = saved.new_recording_id(CrashModel::Lazy);
         let workload = Box::pin(self.run_workload(vm, &mut agent, fault));
-        let RecordedWorkload { end, took } =
-            match saved.record(vm, id, self.limit_mib, workload).await {
-                Err(RecordingFailure::Overflow(e)) if fault.is_some() => {
-                    return saved.forget(id).await.map(|()| FaultRun::overflowed(e.report()));
-                }
-                recorded => recorded?,
-            };
-        let run = WorkloadRun::stored(id, saved.events(id).await?);
-        let marks = run.uncrashed().marks(&run.events);
+        let RecordedWorkload { end, duration } = match saved
+            .record(vm, id, self.limit_mib, workload)
+            .await
+        {
+            Err(RecordingFailure::Overflow(e)) if fault.is_some() => {
+                return saved.delete_recording(id).await.map(|()| FaultRun::overflowed(e.report()));
+            }
+            recorded => recorded?,
+        };
+        let run = WorkloadRun::from_events(id, saved.read_events(id).await?);
+        let marks = run.uncrashed_state().marks(&run.events);
 
         container::stop(&saved.settings, vm).await?;
-        let ended =
-            agent.ask(AgentRequest::EndFaultRun { marks: shell::as_lines(&marks) }, AGENT_TIMEOUT);
+        let ended = agent
+            .ask(AgentRequest::EndFaultRun { marks: shell::marks_as_lines(&marks) }, AGENT_TIMEOUT);
         let summary: FaultRunSummary = unless_panicked(vm, ended).await?;
-        let mut cached_failure = None;
+        let mut page_cache_failure = None;
         if summary.is_writable {
-            cached_failure = self.pool.check_mounted(vm, marks).await?;
+            page_cache_failure = self.pool.check_mounted(vm, marks).await?;
         }
         // The kernel's complaints about the fault are expected, and the program may abort. A broken kernel is not.
-        let mut findings = saved.allowed.unexpected(&health.findings().await?);
+        let mut findings = saved.allowed_health.unexpected(&health.findings().await?);
         findings.retain(Finding::is_kernel_failure);
         if !findings.is_empty() {
             let message = health_report(&findings).trim_start().to_owned();
-            cached_failure = Some(CheckFailure::new(CrashFailure::Health, message));
+            page_cache_failure = Some(CheckFailure::new(CrashFailure::Health, message));
         }
         let has_failed_request = run.events.iter().any(DiskEvent::is_failed_request);
         Ok(FaultRun {
@@ -107,9 +109,9 @@ impl FaultRunner<'_, '_, '_> {
             end,
             is_reached: has_failed_request || summary.ran_out_of_space,
             is_read_only: !summary.is_writable,
-            cached_failure,
+            page_cache_failure,
             used_bytes: summary.used_bytes,
-            took,
+            duration,
         })
     }
 
@@ -128,22 +130,22 @@ impl FaultRunner<'_, '_, '_> {
                 AGENT_TIMEOUT,
             )
             .await?;
-        vm.place_note(DISK, &RecordingNote::WorkloadBegins).await?;
+        vm.place_note(DISK_NAME, &RecordingNote::WorkloadBegins).await?;
 
         let armed = match fault {
             Some(InjectedFault { kind: IoFault::Write, number, .. }) => {
-                Some(vm.disk(DISK).fail_write(number).apply().await?)
+                Some(vm.disk(DISK_NAME).fail_write(number).apply().await?)
             }
             Some(InjectedFault { kind: IoFault::Flush, number, .. }) => {
-                Some(vm.disk(DISK).fail_flush(number).apply().await?)
+                Some(vm.disk(DISK_NAME).fail_flush(number).apply().await?)
             }
             Some(_) => None,
-            None => Some(vm.disk(DISK).flush_delay(MEASURING_DELAY).apply().await?),
+            None => Some(vm.disk(DISK_NAME).flush_delay(MEASURING_DELAY).apply().await?),
         };
         let mut relay = MarkRelay::new(vm, settings.mount_point());
         let marks = relay.marks.clone();
         let recorded = tokio::select! {
-            recorded = self.until_its_end(vm, &marks) => recorded?,
+            recorded = self.run_until_end(vm, &marks) => recorded?,
             Err(e) = relay.run(agent) => return Err(e.within("the workload failed")),
         };
         // A fault that the workload has not reached must not strike the check.
@@ -153,7 +155,7 @@ impl FaultRunner<'_, '_, '_> {
         Ok(recorded)
     }
 
-    async fn until_its_end(&self, vm: &Vm, marks: &Marks) -> Result<RecordedWorkload> {
+    async fn run_until_end(&self, vm: &Vm, marks: &Marks) -> Result<RecordedWorkload> {
         let began = Instant::now();
         let workload = failure_of(Box::pin(async {
             container::start(&self.pool.saved.settings, vm).await?;
@@ -163,12 +165,12 @@ impl FaultRunner<'_, '_, '_> {
             Ok(failure) => failure?.map_or(WorkloadEnd::Finished, WorkloadEnd::Failed),
             Err(_) => WorkloadEnd::Hung(overdue("the workload", self.timeout)),
         };
-        let took = began.elapsed();
+        let duration = began.elapsed();
         // The agent sends the last marks before it answers.
         let closed =
             tokio::time::timeout(AGENT_TIMEOUT, marks.ask::<()>(AgentRequest::CloseMarks)).await;
         closed.map_err(|_| super::agent::invalid_answer())??;
-        Ok(RecordedWorkload { end, took })
+        Ok(RecordedWorkload { end, duration })
     }
 }
 
@@ -179,9 +181,9 @@ impl FaultRun {
             end: WorkloadEnd::Hung(why),
             is_reached: true,
             is_read_only: false,
-            cached_failure: None,
+            page_cache_failure: None,
             used_bytes: 0,
-            took: Duration::ZERO,
+            duration: Duration::ZERO,
         }
     }
 }

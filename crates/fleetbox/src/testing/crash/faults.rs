@@ -29,7 +29,7 @@ const SPACE_LEVELS_MAX: u64 = 64;
 const HANG_FACTOR: u32 = 10;
 const HANG_MIN: Duration = Duration::from_secs(30);
 /// How many new runs may try to repeat a failure.
-const REPEATS: usize = 2;
+const CONFIRMATION_ATTEMPTS: usize = 2;
 
 /// A run of the workload after which a check fails.
 pub(super) struct FaultFailure {
@@ -41,7 +41,7 @@ pub(super) struct FaultFailure {
 }
 
 impl FaultFailure {
-    pub(super) fn confirmed(&self) -> ConfirmedFailure<'_> {
+    pub(super) fn as_confirmed(&self) -> ConfirmedFailure<'_> {
         ConfirmedFailure {
             run: &self.run,
             state: self.state.clone(),
@@ -63,9 +63,10 @@ impl FaultSweep<'_, '_, '_, '_> {
     pub(super) async fn run(mut self, layout: &DiskLayout) -> Result<Vec<FaultFailure>> {
         let test = self.test;
         test.progress.say("running the workload without a fault, to count its writes");
-        let control = Box::pin(self.control()).await?;
-        self.runner.timeout = (control.took * HANG_FACTOR).max(HANG_MIN).min(test.timeout);
-        let mut faults = candidates(&test.io_faults, &control, layout);
+        let control = Box::pin(self.run_control()).await?;
+        self.runner.timeout =
+            (control.duration * HANG_FACTOR).max(HANG_MIN).min(test.workload_timeout);
+        let mut faults = list_faults(&test.io_faults, &control, layout);
         for kind in &test.io_faults {
             let points = faults.iter().filter(|fault| fault.kind == *kind).count();
             self.report.get_mut().faults.push(FaultCoverage::new(*kind, points));
@@ -94,11 +95,11 @@ impl FaultSweep<'_, '_, '_, '_> {
             Ok::<_, Error>(())
         };
         try_join_all((0..test.forks).map(|_| work())).await?;
-        let problem = self.runner.pool.unattributed_problem().await?;
+        let problem = self.runner.pool.run_deferred_health_checks().await?;
 
         let report = self.report.into_inner();
         report.checking += began.elapsed();
-        report.add_unattributed(problem);
+        report.add_unattributed_problem(problem);
         let found = self.found.into_inner();
         if found.is_empty() || test.finds_all {
             warn_about_gaps(report);
@@ -106,9 +107,9 @@ impl FaultSweep<'_, '_, '_, '_> {
         Ok(found)
     }
 
-    async fn control(&self) -> Result<FaultRun> {
+    async fn run_control(&self) -> Result<FaultRun> {
         let control = self.runner.run(None).await?;
-        let problem = match (&control.end, &control.cached_failure) {
+        let problem = match (&control.end, &control.page_cache_failure) {
             (WorkloadEnd::Finished, None) => None,
             (WorkloadEnd::Finished, Some(failure)) => {
                 Some(("the check fails right after the workload", &failure.message))
@@ -122,28 +123,28 @@ impl FaultSweep<'_, '_, '_, '_> {
                 has just run it";
             return Err(Error::refused(format!("{what}, without any fault"), hint).detail(why));
         }
-        self.forget(control.run.as_ref()).await.map(|()| control)
+        self.delete_recording(control.run.as_ref()).await.map(|()| control)
     }
 
     async fn try_fault(&self, fault: InjectedFault, measured_bytes: u64) -> Result<()> {
         let mut first = self.runner.run(Some(fault)).await?;
-        self.count(fault, &first, measured_bytes);
-        let Some(failed) = self.judge(fault, &mut first, false).await? else { return Ok(()) };
-        self.forget(Some(&failed.run)).await?;
+        self.update_coverage(fault, &first, measured_bytes);
+        let Some(failed) = self.check_run(fault, &mut first, false).await? else { return Ok(()) };
+        self.delete_recording(Some(&failed.run)).await?;
         if self.groups.count_if_known(&failed.key) {
             return Ok(());
         }
         self.test.progress.say(&format!("a check failed when {fault}; running that again"));
-        for _ in 0..REPEATS {
+        for _ in 0..CONFIRMATION_ATTEMPTS {
             let mut again = self.runner.run(Some(fault)).await?;
-            let Some(repeated) = self.judge(fault, &mut again, true).await? else { continue };
+            let Some(repeated) = self.check_run(fault, &mut again, true).await? else { continue };
             // Another worker may have confirmed a finding meanwhile.
             let is_wanted = self.test.finds_all || self.found.borrow().is_empty();
             if is_wanted && self.groups.add(&failed.key) {
                 self.found.borrow_mut().push(FaultFailure { key: failed.key, ..repeated });
                 return Ok(());
             }
-            return self.forget(Some(&repeated.run)).await;
+            return self.delete_recording(Some(&repeated.run)).await;
         }
         let CheckFailure { kind, message, .. } = failed.failure;
         let when = format!("after a run in which {fault}");
@@ -152,7 +153,7 @@ impl FaultSweep<'_, '_, '_, '_> {
     }
 
     /// Checks the run after a power cut, unless it has failed already. The recording is deleted if it passes.
-    async fn judge(
+    async fn check_run(
         &self,
         fault: InjectedFault,
         ran: &mut FaultRun,
@@ -163,23 +164,23 @@ impl FaultSweep<'_, '_, '_, '_> {
             let fault = InjectedFault { page_cache_kept, ..fault };
             let mode =
                 SearchMode::Fault { is_disk_full: fault.kind == IoFault::Full, page_cache_kept };
-            let key = FindingKey::of(mode, &failure, None);
+            let key = FindingKey::new(mode, &failure, None);
             Ok(Some(FaultFailure { run, state, failure, fault, key }))
         };
-        if let Some(failure) = ran.cached_failure.take() {
+        if let Some(failure) = ran.page_cache_failure.take() {
             let state = flushed_only(&run.events, run.events.len());
             return failed(run, state, failure, true);
         }
         for point in cut_points(&run.events) {
-            let input = CheckInput::of(&run, flushed_only(&run.events, point));
-            if let Some(failure) = check_cut(self.runner.pool, &input, is_repeat).await? {
+            let input = CheckInput::new(&run, flushed_only(&run.events, point));
+            if let Some(failure) = check_power_cut(self.runner.pool, &input, is_repeat).await? {
                 return failed(run, input.state, failure, false);
             }
         }
-        self.forget(Some(&run)).await.map(|()| None)
+        self.delete_recording(Some(&run)).await.map(|()| None)
     }
 
-    fn count(&self, fault: InjectedFault, ran: &FaultRun, measured_bytes: u64) {
+    fn update_coverage(&self, fault: InjectedFault, ran: &FaultRun, measured_bytes: u64) {
         let kind = fault.kind;
         let mut report = self.report.borrow_mut();
         let Some(coverage) = report.faults.iter_mut().find(|coverage| coverage.kind == kind) else {
@@ -196,9 +197,9 @@ impl FaultSweep<'_, '_, '_, '_> {
         coverage.read_only += usize::from(ran.is_read_only);
     }
 
-    async fn forget(&self, run: Option<&WorkloadRun>) -> Result<()> {
+    async fn delete_recording(&self, run: Option<&WorkloadRun>) -> Result<()> {
         match run {
-            Some(run) => self.runner.pool.saved.forget(run.id).await,
+            Some(run) => self.runner.pool.saved.delete_recording(run.id).await,
             None => Ok(()),
         }
     }
@@ -210,15 +211,15 @@ fn may_be_enough_space(fault: InjectedFault, measured_bytes: u64) -> bool {
     fault.kind == IoFault::Full && fault.number >= measured_bytes / 2
 }
 
-async fn check_cut(
+async fn check_power_cut(
     pool: &ForkPool<'_, '_>,
     input: &CheckInput,
     is_repeat: bool,
 ) -> Result<Option<CheckFailure>> {
     if is_repeat {
-        pool.check(pool.fresh().await?, input, HealthTiming::Now).await
+        pool.check(pool.fresh_fork().await?, input, HealthTiming::Now).await
     } else {
-        pool.check(pool.any().await?, input, HealthTiming::Later).await
+        pool.check(pool.any_fork().await?, input, HealthTiming::Deferred).await
     }
 }
 
@@ -237,7 +238,7 @@ fn cut_points(events: &[DiskEvent]) -> Vec<usize> {
 }
 
 /// All faults, in the order to try them: the kinds take turns, and each is spread over the whole workload.
-fn candidates(kinds: &[IoFault], control: &FaultRun, layout: &DiskLayout) -> Vec<InjectedFault> {
+fn list_faults(kinds: &[IoFault], control: &FaultRun, layout: &DiskLayout) -> Vec<InjectedFault> {
     let all_events = control.run.iter().flat_map(|run| &run.events);
     let events: Vec<_> = all_events
         .skip_while(|event| event.note() != Some(RecordingNote::WorkloadBegins))
@@ -322,7 +323,7 @@ mod tests {
         let (data, journal) = (DiskEvent::Write(1 << 20, 4096), DiskEvent::Write(0, 4096));
         let mount = [journal.clone(), DiskEvent::Flush, RecordingNote::WorkloadBegins.into()];
         let commit = [data, journal, DiskEvent::Flush];
-        let run = WorkloadRun::stored(
+        let run = WorkloadRun::from_events(
             RecordingId::of(CrashModel::Lazy),
             [&mount[..], &commit, &commit].concat(),
         );
@@ -331,14 +332,14 @@ mod tests {
             end: WorkloadEnd::Finished,
             is_reached: false,
             is_read_only: false,
-            cached_failure: None,
+            page_cache_failure: None,
             used_bytes: 13_000,
-            took: Duration::ZERO,
+            duration: Duration::ZERO,
         };
         let layout =
             DiskLayout { journal: std::iter::once(0..4096).collect(), ..DiskLayout::default() };
         let order = |kinds: &[IoFault]| {
-            let faults = candidates(kinds, &control, &layout);
+            let faults = list_faults(kinds, &control, &layout);
             faults
                 .iter()
                 .map(|fault| format!("{} {}", fault.kind, fault.number))

@@ -16,10 +16,10 @@ pub(super) struct FindingList<'a, 'c> {
     pool: &'a ForkPool<'a, 'c>,
     findings: Vec<(FindingKey, CrashFinding)>,
     records: Vec<FindingRecord>,
-    page: Option<PageMaterial>,
+    page: Option<FindingPageData>,
 }
 
-struct PageMaterial {
+struct FindingPageData {
     run: WorkloadRun,
     verdicts: Vec<PointVerdict>,
     owners: BlockOwners,
@@ -34,7 +34,7 @@ impl<'a, 'c> FindingList<'a, 'c> {
         self.findings.is_empty()
     }
 
-    pub(super) fn uses(&self, id: RecordingId) -> bool {
+    pub(super) fn uses_recording(&self, id: RecordingId) -> bool {
         self.records.iter().any(|record| record.recording_id() == id)
     }
 
@@ -53,8 +53,8 @@ impl<'a, 'c> FindingList<'a, 'c> {
             explain(self.pool, &found, saved.finding_name(self.findings.len()), fault).await?;
         let fault = fault.map(|injected| FaultRecord {
             injected,
-            workload: test.workload_line.clone(),
-            workload_timeout: test.timeout,
+            workload: test.workload_command.clone(),
+            workload_timeout: test.workload_timeout,
             limit_mib: test.limit_mib,
         });
         self.records.push(FindingRecord {
@@ -62,10 +62,10 @@ impl<'a, 'c> FindingList<'a, 'c> {
             fault,
             ..saved.settings.clone().into_finding(found.run.id, found.state)
         });
-        saved.keep(&self.records).await?;
+        saved.store_findings(&self.records).await?;
         self.findings.push((found.key, CrashFinding { is_shrunk, ..explained.finding }));
-        self.page.get_or_insert_with(|| PageMaterial {
-            run: WorkloadRun::stored(found.run.id, found.run.events.clone()),
+        self.page.get_or_insert_with(|| FindingPageData {
+            run: WorkloadRun::from_events(found.run.id, found.run.events.clone()),
             verdicts,
             owners: explained.owners,
         });
@@ -92,7 +92,7 @@ impl<'a, 'c> FindingList<'a, 'c> {
                 "make the check print the same words for the same kind of damage",
             ));
         }
-        let Some(PageMaterial { run, verdicts, owners }) = &self.page else { return };
+        let Some(FindingPageData { run, verdicts, owners }) = &self.page else { return };
         let page = FindingPage { run, state: &self.records[0].state, verdicts, owners, layout };
         match page.write(self.pool.saved, report).await {
             Ok(path) => report.page = Some(path),

@@ -28,14 +28,18 @@ pub(super) struct FindingKey {
 
 impl FindingKey {
     /// A check that prints nothing says too little, so then the step of the workload tells failures apart.
-    pub(super) fn of(mode: SearchMode, failure: &CheckFailure, last_mark: Option<&String>) -> Self {
-        let mut shape = without_numbers(&failure.message);
+    pub(super) fn new(
+        mode: SearchMode,
+        failure: &CheckFailure,
+        last_mark: Option<&String>,
+    ) -> Self {
+        let mut shape = mask_numbers(&failure.message);
         if failure.is_silent {
             // Its exit code is all that it says.
             shape = format!(
                 "{} {}",
                 failure.message,
-                without_numbers(last_mark.map_or("", String::as_str))
+                mask_numbers(last_mark.map_or("", String::as_str))
             );
         }
         Self { mode, kind: failure.kind, shape }
@@ -43,7 +47,7 @@ impl FindingKey {
 }
 
 /// The words and lines of the text, each only once, with numbers and hashes masked. So "lost 3" is like "lost 4, 5".
-fn without_numbers(text: &str) -> String {
+fn mask_numbers(text: &str) -> String {
     let mut words: Vec<String> = Vec::new();
     for word in text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()) {
         let digits = word.trim_start_matches("0x");
@@ -107,7 +111,7 @@ mod tests {
 
     fn key(message: &str, mark: &str) -> FindingKey {
         let failure = CheckFailure::new(CrashFailure::Check, message.to_owned());
-        FindingKey::of(SearchMode::PowerCut, &failure, Some(&mark.to_owned()))
+        FindingKey::new(SearchMode::PowerCut, &failure, Some(&mark.to_owned()))
     }
 
     #[test]
@@ -127,7 +131,7 @@ mod tests {
                 message: message.to_owned(),
                 is_silent: true,
             };
-            FindingKey::of(SearchMode::PowerCut, &failure, Some(&mark.to_owned()))
+            FindingKey::new(SearchMode::PowerCut, &failure, Some(&mark.to_owned()))
         };
         let silent = "the command ended with exit code 1";
         assert_eq!(key(silent, "row 1"), key(silent, "row 2"));

@@ -3,7 +3,7 @@
 use super::{CrashReport, RecoveryCoverage};
 
 /// The limits that the report's counts reveal. Each stage adds those that only it can see.
-pub(super) fn of_counts(report: &CrashReport) -> Vec<String> {
+pub(super) fn from_counts(report: &CrashReport) -> Vec<String> {
     let mut limits = Vec::new();
     if report.checked < report.states {
         let unchecked = report.states - report.checked;
@@ -15,7 +15,7 @@ pub(super) fn of_counts(report: &CrashReport) -> Vec<String> {
             "only some subsets of the unflushed blocks were tried in the {model} model"
         ));
     }
-    limits.extend(report.recovery.iter().flat_map(of_recoveries));
+    limits.extend(report.recovery.iter().flat_map(recovery_limits));
     for coverage in report.faults.iter().filter(|it| it.checked < it.points) {
         let unchecked = coverage.points - coverage.checked;
         let points = coverage.points;
@@ -24,7 +24,7 @@ pub(super) fn of_counts(report: &CrashReport) -> Vec<String> {
     limits
 }
 
-fn of_recoveries(coverage: &RecoveryCoverage) -> Vec<String> {
+fn recovery_limits(coverage: &RecoveryCoverage) -> Vec<String> {
     let RecoveryCoverage { untried, states, checked, .. } = coverage;
     let mut limits = Vec::new();
     if *untried > 0 {

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::agent::{AgentMessage, AgentRequest, CrashAgent, invalid_answer};
 use super::files::FileChange;
-use super::{DISK, shell};
+use super::{DISK_NAME, shell};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -59,7 +59,7 @@ impl Marks {
     /// Returns [`ErrorKind::InvalidSpec`] if the text is not a valid mark, or [`ErrorKind::NotRunning`] if the VM is
     /// not running.
     pub async fn add(&self, text: impl Into<String>) -> Result<()> {
-        self.vm.place_mark(DISK, text.into()).await?;
+        self.vm.place_mark(DISK_NAME, text.into()).await?;
         // This only collects evidence for the explanation. The relay reports an agent that has failed.
         drop(tokio::time::timeout(EVIDENCE_WAIT, self.ask::<()>(AgentRequest::NoteMark)).await);
         Ok(())
@@ -126,7 +126,7 @@ impl MarkRelay {
                 AgentMessage::Marks { texts, is_awaited } => {
                     mark_count += texts.len();
                     for text in texts {
-                        self.marks.vm.place_mark(DISK, text).await?;
+                        self.marks.vm.place_mark(DISK_NAME, text).await?;
                     }
                     if is_awaited {
                         agent.send(&AgentRequest::AcknowledgeMarks).await?;

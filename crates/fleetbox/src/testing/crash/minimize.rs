@@ -28,23 +28,26 @@ pub(super) async fn lose_fewest_blocks(
             if Instant::now() >= deadline {
                 return Ok(ShrinkAttempt::OutOfBudget);
             }
-            let input = CheckInput::of(found.run, state.clone());
-            let failure = pool.check(pool.any().await?, &input, HealthTiming::Later).await?;
+            let input = CheckInput::new(found.run, state.clone());
+            let failure =
+                pool.check(pool.any_fork().await?, &input, HealthTiming::Deferred).await?;
             // Among several findings, one must not shrink into another.
             let is_of_group = |failure: &_| {
-                FindingKey::of(found.key.mode, failure, input.marks.last()) == found.key
+                FindingKey::new(found.key.mode, failure, input.marks.last()) == found.key
             };
             let is_alike = failure.is_some_and(|failure| {
                 failure.kind == found.failure.kind && (!keeps_group || is_of_group(&failure))
             });
             Ok(if is_alike { ShrinkAttempt::Fails } else { ShrinkAttempt::Passes })
         };
-        let shrunk = shrink(found.state.clone(), losing_fewer, attempt).await?;
+        let shrunk = shrink(found.state.clone(), states_losing_fewer_blocks, attempt).await?;
         if shrunk.smallest == found.state {
             return Ok(shrunk.is_minimal);
         }
-        let input = CheckInput::of(found.run, shrunk.smallest);
-        if let Some(failure) = pool.check(pool.fresh().await?, &input, HealthTiming::Now).await? {
+        let input = CheckInput::new(found.run, shrunk.smallest);
+        if let Some(failure) =
+            pool.check(pool.fresh_fork().await?, &input, HealthTiming::Now).await?
+        {
             found.state = input.state;
             found.failure = failure;
             return Ok(shrunk.is_minimal);
@@ -57,24 +60,24 @@ pub(super) async fn lose_fewest_blocks(
     }
 }
 
-fn losing_fewer(state: &CrashState) -> Box<dyn Iterator<Item = CrashState> + '_> {
+fn states_losing_fewer_blocks(state: &CrashState) -> Box<dyn Iterator<Item = CrashState> + '_> {
     Box::new(without_runs(state.lost()).map(|lost| state.losing(lost)))
 }
 
 /// The marks from the first one that makes the check fail. Empty if it also fails without any mark.
-pub(super) async fn lost_marks(
+pub(super) async fn find_lost_marks(
     pool: &ForkPool<'_, '_>,
     found: &ConfirmedFailure<'_>,
 ) -> Result<Vec<String>> {
     if found.failure.kind != CrashFailure::Check {
         return Ok(Vec::new());
     }
-    let input = CheckInput::of(found.run, found.state.clone());
+    let input = CheckInput::new(found.run, found.state.clone());
     let mut count = fewest_failing_marks(pool, &input).await?;
     if count < input.marks.len() && pool.reuses_forks() {
         // A check may also fail because of what an earlier one has left in its fork.
         let fewer = input.with_first_marks(count);
-        if pool.check(pool.fresh().await?, &fewer, HealthTiming::Now).await?.is_none() {
+        if pool.check(pool.fresh_fork().await?, &fewer, HealthTiming::Now).await?.is_none() {
             pool.stop_reusing_forks().await;
             count = fewest_failing_marks(pool, &input).await?;
         }
@@ -91,7 +94,7 @@ async fn fewest_failing_marks(pool: &ForkPool<'_, '_>, input: &CheckInput) -> Re
         // Usually only the last mark is lost. Try that first, also because a check need not accept far too few marks.
         let count = if high == input.marks.len() { high - 1 } else { usize::midpoint(low, high) };
         let failure = pool
-            .check(pool.any().await?, &input.with_first_marks(count), HealthTiming::Later)
+            .check(pool.any_fork().await?, &input.with_first_marks(count), HealthTiming::Deferred)
             .await?;
         if failure.is_some() {
             high = count;

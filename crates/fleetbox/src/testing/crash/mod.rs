@@ -71,7 +71,7 @@ use crate::base::words::{Worded, words};
 use crate::model::crash::{CrashModel, IoFault};
 
 /// The name of the extra disk.
-const DISK: &str = "crash-test";
+const DISK_NAME: &str = "crash-test";
 const SUBSETS_MAX: usize = 100;
 const FORKS_MAX: usize = 256;
 const DEFAULT_MODELS: [CrashModel; 3] =
@@ -143,7 +143,7 @@ impl std::str::FromStr for FileSystem {
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct CrashTest {
     file_system: FileSystem,
-    role: DiskRole,
+    disk_role: DiskRole,
     mount_options: String,
     size: String,
     limit_mib: u32,
@@ -162,11 +162,11 @@ pub struct CrashTest {
     forks: usize,
     fresh_forks: bool,
     real_boots: bool,
-    timeout: Duration,
+    workload_timeout: Duration,
     check_timeout: Duration,
-    allowed: Vec<String>,
-    check_line: Option<String>,
-    workload_line: Option<String>,
+    allowed_health: Vec<String>,
+    check_command: Option<String>,
+    workload_command: Option<String>,
     io_faults: Vec<IoFault>,
     faults_max: usize,
     tests_recovery: bool,
@@ -186,7 +186,7 @@ impl CrashTest {
     pub fn new() -> Self {
         Self {
             file_system: FileSystem::Ext4,
-            role: DiskRole::Empty,
+            disk_role: DiskRole::Empty,
             mount_options: "defaults".to_owned(),
             size: "1G".to_owned(),
             limit_mib: 256,
@@ -204,11 +204,11 @@ impl CrashTest {
             forks: std::thread::available_parallelism().map_or(1, usize::from).min(8),
             fresh_forks: false,
             real_boots: false,
-            timeout: Duration::from_mins(10),
+            workload_timeout: Duration::from_mins(10),
             check_timeout: Duration::from_mins(2),
-            allowed: Vec::new(),
-            check_line: None,
-            workload_line: None,
+            allowed_health: Vec::new(),
+            check_command: None,
+            workload_command: None,
             io_faults: Vec::new(),
             faults_max: 100,
             tests_recovery: false,
@@ -227,7 +227,7 @@ impl CrashTest {
     /// Mounts the disk at this directory, such as `/var/lib/postgresql`. The directory's files, owner and mode are copied to the
     /// disk. No process may be using it. Default: an empty `/data`.
     pub fn mount_point(mut self, path: impl Into<String>) -> Self {
-        self.role = DiskRole::at(path.into());
+        self.disk_role = DiskRole::for_mount_point(path.into());
         self
     }
 
@@ -238,7 +238,7 @@ impl CrashTest {
     /// container exits on it, or does not become healthy within the [check's timeout](CrashTest::check_timeout). Shell
     /// commands still run in the VM, where `in-container PROGRAM` runs a program in the container.
     pub fn container(self) -> Self {
-        Self { role: DiskRole::ContainerVolumes, ..self }
+        Self { disk_role: DiskRole::ContainerVolumes, ..self }
     }
 
     /// Sets the models under which the workload is recorded. Default: lazy, eager and reordered.
@@ -350,7 +350,7 @@ impl CrashTest {
 
     /// Sets the timeout that applies separately to the setup and to the workload. Default: 10 minutes.
     pub fn workload_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.workload_timeout = timeout;
         self
     }
 
@@ -363,7 +363,7 @@ impl CrashTest {
 
     /// Ignores matching health findings in the forks, like [`Test::allow_health`](super::Test::allow_health).
     pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
-        self.allowed.push(pattern.into());
+        self.allowed_health.push(pattern.into());
         self
     }
 
@@ -449,10 +449,10 @@ impl CrashTest {
         workload: &str,
         check: &str,
     ) -> Result<CrashReport> {
-        let mount_point = self.role.mount_point().to_owned();
+        let mount_point = self.disk_role.mount_point().to_owned();
         let test = Self {
-            check_line: Some(check.to_owned()),
-            workload_line: Some(workload.to_owned()),
+            check_command: Some(check.to_owned()),
+            workload_command: Some(workload.to_owned()),
             ..self
         };
         test.run_all(
@@ -481,10 +481,10 @@ impl CrashTest {
     fn check_settings(&self) -> CheckSettings {
         CheckSettings {
             file_system: self.file_system.to_string(),
-            role: self.role.clone(),
+            disk_role: self.disk_role.clone(),
             mount_options: self.mount_options.clone(),
-            check: self.check_line.clone(),
-            allowed: self.allowed.clone(),
+            check_command: self.check_command.clone(),
+            allowed_health: self.allowed_health.clone(),
             check_timeout: self.check_timeout,
             real_boots: self.real_boots,
         }

@@ -8,7 +8,7 @@ use crate::model::crash::{CrashModel, DiskEvent};
 pub(super) struct StatePriority {
     class: StateClass,
     /// Orders the states of one class.
-    turn: usize,
+    rank_in_class: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,8 +24,8 @@ enum StateClass {
 
 impl StatePriority {
     /// An order in which the classes take turns.
-    pub(super) fn spread(self) -> usize {
-        self.turn
+    pub(super) fn rank_in_class(self) -> usize {
+        self.rank_in_class
     }
 }
 
@@ -50,7 +50,7 @@ pub(super) fn priorities(
     for class in cuts.iter().rev().map(class_of) {
         let later = &mut later_in_class[class as usize];
         // Reversed bits visit eight states as 0, 4, 2, 6, 1, 5, 3, 7: every beginning is spread over the whole run.
-        priorities.push(StatePriority { class, turn: later.reverse_bits() });
+        priorities.push(StatePriority { class, rank_in_class: later.reverse_bits() });
         *later += 1;
     }
     priorities.reverse();
@@ -68,7 +68,7 @@ mod tests {
         let commit = [DiskEvent::Flush, DiskEvent::Write(0, 8192), DiskEvent::Mark(String::new())];
         let events: Vec<_> = commit.iter().cycle().take(3 * 64).cloned().collect();
         let rules =
-            StateRules { samples: 4, seed: 0, by_sector: false, grouped: &DiskLayout::default() };
+            StateRules { samples: 4, seed: 0, by_sector: false, layout: &DiskLayout::default() };
         let cuts = rules.enumerate(&events).cuts;
         let mut ordered: Vec<_> =
             priorities(CrashModel::Lazy, &events, &cuts).into_iter().zip(cuts).collect();

@@ -163,13 +163,13 @@ Lost writes and failed checks are red.</p>
         };
         let item = match event {
             DiskEvent::Write(_, bytes) => {
-                write(format!("write {bytes} bytes to {}", self.target(event)))
+                write(format!("write {bytes} bytes to {}", self.describe_target(event)))
             }
             DiskEvent::Discard(_, bytes) => {
-                write(format!("discard {bytes} bytes of {}", self.target(event)))
+                write(format!("discard {bytes} bytes of {}", self.describe_target(event)))
             }
             DiskEvent::Fua(_, bytes) => {
-                flush(format!("write {bytes} bytes to {}, with FUA", self.target(event)))
+                flush(format!("write {bytes} bytes to {}, with FUA", self.describe_target(event)))
             }
             DiskEvent::Flush => {
                 let number =
@@ -184,7 +184,10 @@ Lost writes and failed checks are red.</p>
                     None => format!("mark {text}"),
                     Some(RecordingNote::WorkloadBegins) => "the workload begins".to_owned(),
                     Some(RecordingNote::FailedWrite { offset }) => {
-                        format!("FAILED: a write to {}", self.target(&DiskEvent::Write(offset, 1)))
+                        format!(
+                            "FAILED: a write to {}",
+                            self.describe_target(&DiskEvent::Write(offset, 1))
+                        )
                     }
                     Some(RecordingNote::FailedFlush) => "FAILED: a flush".to_owned(),
                     Some(RecordingNote::RecoveryBegins { first_cut }) => {
@@ -206,7 +209,7 @@ Lost writes and failed checks are red.</p>
         item
     }
 
-    fn target(&self, event: &DiskEvent) -> String {
+    fn describe_target(&self, event: &DiskEvent) -> String {
         let owner = |offset| {
             self.owners.get(&offset).map(String::as_str).or_else(|| self.layout.purpose(offset))
         };
@@ -248,7 +251,7 @@ mod tests {
         let mut events = vec![DiskEvent::Write(0, 4096); 5000];
         events[2999] = DiskEvent::Mark("</title><script>\x1b".to_owned());
         let page = FindingPage {
-            run: &WorkloadRun::stored(
+            run: &WorkloadRun::from_events(
                 crate::model::crash::RecordingId::of(CrashModel::Lazy),
                 events,
             ),

@@ -42,7 +42,7 @@ pub(super) async fn run(
 ) -> Result<CrashReport> {
     test.validate()?;
     if let Some(name) = env::text(env::REPLAY)? {
-        return CrashReplay::on(&HostPool::of(vm.engine()), &name)
+        return CrashReplay::find_on(&HostPool::of(vm.engine()), &name)
             .await?
             .check(Some(workload), check)
             .await;
@@ -54,8 +54,8 @@ pub(super) async fn run(
         );
     }
     let settings = test.check_settings();
-    let allowed = AllowedHealth::new(&test.allowed)?.strict_if(test.is_strict);
-    let health = HealthCheck::of_kernel(vm, &allowed).await?;
+    let allowed_health = AllowedHealth::new(&test.allowed_health)?.strict_if(test.is_strict);
+    let health = HealthCheck::of_kernel(vm, &allowed_health).await?;
     let disk = prepare(test, &settings, vm, setup).await?;
     test.progress.say("saving the VM");
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
@@ -64,7 +64,7 @@ pub(super) async fn run(
         name,
         snapshot,
         settings,
-        allowed,
+        allowed_health,
         // A fork closes its SSH connections, which ends an agent that was started over one.
         has_waiting_agent: vm.record().agent == AgentState::Running,
         next_recording: AtomicU32::new(0),
@@ -78,7 +78,7 @@ pub(super) async fn run(
         let mut recorder = WorkloadRecorder { test, saved: &saved, workload, expected_flushes: 0 };
         let first_run = recorder.record(test.chosen_models()[0], vm, disk.agent, &health).await?;
         recorder.expected_flushes = first_run.count(DiskEvent::is_barrier);
-        let report = CrashReport { is_strict: test.is_strict, ..CrashReport::of(&first_run) };
+        let report = CrashReport { is_strict: test.is_strict, ..CrashReport::for_run(&first_run) };
         let groups = FindingGroups::default();
         let findings = FindingList::new(test, &pool);
         let layout = &disk.layout;
@@ -90,7 +90,7 @@ pub(super) async fn run(
             left_by_setup: &disk.left_by_setup,
             groups: &groups,
             findings,
-            passed: Vec::new(),
+            passed_states: Vec::new(),
             report,
         }
         .run(first_run)
@@ -116,7 +116,7 @@ struct CrashPipeline<'a, 'c, 'w> {
     groups: &'a FindingGroups,
     findings: FindingList<'a, 'c>,
     /// The crash states whose recovery may be recorded.
-    passed: Vec<PassedState>,
+    passed_states: Vec<PassedState>,
     report: CrashReport,
 }
 
@@ -137,7 +137,7 @@ impl CrashPipeline<'_, '_, '_> {
             self.search_workload(&runs, &control).await?;
             searched = 1;
         }
-        if self.goes_on() {
+        if self.should_continue() {
             for model in &self.test.chosen_models()[1..] {
                 runs.extend(Box::pin(self.record_in_fork(*model)).await?);
             }
@@ -147,10 +147,10 @@ impl CrashPipeline<'_, '_, '_> {
         if self.report.checked == 0 {
             return Err(Error::refused("no crash state was checked", "raise the budget"));
         }
-        if self.test.tests_recovery && self.goes_on() {
+        if self.test.tests_recovery && self.should_continue() {
             Box::pin(self.search_recoveries(&runs, &control)).await?;
         }
-        if !self.test.io_faults.is_empty() && self.goes_on() {
+        if !self.test.io_faults.is_empty() && self.should_continue() {
             Box::pin(self.search_faults(&runs[0])).await?;
         }
         // A finding shows that the test can fail, and usually ends it early.
@@ -158,11 +158,11 @@ impl CrashPipeline<'_, '_, '_> {
             self.report.warnings.splice(0..0, controls::warnings(&control, &runs));
             self.report
                 .warnings
-                .extend(Box::pin(controls::ignored_marks(self.pool, &runs[0])).await?);
+                .extend(Box::pin(controls::detect_ignored_marks(self.pool, &runs[0])).await?);
         }
-        if self.goes_on() {
+        if self.should_continue() {
             self.warn_about_gaps();
-            let counted = limits::of_counts(&self.report);
+            let counted = limits::from_counts(&self.report);
             self.report.limits.splice(0..0, counted);
         } else {
             self.report.limits.clear();
@@ -172,7 +172,7 @@ impl CrashPipeline<'_, '_, '_> {
         Ok(self.report)
     }
 
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         self.findings.is_empty() || self.test.finds_all
     }
 
@@ -180,7 +180,7 @@ impl CrashPipeline<'_, '_, '_> {
     async fn record_in_fork(&mut self, model: CrashModel) -> Result<Option<WorkloadRun>> {
         let saved = self.pool.saved;
         let vm = self.pool.start_vm().await?;
-        let health = HealthCheck::of_kernel(&vm, &saved.allowed).await?;
+        let health = HealthCheck::of_kernel(&vm, &saved.allowed_health).await?;
         let agent = saved.start_agent(&vm).await?;
         let mut run = None;
         let recorded = async {
@@ -216,17 +216,17 @@ impl CrashPipeline<'_, '_, '_> {
             return Ok(Vec::new());
         }
         for run in runs {
-            super::blind_spots::note(run, self.test.file_system, &mut self.report);
+            super::blind_spots::add_to_report(run, self.test.file_system, &mut self.report);
         }
         let test = self.test;
         // Whoever tears blocks into sectors is testing the file system, too.
         let trusts_journal = is_journal_ordered(&test.mount_options) && !test.by_sector;
-        let grouped = if trusts_journal { self.layout } else { &DiskLayout::default() };
+        let layout = if trusts_journal { self.layout } else { &DiskLayout::default() };
         let rules = StateRules {
             samples: test.subsets,
             seed: test.seed,
             by_sector: test.by_sector,
-            grouped,
+            layout,
         };
         let began = Instant::now();
         let mut search =
@@ -238,8 +238,9 @@ impl CrashPipeline<'_, '_, '_> {
             Box::pin(self.findings.add(found, None, verdicts)).await?;
         }
         if test.tests_recovery && runs[0].recovery_start().is_none() {
-            self.passed
-                .extend(search.passed(test.recoveries_max.saturating_mul(STATES_PER_RECOVERY)));
+            self.passed_states.extend(
+                search.passed_states(test.recoveries_max.saturating_mul(STATES_PER_RECOVERY)),
+            );
         }
         Ok(search.coverage)
     }
@@ -256,25 +257,25 @@ impl CrashPipeline<'_, '_, '_> {
         let mut unusable = None;
         let mut attempts = 0;
         let mut announced = None;
-        let crashes = recovery::in_order(std::mem::take(&mut self.passed));
+        let crashes = recovery::sort_crash_states(std::mem::take(&mut self.passed_states));
         let crash_count = crashes.len();
         for (index, crash) in crashes.into_iter().enumerate() {
             if attempts == test.recoveries_max
                 || began.elapsed() >= test.time_max
-                || !self.goes_on()
+                || !self.should_continue()
             {
                 break;
             }
             let Some(run) = runs.iter().find(|run| run.id == crash.recording) else { continue };
             let left = (test.recoveries_max - attempts).min(crash_count - index);
-            let line = recovery::progress(attempts, left, began.elapsed(), test.time_max);
+            let line = recovery::progress_line(attempts, left, began.elapsed(), test.time_max);
             // States on which the check writes nothing follow each other quickly, and have the same number.
             if announced.replace(attempts) == Some(attempts) {
                 test.progress.count(&line);
             } else {
                 test.progress.say(&line);
             }
-            let crash = CheckInput::of(run, crash.state);
+            let crash = CheckInput::new(run, crash.state);
             match Box::pin(recovery::record(test, self.pool, run, &crash)).await? {
                 RecoveryRecording::WritesNothing => {
                     coverage.without_writes += 1;
@@ -291,15 +292,17 @@ impl CrashPipeline<'_, '_, '_> {
                             self.report.add_limit(limit.to_owned());
                         }
                     }
-                    for recovery in recoveries.iter().filter(|it| !self.findings.uses(it.id)) {
-                        self.pool.saved.forget(recovery.id).await?;
+                    for recovery in
+                        recoveries.iter().filter(|it| !self.findings.uses_recording(it.id))
+                    {
+                        self.pool.saved.delete_recording(recovery.id).await?;
                     }
                 }
             }
             attempts += 1;
         }
-        if self.goes_on() {
-            self.report.warnings.extend(unusable.or_else(|| recovery::gap(&coverage)));
+        if self.should_continue() {
+            self.report.warnings.extend(unusable.or_else(|| recovery::coverage_warning(&coverage)));
         }
         let tried = coverage.recorded + coverage.without_writes;
         coverage.untried = self.report.checked.saturating_sub(tried);
@@ -312,7 +315,7 @@ impl CrashPipeline<'_, '_, '_> {
         let runner = FaultRunner {
             pool: self.pool,
             workload: self.recorder.workload,
-            timeout: test.timeout,
+            timeout: test.workload_timeout,
             limit_mib: test.limit_mib,
         };
         let sweep = FaultSweep {
@@ -323,8 +326,9 @@ impl CrashPipeline<'_, '_, '_> {
             found: RefCell::default(),
         };
         for mut failed in Box::pin(sweep.run(self.layout)).await? {
-            failed.run.assume_changes_of(without_fault);
-            Box::pin(self.findings.add(failed.confirmed(), Some(failed.fault), Vec::new())).await?;
+            failed.run.borrow_file_changes(without_fault);
+            Box::pin(self.findings.add(failed.as_confirmed(), Some(failed.fault), Vec::new()))
+                .await?;
         }
         Ok(())
     }

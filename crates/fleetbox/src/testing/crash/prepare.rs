@@ -4,7 +4,7 @@ use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
 use super::layout::DiskLayout;
 use super::restart::VolatileState;
 use super::settings::{CheckSettings, DiskRole};
-use super::{CrashTest, DISK, FileSystem, container};
+use super::{CrashTest, DISK_NAME, FileSystem, container};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::crash::IoFault;
@@ -26,7 +26,7 @@ pub(super) async fn prepare(
 ) -> Result<PreparedDisk> {
     let mount_point = settings.mount_point();
     test.progress.say(&format!("creating the {} file system at {mount_point}", test.file_system));
-    vm.attach_disk(Disk::blank(DISK, &test.size).durable()).await?;
+    vm.attach_disk(Disk::blank(DISK_NAME, &test.size).durable()).await?;
     let mut agent = CrashAgent::start(vm, settings).await?;
     // An earlier crash test in this VM has left the disk mounted.
     agent.ask::<()>(AgentRequest::Release, AGENT_TIMEOUT).await.map_err(|e| {
@@ -34,9 +34,9 @@ pub(super) async fn prepare(
             .hint("stop the processes left by the earlier crash test, or use another VM")
     })?;
 
-    let adopt = settings.role != DiskRole::Empty;
+    let adopt = settings.disk_role != DiskRole::Empty;
     if container::is_tested(settings) {
-        container::take_over(vm).await?;
+        container::detach_from_systemd(vm).await?;
     }
     if adopt {
         agent.ask::<()>(AgentRequest::ClaimMountPoint, AGENT_TIMEOUT).await.map_err(|e| {
@@ -49,7 +49,7 @@ pub(super) async fn prepare(
     }
     let will_fill = test.io_faults.contains(&IoFault::Full);
     let format = AgentRequest::Format { user: vm.record().user.clone(), adopt, will_fill };
-    let layout: DiskLayout = agent.ask(format, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
+    let layout: DiskLayout = agent.ask(format, test.workload_timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
         let package = match test.file_system {
             FileSystem::Ext4 => "e2fsprogs",
             FileSystem::Xfs => "xfsprogs",
@@ -83,7 +83,7 @@ pub(super) async fn prepare(
             "make that directory the mount point (--mount-point), or mount it in the workload and in the check",
         ));
     }
-    agent.ask::<()>(AgentRequest::Release, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
+    agent.ask::<()>(AgentRequest::Release, test.workload_timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
         e.within(format!("cannot unmount {mount_point} after the setup")).hint(
             "stop any processes that the setup starts; start servers in the workload, and again in the check",
         )
@@ -99,9 +99,9 @@ pub(super) async fn run_step(
     what: &str,
     work: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    match tokio::time::timeout(test.timeout, work).await {
+    match tokio::time::timeout(test.workload_timeout, work).await {
         Ok(done) => done.map_err(|e| e.within(format!("{what} failed"))),
-        Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(what, test.timeout))
+        Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(what, test.workload_timeout))
             .hint("start servers in the background, or raise the workload's timeout")),
     }
 }

@@ -9,7 +9,7 @@ use super::files::FileChange;
 use super::marks::MarkRelay;
 use super::prepare::run_step;
 use super::saved::SavedSetup;
-use super::{CrashTest, CrashWorkload, DISK, FileSystem, container};
+use super::{CrashTest, CrashWorkload, DISK_NAME, FileSystem, container};
 use crate::api::health::check::{HealthCheck, fails_kernel_check, health_report};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -52,7 +52,7 @@ pub(super) struct RecordingGaps {
 
 impl WorkloadRun {
     /// A run of which only the recording is known.
-    pub(super) fn stored(id: RecordingId, events: Vec<DiskEvent>) -> Self {
+    pub(super) fn from_events(id: RecordingId, events: Vec<DiskEvent>) -> Self {
         Self { id, events, changes: None, outside: Vec::new(), gaps: RecordingGaps::default() }
     }
 
@@ -65,14 +65,14 @@ impl WorkloadRun {
 
     /// A run with an I/O error does not track its files, since its file system may have shut down. If its marks are a prefix
     /// of those of the run without errors, that run's changes are used to explain a finding.
-    pub(super) fn assume_changes_of(&mut self, without_fault: &Self) {
-        let marks = self.uncrashed().marks(&self.events);
-        if without_fault.uncrashed().marks(&without_fault.events).starts_with(&marks) {
+    pub(super) fn borrow_file_changes(&mut self, without_fault: &Self) {
+        let marks = self.uncrashed_state().marks(&self.events);
+        if without_fault.uncrashed_state().marks(&without_fault.events).starts_with(&marks) {
             self.changes.clone_from(&without_fault.changes);
         }
     }
 
-    pub(super) fn uncrashed(&self) -> CrashState {
+    pub(super) fn uncrashed_state(&self) -> CrashState {
         CrashState::whole(self.events.len(), false)
     }
 
@@ -145,7 +145,7 @@ impl WorkloadRecorder<'_, '_> {
         }
         Ok(WorkloadRun {
             id,
-            events: self.saved.events(id).await?,
+            events: self.saved.read_events(id).await?,
             changes: summary.has_all_changes.then_some(relay.changes),
             outside: summary.outside,
             gaps: summary.gaps,
@@ -165,11 +165,11 @@ impl WorkloadRecorder<'_, '_> {
         let work = Box::pin(self.run_workload(id.model, vm, agent, &mut relay, start));
         let summary = self.saved.record(vm, id, self.test.limit_mib, work).await?;
         if !summary.has_written {
-            return self.saved.forget(id).await.map(|()| None);
+            return self.saved.delete_recording(id).await.map(|()| None);
         }
         self.check_health(health).await?;
-        let events = self.saved.events(id).await?;
-        Ok(Some(WorkloadRun { gaps: summary.gaps, ..WorkloadRun::stored(id, events) }))
+        let events = self.saved.read_events(id).await?;
+        Ok(Some(WorkloadRun { gaps: summary.gaps, ..WorkloadRun::from_events(id, events) }))
     }
 
     async fn run_workload(
@@ -184,7 +184,7 @@ impl WorkloadRecorder<'_, '_> {
             // Even with JSON's escapes, this fits into a mark.
             let first_cut =
                 first_cut[..first_cut.floor_char_boundary(FIRST_CUT_BYTES_MAX)].to_owned();
-            vm.place_note(DISK, &RecordingNote::RecoveryBegins { first_cut }).await?;
+            vm.place_note(DISK_NAME, &RecordingNote::RecoveryBegins { first_cut }).await?;
             agent
                 .ask::<()>(AgentRequest::WriteMarks { marks: marks.to_owned() }, AGENT_TIMEOUT)
                 .await?;
@@ -199,7 +199,7 @@ impl WorkloadRecorder<'_, '_> {
         let marks = relay.marks.clone();
         let work = async {
             let slow_flushes = match self.flush_delay(model) {
-                Some(delay) => Some(vm.disk(DISK).flush_delay(delay).apply().await?),
+                Some(delay) => Some(vm.disk(DISK_NAME).flush_delay(delay).apply().await?),
                 None => None,
             };
             let workload = async {
@@ -211,7 +211,8 @@ impl WorkloadRecorder<'_, '_> {
             let end = marks.ask(AgentRequest::EndWorkload {
                 allowed_outside: self.test.allowed_outside.clone(),
             });
-            let ended = tokio::time::timeout(self.test.timeout.max(AGENT_TIMEOUT), end).await;
+            let ended =
+                tokio::time::timeout(self.test.workload_timeout.max(AGENT_TIMEOUT), end).await;
             ended.unwrap_or_else(|_| {
                 Err(Error::new(ErrorKind::TimedOut, "the sync after the workload did not finish"))
             })
@@ -236,7 +237,7 @@ impl WorkloadRecorder<'_, '_> {
 
     /// A recording from a broken kernel proves nothing. Other findings are only shown: workloads crash their programs on purpose.
     pub(super) async fn check_health(&self, health: &HealthCheck) -> Result<()> {
-        let findings = self.saved.allowed.unexpected(&health.findings().await?);
+        let findings = self.saved.allowed_health.unexpected(&health.findings().await?);
         if findings.iter().any(fails_kernel_check) {
             return Err(Error::new(
                 ErrorKind::CommandFailed,

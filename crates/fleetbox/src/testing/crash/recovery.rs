@@ -27,13 +27,18 @@ pub(super) enum RecoveryRecording {
 
 /// Orders the states to recover from. Unlike a search, it mixes all classes: a program has the most to repair in the
 /// middle of an update, and not at a mark.
-pub(super) fn in_order(mut states: Vec<PassedState>) -> Vec<PassedState> {
-    states.order_by_key(|state| state.priority.spread());
+pub(super) fn sort_crash_states(mut states: Vec<PassedState>) -> Vec<PassedState> {
+    states.order_by_key(|state| state.priority.rank_in_class());
     states
 }
 
 /// The line that announces the next recovery, after `done` of them have taken `elapsed`.
-pub(super) fn progress(done: usize, left: usize, elapsed: Duration, time_max: Duration) -> String {
+pub(super) fn progress_line(
+    done: usize,
+    left: usize,
+    elapsed: Duration,
+    time_max: Duration,
+) -> String {
     let line = format!("recording recovery {} of at most {}", done + 1, done + left);
     let Some(mean) = elapsed.checked_div(done as u32) else { return line };
     let time_left = mean.saturating_mul(left as u32).min(time_max.saturating_sub(elapsed));
@@ -51,14 +56,15 @@ pub(super) async fn record(
     for model in test.chosen_models() {
         let mut recorded = None;
         let record = async {
-            recorded = record_under(test, pool, model, crash, &first_cut).await?;
+            recorded = record_under_model(test, pool, model, crash, &first_cut).await?;
             Ok(())
         };
         let mut problem = failure_of(Box::pin(record)).await?;
         // Running the check twice must be harmless, or every second crash would look like a bug.
         if let Some(recovery) = recorded.as_ref().filter(|_| runs.is_empty()) {
-            let twice = CheckInput::of(recovery, recovery.uncrashed());
-            let failure = pool.check(pool.any().await?, &twice, HealthTiming::Later).await?;
+            let twice = CheckInput::new(recovery, recovery.uncrashed_state());
+            let failure =
+                pool.check(pool.any_fork().await?, &twice, HealthTiming::Deferred).await?;
             problem = failure
                 .map(|it| format!("the check fails when it runs a second time: {}", it.message));
         }
@@ -66,7 +72,7 @@ pub(super) async fn record(
         runs.extend(recorded);
         if let Some(problem) = problem {
             for run in runs {
-                pool.saved.forget(run.id).await?;
+                pool.saved.delete_recording(run.id).await?;
             }
             return Ok(RecoveryRecording::Unusable(CrashWarning::new(
                 CrashWarningKind::RecoveryNotCovered,
@@ -82,7 +88,7 @@ pub(super) async fn record(
 }
 
 /// Returns `None` if the check writes nothing. This is one more run of the check, so it can share a fork like any other.
-async fn record_under(
+async fn record_under_model(
     test: &CrashTest,
     pool: &ForkPool<'_, '_>,
     model: CrashModel,
@@ -90,23 +96,24 @@ async fn record_under(
     first_cut: &str,
 ) -> Result<Option<WorkloadRun>> {
     let saved = pool.saved;
-    let mut fork = pool.any().await?;
+    let mut fork = pool.any_fork().await?;
     let vm = fork.vm.clone();
     let recover: CrashWorkload<'_> = &|vm, _| pool.call_check(vm, crash.marks.clone());
     let recorder = WorkloadRecorder { test, saved, workload: recover, expected_flushes: 0 };
     let recorded = async {
         pool.restart(&mut fork).await?;
-        let health = HealthCheck::of_kernel(&vm, &saved.allowed).await?;
-        saved.show(&vm, crash.recording, &crash.state).await?;
-        let start = RecordingStart::Recovery { first_cut, marks: &shell::as_lines(&crash.marks) };
-        let id = saved.new_recording(model);
+        let health = HealthCheck::of_kernel(&vm, &saved.allowed_health).await?;
+        saved.load_state(&vm, crash.recording, &crash.state).await?;
+        let start =
+            RecordingStart::Recovery { first_cut, marks: &shell::marks_as_lines(&crash.marks) };
+        let id = saved.new_recording_id(model);
         let run = recorder.record_recovery(id, &vm, &mut fork.agent, &health, start).await?;
         pool.restarts.end(&vm, &mut fork.agent).await;
         Ok(run)
     };
     let recorded = Box::pin(recorded).await;
     if recorded.is_ok() {
-        pool.after_recording(fork).await?;
+        pool.release_after_recording(fork).await?;
     } else {
         // The agent may be in the middle of a request.
         fork.destroy().await;
@@ -115,7 +122,7 @@ async fn record_under(
 }
 
 /// Why the recoveries prove less than they seem to, if they do.
-pub(super) fn gap(coverage: &RecoveryCoverage) -> Option<CrashWarning> {
+pub(super) fn coverage_warning(coverage: &RecoveryCoverage) -> Option<CrashWarning> {
     if coverage.states == 0 {
         return Some(CrashWarning::new(
             CrashWarningKind::RecoveryNotCovered,

@@ -57,10 +57,10 @@ impl CrashReplay {
     /// # Errors
     /// Same as [`Snapshot::find`].
     pub async fn find(name: &str) -> Result<Self> {
-        Self::on(&HostPool::from_env()?, name).await
+        Self::find_on(&HostPool::from_env()?, name).await
     }
 
-    pub(super) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
+    pub(super) async fn find_on(hosts: &HostPool, name: &str) -> Result<Self> {
         let (snapshot_name, number) = name.split_once('.').unwrap_or((name, "1"));
         let snapshot = Snapshot::on(hosts, snapshot_name).await?;
         let snapshot_name = Name::new(snapshot_name)?;
@@ -82,13 +82,13 @@ impl CrashReplay {
             name: snapshot_name,
             snapshot,
             // The test may have been strict, and a replay must not pass on what it failed for.
-            allowed: AllowedHealth::new(&finding.allowed)?.strict_if(true),
-            settings: CheckSettings::of(finding.clone()),
+            allowed_health: AllowedHealth::new(&finding.allowed)?.strict_if(true),
+            settings: CheckSettings::from_finding(finding.clone()),
             has_waiting_agent: false,
             // Several replays may run at once, and none may overwrite a recording of the test.
             next_recording: AtomicU32::new(u32::from_le_bytes(random::bytes()?) | 1 << 31),
         };
-        let run = WorkloadRun::stored(id, saved.events(id).await?);
+        let run = WorkloadRun::from_events(id, saved.read_events(id).await?);
         Ok(Self { saved, finding, run, name: name.to_owned() })
     }
 
@@ -111,13 +111,13 @@ impl CrashReplay {
     /// Same as [`VmBuilder::start`](crate::VmBuilder::start). For example, this fails if the image has changed.
     pub async fn open(&self) -> Result<(Vm, Result<()>)> {
         let settings = &self.saved.settings;
-        let vm = Box::pin(self.saved.fork()?.start()).await?;
+        let vm = Box::pin(self.saved.fork_builder()?.start()).await?;
         let mut agent = self.saved.start_agent(&vm).await?;
         let restarts = Restarts::new(settings);
         // Whoever looks at the state may well read the journal.
         restarts.note_log_read();
         restarts.begin(&vm, &mut agent).await?;
-        self.saved.show(&vm, self.run.id, &self.finding.state).await?;
+        self.saved.load_state(&vm, self.run.id, &self.finding.state).await?;
         let mounted =
             forks::mount(&self.saved, &mut agent, &self.marks(), settings.check_timeout).await;
         if mounted.is_ok() {
@@ -132,7 +132,7 @@ impl CrashReplay {
     /// Returns [`ErrorKind::InvalidSpec`] if `check` is `None` and the original check
     /// was not a shell command. Also fails in the same cases as [`CrashReplay::open`].
     pub async fn run_shell(&self, check: Option<&str>) -> Result<CrashReport> {
-        let Some(line) = check.or(self.saved.settings.check.as_deref()) else {
+        let Some(line) = check.or(self.saved.settings.check_command.as_deref()) else {
             let name = &self.name;
             let hint =
                 format!("run that test with {}={name}, or specify a check command", env::REPLAY);
@@ -141,11 +141,12 @@ impl CrashReplay {
                 hint,
             ));
         };
-        let workload_line = self.finding.fault.as_ref().and_then(|fault| fault.workload.as_deref());
+        let workload_command =
+            self.finding.fault.as_ref().and_then(|fault| fault.workload.as_deref());
         let workload: CrashWorkload<'_> = &|_, marks| {
-            Box::pin(async move { marks.shell(workload_line.unwrap_or_default()).await })
+            Box::pin(async move { marks.shell(workload_command.unwrap_or_default()).await })
         };
-        self.check(workload_line.map(|_| workload), &|vm, marks| {
+        self.check(workload_command.map(|_| workload), &|vm, marks| {
             Box::pin(async move { shell::check(&vm, self.mount_point(), line, &marks).await })
         })
         .await
@@ -159,12 +160,12 @@ impl CrashReplay {
         let began = Instant::now();
         let silent = ProgressReporter::new(|_| ());
         let pool = ForkPool::new(&self.saved, check, &silent);
-        let input = CheckInput::of(&self.run, self.finding.state.clone());
+        let input = CheckInput::new(&self.run, self.finding.state.clone());
         let fault = self.finding.fault.as_ref();
         let failure = match fault.filter(|fault| fault.injected.page_cache_kept) {
             Some(fault) => Box::pin(self.run_with_fault(&pool, workload, fault)).await?,
             None => {
-                Box::pin(pool.check(Box::pin(pool.fresh()).await?, &input, HealthTiming::Now))
+                Box::pin(pool.check(Box::pin(pool.fresh_fork()).await?, &input, HealthTiming::Now))
                     .await?
             }
         };
@@ -172,10 +173,10 @@ impl CrashReplay {
             states: 1,
             checked: 1,
             checking: began.elapsed(),
-            ..CrashReport::of(&self.run)
+            ..CrashReport::for_run(&self.run)
         };
         if let Some(failure) = failure {
-            let key = FindingKey::of(SearchMode::PowerCut, &failure, None);
+            let key = FindingKey::new(SearchMode::PowerCut, &failure, None);
             let found = ConfirmedFailure { run: &self.run, state: input.state, failure, key };
             let injected = fault.map(|fault| fault.injected);
             let mut finding =
@@ -208,9 +209,9 @@ impl CrashReplay {
         };
         let ran = runner.run(Some(fault.injected)).await?;
         if let Some(run) = &ran.run {
-            self.saved.forget(run.id).await?;
+            self.saved.delete_recording(run.id).await?;
         }
-        if ran.cached_failure.is_none()
+        if ran.page_cache_failure.is_none()
             && (!ran.is_reached || ran.is_read_only || ran.run.is_none())
         {
             let message =
@@ -219,6 +220,6 @@ impl CrashReplay {
                 Error::new(ErrorKind::CommandFailed, message).hint("replay the finding again")
             );
         }
-        Ok(ran.cached_failure)
+        Ok(ran.page_cache_failure)
     }
 }

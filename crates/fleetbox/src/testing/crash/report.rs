@@ -10,7 +10,7 @@ use crate::base::words::words;
 use crate::model::crash::{CrashModel, DiskEvent, IoFault};
 use crate::testing::verdict::{ReportOutcome, ReportVerdict, WarningText};
 
-const UNREPEATED_LISTED: usize = 20;
+const UNREPEATED_LISTED_MAX: usize = 20;
 
 /// The result of a [`CrashTest`](super::CrashTest). `Display` prints the full report.
 ///
@@ -217,7 +217,7 @@ impl CrashWarning {
 }
 
 impl CrashReport {
-    pub(super) fn of(run: &WorkloadRun) -> Self {
+    pub(super) fn for_run(run: &WorkloadRun) -> Self {
         Self {
             writes: run.count(|event| !event.range().is_empty()),
             flushes: run.count(DiskEvent::is_barrier),
@@ -263,13 +263,13 @@ impl CrashReport {
 
     pub(super) fn add_unrepeated(&mut self, failure: UnrepeatedFailure) {
         self.unconfirmed += 1;
-        if self.inconclusive.len() < UNREPEATED_LISTED {
+        if self.inconclusive.len() < UNREPEATED_LISTED_MAX {
             self.inconclusive.push(failure);
         }
     }
 
     /// Adds a health problem that no single state could be blamed for.
-    pub(super) fn add_unattributed(&mut self, problem: Option<String>) {
+    pub(super) fn add_unattributed_problem(&mut self, problem: Option<String>) {
         if let Some(message) = problem {
             let when = "at an unknown point".to_owned();
             self.add_unrepeated(UnrepeatedFailure { when, failure: CrashFailure::Health, message });

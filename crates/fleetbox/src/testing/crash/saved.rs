@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures_util::future::{LocalBoxFuture, TryFutureExt};
 use tokio::sync::Notify;
 
-use super::DISK;
+use super::DISK_NAME;
 use super::agent::CrashAgent;
 use super::settings::CheckSettings;
 use crate::api::health::check::AllowedHealth;
@@ -40,7 +40,7 @@ pub(super) struct SavedSetup {
     pub name: Name,
     pub snapshot: Snapshot,
     pub settings: CheckSettings,
-    pub allowed: AllowedHealth,
+    pub allowed_health: AllowedHealth,
     /// Whether a running agent of this build waits in the snapshot. A stored finding may have another release's.
     pub has_waiting_agent: bool,
     /// The number of the next recording. None is used twice, because a holder keeps the one that it has shown open.
@@ -48,7 +48,7 @@ pub(super) struct SavedSetup {
 }
 
 impl SavedSetup {
-    pub(super) fn fork(&self) -> Result<VmBuilder> {
+    pub(super) fn fork_builder(&self) -> Result<VmBuilder> {
         let members = &self.snapshot.record().members;
         let label = members.first().map_or(&self.name, |saved| saved.record.label());
         Ok(self.snapshot.fork(trial::unique("check")?)?.labelled(label.clone()).ephemeral(true))
@@ -56,7 +56,7 @@ impl SavedSetup {
 
     pub(super) async fn start_agent(&self, fork: &Vm) -> Result<CrashAgent> {
         if self.has_waiting_agent {
-            match CrashAgent::take_over(fork).await {
+            match CrashAgent::reconnect(fork).await {
                 Ok(agent) => return Ok(agent),
                 Err(e) => log::info!("the saved agent does not answer: {}", e.report()),
             }
@@ -65,11 +65,16 @@ impl SavedSetup {
     }
 
     /// Gives the fork's unmounted disk the content of the state.
-    pub(super) async fn show(&self, fork: &Vm, id: RecordingId, state: &CrashState) -> Result<()> {
+    pub(super) async fn load_state(
+        &self,
+        fork: &Vm,
+        id: RecordingId,
+        state: &CrashState,
+    ) -> Result<()> {
         fork.engine()
             .show_crash(
                 fork.id(),
-                DISK.to_owned(),
+                DISK_NAME.to_owned(),
                 self.name.clone(),
                 state.clone(),
                 id.model,
@@ -78,7 +83,7 @@ impl SavedSetup {
             .await
     }
 
-    pub(super) fn new_recording(&self, model: CrashModel) -> RecordingId {
+    pub(super) fn new_recording_id(&self, model: CrashModel) -> RecordingId {
         RecordingId { model, number: Some(self.next_recording.fetch_add(1, Ordering::Relaxed)) }
     }
 
@@ -96,7 +101,7 @@ impl SavedSetup {
         let engine = vm.engine().telling([ProgressSink::new(move |_| on_event.notify_one())]);
         let recording = engine.record_writes(
             vm.id(),
-            DISK.to_owned(),
+            DISK_NAME.to_owned(),
             self.name.clone(),
             limit_mib,
             id.model,
@@ -105,7 +110,7 @@ impl SavedSetup {
         let work = async {
             began.notified().await;
             let done = work.await?;
-            vm.end_recording(DISK).await.map(|()| done)
+            vm.end_recording(DISK_NAME).await.map(|()| done)
         };
         // The limit was validated, so the only thing that the engine can still refuse is more writes.
         let recording = recording.map_err(|error| match error.kind() {
@@ -116,14 +121,14 @@ impl SavedSetup {
     }
 
     /// Deletes a numbered recording, so that a test's use of the disk does not grow with its runs.
-    pub(super) async fn forget(&self, id: RecordingId) -> Result<()> {
+    pub(super) async fn delete_recording(&self, id: RecordingId) -> Result<()> {
         match id.number {
             Some(number) => self.snapshot.engine.forget_writes(self.name.clone(), number).await,
             None => Ok(()),
         }
     }
 
-    pub(super) async fn events(&self, id: RecordingId) -> Result<Vec<DiskEvent>> {
+    pub(super) async fn read_events(&self, id: RecordingId) -> Result<Vec<DiskEvent>> {
         let events =
             self.snapshot.engine.recorded_writes(self.name.clone(), id.model, id.number).await?;
         // A remote host's answer must not describe more than a recording can hold.
@@ -139,7 +144,7 @@ impl SavedSetup {
     }
 
     /// Stores the findings, so that the snapshot outlives the test.
-    pub(super) async fn keep(&self, findings: &[FindingRecord]) -> Result<()> {
+    pub(super) async fn store_findings(&self, findings: &[FindingRecord]) -> Result<()> {
         let Some((first, others)) = findings.split_first() else { return Ok(()) };
         let all = FindingRecord { others: others.to_vec(), ..first.clone() };
         self.snapshot.engine.keep_finding(self.name.clone(), all.with_format()).await

@@ -25,16 +25,16 @@ use crate::base::error::Result;
 use crate::model::crash::{CrashState, RecordingId};
 
 /// How many new forks may try to repeat a failure.
-const REPEATS: usize = 2;
+const CONFIRMATION_ATTEMPTS: usize = 2;
 /// Without a budget, an added model gets this many states, or as many as the first model has. The eager model has several
 /// states for each system call, so a workload that loads data could take days.
-const ADDED_MODEL_STATES: usize = 1000;
+const LATER_MODEL_STATES: usize = 1000;
 
 /// The limit that applies besides the user's own budget. A strict test has none, because it could never pass with
 /// unchecked states.
 fn states_per_model(test: &CrashTest, first_model: Option<&ModelCoverage>) -> usize {
     match first_model {
-        Some(first) if !test.is_strict => first.states.max(ADDED_MODEL_STATES),
+        Some(first) if !test.is_strict => first.states.max(LATER_MODEL_STATES),
         _ => usize::MAX,
     }
 }
@@ -95,8 +95,8 @@ pub(super) struct CrashSearch<'a, 'c> {
     cases: Vec<SearchCase>,
     statuses: RefCell<Vec<CaseStatus>>,
     /// How much of the budget is spent. The clock starts with the first state.
-    begun_states: Cell<usize>,
-    began: OnceCell<Instant>,
+    started_states: Cell<usize>,
+    started_at: OnceCell<Instant>,
 }
 
 impl<'a, 'c> CrashSearch<'a, 'c> {
@@ -142,8 +142,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             coverage,
             cases,
             statuses,
-            begun_states: Cell::new(0),
-            began: OnceCell::new(),
+            started_states: Cell::new(0),
+            started_at: OnceCell::new(),
         }
     }
 
@@ -160,19 +160,19 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             self.sweep().await?;
             if let Some(index) = self.earliest_failure() {
                 found.extend(self.confirm(index, report).await?);
-            } else if let Some(problem) = self.pool.unattributed_problem().await? {
+            } else if let Some(problem) = self.pool.run_deferred_health_checks().await? {
                 self.pool.stop_deferring_health().await;
-                self.restart(
+                self.start_over(
                     "a guest has logged a problem; checking again to find the state that causes it",
                 );
                 unattributed_problem = Some(problem);
             } else if self.used_forks_hide_losses(control).await? {
-                self.restart_with_fresh_forks().await;
+                self.start_over_with_fresh_forks().await;
             } else {
                 break;
             }
         }
-        report.add_unattributed(unattributed_problem.filter(|_| found.is_empty()));
+        report.add_unattributed_problem(unattributed_problem.filter(|_| found.is_empty()));
         for (case, status) in self.cases.iter().zip(self.statuses.get_mut()) {
             self.coverage[case.run].checked +=
                 usize::from(!matches!(status, CaseStatus::Open | CaseStatus::Skipped));
@@ -180,10 +180,10 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         Ok(found)
     }
 
-    fn input(&self, index: usize) -> CheckInput {
+    fn check_input(&self, index: usize) -> CheckInput {
         let case = &self.cases[index];
         let run = &self.runs[case.run];
-        CheckInput::of(run, self.rules.state(&run.events, &case.cut))
+        CheckInput::new(run, self.rules.expand(&run.events, &case.cut))
     }
 
     fn earliest_failure(&self) -> Option<usize> {
@@ -206,7 +206,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         } else {
             open.order_by_key(|index| self.cases[*index].priority);
         }
-        open.truncate(self.test.states_max.saturating_sub(self.begun_states.get()));
+        open.truncate(self.test.states_max.saturating_sub(self.started_states.get()));
         open.into()
     }
 
@@ -214,20 +214,20 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
     async fn sweep(&self) -> Result<()> {
         let queue = watch::Sender::new(self.open_cases());
         let workers = self.test.forks.min(queue.borrow().len());
-        try_join_all((0..workers).map(|_| self.work_on(&queue))).await.map(drop)
+        try_join_all((0..workers).map(|_| self.run_worker(&queue))).await.map(drop)
     }
 
-    async fn work_on(&self, queue: &watch::Sender<VecDeque<usize>>) -> Result<()> {
+    async fn run_worker(&self, queue: &watch::Sender<VecDeque<usize>>) -> Result<()> {
         let mut remaining = queue.subscribe();
         loop {
             // Get the fork first: a worker that waits for memory holds no case, so the others can finish without it.
             let queue_ends = async { drop(remaining.wait_for(VecDeque::is_empty).await) };
-            let Some(fork) = self.pool.any_unless(queue_ends).await? else { return Ok(()) };
+            let Some(fork) = self.pool.any_fork_unless(queue_ends).await? else { return Ok(()) };
             if !fork.is_used && self.needs_fork_for_confirmation() {
                 self.pool.put_back(fork);
                 return Ok(());
             }
-            if self.began.get_or_init(Instant::now).elapsed() >= self.test.time_max {
+            if self.started_at.get_or_init(Instant::now).elapsed() >= self.test.time_max {
                 queue.send_modify(VecDeque::clear);
             }
             let mut next = None;
@@ -236,21 +236,21 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 self.pool.put_back(fork);
                 return Ok(());
             };
-            self.begun_states.update(|count| count + 1);
+            self.started_states.update(|count| count + 1);
             self.statuses.borrow_mut()[index] = CaseStatus::Running;
             let in_used_fork = fork.is_used;
-            let input = self.input(index);
-            if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Later).await? {
+            let input = self.check_input(index);
+            if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Deferred).await? {
                 let is_recovery = self.runs[self.cases[index].run].recovery_start().is_some();
                 let mode = if is_recovery { SearchMode::Recovery } else { SearchMode::PowerCut };
-                let key = Box::new(FindingKey::of(mode, &failure, input.marks.last()));
+                let key = Box::new(FindingKey::new(mode, &failure, input.marks.last()));
                 self.statuses.borrow_mut()[index] =
                     CaseStatus::Failed { failure: Box::new(failure), in_used_fork, key };
                 queue.send_replace(self.open_cases());
             } else {
                 self.statuses.borrow_mut()[index] = CaseStatus::Passed;
             }
-            let number = self.begun_states.get();
+            let number = self.started_states.get();
             self.test.progress.count(&format!("checked {number} of {} states", self.cases.len()));
         }
     }
@@ -260,7 +260,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let has_other_worker =
             self.statuses.borrow().iter().any(|it| matches!(it, CaseStatus::Running));
         let is_ending = self.earliest_failure().is_some() && !self.test.finds_all;
-        is_ending && has_other_worker && self.pool.reuses_forks() && !self.pool.has_unused()
+        is_ending && has_other_worker && self.pool.reuses_forks() && !self.pool.has_unused_fork()
     }
 
     /// Repeats a failure in a new fork. If the result is `None`, the case no longer counts as failed.
@@ -280,10 +280,10 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         }
         self.test.progress.say("a state failed; confirming the failure in a new fork");
         let run = &self.runs[self.cases[index].run];
-        let input = self.input(index);
-        for _ in 0..REPEATS {
+        let input = self.check_input(index);
+        for _ in 0..CONFIRMATION_ATTEMPTS {
             if let Some(failure) =
-                self.pool.check(self.pool.fresh().await?, &input, HealthTiming::Now).await?
+                self.pool.check(self.pool.fresh_fork().await?, &input, HealthTiming::Now).await?
             {
                 if !self.passes_uncrashed(run, report).await? {
                     return Ok(None);
@@ -294,9 +294,11 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             }
         }
         // If even the uncrashed disk fails in the fork that has just passed, the check trips over its own traces.
-        if in_used_fork && self.pool.check_uncrashed(self.pool.any().await?, run).await?.is_some() {
+        if in_used_fork
+            && self.pool.check_uncrashed(self.pool.any_fork().await?, run).await?.is_some()
+        {
             report.unconfirmed += 1;
-            self.restart_with_fresh_forks().await;
+            self.start_over_with_fresh_forks().await;
             return Ok(None);
         }
         self.statuses.get_mut()[index] = CaseStatus::Inconclusive;
@@ -314,7 +316,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         if run.id.model == self.test.chosen_models()[0] {
             return Ok(true);
         }
-        let Some(failure) = self.pool.check_uncrashed(self.pool.fresh().await?, run).await? else {
+        let Some(failure) = self.pool.check_uncrashed(self.pool.fresh_fork().await?, run).await?
+        else {
             return Ok(true);
         };
         let cause = format!(
@@ -347,35 +350,37 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         Ok(try_join_all(checks).await?.iter().any(Option::is_none))
     }
 
-    async fn restart_with_fresh_forks(&mut self) {
+    async fn start_over_with_fresh_forks(&mut self) {
         self.pool.stop_reusing_forks().await;
-        self.restart("one check affects the next; checking again with a new fork for each state");
+        self.start_over(
+            "one check affects the next; checking again with a new fork for each state",
+        );
     }
 
-    fn restart(&mut self, reason: &str) {
+    fn start_over(&mut self, reason: &str) {
         self.test.progress.say(reason);
         for status in self.statuses.get_mut() {
             if matches!(status, CaseStatus::Passed | CaseStatus::Failed { .. }) {
                 *status = CaseStatus::Open;
-                self.begun_states.update(|count| count - 1);
+                self.started_states.update(|count| count - 1);
             }
         }
-        self.began.take();
+        self.started_at.take();
     }
 
     /// Up to `count` of the accepted states, spread over the recordings.
-    pub(super) fn passed(&self, count: usize) -> Vec<PassedState> {
+    pub(super) fn passed_states(&self, count: usize) -> Vec<PassedState> {
         let statuses = self.statuses.borrow();
         let cases = self.cases.iter().zip(statuses.iter());
         let mut passed: Vec<_> = cases
             .filter_map(|(case, status)| matches!(status, CaseStatus::Passed).then_some(case))
             .collect();
-        passed.order_by_key(|case| case.priority.spread());
+        passed.order_by_key(|case| case.priority.rank_in_class());
         let describe = |case: &SearchCase| {
             let run = &self.runs[case.run];
             PassedState {
                 recording: run.id,
-                state: self.rules.state(&run.events, &case.cut),
+                state: self.rules.expand(&run.events, &case.cut),
                 priority: case.priority,
             }
         };

@@ -18,7 +18,7 @@ pub(super) enum DiskRole {
 
 impl DiskRole {
     /// The API and stored findings name only the mount point.
-    pub(super) fn at(mount_point: String) -> Self {
+    pub(super) fn for_mount_point(mount_point: String) -> Self {
         if mount_point == VOLUMES_DIR {
             Self::ContainerVolumes
         } else {
@@ -38,23 +38,23 @@ impl DiskRole {
 #[derive(Debug, Clone)]
 pub(super) struct CheckSettings {
     pub file_system: String,
-    pub role: DiskRole,
+    pub disk_role: DiskRole,
     pub mount_options: String,
     /// The check, if it is a shell command.
-    pub check: Option<String>,
-    pub allowed: Vec<String>,
+    pub check_command: Option<String>,
+    pub allowed_health: Vec<String>,
     pub check_timeout: Duration,
     pub real_boots: bool,
 }
 
 impl CheckSettings {
-    pub(super) fn of(finding: FindingRecord) -> Self {
+    pub(super) fn from_finding(finding: FindingRecord) -> Self {
         Self {
             file_system: finding.file_system,
-            role: finding.mount_point.map_or(DiskRole::Empty, DiskRole::at),
+            disk_role: finding.mount_point.map_or(DiskRole::Empty, DiskRole::for_mount_point),
             mount_options: finding.mount_options,
-            check: finding.check,
-            allowed: finding.allowed,
+            check_command: finding.check,
+            allowed_health: finding.allowed,
             check_timeout: finding.check_timeout,
             real_boots: finding.real_boots,
         }
@@ -67,11 +67,11 @@ impl CheckSettings {
             state,
             model: recording.model,
             recording: recording.number,
-            mount_point: (self.role != DiskRole::Empty).then(|| self.mount_point().to_owned()),
+            mount_point: (self.disk_role != DiskRole::Empty).then(|| self.mount_point().to_owned()),
             file_system: self.file_system,
             mount_options: self.mount_options,
-            check: self.check,
-            allowed: self.allowed,
+            check: self.check_command,
+            allowed: self.allowed_health,
             check_timeout: self.check_timeout,
             real_boots: self.real_boots,
             causes: Vec::new(),
@@ -81,6 +81,6 @@ impl CheckSettings {
     }
 
     pub(super) fn mount_point(&self) -> &str {
-        self.role.mount_point()
+        self.disk_role.mount_point()
     }
 }

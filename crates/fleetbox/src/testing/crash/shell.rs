@@ -24,10 +24,10 @@ pub(super) fn workload(vm: &Vm, mount_point: &str, line: &str) -> Command {
 
 pub(super) async fn check(vm: &Vm, mount_point: &str, line: &str, marks: &[String]) -> Result<()> {
     let mut command = command(vm, COMMAND, mount_point, line);
-    run(command.env(env::GUEST_MARKS, MARKS_FILE).stdin_bytes(as_lines(marks))).await
+    run(command.env(env::GUEST_MARKS, MARKS_FILE).stdin_bytes(marks_as_lines(marks))).await
 }
 
-pub(super) fn as_lines(marks: &[String]) -> String {
+pub(super) fn marks_as_lines(marks: &[String]) -> String {
     marks.iter().flat_map(|mark| [mark, "\n"]).collect()
 }
 

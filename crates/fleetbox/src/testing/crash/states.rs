@@ -12,9 +12,9 @@ use crate::base::splitmix;
 use crate::model::crash::{CrashState, DiskEvent};
 
 /// Up to this many units, every subset is a state.
-const ALL_SUBSETS_UNITS: usize = 5;
+const ALL_SUBSETS_UNITS_MAX: usize = 5;
 /// Up to this many units, each is lost alone and kept alone. More are divided into this many runs.
-const RUNS_MAX: usize = 64;
+const UNIT_GROUPS_MAX: usize = 64;
 /// Bounds the memory of the list. A recording with too many crash points gets subsets at every n-th point only.
 const SUBSET_STATES_MAX: usize = 500_000;
 
@@ -39,7 +39,7 @@ pub(super) struct PowerCut {
     pub loss: BlockLoss,
 }
 
-pub(super) struct Enumeration {
+pub(super) struct StateEnumeration {
     /// The earliest power cut for each distinct pair of disk content and marks, in the order of time. The uncrashed disk is
     /// among them, because the control checks it without a restart.
     pub cuts: Vec<PowerCut>,
@@ -54,7 +54,7 @@ pub(super) struct StateRules<'a> {
     pub seed: u64,
     pub by_sector: bool,
     /// The blocks that count as one unit.
-    pub grouped: &'a DiskLayout,
+    pub layout: &'a DiskLayout,
 }
 
 /// Identifies disk contents without building them: the hash of a content is the XOR of the hashes of its written pieces.
@@ -64,36 +64,36 @@ struct ContentHashes {
     /// At index n, of the first n unflushed units.
     prefixes: Vec<u64>,
     /// Of the file system's own unflushed blocks, which are the last unit.
-    grouped: Option<u64>,
+    metadata: Option<u64>,
     /// Of what each sample loses.
     samples: Vec<u64>,
 }
 
 impl ContentHashes {
-    fn flushed(whole: u64, samples: usize) -> Self {
-        Self { whole, prefixes: vec![0], grouped: None, samples: vec![0; samples] }
+    fn with_all_flushed(whole: u64, samples: usize) -> Self {
+        Self { whole, prefixes: vec![0], metadata: None, samples: vec![0; samples] }
     }
 
-    fn units(&self) -> usize {
-        self.prefixes.len() - 1 + usize::from(self.grouped.is_some())
+    fn unit_count(&self) -> usize {
+        self.prefixes.len() - 1 + usize::from(self.metadata.is_some())
     }
 
-    fn of_units(&self, units: &Range<usize>) -> u64 {
-        let all = self.prefixes[self.prefixes.len() - 1] ^ self.grouped.unwrap_or(0);
+    fn hash_of_units(&self, units: &Range<usize>) -> u64 {
+        let all = self.prefixes[self.prefixes.len() - 1] ^ self.metadata.unwrap_or(0);
         let prefix = |count: usize| self.prefixes.get(count).copied().unwrap_or(all);
         prefix(units.start) ^ prefix(units.end)
     }
 
-    fn after(&self, loss: &BlockLoss) -> u64 {
-        let all_units = 0..self.units();
+    fn hash_after_loss(&self, loss: &BlockLoss) -> u64 {
+        let all_units = 0..self.unit_count();
         let lost = match loss {
-            BlockLoss::All => self.of_units(&all_units),
+            BlockLoss::All => self.hash_of_units(&all_units),
             BlockLoss::None => 0,
             BlockLoss::Subset(bits) => all_units
                 .filter(|unit| bits >> unit & 1 == 1)
-                .fold(0, |hash, unit| hash ^ self.of_units(&(unit..unit + 1))),
-            BlockLoss::Only(units) => self.of_units(units),
-            BlockLoss::AllBut(units) => self.of_units(&all_units) ^ self.of_units(units),
+                .fold(0, |hash, unit| hash ^ self.hash_of_units(&(unit..unit + 1))),
+            BlockLoss::Only(units) => self.hash_of_units(units),
+            BlockLoss::AllBut(units) => self.hash_of_units(&all_units) ^ self.hash_of_units(units),
             BlockLoss::Sample(number) => self.samples[*number],
         };
         self.whole ^ lost
@@ -101,29 +101,31 @@ impl ContentHashes {
 }
 
 impl StateRules<'_> {
-    pub(super) fn enumerate(&self, events: &[DiskEvent]) -> Enumeration {
+    pub(super) fn enumerate(&self, events: &[DiskEvent]) -> StateEnumeration {
         let mut subset_states = 0;
-        self.at_each_point(events, |_, hashes| subset_states += self.subsets(hashes.units()).len());
+        self.for_each_crash_point(events, |_, hashes| {
+            subset_states += self.subsets(hashes.unit_count()).len();
+        });
         let stride = subset_states.div_ceil(SUBSET_STATES_MAX).max(1);
 
-        let mut found = Enumeration { cuts: Vec::new(), is_complete: true };
+        let mut found = StateEnumeration { cuts: Vec::new(), is_complete: true };
         let mut seen = HashSet::new();
         let mut points_with_subsets = 0_usize;
-        self.at_each_point(events, |point, hashes| {
+        self.for_each_crash_point(events, |point, hashes| {
             // The same content with other marks is another state: a later mark can excuse a loss, as in a queue.
             if follows_mark(events, point) {
                 seen.clear();
             }
-            let units = hashes.units();
+            let units = hashes.unit_count();
             let mut losses = vec![BlockLoss::All, BlockLoss::None];
             if units > 1 {
                 if points_with_subsets.is_multiple_of(stride) {
                     losses.extend(self.subsets(units));
                 }
                 points_with_subsets += 1;
-                found.is_complete &= units <= ALL_SUBSETS_UNITS && losses.len() == 1 << units;
+                found.is_complete &= units <= ALL_SUBSETS_UNITS_MAX && losses.len() == 1 << units;
             }
-            losses.retain(|loss| seen.insert(hashes.after(loss)));
+            losses.retain(|loss| seen.insert(hashes.hash_after_loss(loss)));
             found.cuts.extend(losses.into_iter().map(|loss| PowerCut { point, loss }));
         });
         found
@@ -134,36 +136,42 @@ impl StateRules<'_> {
         if self.samples == 0 {
             return Vec::new();
         }
-        if units <= ALL_SUBSETS_UNITS {
+        if units <= ALL_SUBSETS_UNITS_MAX {
             return (1..(1 << units) - 1).map(BlockLoss::Subset).collect();
         }
-        let count = units.min(RUNS_MAX);
+        let count = units.min(UNIT_GROUPS_MAX);
         let runs = (0..count).map(|run| run * units / count..(run + 1) * units / count);
         runs.flat_map(|run| [BlockLoss::Only(run.clone()), BlockLoss::AllBut(run)])
             .chain((0..self.samples).map(BlockLoss::Sample))
             .collect()
     }
 
-    fn at_each_point(&self, events: &[DiskEvent], mut visit: impl FnMut(usize, &ContentHashes)) {
-        let mut hashes = ContentHashes::flushed(0, self.samples);
+    fn for_each_crash_point(
+        &self,
+        events: &[DiskEvent],
+        mut visit: impl FnMut(usize, &ContentHashes),
+    ) {
+        let mut hashes = ContentHashes::with_all_flushed(0, self.samples);
         for (index, event) in events.iter().enumerate() {
             if is_crash_point(events, index) {
                 visit(index, &hashes);
             }
             let hash_at = |offset| splitmix::after(splitmix::after(0, index as u64), offset);
             match event {
-                DiskEvent::Flush => hashes = ContentHashes::flushed(hashes.whole, self.samples),
+                DiskEvent::Flush => {
+                    hashes = ContentHashes::with_all_flushed(hashes.whole, self.samples);
+                }
                 DiskEvent::Fua(offset, _) => hashes.whole ^= hash_at(*offset),
                 _ => (),
             }
             for piece in event.pieces(self.by_sector) {
-                if self.grouped.is_invisible(piece.start) {
+                if self.layout.is_invisible(piece.start) {
                     continue;
                 }
                 let hash = hash_at(piece.start);
                 hashes.whole ^= hash;
-                if self.is_grouped(piece.start) {
-                    *hashes.grouped.get_or_insert(0) ^= hash;
+                if self.is_metadata(piece.start) {
+                    *hashes.metadata.get_or_insert(0) ^= hash;
                 } else {
                     hashes.prefixes.push(hashes.prefixes[hashes.prefixes.len() - 1] ^ hash);
                 }
@@ -177,8 +185,8 @@ impl StateRules<'_> {
         visit(events.len(), &hashes);
     }
 
-    fn is_grouped(&self, offset: u64) -> bool {
-        self.grouped.purpose(offset).is_some()
+    fn is_metadata(&self, offset: u64) -> bool {
+        self.layout.purpose(offset).is_some()
     }
 
     /// The answer does not depend on the crash point, so points without writes between them have equal samples.
@@ -192,15 +200,15 @@ impl StateRules<'_> {
         drawn % 8 >= kept_eighths
     }
 
-    pub(super) fn state(&self, events: &[DiskEvent], cut: &PowerCut) -> CrashState {
+    pub(super) fn expand(&self, events: &[DiskEvent], cut: &PowerCut) -> CrashState {
         let whole = CrashState::whole(cut.point, self.by_sector);
         let grouped_unit =
-            whole.unflushed(events).filter(|piece| !self.is_grouped(piece.range.start)).count();
+            whole.unflushed(events).filter(|piece| !self.is_metadata(piece.range.start)).count();
         let mut next_unit = 0;
         let mut lost = Vec::new();
         for (index, piece) in whole.unflushed(events).enumerate() {
             let mut unit = grouped_unit;
-            if !self.is_grouped(piece.range.start) {
+            if !self.is_metadata(piece.range.start) {
                 unit = next_unit;
                 next_unit += 1;
             }
@@ -244,7 +252,7 @@ mod tests {
     static NO_LAYOUT: DiskLayout =
         DiskLayout { journal: Vec::new(), metadata: Vec::new(), copy_on_write: Vec::new() };
     static RULES: StateRules<'static> =
-        StateRules { samples: 4, seed: 0, by_sector: false, grouped: &NO_LAYOUT };
+        StateRules { samples: 4, seed: 0, by_sector: false, layout: &NO_LAYOUT };
 
     /// The number of marks, and the event and number of each sector on the disk.
     fn content(state: &CrashState, events: &[DiskEvent]) -> (usize, Vec<(usize, u64)>) {
@@ -255,13 +263,13 @@ mod tests {
     }
 
     fn losses(rules: StateRules<'_>, events: &[DiskEvent]) -> Vec<Vec<usize>> {
-        rules.enumerate(events).cuts.iter().map(|cut| rules.state(events, cut).lost()).collect()
+        rules.enumerate(events).cuts.iter().map(|cut| rules.expand(events, cut).lost()).collect()
     }
 
     #[test]
     fn a_flush_keeps_all_before_it_and_fua_only_its_own() {
         let events = [Write(0, 512), Flush, Write(512, 512), Fua(1024, 512), Mark("a".into())];
-        let state = RULES.state(&events, &PowerCut { point: 5, loss: BlockLoss::All });
+        let state = RULES.expand(&events, &PowerCut { point: 5, loss: BlockLoss::All });
         assert_eq!(content(&state, &events), (1, vec![(0, 0), (3, 2)]));
     }
 
@@ -287,7 +295,7 @@ mod tests {
             let mut listed = BTreeSet::new();
             for cut in &found.cuts {
                 assert!(
-                    listed.insert(content(&RULES.state(&events, cut), &events)),
+                    listed.insert(content(&RULES.expand(&events, cut), &events)),
                     "twice, with seed {seed}"
                 );
             }
@@ -323,7 +331,7 @@ mod tests {
     #[test]
     fn journal_blocks_are_lost_together() {
         let layout = DiskLayout { journal: vec![0..4096, 4096..8192], ..DiskLayout::default() };
-        let rules = StateRules { grouped: &layout, ..RULES };
+        let rules = StateRules { layout: &layout, ..RULES };
         assert_eq!(
             losses(rules, &[Write(0, 3 * 4096)]),
             [vec![0, 1, 2], vec![], vec![2], vec![0, 1]]
@@ -336,7 +344,7 @@ mod tests {
         let layout = DiskLayout { copy_on_write: trees, ..DiskLayout::default() };
         let commit = [Write(4096, 65536), Flush, Write(0, 4096), Flush];
         let found =
-            StateRules { grouped: &layout, ..RULES }.enumerate(&[&commit[..], &commit].concat());
+            StateRules { layout: &layout, ..RULES }.enumerate(&[&commit[..], &commit].concat());
         assert_eq!(found.cuts.iter().map(|cut| cut.point).collect::<Vec<_>>(), [1, 3, 7]);
         assert!(found.is_complete);
     }

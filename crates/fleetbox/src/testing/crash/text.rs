@@ -11,7 +11,7 @@ use crate::model::crash::CrashModel;
 /// How many lines of one kind are printed.
 const LINES_MAX: usize = 10;
 
-fn list(
+fn write_list(
     f: &mut fmt::Formatter<'_>,
     title: &str,
     lines: impl ExactSizeIterator<Item = impl fmt::Display>,
@@ -26,7 +26,7 @@ fn list(
     Ok(())
 }
 
-fn quote(f: &mut fmt::Formatter<'_>, message: &str) -> fmt::Result {
+fn write_quoted(f: &mut fmt::Formatter<'_>, message: &str) -> fmt::Result {
     message.lines().try_for_each(|line| writeln!(f, "  | {line}"))
 }
 
@@ -90,12 +90,12 @@ impl fmt::Display for CrashFinding {
             }
             Some(fault) => writeln!(f, "{failure} if {fault}, and the power is cut {when}")?,
         }
-        quote(f, &self.message)?;
-        list(f, "likely:", self.causes.iter())?;
-        list(f, "lost mark:", self.lost_marks.iter().map(|mark| format!("{mark:?}")))?;
-        list(f, "file:", self.files.iter().map(describe_file))?;
-        list(f, "files:", self.files_note.iter())?;
-        list(f, "lost block:", self.lost_blocks.iter().map(describe_block))?;
+        write_quoted(f, &self.message)?;
+        write_list(f, "likely:", self.causes.iter())?;
+        write_list(f, "lost mark:", self.lost_marks.iter().map(|mark| format!("{mark:?}")))?;
+        write_list(f, "file:", self.files.iter().map(describe_file))?;
+        write_list(f, "files:", self.files_note.iter())?;
+        write_list(f, "lost block:", self.lost_blocks.iter().map(describe_block))?;
         let mark_or = |mark: Option<&String>, other: &str| {
             mark.map_or_else(|| other.to_owned(), |mark| format!("the mark {mark:?}"))
         };
@@ -141,16 +141,16 @@ impl fmt::Display for CrashReport {
             None if checked < states => writeln!(f, "no crash state failed within the budget")?,
             None => writeln!(f, "no crash state failed")?,
         }
-        list(f, "page:", self.page.iter().map(|page| page.display()))?;
+        write_list(f, "page:", self.page.iter().map(|page| page.display()))?;
         for failure in self.inconclusive.iter().take(LINES_MAX) {
             writeln!(f, "only once:  {} if the power is cut {}", failure.failure, failure.when)?;
-            quote(f, &failure.message)?;
+            write_quoted(f, &failure.message)?;
         }
         for warning in &self.warnings {
             let (first_line, detail) =
                 warning.message.split_once('\n').unwrap_or((&warning.message, ""));
             writeln!(f, "WARNING:    {first_line}")?;
-            quote(f, detail)?;
+            write_quoted(f, detail)?;
             writeln!(f, "  hint:     {}", warning.hint)?;
         }
         if self.finding.is_none() && !self.models.is_empty() {
@@ -161,11 +161,11 @@ impl fmt::Display for CrashReport {
                 .map(|it| format!("{} {} of {}", it.model, it.checked, it.states))
                 .collect();
             writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
-            list(f, "limit:", self.limits.iter())?;
-            list(f, "not tested:", self.blind_spots.iter())?;
+            write_list(f, "limit:", self.limits.iter())?;
+            write_list(f, "not tested:", self.blind_spots.iter())?;
         }
-        list(f, "recovery:", self.recovery.iter().map(describe_recovery))?;
-        list(f, "faults:", self.faults.iter().map(describe_faults))?;
+        write_list(f, "recovery:", self.recovery.iter().map(describe_recovery))?;
+        write_list(f, "faults:", self.faults.iter().map(describe_faults))?;
         write!(
             f,
             "checked {checked} of {states} states in {:.0} s (crash points: {points}, writes: {writes}, flushes: {flushes}, marks: {marks})",

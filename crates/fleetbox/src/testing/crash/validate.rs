@@ -1,7 +1,7 @@
 //! Owns checking the settings of a [`CrashTest`], before any work.
 
 use super::settings::DiskRole;
-use super::{CrashTest, DISK, FORKS_MAX, FileSystem, SUBSETS_MAX};
+use super::{CrashTest, DISK_NAME, FORKS_MAX, FileSystem, SUBSETS_MAX};
 use crate::api::health::check::AllowedHealth;
 use crate::base::error::{Error, Result};
 use crate::model::crash::{CrashModel, check_mount_point, recording_bytes};
@@ -32,7 +32,7 @@ impl CrashTest {
         }
         self.validate_models()?;
         self.validate_modes()?;
-        if let DiskRole::Directory(path) = &self.role {
+        if let DiskRole::Directory(path) = &self.disk_role {
             check_mount_point(path)?;
         }
         if let Some(path) =
@@ -50,8 +50,8 @@ impl CrashTest {
             })?;
         }
         recording_bytes(self.limit_mib)?;
-        crate::model::disk::check(&[Disk::blank(DISK, &self.size)])?;
-        AllowedHealth::new(&self.allowed).map(drop)
+        crate::model::disk::check(&[Disk::blank(DISK_NAME, &self.size)])?;
+        AllowedHealth::new(&self.allowed_health).map(drop)
     }
 
     fn validate_models(&self) -> Result<()> {

@@ -10,7 +10,7 @@ use data_encoding::BASE64;
 
 use super::TestRecord;
 use super::event::BundleEvent;
-use super::gather::Evidence;
+use super::gather::VmEvidence;
 use crate::base::digest::Sha256;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
@@ -19,7 +19,7 @@ use crate::base::untrusted::secrets;
 /// How much of each file the page shows, in bytes. The complete files are in the same directory.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 /// The files that the page shows, in this order.
-const FILES: &[&str] = &[
+const SHOWN_FILES: &[&str] = &[
     "error.txt",
     "blocked-tasks.txt",
     "container.log",
@@ -41,12 +41,12 @@ const STYLE: &str = include_str!("style.css");
 pub(super) struct PageContent<'a> {
     pub record: &'a TestRecord,
     pub failure: &'a str,
-    pub evidence: &'a [Evidence],
+    pub evidence: &'a [VmEvidence],
     pub events: &'a [BundleEvent],
 }
 
 // Writing to a String cannot fail, so its results are dropped throughout.
-pub(super) fn page(told: &PageContent<'_>) -> String {
+pub(super) fn render(told: &PageContent<'_>) -> String {
     let mut html = head(&told.record.test, told.record.began, told.failure);
     html.push_str("<nav><a href=\"REPRODUCE.md\">how to reproduce</a>");
     for (number, member) in told.evidence.iter().enumerate() {
@@ -55,7 +55,7 @@ pub(super) fn page(told: &PageContent<'_>) -> String {
     html.push_str("</nav>\n<h2>Timeline</h2>\n");
     timeline::draw(&mut html, told);
     for (number, evidence) in told.evidence.iter().enumerate() {
-        member(&mut html, number, evidence);
+        write_vm_section(&mut html, number, evidence);
     }
     html.push_str("</html>\n");
     html
@@ -63,12 +63,12 @@ pub(super) fn page(told: &PageContent<'_>) -> String {
 
 /// The Content Security Policy (Level 3) of the page. It allows only the page's own style: no scripts, not even inline
 /// ones, no forms, and no change of the base URL.
-fn policy() -> String {
+fn content_security_policy() -> String {
     let digest = BASE64.encode(&Sha256::digest(STYLE.as_bytes()));
     format!("default-src 'none'; style-src 'sha256-{digest}'; base-uri 'none'; form-action 'none'")
 }
 
-fn member(html: &mut String, number: usize, member: &Evidence) {
+fn write_vm_section(html: &mut String, number: usize, member: &VmEvidence) {
     let (vm, state) = (escaped(&member.vm), escaped(&member.state));
     let _ = writeln!(html, "<h2 id=\"m{number}\">{vm} <span class=\"dim\">{state}</span></h2>");
     let facts: Vec<String> = member
@@ -78,9 +78,11 @@ fn member(html: &mut String, number: usize, member: &Evidence) {
         .map(|(what, value)| escaped(&format!("{what} {value}")))
         .collect();
     let _ = writeln!(html, "<p class=\"dim\">{}</p>", facts.join(" · "));
-    boot(html, member);
-    for file in FILES {
-        let Some(text) = member.text(file).filter(|text| !text.trim().is_empty()) else { continue };
+    write_startup(html, member);
+    for file in SHOWN_FILES {
+        let Some(text) = member.file_text(file).filter(|text| !text.trim().is_empty()) else {
+            continue;
+        };
         let open = if matches!(*file, "error.txt" | "blocked-tasks.txt" | "container.log") {
             " open"
         } else {
@@ -89,7 +91,7 @@ fn member(html: &mut String, number: usize, member: &Evidence) {
         let _ = writeln!(
             html,
             "<details{open}><summary>{file}</summary><pre>{}</pre></details>",
-            escaped(last(&text))
+            escaped(shown_tail(&text))
         );
     }
     for (name, content) in member.files.iter().filter(|(name, _)| name.is_missing()) {
@@ -99,7 +101,7 @@ fn member(html: &mut String, number: usize, member: &Evidence) {
 }
 
 /// Shows the stages of the start as bars, and the boot report.
-fn boot(html: &mut String, member: &Evidence) {
+fn write_startup(html: &mut String, member: &VmEvidence) {
     let stages = member.timings.as_ref().map_or_default(Timings::stages);
     let longest = stages.iter().map(|(_, took)| *took).max().unwrap_or_default();
     if longest > Duration::ZERO {
@@ -125,7 +127,7 @@ fn boot(html: &mut String, member: &Evidence) {
 }
 
 /// The last part of a text that is too long.
-fn last(text: &str) -> &str {
+fn shown_tail(text: &str) -> &str {
     &text[text.ceil_char_boundary(text.len().saturating_sub(FILE_BYTES_MAX))..]
 }
 
@@ -151,7 +153,7 @@ pub(crate) fn head(test: &str, began: SystemTime, failure: &str) -> String {
          <meta name=\"viewport\" content=\"width=device-width\"><title>{test}</title>\
          <style>{}</style>\n<h1>{test}</h1>\n<p class=\"dim\">started {}, fleetbox {}</p>\n\
          <div class=\"failure\">{}</div>\n",
-        policy(),
+        content_security_policy(),
         STYLE,
         humantime::format_rfc3339_seconds(began),
         env!("CARGO_PKG_VERSION"),

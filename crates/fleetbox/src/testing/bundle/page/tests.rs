@@ -10,8 +10,8 @@ use super::*;
 const HOSTILE: &str =
     "\"'></pre></title></style></svg><script>x()</script><img src=x onerror=y>\x1b[2J\u{202e}";
 
-fn evidence() -> Evidence {
-    Evidence {
+fn evidence() -> VmEvidence {
+    VmEvidence {
         vm: format!("web{HOSTILE}"),
         dir: FileName::fixed("web"),
         state: format!("unknown: {HOSTILE}"),
@@ -31,7 +31,7 @@ fn event(vm: Option<&str>, kind: EventKind) -> BundleEvent {
         vm: vm.map(ToOwned::to_owned),
         kind,
         text: HOSTILE.to_owned(),
-        took: Some(Duration::from_secs(1)),
+        duration: Some(Duration::from_secs(1)),
         end: Some(HOSTILE.to_owned()),
         failed: true,
         stdout: HOSTILE.to_owned(),
@@ -43,18 +43,18 @@ fn event(vm: Option<&str>, kind: EventKind) -> BundleEvent {
 fn hostile() -> String {
     let (record, evidence) = (TestRecord::new(HOSTILE), evidence());
     let lane = Some(evidence.vm.as_str());
-    let kinds = [
-        EventKind::Command,
-        EventKind::BackendVm,
-        EventKind::Fault,
-        EventKind::Heal,
-        EventKind::Finding,
-    ];
+    let kinds =
+        [EventKind::Command, EventKind::Vm, EventKind::Fault, EventKind::Heal, EventKind::Finding];
     let events: Vec<BundleEvent> = kinds
         .into_iter()
         .flat_map(|kind| [event(lane, kind), event(Some(HOSTILE), kind), event(None, kind)])
         .collect();
-    page(&PageContent { record: &record, failure: HOSTILE, evidence: &[evidence], events: &events })
+    render(&PageContent {
+        record: &record,
+        failure: HOSTILE,
+        evidence: &[evidence],
+        events: &events,
+    })
 }
 
 #[test]
@@ -96,6 +96,6 @@ fn a_browser_loads_nothing_but_the_style_that_the_policy_names() {
 #[test]
 fn long_files_show_their_end() {
     let text = format!("{}\u{e4}{}", "x".repeat(10), "y".repeat(FILE_BYTES_MAX - 1));
-    assert_eq!(last(&text).len(), FILE_BYTES_MAX - 1);
-    assert_eq!(last("short"), "short");
+    assert_eq!(shown_tail(&text).len(), FILE_BYTES_MAX - 1);
+    assert_eq!(shown_tail("short"), "short");
 }

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 use super::super::event::{BundleEvent, EventKind};
 use super::{PageContent, escaped};
 
-const WIDTH: f64 = 1200.0;
-const LABEL: f64 = 150.0;
-const LANE: f64 = 26.0;
-const TOP: f64 = 22.0;
+const WIDTH_PX: f64 = 1200.0;
+const LABEL_WIDTH_PX: f64 = 150.0;
+const LANE_HEIGHT_PX: f64 = 26.0;
+const TOP_PX: f64 = 22.0;
 /// The maximum number of rows in the table. The last events are shown, because they are closest to the failure.
 const ROWS_MAX: usize = 2000;
 
@@ -20,53 +20,61 @@ pub(super) fn draw(html: &mut String, told: &PageContent<'_>) {
         return;
     }
     let lanes: Vec<&str> = told.evidence.iter().map(|member| member.vm.as_str()).collect();
-    picture(html, told.events, &lanes, told.record.began);
-    table(html, told.events, &lanes, told.record.began);
+    write_picture(html, told.events, &lanes, told.record.began);
+    write_table(html, told.events, &lanes, told.record.began);
 }
 
-struct Scale {
+struct TimeScale {
     began: SystemTime,
-    length: f64,
+    length_s: f64,
 }
 
-impl Scale {
+impl TimeScale {
     fn x(&self, at: SystemTime) -> f64 {
         let since = at.duration_since(self.began).unwrap_or_default().as_secs_f64();
-        LABEL + (WIDTH - LABEL - 10.0) * (since / self.length).min(1.0)
+        LABEL_WIDTH_PX + (WIDTH_PX - LABEL_WIDTH_PX - 10.0) * (since / self.length_s).min(1.0)
     }
 }
 
-fn picture(html: &mut String, events: &[BundleEvent], lanes: &[&str], began: SystemTime) {
-    let end = events.iter().map(|event| event.at + event.took.unwrap_or_default()).max();
+fn write_picture(html: &mut String, events: &[BundleEvent], lanes: &[&str], began: SystemTime) {
+    let end = events.iter().map(|event| event.at + event.duration.unwrap_or_default()).max();
     let length = end.unwrap_or(began).duration_since(began).unwrap_or_default().as_secs_f64();
-    let scale = Scale { began, length: length.max(0.001) };
+    let scale = TimeScale { began, length_s: length.max(0.001) };
     let count = u32::try_from(lanes.len().max(1)).unwrap_or(u32::MAX);
-    let height = TOP + LANE * f64::from(count) + 24.0;
-    let _ =
-        write!(html, "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"timeline\">");
+    let height = TOP_PX + LANE_HEIGHT_PX * f64::from(count) + 24.0;
+    let _ = write!(
+        html,
+        "<svg viewBox=\"0 0 {WIDTH_PX} {height}\" role=\"img\" aria-label=\"timeline\">"
+    );
     for (number, lane) in (0u32..).zip(lanes) {
-        let y = TOP + LANE * f64::from(number);
-        let (text, line) = (y + 17.0, y + LANE);
+        let y = TOP_PX + LANE_HEIGHT_PX * f64::from(number);
+        let (text, line) = (y + 17.0, y + LANE_HEIGHT_PX);
         let _ = write!(
             html,
-            "<text x=\"6\" y=\"{text}\">{}</text><line x1=\"{LABEL}\" x2=\"{WIDTH}\" y1=\"{line}\" y2=\"{line}\" stroke=\"var(--line)\"/>",
-            escaped(&short(lane))
+            "<text x=\"6\" y=\"{text}\">{}</text><line x1=\"{LABEL_WIDTH_PX}\" x2=\"{WIDTH_PX}\" y1=\"{line}\" y2=\"{line}\" stroke=\"var(--line)\"/>",
+            escaped(&shorten_name(lane))
         );
     }
     for event in events {
-        shape(html, event, &scale, lanes, height);
+        write_shape(html, event, &scale, lanes, height);
     }
     let floor = height - 8.0;
     for tick in 0..=4u32 {
         let share = f64::from(tick) / 4.0;
-        let x = LABEL + (WIDTH - LABEL - 60.0) * share;
+        let x = LABEL_WIDTH_PX + (WIDTH_PX - LABEL_WIDTH_PX - 60.0) * share;
         let _ =
-            write!(html, "<text x=\"{x:.1}\" y=\"{floor}\">{:.1} s</text>", scale.length * share);
+            write!(html, "<text x=\"{x:.1}\" y=\"{floor}\">{:.1} s</text>", scale.length_s * share);
     }
     html.push_str("</svg>\n");
 }
 
-fn shape(html: &mut String, event: &BundleEvent, scale: &Scale, lanes: &[&str], height: f64) {
+fn write_shape(
+    html: &mut String,
+    event: &BundleEvent,
+    scale: &TimeScale,
+    lanes: &[&str],
+    height: f64,
+) {
     let place = event.vm.as_ref().and_then(|vm| lanes.iter().position(|lane| lane == vm));
     let lane = place.and_then(|place| u32::try_from(place).ok());
     let x = scale.x(event.at);
@@ -74,13 +82,13 @@ fn shape(html: &mut String, event: &BundleEvent, scale: &Scale, lanes: &[&str], 
         _ if event.failed => "var(--bad)",
         EventKind::Command => "var(--command)",
         EventKind::Fault | EventKind::Heal => "var(--fault)",
-        EventKind::BackendVm | EventKind::Finding | EventKind::Failure => "var(--dim)",
+        EventKind::Vm | EventKind::Finding | EventKind::Failure => "var(--dim)",
     };
     let title = format!("<title>{}</title>", escaped(&event.text));
-    let top = lane.map(|lane| TOP + LANE * f64::from(lane));
+    let top = lane.map(|lane| TOP_PX + LANE_HEIGHT_PX * f64::from(lane));
     let _ = match (top, event.kind) {
         (Some(top), EventKind::Command) => {
-            let width = (scale.x(event.at + event.took.unwrap_or_default()) - x).max(2.0);
+            let width = (scale.x(event.at + event.duration.unwrap_or_default()) - x).max(2.0);
             let y = top + 6.0;
             write!(
                 html,
@@ -98,25 +106,25 @@ fn shape(html: &mut String, event: &BundleEvent, scale: &Scale, lanes: &[&str], 
             let foot = height - 24.0;
             write!(
                 html,
-                "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y1=\"{TOP}\" y2=\"{foot}\" stroke=\"{color}\" stroke-width=\"2\">{title}</line>"
+                "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y1=\"{TOP_PX}\" y2=\"{foot}\" stroke=\"{color}\" stroke-width=\"2\">{title}</line>"
             )
         }
     };
 }
 
-fn table(html: &mut String, events: &[BundleEvent], lanes: &[&str], began: SystemTime) {
+fn write_table(html: &mut String, events: &[BundleEvent], lanes: &[&str], began: SystemTime) {
     html.push_str("<table><thead><tr><th class=\"at\">time</th>");
     for lane in lanes {
         let _ = write!(html, "<th>{}</th>", escaped(lane));
     }
     html.push_str("</tr></thead><tbody>\n");
     for event in &events[events.len().saturating_sub(ROWS_MAX)..] {
-        row(html, event, lanes, began);
+        write_row(html, event, lanes, began);
     }
     html.push_str("</tbody></table>\n");
 }
 
-fn row(html: &mut String, event: &BundleEvent, lanes: &[&str], began: SystemTime) {
+fn write_row(html: &mut String, event: &BundleEvent, lanes: &[&str], began: SystemTime) {
     let after = event.at.duration_since(began).unwrap_or_default().as_secs_f64();
     let failed = if event.failed { " failed" } else { "" };
     let class = format!("{}{failed}", event.kind.as_str());
@@ -125,22 +133,26 @@ fn row(html: &mut String, event: &BundleEvent, lanes: &[&str], began: SystemTime
     if let Some(place) = place {
         let after = "<td></td>".repeat(lanes.len() - place - 1);
         html.push_str(&"<td></td>".repeat(place));
-        let _ = write!(html, "<td class=\"{class}\">{}</td>{after}", cell(event));
+        let _ = write!(html, "<td class=\"{class}\">{}</td>{after}", render_cell(event));
     } else {
         let of = event.vm.as_ref().map_or_else(String::new, |vm| format!("{}: ", escaped(vm)));
         let columns = lanes.len().max(1);
-        let _ =
-            write!(html, "<td class=\"{class}\" colspan=\"{columns}\">{of}{}</td>", cell(event));
+        let _ = write!(
+            html,
+            "<td class=\"{class}\" colspan=\"{columns}\">{of}{}</td>",
+            render_cell(event)
+        );
     }
     html.push_str("</tr>\n");
 }
 
-fn cell(event: &BundleEvent) -> String {
+fn render_cell(event: &BundleEvent) -> String {
     let text = escaped(&event.text);
     if event.kind != EventKind::Command {
         return format!("<b>{text}</b>");
     }
-    let took = event.took.map_or_else(String::new, |took| format!(", {}", shown(took)));
+    let took =
+        event.duration.map_or_else(String::new, |took| format!(", {}", format_duration(took)));
     let end = escaped(event.end.as_deref().unwrap_or_default());
     let head = format!("<code>{text}</code> <span class=\"end\">{end}{took}</span>");
     let mut streams = String::new();
@@ -156,7 +168,7 @@ fn cell(event: &BundleEvent) -> String {
     format!("<details{open}><summary>{head}</summary>{streams}</details>")
 }
 
-fn shown(took: Duration) -> String {
+fn format_duration(took: Duration) -> String {
     if took < Duration::from_secs(1) {
         format!("{} ms", took.as_millis())
     } else {
@@ -165,7 +177,7 @@ fn shown(took: Duration) -> String {
 }
 
 /// Shortens a name so that it fits beside a lane.
-fn short(name: &str) -> String {
+fn shorten_name(name: &str) -> String {
     const CHARS: usize = 22;
     let count = name.chars().count();
     if count <= CHARS {
@@ -182,7 +194,10 @@ mod tests {
 
     #[test]
     fn long_names_keep_what_tells_them_apart() {
-        assert_eq!(short("node-1"), "node-1");
-        assert_eq!(short(&format!("{}-2", "x".repeat(60))), format!("…{}-2", "x".repeat(19)));
+        assert_eq!(shorten_name("node-1"), "node-1");
+        assert_eq!(
+            shorten_name(&format!("{}-2", "x".repeat(60))),
+            format!("…{}-2", "x".repeat(19))
+        );
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct CheckInput {
 
 impl CheckInput {
     /// The state with the marks before it.
-    pub(super) fn of(run: &WorkloadRun, state: CrashState) -> Self {
+    pub(super) fn new(run: &WorkloadRun, state: CrashState) -> Self {
         Self { recording: run.id, marks: state.marks(&run.events), state }
     }
 
@@ -72,8 +72,8 @@ impl CheckFailure {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum HealthTiming {
     Now,
-    /// Once for many checks. Until [`ForkPool::unattributed_problem`] has found nothing, their passes are provisional.
-    Later,
+    /// Once for many checks. Until [`ForkPool::run_deferred_health_checks`] has found nothing, their passes are provisional.
+    Deferred,
 }
 
 /// What has happened to the machine between the workload and a check.
@@ -116,10 +116,10 @@ pub(super) struct ForkPool<'a, 'c> {
     defers_health: Cell<bool>,
     /// Files outside the disk that checks have changed. New forks back them up.
     changed_files: RefCell<BTreeSet<String>>,
-    discards: Cell<usize>,
-    has_warned: Cell<bool>,
+    discard_count: Cell<usize>,
+    has_printed_health_warning: Cell<bool>,
     /// A problem in the logs of a fork that had checked several states.
-    late_problem: RefCell<Option<String>>,
+    unattributed_problem: RefCell<Option<String>>,
 }
 
 impl<'a, 'c> ForkPool<'a, 'c> {
@@ -139,9 +139,9 @@ impl<'a, 'c> ForkPool<'a, 'c> {
             reuses_forks: Cell::new(is_reusable),
             defers_health: Cell::new(is_reusable),
             changed_files: RefCell::default(),
-            discards: Cell::new(0),
-            has_warned: Cell::new(false),
-            late_problem: RefCell::default(),
+            discard_count: Cell::new(0),
+            has_printed_health_warning: Cell::new(false),
+            unattributed_problem: RefCell::default(),
         }
     }
 
@@ -170,13 +170,13 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     }
 
     /// The fork that was used last, or else a new one. A new one may wait for memory while other forks become idle.
-    pub(super) async fn any(&self) -> Result<CheckFork> {
-        let fork = self.any_unless(std::future::pending()).await?;
+    pub(super) async fn any_fork(&self) -> Result<CheckFork> {
+        let fork = self.any_fork_unless(std::future::pending()).await?;
         Ok(fork.expect("the wait never ends"))
     }
 
-    /// Like [`ForkPool::any`], but stops waiting for a VM once it is `unneeded`. One that has started is worth keeping.
-    pub(super) async fn any_unless(
+    /// Like [`ForkPool::any_fork`], but stops waiting for a VM once it is `unneeded`. One that has started is worth keeping.
+    pub(super) async fn any_fork_unless(
         &self,
         unneeded: impl Future<Output = ()>,
     ) -> Result<Option<CheckFork>> {
@@ -187,21 +187,21 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         let vm = tokio::select! {
             biased;
             () = unneeded => return Ok(None),
-            vm = Box::pin(self.saved.fork()?.start()) => vm?,
+            vm = Box::pin(self.saved.fork_builder()?.start()) => vm?,
         };
-        self.equip(vm).await.map(Some)
+        self.prepare_fork(vm).await.map(Some)
     }
 
     /// A fork that has not seen any state.
-    pub(super) async fn fresh(&self) -> Result<CheckFork> {
+    pub(super) async fn fresh_fork(&self) -> Result<CheckFork> {
         let unused = self.idle.borrow_mut().extract_if(.., |fork| !fork.is_used).next();
         match unused {
             Some(fork) => Ok(fork),
-            None => self.equip(self.start_vm().await?).await,
+            None => self.prepare_fork(self.start_vm().await?).await,
         }
     }
 
-    pub(super) fn has_unused(&self) -> bool {
+    pub(super) fn has_unused_fork(&self) -> bool {
         self.idle.borrow().iter().any(|fork| !fork.is_used)
     }
 
@@ -211,7 +211,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         let memory_mib =
             snapshot.record().members.iter().map(|it| u64::from(it.record.spec.memory_mib)).sum();
         let has_room = snapshot.engine.claim_memory(memory_mib, None).await?.value;
-        let mut start = Box::pin(self.saved.fork()?.start());
+        let mut start = Box::pin(self.saved.fork_builder()?.start());
         if has_room && let Ok(started) = tokio::time::timeout(SLOW_START, &mut start).await {
             return started;
         }
@@ -221,9 +221,9 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         start.await
     }
 
-    pub(super) async fn equip(&self, vm: Vm) -> Result<CheckFork> {
+    pub(super) async fn prepare_fork(&self, vm: Vm) -> Result<CheckFork> {
         let (health, mut agent) = tokio::try_join!(
-            HealthCheck::of_new_vm(&vm, &self.saved.allowed),
+            HealthCheck::of_new_vm(&vm, &self.saved.allowed_health),
             self.saved.start_agent(&vm)
         )?;
         let back_up = self.changed_files.borrow().iter().cloned().collect();
@@ -238,7 +238,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         })
     }
 
-    /// Unused forks are handed out last, so that they stay available for [`ForkPool::fresh`].
+    /// Unused forks are handed out last, so that they stay available for [`ForkPool::fresh_fork`].
     pub(super) fn put_back(&self, fork: CheckFork) {
         let mut idle = self.idle.borrow_mut();
         let index = if fork.is_used { idle.len() } else { 0 };
@@ -260,11 +260,12 @@ impl<'a, 'c> ForkPool<'a, 'c> {
             // The check may have seen the lines of earlier checks, or missed its own, so its result does not count.
             if has_provisional_passes && fork.is_broken {
                 // The health check that those passes have waited for can no longer run.
-                self.late_problem.replace(Some("a fork failed before its health check".to_owned()));
+                self.unattributed_problem
+                    .replace(Some("a fork failed before its health check".to_owned()));
             }
             self.retire(fork).await?;
             self.retire_used_forks().await?;
-            fork = self.fresh().await?;
+            fork = self.fresh_fork().await?;
             failure = self.run_check(&mut fork, input, timing, Interruption::PowerCut).await?;
         }
         self.reuse_or_retire(fork).await?;
@@ -285,7 +286,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     }
 
     /// Takes back a fork in which the check has run while it was recorded.
-    pub(super) async fn after_recording(&self, mut fork: CheckFork) -> Result<()> {
+    pub(super) async fn release_after_recording(&self, mut fork: CheckFork) -> Result<()> {
         fork.is_used = true;
         fork.owes_health_check = true;
         self.reuse_or_retire(fork).await
@@ -305,7 +306,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         mut fork: CheckFork,
         run: &WorkloadRun,
     ) -> Result<Option<CheckFailure>> {
-        let input = CheckInput::of(run, run.uncrashed());
+        let input = CheckInput::new(run, run.uncrashed_state());
         let failure =
             self.run_check(&mut fork, &input, HealthTiming::Now, Interruption::None).await;
         fork.destroy().await;
@@ -324,7 +325,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         if interruption == Interruption::PowerCut {
             self.restart(fork).await?;
         }
-        self.saved.show(&vm, input.recording, &input.state).await?;
+        self.saved.load_state(&vm, input.recording, &input.state).await?;
         fork.is_used = true;
         fork.is_broken = true;
         let ends_at_log_read = interruption == Interruption::PowerCut && !has_restarted_journal;
@@ -348,10 +349,10 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         }
         fork.is_broken = false;
         fork.owes_health_check = true;
-        if timing == HealthTiming::Later && self.defers_health.get() {
+        if timing == HealthTiming::Deferred && self.defers_health.get() {
             return Ok(failure);
         }
-        let Some(problem) = self.health_problem(fork).await? else { return Ok(failure) };
+        let Some(problem) = self.find_health_problem(fork).await? else { return Ok(failure) };
         Ok(Some(match failure {
             // A check whose guest has panicked fails too, but that is not the news.
             Some(failure) if !problem.contains(KERNEL_PANIC) => {
@@ -365,7 +366,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         self.restarts.begin(&fork.vm, &mut fork.agent).await?;
         if self.saved.settings.real_boots {
             // The shutdown and the boot are not the check's doing.
-            fork.health = HealthCheck::begin(&fork.vm, &self.saved.allowed).await?;
+            fork.health = HealthCheck::begin(&fork.vm, &self.saved.allowed_health).await?;
         }
         Ok(())
     }
@@ -384,7 +385,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         }
         tokio::select! {
             failure = self.start_and_check(&fork.vm, input.marks.clone()) => failure,
-            () = fork.agent.log_read(), if ends_at_log_read => {
+            () = fork.agent.wait_for_log_read(), if ends_at_log_read => {
                 self.restarts.note_log_read();
                 Ok(None)
             }
@@ -439,8 +440,8 @@ impl<'a, 'c> ForkPool<'a, 'c> {
             Err(e) => e.report(),
         };
         log::info!("a fork is not used again: {reason}");
-        self.discards.update(|count| count + 1);
-        if self.discards.get() == DISCARDS_BEFORE_NOTICE {
+        self.discard_count.update(|count| count + 1);
+        if self.discard_count.get() == DISCARDS_BEFORE_NOTICE {
             self.progress
                 .say(&format!("forks cannot be reused, so checking will be slower: {reason}"));
         }
@@ -448,36 +449,37 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     }
 
     async fn retire(&self, mut fork: CheckFork) -> Result<()> {
-        self.catch_up_on_health(&mut fork).await?;
+        self.run_deferred_health_check(&mut fork).await?;
         fork.destroy().await;
         Ok(())
     }
 
     /// Runs all health checks that were put off. A problem that they find may belong to any state that was checked.
-    pub(super) async fn unattributed_problem(&self) -> Result<Option<String>> {
+    pub(super) async fn run_deferred_health_checks(&self) -> Result<Option<String>> {
         let mut forks = self.take_idle();
-        let results = join_all(forks.iter_mut().map(|fork| self.catch_up_on_health(fork))).await;
+        let results =
+            join_all(forks.iter_mut().map(|fork| self.run_deferred_health_check(fork))).await;
         self.idle.replace(forks);
         results.into_iter().collect::<Result<()>>()?;
-        Ok(self.late_problem.take())
+        Ok(self.unattributed_problem.take())
     }
 
-    async fn catch_up_on_health(&self, fork: &mut CheckFork) -> Result<()> {
+    async fn run_deferred_health_check(&self, fork: &mut CheckFork) -> Result<()> {
         // A broken fork has failed a state, so the test cannot pass on its account.
         if fork.owes_health_check
             && !fork.is_broken
-            && let Some(problem) = self.health_problem(fork).await?
+            && let Some(problem) = self.find_health_problem(fork).await?
         {
-            self.late_problem.replace(Some(problem));
+            self.unattributed_problem.replace(Some(problem));
         }
         Ok(())
     }
 
-    async fn health_problem(&self, fork: &mut CheckFork) -> Result<Option<String>> {
-        let allowed = &self.saved.allowed;
+    async fn find_health_problem(&self, fork: &mut CheckFork) -> Result<Option<String>> {
+        let allowed = &self.saved.allowed_health;
         let mut findings = allowed.unexpected(&fork.health.findings().await?);
         let doubts: Vec<_> = findings.extract_if(.., |it| allowed.only_warns_of(it)).collect();
-        if !doubts.is_empty() && !self.has_warned.replace(true) {
+        if !doubts.is_empty() && !self.has_printed_health_warning.replace(true) {
             self.progress
                 .say(&format!("warning: problems during a check:\n{}", health_report(&doubts)));
         }
@@ -494,7 +496,8 @@ pub(super) async fn mount(
     marks: &[String],
     timeout: Duration,
 ) -> Result<()> {
-    let mounted = agent.ask(AgentRequest::Mount { marks: shell::as_lines(marks) }, timeout).await;
+    let mounted =
+        agent.ask(AgentRequest::Mount { marks: shell::marks_as_lines(marks) }, timeout).await;
     mounted.map_err(|e| e.within(format!("cannot mount {}", saved.settings.mount_point())))
 }
 
