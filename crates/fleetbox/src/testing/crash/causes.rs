@@ -1,8 +1,14 @@
-//! Owns the likely causes of a finding. It is pure, and says nothing where the evidence is not enough.
+//! Suggests the likely causes of a crash finding, such as a missing `fsync` of a directory. Nothing here does I/O.
 //!
-//! A file that differs from the uncrashed disk is no evidence by itself: the workload may have changed it after the crash
-//! point. So a lost mark is explained by what the program saw at that mark, and corruption by a file that is in neither its old
-//! nor its new shape.
+//! That a file differs from the uncrashed disk proves nothing by itself, because the workload may have changed it after
+//! the crash point. The rules here therefore use other evidence:
+//!
+//! - A *lost mark* is an acknowledged change that is missing. It is explained by comparing each file on the crashed
+//!   disk with the file that the program saw when it made the mark.
+//! - Any other failure is treated as corruption. It is explained by blocks that reached the disk out of order, or by a
+//!   file that matches neither its old nor its new version.
+//!
+//! If the evidence does not single out a cause, none is reported.
 
 use std::collections::BTreeSet;
 
@@ -10,32 +16,40 @@ use super::files::{ComparedFile, FileChange};
 
 const CAUSES_MAX: usize = 5;
 
+/// What is known about a failing crash state.
 #[derive(Default)]
 pub(super) struct CrashEvidence<'a> {
     pub files: &'a [ComparedFile],
-    /// Everything that the workload did, in order; empty if that is not known.
+    /// All file changes of the workload, in order. Empty if they are not known.
     pub changes: &'a [FileChange],
     pub marks_before_crash: usize,
-    /// Whether the power was cut right after a mark, and the check passes without some of the marks.
+    /// Whether the power was cut right after a mark, and the check passes if it is given fewer marks.
     pub loses_mark: bool,
-    /// How many files the last writes have changed, including those that are not in `files`. Unknown if a mark is lost.
+    /// How many files the last writes before the crash have changed, including files that are not in `files`. This is
+    /// not measured if a mark is lost.
     pub just_changed_count: usize,
-    /// The owners of the unflushed blocks that the state lacks, and of those that it has.
+    /// The files that own the unflushed blocks that the state has lost.
     pub lost_owners: BTreeSet<&'a str>,
+    /// The files that own the unflushed blocks that the state has kept.
     pub kept_owners: BTreeSet<&'a str>,
 }
 
 impl CrashEvidence<'_> {
+    /// Returns one sentence for each likely cause.
     pub(super) fn likely_causes(&self) -> Vec<String> {
         if self.loses_mark {
             return self.missing_syncs();
         }
-        // The state is shrunk, so the failure depends on each of its lost blocks.
-        let mut causes: Vec<_> = if self.lost_owners.is_empty() {
-            self.single_out(Self::half_done_update).into_iter().collect()
+
+        // The state has been shrunk, so the failure depends on each block that it still loses. If no file has lost a
+        // block, look for an update that the crash has interrupted instead.
+        let mut causes = Vec::new();
+        if self.lost_owners.is_empty() {
+            causes.extend(self.single_out(Self::half_done_update));
         } else {
-            self.lost_owners.iter().filter_map(|path| self.unordered_write(path)).collect()
-        };
+            causes.extend(self.lost_owners.iter().filter_map(|path| self.unordered_write(path)));
+        }
+
         // Many correct programs preallocate their logs, so this only counts if nothing else explains the failure.
         if causes.is_empty() {
             causes.extend(self.single_out(Self::unfilled_growth));
@@ -44,120 +58,121 @@ impl CrashEvidence<'_> {
         causes
     }
 
-    /// Half-written files are normal after a crash: think of a debug log or a temporary file. So one is only blamed if the
-    /// last writes have changed it, and either no other file is half written, or no other file has changed.
-    fn single_out(&self, describe: fn(&Self, &ComparedFile) -> Option<String>) -> Option<String> {
+    /// Applies `rule` to every file, and returns its cause if the evidence points to one file.
+    ///
+    /// Half-written files are normal after a crash: think of a debug log or a temporary file. So a file is only blamed
+    /// if the last writes have changed it, and if it is either the only match or the only file that they have changed.
+    fn single_out(&self, rule: fn(&Self, &ComparedFile) -> Option<String>) -> Option<String> {
         let suspects: Vec<_> =
-            self.files.iter().filter(|file| describe(self, file).is_some()).collect();
-        if suspects.len() > 1 && self.just_changed_count > 1 {
+            self.files.iter().filter(|file| rule(self, file).is_some()).collect();
+        let is_ambiguous = suspects.len() > 1 && self.just_changed_count > 1;
+        if is_ambiguous {
             return None;
         }
-        describe(self, suspects.into_iter().find(|file| file.has_just_changed)?)
+        let culprit = suspects.into_iter().find(|file| file.has_just_changed)?;
+        rule(self, culprit)
     }
 
+    /// Explains a lost mark by the files whose changes before the mark are missing.
     fn missing_syncs(&self) -> Vec<String> {
         // A new, empty file is usually a lock, so it only counts if nothing else explains the loss.
-        let is_new_and_empty = |file: &&ComparedFile| {
-            let at_mark = self.last_marked_change(file).and_then(|change| change.now);
-            file.before.is_none() && at_mark.is_some_and(|version| version.bytes == 0)
-        };
-        let not_locks = self.files.iter().filter(|file| !is_new_and_empty(file));
-        let mut causes: Vec<_> = not_locks.filter_map(|file| self.missing_sync(file)).collect();
+        let data_files = self.files.iter().filter(|file| !self.is_new_and_empty(file));
+        let mut causes: Vec<_> = data_files.filter_map(|file| self.missing_sync(file)).collect();
         if causes.is_empty() {
             causes.extend(self.files.iter().filter_map(|file| self.missing_sync(file)));
         }
+
         if causes.len() > CAUSES_MAX {
-            // Nothing says which of them the check needs, so a selection would mislead.
+            // It is not known which of these files the check needs, so listing only a few would mislead.
             let count = causes.len();
             return vec![format!("the changes to {count} files were not synced before the mark")];
         }
         causes
     }
 
-    /// A rename or creation before the last mark, of which the crashed disk shows nothing.
-    pub(super) fn lost_name(&self) -> Option<String> {
-        self.files.iter().filter(|file| file.crashed == file.before).find_map(|file| {
-            let last = self.last_marked_change(file)?;
-            let path = &file.path;
-            match (file.before, last.now?) {
-                (Some(old), new) if old.inode == new.inode => None,
-                _ if last.was_renamed_here => Some(format!("the rename to {path:?}")),
-                _ => last.was_created.then(|| format!("the new file {path:?}")),
-            }
-        })
+    /// Whether the workload has created this file, and it was empty at the last mark.
+    fn is_new_and_empty(&self, file: &ComparedFile) -> bool {
+        let at_mark = self.last_marked_change(file).and_then(|change| change.now);
+        file.before.is_none() && at_mark.is_some_and(|version| version.bytes == 0)
     }
 
-    fn last_marked_change(&self, file: &ComparedFile) -> Option<&FileChange> {
-        self.changes_to(file).filter(|change| change.marks_before < self.marks_before_crash).last()
-    }
-
-    /// A program may well have synced an `O_TMPFILE`, but btrfs ignores that while the file has no name.
-    fn unnamed_write(&self, path: &str, inode: u64) -> Option<String> {
-        // Linux reports such a file under its inode number.
-        let name = format!("/#{inode}");
-        let was_unnamed = self.changes.iter().any(|it| it.was_written && it.path.ends_with(&name));
-        was_unnamed.then(|| {
-            format!("{path:?} was written as an O_TMPFILE, but not synced after it was linked")
-        })
-    }
-
-    fn renamed_too_early(&self, path: &str, inode: u64) -> String {
-        self.unnamed_write(path, inode).unwrap_or_else(|| {
-            format!("{path:?} was renamed into place before its content was synced")
-        })
-    }
-
-    fn unfilled_growth(&self, file: &ComparedFile) -> Option<String> {
-        let old = self.last_marked_change(file).map_or(file.before, |change| change.now);
-        let old_bytes = old.map_or(0, |version| version.bytes);
-        let has_only_grown = file.crashed?.bytes > old_bytes && file.unfilled_from? <= old_bytes;
-        let path = &file.path;
-        has_only_grown.then(|| {
-            format!("{path:?} was extended before its data was written, so it ends in zeros")
-        })
-    }
-
-    fn changes_to(&self, file: &ComparedFile) -> impl Iterator<Item = &FileChange> {
-        self.changes.iter().filter(|change| change.path == file.path)
-    }
-
+    /// Says which sync was missing, if the crashed disk lacks a change that was made to this file before the last mark.
     fn missing_sync(&self, file: &ComparedFile) -> Option<String> {
-        let (earlier, later): (Vec<_>, Vec<_>) =
+        let (marked, later): (Vec<_>, Vec<_>) =
             self.changes_to(file).partition(|change| change.marks_before < self.marks_before_crash);
-        let last = earlier.last()?;
+        let last_marked = marked.last()?;
         let path = &file.path;
         let unsynced_directory =
-            |what: &str| format!("{path:?} was {what}, but its directory was not synced");
-        let Some(at_mark) = last.now else {
-            return (last.was_deleted && file.crashed.is_some())
-                .then(|| unsynced_directory("deleted"));
+            |action: &str| format!("{path:?} was {action}, but its directory was not synced");
+
+        // The file did not exist at the mark. If it is back after the crash, its deletion was lost.
+        let Some(at_mark) = last_marked.now else {
+            if last_marked.was_deleted && file.crashed.is_some() {
+                return Some(unsynced_directory("deleted"));
+            }
+            return None;
         };
+
+        // If the path is missing or leads to another inode than at the mark, the directory entry was lost.
         let Some(crashed) = file.crashed.filter(|crashed| crashed.inode == at_mark.inode) else {
             let naming =
-                earlier.iter().rfind(|change| change.was_renamed_here || change.was_created)?;
-            return Some(if naming.was_renamed_here {
-                unsynced_directory("renamed into place")
-            } else {
-                format!("{path:?} was created, but it or its directory was not synced")
-            });
+                marked.iter().rfind(|change| change.was_renamed_here || change.was_created)?;
+            if naming.was_renamed_here {
+                return Some(unsynced_directory("renamed into place"));
+            }
+            return Some(format!("{path:?} was created, but it or its directory was not synced"));
         };
-        let is_final = later.iter().all(|change| change.was_only_closed);
+
+        // It is the right inode, so look at its content. Only its size is known from the time of the mark. A comparison
+        // with the uncrashed disk is valid only if the workload did not change the file afterwards.
+        let is_unchanged_later = later.iter().all(|change| change.was_only_closed);
         let lacks_data = crashed.bytes != at_mark.bytes
-            || (file.differs && is_final)
+            || (file.differs && is_unchanged_later)
             || self.lost_owners.contains(path.as_str());
-        let was_written =
-            earlier.iter().any(|change| change.was_written || change.was_renamed_here);
+        let was_written = marked.iter().any(|change| change.was_written || change.was_renamed_here);
+        // A directory's sizes never match, because a `ComparedFile` gives its size as 0 and a `FileChange` does not.
         let is_directory = crashed.bytes == 0 && !file.differs && file.uncrashed.is_some();
         if lacks_data && was_written && !is_directory {
-            let unsynced = || format!("{path:?} was written, but not synced before the mark");
-            return Some(self.unnamed_write(path, at_mark.inode).unwrap_or_else(unsynced));
+            if let Some(cause) = self.unnamed_write(path, at_mark.inode) {
+                return Some(cause);
+            }
+            return Some(format!("{path:?} was written, but not synced before the mark"));
         }
-        let has_new_attributes = earlier.iter().any(|change| change.has_new_attributes);
-        (has_new_attributes && file.attributes_differ && is_final).then(|| {
-            format!("the attributes of {path:?} were not synced before the mark: that takes fsync, not fdatasync")
-        })
+
+        let has_new_attributes = marked.iter().any(|change| change.has_new_attributes);
+        if has_new_attributes && file.attributes_differ && is_unchanged_later {
+            return Some(format!(
+                "the attributes of {path:?} were not synced before the mark: that takes fsync, not fdatasync"
+            ));
+        }
+        None
     }
 
+    /// Names a rename or a new file from before the last mark that has left no trace on the crashed disk.
+    pub(super) fn lost_name(&self) -> Option<String> {
+        for file in self.files {
+            // The path must still be as it was before the workload, although it led to a new inode at the mark.
+            if file.crashed != file.before {
+                continue;
+            }
+            let Some(change) = self.last_marked_change(file) else { continue };
+            let Some(at_mark) = change.now else { continue };
+            if file.before.is_some_and(|before| before.inode == at_mark.inode) {
+                continue;
+            }
+
+            let path = &file.path;
+            if change.was_renamed_here {
+                return Some(format!("the rename to {path:?}"));
+            }
+            if change.was_created {
+                return Some(format!("the new file {path:?}"));
+            }
+        }
+        None
+    }
+
+    /// Explains a lost block of `path` by a block that did reach the disk, in the same file or in another one.
     fn unordered_write(&self, path: &str) -> Option<String> {
         if self.kept_owners.contains(path) {
             return Some(format!(
@@ -170,43 +185,104 @@ impl CrashEvidence<'_> {
         ))
     }
 
+    /// Recognizes an update that is not atomic, which has left the file between its old and its new version.
     fn half_done_update(&self, file: &ComparedFile) -> Option<String> {
         let path = &file.path;
-        // The crash came between these two versions. Without the changes, only the ends of the workload are known.
+        // The update that the crash may have interrupted lies between the last mark and the next one.
         let previous = self.last_marked_change(file);
         let current =
             self.changes_to(file).find(|change| change.marks_before == self.marks_before_crash);
-        if current.is_none() && (self.marks_before_crash > 0 || !self.changes.is_empty()) {
-            // The update is over, but the kernel may write it back after the mark.
-            let renamed = previous.filter(|change| change.was_renamed_here)?.now?;
-            let crashed = file.crashed?;
-            let is_short =
-                file.differs && crashed.inode == renamed.inode && crashed.bytes < renamed.bytes;
-            return is_short.then(|| self.renamed_too_early(path, crashed.inode));
+
+        // Without a list of changes, only the versions at both ends of the workload are known. They can stand in for
+        // the old and the new version as long as no mark has been made.
+        let uses_workload_ends = self.changes.is_empty() && self.marks_before_crash == 0;
+        if current.is_none() && !uses_workload_ends {
+            return self.unfinished_writeback(file, previous?);
         }
         let old = previous.map_or(file.before, |change| change.now);
         let new = current.map_or(file.uncrashed, |change| change.now)?;
+
         let Some(crashed) = file.crashed else {
-            return (file.before.is_some() && old.is_some())
-                .then(|| format!("{path:?} was removed before its replacement was in place: rename over it instead"));
+            if file.before.is_some() && old.is_some() {
+                return Some(format!(
+                    "{path:?} was removed before its replacement was in place: rename over it instead"
+                ));
+            }
+            return None;
         };
-        if !file.differs
-            || crashed.inode != new.inode
-            || crashed.bytes >= new.bytes
-            || file.crashed == file.before
-        {
+
+        // The remaining causes all leave the new inode in place, but shorter than the new version.
+        let is_short = crashed.inode == new.inode && crashed.bytes < new.bytes;
+        let is_untouched = file.crashed == file.before;
+        if !file.differs || !is_short || is_untouched {
             return None;
         }
         if current.is_some_and(|change| change.was_renamed_here) {
             return Some(self.renamed_too_early(path, crashed.inode));
         }
         match old {
+            // The file still has its old size, so the update may not have begun.
             Some(old) if crashed.bytes == old.bytes => None,
             Some(old) if crashed.inode == old.inode && crashed.bytes < old.bytes => Some(format!(
                 "{path:?} was truncated and rewritten in place: write a new file, sync it, and rename it instead"
             )),
             _ => Some(format!("{path:?} was only partly written when the power was cut")),
         }
+    }
+
+    /// Recognizes a file that was renamed into place before the last mark, but is still short. The program had finished
+    /// that update, but the kernel may write its data back after the mark.
+    fn unfinished_writeback(&self, file: &ComparedFile, change: &FileChange) -> Option<String> {
+        let renamed = change.now?;
+        let crashed = file.crashed?;
+        let is_short = crashed.inode == renamed.inode && crashed.bytes < renamed.bytes;
+        if change.was_renamed_here && file.differs && is_short {
+            return Some(self.renamed_too_early(&file.path, crashed.inode));
+        }
+        None
+    }
+
+    /// Recognizes a file that has grown since the last mark, but whose new part contains only zeros.
+    fn unfilled_growth(&self, file: &ComparedFile) -> Option<String> {
+        let crashed = file.crashed?;
+        let zeros_start = file.unfilled_from?;
+        let old = self.last_marked_change(file).map_or(file.before, |change| change.now);
+        let old_bytes = old.map_or(0, |version| version.bytes);
+
+        if crashed.bytes > old_bytes && zeros_start <= old_bytes {
+            let path = &file.path;
+            return Some(format!(
+                "{path:?} was extended before its data was written, so it ends in zeros"
+            ));
+        }
+        None
+    }
+
+    fn renamed_too_early(&self, path: &str, inode: u64) -> String {
+        self.unnamed_write(path, inode).unwrap_or_else(|| {
+            format!("{path:?} was renamed into place before its content was synced")
+        })
+    }
+
+    /// The more precise cause for a file that was written as an `O_TMPFILE`. The program may well have synced it, but
+    /// btrfs ignores a sync while the file has no name.
+    fn unnamed_write(&self, path: &str, inode: u64) -> Option<String> {
+        // Linux reports changes to such a file under its inode number.
+        let name = format!("/#{inode}");
+        let was_unnamed =
+            self.changes.iter().any(|change| change.was_written && change.path.ends_with(&name));
+        was_unnamed.then(|| {
+            format!("{path:?} was written as an O_TMPFILE, but not synced after it was linked")
+        })
+    }
+
+    /// The last change to the file that a mark had followed by the time of the crash.
+    fn last_marked_change(&self, file: &ComparedFile) -> Option<&FileChange> {
+        self.changes_to(file).filter(|change| change.marks_before < self.marks_before_crash).last()
+    }
+
+    fn changes_to(&self, file: &ComparedFile) -> impl Iterator<Item = &FileChange> {
+        self.changes.iter().filter(|change| change.path == file.path)
     }
 }
 

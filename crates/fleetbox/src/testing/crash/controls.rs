@@ -1,112 +1,145 @@
-//! Owns the checks of the test itself: the uncrashed disk must pass, the untouched disk should fail, and the workload should
-//! make useful marks and write to the recorded disk.
+//! Tests the crash test itself, because a badly written check or workload can pass without proving anything.
+//!
+//! - The *positive control* runs the user's check on the uncrashed disk. It must pass, or every state could fail.
+//! - The *negative control* runs the check on the disk from before the workload, but with the workload's marks. Every
+//!   acknowledged change is missing from that disk, so the check should fail.
+//!
+//! Further warnings cover a check that ignores later marks, marks that arrive too late, and data that the workload
+//! stores outside the recorded disk.
 
 use super::forks::{CheckInput, ForkPool, HealthTiming};
 use super::record::WorkloadRun;
 use super::{CrashFailure, CrashWarning, CrashWarningKind};
+use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
 use crate::model::crash::{CrashModel, CrashState};
 
-/// How many shorter lists of marks the negative control tries.
+/// How many shorter lists of marks a control tries after the full list.
 const MARK_PREFIXES_MAX: usize = 4;
+/// How many of the files outside the recorded disk a warning names.
+const OUTSIDE_PATHS_MAX: usize = 3;
 
 /// The result of checking the disk from before the workload against the workload's marks.
 pub(super) enum NegativeControl {
-    /// Without marks, that disk is an ordinary crash state.
+    /// The control did not run, because without marks that disk is an ordinary crash state.
     NoMarks,
+    /// The check has accepted the disk, so it does not notice lost writes.
     Passed,
-    Failed {
-        input: CheckInput,
-        kind: CrashFailure,
-    },
+    /// The check has rejected this input, as it should.
+    Failed { input: CheckInput, kind: CrashFailure },
 }
 
-/// Runs both controls, at the same time if `is_concurrent`.
+/// Runs both controls, at the same time if `is_concurrent`. A failed positive control is an error.
 pub(super) async fn run(
     pool: &ForkPool<'_, '_>,
     run: &WorkloadRun,
     is_concurrent: bool,
 ) -> Result<NegativeControl> {
-    // This fork gets its memory first. The other one stays, so on a small host this one would wait for ever.
+    // Start the positive control's VM first. It is destroyed after use, while the negative control's fork stays in the
+    // pool. On a host with memory for only one of them, the other order would wait forever.
     let vm = pool.start_vm().await?;
-    let positive = async {
-        match pool.check_uncrashed(pool.prepare_fork(vm).await?, run).await? {
-            None => Ok(()),
-            Some(failure) => {
-                let hint = "the check must pass when none of the workload's writes are lost; it runs in a VM where \
-                    only the setup has run";
-                let mut detail = vec![failure.message];
-                detail.extend(data_elsewhere_warning(run).map(|warning| warning.message));
-                Err(Error::refused("the check fails without a crash", hint)
-                    .detail(detail.join("\n")))
-            }
-        }
-    };
+    let positive = run_positive_control(pool, run, vm);
+
     if is_concurrent {
-        return tokio::try_join!(positive, run_negative_control(pool, run))
-            .map(|((), control)| control);
+        let ((), control) = tokio::try_join!(positive, run_negative_control(pool, run))?;
+        return Ok(control);
     }
     positive.await?;
     run_negative_control(pool, run).await
+}
+
+async fn run_positive_control(pool: &ForkPool<'_, '_>, run: &WorkloadRun, vm: Vm) -> Result<()> {
+    let fork = pool.prepare_fork(vm).await?;
+    let Some(failure) = pool.check_uncrashed(fork, run).await? else { return Ok(()) };
+
+    let hint = "the check must pass when none of the workload's writes are lost; it runs in a VM where \
+        only the setup has run";
+    let mut detail = vec![failure.message];
+    // A fork lacks the files that the workload wrote outside the recorded disk, which may be why the check fails.
+    if let Some(warning) = data_elsewhere_warning(run) {
+        detail.push(warning.message);
+    }
+    Err(Error::refused("the check fails without a crash", hint).detail(detail.join("\n")))
 }
 
 async fn run_negative_control(
     pool: &ForkPool<'_, '_>,
     run: &WorkloadRun,
 ) -> Result<NegativeControl> {
-    let untouched = CheckInput {
+    let before_workload = CheckInput {
+        recording: run.id,
         state: CrashState::whole(0, false),
-        ..CheckInput::new(run, run.uncrashed_state())
+        marks: run.uncrashed_state().marks(&run.events),
     };
-    let all = untouched.marks.len();
-    if all == 0 {
+    if before_workload.marks.is_empty() {
         return Ok(NegativeControl::NoMarks);
     }
-    // A workload may end as it began, like a queue that is filled and drained. Then only earlier marks demand anything.
-    for count in std::iter::once(all).chain((1..all).take(MARK_PREFIXES_MAX)) {
-        let input = untouched.with_first_marks(count);
-        if let Some(failure) = pool.check(pool.any_fork().await?, &input, HealthTiming::Now).await?
-        {
+
+    // A workload may end as it began, like a queue that is filled and drained. The old disk is then correct for the
+    // full list of marks, and only a shorter list demands anything.
+    for count in mark_counts(1, before_workload.marks.len()) {
+        let input = before_workload.with_first_marks(count);
+        let fork = pool.any_fork().await?;
+        if let Some(failure) = pool.check(fork, &input, HealthTiming::Now).await? {
             return Ok(NegativeControl::Failed { input, kind: failure.kind });
         }
     }
     Ok(NegativeControl::Passed)
 }
 
+/// The numbers of marks that a control tries: all of them, and then a few smaller numbers from `fewest` upwards.
+fn mark_counts(fewest: usize, all: usize) -> impl Iterator<Item = usize> {
+    std::iter::once(all).chain((fewest..all).take(MARK_PREFIXES_MAX))
+}
+
 /// Detects a check that only verifies its first mark, typically because a program in its `while read` loop consumes the
-/// others. The negative control cannot see that, since the first mark is enough to fail it.
+/// other marks. The negative control cannot detect that, since the first mark is enough to make it fail.
 pub(super) async fn detect_ignored_marks(
     pool: &ForkPool<'_, '_>,
     run: &WorkloadRun,
 ) -> Result<Option<CrashWarning>> {
-    let uncrashed = CheckInput::new(run, run.uncrashed_state());
-    let first_mark = run.events.iter().position(|event| event.mark().is_some());
-    let (Some(first_mark), [_, .., last]) = (first_mark, uncrashed.marks.as_slice()) else {
+    let uncrashed = run.uncrashed_state();
+    let marks = uncrashed.marks(&run.events);
+    // There must be at least two marks.
+    let [_, .., last_mark] = marks.as_slice() else { return Ok(None) };
+    let Some(first_mark_index) = run.events.iter().position(|event| event.mark().is_some()) else {
         return Ok(None);
     };
-    let passes = async |state: &CrashState, marks: &[String]| {
-        let input = CheckInput { recording: run.id, state: state.clone(), marks: marks.to_vec() };
-        pool.check(pool.any_fork().await?, &input, HealthTiming::Now)
-            .await
-            .map(|failure| failure.is_none())
-    };
-    let early = CrashState::whole(first_mark + 1, false);
-    let all = uncrashed.marks.len();
-    for count in std::iter::once(all).chain((2..all).take(MARK_PREFIXES_MAX)) {
-        if !passes(&early, &uncrashed.marks[..count]).await? {
+
+    // The disk right after the first mark lacks the changes of all later marks, so the check should reject it when it
+    // is given some of those marks too.
+    let after_first_mark = CrashState::whole(first_mark_index + 1, false);
+    for count in mark_counts(2, marks.len()) {
+        if !passes(pool, run, &after_first_mark, &marks[..count]).await? {
             return Ok(None);
         }
     }
-    // Later marks may demand nothing. So this needs proof: given alone, the last mark tells the two disks apart.
-    let alone = std::slice::from_ref(last);
-    let is_ignored = !passes(&early, alone).await? && passes(&uncrashed.state, alone).await?;
-    Ok(is_ignored.then(|| {
-        CrashWarning::new(
+
+    // The later marks may simply demand nothing, so a warning needs proof that one of them does: given only the last
+    // mark, the check must reject the early disk and accept the uncrashed one.
+    let only_last_mark = std::slice::from_ref(last_mark);
+    let rejects_early_disk = !passes(pool, run, &after_first_mark, only_last_mark).await?;
+    if rejects_early_disk && passes(pool, run, &uncrashed, only_last_mark).await? {
+        return Ok(Some(CrashWarning::new(
             CrashWarningKind::CheckIgnoresLaterMarks,
-            format!("the check only verifies the mark {last:?} if it comes first"),
+            format!("the check only verifies the mark {last_mark:?} if it comes first"),
             "a program in a `while read` loop may consume the remaining marks; give it `</dev/null`",
-        )
-    }))
+        )));
+    }
+    Ok(None)
+}
+
+/// Whether the check accepts this state of the run when it is given these marks.
+async fn passes(
+    pool: &ForkPool<'_, '_>,
+    run: &WorkloadRun,
+    state: &CrashState,
+    marks: &[String],
+) -> Result<bool> {
+    let input = CheckInput { recording: run.id, state: state.clone(), marks: marks.to_vec() };
+    let fork = pool.any_fork().await?;
+    let failure = pool.check(fork, &input, HealthTiming::Now).await?;
+    Ok(failure.is_none())
 }
 
 /// The reasons to doubt that this test could have failed.
@@ -126,40 +159,53 @@ pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<C
         )),
         NegativeControl::Failed { .. } => (),
     }
-    // Timely marks in the eager model prove nothing, because it flushes every write itself.
-    let mut telling_runs = runs.iter().filter(|run| run.id.model != CrashModel::Eager).peekable();
-    if telling_runs.peek().is_some() && telling_runs.all(has_only_final_marks) {
+
+    // The eager model flushes every write itself, so timely marks in its recording prove nothing.
+    let relevant_runs: Vec<_> =
+        runs.iter().filter(|run| run.id.model != CrashModel::Eager).collect();
+    if !relevant_runs.is_empty() && relevant_runs.into_iter().all(has_only_final_marks) {
         warnings.push(CrashWarning::new(
             CrashWarningKind::LateMarks,
             "all marks arrived together after the workload's last write",
             "flush the program's output after each mark, and do not send it through a pipe",
         ));
     }
+
     warnings.extend(runs.iter().find_map(data_elsewhere_warning));
     warnings
 }
 
+/// Whether several marks arrived in one block after the last change to a file, as they do if the program buffers them.
 fn has_only_final_marks(run: &WorkloadRun) -> bool {
-    let marks = run.mark_count();
+    let mark_count = run.mark_count();
     let from_first_mark = run.events.iter().skip_while(|event| event.mark().is_none());
-    let adjacent = from_first_mark.take_while(|event| event.mark().is_some()).count();
-    // Closing a file counts as a change, and a program that exits does so after its last output.
-    let changes_follow = run
-        .changes
-        .iter()
-        .flatten()
-        .any(|change| change.marks_before > 0 && !change.was_only_closed);
-    marks > 1 && adjacent == marks && !changes_follow
+    let adjacent_marks = from_first_mark.take_while(|event| event.mark().is_some()).count();
+
+    // Closing a file is reported as a change. It is ignored here, because a program that exits closes its files after
+    // its last output.
+    let changes = run.changes.as_deref().unwrap_or_default();
+    let has_later_change =
+        changes.iter().any(|change| change.marks_before > 0 && !change.was_only_closed);
+
+    mark_count > 1 && adjacent_marks == mark_count && !has_later_change
 }
 
 fn data_elsewhere_warning(run: &WorkloadRun) -> Option<CrashWarning> {
-    let paths: Vec<_> =
-        run.outside.iter().take(3).map(|path| format!("{:?}", format!("{path:.200}"))).collect();
-    (!paths.is_empty()).then(|| {
-        CrashWarning::new(
-            CrashWarningKind::DataElsewhere,
-            format!("the workload wrote files outside the recorded disk, which are not tested: {}", paths.join(", ")),
-            "set --mount-point to the program's data directory, or use --allow-outside for files that hold no data",
-        )
-    })
+    if run.outside.is_empty() {
+        return None;
+    }
+
+    let mut paths = Vec::new();
+    for path in run.outside.iter().take(OUTSIDE_PATHS_MAX) {
+        let shortened = format!("{path:.200}");
+        paths.push(format!("{shortened:?}"));
+    }
+    Some(CrashWarning::new(
+        CrashWarningKind::DataElsewhere,
+        format!(
+            "the workload wrote files outside the recorded disk, which are not tested: {}",
+            paths.join(", ")
+        ),
+        "set --mount-point to the program's data directory, or use --allow-outside for files that hold no data",
+    ))
 }

@@ -1,7 +1,11 @@
-//! Owns the I/O-error mode: which faults to try, and the verdict on each. `fault_run` runs the workload with one of them.
+//! The I/O-error mode of a crash test: chooses the faults to inject, and decides whether the program survives each one.
 //!
-//! A run without a fault comes first. It counts the workload's writes and flushes, and is the positive control for the check
-//! that keeps the page cache.
+//! A fault is one failing write, one failing flush, or a disk with little free space. `fault_run` runs the workload
+//! once for each fault. The user's check must then pass twice: in the same VM with the page cache kept, and after a
+//! power cut.
+//!
+//! A *control run* without a fault comes first. It shows which faults the workload can reach, and proves that the check
+//! passes with the page cache kept.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -25,13 +29,13 @@ use crate::model::impairment::NTH_REQUEST_MAX;
 
 /// The most amounts of free space that are tried.
 const SPACE_LEVELS_MAX: u64 = 64;
-/// A workload that takes this many times as long as without a fault, and at least [`HANG_MIN`], counts as hung.
+/// A workload counts as hung once it takes this many times as long as the control run, and at least [`HANG_MIN`].
 const HANG_FACTOR: u32 = 10;
 const HANG_MIN: Duration = Duration::from_secs(30);
-/// How many new runs may try to repeat a failure.
+/// How many new runs may try to reproduce a failure.
 const CONFIRMATION_ATTEMPTS: usize = 2;
 
-/// A run of the workload after which a check fails.
+/// A run of the workload with a fault, after which the check has failed.
 pub(super) struct FaultFailure {
     pub run: WorkloadRun,
     state: CrashState,
@@ -41,6 +45,20 @@ pub(super) struct FaultFailure {
 }
 
 impl FaultFailure {
+    fn new(
+        run: WorkloadRun,
+        state: CrashState,
+        failure: CheckFailure,
+        fault: InjectedFault,
+    ) -> Self {
+        let mode = SearchMode::Fault {
+            is_disk_full: fault.kind == IoFault::Full,
+            page_cache_kept: fault.page_cache_kept,
+        };
+        let key = FindingKey::new(mode, &failure, None);
+        Self { run, state, failure, fault, key }
+    }
+
     pub(super) fn as_confirmed(&self) -> ConfirmedFailure<'_> {
         ConfirmedFailure {
             run: &self.run,
@@ -51,21 +69,26 @@ impl FaultFailure {
     }
 }
 
+/// Tries all faults. Its workers run concurrently in one task, so cells are enough to share the results.
 pub(super) struct FaultSweep<'a, 'c, 'w, 'r> {
     pub test: &'a CrashTest,
     pub runner: FaultRunner<'a, 'c, 'w>,
     pub groups: &'a FindingGroups,
     pub report: RefCell<&'r mut CrashReport>,
+    /// The failures that have been confirmed so far.
     pub found: RefCell<Vec<FaultFailure>>,
 }
 
 impl FaultSweep<'_, '_, '_, '_> {
+    /// Returns the confirmed failures, and adds the coverage and any warnings to the report.
     pub(super) async fn run(mut self, layout: &DiskLayout) -> Result<Vec<FaultFailure>> {
         let test = self.test;
         test.progress.say("running the workload without a fault, to count its writes");
         let control = Box::pin(self.run_control()).await?;
-        self.runner.timeout =
-            (control.duration * HANG_FACTOR).max(HANG_MIN).min(test.workload_timeout);
+        let hang_timeout = (control.duration * HANG_FACTOR).max(HANG_MIN);
+        self.runner.timeout = hang_timeout.min(test.workload_timeout);
+
+        // The report counts all possible faults, including the ones that the budget cuts off.
         let mut faults = list_faults(&test.io_faults, &control, layout);
         for kind in &test.io_faults {
             let points = faults.iter().filter(|fault| fault.kind == *kind).count();
@@ -81,142 +104,172 @@ impl FaultSweep<'_, '_, '_, '_> {
         faults.truncate(test.faults_max);
         test.progress.say(&format!("{} faults to try", faults.len()));
 
+        // Each worker takes the next untried fault, until the faults or the time run out.
         let began = Instant::now();
-        let next = Cell::new(0);
-        let work = async || {
-            while began.elapsed() < test.time_max
-                && (test.finds_all || self.found.borrow().is_empty())
-            {
-                let Some(fault) = faults.get(next.get()) else { break };
-                next.update(|index| index + 1);
+        let next_index = Cell::new(0);
+        let worker = async || {
+            while began.elapsed() < test.time_max && self.wants_more_findings() {
+                let Some(fault) = faults.get(next_index.get()) else { break };
+                next_index.update(|index| index + 1);
                 Box::pin(self.try_fault(*fault, control.used_bytes)).await?;
-                test.progress.count(&format!("tried {} of {} faults", next.get(), faults.len()));
+
+                let tried = next_index.get();
+                test.progress.count(&format!("tried {tried} of {} faults", faults.len()));
             }
             Ok::<_, Error>(())
         };
-        try_join_all((0..test.forks).map(|_| work())).await?;
+        try_join_all((0..test.forks).map(|_| worker())).await?;
         let problem = self.runner.pool.run_deferred_health_checks().await?;
 
+        // A sweep that has ended at a finding leaves faults untried on purpose.
+        let reports_gaps = self.wants_more_findings();
         let report = self.report.into_inner();
         report.checking += began.elapsed();
         report.add_unattributed_problem(problem);
-        let found = self.found.into_inner();
-        if found.is_empty() || test.finds_all {
+        if reports_gaps {
             warn_about_gaps(report);
         }
-        Ok(found)
+        Ok(self.found.into_inner())
     }
 
+    fn wants_more_findings(&self) -> bool {
+        self.test.finds_all || self.found.borrow().is_empty()
+    }
+
+    /// Runs the workload without a fault. It is an error if the workload or the check fails even then.
     async fn run_control(&self) -> Result<FaultRun> {
         let control = self.runner.run(None).await?;
-        let problem = match (&control.end, &control.page_cache_failure) {
-            (WorkloadEnd::Finished, None) => None,
-            (WorkloadEnd::Finished, Some(failure)) => {
-                Some(("the check fails right after the workload", &failure.message))
-            }
-            (WorkloadEnd::Failed(why) | WorkloadEnd::Hung(why), _) => {
-                Some(("the workload fails in a fork", why))
-            }
-        };
-        if let Some((what, why)) = problem {
-            let hint = "to test I/O errors, the workload must be repeatable, and the check must also pass in the VM that \
-                has just run it";
-            return Err(Error::refused(format!("{what}, without any fault"), hint).detail(why));
+        if let WorkloadEnd::Failed(message) | WorkloadEnd::Hung(message) = &control.end {
+            return Err(control_error("the workload fails in a fork", message));
         }
-        self.delete_recording(control.run.as_ref()).await.map(|()| control)
+        if let Some(failure) = &control.page_cache_failure {
+            return Err(control_error(
+                "the check fails right after the workload",
+                &failure.message,
+            ));
+        }
+
+        if let Some(run) = &control.run {
+            self.delete_recording(run).await?;
+        }
+        Ok(control)
     }
 
+    /// Runs the workload with this fault. A failure is added to `found` if another run with the same fault fails too.
     async fn try_fault(&self, fault: InjectedFault, measured_bytes: u64) -> Result<()> {
-        let mut first = self.runner.run(Some(fault)).await?;
-        self.update_coverage(fault, &first, measured_bytes);
-        let Some(failed) = self.check_run(fault, &mut first, false).await? else { return Ok(()) };
-        self.delete_recording(Some(&failed.run)).await?;
-        if self.groups.count_if_known(&failed.key) {
+        let mut first_run = self.runner.run(Some(fault)).await?;
+        self.update_coverage(fault, &first_run, measured_bytes);
+        let Some(first) = self.check_run(fault, &mut first_run, false).await? else {
+            return Ok(());
+        };
+
+        // A finding is made from the run that confirms it, so this recording is no longer needed.
+        self.delete_recording(&first.run).await?;
+        if self.groups.count_if_known(&first.key) {
             return Ok(());
         }
+
         self.test.progress.say(&format!("a check failed when {fault}; running that again"));
         for _ in 0..CONFIRMATION_ATTEMPTS {
-            let mut again = self.runner.run(Some(fault)).await?;
-            let Some(repeated) = self.check_run(fault, &mut again, true).await? else { continue };
+            let mut new_run = self.runner.run(Some(fault)).await?;
+            let Some(repeated) = self.check_run(fault, &mut new_run, true).await? else { continue };
+
             // Another worker may have confirmed a finding meanwhile.
-            let is_wanted = self.test.finds_all || self.found.borrow().is_empty();
-            if is_wanted && self.groups.add(&failed.key) {
-                self.found.borrow_mut().push(FaultFailure { key: failed.key, ..repeated });
+            if self.wants_more_findings() && self.groups.add(&first.key) {
+                self.found.borrow_mut().push(FaultFailure { key: first.key, ..repeated });
                 return Ok(());
             }
-            return self.delete_recording(Some(&repeated.run)).await;
+            return self.delete_recording(&repeated.run).await;
         }
-        let CheckFailure { kind, message, .. } = failed.failure;
+
+        let CheckFailure { kind, message, .. } = first.failure;
         let when = format!("after a run in which {fault}");
         self.report.borrow_mut().add_unrepeated(UnrepeatedFailure { when, failure: kind, message });
         Ok(())
     }
 
-    /// Checks the run after a power cut, unless it has failed already. The recording is deleted if it passes.
+    /// Returns the run's failure: either the one with the page cache kept, or else the first one after a power cut. The
+    /// recording of a run that passes is deleted.
     async fn check_run(
         &self,
         fault: InjectedFault,
-        ran: &mut FaultRun,
-        is_repeat: bool,
+        fault_run: &mut FaultRun,
+        is_confirmation: bool,
     ) -> Result<Option<FaultFailure>> {
-        let Some(run) = ran.run.take() else { return Ok(None) };
-        let failed = |run, state, failure: CheckFailure, page_cache_kept| {
-            let fault = InjectedFault { page_cache_kept, ..fault };
-            let mode =
-                SearchMode::Fault { is_disk_full: fault.kind == IoFault::Full, page_cache_kept };
-            let key = FindingKey::new(mode, &failure, None);
-            Ok(Some(FaultFailure { run, state, failure, fault, key }))
-        };
-        if let Some(failure) = ran.page_cache_failure.take() {
+        let Some(run) = fault_run.run.take() else { return Ok(None) };
+
+        if let Some(failure) = fault_run.page_cache_failure.take() {
+            // A page cache cannot be stored, so the finding keeps the disk after a power cut at the end of the run.
             let state = flushed_only(&run.events, run.events.len());
-            return failed(run, state, failure, true);
+            let fault = InjectedFault { page_cache_kept: true, ..fault };
+            return Ok(Some(FaultFailure::new(run, state, failure, fault)));
         }
+
         for point in cut_points(&run.events) {
             let input = CheckInput::new(&run, flushed_only(&run.events, point));
-            if let Some(failure) = check_power_cut(self.runner.pool, &input, is_repeat).await? {
-                return failed(run, input.state, failure, false);
+            let failure = check_power_cut(self.runner.pool, &input, is_confirmation).await?;
+            if let Some(failure) = failure {
+                let fault = InjectedFault { page_cache_kept: false, ..fault };
+                return Ok(Some(FaultFailure::new(run, input.state, failure, fault)));
             }
         }
-        self.delete_recording(Some(&run)).await.map(|()| None)
+        self.delete_recording(&run).await?;
+        Ok(None)
     }
 
-    fn update_coverage(&self, fault: InjectedFault, ran: &FaultRun, measured_bytes: u64) {
+    fn update_coverage(&self, fault: InjectedFault, fault_run: &FaultRun, measured_bytes: u64) {
         let kind = fault.kind;
         let mut report = self.report.borrow_mut();
         let Some(coverage) = report.faults.iter_mut().find(|coverage| coverage.kind == kind) else {
             return;
         };
-        if !ran.is_reached && may_be_enough_space(fault, measured_bytes) {
+
+        // This fault only came from measuring too much space, so it is taken off the list and leaves no gap.
+        if !fault_run.is_reached && may_be_enough_space(fault, measured_bytes) {
             coverage.points -= 1;
             return;
         }
+
         coverage.tried += 1;
-        coverage.checked += usize::from(ran.is_reached && ran.run.is_some());
-        coverage.unreached += usize::from(!ran.is_reached);
-        coverage.hung += usize::from(matches!(ran.end, WorkloadEnd::Hung(_)));
-        coverage.read_only += usize::from(ran.is_read_only);
+        if !fault_run.is_reached {
+            coverage.unreached += 1;
+        } else if fault_run.run.is_some() {
+            coverage.checked += 1;
+        }
+        if matches!(fault_run.end, WorkloadEnd::Hung(_)) {
+            coverage.hung += 1;
+        }
+        if fault_run.is_read_only {
+            coverage.read_only += 1;
+        }
     }
 
-    async fn delete_recording(&self, run: Option<&WorkloadRun>) -> Result<()> {
-        match run {
-            Some(run) => self.runner.pool.saved.delete_recording(run.id).await,
-            None => Ok(()),
-        }
+    async fn delete_recording(&self, run: &WorkloadRun) -> Result<()> {
+        self.runner.pool.saved.delete_recording(run.id).await
     }
 }
 
-/// Whether the workload may fit into the space that this fault leaves, although it was measured to need more. While ext4
-/// allocates a delayed write, it counts the blocks as both reserved and used, so the measurement can be twice too high.
+fn control_error(problem: &str, detail: &str) -> Error {
+    let hint = "to test I/O errors, the workload must be repeatable, and the check must also pass in the VM that \
+        has just run it";
+    Error::refused(format!("{problem}, without any fault"), hint).detail(detail)
+}
+
+/// Whether the workload may fit into the space that this fault leaves, although the control run seemed to need more.
+///
+/// While ext4 allocates a delayed write, it counts the blocks as both reserved and used. So the measured space can be
+/// up to twice the real need.
 fn may_be_enough_space(fault: InjectedFault, measured_bytes: u64) -> bool {
     fault.kind == IoFault::Full && fault.number >= measured_bytes / 2
 }
 
+/// Checks a crash state. A confirmation takes no shortcuts: it gets a new fork and its own health check.
 async fn check_power_cut(
     pool: &ForkPool<'_, '_>,
     input: &CheckInput,
-    is_repeat: bool,
+    is_confirmation: bool,
 ) -> Result<Option<CheckFailure>> {
-    if is_repeat {
+    if is_confirmation {
         pool.check(pool.fresh_fork().await?, input, HealthTiming::Now).await
     } else {
         pool.check(pool.any_fork().await?, input, HealthTiming::Deferred).await
@@ -226,90 +279,118 @@ async fn check_power_cut(
 /// The disk after a power cut that loses every unflushed write.
 fn flushed_only(events: &[DiskEvent], point: usize) -> CrashState {
     let whole = CrashState::whole(point, false);
-    whole.losing(0..whole.unflushed(events).count())
+    let unflushed_count = whole.unflushed(events).count();
+    whole.losing(0..unflushed_count)
 }
 
-/// After the first mark that follows the fault, because a later flush may repair the loss, and at the end.
+/// The crash points to check in a run with a fault. The end is not enough, because a later flush may repair the loss.
+/// So the power is also cut right after the first mark that follows the failed request.
 fn cut_points(events: &[DiskEvent]) -> Vec<usize> {
-    let fault = events.iter().position(DiskEvent::is_failed_request).unwrap_or(events.len());
-    let after_mark =
-        (fault..events.len()).find(|index| events[*index].mark().is_some()).map(|index| index + 1);
-    after_mark.filter(|point| *point < events.len()).into_iter().chain([events.len()]).collect()
+    let end = events.len();
+    let fault_index = events.iter().position(DiskEvent::is_failed_request).unwrap_or(end);
+    let next_mark = (fault_index..end).find(|index| events[*index].mark().is_some());
+    match next_mark {
+        Some(index) if index + 1 < end => vec![index + 1, end],
+        _ => vec![end],
+    }
 }
 
-/// All faults, in the order to try them: the kinds take turns, and each is spread over the whole workload.
+/// Lists the faults of these kinds that the control run could have met, in the order in which to try them.
+///
+/// A budget may cut the list short. So the kinds take turns, and each kind covers the whole workload early.
 fn list_faults(kinds: &[IoFault], control: &FaultRun, layout: &DiskLayout) -> Vec<InjectedFault> {
-    let all_events = control.run.iter().flat_map(|run| &run.events);
-    let events: Vec<_> = all_events
-        .skip_while(|event| event.note() != Some(RecordingNote::WorkloadBegins))
-        .collect();
-    let numbered = |is_counted: fn(&DiskEvent) -> bool| {
-        (1..=NTH_REQUEST_MAX).zip(events.iter().filter(move |event| is_counted(event)))
-    };
-    // If ext4 cannot write its journal, it stops accepting writes, so the program gets little chance to go wrong.
-    let (journal_writes, data_writes): (Vec<_>, Vec<_>) = numbered(DiskEvent::is_write)
-        .partition(|(_, event)| layout.purpose(event.range().start).is_some());
-    let numbers =
-        |requests: Vec<(u64, _)>| requests.into_iter().map(|(number, _)| number).collect();
-    let blocks = control.used_bytes.div_ceil(BLOCK_BYTES);
-    let levels = blocks.min(SPACE_LEVELS_MAX);
-    let series: [(IoFault, bool, Vec<u64>); 4] = [
-        (IoFault::Write, false, numbers(data_writes)),
-        (IoFault::Flush, false, numbers(numbered(|event| *event == DiskEvent::Flush).collect())),
-        (
-            IoFault::Full,
-            false,
-            (0..levels).map(|level| level * blocks / levels * BLOCK_BYTES).collect(),
-        ),
-        (IoFault::Write, true, numbers(journal_writes)),
-    ];
-    let mut ranked = Vec::new();
-    for (kind, is_last, numbers) in series.into_iter().filter(|(kind, ..)| kinds.contains(kind)) {
-        let mut spread: Vec<_> = numbers.into_iter().enumerate().collect();
-        // Reversed bits visit eight faults as 0, 4, 2, 6, 1, 5, 3, 7.
-        spread.order_by_key(|(index, _)| index.reverse_bits());
-        for (turn, (_, number)) in spread.into_iter().enumerate() {
-            ranked.push(((is_last, turn), InjectedFault::new(kind, number)));
+    let events = workload_events(control);
+
+    // A write or a flush is identified by its number, counted from 1.
+    let mut data_writes = Vec::new();
+    let mut metadata_writes = Vec::new();
+    let writes = events.iter().filter(|event| event.is_write());
+    for (number, write) in (1..=NTH_REQUEST_MAX).zip(writes) {
+        if layout.purpose(write.range().start).is_some() {
+            metadata_writes.push(number);
+        } else {
+            data_writes.push(number);
         }
     }
-    ranked.order_by_key(|(rank, _)| *rank);
-    ranked.into_iter().map(|(_, fault)| fault).collect()
+    let flush_count = events.iter().filter(|event| **event == DiskEvent::Flush).count();
+    let flushes: Vec<u64> = (1..=NTH_REQUEST_MAX).take(flush_count).collect();
+
+    let series = [
+        spread_faults(IoFault::Write, &data_writes),
+        spread_faults(IoFault::Flush, &flushes),
+        spread_faults(IoFault::Full, &free_space_levels(control.used_bytes)),
+    ];
+    let rounds = series.iter().map(Vec::len).max().unwrap_or(0);
+    let mut faults: Vec<InjectedFault> = Vec::new();
+    for round in 0..rounds {
+        faults.extend(series.iter().filter_map(|kind_faults| kind_faults.get(round)));
+    }
+
+    // The file system's own writes come last. If ext4 cannot write its journal, it stops accepting writes, so the
+    // program gets little chance to go wrong.
+    faults.extend(spread_faults(IoFault::Write, &metadata_writes));
+    faults.retain(|fault| kinds.contains(&fault.kind));
+    faults
 }
 
+/// The events from the start of the workload. The requests of the mount come before it, and faults do not count them.
+fn workload_events(fault_run: &FaultRun) -> &[DiskEvent] {
+    let Some(run) = &fault_run.run else { return &[] };
+    let start =
+        run.events.iter().position(|event| event.note() == Some(RecordingNote::WorkloadBegins));
+    &run.events[start.unwrap_or(run.events.len())..]
+}
+
+/// The amounts of free space to try, in bytes: whole blocks in even steps, from none to almost all that is needed.
+fn free_space_levels(needed_bytes: u64) -> Vec<u64> {
+    let blocks = needed_bytes.div_ceil(BLOCK_BYTES);
+    let levels = blocks.min(SPACE_LEVELS_MAX);
+    (0..levels).map(|level| level * blocks / levels * BLOCK_BYTES).collect()
+}
+
+/// Makes a fault of each number, in an order in which any prefix is spread over the whole list.
+fn spread_faults(kind: IoFault, numbers: &[u64]) -> Vec<InjectedFault> {
+    // Sorting by the reversed bits visits eight indices as 0, 4, 2, 6, 1, 5, 3, 7.
+    let mut indices: Vec<usize> = (0..numbers.len()).collect();
+    indices.order_by_key(|index| index.reverse_bits());
+    indices.into_iter().map(|index| InjectedFault::new(kind, numbers[index])).collect()
+}
+
+/// Warns about faults that were not reached or not tried, and about runs that hung.
 fn warn_about_gaps(report: &mut CrashReport) {
-    let sum = |count: fn(&FaultCoverage) -> usize| report.faults.iter().map(count).sum::<usize>();
-    let (points, tried) = (sum(|it| it.points), sum(|it| it.tried));
-    let (unreached, hung) = (sum(|it| it.unreached), sum(|it| it.hung));
-    let mut warn =
-        |kind, message: String, hint| report.warnings.push(CrashWarning::new(kind, message, hint));
+    let points: usize = report.faults.iter().map(|coverage| coverage.points).sum();
+    let tried: usize = report.faults.iter().map(|coverage| coverage.tried).sum();
+    let unreached: usize = report.faults.iter().map(|coverage| coverage.unreached).sum();
+    let hung: usize = report.faults.iter().map(|coverage| coverage.hung).sum();
+
     if points == 0 {
-        warn(
+        report.warnings.push(CrashWarning::new(
             CrashWarningKind::FaultNotReached,
-            "the workload reaches none of the chosen faults".to_owned(),
+            "the workload reaches none of the chosen faults",
             "a write or flush can only fail if the program syncs, and a disk only fills up if the files grow",
-        );
+        ));
     } else if unreached > 0 {
-        warn(
+        report.warnings.push(CrashWarning::new(
             CrashWarningKind::FaultNotReached,
             format!(
                 "{unreached} of {tried} runs ended before their fault, and do not count as passes"
             ),
             "the workload's disk requests differ from run to run; make it repeatable",
-        );
+        ));
     }
     if hung > 0 {
-        warn(
+        report.warnings.push(CrashWarning::new(
             CrashWarningKind::WorkloadHung,
             format!("{hung} of {tried} runs did not end by themselves, and were stopped"),
             "make the program, or the workload's command, give up after an I/O error",
-        );
+        ));
     }
     if tried < points {
-        warn(
+        report.warnings.push(CrashWarning::new(
             CrashWarningKind::Unfinished,
             format!("{} of {points} faults were not tried", points - tried),
             "shorten the workload, or raise the budget with --max-faults or --max-time",
-        );
+        ));
     }
 }
 
@@ -320,7 +401,8 @@ mod tests {
 
     #[test]
     fn faults_count_from_the_workload_and_spare_the_journal_until_last() {
-        let (data, journal) = (DiskEvent::Write(1 << 20, 4096), DiskEvent::Write(0, 4096));
+        let data = DiskEvent::Write(1 << 20, 4096);
+        let journal = DiskEvent::Write(0, 4096);
         let mount = [journal.clone(), DiskEvent::Flush, RecordingNote::WorkloadBegins.into()];
         let commit = [data, journal, DiskEvent::Flush];
         let run = WorkloadRun::from_events(

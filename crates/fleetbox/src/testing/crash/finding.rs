@@ -1,4 +1,6 @@
-//! Owns the public description of a crash state that fails.
+//! The public types that describe a finding: a crash state on which the check failed, and what was lost in it.
+//!
+//! They are plain data. `explain` fills them in, and `text` prints them.
 
 use crate::base::words::words;
 use crate::model::crash::{CrashModel, InjectedFault};
@@ -59,12 +61,13 @@ pub struct CrashFinding {
     pub replay: String,
     /// The command that opens a shell with this state mounted.
     pub shell: String,
-    /// The [I/O error](super::CrashTest::io_errors) that was injected, if any. The finding then lists no files or blocks.
+    /// The [I/O error](super::CrashTest::io_errors) that was injected, if any. The finding then lists no files or
+    /// blocks.
     pub fault: Option<InjectedFault>,
     /// Whether the power was cut a second time, [during the recovery](super::CrashTest::recovery).
     pub is_during_recovery: bool,
-    /// How many other states or runs failed in the same way. Only [`CrashTest::all_findings`](super::CrashTest::all_findings)
-    /// looks for them.
+    /// How many other states or runs failed in the same way. Only
+    /// [`CrashTest::all_findings`](super::CrashTest::all_findings) looks for them.
     pub alike: usize,
 }
 

@@ -1,4 +1,7 @@
-//! Owns the findings of one crash test: it shrinks, explains and stores each, and writes the page of the first.
+//! Collects the findings of one crash test.
+//!
+//! Each confirmed failure is shrunk, explained, and stored in the test's snapshot so that it can be replayed. At the
+//! end of the test, the findings go into the report, and the first one gets an HTML page.
 
 use super::explain::{BlockOwners, explain};
 use super::forks::ForkPool;
@@ -14,11 +17,14 @@ use crate::model::crash::{FaultRecord, FindingRecord, InjectedFault, RecordingId
 pub(super) struct FindingList<'a, 'c> {
     test: &'a CrashTest,
     pool: &'a ForkPool<'a, 'c>,
+    /// The findings for the report. The keys are needed to count their duplicates at the end.
     findings: Vec<(FindingKey, CrashFinding)>,
+    /// The same findings in their stored form.
     records: Vec<FindingRecord>,
     page: Option<FindingPageData>,
 }
 
+/// What the page needs to know about the first finding. The page also shows the final report, so it is written last.
 struct FindingPageData {
     run: WorkloadRun,
     verdicts: Vec<PointVerdict>,
@@ -34,24 +40,31 @@ impl<'a, 'c> FindingList<'a, 'c> {
         self.findings.is_empty()
     }
 
+    /// Whether the replay of some finding needs this recording.
     pub(super) fn uses_recording(&self, id: RecordingId) -> bool {
         self.records.iter().any(|record| record.recording_id() == id)
     }
 
+    /// Shrinks, explains and stores a failure. `verdicts` are the results for the other states of its recording.
     pub(super) async fn add(
         &mut self,
         mut found: ConfirmedFailure<'_>,
         fault: Option<InjectedFault>,
         verdicts: Vec<PointVerdict>,
     ) -> Result<()> {
-        let (test, saved) = (self.test, self.pool.saved);
+        let test = self.test;
+        let saved = self.pool.saved;
         test.progress.say("shrinking and explaining the finding");
-        // After a fault, the failed request matters, and not which other blocks are lost.
-        let is_shrunk = fault.is_some()
-            || minimize::lose_fewest_blocks(self.pool, &mut found, test.finds_all).await?;
-        let explained =
-            explain(self.pool, &found, saved.finding_name(self.findings.len()), fault).await?;
-        let fault = fault.map(|injected| FaultRecord {
+
+        // After an I/O error the failed request is what matters, so the lost blocks need no shrinking.
+        let mut is_shrunk = true;
+        if fault.is_none() {
+            is_shrunk = minimize::lose_fewest_blocks(self.pool, &mut found, test.finds_all).await?;
+        }
+        let name = saved.finding_name(self.findings.len());
+        let explained = explain(self.pool, &found, name, fault).await?;
+
+        let fault_record = fault.map(|injected| FaultRecord {
             injected,
             workload: test.workload_command.clone(),
             workload_timeout: test.workload_timeout,
@@ -59,20 +72,20 @@ impl<'a, 'c> FindingList<'a, 'c> {
         });
         self.records.push(FindingRecord {
             causes: explained.finding.causes.clone(),
-            fault,
+            fault: fault_record,
             ..saved.settings.clone().into_finding(found.run.id, found.state)
         });
         saved.store_findings(&self.records).await?;
+
         self.findings.push((found.key, CrashFinding { is_shrunk, ..explained.finding }));
-        self.page.get_or_insert_with(|| FindingPageData {
-            run: WorkloadRun::from_events(found.run.id, found.run.events.clone()),
-            verdicts,
-            owners: explained.owners,
-        });
+        if self.page.is_none() {
+            let run = WorkloadRun::from_events(found.run.id, found.run.events.clone());
+            self.page = Some(FindingPageData { run, verdicts, owners: explained.owners });
+        }
         Ok(())
     }
 
-    /// Puts the findings into the report, and the report on a page.
+    /// Adds the findings to the report, and writes the page. If the page cannot be written, that is only printed.
     pub(super) async fn finish(
         self,
         groups: &FindingGroups,
@@ -82,24 +95,23 @@ impl<'a, 'c> FindingList<'a, 'c> {
         for (key, finding) in self.findings {
             report.add_finding(CrashFinding { alike: groups.alike(&key), ..finding });
         }
-        if groups.overflow() > 0 {
+        let overflow = groups.overflow();
+        if overflow > 0 {
             report.warnings.push(CrashWarning::new(
                 CrashWarningKind::Unfinished,
-                format!(
-                    "{} more failures are unlike the first {GROUPS_MAX} findings",
-                    groups.overflow()
-                ),
+                format!("{overflow} more failures are unlike the first {GROUPS_MAX} findings"),
                 "make the check print the same words for the same kind of damage",
             ));
         }
+
         let Some(FindingPageData { run, verdicts, owners }) = &self.page else { return };
         let page = FindingPage { run, state: &self.records[0].state, verdicts, owners, layout };
         match page.write(self.pool.saved, report).await {
             Ok(path) => report.page = Some(path),
-            Err(e) => self
-                .test
-                .progress
-                .say(&format!("cannot write the finding's failure page: {}", e.report())),
+            Err(e) => {
+                let message = format!("cannot write the finding's failure page: {}", e.report());
+                self.test.progress.say(&message);
+            }
         }
     }
 }

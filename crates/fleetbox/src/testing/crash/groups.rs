@@ -1,16 +1,20 @@
-//! Owns deciding which failures are alike, so that a test that reports all findings reports each bug once.
+//! Groups similar failures, so that a crash test that reports all its findings reports each bug only once.
+//!
+//! One bug usually makes many crash states fail, with messages that differ only in numbers. So each failure is reduced
+//! to a [`FindingKey`]. The first confirmed failure with a key becomes a finding, and later ones are only counted.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use super::CrashFailure;
 use super::forks::CheckFailure;
 
-/// More groups than this suggest a message that differs every time.
+/// The most findings that a test reports. More groups than this suggest a message that differs every time.
 pub(super) const GROUPS_MAX: usize = 20;
-/// A word of hexadecimal digits that is at least this long is taken for a hash or an address.
+/// A word of at least this many hexadecimal digits is assumed to be a hash or an address.
 const HASH_CHARS_MIN: usize = 8;
 
-/// The same message after a power cut and after an I/O error is likely to have two different causes.
+/// How a failure was provoked. It is part of the key, because the same message after a power cut and after an I/O error
+/// is likely to have two different causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SearchMode {
     PowerCut,
@@ -18,42 +22,42 @@ pub(super) enum SearchMode {
     Fault { is_disk_full: bool, page_cache_kept: bool },
 }
 
-/// Failures with equal keys are alike.
+/// Failures with equal keys are assumed to show the same bug.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FindingKey {
     pub mode: SearchMode,
     kind: CrashFailure,
+    /// The message without the parts that vary from state to state.
     shape: String,
 }
 
 impl FindingKey {
-    /// A check that prints nothing says too little, so then the step of the workload tells failures apart.
     pub(super) fn new(
         mode: SearchMode,
         failure: &CheckFailure,
         last_mark: Option<&String>,
     ) -> Self {
-        let mut shape = mask_numbers(&failure.message);
-        if failure.is_silent {
-            // Its exit code is all that it says.
-            shape = format!(
-                "{} {}",
-                failure.message,
-                mask_numbers(last_mark.map_or("", String::as_str))
-            );
-        }
+        let shape = if failure.is_silent {
+            // The message of a check that prints nothing is only its exit code, so that number is kept. This alone
+            // tells too little, so the last mark adds which step the workload had reached.
+            let last_mark = last_mark.map_or("", String::as_str);
+            format!("{} {}", failure.message, mask_numbers(last_mark))
+        } else {
+            mask_numbers(&failure.message)
+        };
         Self { mode, kind: failure.kind, shape }
     }
 }
 
-/// The words and lines of the text, each only once, with numbers and hashes masked. So "lost 3" is like "lost 4, 5".
+/// Reduces a text to its distinct words, without digits and hashes. So "lost 3" and "lost 4, lost 5" both become
+/// "lost".
 fn mask_numbers(text: &str) -> String {
     let mut words: Vec<String> = Vec::new();
-    for word in text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()) {
-        let digits = word.trim_start_matches("0x");
-        let is_hash =
-            digits.len() >= HASH_CHARS_MIN && digits.chars().all(|c| c.is_ascii_hexdigit());
-        let letters: String = word.chars().filter(|c| !is_hash && !c.is_ascii_digit()).collect();
+    for word in text.split(|c: char| !c.is_alphanumeric()) {
+        if looks_like_hash(word) {
+            continue;
+        }
+        let letters: String = word.chars().filter(|c| !c.is_ascii_digit()).collect();
         if !letters.is_empty() && !words.contains(&letters) {
             words.push(letters);
         }
@@ -61,21 +65,28 @@ fn mask_numbers(text: &str) -> String {
     words.join(" ")
 }
 
-/// The confirmed findings of one test, each with the number of further failures like it.
+fn looks_like_hash(word: &str) -> bool {
+    let digits = word.trim_start_matches("0x");
+    digits.len() >= HASH_CHARS_MIN && digits.chars().all(|c| c.is_ascii_hexdigit())
+}
+
+/// The keys of one test's confirmed findings, each with the number of its duplicates.
 #[derive(Default)]
 pub(super) struct FindingGroups {
     groups: RefCell<Vec<FindingGroup>>,
-    /// Failures that found no room.
-    overflow: std::cell::Cell<usize>,
+    /// The number of failures that matched no group after [`GROUPS_MAX`] was reached.
+    overflow: Cell<usize>,
 }
 
 struct FindingGroup {
     key: FindingKey,
+    /// The number of failures with this key, apart from the finding itself.
     alike: usize,
 }
 
 impl FindingGroups {
-    /// Counts the failure, unless it would start a new group.
+    /// Counts the failure as a duplicate or as overflow, and returns true. If it could start a new group instead, this
+    /// changes nothing and returns false, so that the caller can confirm the failure first.
     pub(super) fn count_if_known(&self, key: &FindingKey) -> bool {
         let mut groups = self.groups.borrow_mut();
         let is_full = groups.len() >= GROUPS_MAX;
@@ -87,17 +98,20 @@ impl FindingGroups {
         true
     }
 
-    /// Returns whether the failure has started a new group.
+    /// Adds a confirmed failure, and returns whether it has started a new group.
     pub(super) fn add(&self, key: &FindingKey) -> bool {
-        let is_new = !self.count_if_known(key);
-        self.groups
-            .borrow_mut()
-            .extend(is_new.then(|| FindingGroup { key: key.clone(), alike: 0 }));
-        is_new
+        if self.count_if_known(key) {
+            return false;
+        }
+        self.groups.borrow_mut().push(FindingGroup { key: key.clone(), alike: 0 });
+        true
     }
 
+    /// The number of duplicates of the finding with this key.
     pub(super) fn alike(&self, key: &FindingKey) -> usize {
-        self.groups.borrow().iter().find(|group| group.key == *key).map_or(0, |group| group.alike)
+        let groups = self.groups.borrow();
+        let group = groups.iter().find(|group| group.key == *key);
+        group.map_or(0, |group| group.alike)
     }
 
     pub(super) fn overflow(&self) -> usize {

@@ -1,4 +1,7 @@
-//! Owns where the file system keeps its own blocks on the recorded disk.
+//! Tells the file system's own blocks on the recorded disk, such as its journal, from blocks that may belong to files.
+//!
+//! The crash agent reports these ranges after it has formatted the disk. They let a crash test skip states that only
+//! differ in metadata that no mount would show, and label the writes on a finding's page.
 
 use std::ops::Range;
 
@@ -6,22 +9,22 @@ use serde::Deserialize;
 
 use crate::base::erased::sort::Sort;
 
-/// Ranges beyond this count as file data, which only costs more states.
+/// Bounds each list that a guest sends. Any further ranges are treated as file data, which only costs more states.
 const RANGES_MAX: usize = 4096;
 
-/// Byte ranges in the order of the disk.
+/// The byte ranges of the file system's own blocks. Lookups require [`DiskLayout::sorted`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct DiskLayout {
     pub journal: Vec<Range<u64>>,
     /// Superblocks, bitmaps and inode tables.
     pub metadata: Vec<Range<u64>>,
-    /// The trees of btrfs. Nothing refers to a new block of them until a flush and a new superblock have followed it.
+    /// The trees of btrfs. Nothing refers to a new tree block until a flush and a new superblock have followed it.
     pub copy_on_write: Vec<Range<u64>>,
 }
 
 impl DiskLayout {
-    /// Makes a guest's answer fit for lookups.
+    /// Bounds the lists that a guest has sent, and sorts them for binary search.
     pub(super) fn sorted(mut self) -> Self {
         for ranges in [&mut self.journal, &mut self.metadata, &mut self.copy_on_write] {
             ranges.truncate(RANGES_MAX);
@@ -30,7 +33,8 @@ impl DiskLayout {
         self
     }
 
-    /// What the block at this offset is for, unless it may belong to a file or a directory.
+    /// Describes the block at this offset if it is one of the file system's own. Returns `None` if it may belong to a
+    /// file or a directory.
     pub(super) fn purpose(&self, offset: u64) -> Option<&'static str> {
         if contains(&self.journal, offset) {
             Some("the file system's journal")
@@ -41,19 +45,21 @@ impl DiskLayout {
         }
     }
 
-    /// Whether a write to this offset changes nothing by itself that a mount would show.
+    /// Whether a write to this offset has no visible effect until a later write refers to it.
     pub(super) fn is_invisible(&self, offset: u64) -> bool {
         contains(&self.copy_on_write, offset)
     }
 }
 
-fn contains(ranges: &[Range<u64>], offset: u64) -> bool {
-    let next = ranges.partition_point(|range| range.end <= offset);
-    ranges.get(next).is_some_and(|range| range.contains(&offset))
+fn contains(sorted_ranges: &[Range<u64>], offset: u64) -> bool {
+    let candidate = sorted_ranges.partition_point(|range| range.end <= offset);
+    sorted_ranges.get(candidate).is_some_and(|range| range.contains(&offset))
 }
 
-/// Whether the journal makes it irrelevant which of the file system's own unflushed blocks reach the disk. It does if a flush separates
-/// each commit record from its transaction.
+/// Whether the journal keeps the file system consistent, no matter which of its own unflushed blocks reach the disk.
+///
+/// That requires a flush between each transaction and its commit record, and a replay of the journal. Some mount
+/// options turn off one or the other.
 pub(super) fn is_journal_ordered(mount_options: &str) -> bool {
     let unordered = ["nobarrier", "barrier=0", "journal_async_commit", "noload", "norecovery"];
     !mount_options.split(',').any(|option| unordered.contains(&option))

@@ -1,25 +1,38 @@
-//! Names the limits that kept a crash test from trying everything that it was asked to.
+//! Writes the `limit` lines of a crash test's report, which say where the test tried less than everything.
+//!
+//! This file covers the limits that follow from the report's counts, such as unchecked states. Each stage adds the
+//! limits that only it can see. A limit keeps a test from being called exhaustive, but does not change its outcome.
 
 use super::{CrashReport, RecoveryCoverage};
 
-/// The limits that the report's counts reveal. Each stage adds those that only it can see.
+/// Returns one sentence for each kind of count in the report that falls short.
 pub(super) fn from_counts(report: &CrashReport) -> Vec<String> {
     let mut limits = Vec::new();
     if report.checked < report.states {
         let unchecked = report.states - report.checked;
         limits.push(format!("{unchecked} of {} states were not checked", report.states));
     }
-    for coverage in report.models.iter().filter(|it| !it.has_all_subsets) {
-        let model = coverage.model;
-        limits.push(format!(
-            "only some subsets of the unflushed blocks were tried in the {model} model"
-        ));
+
+    for coverage in &report.models {
+        if !coverage.has_all_subsets {
+            let model = coverage.model;
+            limits.push(format!(
+                "only some subsets of the unflushed blocks were tried in the {model} model"
+            ));
+        }
     }
-    limits.extend(report.recovery.iter().flat_map(recovery_limits));
-    for coverage in report.faults.iter().filter(|it| it.checked < it.points) {
-        let unchecked = coverage.points - coverage.checked;
-        let points = coverage.points;
-        limits.push(format!("{unchecked} of {points} `{}` faults were not checked", coverage.kind));
+
+    if let Some(coverage) = &report.recovery {
+        limits.extend(recovery_limits(coverage));
+    }
+
+    for coverage in &report.faults {
+        if coverage.checked < coverage.points {
+            let unchecked = coverage.points - coverage.checked;
+            let points = coverage.points;
+            let kind = coverage.kind;
+            limits.push(format!("{unchecked} of {points} `{kind}` faults were not checked"));
+        }
     }
     limits
 }

@@ -1,4 +1,9 @@
-//! Owns [`Marks`], and the relay that carries a workload's marks from the guest into the recording.
+//! Adds a workload's marks to the recording of its disk. A mark is a line that says which change the program has just
+//! acknowledged.
+//!
+//! Only the host can write to the recording. Rust code does so directly, through [`Marks::add`]. Marks made in the
+//! guest are collected by the crash agent and placed by the [`MarkRelay`]. The agent may send them at any time, so the
+//! relay reads its connection for the whole run, and [`Marks`] sends its own requests to the agent through the relay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,9 +18,10 @@ use super::{DISK_NAME, shell};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// A mark must not wait for a guest that the workload has paused or cut off.
+/// How long [`Marks::add`] waits for the agent. This is short, because the workload may have paused or disconnected the
+/// guest.
 const EVIDENCE_WAIT: Duration = Duration::from_secs(2);
-/// Well above what an honest agent sends.
+/// Bounds the memory for the file changes that a guest reports. A correct agent sends far less.
 const CHANGES_BYTES_MAX: usize = 8 << 20;
 
 /// Records which changes a program has acknowledged during a crash test's workload.
@@ -37,6 +43,7 @@ pub struct Marks {
     relay: mpsc::UnboundedSender<RelayedRequest>,
 }
 
+/// A request that the relay sends to the agent on behalf of a [`Marks`].
 #[derive(Debug)]
 struct RelayedRequest {
     request: AgentRequest,
@@ -60,8 +67,11 @@ impl Marks {
     /// not running.
     pub async fn add(&self, text: impl Into<String>) -> Result<()> {
         self.vm.place_mark(DISK_NAME, text.into()).await?;
-        // This only collects evidence for the explanation. The relay reports an agent that has failed.
-        drop(tokio::time::timeout(EVIDENCE_WAIT, self.ask::<()>(AgentRequest::NoteMark)).await);
+
+        // The mark is recorded now. The agent only needs to know about it to report which files have changed so far,
+        // which helps to explain a finding. So errors are ignored here; the relay reports an agent that has failed.
+        let notification = self.ask::<()>(AgentRequest::NoteMark);
+        drop(tokio::time::timeout(EVIDENCE_WAIT, notification).await);
         Ok(())
     }
 
@@ -77,24 +87,29 @@ impl Marks {
         let paths: OutputPaths = self.ask(AgentRequest::OpenOutput).await?;
         let mut command = shell::workload(&self.vm, &self.mount_point, line);
         let output = command.args([paths.stdout, paths.stderr]).output().await?;
-        // The agent sends the command's last marks before this answer.
+
+        // The agent sends the command's last marks before this answer, so they are all recorded when it arrives.
         let tail: String = self.ask(AgentRequest::CloseOutput { number: paths.number }).await?;
-        shell::require_success(&output.status, &(tail + &output.stderr_text()))
-            .map_err(|e| self.vm.mine(e))
+        let text = tail + &output.stderr_text();
+        shell::require_success(&output.status, &text).map_err(|e| self.vm.mine(e))
     }
 
+    /// Sends a request to the agent through the relay, and waits for the answer.
     pub(super) async fn ask<T: DeserializeOwned>(&self, request: AgentRequest) -> Result<T> {
-        let ended =
+        let relay_ended =
             || Error::new(ErrorKind::NotRunning, "the workload is no longer being recorded");
-        let (answer, answered) = oneshot::channel();
-        self.relay.send(RelayedRequest { request, answer }).map_err(|_| ended())?;
-        answered.await.map_err(|_| ended())?.into_answer()
+        let (sender, receiver) = oneshot::channel();
+        self.relay.send(RelayedRequest { request, answer: sender }).map_err(|_| relay_ended())?;
+        let message = receiver.await.map_err(|_| relay_ended())?;
+        message.into_answer()
     }
 }
 
-/// Talks to the agent while the workload runs.
+/// The only user of the agent's connection while a workload runs.
 pub(super) struct MarkRelay {
+    /// The handle to give to the workload.
     pub marks: Marks,
+    /// The file changes that the agent has reported so far.
     pub changes: Vec<FileChange>,
     requests: mpsc::UnboundedReceiver<RelayedRequest>,
 }
@@ -106,13 +121,15 @@ impl MarkRelay {
         Self { marks, changes: Vec::new(), requests }
     }
 
-    /// Runs until it is dropped, or fails.
+    /// Places the guest's marks, collects its file changes and forwards requests, until it is dropped or fails.
     pub(super) async fn run(&mut self, agent: &mut CrashAgent) -> Result<!> {
-        // The callers that wait for the agent's answers, oldest first. Nobody waits for that of an acknowledgement.
+        // The agent answers in order, so this queue has an entry for each unanswered request, oldest first. The entry
+        // is `None` for the relay's own acknowledgements, whose answer no caller needs.
         let mut waiting = VecDeque::new();
         let mut mark_count = 0;
         let mut marks_before_changes = 0;
         let mut changes_bytes = 0;
+
         loop {
             let message = tokio::select! {
                 message = agent.receive() => message?,
@@ -128,6 +145,7 @@ impl MarkRelay {
                     for text in texts {
                         self.marks.vm.place_mark(DISK_NAME, text).await?;
                     }
+                    // A `mark` command blocks the workload until its mark is in the recording.
                     if is_awaited {
                         agent.send(&AgentRequest::AcknowledgeMarks).await?;
                         waiting.push_back(None);
@@ -135,6 +153,8 @@ impl MarkRelay {
                 }
                 AgentMessage::HostMark => mark_count += 1,
                 AgentMessage::Changes(changes) => {
+                    // The agent sends the marks first, and then the changes that came before them. So these changes
+                    // belong after the marks that had been counted when the previous batch arrived.
                     for change in changes {
                         changes_bytes += size_of::<FileChange>() + change.path.len();
                         self.changes

@@ -1,4 +1,9 @@
-//! Owns making a failure smaller: the fewest lost blocks, and the first mark that the check misses.
+//! Narrows a confirmed failure down to what matters: the fewest lost blocks, and the first mark whose change is
+//! missing.
+//!
+//! Both searches run the check many times, so they use reused forks. A reused fork can fail because of what an earlier
+//! check has left in it. So each result is verified in a new fork, and if it does not hold there, the search is
+//! repeated with new forks only.
 
 use std::time::{Duration, Instant};
 
@@ -10,61 +15,82 @@ use crate::base::error::Result;
 use crate::model::crash::CrashState;
 use crate::testing::shrink::{ShrinkAttempt, shrink, without_runs};
 
-/// After this time a finding is reported as small as it is then.
+/// The time limit for shrinking. After it, the smallest failing state so far is reported.
 const SHRINK_TIME: Duration = Duration::from_mins(5);
 
-/// Gives lost blocks back for as long as the state fails in the same way. Returns whether no further one can be given back.
+/// Shrinks `found` by restoring lost blocks for as long as the state fails in the same way. Returns whether the result
+/// is minimal, which means that no further block can be restored.
+///
+/// With `keeps_group`, a smaller state must also fail with a similar message. A test that reports all findings needs
+/// that, or one finding could shrink into another.
 pub(super) async fn lose_fewest_blocks(
     pool: &ForkPool<'_, '_>,
     found: &mut ConfirmedFailure<'_>,
     keeps_group: bool,
 ) -> Result<bool> {
     let deadline = Instant::now() + SHRINK_TIME;
+    // A deferred health check would not show whether a smaller state has this problem too.
     if found.failure.kind == CrashFailure::Health {
         pool.stop_deferring_health().await;
     }
+
     loop {
         let attempt = async |state: &CrashState| {
             if Instant::now() >= deadline {
                 return Ok(ShrinkAttempt::OutOfBudget);
             }
-            let input = CheckInput::new(found.run, state.clone());
-            let failure =
-                pool.check(pool.any_fork().await?, &input, HealthTiming::Deferred).await?;
-            // Among several findings, one must not shrink into another.
-            let is_of_group = |failure: &_| {
-                FindingKey::new(found.key.mode, failure, input.marks.last()) == found.key
-            };
-            let is_alike = failure.is_some_and(|failure| {
-                failure.kind == found.failure.kind && (!keeps_group || is_of_group(&failure))
-            });
-            Ok(if is_alike { ShrinkAttempt::Fails } else { ShrinkAttempt::Passes })
+            try_smaller_state(pool, found, state, keeps_group).await
         };
         let shrunk = shrink(found.state.clone(), states_losing_fewer_blocks, attempt).await?;
         if shrunk.smallest == found.state {
             return Ok(shrunk.is_minimal);
         }
+
         let input = CheckInput::new(found.run, shrunk.smallest);
-        if let Some(failure) =
-            pool.check(pool.fresh_fork().await?, &input, HealthTiming::Now).await?
-        {
+        let fork = pool.fresh_fork().await?;
+        if let Some(failure) = pool.check(fork, &input, HealthTiming::Now).await? {
             found.state = input.state;
             found.failure = failure;
             return Ok(shrunk.is_minimal);
         }
+
+        // The smaller state passes in a new fork. If reused forks cannot be the reason, keep the original state.
+        // Otherwise shrink once more without them.
         if !pool.reuses_forks() {
             return Ok(false);
         }
-        // The smaller state failed only in a used fork, so used forks mislead.
         pool.stop_reusing_forks().await;
     }
+}
+
+/// Checks a candidate. One that fails in another way than `found` counts as passing.
+async fn try_smaller_state(
+    pool: &ForkPool<'_, '_>,
+    found: &ConfirmedFailure<'_>,
+    state: &CrashState,
+    keeps_group: bool,
+) -> Result<ShrinkAttempt> {
+    let input = CheckInput::new(found.run, state.clone());
+    let fork = pool.any_fork().await?;
+    let Some(failure) = pool.check(fork, &input, HealthTiming::Deferred).await? else {
+        return Ok(ShrinkAttempt::Passes);
+    };
+
+    if failure.kind != found.failure.kind {
+        return Ok(ShrinkAttempt::Passes);
+    }
+    if keeps_group && FindingKey::new(found.key.mode, &failure, input.marks.last()) != found.key {
+        return Ok(ShrinkAttempt::Passes);
+    }
+    Ok(ShrinkAttempt::Fails)
 }
 
 fn states_losing_fewer_blocks(state: &CrashState) -> Box<dyn Iterator<Item = CrashState> + '_> {
     Box::new(without_runs(state.lost()).map(|lost| state.losing(lost)))
 }
 
-/// The marks from the first one that makes the check fail. Empty if it also fails without any mark.
+/// Finds the first mark that makes the check fail, by checking the same disk with fewer marks. Returns that mark and
+/// all later ones before the crash. The list is empty if the check also fails without any mark.
 pub(super) async fn find_lost_marks(
     pool: &ForkPool<'_, '_>,
     found: &ConfirmedFailure<'_>,
@@ -72,31 +98,39 @@ pub(super) async fn find_lost_marks(
     if found.failure.kind != CrashFailure::Check {
         return Ok(Vec::new());
     }
+
     let input = CheckInput::new(found.run, found.state.clone());
     let mut count = fewest_failing_marks(pool, &input).await?;
     if count < input.marks.len() && pool.reuses_forks() {
-        // A check may also fail because of what an earlier one has left in its fork.
-        let fewer = input.with_first_marks(count);
-        if pool.check(pool.fresh_fork().await?, &fewer, HealthTiming::Now).await?.is_none() {
+        // The failure with fewer marks has only been seen in a reused fork so far.
+        let with_fewer_marks = input.with_first_marks(count);
+        let fork = pool.fresh_fork().await?;
+        if pool.check(fork, &with_fewer_marks, HealthTiming::Now).await?.is_none() {
             pool.stop_reusing_forks().await;
             count = fewest_failing_marks(pool, &input).await?;
         }
     }
-    Ok(count.checked_sub(1).map_or_else(Vec::new, |first| input.marks[first..].to_vec()))
+
+    if count == 0 {
+        return Ok(Vec::new());
+    }
+    Ok(input.marks[count - 1..].to_vec())
 }
 
-/// The check is known to fail with all of the input's marks.
+/// Bisects for the smallest number of marks with which the check fails. It is known to fail with all of them.
 async fn fewest_failing_marks(pool: &ForkPool<'_, '_>, input: &CheckInput) -> Result<usize> {
-    // A bisection: the check passes with fewer than `low` marks, and fails with `high`.
+    // The check passes with fewer than `low` marks, and fails with `high` marks.
     let mut low = 0;
     let mut high = input.marks.len();
     while low < high {
-        // Usually only the last mark is lost. Try that first, also because a check need not accept far too few marks.
-        let count = if high == input.marks.len() { high - 1 } else { usize::midpoint(low, high) };
-        let failure = pool
-            .check(pool.any_fork().await?, &input.with_first_marks(count), HealthTiming::Deferred)
-            .await?;
-        if failure.is_some() {
+        // Usually only the last mark is lost, so the first step leaves out just that one. This also avoids a false
+        // result from a check that rejects a disk which is far ahead of its marks.
+        let is_first_step = high == input.marks.len();
+        let count = if is_first_step { high - 1 } else { usize::midpoint(low, high) };
+
+        let fork = pool.any_fork().await?;
+        let with_fewer_marks = input.with_first_marks(count);
+        if pool.check(fork, &with_fewer_marks, HealthTiming::Deferred).await?.is_some() {
             high = count;
         } else {
             low = count + 1;

@@ -1,19 +1,23 @@
-//! Owns [`CrashTest`] and its settings. `pipeline` runs these stages:
+//! Crash tests, which check that a program's data survives a power cut. This file defines their builder, [`CrashTest`].
 //!
-//! | stage | file |
-//! |---|---|
-//! | make the disk, run the setup, save the VM | `prepare`, `saved` |
-//! | record the workload, once for each model | `record`, `marks` |
-//! | test the test | `controls` |
-//! | enumerate the states, and order them | `states`, `order` |
-//! | check each in isolation, and confirm a failure | `search`, `forks`, `restart` |
-//! | optionally, record recoveries and search those too | `recovery` |
-//! | optionally, run the workload with I/O errors | `faults`, `fault_run` |
-//! | group and shrink the failures | `groups`, `findings`, `minimize` |
-//! | say what was left out | `limits`, `blind_spots` |
-//! | explain the findings | `explain`, `causes`, `text`, `page` |
+//! A test records the disk requests of the user's *workload*, along with its *marks*: lines that say which changes the
+//! program has acknowledged. It does so once for each *model* of when the kernel writes data back. From a recording it
+//! builds the *crash states* that a power cut could leave on the disk, and runs the user's *check* on each one in a
+//! fork of the VM. A state that fails twice becomes a *finding*. The *uncrashed disk* is the state with every write.
 //!
-//! The work inside guests is done by the Python package in `guest/`, through `agent`.
+//! `pipeline` takes a test through these stages:
+//!
+//! 1. `validate` checks the settings. `prepare` creates the disk and runs the setup, and the VM is saved (`saved`).
+//! 2. `record` records the workload, while `marks` adds its marks to the recording.
+//! 3. `controls` tests the check itself: it must pass without a crash, and should notice lost writes.
+//! 4. `states` lists the crash states with the help of the disk's `layout`, and `order` ranks them.
+//! 5. `search` checks them in `forks`, each after a `restart`, and confirms the failures.
+//! 6. Optional `modes` cut the power again during a `recovery`, or inject I/O errors (`faults`, `fault_run`).
+//! 7. `groups` drops duplicate failures, and `findings` has the rest shrunk (`minimize`), explained (`explain`,
+//!    `causes`) and stored for `replay`.
+//! 8. `limits` and `blind_spots` add what was not tested to the `report`, which `text` and `page` display.
+//!
+//! The work inside a guest is done by the Python package in `guest/crash/`, which the host reaches through `agent`.
 
 mod agent;
 mod blind_spots;
@@ -23,6 +27,7 @@ mod controls;
 mod explain;
 mod fault_run;
 mod faults;
+mod file_system;
 mod files;
 mod finding;
 mod findings;
@@ -56,6 +61,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
+pub use self::file_system::FileSystem;
 pub use self::finding::{CrashFailure, CrashFinding, DifferingFile, FileDifference, LostBlock};
 pub use self::marks::Marks;
 pub use self::replay::CrashReplay;
@@ -67,48 +73,19 @@ use self::settings::{CheckSettings, DiskRole};
 use super::trial::ProgressReporter;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::words::{Worded, words};
 use crate::model::crash::{CrashModel, IoFault};
 
-/// The name of the extra disk.
+/// The name of the extra disk that a crash test attaches to the VM and records.
 const DISK_NAME: &str = "crash-test";
 const SUBSETS_MAX: usize = 100;
 const FORKS_MAX: usize = 256;
 const DEFAULT_MODELS: [CrashModel; 3] =
     [CrashModel::Lazy, CrashModel::Eager, CrashModel::Reordered];
 
+/// The user's workload, with its type erased.
 type CrashWorkload<'a> = &'a dyn Fn(Vm, Marks) -> LocalBoxFuture<'a, Result<()>>;
+/// The user's check, with its type erased. It receives the marks that were made before the crash.
 type CrashCheck<'a> = &'a dyn Fn(Vm, Vec<String>) -> LocalBoxFuture<'a, Result<()>>;
-
-words! {
-    /// The file system that a [`CrashTest`] uses. The matching `mkfs` tool must be installed in the guest.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-    #[non_exhaustive]
-    pub enum FileSystem {
-        /// ext4, from the package `e2fsprogs`.
-        Ext4 = "ext4",
-        /// XFS, from the package `xfsprogs`.
-        Xfs = "xfs",
-        /// btrfs, from the package `btrfs-progs`.
-        Btrfs = "btrfs",
-    }
-
-    /// Returns the file system type, as passed to `mount`.
-    pub fn as_str;
-}
-
-impl std::str::FromStr for FileSystem {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        Self::of_word(text).ok_or_else(|| {
-            Error::refused(
-                format!("{text:?} is not a supported file system"),
-                "use ext4, xfs or btrfs",
-            )
-        })
-    }
-}
 
 /// Tests crash consistency: whether a program's data survives a power cut.
 ///
@@ -150,7 +127,7 @@ pub struct CrashTest {
     flush_delay: Option<Duration>,
     models: Option<Vec<CrashModel>>,
     is_portable: bool,
-    /// The workload cannot be repeated.
+    /// Set by [`CrashTest::run`], whose workload cannot be repeated.
     runs_once: bool,
     is_strict: bool,
     allowed_outside: Vec<String>,
@@ -165,6 +142,7 @@ pub struct CrashTest {
     workload_timeout: Duration,
     check_timeout: Duration,
     allowed_health: Vec<String>,
+    /// The check and the workload, if they are shell commands. A finding stores them for its replay.
     check_command: Option<String>,
     workload_command: Option<String>,
     io_faults: Vec<IoFault>,
@@ -224,8 +202,8 @@ impl CrashTest {
         self
     }
 
-    /// Mounts the disk at this directory, such as `/var/lib/postgresql`. The directory's files, owner and mode are copied to the
-    /// disk. No process may be using it. Default: an empty `/data`.
+    /// Mounts the disk at this directory, such as `/var/lib/postgresql`. The directory's files, owner and mode are
+    /// copied to the disk. No process may be using it. Default: an empty `/data`.
     pub fn mount_point(mut self, path: impl Into<String>) -> Self {
         self.disk_role = DiskRole::for_mount_point(path.into());
         self
@@ -234,9 +212,9 @@ impl CrashTest {
     /// Tests the VM's [container](crate::VmBuilder::container), by making its volumes the recorded disk. This replaces
     /// the [mount point](CrashTest::mount_point).
     ///
-    /// The container is running and healthy when the setup, the workload and the check begin. A crash state fails if the
-    /// container exits on it, or does not become healthy within the [check's timeout](CrashTest::check_timeout). Shell
-    /// commands still run in the VM, where `in-container PROGRAM` runs a program in the container.
+    /// The container is running and healthy when the setup, the workload and the check begin. A crash state fails if
+    /// the container exits on it, or does not become healthy within the [check's timeout](CrashTest::check_timeout).
+    /// Shell commands still run in the VM, where `in-container PROGRAM` runs a program in the container.
     pub fn container(self) -> Self {
         Self { disk_role: DiskRole::ContainerVolumes, ..self }
     }
@@ -342,7 +320,8 @@ impl CrashTest {
 
     /// Reboots a new fork before each check, which is slow. Services that are enabled start before the disk is mounted.
     ///
-    /// By default, the check only gets a new boot ID. The uptime, `/run` and running services stay as the setup left them.
+    /// By default, the check only gets a new boot ID. The uptime, `/run` and running services stay as the setup left
+    /// them.
     pub fn real_boots(mut self, real_boots: bool) -> Self {
         self.real_boots = real_boots;
         self
@@ -378,13 +357,13 @@ impl CrashTest {
     /// `setup` runs once in `vm`, and must not leave any process using the disk. The VM needs a free [disk
     /// slot](crate::VmBuilder::disk_slots) and cannot be [reverted](Vm::revert) afterwards.
     ///
-    /// `workload` runs once per model and [fault](CrashTest::io_errors): first in `vm`, then in forks taken after the setup.
-    /// It must use the VM that is passed to it, and must communicate with the check only through marks.
+    /// `workload` runs once per model and [fault](CrashTest::io_errors): first in `vm`, then in forks taken after the
+    /// setup. It must use the VM that is passed to it, and must communicate with the check only through marks.
     ///
-    /// `check` receives a fork taken after the setup, with a new boot ID and a crash state mounted, and the marks recorded before the
-    /// crash. It rejects a state by returning an error or panicking. It must accept a disk that contains more changes
-    /// than the marks promise. As a control, it is also run on a disk that it should reject, so even a passing test may
-    /// print its panic message.
+    /// `check` receives a fork taken after the setup, with a new boot ID and a crash state mounted, and the marks
+    /// recorded before the crash. It rejects a state by returning an error or panicking. It must accept a disk that
+    /// contains more changes than the marks promise. As a control, it is also run on a disk that it should reject, so
+    /// even a passing test may print its panic message.
     ///
     /// If `FLEETBOX_REPLAY` is set to the name of a finding, only the check runs, and only on that state. For a finding
     /// that needs the page cache, the workload also runs again, with the same fault.
@@ -464,20 +443,24 @@ impl CrashTest {
         .await
     }
 
+    /// The models in the order in which they are recorded.
     fn chosen_models(&self) -> Vec<CrashModel> {
         let defaults = if self.runs_once { &DEFAULT_MODELS[..1] } else { &DEFAULT_MODELS };
         let mut models = self.models.as_deref().unwrap_or(defaults).to_vec();
-        models.extend(self.is_portable.then_some(CrashModel::Portable));
+        if self.is_portable {
+            models.push(CrashModel::Portable);
+        }
         models.sort();
         models.dedup();
         models
     }
 
+    /// Whether the user has limited the number of states or the time.
     fn has_budget(&self) -> bool {
         self.states_max != usize::MAX || self.time_max != Duration::MAX
     }
 
-    /// The settings that a replay needs.
+    /// The settings for mounting and checking a state, which a replay needs too.
     fn check_settings(&self) -> CheckSettings {
         CheckSettings {
             file_system: self.file_system.to_string(),

@@ -1,4 +1,7 @@
-//! Owns the order in which states are checked, so that a budget is spent on the most telling ones. It is pure.
+//! Ranks the crash states of a recording, so that the states most likely to expose a bug are checked first.
+//!
+//! A budget may end the search at any time. So the states are ranked by class first, and within a class in an order
+//! that covers the whole workload early. Nothing here does I/O.
 
 use super::states::{BlockLoss, PowerCut, follows_mark};
 use crate::model::crash::{CrashModel, DiskEvent};
@@ -7,54 +10,64 @@ use crate::model::crash::{CrashModel, DiskEvent};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StatePriority {
     class: StateClass,
-    /// Orders the states of one class.
     rank_in_class: usize,
 }
 
+/// The kinds of crash state, in the order in which they are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum StateClass {
-    /// Only what was flushed when the program acknowledged something. A missing fsync shows here.
+    /// The power is cut right after a mark, and all unflushed writes are lost. This exposes a missing `fsync`.
     AtMark,
-    /// Everything up to some moment. An update that is not atomic shows here.
+    /// The disk contains exactly the writes up to some moment. This exposes an update that is not atomic.
     InOrder,
-    /// Torn and reordered writes.
+    /// A systematically chosen part of the unflushed blocks is lost, which tears and reorders writes.
     Subset,
+    /// A random part of the unflushed blocks is lost.
     Sample,
 }
 
+const CLASS_COUNT: usize = 4;
+
 impl StatePriority {
-    /// An order in which the classes take turns.
+    /// Sorting by this value alone interleaves the classes.
     pub(super) fn rank_in_class(self) -> usize {
         self.rank_in_class
     }
 }
 
-/// The priority of each power cut of one recording. Sorting several recordings by it lets them take turns.
+/// The priority of each power cut of one recording. Sorting the states of several recordings by it interleaves them.
 pub(super) fn priorities(
     model: CrashModel,
     events: &[DiskEvent],
     cuts: &[PowerCut],
 ) -> Vec<StatePriority> {
-    let class_of = |cut: &PowerCut| match cut.loss {
-        // The eager model has flushed everything by the time of a mark.
+    let mut class_counts = [0_usize; CLASS_COUNT];
+    let mut priorities = Vec::new();
+
+    // Count from the end, so that the state at the last mark, which has the most to lose, comes first.
+    for cut in cuts.iter().rev() {
+        let class = classify(model, events, cut);
+        let index_from_end = class_counts[class as usize];
+        class_counts[class as usize] += 1;
+
+        // Sorting by the reversed bits visits eight states as 0, 4, 2, 6, 1, 5, 3, 7. Wherever the search stops, the
+        // states that it has checked are spread over the whole run.
+        priorities.push(StatePriority { class, rank_in_class: index_from_end.reverse_bits() });
+    }
+    priorities.reverse();
+    priorities
+}
+
+fn classify(model: CrashModel, events: &[DiskEvent], cut: &PowerCut) -> StateClass {
+    match cut.loss {
+        // The eager model has flushed everything by the time of a mark, so it cannot expose a missing `fsync`.
         BlockLoss::All if model != CrashModel::Eager && follows_mark(events, cut.point) => {
             StateClass::AtMark
         }
         BlockLoss::All | BlockLoss::None => StateClass::InOrder,
         BlockLoss::Subset(_) | BlockLoss::Only(_) | BlockLoss::AllBut(_) => StateClass::Subset,
         BlockLoss::Sample(_) => StateClass::Sample,
-    };
-    let mut later_in_class = [0_usize; 4];
-    let mut priorities = Vec::new();
-    // Count from the end, so that the state at the last mark, which has the most to lose, comes first.
-    for class in cuts.iter().rev().map(class_of) {
-        let later = &mut later_in_class[class as usize];
-        // Reversed bits visit eight states as 0, 4, 2, 6, 1, 5, 3, 7: every beginning is spread over the whole run.
-        priorities.push(StatePriority { class, rank_in_class: later.reverse_bits() });
-        *later += 1;
     }
-    priorities.reverse();
-    priorities
 }
 
 #[cfg(test)]

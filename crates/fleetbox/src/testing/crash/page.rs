@@ -1,6 +1,8 @@
-//! Owns the page of a finding: its files, and writes, flushes, marks and verdicts on one timeline. Marks and file names stay
-//! text.
-// Writing to a String cannot fail, so those results are dropped.
+//! Writes the HTML page of a crash finding: the report, a table of the differing files, and a timeline.
+//!
+//! The timeline shows the writes, flushes, marks and check results around the power cut, both as an SVG drawing and as
+//! a table. Marks and file names come from the guest, so they are always escaped. Writing to a `String` cannot fail, so
+//! the results of `write!` are ignored.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -19,14 +21,23 @@ use crate::model::crash::{CrashState, DiskEvent, RecordingNote};
 use crate::testing::bundle;
 use crate::testing::bundle::page::{escaped, head};
 
+/// How many events the timeline shows on each side of the power cut.
 const EVENTS_BEFORE_CRASH: usize = 300;
 const EVENTS_AFTER_CRASH: usize = 60;
-/// One write can cover several small files. This many of its blocks are looked up.
+/// One write can cover several small files, so its label names the owners of this many of its blocks.
 const LABELLED_BLOCKS: usize = 4;
+const LABELLED_BLOCK_BYTES: usize = 4096;
+
+/// The left edge and the width of the drawing's time axis.
 const LEFT_PX: usize = 70;
 const WIDTH_PX: usize = 1100;
+/// The height of a lane, and the positions of the boxes and of the label in the first lane.
 const LANE_PX: usize = 30;
+const BOX_TOP_PX: usize = 26;
+const LABEL_BASELINE_PX: usize = 39;
+const BOX_WIDTH_MAX_PX: usize = 14;
 
+/// The horizontal lanes of the drawing, from top to bottom.
 #[derive(Clone, Copy)]
 enum TimelineLane {
     Writes,
@@ -35,12 +46,55 @@ enum TimelineLane {
     Verdicts,
 }
 
-/// A box in the drawing, and a row of the table.
+/// One entry of the timeline, which appears as a box in the drawing and as a row in the table.
 struct TimelineItem {
     lane: TimelineLane,
+    /// The CSS classes of the box and of the row.
     box_class: &'static str,
     row_class: &'static str,
     text: String,
+}
+
+impl TimelineItem {
+    fn write(text: String) -> Self {
+        Self { lane: TimelineLane::Writes, box_class: "write", row_class: "command", text }
+    }
+
+    fn flush(text: String) -> Self {
+        Self { lane: TimelineLane::Flushes, box_class: "flush", row_class: "", text }
+    }
+
+    fn mark(text: String) -> Self {
+        Self { lane: TimelineLane::Marks, box_class: "mark", row_class: "fault", text }
+    }
+}
+
+/// The markup of a timeline while it is being built.
+struct TimelineMarkup {
+    box_px: usize,
+    /// The content of the SVG drawing.
+    shapes: String,
+    /// The content of the table.
+    rows: String,
+}
+
+impl TimelineMarkup {
+    /// Adds a box centred at `middle_px`, and a row with `number` in its first column.
+    fn add(&mut self, item: TimelineItem, middle_px: usize, number: &str) {
+        let TimelineItem { lane, box_class, row_class, text } = item;
+        let text = escaped(&text);
+        let box_px = self.box_px;
+        let x = middle_px - box_px / 2;
+        let y = BOX_TOP_PX + lane as usize * LANE_PX;
+        let _ = write!(
+            self.shapes,
+            r#"<rect class="{box_class}" x="{x}" y="{y}" width="{box_px}" height="18" rx="2"><title>{text}</title></rect>"#
+        );
+        let _ = writeln!(
+            self.rows,
+            r#"<tr class="{row_class}"><td class="at">{number}</td><td><code>{text}</code></td></tr>"#
+        );
+    }
 }
 
 pub(super) struct FindingPage<'a> {
@@ -51,7 +105,7 @@ pub(super) struct FindingPage<'a> {
     pub layout: &'a DiskLayout,
 }
 
-/// The disk offsets whose owners the page shows.
+/// The disk offsets whose owners must be looked up to label the timeline around this crash point.
 pub(super) fn labelled_offsets(events: &[DiskEvent], point: usize) -> impl Iterator<Item = u64> {
     events[shown_events(events, point)].iter().flat_map(first_blocks)
 }
@@ -62,20 +116,26 @@ fn shown_events(events: &[DiskEvent], point: usize) -> Range<usize> {
 }
 
 fn first_blocks(event: &DiskEvent) -> impl Iterator<Item = u64> {
-    event.range().step_by(4096).take(LABELLED_BLOCKS)
+    event.range().step_by(LABELLED_BLOCK_BYTES).take(LABELLED_BLOCKS)
 }
 
 impl FindingPage<'_> {
+    /// Writes the page into a failure bundle of its own, and returns the path of the page.
     pub(super) async fn write(&self, saved: &SavedSetup, report: &CrashReport) -> Result<PathBuf> {
+        // libtest names a test's thread after the test.
         let title = match std::thread::current().name() {
             None | Some("main") => "crash".to_owned(),
             Some(test) => format!("crash::{test}"),
         };
+
         let mut html = head(&title, SystemTime::now() - report.checking, &report.to_string());
-        if let Some(finding) = report.finding.as_ref().filter(|finding| !finding.files.is_empty()) {
+        if let Some(finding) = &report.finding
+            && !finding.files.is_empty()
+        {
             html += &file_table(&finding.files);
         }
         html += &self.timeline();
+
         let dir =
             bundle::write_finding_page(&title, html, &saved.snapshot.engine, &saved.name).await?;
         Ok(dir.join(bundle::PAGE))
@@ -84,41 +144,31 @@ impl FindingPage<'_> {
     fn timeline(&self) -> String {
         let events = &self.run.events;
         let shown = shown_events(events, self.state.point);
-        let lost: BTreeSet<_> = self.state.lost_pieces(events).map(|piece| piece.event).collect();
-        let x_of = |point: usize| LEFT_PX + (point - shown.start) * WIDTH_PX / shown.len().max(1);
-        let step_px = x_of(shown.start + 1) - LEFT_PX;
-        let box_px = (step_px - 1).min(14);
+        let lost_events: BTreeSet<_> =
+            self.state.lost_pieces(events).map(|piece| piece.event).collect();
 
-        let mut shapes = String::new();
-        let mut rows = String::new();
-        let mut add = |item: TimelineItem, middle_px: usize, number: &str| {
-            let TimelineItem { lane, box_class, row_class, text } = item;
-            let text = escaped(&text);
-            let x = middle_px - box_px / 2;
-            let y = 26 + lane as usize * LANE_PX;
-            let _ = write!(
-                shapes,
-                r#"<rect class="{box_class}" x="{x}" y="{y}" width="{box_px}" height="18" rx="2"><title>{text}</title></rect>"#
-            );
-            let _ = writeln!(
-                rows,
-                r#"<tr class="{row_class}"><td class="at">{number}</td><td><code>{text}</code></td></tr>"#
-            );
-        };
+        // The axis counts events, so each one gets a slot of the same width. A crash point is the left edge of a slot.
+        let x_of = |point: usize| LEFT_PX + (point - shown.start) * WIDTH_PX / shown.len().max(1);
+        let slot_px = x_of(shown.start + 1) - LEFT_PX;
+        let box_px = (slot_px - 1).min(BOX_WIDTH_MAX_PX);
+
+        // The range includes its end, because the power can also be cut after the last event.
+        let mut markup = TimelineMarkup { box_px, shapes: String::new(), rows: String::new() };
         for point in shown.start..=shown.end {
             if let Some(item) = self.power_cut_item(point) {
-                add(item, x_of(point), "");
+                markup.add(item, x_of(point), "");
             }
             if point < shown.end {
-                add(
-                    self.event_item(point, lost.contains(&point)),
-                    x_of(point) + step_px / 2,
-                    &(point + 1).to_string(),
-                );
+                let item = self.event_item(point, lost_events.contains(&point));
+                let event_number = (point + 1).to_string();
+                markup.add(item, x_of(point) + slot_px / 2, &event_number);
             }
         }
+
+        let TimelineMarkup { mut shapes, rows, .. } = markup;
         for (lane, name) in ["writes", "flushes", "marks", "verdicts"].into_iter().enumerate() {
-            let _ = write!(shapes, r#"<text x="8" y="{}">{name}</text>"#, 39 + lane * LANE_PX);
+            let y = LABEL_BASELINE_PX + lane * LANE_PX;
+            let _ = write!(shapes, r#"<text x="8" y="{y}">{name}</text>"#);
         }
         format!(
             r#"<h2>Timeline</h2><p class="dim">Events {first} to {last} of {all}, in the order that the disk received them.
@@ -134,12 +184,23 @@ Lost writes and failed checks are red.</p>
         )
     }
 
+    /// Sums up the results of the states at this crash point, if any were checked.
     fn power_cut_item(&self, point: usize) -> Option<TimelineItem> {
-        let here = || self.verdicts.iter().filter(|verdict| verdict.point == point);
-        let passed = here().filter(|verdict| verdict.has_passed).count();
-        let failed = here().count() - passed;
+        let mut passed = 0_usize;
+        let mut failed = 0_usize;
+        for verdict in self.verdicts.iter().filter(|verdict| verdict.point == point) {
+            if verdict.has_passed {
+                passed += 1;
+            } else {
+                failed += 1;
+            }
+        }
+        if passed + failed == 0 {
+            return None;
+        }
+
         let name = if point == self.state.point { "power cut (this finding)" } else { "power cut" };
-        (passed + failed > 0).then(|| TimelineItem {
+        Some(TimelineItem {
             lane: TimelineLane::Verdicts,
             box_class: if failed > 0 { "lost" } else { "passed" },
             row_class: if failed > 0 { "finding" } else { "dim" },
@@ -149,72 +210,65 @@ Lost writes and failed checks are red.</p>
 
     fn event_item(&self, index: usize, is_lost: bool) -> TimelineItem {
         let event = &self.run.events[index];
-        let write = |text: String| TimelineItem {
-            lane: TimelineLane::Writes,
-            box_class: "write",
-            row_class: "command",
-            text,
-        };
-        let flush = |text: String| TimelineItem {
-            lane: TimelineLane::Flushes,
-            box_class: "flush",
-            row_class: "",
-            text,
-        };
-        let item = match event {
+        let mut item = match event {
             DiskEvent::Write(_, bytes) => {
-                write(format!("write {bytes} bytes to {}", self.describe_target(event)))
+                let target = self.describe_target(event);
+                TimelineItem::write(format!("write {bytes} bytes to {target}"))
             }
             DiskEvent::Discard(_, bytes) => {
-                write(format!("discard {bytes} bytes of {}", self.describe_target(event)))
+                let target = self.describe_target(event);
+                TimelineItem::write(format!("discard {bytes} bytes of {target}"))
             }
+            // A write with FUA (force unit access) is durable at once, so it is shown and counted as a flush.
             DiskEvent::Fua(_, bytes) => {
-                flush(format!("write {bytes} bytes to {}, with FUA", self.describe_target(event)))
+                let target = self.describe_target(event);
+                TimelineItem::flush(format!("write {bytes} bytes to {target}, with FUA"))
             }
             DiskEvent::Flush => {
                 let number =
                     self.run.events[..=index].iter().filter(|event| event.is_barrier()).count();
-                flush(format!("flush {number}"))
+                TimelineItem::flush(format!("flush {number}"))
             }
-            DiskEvent::Mark(text) => TimelineItem {
-                lane: TimelineLane::Marks,
-                box_class: "mark",
-                row_class: "fault",
-                text: match event.note() {
-                    None => format!("mark {text}"),
-                    Some(RecordingNote::WorkloadBegins) => "the workload begins".to_owned(),
-                    Some(RecordingNote::FailedWrite { offset }) => {
-                        format!(
-                            "FAILED: a write to {}",
-                            self.describe_target(&DiskEvent::Write(offset, 1))
-                        )
-                    }
-                    Some(RecordingNote::FailedFlush) => "FAILED: a flush".to_owned(),
-                    Some(RecordingNote::RecoveryBegins { first_cut }) => {
-                        format!(
-                            "the recovery begins; the entries above are what the power cut {first_cut} has left"
-                        )
-                    }
-                },
+            // fleetbox's own notes are stored as marks too.
+            DiskEvent::Mark(text) => match event.note() {
+                Some(note) => TimelineItem::mark(self.describe_note(note)),
+                None => TimelineItem::mark(format!("mark {text}")),
             },
         };
+
         if is_lost {
-            return TimelineItem {
-                box_class: "lost",
-                row_class: "failed",
-                text: item.text + ": fully or partly lost",
-                ..item
-            };
+            item.box_class = "lost";
+            item.row_class = "failed";
+            item.text += ": fully or partly lost";
         }
         item
     }
 
+    fn describe_note(&self, note: RecordingNote) -> String {
+        match note {
+            RecordingNote::WorkloadBegins => "the workload begins".to_owned(),
+            RecordingNote::FailedWrite { offset } => {
+                format!("FAILED: a write to {}", self.describe_target(&DiskEvent::Write(offset, 1)))
+            }
+            RecordingNote::FailedFlush => "FAILED: a flush".to_owned(),
+            RecordingNote::RecoveryBegins { first_cut } => format!(
+                "the recovery begins; the entries above are what the power cut {first_cut} has left"
+            ),
+        }
+    }
+
+    /// Names the files, or the parts of the file system, that a write or a discard touches.
     fn describe_target(&self, event: &DiskEvent) -> String {
-        let owner = |offset| {
-            self.owners.get(&offset).map(String::as_str).or_else(|| self.layout.purpose(offset))
-        };
-        let mut names: Vec<_> = first_blocks(event).filter_map(owner).collect();
+        let mut names = Vec::new();
+        for offset in first_blocks(event) {
+            if let Some(path) = self.owners.get(&offset) {
+                names.push(path.as_str());
+            } else if let Some(purpose) = self.layout.purpose(offset) {
+                names.push(purpose);
+            }
+        }
         names.dedup();
+
         if names.is_empty() {
             return format!("a deleted file or metadata (disk offset {})", event.range().start);
         }

@@ -1,4 +1,8 @@
-//! Owns the course of a crash test, from the setup to the report.
+//! Runs a crash test from the setup to the report, by calling each stage in turn.
+//!
+//! The first run of the workload is recorded in the user's VM. Everything after it happens in forks of a snapshot that
+//! is taken right after the setup: the runs for the other writeback models, and every check. The first finding ends the
+//! test, unless the user has asked for all findings.
 
 use std::cell::RefCell;
 use std::sync::atomic::AtomicU32;
@@ -33,6 +37,11 @@ use crate::model::agent::AgentState;
 use crate::model::crash::{CrashModel, DiskEvent};
 use crate::testing::trial::{self, failure_of};
 
+/// How many crash states are kept as candidates for each recovery in the budget. The check writes nothing on most
+/// states, and they do not count as recoveries.
+const STATES_PER_RECOVERY: usize = 10;
+
+/// Runs the test, or only replays a finding if `FLEETBOX_REPLAY` names one.
 pub(super) async fn run(
     test: &CrashTest,
     vm: &Vm,
@@ -42,10 +51,9 @@ pub(super) async fn run(
 ) -> Result<CrashReport> {
     test.validate()?;
     if let Some(name) = env::text(env::REPLAY)? {
-        return CrashReplay::find_on(&HostPool::of(vm.engine()), &name)
-            .await?
-            .check(Some(workload), check)
-            .await;
+        let hosts = HostPool::of(vm.engine());
+        let replay = CrashReplay::find_on(&hosts, &name).await?;
+        return replay.check(Some(workload), check).await;
     }
 
     if env::is_strict() && !test.is_strict {
@@ -57,7 +65,9 @@ pub(super) async fn run(
     let allowed_health = AllowedHealth::new(&test.allowed_health)?.strict_if(test.is_strict);
     let health = HealthCheck::of_kernel(vm, &allowed_health).await?;
     let disk = prepare(test, &settings, vm, setup).await?;
+
     test.progress.say("saving the VM");
+    // While the claim is held, no cleanup removes the snapshot as abandoned.
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
     let snapshot = vm.snapshot(name.as_str()).await?;
     let saved = SavedSetup {
@@ -65,7 +75,8 @@ pub(super) async fn run(
         snapshot,
         settings,
         allowed_health,
-        // A fork closes its SSH connections, which ends an agent that was started over one.
+        // Without a guest agent, the crash agent was started over SSH. It then ends when a fork closes its SSH
+        // connections.
         has_waiting_agent: vm.record().agent == AgentState::Running,
         next_recording: AtomicU32::new(0),
     };
@@ -74,10 +85,14 @@ pub(super) async fn run(
     if test.fresh_forks {
         pool.stop_reusing_forks().await;
     }
+
+    // The stages have a block of their own, so that the cleanup below also follows an error.
     let stages = async {
         let mut recorder = WorkloadRecorder { test, saved: &saved, workload, expected_flushes: 0 };
-        let first_run = recorder.record(test.chosen_models()[0], vm, disk.agent, &health).await?;
+        let first_model = test.chosen_models()[0];
+        let first_run = recorder.record(first_model, vm, disk.agent, &health).await?;
         recorder.expected_flushes = first_run.count(DiskEvent::is_barrier);
+
         let report = CrashReport { is_strict: test.is_strict, ..CrashReport::for_run(&first_run) };
         let groups = FindingGroups::default();
         let findings = FindingList::new(test, &pool);
@@ -97,16 +112,17 @@ pub(super) async fn run(
         .await
     };
     let report = Box::pin(stages).await;
+
     pool.destroy_idle().await;
-    if !report.as_ref().is_ok_and(|report| report.finding.is_some()) {
+    // Findings are stored in the snapshot, so it stays if there is one.
+    let has_finding = report.as_ref().is_ok_and(|report| report.finding.is_some());
+    if !has_finding {
         trial::discard(&saved.snapshot);
     }
     report
 }
 
-/// How many crash states may be tried for each recovery in the budget, because a check writes nothing on most.
-const STATES_PER_RECOVERY: usize = 10;
-
+/// The stages that follow the first recording, and the results that they accumulate.
 struct CrashPipeline<'a, 'c, 'w> {
     test: &'a CrashTest,
     pool: &'a ForkPool<'a, 'c>,
@@ -115,7 +131,7 @@ struct CrashPipeline<'a, 'c, 'w> {
     left_by_setup: &'a VolatileState,
     groups: &'a FindingGroups,
     findings: FindingList<'a, 'c>,
-    /// The crash states whose recovery may be recorded.
+    /// Crash states that have passed the check, and whose recovery may be recorded later.
     passed_states: Vec<PassedState>,
     report: CrashReport,
 }
@@ -126,48 +142,54 @@ impl CrashPipeline<'_, '_, '_> {
             "running the check on the uncrashed disk and on the disk from before the workload",
         );
         let began = Instant::now();
-        let control = Box::pin(controls::run(self.pool, &first_run, self.test.forks > 1)).await?;
+        let is_concurrent = self.test.forks > 1;
+        let control = Box::pin(controls::run(self.pool, &first_run, is_concurrent)).await?;
         self.report.checking = began.elapsed();
         self.report.detects_loss = matches!(control, NegativeControl::Failed { .. });
 
+        // Many bugs show up in the first model, so searching it at once often saves recording the others. A budget is
+        // shared by all models, though, so a test with a budget records them all and then searches them together.
         let mut runs = vec![first_run];
-        // Many bugs show in the first model, and then the others need not be recorded. But a budget is shared by all.
-        let mut searched = 0;
+        let mut searched_runs = 0;
         if !self.test.has_budget() {
             self.search_workload(&runs, &control).await?;
-            searched = 1;
+            searched_runs = 1;
         }
         if self.should_continue() {
             for model in &self.test.chosen_models()[1..] {
-                runs.extend(Box::pin(self.record_in_fork(*model)).await?);
+                if let Some(run) = Box::pin(self.record_in_fork(*model)).await? {
+                    runs.push(run);
+                }
             }
-            self.search_workload(&runs[searched..], &control).await?;
+            self.search_workload(&runs[searched_runs..], &control).await?;
         }
-
         if self.report.checked == 0 {
             return Err(Error::refused("no crash state was checked", "raise the budget"));
         }
+
         if self.test.tests_recovery && self.should_continue() {
             Box::pin(self.search_recoveries(&runs, &control)).await?;
         }
         if !self.test.io_faults.is_empty() && self.should_continue() {
             Box::pin(self.search_faults(&runs[0])).await?;
         }
-        // A finding shows that the test can fail, and usually ends it early.
+
+        // These warnings doubt that the test is able to fail, which a finding has proved.
         if self.findings.is_empty() {
             self.report.warnings.splice(0..0, controls::warnings(&control, &runs));
-            self.report
-                .warnings
-                .extend(Box::pin(controls::detect_ignored_marks(self.pool, &runs[0])).await?);
+            let warning = Box::pin(controls::detect_ignored_marks(self.pool, &runs[0])).await?;
+            self.report.warnings.extend(warning);
         }
+        // A test that has ended at a finding leaves states unchecked on purpose, so it reports no gaps or limits.
         if self.should_continue() {
             self.warn_about_gaps();
-            let counted = limits::from_counts(&self.report);
-            self.report.limits.splice(0..0, counted);
+            let count_limits = limits::from_counts(&self.report);
+            self.report.limits.splice(0..0, count_limits);
         } else {
             self.report.limits.clear();
         }
         self.report.blind_spots.extend(self.pool.restarts.blind_spots(self.left_by_setup));
+
         Box::pin(self.findings.finish(self.groups, self.layout, &mut self.report)).await;
         Ok(self.report)
     }
@@ -176,26 +198,31 @@ impl CrashPipeline<'_, '_, '_> {
         self.findings.is_empty() || self.test.finds_all
     }
 
-    /// Runs the workload again, from the same setup. If that fails, the test goes on without this model, with a warning.
+    /// Records the workload under another model, in a new fork. If that fails, this adds a warning and returns `None`,
+    /// and the test continues without the model.
     async fn record_in_fork(&mut self, model: CrashModel) -> Result<Option<WorkloadRun>> {
         let saved = self.pool.saved;
         let vm = self.pool.start_vm().await?;
         let health = HealthCheck::of_kernel(&vm, &saved.allowed_health).await?;
         let agent = saved.start_agent(&vm).await?;
+
+        // `failure_of` only returns the failure, so the recording leaves the block through this variable.
         let mut run = None;
-        let recorded = async {
+        let recording = async {
             run = Some(self.recorder.record(model, &vm, agent, &health).await?);
             Ok(())
         };
-        if let Some(cause) = failure_of(Box::pin(recorded)).await? {
-            // A broken kernel is more than a gap in the coverage.
+        if let Some(cause) = failure_of(Box::pin(recording)).await? {
+            // If the guest's kernel is broken, a warning is not enough, and the test ends with an error.
             self.recorder.check_health(&health).await?;
             self.report.warnings.push(CrashWarning::model_failed(model, &cause));
         }
+
         forks::destroy(&vm).await;
         Ok(run)
     }
 
+    /// Searches recordings of the workload, and adds their coverage to the report.
     async fn search_workload(
         &mut self,
         runs: &[WorkloadRun],
@@ -207,6 +234,8 @@ impl CrashPipeline<'_, '_, '_> {
         Ok(())
     }
 
+    /// Checks the crash states of these recordings, which are either all of the workload or all of one recovery.
+    /// Confirmed failures become findings. Returns the coverage of each recording.
     async fn search(
         &mut self,
         runs: &[WorkloadRun],
@@ -215,11 +244,13 @@ impl CrashPipeline<'_, '_, '_> {
         if runs.is_empty() {
             return Ok(Vec::new());
         }
-        for run in runs {
-            super::blind_spots::add_to_report(run, self.test.file_system, &mut self.report);
-        }
         let test = self.test;
-        // Whoever tears blocks into sectors is testing the file system, too.
+        for run in runs {
+            super::blind_spots::add_to_report(run, test.file_system, &mut self.report);
+        }
+
+        // Given the layout, the search treats the file system's own blocks as one, which saves many states. That relies
+        // on the journal. A user who tears blocks into sectors is testing the file system too, so it is not trusted.
         let trusts_journal = is_journal_ordered(&test.mount_options) && !test.by_sector;
         let layout = if trusts_journal { self.layout } else { &DiskLayout::default() };
         let rules = StateRules {
@@ -228,23 +259,28 @@ impl CrashPipeline<'_, '_, '_> {
             by_sector: test.by_sector,
             layout,
         };
+
         let began = Instant::now();
         let mut search =
             CrashSearch::new(test, self.pool, rules, self.groups, runs, self.report.models.first());
-        let found = Box::pin(search.run(control, &mut self.report)).await?;
+        let failures = Box::pin(search.run(control, &mut self.report)).await?;
         self.report.checking += began.elapsed();
-        for found in found {
-            let verdicts = search.verdicts(found.run.id);
-            Box::pin(self.findings.add(found, None, verdicts)).await?;
+
+        for failure in failures {
+            let verdicts = search.verdicts(failure.run.id);
+            Box::pin(self.findings.add(failure, None, verdicts)).await?;
         }
-        if test.tests_recovery && runs[0].recovery_start().is_none() {
-            self.passed_states.extend(
-                search.passed_states(test.recoveries_max.saturating_mul(STATES_PER_RECOVERY)),
-            );
+
+        let is_recovery = runs[0].recovery_start().is_some();
+        if test.tests_recovery && !is_recovery {
+            let candidates_max = test.recoveries_max.saturating_mul(STATES_PER_RECOVERY);
+            self.passed_states.extend(search.passed_states(candidates_max));
         }
         Ok(search.coverage)
     }
 
+    /// Records the recovery from some of the crash states that have passed, and searches each for a failing second
+    /// power cut.
     async fn search_recoveries(
         &mut self,
         runs: &[WorkloadRun],
@@ -254,55 +290,49 @@ impl CrashPipeline<'_, '_, '_> {
         test.progress.say("cutting the power again during recoveries");
         let began = Instant::now();
         let mut coverage = RecoveryCoverage::default();
-        let mut unusable = None;
+        let mut unusable_warning = None;
+        // The recoveries that count against the budget: all except those in which the check writes nothing.
         let mut attempts = 0;
-        let mut announced = None;
+        let mut announced_attempt = None;
+
         let crashes = recovery::sort_crash_states(std::mem::take(&mut self.passed_states));
         let crash_count = crashes.len();
         for (index, crash) in crashes.into_iter().enumerate() {
-            if attempts == test.recoveries_max
-                || began.elapsed() >= test.time_max
-                || !self.should_continue()
-            {
+            let is_budget_spent =
+                attempts == test.recoveries_max || began.elapsed() >= test.time_max;
+            if is_budget_spent || !self.should_continue() {
                 break;
             }
             let Some(run) = runs.iter().find(|run| run.id == crash.recording) else { continue };
-            let left = (test.recoveries_max - attempts).min(crash_count - index);
-            let line = recovery::progress_line(attempts, left, began.elapsed(), test.time_max);
-            // States on which the check writes nothing follow each other quickly, and have the same number.
-            if announced.replace(attempts) == Some(attempts) {
+
+            let remaining = (test.recoveries_max - attempts).min(crash_count - index);
+            let line = recovery::progress_line(attempts, remaining, began.elapsed(), test.time_max);
+            // States on which the check writes nothing follow each other quickly and repeat the same number, so only
+            // a new number is always printed. The repeats are rate-limited.
+            if announced_attempt == Some(attempts) {
                 test.progress.count(&line);
             } else {
                 test.progress.say(&line);
             }
+            announced_attempt = Some(attempts);
+
             let crash = CheckInput::new(run, crash.state);
             match Box::pin(recovery::record(test, self.pool, run, &crash)).await? {
-                RecoveryRecording::WritesNothing => {
-                    coverage.without_writes += 1;
-                    continue;
+                RecoveryRecording::WritesNothing => coverage.without_writes += 1,
+                RecoveryRecording::Unusable(warning) => {
+                    unusable_warning = Some(warning);
+                    attempts += 1;
                 }
-                RecoveryRecording::Unusable(warning) => unusable = Some(warning),
-                RecoveryRecording::Recorded(recoveries) => {
-                    coverage.recorded += 1;
-                    for of_model in self.search(&recoveries, control).await? {
-                        coverage.states += of_model.states;
-                        coverage.checked += of_model.checked;
-                        if !of_model.has_all_subsets {
-                            let limit = "a recovery has only some subsets of its unflushed blocks";
-                            self.report.add_limit(limit.to_owned());
-                        }
-                    }
-                    for recovery in
-                        recoveries.iter().filter(|it| !self.findings.uses_recording(it.id))
-                    {
-                        self.pool.saved.delete_recording(recovery.id).await?;
-                    }
+                RecoveryRecording::Recorded(recordings) => {
+                    self.search_recovery(&recordings, control, &mut coverage).await?;
+                    attempts += 1;
                 }
             }
-            attempts += 1;
         }
+
         if self.should_continue() {
-            self.report.warnings.extend(unusable.or_else(|| recovery::coverage_warning(&coverage)));
+            let warning = unusable_warning.or_else(|| recovery::coverage_warning(&coverage));
+            self.report.warnings.extend(warning);
         }
         let tried = coverage.recorded + coverage.without_writes;
         coverage.untried = self.report.checked.saturating_sub(tried);
@@ -310,6 +340,32 @@ impl CrashPipeline<'_, '_, '_> {
         Ok(())
     }
 
+    /// Searches the recordings of one recovery, and then deletes the recordings that no finding needs.
+    async fn search_recovery(
+        &mut self,
+        recordings: &[WorkloadRun],
+        control: &NegativeControl,
+        coverage: &mut RecoveryCoverage,
+    ) -> Result<()> {
+        coverage.recorded += 1;
+        for model_coverage in self.search(recordings, control).await? {
+            coverage.states += model_coverage.states;
+            coverage.checked += model_coverage.checked;
+            if !model_coverage.has_all_subsets {
+                let limit = "a recovery has only some subsets of its unflushed blocks";
+                self.report.add_limit(limit.to_owned());
+            }
+        }
+
+        for recording in recordings {
+            if !self.findings.uses_recording(recording.id) {
+                self.pool.saved.delete_recording(recording.id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the workload with I/O errors. `without_fault` is its first recording, which helps to explain the findings.
     async fn search_faults(&mut self, without_fault: &WorkloadRun) -> Result<()> {
         let test = self.test;
         let runner = FaultRunner {
@@ -325,14 +381,16 @@ impl CrashPipeline<'_, '_, '_> {
             report: RefCell::new(&mut self.report),
             found: RefCell::default(),
         };
+
         for mut failed in Box::pin(sweep.run(self.layout)).await? {
             failed.run.borrow_file_changes(without_fault);
-            Box::pin(self.findings.add(failed.as_confirmed(), Some(failed.fault), Vec::new()))
-                .await?;
+            let confirmed = failed.as_confirmed();
+            Box::pin(self.findings.add(confirmed, Some(failed.fault), Vec::new())).await?;
         }
         Ok(())
     }
 
+    /// Warns about the models and the states that were left out.
     fn warn_about_gaps(&mut self) {
         let report = &mut self.report;
         if self.test.runs_once && self.test.models.is_none() {
@@ -343,13 +401,10 @@ impl CrashPipeline<'_, '_, '_> {
             ));
         }
         if report.checked < report.states {
+            let unchecked = report.states - report.checked;
             report.warnings.push(CrashWarning::new(
                 CrashWarningKind::Unfinished,
-                format!(
-                    "{} of {} states were not checked",
-                    report.states - report.checked,
-                    report.states
-                ),
+                format!("{unchecked} of {} states were not checked", report.states),
                 "shorten the workload, or raise the budget with --max-states or --max-time",
             ));
         }

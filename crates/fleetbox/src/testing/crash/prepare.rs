@@ -1,4 +1,7 @@
-//! Owns the first step of a crash test: the new disk, its file system, and the user's setup.
+//! The first stage of a crash test: attaches a new disk to the VM, creates its file system, and runs the user's setup.
+//!
+//! The VM is saved right afterwards, and its forks later replace the disk's content with crash states. So this stage
+//! must leave the disk unmounted, with nothing of it cached in the guest's kernel.
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
 use super::layout::DiskLayout;
@@ -12,12 +15,13 @@ use crate::model::disk::Disk;
 use crate::testing::trial::overdue;
 
 pub(super) struct PreparedDisk {
+    /// The crash agent in the user's VM.
     pub agent: CrashAgent,
     pub layout: DiskLayout,
     pub left_by_setup: VolatileState,
 }
 
-/// Leaves the disk unmounted, with the files that the setup wrote, and the agent ready for a snapshot.
+/// Creates the disk and runs the setup on it. Afterwards the disk is unmounted, and the agent is ready for a snapshot.
 pub(super) async fn prepare(
     test: &CrashTest,
     settings: &CheckSettings,
@@ -28,16 +32,66 @@ pub(super) async fn prepare(
     test.progress.say(&format!("creating the {} file system at {mount_point}", test.file_system));
     vm.attach_disk(Disk::blank(DISK_NAME, &test.size).durable()).await?;
     let mut agent = CrashAgent::start(vm, settings).await?;
-    // An earlier crash test in this VM has left the disk mounted.
+
+    // An earlier crash test in this VM may have left the disk mounted.
     agent.ask::<()>(AgentRequest::Release, AGENT_TIMEOUT).await.map_err(|e| {
         e.within(format!("{mount_point} is still in use"))
             .hint("stop the processes left by the earlier crash test, or use another VM")
     })?;
-
-    let adopt = settings.disk_role != DiskRole::Empty;
     if container::is_tested(settings) {
         container::detach_from_systemd(vm).await?;
     }
+    let layout = create_file_system(test, settings, vm, &mut agent).await?;
+
+    test.progress.say("running the setup");
+    let setup = async {
+        container::start(settings, vm).await?;
+        setup.await?;
+        container::stop(settings, vm).await
+    };
+    run_step(test, "the setup", Box::pin(setup)).await?;
+
+    let answer = agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await;
+    let other_mounts: Vec<String> = match answer {
+        // The agent is gone if the setup has rebooted the guest or ended its logins.
+        Err(e) if e.kind() == ErrorKind::ConnectionLost => {
+            agent = CrashAgent::start(vm, settings).await?;
+            agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await?
+        }
+        answer => answer?,
+    };
+    // All mounts of the disk are removed next, and only the mount point is mounted again for the workload and the
+    // check.
+    if let Some(other) = other_mounts.first() {
+        return Err(Error::refused(
+            format!("the setup has also mounted the recorded disk at {other:.200}"),
+            "make that directory the mount point (--mount-point), or mount it in the workload and in the check",
+        ));
+    }
+
+    let unmount_timeout = test.workload_timeout.max(AGENT_TIMEOUT);
+    agent.ask::<()>(AgentRequest::Release, unmount_timeout).await.map_err(|e| {
+        e.within(format!("cannot unmount {mount_point} after the setup")).hint(
+            "stop any processes that the setup starts; start servers in the workload, and again in the check",
+        )
+    })?;
+
+    let left_by_setup = agent.ask(AgentRequest::VolatileState, AGENT_TIMEOUT).await?;
+    agent.ask::<()>(AgentRequest::ListenForForks, AGENT_TIMEOUT).await?;
+    Ok(PreparedDisk { agent, layout: layout.sorted(), left_by_setup })
+}
+
+/// Formats and mounts the disk, and returns the layout of the new file system.
+async fn create_file_system(
+    test: &CrashTest,
+    settings: &CheckSettings,
+    vm: &Vm,
+    agent: &mut CrashAgent,
+) -> Result<DiskLayout> {
+    let mount_point = settings.mount_point();
+
+    // A disk that replaces an existing directory adopts the directory's files, so nothing may be using them.
+    let adopt = settings.disk_role != DiskRole::Empty;
     if adopt {
         agent.ask::<()>(AgentRequest::ClaimMountPoint, AGENT_TIMEOUT).await.map_err(|e| {
             Error::refused(
@@ -47,9 +101,11 @@ pub(super) async fn prepare(
             .source(e)
         })?;
     }
+
     let will_fill = test.io_faults.contains(&IoFault::Full);
-    let format = AgentRequest::Format { user: vm.record().user.clone(), adopt, will_fill };
-    let layout: DiskLayout = agent.ask(format, test.workload_timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
+    let request = AgentRequest::Format { user: vm.record().user.clone(), adopt, will_fill };
+    let timeout = test.workload_timeout.max(AGENT_TIMEOUT);
+    agent.ask(request, timeout).await.map_err(|e| {
         let package = match test.file_system {
             FileSystem::Ext4 => "e2fsprogs",
             FileSystem::Xfs => "xfsprogs",
@@ -59,49 +115,18 @@ pub(super) async fn prepare(
             "check that the guest has the package {package}, that the mount options are valid, and that the disk is \
              at least 300M and large enough for the directory's files"
         ))
-    })?;
-
-    test.progress.say("running the setup");
-    let setup = async {
-        container::start(settings, vm).await?;
-        setup.await?;
-        container::stop(settings, vm).await
-    };
-    run_step(test, "the setup", Box::pin(setup)).await?;
-    let other_mounts: Vec<String> = match agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await
-    {
-        // The setup may reboot the guest, or end its logins.
-        Err(e) if e.kind() == ErrorKind::ConnectionLost => {
-            agent = CrashAgent::start(vm, settings).await?;
-            agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await?
-        }
-        answer => answer?,
-    };
-    if let Some(other) = other_mounts.first() {
-        return Err(Error::refused(
-            format!("the setup has also mounted the recorded disk at {other:.200}"),
-            "make that directory the mount point (--mount-point), or mount it in the workload and in the check",
-        ));
-    }
-    agent.ask::<()>(AgentRequest::Release, test.workload_timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
-        e.within(format!("cannot unmount {mount_point} after the setup")).hint(
-            "stop any processes that the setup starts; start servers in the workload, and again in the check",
-        )
-    })?;
-    let left_by_setup = agent.ask(AgentRequest::VolatileState, AGENT_TIMEOUT).await?;
-    agent.ask::<()>(AgentRequest::ListenForForks, AGENT_TIMEOUT).await?;
-    Ok(PreparedDisk { agent, layout: layout.sorted(), left_by_setup })
+    })
 }
 
-/// Runs the user's setup or workload within its timeout.
+/// Runs the user's setup or workload within its timeout. `step_name` identifies it in errors.
 pub(super) async fn run_step(
     test: &CrashTest,
-    what: &str,
+    step_name: &str,
     work: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     match tokio::time::timeout(test.workload_timeout, work).await {
-        Ok(done) => done.map_err(|e| e.within(format!("{what} failed"))),
-        Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(what, test.workload_timeout))
+        Ok(result) => result.map_err(|e| e.within(format!("{step_name} failed"))),
+        Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(step_name, test.workload_timeout))
             .hint("start servers in the background, or raise the workload's timeout")),
     }
 }

@@ -1,8 +1,8 @@
-//! Owns recording the recovery from a crash state, so that the power can be cut a second time.
+//! Records a program's recovery from a crash state, so that the power can be cut a second time during that recovery.
 //!
-//! The check is the recovery: it starts the program on the crash state. When the holder records a disk that shows a crash
-//! state, the recording begins with that state. So a second crash is an ordinary state of an ordinary recording, and a
-//! stored finding contains both crashes.
+//! The user's check serves as the recovery, since it starts the program on the crash state. When the holder records a
+//! disk that contains a crash state, the recording begins with the writes of that state. So a second crash is an
+//! ordinary state of an ordinary recording, and a stored finding contains both crashes.
 
 use std::time::Duration;
 
@@ -17,34 +17,43 @@ use crate::base::error::Result;
 use crate::model::crash::CrashModel;
 use crate::testing::trial::failure_of;
 
+/// The result of recording the recovery from one crash state.
 pub(super) enum RecoveryRecording {
     /// The check only reads, so a second crash would leave the same state.
     WritesNothing,
-    /// One run for each model.
+    /// One run for each model under which the check wrote something.
     Recorded(Vec<WorkloadRun>),
+    /// The check failed while it was recorded, or when it ran a second time.
     Unusable(CrashWarning),
 }
 
-/// Orders the states to recover from. Unlike a search, it mixes all classes: a program has the most to repair in the
-/// middle of an update, and not at a mark.
+/// Sorts the states whose recovery may be recorded.
+///
+/// A search starts with the states at marks. This order mixes all classes of states instead, because a program has the
+/// most to repair in the middle of an update.
 pub(super) fn sort_crash_states(mut states: Vec<PassedState>) -> Vec<PassedState> {
     states.order_by_key(|state| state.priority.rank_in_class());
     states
 }
 
-/// The line that announces the next recovery, after `done` of them have taken `elapsed`.
+/// The progress message for the next recovery, after `done` recoveries have taken `elapsed`.
 pub(super) fn progress_line(
     done: usize,
-    left: usize,
+    remaining: usize,
     elapsed: Duration,
     time_max: Duration,
 ) -> String {
-    let line = format!("recording recovery {} of at most {}", done + 1, done + left);
+    let line = format!("recording recovery {} of at most {}", done + 1, done + remaining);
+    // There is no estimate before the first recovery has finished.
     let Some(mean) = elapsed.checked_div(done as u32) else { return line };
-    let time_left = mean.saturating_mul(left as u32).min(time_max.saturating_sub(elapsed));
-    format!("{line}, about {} min left", time_left.as_secs().div_ceil(60).max(1))
+
+    let estimate = mean.saturating_mul(remaining as u32);
+    let time_left = estimate.min(time_max.saturating_sub(elapsed));
+    let minutes_left = time_left.as_secs().div_ceil(60).max(1);
+    format!("{line}, about {minutes_left} min left")
 }
 
+/// Records the recovery from `crash`, a state of `run`, once under each of the test's models.
 pub(super) async fn record(
     test: &CrashTest,
     pool: &ForkPool<'_, '_>,
@@ -52,27 +61,26 @@ pub(super) async fn record(
     crash: &CheckInput,
 ) -> Result<RecoveryRecording> {
     let first_cut = describe_moment(&run.events, crash.state.point);
-    let mut runs = Vec::new();
+    let mut recoveries = Vec::new();
     for model in test.chosen_models() {
+        // `failure_of` only returns the failure, so the recording leaves the block through this variable.
         let mut recorded = None;
-        let record = async {
+        let recording = async {
             recorded = record_under_model(test, pool, model, crash, &first_cut).await?;
             Ok(())
         };
-        let mut problem = failure_of(Box::pin(record)).await?;
-        // Running the check twice must be harmless, or every second crash would look like a bug.
-        if let Some(recovery) = recorded.as_ref().filter(|_| runs.is_empty()) {
-            let twice = CheckInput::new(recovery, recovery.uncrashed_state());
-            let failure =
-                pool.check(pool.any_fork().await?, &twice, HealthTiming::Deferred).await?;
-            problem = failure
-                .map(|it| format!("the check fails when it runs a second time: {}", it.message));
+        let mut problem = failure_of(Box::pin(recording)).await?;
+
+        if let Some(recovery) = recorded {
+            if recoveries.is_empty() {
+                problem = check_again(pool, &recovery).await?;
+            }
+            recoveries.push(recovery);
         }
-        let is_silent = recorded.is_none();
-        runs.extend(recorded);
+
         if let Some(problem) = problem {
-            for run in runs {
-                pool.saved.delete_recording(run.id).await?;
+            for recovery in recoveries {
+                pool.saved.delete_recording(recovery.id).await?;
             }
             return Ok(RecoveryRecording::Unusable(CrashWarning::new(
                 CrashWarningKind::RecoveryNotCovered,
@@ -80,14 +88,28 @@ pub(super) async fn record(
                 "the check is recorded as the recovery, so it must pass again on a disk that it has already checked",
             )));
         }
-        if is_silent && runs.is_empty() {
+        // If the check writes nothing under the first model, the others are not tried.
+        if recoveries.is_empty() {
             return Ok(RecoveryRecording::WritesNothing);
         }
     }
-    Ok(RecoveryRecording::Recorded(runs))
+    Ok(RecoveryRecording::Recorded(recoveries))
 }
 
-/// Returns `None` if the check writes nothing. This is one more run of the check, so it can share a fork like any other.
+/// Runs the check on the disk that a complete recovery has left, and describes its failure if there is one. Running the
+/// check twice must be harmless, or every second crash would look like a bug.
+async fn check_again(pool: &ForkPool<'_, '_>, recovery: &WorkloadRun) -> Result<Option<String>> {
+    let input = CheckInput::new(recovery, recovery.uncrashed_state());
+    let fork = pool.any_fork().await?;
+    let Some(failure) = pool.check(fork, &input, HealthTiming::Deferred).await? else {
+        return Ok(None);
+    };
+    Ok(Some(format!("the check fails when it runs a second time: {}", failure.message)))
+}
+
+/// Records one run of the check on the crash state. Returns `None` if the check writes nothing.
+///
+/// For the fork this is just one more check, so it comes from the pool and can be reused afterwards.
 async fn record_under_model(
     test: &CrashTest,
     pool: &ForkPool<'_, '_>,
@@ -98,30 +120,34 @@ async fn record_under_model(
     let saved = pool.saved;
     let mut fork = pool.any_fork().await?;
     let vm = fork.vm.clone();
+
+    // The recorder expects a workload, so the check is wrapped as one.
     let recover: CrashWorkload<'_> = &|vm, _| pool.call_check(vm, crash.marks.clone());
     let recorder = WorkloadRecorder { test, saved, workload: recover, expected_flushes: 0 };
-    let recorded = async {
+    let recording = async {
         pool.restart(&mut fork).await?;
         let health = HealthCheck::of_kernel(&vm, &saved.allowed_health).await?;
         saved.load_state(&vm, crash.recording, &crash.state).await?;
-        let start =
-            RecordingStart::Recovery { first_cut, marks: &shell::marks_as_lines(&crash.marks) };
+
+        let marks = shell::marks_as_lines(&crash.marks);
+        let start = RecordingStart::Recovery { first_cut, marks: &marks };
         let id = saved.new_recording_id(model);
         let run = recorder.record_recovery(id, &vm, &mut fork.agent, &health, start).await?;
         pool.restarts.end(&vm, &mut fork.agent).await;
         Ok(run)
     };
-    let recorded = Box::pin(recorded).await;
-    if recorded.is_ok() {
+
+    let result = Box::pin(recording).await;
+    if result.is_ok() {
         pool.release_after_recording(fork).await?;
     } else {
-        // The agent may be in the middle of a request.
+        // The agent may be in the middle of a request, so the fork cannot be reused.
         fork.destroy().await;
     }
-    recorded
+    result
 }
 
-/// Why the recoveries prove less than they seem to, if they do.
+/// Warns if no second crash was tested, or if the budget left some unchecked.
 pub(super) fn coverage_warning(coverage: &RecoveryCoverage) -> Option<CrashWarning> {
     if coverage.states == 0 {
         return Some(CrashWarning::new(
@@ -133,15 +159,13 @@ pub(super) fn coverage_warning(coverage: &RecoveryCoverage) -> Option<CrashWarni
             "let the check open the data for writing, as the program does when it restarts",
         ));
     }
-    (coverage.checked < coverage.states).then(|| {
-        CrashWarning::new(
+    if coverage.checked < coverage.states {
+        let unchecked = coverage.states - coverage.checked;
+        return Some(CrashWarning::new(
             CrashWarningKind::Unfinished,
-            format!(
-                "{} of {} states of recoveries were not checked",
-                coverage.states - coverage.checked,
-                coverage.states
-            ),
+            format!("{unchecked} of {} states of recoveries were not checked", coverage.states),
             "raise the budget with --max-states or --max-time",
-        )
-    })
+        ));
+    }
+    None
 }

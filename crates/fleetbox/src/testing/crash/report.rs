@@ -1,4 +1,7 @@
-//! The result of a crash test.
+//! The public result of a crash test: its findings, its warnings, and how much it has covered.
+//!
+//! Each stage of the test adds to one [`CrashReport`]. The outcome is computed from it by the rule in
+//! `testing::verdict`, which fault tests share, and `text` prints it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +13,7 @@ use crate::base::words::words;
 use crate::model::crash::{CrashModel, DiskEvent, IoFault};
 use crate::testing::verdict::{ReportOutcome, ReportVerdict, WarningText};
 
+/// How many unconfirmed failures a report describes. Further ones are only counted.
 const UNREPEATED_LISTED_MAX: usize = 20;
 
 /// The result of a [`CrashTest`](super::CrashTest). `Display` prints the full report.
@@ -49,8 +53,8 @@ pub struct CrashReport {
     pub warnings: Vec<CrashWarning>,
     /// The crashes that this workload could meet, but that no model can produce. They do not affect the outcome.
     pub blind_spots: Vec<String>,
-    /// The limits that kept the test from being [exhaustive](CrashReport::is_exhaustive), one sentence each. They do not
-    /// affect the outcome. Empty if the test ended at a finding.
+    /// The limits that kept the test from being [exhaustive](CrashReport::is_exhaustive), one sentence each. They do
+    /// not affect the outcome. Empty if the test ended at a finding.
     pub limits: Vec<String>,
     /// Whether warnings make the outcome inconclusive.
     pub is_strict: bool,
@@ -207,6 +211,7 @@ impl CrashWarning {
         WarningText { message: &self.message, hint: &self.hint }
     }
 
+    /// The warning for a model whose recording failed, or cannot be used.
     pub(super) fn model_failed(model: CrashModel, cause: &str) -> Self {
         Self::new(
             CrashWarningKind::ModelNotCovered,
@@ -217,6 +222,7 @@ impl CrashWarning {
 }
 
 impl CrashReport {
+    /// A report with the statistics of the first recording, and no results yet.
     pub(super) fn for_run(run: &WorkloadRun) -> Self {
         Self {
             writes: run.count(|event| !event.range().is_empty()),
@@ -257,10 +263,13 @@ impl CrashReport {
     }
 
     pub(super) fn add_finding(&mut self, finding: CrashFinding) {
-        self.finding.get_or_insert_with(|| finding.clone());
+        if self.finding.is_none() {
+            self.finding = Some(finding.clone());
+        }
         self.findings.push(finding);
     }
 
+    /// Adds a failure that could not be reproduced. It makes the test inconclusive, unless there is a finding.
     pub(super) fn add_unrepeated(&mut self, failure: UnrepeatedFailure) {
         self.unconfirmed += 1;
         if self.inconclusive.len() < UNREPEATED_LISTED_MAX {
@@ -300,13 +309,14 @@ impl CrashReport {
         }
     }
 
-    /// Whether every state of every model's recording was checked, and no other [limit](CrashReport::limits) was reached.
+    /// Whether every state of every model's recording was checked, and no other [limit](CrashReport::limits) was
+    /// reached.
     #[must_use]
     pub fn is_exhaustive(&self) -> bool {
         let lacks_model =
             self.warnings.iter().any(|warning| warning.kind == CrashWarningKind::ModelNotCovered);
-        // A replay has no models.
-        self.finding.is_none() && !self.models.is_empty() && self.limits.is_empty() && !lacks_model
+        let is_replay = self.models.is_empty();
+        self.finding.is_none() && !is_replay && self.limits.is_empty() && !lacks_model
     }
 
     /// Asserts that the [outcome](CrashReport::outcome) is a pass, and prints any warnings to standard error.

@@ -1,4 +1,8 @@
-//! Owns the snapshot that a crash test takes after the setup. The recordings and the finding are stored in it.
+//! The snapshot that a crash test takes right after the user's setup, and everything that is stored with it.
+//!
+//! Every fork of the test starts from this snapshot. The recordings and the findings are kept in its directory, on the
+//! engine's host. So the methods here only name a recording or a state, and the engine does the work. The test itself
+//! reads just a recording's list of events, and never the data that was written.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +26,7 @@ use crate::model::spec::Name;
 use crate::testing::trial;
 
 pub(super) enum RecordingFailure {
-    /// The work has written more than the recording may hold.
+    /// The recording has exceeded its size limit.
     Overflow(Error),
     Other(Error),
 }
@@ -41,19 +45,24 @@ pub(super) struct SavedSetup {
     pub snapshot: Snapshot,
     pub settings: CheckSettings,
     pub allowed_health: AllowedHealth,
-    /// Whether a running agent of this build waits in the snapshot. A stored finding may have another release's.
+    /// Whether forks can reconnect to a crash agent that is running in the snapshot. A replay must not do that, because
+    /// the agent in a stored finding may come from another release.
     pub has_waiting_agent: bool,
-    /// The number of the next recording. None is used twice, because a holder keeps the one that it has shown open.
+    /// The number for the next recording of a recovery or a fault. Numbers are never reused, because a holder keeps the
+    /// recording of the last state that it has loaded open.
     pub next_recording: AtomicU32,
 }
 
 impl SavedSetup {
+    /// A builder for an ephemeral fork. The fork gets a unique name, but keeps the label of the user's VM.
     pub(super) fn fork_builder(&self) -> Result<VmBuilder> {
         let members = &self.snapshot.record().members;
-        let label = members.first().map_or(&self.name, |saved| saved.record.label());
-        Ok(self.snapshot.fork(trial::unique("check")?)?.labelled(label.clone()).ephemeral(true))
+        let label = members.first().map_or(&self.name, |member| member.record.label());
+        let name = trial::unique("check")?;
+        Ok(self.snapshot.fork(name)?.labelled(label.clone()).ephemeral(true))
     }
 
+    /// Connects to the agent that the fork has inherited, or else starts a new one, which is slower.
     pub(super) async fn start_agent(&self, fork: &Vm) -> Result<CrashAgent> {
         if self.has_waiting_agent {
             match CrashAgent::reconnect(fork).await {
@@ -64,7 +73,7 @@ impl SavedSetup {
         CrashAgent::start(fork, &self.settings).await
     }
 
-    /// Gives the fork's unmounted disk the content of the state.
+    /// Replaces the content of the fork's disk with a crash state. The disk must not be mounted.
     pub(super) async fn load_state(
         &self,
         fork: &Vm,
@@ -95,10 +104,11 @@ impl SavedSetup {
         limit_mib: u32,
         work: LocalBoxFuture<'_, Result<T>>,
     ) -> Result<T, RecordingFailure> {
-        // The engine sends one progress event, when the recording has begun.
+        // The call to the engine lasts for the whole recording, so it runs concurrently with the work. The work must
+        // not start before the recording has begun, which the engine signals with its only progress event.
         let began = Arc::new(Notify::new());
-        let on_event = began.clone();
-        let engine = vm.engine().telling([ProgressSink::new(move |_| on_event.notify_one())]);
+        let notifier = began.clone();
+        let engine = vm.engine().telling([ProgressSink::new(move |_| notifier.notify_one())]);
         let recording = engine.record_writes(
             vm.id(),
             DISK_NAME.to_owned(),
@@ -109,18 +119,22 @@ impl SavedSetup {
         );
         let work = async {
             began.notified().await;
-            let done = work.await?;
-            vm.end_recording(DISK_NAME).await.map(|()| done)
+            let output = work.await?;
+            vm.end_recording(DISK_NAME).await?;
+            Ok::<_, Error>(output)
         };
-        // The limit was validated, so the only thing that the engine can still refuse is more writes.
+
+        // The limit itself has been validated, so `InvalidSpec` can only mean that the recording has exceeded it.
         let recording = recording.map_err(|error| match error.kind() {
             ErrorKind::InvalidSpec => RecordingFailure::Overflow(error),
             _ => RecordingFailure::Other(error),
         });
-        tokio::try_join!(recording, work.map_err(RecordingFailure::Other)).map(|(_, done)| done)
+        let (_, output) = tokio::try_join!(recording, work.map_err(RecordingFailure::Other))?;
+        Ok(output)
     }
 
-    /// Deletes a numbered recording, so that a test's use of the disk does not grow with its runs.
+    /// Deletes the recording of a recovery or a fault, so that a test's disk usage does not grow with each run. The
+    /// workload's own recordings have no number, and are kept.
     pub(super) async fn delete_recording(&self, id: RecordingId) -> Result<()> {
         match id.number {
             Some(number) => self.snapshot.engine.forget_writes(self.name.clone(), number).await,
@@ -131,27 +145,34 @@ impl SavedSetup {
     pub(super) async fn read_events(&self, id: RecordingId) -> Result<Vec<DiskEvent>> {
         let events =
             self.snapshot.engine.recorded_writes(self.name.clone(), id.model, id.number).await?;
-        // A remote host's answer must not describe more than a recording can hold.
-        let stored_bytes = |event: &DiskEvent| match event {
-            DiskEvent::Write(_, bytes) => SECTOR_BYTES + u64::from(*bytes),
-            _ => SECTOR_BYTES,
-        };
-        if events.iter().map(stored_bytes).sum::<u64>() >> 20 > RECORDING_MIB_MAX.into() {
+
+        // The answer may come from a remote host, so verify that a real recording could hold these events.
+        let total_mib = events.iter().map(stored_bytes).sum::<u64>() >> 20;
+        if total_mib > u64::from(RECORDING_MIB_MAX) {
             let message = format!("the recording of {} is larger than its limit", self.name);
             return Err(Error::new(ErrorKind::SnapshotUnusable, message));
         }
         Ok(events)
     }
 
-    /// Stores the findings, so that the snapshot outlives the test.
+    /// Stores all findings so far, which also makes the snapshot outlive the test.
     pub(super) async fn store_findings(&self, findings: &[FindingRecord]) -> Result<()> {
+        // A snapshot has a single record, so the first finding contains the others.
         let Some((first, others)) = findings.split_first() else { return Ok(()) };
-        let all = FindingRecord { others: others.to_vec(), ..first.clone() };
-        self.snapshot.engine.keep_finding(self.name.clone(), all.with_format()).await
+        let record = FindingRecord { others: others.to_vec(), ..first.clone() };
+        self.snapshot.engine.keep_finding(self.name.clone(), record.with_format()).await
     }
 
-    /// The name of the finding at this index. The first one has the snapshot's name.
+    /// The name of the finding at this index. The first one has the snapshot's name, and the second adds `.2` to it.
     pub(super) fn finding_name(&self, index: usize) -> String {
         if index == 0 { self.name.to_string() } else { format!("{}.{}", self.name, index + 1) }
+    }
+}
+
+/// The least space that an event takes in a recording: a sector for its header, and the data of a write.
+fn stored_bytes(event: &DiskEvent) -> u64 {
+    match event {
+        DiskEvent::Write(_, bytes) => SECTOR_BYTES + u64::from(*bytes),
+        _ => SECTOR_BYTES,
     }
 }

@@ -1,9 +1,11 @@
-//! Owns the search through the states of some recordings for the earliest one that fails twice.
+//! Searches the crash states of some recordings for the earliest one on which the user's check fails reproducibly.
 //!
-//! States are checked in the order of their priority. Once one fails, only earlier states of its recording are checked. The
-//! earliest failure is then repeated in a new fork. If nothing fails, the passes are verified before they count.
+//! Parallel workers check the states in the order of their priority. Once a state fails, they only check the earlier
+//! states of its recording. A test that wants all findings checks every state, and confirms one failure of each group.
 //!
-//! A test that wants all findings checks every state, and repeats the earliest failure of each group.
+//! For speed, forks are reused and their health checks are deferred (see `forks`). Both shortcuts can give a wrong
+//! result. So a failure must repeat in a new fork before it counts, and the passes are verified at the end. If a
+//! shortcut turns out to be unsafe, the search starts over without it.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -24,14 +26,14 @@ use crate::base::erased::sort::Sort;
 use crate::base::error::Result;
 use crate::model::crash::{CrashState, RecordingId};
 
-/// How many new forks may try to repeat a failure.
+/// How many new forks may try to reproduce a failure.
 const CONFIRMATION_ATTEMPTS: usize = 2;
-/// Without a budget, an added model gets this many states, or as many as the first model has. The eager model has several
-/// states for each system call, so a workload that loads data could take days.
+/// Without a budget, each model after the first gets this many states, or as many as the first model has if that is
+/// more. The eager model has several states for each system call, so a workload that loads data could take days.
 const LATER_MODEL_STATES: usize = 1000;
 
-/// The limit that applies besides the user's own budget. A strict test has none, because it could never pass with
-/// unchecked states.
+/// The default limit on the states of one recording. A strict test has none, because it could never pass with unchecked
+/// states.
 fn states_per_model(test: &CrashTest, first_model: Option<&ModelCoverage>) -> usize {
     match first_model {
         Some(first) if !test.is_strict => first.states.max(LATER_MODEL_STATES),
@@ -39,9 +41,9 @@ fn states_per_model(test: &CrashTest, first_model: Option<&ModelCoverage>) -> us
     }
 }
 
-/// A state to check.
+/// One crash state to check.
 struct SearchCase {
-    /// The index of its recording.
+    /// The index of its recording in `runs`.
     run: usize,
     cut: PowerCut,
     priority: StatePriority,
@@ -49,21 +51,25 @@ struct SearchCase {
 
 #[derive(Clone)]
 enum CaseStatus {
+    /// It has not been checked yet, or must be checked again.
     Open,
     Running,
     Passed,
+    /// It has failed once, and awaits confirmation.
     Failed {
         failure: Box<CheckFailure>,
         in_used_fork: bool,
         key: Box<FindingKey>,
     },
-    /// It has failed, and is a finding or like one.
+    /// It has become a finding, or was counted as a duplicate of one.
     Reported,
+    /// It has failed once, but passed in new forks.
     Inconclusive,
-    /// Its recording has turned out to be useless.
+    /// Its recording is useless, because it fails the check even without a crash.
     Skipped,
 }
 
+/// A crash state that has failed again in a new fork.
 pub(super) struct ConfirmedFailure<'a> {
     pub run: &'a WorkloadRun,
     pub state: CrashState,
@@ -78,7 +84,7 @@ pub(super) struct PassedState {
     pub priority: StatePriority,
 }
 
-/// The verdict on one state, for the page.
+/// The result for one state at a crash point, for the timeline on a finding's page.
 pub(super) struct PointVerdict {
     pub point: usize,
     pub has_passed: bool,
@@ -91,10 +97,11 @@ pub(super) struct CrashSearch<'a, 'c> {
     groups: &'a FindingGroups,
     runs: &'a [WorkloadRun],
     pub coverage: Vec<ModelCoverage>,
-    /// Sorted by recording, then by time.
+    /// Sorted by recording, and then chronologically.
     cases: Vec<SearchCase>,
+    /// The status of each case. The workers run in one task, so cells are enough to share it.
     statuses: RefCell<Vec<CaseStatus>>,
-    /// How much of the budget is spent. The clock starts with the first state.
+    /// These two measure how much of the budget is spent. The clock starts with the first state.
     started_states: Cell<usize>,
     started_at: OnceCell<Instant>,
 }
@@ -113,25 +120,30 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let mut cases = Vec::new();
         let mut coverage = Vec::new();
         for (index, run) in runs.iter().enumerate() {
-            let mut found = rules.enumerate(&run.events);
+            let mut states = rules.enumerate(&run.events);
+            // The recording of a recovery begins with the first crash state, which is not cut again.
             if let Some(start) = run.recovery_start() {
-                found.cuts.retain(|cut| cut.point > start);
+                states.cuts.retain(|cut| cut.point > start);
             }
             coverage.push(ModelCoverage {
                 model: run.id.model,
-                states: found.cuts.len(),
+                states: states.cuts.len(),
                 checked: 0,
-                has_all_subsets: found.is_complete,
+                has_all_subsets: states.is_complete,
             });
-            let ranked =
-                priorities(run.id.model, &run.events, &found.cuts).into_iter().zip(found.cuts);
-            let mut chosen: Vec<_> =
-                ranked.map(|(priority, cut)| SearchCase { run: index, cut, priority }).collect();
+
+            let cut_priorities = priorities(run.id.model, &run.events, &states.cuts);
+            let mut chosen = Vec::new();
+            for (cut, priority) in states.cuts.into_iter().zip(cut_priorities) {
+                chosen.push(SearchCase { run: index, cut, priority });
+            }
+            // Keep the most promising states, and put them back in chronological order.
             chosen.order_by_key(|case| case.priority);
             chosen.truncate(states_max);
             chosen.order_by_key(|case| case.cut.point);
             cases.extend(chosen);
         }
+
         let statuses = RefCell::new(vec![CaseStatus::Open; cases.len()]);
         Self {
             test,
@@ -147,7 +159,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         }
     }
 
-    /// Adds what stays in doubt to the report, and what was checked to `coverage`.
+    /// Runs the search, and returns the confirmed failures. Unconfirmed ones go into the report, and the number of
+    /// checked states into `coverage`.
     pub(super) async fn run(
         &mut self,
         control: &NegativeControl,
@@ -155,12 +168,15 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
     ) -> Result<Vec<ConfirmedFailure<'a>>> {
         self.test.progress.say(&format!("{} states to check", self.cases.len()));
         let mut unattributed_problem = None;
-        let mut found = Vec::new();
-        while found.is_empty() || self.test.finds_all {
+        let mut confirmed = Vec::new();
+
+        // Each round checks the open cases, and then deals with one reason why the result is not final yet.
+        while confirmed.is_empty() || self.test.finds_all {
             self.sweep().await?;
             if let Some(index) = self.earliest_failure() {
-                found.extend(self.confirm(index, report).await?);
+                confirmed.extend(self.confirm(index, report).await?);
             } else if let Some(problem) = self.pool.run_deferred_health_checks().await? {
+                // Any state that the fork has checked may be the cause, so check the health after each one now.
                 self.pool.stop_deferring_health().await;
                 self.start_over(
                     "a guest has logged a problem; checking again to find the state that causes it",
@@ -172,12 +188,16 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 break;
             }
         }
-        report.add_unattributed_problem(unattributed_problem.filter(|_| found.is_empty()));
-        for (case, status) in self.cases.iter().zip(self.statuses.get_mut()) {
-            self.coverage[case.run].checked +=
-                usize::from(!matches!(status, CaseStatus::Open | CaseStatus::Skipped));
+
+        if confirmed.is_empty() {
+            report.add_unattributed_problem(unattributed_problem);
         }
-        Ok(found)
+        for (case, status) in self.cases.iter().zip(self.statuses.get_mut()) {
+            if !matches!(status, CaseStatus::Open | CaseStatus::Skipped) {
+                self.coverage[case.run].checked += 1;
+            }
+        }
+        Ok(confirmed)
     }
 
     fn check_input(&self, index: usize) -> CheckInput {
@@ -186,26 +206,32 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         CheckInput::new(run, self.rules.expand(&run.events, &case.cut))
     }
 
+    /// The index of the first case that awaits confirmation.
     fn earliest_failure(&self) -> Option<usize> {
         self.statuses.borrow().iter().position(|status| matches!(status, CaseStatus::Failed { .. }))
     }
 
-    /// The cases that are still worth checking, in the order to check them.
+    /// The indices of the cases that are still worth checking and fit into the budget, in the order to check them.
     fn open_cases(&self) -> VecDeque<usize> {
         let statuses = self.statuses.borrow();
         let mut open: Vec<_> = (0..self.cases.len())
             .filter(|index| matches!(statuses[*index], CaseStatus::Open))
             .collect();
-        let limit = self.earliest_failure().filter(|_| !self.test.finds_all);
-        if let Some(failed) = limit.map(|index| &self.cases[index]) {
-            // In the order of time, the next failure is the earliest one.
+
+        if !self.test.finds_all
+            && let Some(failed_index) = self.earliest_failure()
+        {
+            // Only an earlier state of the same recording could make a better finding. These stay in chronological
+            // order, so the next one to fail is the earliest.
+            let failed = &self.cases[failed_index];
             open.retain(|index| {
-                self.cases[*index].run == failed.run
-                    && self.cases[*index].cut.point < failed.cut.point
+                let case = &self.cases[*index];
+                case.run == failed.run && case.cut.point < failed.cut.point
             });
         } else {
             open.order_by_key(|index| self.cases[*index].priority);
         }
+
         open.truncate(self.test.states_max.saturating_sub(self.started_states.get()));
         open.into()
     }
@@ -214,30 +240,27 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
     async fn sweep(&self) -> Result<()> {
         let queue = watch::Sender::new(self.open_cases());
         let workers = self.test.forks.min(queue.borrow().len());
-        try_join_all((0..workers).map(|_| self.run_worker(&queue))).await.map(drop)
+        try_join_all((0..workers).map(|_| self.run_worker(&queue))).await?;
+        Ok(())
     }
 
+    /// Takes cases from the shared queue and checks them, until the queue is empty.
     async fn run_worker(&self, queue: &watch::Sender<VecDeque<usize>>) -> Result<()> {
         let mut remaining = queue.subscribe();
         loop {
-            // Get the fork first: a worker that waits for memory holds no case, so the others can finish without it.
+            // Get the fork before the case. A new fork may have to wait for memory, and as long as this worker holds no
+            // case, the others can finish the queue without it.
             let queue_ends = async { drop(remaining.wait_for(VecDeque::is_empty).await) };
             let Some(fork) = self.pool.any_fork_unless(queue_ends).await? else { return Ok(()) };
             if !fork.is_used && self.needs_fork_for_confirmation() {
                 self.pool.put_back(fork);
                 return Ok(());
             }
-            if self.started_at.get_or_init(Instant::now).elapsed() >= self.test.time_max {
-                queue.send_modify(VecDeque::clear);
-            }
-            let mut next = None;
-            queue.send_modify(|queue| next = queue.pop_front());
-            let Some(index) = next else {
+            let Some(index) = self.take_case(queue) else {
                 self.pool.put_back(fork);
                 return Ok(());
             };
-            self.started_states.update(|count| count + 1);
-            self.statuses.borrow_mut()[index] = CaseStatus::Running;
+
             let in_used_fork = fork.is_used;
             let input = self.check_input(index);
             if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Deferred).await? {
@@ -246,24 +269,41 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 let key = Box::new(FindingKey::new(mode, &failure, input.marks.last()));
                 self.statuses.borrow_mut()[index] =
                     CaseStatus::Failed { failure: Box::new(failure), in_used_fork, key };
+                // The failure changes which cases are still worth checking.
                 queue.send_replace(self.open_cases());
             } else {
                 self.statuses.borrow_mut()[index] = CaseStatus::Passed;
             }
+
             let number = self.started_states.get();
             self.test.progress.count(&format!("checked {number} of {} states", self.cases.len()));
         }
     }
 
-    /// Whether a failure will need an unused fork, while another worker can finish the sweep.
+    /// Takes the next case from the queue and charges it to the budget. Once the time is up, this empties the queue.
+    fn take_case(&self, queue: &watch::Sender<VecDeque<usize>>) -> Option<usize> {
+        if self.started_at.get_or_init(Instant::now).elapsed() >= self.test.time_max {
+            queue.send_modify(VecDeque::clear);
+        }
+        let mut next = None;
+        queue.send_modify(|queue| next = queue.pop_front());
+        let index = next?;
+
+        self.started_states.update(|count| count + 1);
+        self.statuses.borrow_mut()[index] = CaseStatus::Running;
+        Some(index)
+    }
+
+    /// Whether a new fork should be saved for confirming a failure, which would otherwise have to wait for another one
+    /// to start. That requires another worker, which can finish the sweep.
     fn needs_fork_for_confirmation(&self) -> bool {
         let has_other_worker =
-            self.statuses.borrow().iter().any(|it| matches!(it, CaseStatus::Running));
+            self.statuses.borrow().iter().any(|status| matches!(status, CaseStatus::Running));
         let is_ending = self.earliest_failure().is_some() && !self.test.finds_all;
         is_ending && has_other_worker && self.pool.reuses_forks() && !self.pool.has_unused_fork()
     }
 
-    /// Repeats a failure in a new fork. If the result is `None`, the case no longer counts as failed.
+    /// Tries to reproduce a failure in a new fork. Whatever the result, the case no longer awaits confirmation.
     async fn confirm(
         &mut self,
         index: usize,
@@ -274,17 +314,18 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         else {
             return Ok(None);
         };
+        // A duplicate of an earlier finding is only counted.
         if self.groups.count_if_known(&key) {
             self.statuses.get_mut()[index] = CaseStatus::Reported;
             return Ok(None);
         }
+
         self.test.progress.say("a state failed; confirming the failure in a new fork");
         let run = &self.runs[self.cases[index].run];
         let input = self.check_input(index);
         for _ in 0..CONFIRMATION_ATTEMPTS {
-            if let Some(failure) =
-                self.pool.check(self.pool.fresh_fork().await?, &input, HealthTiming::Now).await?
-            {
+            let fork = self.pool.fresh_fork().await?;
+            if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Now).await? {
                 if !self.passes_uncrashed(run, report).await? {
                     return Ok(None);
                 }
@@ -293,14 +334,18 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 return Ok(Some(ConfirmedFailure { run, state: input.state, failure, key: *key }));
             }
         }
-        // If even the uncrashed disk fails in the fork that has just passed, the check trips over its own traces.
-        if in_used_fork
-            && self.pool.check_uncrashed(self.pool.any_fork().await?, run).await?.is_some()
-        {
-            report.unconfirmed += 1;
-            self.start_over_with_fresh_forks().await;
-            return Ok(None);
+
+        // The state passes in new forks. Either the check is flaky, or it trips over what an earlier check has left in
+        // a used fork. The latter is the case if even the uncrashed disk fails in the fork that has just passed.
+        if in_used_fork {
+            let used_fork = self.pool.any_fork().await?;
+            if self.pool.check_uncrashed(used_fork, run).await?.is_some() {
+                report.unconfirmed += 1;
+                self.start_over_with_fresh_forks().await;
+                return Ok(None);
+            }
         }
+
         self.statuses.get_mut()[index] = CaseStatus::Inconclusive;
         let moment = describe_moment(&run.events, input.state.point);
         report.add_unrepeated(UnrepeatedFailure {
@@ -311,15 +356,17 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         Ok(None)
     }
 
-    /// The positive control of an added recording. It only guards against false alarms, so it can wait for a failure.
+    /// Whether the recording passes the check without a crash. If not, this adds a warning and skips all its states.
+    ///
+    /// The first model has passed this control before the search. For the others it is put off until a state fails,
+    /// because it only guards against false alarms.
     async fn passes_uncrashed(&self, run: &WorkloadRun, report: &mut CrashReport) -> Result<bool> {
         if run.id.model == self.test.chosen_models()[0] {
             return Ok(true);
         }
-        let Some(failure) = self.pool.check_uncrashed(self.pool.fresh_fork().await?, run).await?
-        else {
-            return Ok(true);
-        };
+        let fork = self.pool.fresh_fork().await?;
+        let Some(failure) = self.pool.check_uncrashed(fork, run).await? else { return Ok(true) };
+
         let cause = format!(
             "the check fails on this run of the workload without a crash: {}",
             failure.message
@@ -333,8 +380,10 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         Ok(false)
     }
 
-    /// The agent cannot see what a check leaves in the kernel or in a running server. If that makes the negative control pass
-    /// in a used fork, it can make any state pass.
+    /// Repeats the negative control in each idle fork, and returns whether it now passes in any of them.
+    ///
+    /// The agent cannot undo what a check leaves in the kernel or in a running server. The negative control is a disk
+    /// that the check has rejected before. If such leftovers make it pass, they can make any state pass.
     async fn used_forks_hide_losses(&self, control: &NegativeControl) -> Result<bool> {
         let NegativeControl::Failed { input, kind: CrashFailure::Check } = control else {
             return Ok(false);
@@ -342,12 +391,11 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         if !self.pool.reuses_forks() {
             return Ok(false);
         }
-        let checks = self
-            .pool
-            .take_idle()
-            .into_iter()
-            .map(|fork| self.pool.check(fork, input, HealthTiming::Now));
-        Ok(try_join_all(checks).await?.iter().any(Option::is_none))
+
+        let forks = self.pool.take_idle();
+        let checks = forks.into_iter().map(|fork| self.pool.check(fork, input, HealthTiming::Now));
+        let failures = try_join_all(checks).await?;
+        Ok(failures.iter().any(Option::is_none))
     }
 
     async fn start_over_with_fresh_forks(&mut self) {
@@ -357,6 +405,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         );
     }
 
+    /// Reopens the passes and the unconfirmed failures, and gives their share of the budget back.
     fn start_over(&mut self, reason: &str) {
         self.test.progress.say(reason);
         for status in self.statuses.get_mut() {
@@ -368,41 +417,42 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         self.started_at.take();
     }
 
-    /// Up to `count` of the accepted states, spread over the recordings.
+    /// Up to `count` of the states that have passed, spread over the recordings and over all classes of states.
     pub(super) fn passed_states(&self, count: usize) -> Vec<PassedState> {
         let statuses = self.statuses.borrow();
-        let cases = self.cases.iter().zip(statuses.iter());
-        let mut passed: Vec<_> = cases
-            .filter_map(|(case, status)| matches!(status, CaseStatus::Passed).then_some(case))
-            .collect();
-        passed.order_by_key(|case| case.priority.rank_in_class());
-        let describe = |case: &SearchCase| {
-            let run = &self.runs[case.run];
-            PassedState {
-                recording: run.id,
-                state: self.rules.expand(&run.events, &case.cut),
-                priority: case.priority,
+        let mut cases = Vec::new();
+        for (case, status) in self.cases.iter().zip(statuses.iter()) {
+            if matches!(status, CaseStatus::Passed) {
+                cases.push(case);
             }
-        };
-        passed.into_iter().take(count).map(describe).collect()
+        }
+        cases.order_by_key(|case| case.priority.rank_in_class());
+        cases.truncate(count);
+
+        let mut states = Vec::new();
+        for case in cases {
+            let run = &self.runs[case.run];
+            let state = self.rules.expand(&run.events, &case.cut);
+            states.push(PassedState { recording: run.id, state, priority: case.priority });
+        }
+        states
     }
 
+    /// The results for the states of one recording that have passed or failed.
     pub(super) fn verdicts(&self, id: RecordingId) -> Vec<PointVerdict> {
         let statuses = self.statuses.borrow();
-        let of_model =
-            self.cases.iter().zip(statuses.iter()).filter(|(case, _)| self.runs[case.run].id == id);
-        of_model
-            .filter(|(_, status)| {
-                matches!(
-                    status,
-                    CaseStatus::Passed | CaseStatus::Failed { .. } | CaseStatus::Reported
-                )
-            })
-            .map(|(case, status)| PointVerdict {
-                point: case.cut.point,
-                has_passed: matches!(status, CaseStatus::Passed),
-            })
-            .collect()
+        let mut verdicts = Vec::new();
+        for (case, status) in self.cases.iter().zip(statuses.iter()) {
+            let has_passed = match status {
+                CaseStatus::Passed => true,
+                CaseStatus::Failed { .. } | CaseStatus::Reported => false,
+                _ => continue,
+            };
+            if self.runs[case.run].id == id {
+                verdicts.push(PointVerdict { point: case.cut.point, has_passed });
+            }
+        }
+        verdicts
     }
 }
 

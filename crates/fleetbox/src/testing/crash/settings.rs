@@ -1,23 +1,25 @@
-//! How a crash test mounts and checks a state, and how that is stored with a finding.
+//! The settings for mounting and checking a crash state, and their conversion to and from a stored finding.
+//!
+//! They are separate from the other settings of a crash test because a replay needs them too, long after the test.
 
 use std::time::Duration;
 
 use crate::api::vm::container::VOLUMES_DIR;
 use crate::model::crash::{CrashState, FindingRecord, RecordingId};
 
-/// What the recorded disk stands for in the guest.
+/// Which directory of the guest the recorded disk provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum DiskRole {
     /// An empty `/data`.
     Empty,
-    /// A program's own directory, whose files it takes over.
+    /// A program's existing data directory, whose files are copied to the disk.
     Directory(String),
     /// The volumes of the VM's container, which may only run while the disk is mounted.
     ContainerVolumes,
 }
 
 impl DiskRole {
-    /// The API and stored findings name only the mount point.
+    /// Infers the role from the mount point, which is all that the public API and a stored finding provide.
     pub(super) fn for_mount_point(mount_point: String) -> Self {
         if mount_point == VOLUMES_DIR {
             Self::ContainerVolumes
@@ -42,6 +44,7 @@ pub(super) struct CheckSettings {
     pub mount_options: String,
     /// The check, if it is a shell command.
     pub check_command: Option<String>,
+    /// Patterns of the health problems that do not fail a state.
     pub allowed_health: Vec<String>,
     pub check_timeout: Duration,
     pub real_boots: bool,
@@ -60,14 +63,18 @@ impl CheckSettings {
         }
     }
 
-    /// The record of a state that fails with these settings.
+    /// Builds the stored record of a state that fails with these settings. The caller adds its causes and its fault.
     pub(super) fn into_finding(self, recording: RecordingId, state: CrashState) -> FindingRecord {
+        let mount_point = match self.disk_role {
+            DiskRole::Empty => None,
+            _ => Some(self.mount_point().to_owned()),
+        };
         FindingRecord {
             format: FindingRecord::FORMAT,
             state,
             model: recording.model,
             recording: recording.number,
-            mount_point: (self.disk_role != DiskRole::Empty).then(|| self.mount_point().to_owned()),
+            mount_point,
             file_system: self.file_system,
             mount_options: self.mount_options,
             check: self.check_command,

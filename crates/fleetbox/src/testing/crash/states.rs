@@ -1,8 +1,13 @@
-//! Owns enumerating the crash states of a recording. It is pure: it checks nothing.
+//! Lists the crash states of a recording: the different disks that a power cut could leave. Nothing here does I/O.
 //!
-//! A power cut keeps every write before the last flush, and any subset of the blocks written since. This file calls a block
-//! that can be lost by itself a *unit*. The file system's own blocks together are one unit, because its journal makes their
-//! subsets equivalent, and they outnumber a small program's blocks.
+//! A power cut keeps every write before the last flush, and any subset of the blocks that were written since. A *crash
+//! point* is a moment at which the power is cut, given as the number of events before it. A *unit* is a part of the
+//! unflushed data that is lost or kept as a whole. Each block of a file is a unit. The file system's own blocks
+//! together form a single unit, because the journal makes their subsets equivalent, and they outnumber a small
+//! program's blocks.
+//!
+//! Different points and subsets often leave the same disk, and each state costs a run of the check. Duplicates are
+//! therefore removed, with the help of [`ContentHashes`].
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -11,14 +16,18 @@ use super::layout::DiskLayout;
 use crate::base::splitmix;
 use crate::model::crash::{CrashState, DiskEvent};
 
-/// Up to this many units, every subset is a state.
+/// With up to this many units, every subset is a state.
 const ALL_SUBSETS_UNITS_MAX: usize = 5;
-/// Up to this many units, each is lost alone and kept alone. More are divided into this many runs.
+/// With up to this many units, each one is lost alone and kept alone. More units are divided into this many groups of
+/// neighbours, and each group is lost alone and kept alone.
 const UNIT_GROUPS_MAX: usize = 64;
-/// Bounds the memory of the list. A recording with too many crash points gets subsets at every n-th point only.
+/// Bounds the memory of the list. If a recording has more subsets than this, only every n-th crash point gets them.
 const SUBSET_STATES_MAX: usize = 500_000;
+/// The shares of the unflushed data that random samples keep, in eighths: half, most or little.
+const SAMPLE_KEPT_EIGHTHS: [u64; 3] = [4, 7, 1];
 
-/// Which of the unflushed blocks a power cut loses.
+/// Which of the unflushed units a power cut loses. Units are numbered in the order of their writes, and the file
+/// system's own unit comes last.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum BlockLoss {
     All,
@@ -27,45 +36,51 @@ pub(super) enum BlockLoss {
     Subset(u8),
     Only(Range<usize>),
     AllBut(Range<usize>),
-    /// The seeded random subset with this number.
+    /// The seeded random subset with this number. See [`StateRules::sample_loses`].
     Sample(usize),
 }
 
-/// A compact form of a [`CrashState`].
+/// A compact form of a [`CrashState`], which [`StateRules::expand`] turns into one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PowerCut {
-    /// How many events came before it.
+    /// The number of events before the power cut.
     pub point: usize,
     pub loss: BlockLoss,
 }
 
 pub(super) struct StateEnumeration {
-    /// The earliest power cut for each distinct pair of disk content and marks, in the order of time. The uncrashed disk is
-    /// among them, because the control checks it without a restart.
+    /// The earliest power cut for each distinct pair of disk content and marks, in chronological order. This includes
+    /// the uncrashed disk: the positive control has checked it already, but without a restart.
     pub cuts: Vec<PowerCut>,
-    /// Whether these are all states of the recording.
+    /// Whether the list contains every subset at every crash point.
     pub is_complete: bool,
 }
 
+/// The settings that determine which states a recording has.
 #[derive(Clone, Copy)]
 pub(super) struct StateRules<'a> {
-    /// Random subsets at each point that has too many to try them all. With 0, no subsets are tried at all.
+    /// The number of random subsets at a point that has too many to try them all. With 0, no subsets are tried at all.
     pub samples: usize,
     pub seed: u64,
+    /// Whether writes are torn into sectors instead of blocks.
     pub by_sector: bool,
-    /// The blocks that count as one unit.
+    /// The file system's own blocks, which count as one unit.
     pub layout: &'a DiskLayout,
 }
 
-/// Identifies disk contents without building them: the hash of a content is the XOR of the hashes of its written pieces.
+/// Identifies the possible disk contents at one crash point, without building them.
+///
+/// Each piece of a write, such as one block, gets a hash of its event's index and its offset. The hash of a disk is the
+/// XOR of all its pieces. XOR undoes itself, so the hash after a loss is `whole` XOR the lost pieces, and the hash of a
+/// range of units is the XOR of two prefixes. The written data plays no part, and can stay on the engine's host.
 struct ContentHashes {
-    /// With every write so far.
+    /// The hash of the disk with every write so far.
     whole: u64,
-    /// At index n, of the first n unflushed units.
+    /// Element n is the hash of the first n unflushed units. The file system's own unit is not included.
     prefixes: Vec<u64>,
-    /// Of the file system's own unflushed blocks, which are the last unit.
+    /// The hash of the file system's own unflushed blocks, if there are any. They are the last unit.
     metadata: Option<u64>,
-    /// Of what each sample loses.
+    /// For each sample, the hash of the pieces that it loses.
     samples: Vec<u64>,
 }
 
@@ -75,23 +90,41 @@ impl ContentHashes {
     }
 
     fn unit_count(&self) -> usize {
-        self.prefixes.len() - 1 + usize::from(self.metadata.is_some())
+        let data_units = self.prefixes.len() - 1;
+        data_units + usize::from(self.metadata.is_some())
+    }
+
+    /// The hash of all unflushed units except the file system's own.
+    fn hash_of_data_units(&self) -> u64 {
+        self.prefixes[self.prefixes.len() - 1]
+    }
+
+    fn hash_of_first_units(&self, count: usize) -> u64 {
+        match self.prefixes.get(count) {
+            Some(hash) => *hash,
+            None => self.hash_of_data_units() ^ self.metadata.unwrap_or(0),
+        }
     }
 
     fn hash_of_units(&self, units: &Range<usize>) -> u64 {
-        let all = self.prefixes[self.prefixes.len() - 1] ^ self.metadata.unwrap_or(0);
-        let prefix = |count: usize| self.prefixes.get(count).copied().unwrap_or(all);
-        prefix(units.start) ^ prefix(units.end)
+        self.hash_of_first_units(units.start) ^ self.hash_of_first_units(units.end)
     }
 
+    /// The hash of the disk that this loss leaves.
     fn hash_after_loss(&self, loss: &BlockLoss) -> u64 {
         let all_units = 0..self.unit_count();
         let lost = match loss {
             BlockLoss::All => self.hash_of_units(&all_units),
             BlockLoss::None => 0,
-            BlockLoss::Subset(bits) => all_units
-                .filter(|unit| bits >> unit & 1 == 1)
-                .fold(0, |hash, unit| hash ^ self.hash_of_units(&(unit..unit + 1))),
+            BlockLoss::Subset(bits) => {
+                let mut hash = 0;
+                for unit in all_units {
+                    if is_bit_set(*bits, unit) {
+                        hash ^= self.hash_of_units(&(unit..unit + 1));
+                    }
+                }
+                hash
+            }
             BlockLoss::Only(units) => self.hash_of_units(units),
             BlockLoss::AllBut(units) => self.hash_of_units(&all_units) ^ self.hash_of_units(units),
             BlockLoss::Sample(number) => self.samples[*number],
@@ -101,21 +134,21 @@ impl ContentHashes {
 }
 
 impl StateRules<'_> {
+    /// Lists the distinct crash states of a recording.
     pub(super) fn enumerate(&self, events: &[DiskEvent]) -> StateEnumeration {
-        let mut subset_states = 0;
-        self.for_each_crash_point(events, |_, hashes| {
-            subset_states += self.subsets(hashes.unit_count()).len();
-        });
-        let stride = subset_states.div_ceil(SUBSET_STATES_MAX).max(1);
-
-        let mut found = StateEnumeration { cuts: Vec::new(), is_complete: true };
-        let mut seen = HashSet::new();
+        let stride = self.subset_stride(events);
+        let mut cuts = Vec::new();
+        let mut is_complete = true;
+        let mut seen_contents = HashSet::new();
         let mut points_with_subsets = 0_usize;
+
         self.for_each_crash_point(events, |point, hashes| {
-            // The same content with other marks is another state: a later mark can excuse a loss, as in a queue.
+            // The same disk with one more mark is another state. The mark may demand more of the disk, but it may also
+            // excuse a loss, as when it says that a job was taken from a queue.
             if follows_mark(events, point) {
-                seen.clear();
+                seen_contents.clear();
             }
+
             let units = hashes.unit_count();
             let mut losses = vec![BlockLoss::All, BlockLoss::None];
             if units > 1 {
@@ -123,29 +156,53 @@ impl StateRules<'_> {
                     losses.extend(self.subsets(units));
                 }
                 points_with_subsets += 1;
-                found.is_complete &= units <= ALL_SUBSETS_UNITS_MAX && losses.len() == 1 << units;
+
+                let has_all_subsets = units <= ALL_SUBSETS_UNITS_MAX && losses.len() == 1 << units;
+                is_complete &= has_all_subsets;
             }
-            losses.retain(|loss| seen.insert(hashes.hash_after_loss(loss)));
-            found.cuts.extend(losses.into_iter().map(|loss| PowerCut { point, loss }));
+
+            for loss in losses {
+                let is_new = seen_contents.insert(hashes.hash_after_loss(&loss));
+                if is_new {
+                    cuts.push(PowerCut { point, loss });
+                }
+            }
         });
-        found
+        StateEnumeration { cuts, is_complete }
     }
 
-    /// The ways to lose some of the units, but not all.
+    /// The n for which trying subsets at every n-th crash point gives about [`SUBSET_STATES_MAX`] states at most.
+    fn subset_stride(&self, events: &[DiskEvent]) -> usize {
+        let mut subset_states = 0_usize;
+        self.for_each_crash_point(events, |_, hashes| {
+            subset_states += self.subsets(hashes.unit_count()).len();
+        });
+        subset_states.div_ceil(SUBSET_STATES_MAX).max(1)
+    }
+
+    /// The ways to lose some of this many units, but not all.
     fn subsets(&self, units: usize) -> Vec<BlockLoss> {
         if self.samples == 0 {
             return Vec::new();
         }
         if units <= ALL_SUBSETS_UNITS_MAX {
-            return (1..(1 << units) - 1).map(BlockLoss::Subset).collect();
+            let all_bits = (1_u8 << units) - 1;
+            return (1..all_bits).map(BlockLoss::Subset).collect();
         }
-        let count = units.min(UNIT_GROUPS_MAX);
-        let runs = (0..count).map(|run| run * units / count..(run + 1) * units / count);
-        runs.flat_map(|run| [BlockLoss::Only(run.clone()), BlockLoss::AllBut(run)])
-            .chain((0..self.samples).map(BlockLoss::Sample))
-            .collect()
+
+        let mut losses = Vec::new();
+        let group_count = units.min(UNIT_GROUPS_MAX);
+        for index in 0..group_count {
+            let start = index * units / group_count;
+            let end = (index + 1) * units / group_count;
+            losses.push(BlockLoss::Only(start..end));
+            losses.push(BlockLoss::AllBut(start..end));
+        }
+        losses.extend((0..self.samples).map(BlockLoss::Sample));
+        losses
     }
 
+    /// Replays the events in one pass, and calls `visit` with each crash point and the hashes at that point.
     fn for_each_crash_point(
         &self,
         events: &[DiskEvent],
@@ -156,66 +213,88 @@ impl StateRules<'_> {
             if is_crash_point(events, index) {
                 visit(index, &hashes);
             }
-            let hash_at = |offset| splitmix::after(splitmix::after(0, index as u64), offset);
+
             match event {
                 DiskEvent::Flush => {
                     hashes = ContentHashes::with_all_flushed(hashes.whole, self.samples);
                 }
-                DiskEvent::Fua(offset, _) => hashes.whole ^= hash_at(*offset),
+                // A write with FUA (force unit access) is durable at once, but does not flush earlier writes.
+                DiskEvent::Fua(offset, _) => hashes.whole ^= piece_hash(index, *offset),
                 _ => (),
             }
             for piece in event.pieces(self.by_sector) {
-                if self.layout.is_invisible(piece.start) {
-                    continue;
-                }
-                let hash = hash_at(piece.start);
-                hashes.whole ^= hash;
-                if self.is_metadata(piece.start) {
-                    *hashes.metadata.get_or_insert(0) ^= hash;
-                } else {
-                    hashes.prefixes.push(hashes.prefixes[hashes.prefixes.len() - 1] ^ hash);
-                }
-                for (sample, lost) in hashes.samples.iter_mut().enumerate() {
-                    if self.sample_loses(sample, index, piece.start) {
-                        *lost ^= hash;
-                    }
-                }
+                self.add_unflushed_piece(&mut hashes, index, piece.start);
             }
         }
         visit(events.len(), &hashes);
     }
 
+    fn add_unflushed_piece(&self, hashes: &mut ContentHashes, event: usize, offset: u64) {
+        // No mount would show this block yet, so disks with and without it count as equal.
+        if self.layout.is_invisible(offset) {
+            return;
+        }
+
+        let hash = piece_hash(event, offset);
+        hashes.whole ^= hash;
+        if self.is_metadata(offset) {
+            *hashes.metadata.get_or_insert(0) ^= hash;
+        } else {
+            let prefix = hashes.hash_of_data_units() ^ hash;
+            hashes.prefixes.push(prefix);
+        }
+
+        for (sample, lost) in hashes.samples.iter_mut().enumerate() {
+            if self.sample_loses(sample, event, offset) {
+                *lost ^= hash;
+            }
+        }
+    }
+
+    /// Whether this is one of the file system's own blocks.
     fn is_metadata(&self, offset: u64) -> bool {
         self.layout.purpose(offset).is_some()
     }
 
-    /// The answer does not depend on the crash point, so points without writes between them have equal samples.
+    /// Whether a random sample loses the piece at `offset` of the write with the index `event`.
+    ///
+    /// The answer does not depend on the crash point. So two points with no write between them get equal samples, which
+    /// are then removed as duplicates.
     fn sample_loses(&self, sample: usize, event: usize, offset: u64) -> bool {
-        // Samples take turns: they tear writes or lose whole ones, and keep half, most or few.
-        let place = if sample.is_multiple_of(2) { offset } else { 0 };
-        let kept_eighths = [4, 7, 1][sample / 2 % 3];
-        // Another numbering would change the samples that a user's seed stands for.
-        let drawn =
-            [sample as u64 + 2, event as u64, place].into_iter().fold(self.seed, splitmix::after);
-        drawn % 8 >= kept_eighths
+        // Even samples tear writes, by deciding for each piece. Odd samples ignore the offset, so they lose whole
+        // writes.
+        let tears_writes = sample.is_multiple_of(2);
+        let position = if tears_writes { offset } else { 0 };
+        let kept_eighths = SAMPLE_KEPT_EIGHTHS[sample / 2 % SAMPLE_KEPT_EIGHTHS.len()];
+
+        // These inputs must stay as they are, including the `+ 2`. Otherwise a user's seed would select other samples.
+        let sample_seed = splitmix::after(self.seed, sample as u64 + 2);
+        let write_seed = splitmix::after(sample_seed, event as u64);
+        let random = splitmix::after(write_seed, position);
+        random % 8 >= kept_eighths
     }
 
+    /// Turns a power cut into a crash state, which lists each lost piece.
     pub(super) fn expand(&self, events: &[DiskEvent], cut: &PowerCut) -> CrashState {
         let whole = CrashState::whole(cut.point, self.by_sector);
-        let grouped_unit =
+
+        // The units must be numbered as in `ContentHashes`: the data pieces in order, and then the metadata.
+        let metadata_unit =
             whole.unflushed(events).filter(|piece| !self.is_metadata(piece.range.start)).count();
-        let mut next_unit = 0;
+        let mut next_data_unit = 0;
+
         let mut lost = Vec::new();
         for (index, piece) in whole.unflushed(events).enumerate() {
-            let mut unit = grouped_unit;
-            if !self.is_metadata(piece.range.start) {
-                unit = next_unit;
-                next_unit += 1;
+            let is_metadata = self.is_metadata(piece.range.start);
+            let unit = if is_metadata { metadata_unit } else { next_data_unit };
+            if !is_metadata {
+                next_data_unit += 1;
             }
+
             let is_lost = match &cut.loss {
                 BlockLoss::All => true,
                 BlockLoss::None => false,
-                BlockLoss::Subset(bits) => bits >> unit & 1 == 1,
+                BlockLoss::Subset(bits) => is_bit_set(*bits, unit),
                 BlockLoss::Only(units) => units.contains(&unit),
                 BlockLoss::AllBut(units) => !units.contains(&unit),
                 BlockLoss::Sample(number) => {
@@ -230,16 +309,24 @@ impl StateRules<'_> {
     }
 }
 
-/// The power is cut during each flush, before and after each mark, and at the end. A cut at any other time leaves a state that
-/// the next of these points has too.
-pub(super) fn is_crash_point(events: &[DiskEvent], point: usize) -> bool {
-    events.get(point).is_none_or(|next| next.is_barrier() || next.mark().is_some())
-        || follows_mark(events, point)
+fn piece_hash(event: usize, offset: u64) -> u64 {
+    splitmix::after(splitmix::after(0, event as u64), offset)
 }
 
+fn is_bit_set(bits: u8, index: usize) -> bool {
+    (bits >> index) & 1 == 1
+}
+
+/// Whether the power is cut after this many events: during each flush, before and after each mark, and at the end. A
+/// cut at any other time leaves a state that can also occur at the next of these points.
+pub(super) fn is_crash_point(events: &[DiskEvent], point: usize) -> bool {
+    let Some(next) = events.get(point) else { return true };
+    next.is_barrier() || next.mark().is_some() || follows_mark(events, point)
+}
+
+/// Whether the last event before this point is a mark.
 pub(super) fn follows_mark(events: &[DiskEvent], point: usize) -> bool {
-    let previous = point.checked_sub(1).and_then(|index| events.get(index));
-    previous.is_some_and(|event| event.mark().is_some())
+    point > 0 && events.get(point - 1).is_some_and(|event| event.mark().is_some())
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Owns the text of a crash test's report.
+//! Prints a crash test's report and its findings as plain text.
+//!
+//! A headline comes first, and then lines that each start with a label in a fixed-width column, such as `likely:`.
+//! Messages from the check are quoted below their line. `docs/src/crash-test-reference.md` explains the labels.
 
 use std::fmt;
 
@@ -8,26 +11,38 @@ use super::{
 };
 use crate::model::crash::CrashModel;
 
-/// How many lines of one kind are printed.
+/// How many lines with the same label are printed.
 const LINES_MAX: usize = 10;
 
+/// Writes a labelled line for each item. Beyond [`LINES_MAX`], the items are only counted.
 fn write_list(
     f: &mut fmt::Formatter<'_>,
-    title: &str,
-    lines: impl ExactSizeIterator<Item = impl fmt::Display>,
+    label: &str,
+    items: impl ExactSizeIterator<Item = impl fmt::Display>,
 ) -> fmt::Result {
-    let more = lines.len().saturating_sub(LINES_MAX);
-    for line in lines.take(LINES_MAX) {
-        writeln!(f, "{title:<12}{line}")?;
+    let omitted = items.len().saturating_sub(LINES_MAX);
+    for item in items.take(LINES_MAX) {
+        writeln!(f, "{label:<12}{item}")?;
     }
-    if more > 0 {
-        writeln!(f, "{title:<12}and {more} more")?;
+    if omitted > 0 {
+        writeln!(f, "{label:<12}and {omitted} more")?;
     }
     Ok(())
 }
 
 fn write_quoted(f: &mut fmt::Formatter<'_>, message: &str) -> fmt::Result {
-    message.lines().try_for_each(|line| writeln!(f, "  | {line}"))
+    for line in message.lines() {
+        writeln!(f, "  | {line}")?;
+    }
+    Ok(())
+}
+
+/// Names a mark, or returns `fallback` if there is none.
+fn describe_mark(mark: Option<&String>, fallback: &str) -> String {
+    match mark {
+        Some(mark) => format!("the mark {mark:?}"),
+        None => fallback.to_owned(),
+    }
 }
 
 fn describe_model(model: CrashModel) -> &'static str {
@@ -72,10 +87,12 @@ fn describe_recovery(coverage: &RecoveryCoverage) -> String {
 fn describe_faults(coverage: &FaultCoverage) -> String {
     let FaultCoverage { kind, points, checked, unreached, hung, read_only, .. } = coverage;
     let mut parts = vec![format!("{kind} {checked} of {points}")];
-    for (count, what) in
+    for (count, outcome) in
         [(unreached, "not reached"), (hung, "hung"), (read_only, "left the disk read-only")]
     {
-        parts.extend((*count > 0).then(|| format!("{count} {what}")));
+        if *count > 0 {
+            parts.push(format!("{count} {outcome}"));
+        }
     }
     parts.join(", ")
 }
@@ -91,20 +108,16 @@ impl fmt::Display for CrashFinding {
             Some(fault) => writeln!(f, "{failure} if {fault}, and the power is cut {when}")?,
         }
         write_quoted(f, &self.message)?;
+
         write_list(f, "likely:", self.causes.iter())?;
         write_list(f, "lost mark:", self.lost_marks.iter().map(|mark| format!("{mark:?}")))?;
         write_list(f, "file:", self.files.iter().map(describe_file))?;
         write_list(f, "files:", self.files_note.iter())?;
         write_list(f, "lost block:", self.lost_blocks.iter().map(describe_block))?;
-        let mark_or = |mark: Option<&String>, other: &str| {
-            mark.map_or_else(|| other.to_owned(), |mark| format!("the mark {mark:?}"))
-        };
-        writeln!(
-            f,
-            "between:    {} and {}",
-            mark_or(self.marks.last(), "the start"),
-            mark_or(self.next_mark.as_ref(), "the end")
-        )?;
+
+        let previous_mark = describe_mark(self.marks.last(), "the start");
+        let next_mark = describe_mark(self.next_mark.as_ref(), "the end");
+        writeln!(f, "between:    {previous_mark} and {next_mark}")?;
         writeln!(f, "model:      {} ({})", self.model, describe_model(self.model))?;
         if self.alike > 0 {
             writeln!(f, "alike:      {} more", self.alike)?;
@@ -119,29 +132,50 @@ impl fmt::Display for CrashFinding {
     }
 }
 
+/// Writes the findings. Without any, it writes the outcome and the most important reason for it.
+fn write_headline(f: &mut fmt::Formatter<'_>, report: &CrashReport) -> fmt::Result {
+    if let Some(finding) = &report.finding {
+        let count = report.findings.len();
+        if count <= 1 {
+            return writeln!(f, "{finding}");
+        }
+        for (index, finding) in report.findings.iter().enumerate() {
+            writeln!(f, "finding {} of {count}: {finding}\n", index + 1)?;
+        }
+        return Ok(());
+    }
+
+    let headline = if !report.inconclusive.is_empty() {
+        "inconclusive: a failure could not be reproduced in a new fork"
+    } else if report.lacks_faults() {
+        "inconclusive: no run of the workload reached an I/O error"
+    } else if report.outcome() == CrashOutcome::Inconclusive {
+        "inconclusive: a strict test must have no warnings"
+    } else if report.checked < report.states {
+        "no crash state failed within the budget"
+    } else {
+        "no crash state failed"
+    };
+    writeln!(f, "{headline}")
+}
+
+/// Writes how many states of each model were checked, and what was left out.
+fn write_coverage(f: &mut fmt::Formatter<'_>, report: &CrashReport) -> fmt::Result {
+    let extent = if report.is_exhaustive() { "exhaustive" } else { "not exhaustive" };
+    let mut counts = Vec::new();
+    for coverage in &report.models {
+        counts.push(format!("{} {} of {}", coverage.model, coverage.checked, coverage.states));
+    }
+    writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
+    write_list(f, "limit:", report.limits.iter())?;
+    write_list(f, "not tested:", report.blind_spots.iter())
+}
+
 impl fmt::Display for CrashReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { writes, flushes, marks, points, states, checked, .. } = self;
-        match &self.finding {
-            Some(_) if self.findings.len() > 1 => {
-                for (index, finding) in self.findings.iter().enumerate() {
-                    writeln!(f, "finding {} of {}: {finding}\n", index + 1, self.findings.len())?;
-                }
-            }
-            Some(finding) => writeln!(f, "{finding}")?,
-            None if !self.inconclusive.is_empty() => {
-                writeln!(f, "inconclusive: a failure could not be reproduced in a new fork")?;
-            }
-            None if self.lacks_faults() => {
-                writeln!(f, "inconclusive: no run of the workload reached an I/O error")?;
-            }
-            None if self.outcome() == CrashOutcome::Inconclusive => {
-                writeln!(f, "inconclusive: a strict test must have no warnings")?;
-            }
-            None if checked < states => writeln!(f, "no crash state failed within the budget")?,
-            None => writeln!(f, "no crash state failed")?,
-        }
+        write_headline(f, self)?;
         write_list(f, "page:", self.page.iter().map(|page| page.display()))?;
+
         for failure in self.inconclusive.iter().take(LINES_MAX) {
             writeln!(f, "only once:  {} if the power is cut {}", failure.failure, failure.when)?;
             write_quoted(f, &failure.message)?;
@@ -153,19 +187,16 @@ impl fmt::Display for CrashReport {
             write_quoted(f, detail)?;
             writeln!(f, "  hint:     {}", warning.hint)?;
         }
+
+        // Coverage says how much a pass is worth. It is left out after a finding, and for a replay, which has no
+        // models.
         if self.finding.is_none() && !self.models.is_empty() {
-            let extent = if self.is_exhaustive() { "exhaustive" } else { "not exhaustive" };
-            let counts: Vec<_> = self
-                .models
-                .iter()
-                .map(|it| format!("{} {} of {}", it.model, it.checked, it.states))
-                .collect();
-            writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
-            write_list(f, "limit:", self.limits.iter())?;
-            write_list(f, "not tested:", self.blind_spots.iter())?;
+            write_coverage(f, self)?;
         }
         write_list(f, "recovery:", self.recovery.iter().map(describe_recovery))?;
         write_list(f, "faults:", self.faults.iter().map(describe_faults))?;
+
+        let Self { writes, flushes, marks, points, states, checked, .. } = self;
         write!(
             f,
             "checked {checked} of {states} states in {:.0} s (crash points: {points}, writes: {writes}, flushes: {flushes}, marks: {marks})",

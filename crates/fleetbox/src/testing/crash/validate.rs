@@ -1,4 +1,6 @@
-//! Owns checking the settings of a [`CrashTest`], before any work.
+//! Validates the settings of a [`CrashTest`], so that a mistake is reported before the test touches the VM.
+
+use std::ops::RangeInclusive;
 
 use super::settings::DiskRole;
 use super::{CrashTest, DISK_NAME, FORKS_MAX, FileSystem, SUBSETS_MAX};
@@ -14,16 +16,8 @@ impl CrashTest {
     /// # Errors
     /// Returns [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if a setting is invalid.
     pub fn validate(&self) -> Result<()> {
-        for (what, count, allowed) in
-            [("subsets", self.subsets, 0..=SUBSETS_MAX), ("forks", self.forks, 1..=FORKS_MAX)]
-        {
-            if !allowed.contains(&count) {
-                return Err(Error::refused(
-                    format!("a crash test cannot have {count} {what}"),
-                    format!("use a value from {} to {}", allowed.start(), allowed.end()),
-                ));
-            }
-        }
+        validate_count("subsets", self.subsets, &(0..=SUBSETS_MAX))?;
+        validate_count("forks", self.forks, &(1..=FORKS_MAX))?;
         if self.states_max == 0 || self.time_max.is_zero() {
             return Err(Error::refused(
                 "a budget of zero would check no crash state",
@@ -32,17 +26,20 @@ impl CrashTest {
         }
         self.validate_models()?;
         self.validate_modes()?;
+
         if let DiskRole::Directory(path) = &self.disk_role {
             check_mount_point(path)?;
         }
-        if let Some(path) =
-            self.allowed_outside.iter().find(|path| !path.starts_with('/') || path.contains('\0'))
-        {
-            return Err(Error::refused(
-                format!("cannot allow writes to {path:?}"),
-                "use an absolute path in the guest",
-            ));
+        for path in &self.allowed_outside {
+            if !path.starts_with('/') || path.contains('\0') {
+                return Err(Error::refused(
+                    format!("cannot allow writes to {path:?}"),
+                    "use an absolute path in the guest",
+                ));
+            }
         }
+
+        // The remaining settings are passed on to other modules, so this runs their validation in advance.
         if self.flush_delay.is_some() {
             crate::api::vm::disk::check(&DiskImpairment {
                 flush_delay: self.flush_delay,
@@ -51,7 +48,8 @@ impl CrashTest {
         }
         recording_bytes(self.limit_mib)?;
         crate::model::disk::check(&[Disk::blank(DISK_NAME, &self.size)])?;
-        AllowedHealth::new(&self.allowed_health).map(drop)
+        AllowedHealth::new(&self.allowed_health)?;
+        Ok(())
     }
 
     fn validate_models(&self) -> Result<()> {
@@ -87,4 +85,14 @@ impl CrashTest {
         }
         Ok(())
     }
+}
+
+fn validate_count(setting: &str, count: usize, allowed: &RangeInclusive<usize>) -> Result<()> {
+    if allowed.contains(&count) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        format!("a crash test cannot have {count} {setting}"),
+        format!("use a value from {} to {}", allowed.start(), allowed.end()),
+    ))
 }

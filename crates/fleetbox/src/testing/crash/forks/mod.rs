@@ -1,17 +1,26 @@
-//! Owns the forks of a crash test, and checking one state in one of them. It does not choose states.
+//! The pool of forks in which a crash test checks its states. `check` runs one check in a fork, and the caller chooses
+//! the states.
 //!
-//! A new fork costs as much as many checks, so a fork is used again if its agent can release the disk and undo what the check
-//! has left behind.
+//! A fork is a VM restored from the snapshot that was taken after the setup. The pool takes two shortcuts:
+//!
+//! - Starting a fork costs as much as many checks. So a fork is reused if its agent can release the disk and undo what
+//!   the check has left behind.
+//! - A health check, which searches the guest's logs, takes longer than most checks. So it can be deferred, and then
+//!   covers many states at once. Their passes are provisional until it has run.
+//!
+//! A caller takes a fork with [`ForkPool::any_fork`] or [`ForkPool::fresh_fork`], and passes it to [`ForkPool::check`].
+//! The fork then either returns to the idle list, or is *retired*: it gets its deferred health check and is destroyed.
+
+mod check;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture};
 use serde::Deserialize;
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
-use super::panics::{kernel_panic, unless_panicked};
+use super::panics::unless_panicked;
 use super::record::WorkloadRun;
 use super::restart::Restarts;
 use super::saved::SavedSetup;
@@ -20,18 +29,19 @@ use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
 use crate::base::erased::join::join_all;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::untrusted::console::{KERNEL_PANIC, harmless};
+use crate::base::untrusted::console::harmless;
 use crate::model::crash::{CrashState, RecordingId};
-use crate::testing::trial::{ProgressReporter, failure_of, overdue};
+use crate::testing::trial::ProgressReporter;
 
-/// A start that takes longer may be waiting for memory that another test has just taken.
+/// A start that takes longer than this may be waiting for memory that another test has just taken.
 const SLOW_START: Duration = Duration::from_secs(15);
+/// These two bound the list of files that new forks back up, because it comes from guests.
 const BACKUPS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 4096;
 /// After this many forks that could not be reused, the user is told why the test is slow.
 const DISCARDS_BEFORE_NOTICE: usize = 5;
 
-/// What a check is given.
+/// A crash state to check, and the marks to give to the check.
 #[derive(Clone)]
 pub(super) struct CheckInput {
     pub recording: RecordingId,
@@ -40,11 +50,12 @@ pub(super) struct CheckInput {
 }
 
 impl CheckInput {
-    /// The state with the marks before it.
+    /// Pairs the state with all marks that were made before its power cut.
     pub(super) fn new(run: &WorkloadRun, state: CrashState) -> Self {
         Self { recording: run.id, marks: state.marks(&run.events), state }
     }
 
+    /// The same state with only its first `count` marks.
     pub(super) fn with_first_marks(&self, count: usize) -> Self {
         Self {
             recording: self.recording,
@@ -54,11 +65,12 @@ impl CheckInput {
     }
 }
 
+/// How a crash state has failed.
 #[derive(Debug, Clone)]
 pub(super) struct CheckFailure {
     pub kind: CrashFailure,
     pub message: String,
-    /// Whether a shell check has failed without any output, so that the message only has its exit status.
+    /// Whether a shell check has failed without any output, so that the message only contains its exit status.
     pub is_silent: bool,
 }
 
@@ -68,28 +80,26 @@ impl CheckFailure {
     }
 }
 
-/// When the guest's logs are searched for problems, which takes longer than most checks.
+/// When the health check for a state runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum HealthTiming {
+    /// Right after the user's check.
     Now,
-    /// Once for many checks. Until [`ForkPool::run_deferred_health_checks`] has found nothing, their passes are provisional.
+    /// Later, if the pool still allows that. A pass is provisional until [`ForkPool::run_deferred_health_checks`] has
+    /// found nothing.
     Deferred,
 }
 
-/// What has happened to the machine between the workload and a check.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Interruption {
-    None,
-    PowerCut,
-}
-
+/// A running fork with its crash agent.
 pub(super) struct CheckFork {
     pub vm: Vm,
     pub agent: CrashAgent,
+    /// Whether any check has run in it.
     pub is_used: bool,
     health: HealthCheck,
+    /// Whether a check has run in it since its last health check.
     owes_health_check: bool,
-    /// It hangs, has panicked, or has a problem in its logs.
+    /// Whether it hangs, has panicked, or has a problem in its logs.
     is_broken: bool,
 }
 
@@ -99,26 +109,30 @@ impl CheckFork {
     }
 }
 
-/// Why the agent cannot make its fork ready for another check.
+/// The agent's answer if it cannot make its fork ready for another check.
 #[derive(Deserialize)]
 struct CheckLeftovers {
     reason: String,
+    /// Files outside the recorded disk that the check has changed, and that the agent could not restore.
     changed_files: Vec<String>,
 }
 
+/// The forks of one crash test. All its users run in one task, so cells are enough to share it.
 pub(super) struct ForkPool<'a, 'c> {
     pub saved: &'a SavedSetup,
     pub restarts: Restarts<'a>,
     check: CrashCheck<'c>,
     progress: &'a ProgressReporter,
+    /// The unused forks first, and the most recently used one last.
     idle: RefCell<Vec<CheckFork>>,
     reuses_forks: Cell<bool>,
     defers_health: Cell<bool>,
-    /// Files outside the disk that checks have changed. New forks back them up.
+    /// Files outside the recorded disk that checks have changed. New forks back them up, so that they can be restored.
     changed_files: RefCell<BTreeSet<String>>,
+    /// The number of forks that could not be cleaned up.
     discard_count: Cell<usize>,
     has_printed_health_warning: Cell<bool>,
-    /// A problem in the logs of a fork that had checked several states.
+    /// A problem that a deferred health check has found. Any state that was checked in that fork may have caused it.
     unattributed_problem: RefCell<Option<String>>,
 }
 
@@ -149,13 +163,14 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         self.reuses_forks.get()
     }
 
-    /// From now on every check gets a new fork.
+    /// Gives every later check a new fork. This includes [`ForkPool::stop_deferring_health`].
     pub(super) async fn stop_reusing_forks(&self) {
         self.reuses_forks.set(false);
         self.stop_deferring_health().await;
     }
 
-    /// From now on every check is followed by a health check. The caller must not rely on provisional passes.
+    /// Follows every later check with a health check. The idle forks are destroyed without theirs, so the caller must
+    /// not rely on provisional passes.
     pub(super) async fn stop_deferring_health(&self) {
         self.defers_health.set(false);
         self.destroy_idle().await;
@@ -169,13 +184,14 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         join_all(self.take_idle().into_iter().map(CheckFork::destroy)).await;
     }
 
-    /// The fork that was used last, or else a new one. A new one may wait for memory while other forks become idle.
+    /// Returns the most recently used idle fork, or else starts a new one. That start may keep waiting for memory even
+    /// if other forks become idle meanwhile.
     pub(super) async fn any_fork(&self) -> Result<CheckFork> {
         let fork = self.any_fork_unless(std::future::pending()).await?;
         Ok(fork.expect("the wait never ends"))
     }
 
-    /// Like [`ForkPool::any_fork`], but stops waiting for a VM once it is `unneeded`. One that has started is worth keeping.
+    /// Like [`ForkPool::any_fork`], but returns `None` if `unneeded` completes before a new VM has started.
     pub(super) async fn any_fork_unless(
         &self,
         unneeded: impl Future<Output = ()>,
@@ -184,33 +200,43 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         if idle.is_some() {
             return Ok(idle);
         }
+
         let vm = tokio::select! {
             biased;
             () = unneeded => return Ok(None),
             vm = Box::pin(self.saved.fork_builder()?.start()) => vm?,
         };
-        self.prepare_fork(vm).await.map(Some)
+        // A VM that has started is worth keeping for later checks, so this part is not cancelled.
+        let fork = self.prepare_fork(vm).await?;
+        Ok(Some(fork))
     }
 
-    /// A fork that has not seen any state.
+    /// Returns a fork in which no check has run.
     pub(super) async fn fresh_fork(&self) -> Result<CheckFork> {
         let unused = self.idle.borrow_mut().extract_if(.., |fork| !fork.is_used).next();
-        match unused {
-            Some(fork) => Ok(fork),
-            None => self.prepare_fork(self.start_vm().await?).await,
+        if let Some(fork) = unused {
+            return Ok(fork);
         }
+        let vm = self.start_vm().await?;
+        self.prepare_fork(vm).await
     }
 
     pub(super) fn has_unused_fork(&self) -> bool {
         self.idle.borrow().iter().any(|fork| !fork.is_used)
     }
 
-    /// Starts a fork. If the host is short of memory, the idle forks give up theirs.
+    /// Starts a new VM from the snapshot.
+    ///
+    /// A start waits until the host has enough memory. If the pool's own idle forks hold that memory, it would wait
+    /// forever, so they are retired first when memory seems short.
     pub(super) async fn start_vm(&self) -> Result<Vm> {
         let snapshot = &self.saved.snapshot;
+        let members = &snapshot.record().members;
         let memory_mib =
-            snapshot.record().members.iter().map(|it| u64::from(it.record.spec.memory_mib)).sum();
+            members.iter().map(|member| u64::from(member.record.spec.memory_mib)).sum();
+        // This only tests for free memory. The claim is dropped at once, so another test may still take the memory.
         let has_room = snapshot.engine.claim_memory(memory_mib, None).await?.value;
+
         let mut start = Box::pin(self.saved.fork_builder()?.start());
         if has_room && let Ok(started) = tokio::time::timeout(SLOW_START, &mut start).await {
             return started;
@@ -221,6 +247,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         start.await
     }
 
+    /// Makes a new VM ready for checks: connects to its agent, and has the agent remember the state to restore later.
     pub(super) async fn prepare_fork(&self, vm: Vm) -> Result<CheckFork> {
         let (health, mut agent) = tokio::try_join!(
             HealthCheck::of_new_vm(&vm, &self.saved.allowed_health),
@@ -238,54 +265,18 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         })
     }
 
-    /// Unused forks are handed out last, so that they stay available for [`ForkPool::fresh_fork`].
+    /// Adds a fork to the idle list. Unused forks are handed out last, so that they stay available for
+    /// [`ForkPool::fresh_fork`].
     pub(super) fn put_back(&self, fork: CheckFork) {
         let mut idle = self.idle.borrow_mut();
-        let index = if fork.is_used { idle.len() } else { 0 };
-        idle.insert(index, fork);
+        if fork.is_used {
+            idle.push(fork);
+        } else {
+            idle.insert(0, fork);
+        }
     }
 
-    /// Mounts and checks the state, and keeps the fork for another one if that is safe.
-    pub(super) async fn check(
-        &self,
-        mut fork: CheckFork,
-        input: &CheckInput,
-        timing: HealthTiming,
-    ) -> Result<Option<CheckFailure>> {
-        // The journal is only restarted once a check is known to read logs.
-        let is_ready_for_log_reads = self.restarts.reads_logs() && !fork.is_used;
-        let has_provisional_passes = fork.owes_health_check;
-        let mut failure = self.run_check(&mut fork, input, timing, Interruption::PowerCut).await?;
-        if self.restarts.reads_logs() && !is_ready_for_log_reads {
-            // The check may have seen the lines of earlier checks, or missed its own, so its result does not count.
-            if has_provisional_passes && fork.is_broken {
-                // The health check that those passes have waited for can no longer run.
-                self.unattributed_problem
-                    .replace(Some("a fork failed before its health check".to_owned()));
-            }
-            self.retire(fork).await?;
-            self.retire_used_forks().await?;
-            fork = self.fresh_fork().await?;
-            failure = self.run_check(&mut fork, input, timing, Interruption::PowerCut).await?;
-        }
-        self.reuse_or_retire(fork).await?;
-        Ok(failure)
-    }
-
-    /// Unlike [`ForkPool::stop_reusing_forks`], this keeps the provisional passes.
-    async fn retire_used_forks(&self) -> Result<()> {
-        if self.reuses_forks.replace(false) {
-            self.progress
-                .say("the check may read the system's logs, so each state gets a new fork");
-        }
-        let used: Vec<_> = self.idle.borrow_mut().extract_if(.., |fork| fork.is_used).collect();
-        for fork in used {
-            self.retire(fork).await?;
-        }
-        Ok(())
-    }
-
-    /// Takes back a fork in which the check has run while it was recorded.
+    /// Takes back a fork in which the check has run in order to record a recovery.
     pub(super) async fn release_after_recording(&self, mut fork: CheckFork) -> Result<()> {
         fork.is_used = true;
         fork.owes_health_check = true;
@@ -293,152 +284,29 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     }
 
     async fn reuse_or_retire(&self, mut fork: CheckFork) -> Result<()> {
-        if !fork.is_broken && self.reuses_forks() && self.clean_up(&mut fork).await? {
+        let may_reuse = !fork.is_broken && self.reuses_forks();
+        if may_reuse && self.clean_up(&mut fork).await? {
             self.put_back(fork);
             return Ok(());
         }
         self.retire(fork).await
     }
 
-    /// Checks the disk without a crash. Whatever the fork remembers of it could hide every loss, so it is never used again.
-    pub(super) async fn check_uncrashed(
-        &self,
-        mut fork: CheckFork,
-        run: &WorkloadRun,
-    ) -> Result<Option<CheckFailure>> {
-        let input = CheckInput::new(run, run.uncrashed_state());
-        let failure =
-            self.run_check(&mut fork, &input, HealthTiming::Now, Interruption::None).await;
-        fork.destroy().await;
-        failure
-    }
-
-    async fn run_check(
-        &self,
-        fork: &mut CheckFork,
-        input: &CheckInput,
-        timing: HealthTiming,
-        interruption: Interruption,
-    ) -> Result<Option<CheckFailure>> {
-        let vm = fork.vm.clone();
-        let has_restarted_journal = self.restarts.reads_logs();
-        if interruption == Interruption::PowerCut {
-            self.restart(fork).await?;
-        }
-        self.saved.load_state(&vm, input.recording, &input.state).await?;
-        fork.is_used = true;
-        fork.is_broken = true;
-        let ends_at_log_read = interruption == Interruption::PowerCut && !has_restarted_journal;
-        let timeout = self.saved.settings.check_timeout;
-        let failure = tokio::select! {
-            failure = Box::pin(self.mount_and_check(fork, input, ends_at_log_read)) => failure?,
-            () = tokio::time::sleep(timeout) => {
-                let message = overdue("the check", timeout);
-                return Ok(Some(CheckFailure::new(CrashFailure::Timeout, message)));
-            }
-            message = kernel_panic(&vm) => {
-                return Ok(Some(CheckFailure::new(CrashFailure::Health, message)));
-            }
-        };
-        if interruption == Interruption::PowerCut {
-            let ended = self.restarts.end(&vm, &mut fork.agent);
-            if let Err(panic) = unless_panicked(&vm, ended.map(Ok)).await {
-                let message = panic.message().to_owned();
-                return Ok(Some(CheckFailure::new(CrashFailure::Health, message)));
-            }
-        }
-        fork.is_broken = false;
-        fork.owes_health_check = true;
-        if timing == HealthTiming::Deferred && self.defers_health.get() {
-            return Ok(failure);
-        }
-        let Some(problem) = self.find_health_problem(fork).await? else { return Ok(failure) };
-        Ok(Some(match failure {
-            // A check whose guest has panicked fails too, but that is not the news.
-            Some(failure) if !problem.contains(KERNEL_PANIC) => {
-                CheckFailure::new(failure.kind, format!("{}\n{problem}", failure.message))
-            }
-            _ => CheckFailure::new(CrashFailure::Health, problem),
-        }))
-    }
-
-    pub(super) async fn restart(&self, fork: &mut CheckFork) -> Result<()> {
-        self.restarts.begin(&fork.vm, &mut fork.agent).await?;
-        if self.saved.settings.real_boots {
-            // The shutdown and the boot are not the check's doing.
-            fork.health = HealthCheck::begin(&fork.vm, &self.saved.allowed_health).await?;
-        }
-        Ok(())
-    }
-
-    /// With `ends_at_log_read`, a check that reads the system's logs is abandoned, and [`ForkPool::check`] repeats it. It
-    /// might otherwise wait for a line that the journal files under the old boot ID.
-    async fn mount_and_check(
-        &self,
-        fork: &mut CheckFork,
-        input: &CheckInput,
-        ends_at_log_read: bool,
-    ) -> Result<Option<CheckFailure>> {
-        let mounted = mount(self.saved, &mut fork.agent, &input.marks, Duration::MAX);
-        if let Some(message) = failure_of(mounted).await? {
-            return Ok(Some(CheckFailure::new(CrashFailure::Mount, message)));
-        }
-        tokio::select! {
-            failure = self.start_and_check(&fork.vm, input.marks.clone()) => failure,
-            () = fork.agent.wait_for_log_read(), if ends_at_log_read => {
-                self.restarts.note_log_read();
-                Ok(None)
-            }
-        }
-    }
-
-    async fn start_and_check(&self, vm: &Vm, marks: Vec<String>) -> Result<Option<CheckFailure>> {
-        let mut is_silent = false;
-        let check = async {
-            container::start(&self.saved.settings, vm).await?;
-            self.call_check(vm.clone(), marks)
-                .await
-                .inspect_err(|e| is_silent = shell::is_silent(e))
-        };
-        let failure = failure_of(Box::pin(check)).await?;
-        Ok(failure.map(|message| CheckFailure { kind: CrashFailure::Check, message, is_silent }))
-    }
-
-    pub(super) fn call_check(&self, vm: Vm, marks: Vec<String>) -> LocalBoxFuture<'c, Result<()>> {
-        (self.check)(vm, marks)
-    }
-
-    /// Checks the disk as it is mounted in a VM that is not one of the pool's.
-    pub(super) async fn check_mounted(
-        &self,
-        vm: &Vm,
-        marks: Vec<String>,
-    ) -> Result<Option<CheckFailure>> {
-        let timeout = self.saved.settings.check_timeout;
-        let checked =
-            tokio::time::timeout(timeout, Box::pin(self.start_and_check(vm, marks))).await;
-        checked.unwrap_or_else(|_| {
-            Ok(Some(CheckFailure::new(CrashFailure::Timeout, overdue("the check", timeout))))
-        })
-    }
-
-    /// Returns whether the fork can check another state.
+    /// Has the agent undo what a check has left behind. Returns whether the fork can check another state.
     async fn clean_up(&self, fork: &mut CheckFork) -> Result<bool> {
-        let cleaned =
+        let request =
             fork.agent.ask::<Option<CheckLeftovers>>(AgentRequest::CleanUp, AGENT_TIMEOUT);
-        let reason = match unless_panicked(&fork.vm, cleaned).await {
+        let reason = match unless_panicked(&fork.vm, request).await {
             Ok(None) => return Ok(true),
             Ok(Some(leftovers)) => {
-                let mut known = self.changed_files.borrow_mut();
-                let room = BACKUPS_MAX - known.len();
-                let paths =
-                    leftovers.changed_files.into_iter().filter(|path| path.len() < PATH_BYTES_MAX);
-                known.extend(paths.take(room));
+                self.remember_changed_files(leftovers.changed_files);
                 format!("{:.300}", harmless(leftovers.reason.as_bytes()))
             }
+            // A bug in fleetbox ends the test. Any other error only costs this fork.
             Err(e) if e.kind() == ErrorKind::Internal => return Err(e),
             Err(e) => e.report(),
         };
+
         log::info!("a fork is not used again: {reason}");
         self.discard_count.update(|count| count + 1);
         if self.discard_count.get() == DISCARDS_BEFORE_NOTICE {
@@ -448,61 +316,81 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         Ok(false)
     }
 
+    fn remember_changed_files(&self, paths: Vec<String>) {
+        let mut changed_files = self.changed_files.borrow_mut();
+        let room = BACKUPS_MAX - changed_files.len();
+        let valid_paths = paths.into_iter().filter(|path| path.len() < PATH_BYTES_MAX);
+        changed_files.extend(valid_paths.take(room));
+    }
+
     async fn retire(&self, mut fork: CheckFork) -> Result<()> {
         self.run_deferred_health_check(&mut fork).await?;
         fork.destroy().await;
         Ok(())
     }
 
-    /// Runs all health checks that were put off. A problem that they find may belong to any state that was checked.
+    /// Runs the health checks that the idle forks still owe. Returns a problem that they or the retired forks have
+    /// found, which cannot be blamed on a particular state.
     pub(super) async fn run_deferred_health_checks(&self) -> Result<Option<String>> {
         let mut forks = self.take_idle();
         let results =
             join_all(forks.iter_mut().map(|fork| self.run_deferred_health_check(fork))).await;
         self.idle.replace(forks);
-        results.into_iter().collect::<Result<()>>()?;
+
+        for result in results {
+            result?;
+        }
         Ok(self.unattributed_problem.take())
     }
 
     async fn run_deferred_health_check(&self, fork: &mut CheckFork) -> Result<()> {
-        // A broken fork has failed a state, so the test cannot pass on its account.
-        if fork.owes_health_check
-            && !fork.is_broken
-            && let Some(problem) = self.find_health_problem(fork).await?
-        {
+        // A broken fork has already failed a state, so skipping its health check cannot make the test pass.
+        if !fork.owes_health_check || fork.is_broken {
+            return Ok(());
+        }
+        if let Some(problem) = self.find_health_problem(fork).await? {
             self.unattributed_problem.replace(Some(problem));
         }
         Ok(())
     }
 
+    /// Runs the fork's health check. Returns a report of the problems that fail a state, if there are any.
     async fn find_health_problem(&self, fork: &mut CheckFork) -> Result<Option<String>> {
         let allowed = &self.saved.allowed_health;
-        let mut findings = allowed.unexpected(&fork.health.findings().await?);
-        let doubts: Vec<_> = findings.extract_if(.., |it| allowed.only_warns_of(it)).collect();
-        if !doubts.is_empty() && !self.has_printed_health_warning.replace(true) {
+        let mut problems = allowed.unexpected(&fork.health.findings().await?);
+
+        // Some problems only cause a warning, which is printed once per test.
+        let warnings: Vec<_> =
+            problems.extract_if(.., |problem| allowed.only_warns_of(problem)).collect();
+        if !warnings.is_empty() && !self.has_printed_health_warning.get() {
+            self.has_printed_health_warning.set(true);
             self.progress
-                .say(&format!("warning: problems during a check:\n{}", health_report(&doubts)));
+                .say(&format!("warning: problems during a check:\n{}", health_report(&warnings)));
         }
+
         fork.owes_health_check = false;
-        fork.is_broken = !findings.is_empty();
-        Ok(fork.is_broken.then(|| health_report(&findings).trim_start().to_owned()))
+        fork.is_broken = !problems.is_empty();
+        if problems.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(health_report(&problems).trim_start().to_owned()))
     }
 }
 
-/// Mounts the state that the fork's disk shows, and puts the marks in their file.
+/// Mounts the crash state that has been loaded into a fork's disk, and writes the marks to their file in the guest.
 pub(super) async fn mount(
     saved: &SavedSetup,
     agent: &mut CrashAgent,
     marks: &[String],
     timeout: Duration,
 ) -> Result<()> {
-    let mounted =
-        agent.ask(AgentRequest::Mount { marks: shell::marks_as_lines(marks) }, timeout).await;
+    let request = AgentRequest::Mount { marks: shell::marks_as_lines(marks) };
+    let mounted = agent.ask(request, timeout).await;
     mounted.map_err(|e| e.within(format!("cannot mount {}", saved.settings.mount_point())))
 }
 
+/// Destroys a fork. An error is only logged, because an ephemeral VM is also removed when its handle is dropped.
 pub(super) async fn destroy(fork: &Vm) {
-    // An ephemeral VM also goes with its handle.
     if let Err(e) = fork.clone().destroy().await {
         log::warn!("{}", e.report());
     }
