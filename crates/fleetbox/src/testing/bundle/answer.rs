@@ -1,4 +1,7 @@
-//! Reads a guest's evidence for as long as it keeps coming, and keeps what has arrived if it stops.
+//! Reads the output of the command that collects a guest's logs after a failed test.
+//!
+//! That guest may be dead, may hang halfway, or may print without end. So the output is limited in size, in total time
+//! and in the length of a pause, and whatever has arrived is kept if the command does not finish.
 
 use std::time::Duration;
 
@@ -9,16 +12,20 @@ use crate::base::untrusted::console::harmless;
 use crate::ssh::channel::answer_within;
 use crate::ssh::{ChildOutput, Command};
 
-/// A dead guest must not delay the report, but an emulated one on a busy host may need longer than this for all parts.
+/// The longest pause in the output. A dead guest must not delay the report, but the whole command gets more time,
+/// because an emulated guest on a busy host may need it.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const TIME_MAX: Duration = Duration::from_mins(3);
+/// The limits for standard output and for standard error.
 const BYTES_MAX: u64 = 32 * 1024 * 1024;
 const ERROR_BYTES_MAX: u64 = 64 * 1024;
 
-/// Appends the command's output to `answer`, which also has the output so far after an error.
+/// Runs the command and appends its standard output to `answer`. After an error, `answer` contains the output so far.
 pub(super) async fn read(command: &mut Command, answer: &mut Vec<u8>) -> Result<()> {
     command.timeout(TIME_MAX).output_limit_bytes(ERROR_BYTES_MAX);
     let mut child = answer_within(SILENCE_MAX, command.spawn_drained()).await?;
+
+    // Standard output is read here, so that a failure does not discard it. The child only collects standard error.
     let stdout = child.stdout.take().expect("standard output is piped by default");
     let ((), output) = tokio::try_join!(read_to_end(stdout, answer), child.wait_with_output())?;
     if output.status.success() {
@@ -31,9 +38,10 @@ pub(super) async fn read(command: &mut Command, answer: &mut Vec<u8>) -> Result<
 async fn read_to_end(stdout: ChildOutput, answer: &mut Vec<u8>) -> Result<()> {
     let mut stdout = stdout.take(BYTES_MAX);
     while stdout.limit() > 0 {
-        // If the connection is lost, the command's own error says why.
+        // A read error counts as the end of the output. If the connection is lost, waiting for the command reports why.
         let read = async { Ok(stdout.read_buf(answer).await.unwrap_or(0)) };
-        if answer_within(SILENCE_MAX, read).await? == 0 {
+        let bytes_read = answer_within(SILENCE_MAX, read).await?;
+        if bytes_read == 0 {
             return Ok(());
         }
     }

@@ -1,5 +1,8 @@
-//! Owns the list of events of a failed test, ordered by time: commands, events of VMs and network, findings. It
-//! must not ask guests or holders.
+//! Builds the timeline of a failed test: one chronological list of its commands, the events of its VMs and network, its
+//! health problems, and the failure itself.
+//!
+//! The failure page draws this list, and `timeline.jsonl` stores it. It is made from what has already been recorded, so
+//! nothing here contacts a guest or a holder.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,28 +15,30 @@ use crate::base::untrusted::secrets;
 use crate::base::words::words;
 use crate::engine::now;
 use crate::model::timeline::TimelineEvent;
-use crate::ssh::End;
+use crate::ssh::{End, TranscriptEntry};
 
 words! {
-    /// The kind of an event.
+    /// The kind of an event. Its name appears in `timeline.jsonl`, and as a CSS class on the page.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub(super) enum EventKind {
         Command = "command",
         Vm = "machine",
         Fault = "fault",
         Heal = "heal",
+        /// A health problem, or a failed boot.
         Finding = "finding",
+        /// The failure of the test's body.
         Failure = "failure",
     }
 
     pub(super) fn as_str;
 }
 
-/// One event. All its text is harmless.
+/// One entry of the timeline. Control characters in its texts are already escaped, so they are safe to print.
 #[derive(Debug, Clone)]
 pub(super) struct BundleEvent {
     pub at: SystemTime,
-    /// The member, if the event concerns only one.
+    /// The VM's label, if the event concerns a single VM.
     pub vm: Option<String>,
     pub kind: EventKind,
     pub text: String,
@@ -45,40 +50,37 @@ pub(super) struct BundleEvent {
     pub stderr: String,
 }
 
-/// All events, the oldest first.
+/// Lists all events of the test, oldest first.
 pub(super) fn list_events(record: &TestRecord, evidence: &[VmEvidence]) -> Vec<BundleEvent> {
     let mut events: Vec<BundleEvent> =
         record.transcript.commands().into_iter().map(command_event).collect();
     events.extend(cluster_events(record));
-    events.extend(record.body_failure.iter().map(|(at, text)| BundleEvent {
-        text: harmless(without_credentials(text).as_bytes()),
-        failed: true,
-        ..BundleEvent::new(*at, None, EventKind::Failure)
-    }));
-    // A finding without a time is listed last.
+    if let Some((failed_at, message)) = &record.body_failure {
+        events.push(BundleEvent {
+            text: harmless(without_credentials(message).as_bytes()),
+            failed: true,
+            ..BundleEvent::new(*failed_at, None, EventKind::Failure)
+        });
+    }
+
+    // A problem whose time is not known gets the current time, so that it is listed last.
     let now = SystemTime::now();
-    let finding = |vm: &str, text: String| BundleEvent {
-        text: harmless(text.as_bytes()),
-        failed: true,
-        ..BundleEvent::new(now, Some(vm.to_owned()), EventKind::Finding)
-    };
-    let found = record.findings.iter();
-    events.extend(found.map(|it| BundleEvent {
-        at: it.at.unwrap_or(now),
-        ..finding(&it.vm, format!("{}: {}", it.ailment, it.line))
-    }));
-    events.extend(evidence.iter().filter_map(|member| {
-        Some(finding(&member.vm, format!("the boot failed: {}", member.boot.as_ref()?.cause?)))
-    }));
-    events.order_by_key(|event| event.at);
-    // A secret would no longer be recognised once the text is shortened or escaped for JSON.
-    for event in &mut events {
-        for text in [&mut event.text, &mut event.stdout, &mut event.stderr]
-            .into_iter()
-            .chain(&mut event.end)
+    for finding in &record.findings {
+        let text = format!("{}: {}", finding.ailment, finding.line);
+        events.push(finding_event(finding.at.unwrap_or(now), &finding.vm, &text));
+    }
+    for member in evidence {
+        if let Some(boot) = &member.boot
+            && let Some(cause) = boot.cause
         {
-            *text = secrets::redacted(text);
+            events.push(finding_event(now, &member.vm, &format!("the boot failed: {cause}")));
         }
+    }
+    events.order_by_key(|event| event.at);
+
+    // Mask secrets now. They would no longer be recognized once a text is shortened, or escaped for JSON.
+    for event in &mut events {
+        event.redact_secrets();
     }
     events
 }
@@ -97,36 +99,60 @@ impl BundleEvent {
             stderr: String::new(),
         }
     }
+
+    fn redact_secrets(&mut self) {
+        self.text = secrets::redacted(&self.text);
+        self.stdout = secrets::redacted(&self.stdout);
+        self.stderr = secrets::redacted(&self.stderr);
+        if let Some(end) = &mut self.end {
+            *end = secrets::redacted(end);
+        }
+    }
 }
 
-fn command_event(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
-    let (end, failed) = match &spoken.end {
+fn finding_event(time: SystemTime, vm: &str, text: &str) -> BundleEvent {
+    BundleEvent {
+        text: harmless(text.as_bytes()),
+        failed: true,
+        ..BundleEvent::new(time, Some(vm.to_owned()), EventKind::Finding)
+    }
+}
+
+fn command_event(entry: TranscriptEntry) -> BundleEvent {
+    let (end, failed) = match &entry.end {
         End::None => ("it runs".to_owned(), false),
         End::Done => ("done".to_owned(), false),
         End::Status(status) => (status.to_string(), !status.success()),
         End::Error(error) => (harmless(error.as_bytes()), true),
     };
     BundleEvent {
-        text: harmless(spoken.label.as_bytes()),
-        duration: spoken.took,
+        text: harmless(entry.label.as_bytes()),
+        duration: entry.took,
         end: Some(end),
         failed,
-        stdout: harmless(&spoken.stdout),
-        stderr: harmless(&spoken.stderr),
-        ..BundleEvent::new(spoken.began, Some(spoken.vm), EventKind::Command)
+        stdout: harmless(&entry.stdout),
+        stderr: harmless(&entry.stderr),
+        ..BundleEvent::new(entry.began, Some(entry.vm), EventKind::Command)
     }
 }
 
-/// The events in the clusters' timelines since the test began.
+/// The events that the holders have logged for the test's clusters since the test began.
 fn cluster_events(record: &TestRecord) -> Vec<BundleEvent> {
     let mut clusters: Vec<_> =
         record.members.iter().map(|vm| (vm.engine(), &vm.record().cluster)).collect();
     clusters.dedup();
-    // The holder knows the members by their names, of which one may begin another.
+
+    // A holder refers to VMs by their unique names, but the reader knows them by their labels in the test. One name may
+    // be a prefix of another, so the longest names are replaced first.
     let mut members: Vec<_> = record.members.iter().collect();
     members.order_by_key(|vm| std::cmp::Reverse(vm.name().len()));
-    let labelled =
-        |text: String| members.iter().fold(text, |text, vm| text.replace(vm.name(), vm.label()));
+    let with_labels = |mut text: String| {
+        for vm in &members {
+            text = text.replace(vm.name(), vm.label());
+        }
+        text
+    };
+
     let mut events = Vec::new();
     for (engine, name) in clusters {
         let entries = now(engine.timeline(name.clone()));
@@ -140,11 +166,9 @@ fn cluster_events(record: &TestRecord) -> Vec<BundleEvent> {
                 TimelineEvent::Heal { .. } => EventKind::Heal,
                 _ => EventKind::Vm,
             };
-            let text = harmless(labelled(entry.event.to_string()).as_bytes());
-            events.push(BundleEvent {
-                text,
-                ..BundleEvent::new(entry.at, entry.vm.map(labelled), kind)
-            });
+            let text = harmless(with_labels(entry.event.to_string()).as_bytes());
+            let vm = entry.vm.map(with_labels);
+            events.push(BundleEvent { text, ..BundleEvent::new(entry.at, vm, kind) });
         }
     }
     events

@@ -1,5 +1,11 @@
-//! Owns collecting evidence from a VM after a failure: its console, the guest's own state, the VMM's log. It
-//! must not fail if a VM does not answer: that is evidence, too.
+//! Collects the evidence for a failure bundle from each VM: its console, the logs of its VMM and holder, and the logs
+//! and state of its guest.
+//!
+//! Nothing here fails. That a VM does not answer is evidence too, so a file that cannot be collected is replaced by a
+//! `.missing` file that contains the error.
+//!
+//! One shell script collects everything from a guest, and its output is split into *parts*, one for each file. The
+//! guest is not trusted, so it supplies the content of those files, but never their names.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -28,8 +34,8 @@ const LOG_BYTES_MAX: u64 = 1024 * 1024;
 const CORES_MAX: usize = 4;
 const CORE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The parts of a guest's evidence: the file for each part, and the commands whose output it has. The logs come first,
-/// because `ps` and `df` wait for blocked tasks and file systems, and the parts after a command that hangs are lost.
+/// The parts of a guest's evidence: the name of each file, and the commands that produce its content. The logs come
+/// first, because `ps` and `df` can hang on blocked tasks and file systems, and all parts after a hang are lost.
 const PARTS: &[(FileName, &str)] = &[
     (FileName::fixed("kernel.txt"), "dmesg | tail -n 3000"),
     (
@@ -61,13 +67,15 @@ const FIND_CORES: &str = "find /var/lib/systemd/coredump /var/crash -type f -siz
 /// Lists lines of the guest's answer that look like separators but are not valid.
 const NOTES: FileName = FileName::fixed("guest-notes.txt");
 const NOTES_MAX: usize = 100;
+/// Only exists as `guest.missing`, which says why the guest's answer is missing or incomplete.
 const GUEST: FileName = FileName::fixed("guest");
 
 /// The evidence of one VM.
 #[derive(Debug)]
 pub(super) struct VmEvidence {
+    /// The VM's label.
     pub vm: String,
-    /// The directory of its files.
+    /// The name of its directory in the bundle.
     pub dir: FileName,
     /// The state of the VM after the failure, on one line.
     pub state: String,
@@ -79,7 +87,7 @@ pub(super) struct VmEvidence {
 }
 
 impl VmEvidence {
-    /// The evidence of a VM whose boot failed, which comes from the error.
+    /// Takes the evidence from the error of a failed boot. Returns `None` for any other error.
     pub(super) fn from_failed_boot(error: &Error) -> Option<Self> {
         let report = error.boot_report()?;
         let files = vec![
@@ -99,83 +107,95 @@ impl VmEvidence {
         })
     }
 
-    /// The text of a file, made harmless.
+    /// The content of one of the files, with control characters escaped.
     pub(super) fn file_text(&self, file: &str) -> Option<String> {
         let (_, text) = self.files.iter().find(|(name, _)| name.as_str() == file)?;
         Some(text.to_string())
     }
 }
 
-/// Collects the evidence of all VMs concurrently, and returns it in their order. Guests of the `dead` VMs are
-/// not asked.
-pub(super) async fn gather_all(vms: &[Vm], dead: &[&str]) -> Vec<VmEvidence> {
-    let asked = vms.iter().cloned().enumerate().map(|(place, vm)| {
-        let dead = dead.contains(&vm.label());
-        async move { (place, gather_one(&vm, dead).await) }
+/// Collects the evidence of all VMs concurrently, and returns it in the order of `vms`. `panicked` has the labels of
+/// the VMs whose kernel has panicked. No command is sent to their guests.
+pub(super) async fn gather_all(vms: &[Vm], panicked: &[&str]) -> Vec<VmEvidence> {
+    let tasks = vms.iter().cloned().enumerate().map(|(index, vm)| {
+        let has_panicked = panicked.contains(&vm.label());
+        async move { (index, gather_one(&vm, has_panicked).await) }
     });
-    let mut evidence = asked.collect::<TaskSet<_>>().join_all().await;
-    evidence.order_by_key(|(place, _)| *place);
+    let mut evidence = tasks.collect::<TaskSet<_>>().join_all().await;
+    evidence.order_by_key(|(index, _)| *index);
     evidence.into_iter().map(|(_, evidence)| evidence).collect()
 }
 
-async fn gather_one(vm: &Vm, dead: bool) -> VmEvidence {
+async fn gather_one(vm: &Vm, has_panicked: bool) -> VmEvidence {
+    // These logs are on the host, so they do not depend on the guest.
+    let console_log = vm.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await;
+    let vmm_log = vm.log_end(LogKind::Vmm, LOG_BYTES_MAX).await;
+    let holder_log = vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await;
     let mut files = vec![
-        content_or_error(
-            FileName::fixed("console.log"),
-            vm.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await,
-        ),
-        content_or_error(
-            FileName::fixed("monitor.log"),
-            vm.log_end(LogKind::Vmm, LOG_BYTES_MAX).await,
-        ),
-        content_or_error(
-            FileName::fixed("holder.log"),
-            vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await,
-        ),
+        content_or_error(FileName::fixed("console.log"), console_log),
+        content_or_error(FileName::fixed("monitor.log"), vmm_log),
+        content_or_error(FileName::fixed("holder.log"), holder_log),
     ];
+
     let mut facts = vm.facts();
-    let (state, boot) = match vm.info().await {
+    let mut is_running = false;
+    let state = match vm.info().await {
         Ok(info) => {
             facts.push(("holder", info.holder_pid.map_or("-".to_owned(), |pid| pid.to_string())));
-            let state = if dead { "kernel panicked".to_owned() } else { info.state.to_string() };
-            (state, info.state == State::Running && !dead)
+            is_running = info.state == State::Running;
+            if has_panicked { "kernel panicked".to_owned() } else { info.state.to_string() }
         }
-        Err(e) => (format!("unknown: {}", e.report()), false),
+        Err(e) => format!("unknown: {}", e.report()),
     };
-    let boot = if boot {
-        // The other commands may block on whatever these tasks hold.
-        let (stacks, told) = tokio::join!(blocked_tasks(vm), query_current_guest(vm));
-        files.push(content_or_error(
-            FileName::fixed("blocked-tasks.txt"),
-            stacks.map(String::into_bytes),
-        ));
-        match told {
-            Ok(told) => files.extend(told),
-            Err(e) => files.push((GUEST.missing(), e.report().into())),
-        }
-        let times = files.iter().position(|(name, _)| *name == BOOT_TIMES);
-        let times = times.map(|index| files.remove(index).1.to_string());
-        // A fake guest would report the host's boot.
-        let times = times.filter(|_| vm.is_able(|can| can.guest)).unwrap_or_default();
-        match vm.boot_report_with(&times).await {
-            Ok(boot) => Some(boot),
-            Err(e) => {
-                files.push((FileName::fixed("boot.txt").missing(), e.report().into()));
-                None
-            }
-        }
-    } else {
-        None
-    };
-    if let Some(boot) = &boot {
-        files.push((FileName::fixed("boot.txt"), boot.to_string().into()));
+
+    let mut boot = None;
+    if is_running && !has_panicked {
+        add_guest_files(vm, &mut files).await;
+        boot = add_boot_report(vm, &mut files).await;
     }
+
     let timings = Some(vm.timings().clone());
     let dir = FileName::for_member(vm.record().label());
     VmEvidence { vm: vm.label().to_owned(), dir, state, files, boot, timings, facts }
 }
 
-/// The file with the content, or a file that says why it is missing.
+async fn add_guest_files(vm: &Vm, files: &mut Vec<(FileName, GuestText)>) {
+    // The stacks of blocked tasks are read concurrently, because the script's commands may hang on whatever those tasks
+    // hold.
+    let (stacks, guest_files) = tokio::join!(blocked_tasks(vm), query_current_guest(vm));
+    let stacks = stacks.map(String::into_bytes);
+    files.push(content_or_error(FileName::fixed("blocked-tasks.txt"), stacks));
+    match guest_files {
+        Ok(guest_files) => files.extend(guest_files),
+        Err(e) => files.push((GUEST.missing(), e.report().into())),
+    }
+}
+
+/// Replaces the [`BOOT_TIMES`] part in `files` with the boot report that is made from it, and returns that report.
+async fn add_boot_report(vm: &Vm, files: &mut Vec<(FileName, GuestText)>) -> Option<BootReport> {
+    let mut times = String::new();
+    if let Some(index) = files.iter().position(|(name, _)| *name == BOOT_TIMES) {
+        let (_, text) = files.remove(index);
+        // The fake backend has no real guest, so its times would describe the host's boot.
+        if vm.is_able(|can| can.guest) {
+            times = text.to_string();
+        }
+    }
+
+    let name = FileName::fixed("boot.txt");
+    match vm.boot_report_with(&times).await {
+        Ok(report) => {
+            files.push((name, report.to_string().into()));
+            Some(report)
+        }
+        Err(e) => {
+            files.push((name.missing(), e.report().into()));
+            None
+        }
+    }
+}
+
+/// Returns the file with its content, or a `.missing` file with the error.
 fn content_or_error(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
     match content {
         Ok(content) => (name, content.into()),
@@ -183,35 +203,41 @@ fn content_or_error(name: FileName, content: Result<Vec<u8>>) -> (FileName, Gues
     }
 }
 
-/// Also asks a guest that the test has stopped, and then started through another handle.
+/// Like [`query_guest`], but also works if the test has stopped the VM and started it again through another handle. The
+/// original handle stays closed then, so a new one is opened.
 async fn query_current_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     match Box::pin(query_guest(vm)).await {
         Err(e) if e.kind() == ErrorKind::NotRunning => {
-            Box::pin(query_guest(&vm.reopened().await?.ok_or(e)?)).await
+            let Some(reopened) = vm.reopened().await? else { return Err(e) };
+            Box::pin(query_guest(&reopened)).await
         }
-        answer => answer,
+        result => result,
     }
 }
 
-/// Reads the guest's own state with one command, and then copies its core dumps.
+/// Collects all [`PARTS`] with one command, and then copies the guest's core dumps. If the command breaks off, the
+/// parts that have arrived are still returned.
 async fn query_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
-    let mark = format!("fleetbox-{}", random::hex::<16>()?);
+    let separator = format!("fleetbox-{}", random::hex::<16>()?);
     let mut command = vm.script(guest::health::WITHOUT_ASLR);
-    command.args([&evidence_script(), &mark]);
+    command.args([&evidence_script(), &separator]);
     command.sudo().prefer_agent().for_fleetbox();
     let mut output = Vec::new();
-    let ended = answer::read(&mut command, &mut output).await;
-    let mut files = split_into_parts(&output, &mark);
-    let last = files.iter().map(|(name, _)| name).rfind(|name| **name != NOTES).cloned();
+    let result = answer::read(&mut command, &mut output).await;
+
+    let mut files = split_into_parts(&output, &separator);
+    let last_part = files.iter().map(|(name, _)| name).rfind(|name| **name != NOTES).cloned();
+    // A guest without a container has an empty container log, which is left out.
     files.retain(|(name, text)| *name != CONTAINER_LOG || !text.to_string().trim().is_empty());
-    if let Err(e) = ended {
-        let Some(last) = last else { return Err(e) };
-        let note = format!("the guest's answer ends in {}: {}", last.as_str(), e.report());
+    if let Err(e) = result {
+        let Some(last_part) = last_part else { return Err(e) };
+        let note = format!("the guest's answer ends in {}: {}", last_part.as_str(), e.report());
         files.push((GUEST.missing(), note.into()));
     }
-    let cores = files.iter().find(|(name, _)| *name == CORES);
-    let cores = cores.map_or(0, |(_, names)| names.line_count());
-    for number in 1..=cores.min(CORES_MAX) {
+
+    let core_list = files.iter().find(|(name, _)| *name == CORES);
+    let core_count = core_list.map_or(0, |(_, paths)| paths.line_count());
+    for number in 1..=core_count.min(CORES_MAX) {
         let name = FileName::numbered("core-", number, "");
         files.push(content_or_error(name, copy_core_dump(vm, number).await));
     }
@@ -227,8 +253,8 @@ async fn copy_core_dump(vm: &Vm, number: usize) -> Result<Vec<u8>> {
     Ok(command.run().await?.stdout)
 }
 
-/// The shell script that runs the commands of all parts. Before each part it prints a line with a random word and the
-/// part's number.
+/// The shell script that runs the commands of all parts. Before each part, it prints a line with the separator and the
+/// part's number. The separator is a random word that the script receives as its argument.
 fn evidence_script() -> String {
     let mut script = "exec 2>&1\n".to_owned();
     for (number, (_, commands)) in PARTS.iter().enumerate() {
@@ -238,39 +264,48 @@ fn evidence_script() -> String {
     script + &boot_units::stages_command() + "\nexit 0"
 }
 
-/// Splits the script's output into its parts. A hostile guest can read the random word from the command line of the
-/// shell that runs the script, and can print any line. So a line with the word begins a part only if the part's number
-/// is higher than the last one, and the names of files come from [`PARTS`]. Any other line with the word is noted, and
-/// stays in the current part.
-fn split_into_parts(output: &[u8], mark: &str) -> Vec<(FileName, GuestText)> {
-    let mut files: Vec<(usize, Vec<u8>)> = Vec::new();
+/// Splits the script's output into files.
+///
+/// The separator is no secret: a hostile guest can read it from the shell's command line, and can print any line. So a
+/// separator line only starts a part if its number is valid and higher than the previous one, and the file's name comes
+/// from [`PARTS`]. Any other line that begins with the separator stays in the current part, and is listed in [`NOTES`].
+fn split_into_parts(output: &[u8], separator: &str) -> Vec<(FileName, GuestText)> {
+    let mut parts: Vec<(FileName, Vec<u8>)> = Vec::new();
+    let mut lowest_valid_number = 0;
     let mut notes = Vec::new();
+
     for line in output.split_inclusive(|byte| *byte == b'\n') {
-        let marked = line.strip_prefix(mark.as_bytes());
-        let number = marked.and_then(|rest| std::str::from_utf8(rest).ok()?.trim().parse().ok());
-        let last = files.last().map(|(number, _)| *number);
-        match number.filter(|number| last.is_none_or(|last| *number > last)) {
-            Some(number) if number < PARTS.len() => files.push((number, Vec::new())),
-            _ => {
-                if marked.is_some() && notes.len() < NOTES_MAX {
-                    notes.push(format!("unexpected separator: {}", harmless(line).trim_end()));
-                }
-                if let Some((_, content)) = files.last_mut() {
-                    content.extend_from_slice(line);
-                }
+        if let Some(rest) = line.strip_prefix(separator.as_bytes()) {
+            if let Some(number) = parse_part_number(rest)
+                && (lowest_valid_number..PARTS.len()).contains(&number)
+            {
+                parts.push((PARTS[number].0.clone(), Vec::new()));
+                lowest_valid_number = number + 1;
+                continue;
+            }
+            if notes.len() < NOTES_MAX {
+                notes.push(format!("unexpected separator: {}", harmless(line).trim_end()));
             }
         }
+        // Anything before the first part is dropped.
+        if let Some((_, content)) = parts.last_mut() {
+            content.extend_from_slice(line);
+        }
     }
-    let named =
-        files.into_iter().map(|(number, content)| (PARTS[number].0.clone(), content.into()));
-    let mut files: Vec<(FileName, GuestText)> = named.collect();
+
+    let mut files: Vec<(FileName, GuestText)> =
+        parts.into_iter().map(|(name, content)| (name, content.into())).collect();
     if !notes.is_empty() {
         files.push((NOTES, (notes.join("\n") + "\n").into()));
     }
     files
 }
 
-/// A guest's answer, with the mark that a hostile one knows.
+fn parse_part_number(text: &[u8]) -> Option<usize> {
+    std::str::from_utf8(text).ok()?.trim().parse().ok()
+}
+
+/// Splits arbitrary output from a guest that knows the separator, and checks that it cannot cause extra files.
 #[cfg(feature = "unstable-fuzz")]
 pub(super) fn fuzz(data: &[u8]) {
     assert!(split_into_parts(data, "mark").len() <= PARTS.len() + 1);

@@ -1,11 +1,16 @@
-//! Owns the bundle of a failed test: a directory with all evidence of the failure, and a page that shows it. It must
-//! not decide whether a test failed; `testing` does.
+//! Writes failure bundles: a directory with all evidence of a failed test, and an HTML page that shows it. The caller
+//! has already decided that the test failed.
 //!
-//! ```text
-//! TestRecord ──gather──► Evidence of each member ──┬─► files
-//!                                                  ├─► REPRODUCE.md
-//!                                                  └─► index.html
-//! ```
+//! [`write()`] turns a [`TestRecord`] into a bundle in these steps:
+//!
+//! 1. `place` opens the directory for the test's bundles.
+//! 2. `gather` collects the logs of each VM, and reads a guest's output through `answer`.
+//! 3. `event` merges the commands, faults and health problems into one timeline.
+//! 4. `page` renders `index.html`, and `reproduce` renders `REPRODUCE.md`.
+//! 5. `tree` writes the files into a temporary directory, which `place` then renames.
+//!
+//! Crash tests and fault tests render their own pages, and only use the first and the last step. Everything from a
+//! guest is untrusted: it may become the content of a file, but never a name or a path.
 
 mod answer;
 mod event;
@@ -22,6 +27,7 @@ use serde_json::json;
 
 use self::event::BundleEvent;
 use self::gather::VmEvidence;
+use self::place::BundleDir;
 use self::tree::FileName;
 use crate::api::health::{Ailment, Finding};
 use crate::api::vm::Vm;
@@ -42,15 +48,17 @@ pub(crate) struct TestRecord {
     pub test: String,
     /// How to run the test again, if not with cargo.
     pub command_line: Option<String>,
-    /// A test framework shows the problems and the page. It would attribute printed lines to its next test.
+    /// Whether to print nothing, because a test framework shows the problems and the page itself. It would attribute
+    /// any printed lines to its next test.
     pub is_quiet: bool,
     pub began: SystemTime,
     pub transcript: Transcript,
     pub members: Vec<Vm>,
+    /// The problems that the health check has found.
     pub findings: Vec<Finding>,
     /// The warnings of the health check, each once.
     pub warnings: Vec<String>,
-    /// Whether it fails only because it has checked nothing.
+    /// Whether the test fails only because it has checked nothing.
     pub is_inconclusive: bool,
     /// When and why the body failed.
     pub body_failure: Option<(SystemTime, String)>,
@@ -76,27 +84,35 @@ impl TestRecord {
     }
 }
 
-/// Collects evidence from all members concurrently and writes the bundle. Its directory appears complete or not at all.
-/// If a member does not answer, the bundle says so and has the rest.
+/// Collects evidence from all VMs, writes the bundle, and returns its directory. The directory appears complete or not
+/// at all. If a VM does not answer, the bundle says so and contains the rest.
 pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf> {
-    let place = place::BundleDir::for_test(&record.test)?;
+    let test_dir = BundleDir::for_test(&record.test)?;
     let failure = &secrets::redacted(&without_credentials(failure));
+
     let panics = record.findings.iter().filter(|finding| finding.ailment == Ailment::Panic);
-    let dead: Vec<&str> = panics.map(|finding| finding.vm.as_str()).collect();
-    let mut evidence = gather::gather_all(&record.members, &dead).await;
-    evidence.extend(record.boot.as_ref().and_then(VmEvidence::from_failed_boot));
-    for (_, content) in evidence.iter_mut().flat_map(|member| &mut member.files) {
-        content.redact();
+    let panicked_vms: Vec<&str> = panics.map(|finding| finding.vm.as_str()).collect();
+    let mut evidence = gather::gather_all(&record.members, &panicked_vms).await;
+    if let Some(boot_error) = &record.boot {
+        evidence.extend(VmEvidence::from_failed_boot(boot_error));
+    }
+    // Mask secrets before anything else is made from these files.
+    for member in &mut evidence {
+        for (_, content) in &mut member.files {
+            content.redact();
+        }
     }
     let events = event::list_events(record, &evidence);
-    let mut half = place.begin()?;
-    let tree = &mut half.tree;
+
+    let mut bundle = test_dir.begin()?;
+    let tree = &mut bundle.tree;
     for member in &evidence {
         tree.write_dir(&member.dir, &member.files)?;
     }
-    for (number, path) in record.transcript.captures().iter().enumerate() {
-        tree.copy_file(&FileName::numbered("capture-", number + 1, ".pcap"), path)?;
+    for (index, path) in record.transcript.captures().iter().enumerate() {
+        tree.copy_file(&FileName::numbered("capture-", index + 1, ".pcap"), path)?;
     }
+
     let page =
         page::render(&page::PageContent { record, failure, evidence: &evidence, events: &events });
     for (name, content) in [
@@ -107,33 +123,45 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
     ] {
         tree.write_file(&FileName::fixed(name), &content.into())?;
     }
-    place.finish(half)
+    test_dir.finish(bundle)
 }
 
-/// Writes the page of a crash finding, and returns its directory. It stays for as long as the finding's snapshot does: each call
-/// deletes only those pages of the test whose snapshots are gone.
+/// Writes the page of a crash test's finding, and returns its directory.
+///
+/// A finding is stored as a snapshot, and its page should last just as long. So each call deletes those of the test's
+/// pages whose snapshots are gone, instead of the oldest ones.
 pub(super) async fn write_finding_page(
     test: &str,
     page: String,
     engine: &Engine,
     finding: &Name,
 ) -> Result<PathBuf> {
-    let place = place::BundleDir::for_test(test)?;
-    // Several state directories and hosts may share this directory, and each knows only its own findings.
-    let suffix =
-        format!("-{:08x}", engine.setting().bytes().map(u64::from).fold(0, splitmix::after) >> 32);
-    // List the pages first. Then a finding that another process stores meanwhile cannot seem to be gone.
-    let pages = place.list_bundles();
+    let test_dir = BundleDir::for_test(test)?;
+    // Several state directories and hosts may share this directory, and each engine only knows its own snapshots. The
+    // suffix shows which pages are this engine's to delete.
+    let suffix = engine_suffix(engine);
+
+    // List the pages before the snapshots. In the other order, a finding that another process stores in between would
+    // seem to have a page but no snapshot.
+    let pages = test_dir.list_bundles();
     let snapshots = engine.snapshot_names().await?;
-    for old in pages {
-        let of_finding = old.to_str().ok().and_then(|name| name.strip_suffix(&suffix));
-        if of_finding.is_some_and(|name| !snapshots.iter().any(|snapshot| snapshot == name)) {
-            place.remove(&old);
+    for old_page in pages {
+        let Ok(dir_name) = old_page.to_str() else { continue };
+        let Some(old_finding) = dir_name.strip_suffix(&suffix) else { continue };
+        if !snapshots.iter().any(|snapshot| snapshot == old_finding) {
+            test_dir.remove(&old_page);
         }
     }
-    let mut half = place.begin()?;
-    half.tree.write_file(&FileName::fixed(PAGE), &page.into())?;
-    place.finish_as(half, &format!("{finding}{suffix}"))
+
+    let mut bundle = test_dir.begin()?;
+    bundle.tree.write_file(&FileName::fixed(PAGE), &page.into())?;
+    test_dir.finish_as(bundle, &format!("{finding}{suffix}"))
+}
+
+/// A dash and a 32-bit hash of the settings that select this engine.
+fn engine_suffix(engine: &Engine) -> String {
+    let hash = engine.setting().bytes().map(u64::from).fold(0, splitmix::after);
+    format!("-{:08x}", hash >> 32)
 }
 
 /// Writes a bundle that is never deleted automatically, and returns its directory. It replaces one of the same name.
@@ -142,42 +170,47 @@ pub(super) fn write_named(
     name: &str,
     files: Vec<(&'static str, String)>,
 ) -> Result<PathBuf> {
-    let place = place::BundleDir::for_test(test)?;
-    let mut half = place.begin()?;
+    let test_dir = BundleDir::for_test(test)?;
+    let mut bundle = test_dir.begin()?;
     for (file, content) in files {
-        half.tree.write_file(&FileName::fixed(file), &content.into())?;
+        bundle.tree.write_file(&FileName::fixed(file), &content.into())?;
     }
-    if let Some(old) = place.list_bundles().iter().find(|old| old.to_bytes() == name.as_bytes()) {
-        place.remove(old);
+
+    let existing = test_dir.list_bundles();
+    if let Some(old) = existing.iter().find(|old| old.to_bytes() == name.as_bytes()) {
+        test_dir.remove(old);
     }
-    place.finish_as(half, name)
+    test_dir.finish_as(bundle, name)
 }
 
-/// Writes a bundle that is only the VM's console log, and returns the log's path.
+/// Writes a bundle that contains only the VM's console log, and returns the log's path.
 pub async fn keep_console(vm: &Vm, name: &str) -> Result<PathBuf> {
     let console = vm.console_log().await?;
-    let place = place::BundleDir::for_test(name)?;
-    let mut half = place.begin()?;
-    half.tree.write_file(&FileName::fixed("console.log"), &console.into())?;
-    Ok(place.finish(half)?.join("console.log"))
+    let test_dir = BundleDir::for_test(name)?;
+    let mut bundle = test_dir.begin()?;
+    bundle.tree.write_file(&FileName::fixed("console.log"), &console.into())?;
+    Ok(test_dir.finish(bundle)?.join("console.log"))
 }
 
-/// The events as JSON, one object per line.
+/// The content of `timeline.jsonl`: one JSON object per line for each event.
 fn to_json_lines(events: &[BundleEvent]) -> String {
-    let line = |event: &BundleEvent| {
-        let line = json!({
-            "at": humantime::format_rfc3339_micros(event.at).to_string(),
-            "vm": event.vm,
-            "what": event.kind.as_str(),
-            "text": event.text,
-            "took_us": event.duration.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
-            "end": event.end,
-            "stdout": event.stdout,
-            "stderr": event.stderr,
-        });
-        format!("{line}\n")
-    };
-    events.iter().map(line).collect()
+    events.iter().map(to_json_line).collect()
+}
+
+fn to_json_line(event: &BundleEvent) -> String {
+    let duration_us =
+        event.duration.map(|duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+    let object = json!({
+        "at": humantime::format_rfc3339_micros(event.at).to_string(),
+        "vm": event.vm,
+        "what": event.kind.as_str(),
+        "text": event.text,
+        "took_us": duration_us,
+        "end": event.end,
+        "stdout": event.stdout,
+        "stderr": event.stderr,
+    });
+    format!("{object}\n")
 }
 
 /// Fuzzes the parser of a guest's answer; `data` may contain the separator that a hostile guest knows.

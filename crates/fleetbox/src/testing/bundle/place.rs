@@ -1,5 +1,11 @@
-//! Owns the directories of bundles: one directory per test, which has one per failure. The oldest ones are deleted. It
-//! must not know the content of bundles.
+//! Decides where failure bundles are stored, and deletes old ones. It knows nothing about their content.
+//!
+//! Each test has a directory, which contains one bundle for each recent failure. A bundle is written under a temporary
+//! name and then renamed, so it appears complete or not at all.
+//!
+//! The location may be writable by other users, who could plant links or directories there. So the test's directory is
+//! opened once and its owner is checked, all later calls are relative to that open directory, and only directories with
+//! fleetbox's marker file are ever deleted.
 
 use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;
@@ -23,11 +29,11 @@ const BUNDLES_KEPT: usize = 5;
 const TARGET_DIR_MARKER: &str = "CACHEDIR.TAG";
 /// A file that marks a bundle: a directory without it is never removed.
 const BUNDLE_MARKER: &str = ".fleetbox-bundle";
+/// Starts the temporary name of a bundle. The leading dot hides it from [`BundleDir::list_bundles`].
 const UNFINISHED_PREFIX: &str = ".half-";
 const NAME_CHARS_MAX: usize = 150;
 
-/// The directory of one test's bundles. It is held open, and its owner is checked: in a place where everybody can
-/// create directories, another user might have prepared it.
+/// The open directory of one test's bundles, which is known to belong to this user.
 #[derive(Debug)]
 pub(super) struct BundleDir {
     dir: OwnedFd,
@@ -39,19 +45,21 @@ pub(super) struct BundleDir {
 #[derive(Debug)]
 pub(super) struct UnfinishedBundle<'a> {
     parent: &'a BundleDir,
+    /// The temporary name, or an empty string once the bundle is finished.
     name: String,
     pub tree: BundleTree,
 }
 
 impl BundleDir {
-    /// Opens the test's directory in `FLEETBOX_BUNDLE_DIR`, else in cargo's target directory, else in the state directory.
+    /// Opens the test's directory, and creates it if necessary.
     pub(super) fn for_test(test: &str) -> Result<Self> {
-        let root = match env::path(env::BUNDLE_DIR) {
-            Some(root) => root,
-            None => match cargo_target_dir() {
-                Some(target) => open_private_dir(&target, OsStr::new("fleetbox"))?.path,
-                None => Engine::bundle_dir()?,
-            },
+        let root = if let Some(configured) = env::path(env::BUNDLE_DIR) {
+            configured
+        } else if let Some(target_dir) = cargo_target_dir() {
+            open_private_dir(&target_dir, OsStr::new("fleetbox"))?.path
+        } else {
+            // This is in the state directory.
+            Engine::bundle_dir()?
         };
         open_private_dir(&root, OsStr::new(&dir_name(test)))
     }
@@ -60,63 +68,78 @@ impl BundleDir {
     pub(super) fn begin(&self) -> Result<UnfinishedBundle<'_>> {
         let name = format!("{UNFINISHED_PREFIX}{}", random::hex::<8>()?);
         let path = self.path.join(&name);
-        let io = |e: Errno| Error::io("create", &path, e.into());
-        rustix::fs::mkdirat(&self.dir, &name, Mode::RWXU).map_err(io)?;
-        let dir = open_child_dir(&self.dir, &name).map_err(io)?;
-        let mark = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        rustix::fs::openat(&dir, BUNDLE_MARKER, mark, Mode::RUSR | Mode::WUSR).map_err(io)?;
+        let io_error = |e: Errno| Error::io("create", &path, e.into());
+        rustix::fs::mkdirat(&self.dir, &name, Mode::RWXU).map_err(io_error)?;
+        let dir = open_child_dir(&self.dir, &name).map_err(io_error)?;
+
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        rustix::fs::openat(&dir, BUNDLE_MARKER, flags, Mode::RUSR | Mode::WUSR)
+            .map_err(io_error)?;
         Ok(UnfinishedBundle { parent: self, name, tree: BundleTree::new(dir, path) })
     }
 
-    /// Names the bundle by the time, and deletes the oldest ones of that kind.
-    pub(super) fn finish(&self, half: UnfinishedBundle<'_>) -> Result<PathBuf> {
+    /// Names the bundle after the current time, and deletes the oldest bundles that are named this way.
+    pub(super) fn finish(&self, bundle: UnfinishedBundle<'_>) -> Result<PathBuf> {
         let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
-        let stamp: String = now.chars().filter(char::is_ascii_alphanumeric).collect();
-        let path = self.finish_as(half, &format!("{stamp}-{}", std::process::id()))?;
-        let mut bundles = self.list_bundles();
-        bundles.retain(|name| name.to_bytes().first().is_some_and(u8::is_ascii_digit));
-        bundles.sort();
-        for old in &bundles[..bundles.len().saturating_sub(BUNDLES_KEPT)] {
+        let timestamp: String = now.chars().filter(char::is_ascii_alphanumeric).collect();
+        let path = self.finish_as(bundle, &format!("{timestamp}-{}", std::process::id()))?;
+
+        // Names with a timestamp begin with a digit, and sort from oldest to newest. The other bundles were named by
+        // their callers, and do not expire here.
+        let mut names = self.list_bundles();
+        names.retain(|name| name.to_bytes().first().is_some_and(u8::is_ascii_digit));
+        names.sort();
+        let excess = names.len().saturating_sub(BUNDLES_KEPT);
+        for old in &names[..excess] {
             self.remove(old);
         }
         Ok(path)
     }
 
-    pub(super) fn finish_as(&self, mut half: UnfinishedBundle<'_>, name: &str) -> Result<PathBuf> {
-        half.tree.finish()?;
+    /// Gives the bundle its final name, and returns its path.
+    pub(super) fn finish_as(
+        &self,
+        mut bundle: UnfinishedBundle<'_>,
+        name: &str,
+    ) -> Result<PathBuf> {
+        bundle.tree.finish()?;
         let path = self.path.join(name);
-        rustix::fs::renameat(&self.dir, &half.name, &self.dir, name)
+        rustix::fs::renameat(&self.dir, &bundle.name, &self.dir, name)
             .map_err(|e| Error::io("create", &path, e.into()))?;
         // The temporary name no longer exists, so there is nothing to delete on drop.
-        half.name.clear();
+        bundle.name.clear();
         Ok(path)
     }
 
-    /// The names of the finished bundles.
+    /// The names of the finished bundles. Entries that cannot be read are skipped.
     pub(super) fn list_bundles(&self) -> Vec<CString> {
         let Ok(entries) = Dir::read_from(&self.dir) else { return Vec::new() };
-        entries
-            .filter_map(|entry| Some(entry.ok()?.file_name().to_owned()))
-            .filter(|name| !name.to_bytes().starts_with(b".") && self.is_bundle(name))
-            .collect()
+        let mut names = Vec::new();
+        for entry in entries.flatten() {
+            let name = entry.file_name().to_owned();
+            let is_hidden = name.to_bytes().starts_with(b".");
+            if !is_hidden && self.is_bundle(&name) {
+                names.push(name);
+            }
+        }
+        names
     }
 
-    /// If this fails, the next failure of the test tries again.
+    /// Deletes a bundle. An error is only logged, because the next failure of the test tries again.
     pub(super) fn remove(&self, bundle: &CString) {
         if let Err(e) = remove_below(&self.dir, bundle) {
             log::warn!("cannot remove {bundle:?} in {}: {e}", self.path.display());
         }
     }
 
-    /// Whether this is a directory that belongs to this user and has fleetbox's mark.
+    /// Whether this is a directory that belongs to this user and contains this user's marker file. No link is followed.
     fn is_bundle(&self, name: &CString) -> bool {
-        let marked = || {
-            let dir = open_child_dir(&self.dir, name.as_c_str())?;
-            let mark = rustix::fs::statat(&dir, BUNDLE_MARKER, AtFlags::SYMLINK_NOFOLLOW)?;
-            let is_file = FileType::from_raw_mode(mark.st_mode) == FileType::RegularFile;
-            Ok::<_, Errno>(is_file && is_ours(&mark) && is_ours(&rustix::fs::fstat(&dir)?))
+        let Ok(dir) = open_child_dir(&self.dir, name.as_c_str()) else { return false };
+        let Ok(marker) = rustix::fs::statat(&dir, BUNDLE_MARKER, AtFlags::SYMLINK_NOFOLLOW) else {
+            return false;
         };
-        marked().unwrap_or(false)
+        let is_file = FileType::from_raw_mode(marker.st_mode) == FileType::RegularFile;
+        is_file && is_ours(&marker) && rustix::fs::fstat(&dir).is_ok_and(|stat| is_ours(&stat))
     }
 }
 
@@ -134,28 +157,34 @@ impl Drop for UnfinishedBundle<'_> {
     }
 }
 
-/// Opens or creates a directory in `root` that belongs to this user and that nobody else can write to.
+/// Opens or creates a directory in `root`, and ensures that it belongs to this user and that nobody else can write to
+/// it.
 fn open_private_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
     let root = std::path::absolute(root).map_err(|e| Error::io("find", root, e))?;
     make_dirs(&root).map_err(|e| Error::io("create", &root, e))?;
-    let above = open_dir(&root).map_err(|e| Error::io("open", &root, e))?;
+    let root_dir = open_dir(&root).map_err(|e| Error::io("open", &root, e))?;
+
     let path = root.join(name);
-    let io = |e: Errno| Error::io("create", &path, e.into());
-    match rustix::fs::mkdirat(&above, name.as_bytes(), Mode::RWXU) {
+    let io_error = |e: Errno| Error::io("create", &path, e.into());
+    match rustix::fs::mkdirat(&root_dir, name.as_bytes(), Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
-        Err(e) => return Err(io(e)),
+        Err(e) => return Err(io_error(e)),
     }
-    let dir = open_child_dir(&above, name.as_bytes()).map_err(|_| {
+
+    // If the name already existed, another user may have prepared it. Inspect the open directory rather than the path,
+    // so that it cannot be swapped after the check.
+    let dir = open_child_dir(&root_dir, name.as_bytes()).map_err(|_| {
         unusable_dir_error(&path, "it is not a directory, or it is a symbolic link")
     })?;
-    let stat = rustix::fs::fstat(&dir).map_err(io)?;
+    let stat = rustix::fs::fstat(&dir).map_err(io_error)?;
     if !is_ours(&stat) {
         return Err(unusable_dir_error(&path, &format!("it belongs to user {}", stat.st_uid)));
     }
+
     let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.intersects(Mode::WGRP | Mode::WOTH) {
         // Earlier versions created the directory with the mode that the umask allowed.
-        rustix::fs::fchmod(&dir, mode - Mode::WGRP - Mode::WOTH).map_err(io)?;
+        rustix::fs::fchmod(&dir, mode - Mode::WGRP - Mode::WOTH).map_err(io_error)?;
     }
     Ok(BundleDir { dir, path })
 }
@@ -165,12 +194,12 @@ fn is_ours(stat: &Stat) -> bool {
     stat.st_uid == rustix::process::geteuid().as_raw() || Some(stat.st_uid) == user::invoking_uid()
 }
 
-fn unusable_dir_error(path: &Path, why: &str) -> Error {
+fn unusable_dir_error(path: &Path, reason: &str) -> Error {
     Error::new(
         ErrorKind::InvalidPath,
         format!("cannot store failure bundles in {}", path.display()),
     )
-    .because(why)
+    .because(reason)
     .hint("set FLEETBOX_BUNDLE_DIR to a directory that you own")
 }
 
@@ -180,7 +209,7 @@ fn cargo_target_dir() -> Option<PathBuf> {
     exe.ancestors().find(|dir| dir.join(TARGET_DIR_MARKER).exists()).map(Path::to_owned)
 }
 
-/// The test's name as the name of a directory.
+/// Turns a test's name into a single path component, which can be neither hidden nor `..`.
 fn dir_name(test: &str) -> String {
     let name: String = test
         .replace("::", ".")
@@ -231,7 +260,8 @@ mod tests {
     fn only_what_fleetbox_marked_is_removed_and_no_link_is_followed() {
         let root = tempfile::tempdir().unwrap();
         let place = place(root.path());
-        let (dir, outside) = (root.path().join("test"), root.path().join("outside"));
+        let dir = root.path().join("test");
+        let outside = root.path().join("outside");
         std::fs::create_dir_all(dir.join("0-not-ours/sub")).unwrap();
         std::fs::create_dir(&outside).unwrap();
         std::fs::write(outside.join(BUNDLE_MARKER), "").unwrap();

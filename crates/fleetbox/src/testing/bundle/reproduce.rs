@@ -1,5 +1,8 @@
-//! Owns `REPRODUCE.md`: how to run the failed test again, and the environment in which it ran. It must not contain
-//! secrets.
+//! Writes a failure bundle's `REPRODUCE.md`: the command that runs the failed test again, and a description of the
+//! environment in which it ran.
+//!
+//! The file must not contain secrets. So credentials are removed from URLs, and a `FLEETBOX_` variable that may be
+//! secret is listed without its value. Writing to a `String` cannot fail, so the results of `writeln!` are ignored.
 
 use std::fmt::Write;
 
@@ -13,6 +16,7 @@ pub(super) fn render(record: &TestRecord, failure: &str, evidence: &[VmEvidence]
     render_with_settings(record, failure, evidence, &env::settings())
 }
 
+/// Takes the environment variables as an argument, so that a test can supply its own.
 fn render_with_settings(
     record: &TestRecord,
     failure: &str,
@@ -20,23 +24,25 @@ fn render_with_settings(
     settings: &[Setting],
 ) -> String {
     let mut text = format!("# {}\n\n", record.test);
-    let first = failure.lines().next().unwrap_or_default();
-    // Writing to a String cannot fail.
+    let first_line = failure.lines().next().unwrap_or_default();
     let _ = writeln!(text, "Failed on {} with:\n", humantime::format_rfc3339_seconds(record.began));
-    let _ = writeln!(text, "    {}\n", harmless(first.as_bytes()));
-    let again = record.command_line.clone().unwrap_or_else(|| command(&record.test));
-    let _ = writeln!(text, "## Run it again\n\n```sh\n{again}\n```\n");
+    let _ = writeln!(text, "    {}\n", harmless(first_line.as_bytes()));
+
+    let rerun = record.command_line.clone().unwrap_or_else(|| command(&record.test));
+    let _ = writeln!(text, "## Run it again\n\n```sh\n{rerun}\n```\n");
     text.push_str(
         "Prefix the command with `FLEETBOX_KEEP=failed` to keep the VMs running if the test fails.\n\n## \
          Environment\n\n",
     );
+
     let _ = writeln!(text, "- fleetbox {}, host {}", env!("CARGO_PKG_VERSION"), describe_host());
     for member in evidence {
         let facts: Vec<String> =
-            member.facts.iter().map(|(what, value)| format!("{what} {value}")).collect();
+            member.facts.iter().map(|(name, value)| format!("{name} {value}")).collect();
         let state = as_code_span(&member.state);
         let _ = writeln!(text, "- {} ({state}): {}", member.vm, facts.join(", "));
     }
+
     if !settings.is_empty() {
         text.push_str("\n## Settings\n\n```sh\n");
         for Setting { name, value } in settings {
@@ -50,6 +56,7 @@ fn render_with_settings(
         }
         text.push_str("```\n");
     }
+
     text.push_str(
         "\n## Files\n\nStart with `index.html`, the failure page. Each VM's directory contains its console log, \
          journal, process list, network state and systemd unit status, as well as the VMM log (`monitor.log`), \
@@ -59,7 +66,8 @@ fn render_with_settings(
     without_credentials(&text).into_owned()
 }
 
-/// The text on one line and without markup, because it may come from a guest.
+/// Formats text that may come from a guest as inline code. Line breaks and backticks are replaced, so that it cannot
+/// end the span and add markup of its own.
 fn as_code_span(text: &str) -> String {
     format!("`{}`", one_line(text).replace('`', "'"))
 }
@@ -68,18 +76,26 @@ fn one_line(text: &str) -> String {
     harmless(text.as_bytes()).replace(['\n', '\t'], " ")
 }
 
-/// The command that runs the test alone.
+/// The `cargo test` command that runs only this test. `test` is its full path, such as `it::net::pings`, whose first
+/// component is the crate.
 pub(crate) fn command(test: &str) -> String {
-    let (krate, name) = test.split_once("::").unwrap_or((test, test));
+    let (crate_name, name) = test.split_once("::").unwrap_or((test, test));
     let package = env::text(env::CARGO_PACKAGE).ok().flatten();
-    let exe = std::env::current_exe().ok();
-    let file = exe.as_deref().and_then(|exe| exe.file_stem()?.to_str());
-    // Cargo adds a hash to the name. The binary of a library's unit tests has the library's name.
-    let binary = file.and_then(|file| Some(file.rsplit_once('-')?.0)).unwrap_or(krate);
+    let binary = test_binary_name().unwrap_or_else(|| crate_name.to_owned());
+
+    // The binary of a library's unit tests is named after the library. Any other one is an integration test.
     let is_library = package.as_ref().is_some_and(|package| package.replace('-', "_") == binary);
     let target = if is_library { "--lib".to_owned() } else { format!("--test {binary}") };
     let package = package.map_or_else(String::new, |package| format!(" -p {package}"));
     format!("cargo test{package} {target} -- --include-ignored --exact {name}")
+}
+
+/// The name of the running executable, without the dash and the hash that cargo appends to it.
+fn test_binary_name() -> Option<String> {
+    let executable = std::env::current_exe().ok()?;
+    let file_stem = executable.file_stem()?.to_str()?;
+    let (name, _hash) = file_stem.rsplit_once('-')?;
+    Some(name.to_owned())
 }
 
 fn describe_host() -> String {

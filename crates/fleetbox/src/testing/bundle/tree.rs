@@ -1,7 +1,10 @@
-//! Owns creating the files of a bundle. It creates them relative to the bundle's open directory, never overwrites a
-//! file, and limits their total size. It must not choose their content, nor accept names from a guest.
+//! Creates the files of a failure bundle. The caller chooses their content.
+//!
+//! Much of that content comes from guests, so there are three safeguards. A [`FileName`] cannot be made from a guest's
+//! text. Files are created relative to the bundle's open directory, and never overwrite anything or follow a link. And
+//! a bundle has a budget of files and bytes; whatever does not fit is listed in `cut.txt`.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -20,7 +23,7 @@ const FILES_MAX: usize = 2000;
 /// Lists the files that are incomplete or missing.
 const CUT_LIST: FileName = FileName::fixed("cut.txt");
 
-/// The name of a file or directory of a bundle, which the host chose.
+/// The name of a file or directory in a bundle. It can only be built from literals, numbers and validated VM names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileName(std::borrow::Cow<'static, str>);
 
@@ -29,12 +32,12 @@ impl FileName {
         Self(std::borrow::Cow::Borrowed(name))
     }
 
-    /// The name of one of several files of a kind.
-    pub(super) fn numbered(before: &'static str, number: usize, after: &'static str) -> Self {
-        Self(format!("{before}{number}{after}").into())
+    /// A name such as `capture-1.pcap`, for one of several files of the same kind.
+    pub(super) fn numbered(prefix: &'static str, number: usize, suffix: &'static str) -> Self {
+        Self(format!("{prefix}{number}{suffix}").into())
     }
 
-    /// The directory of a member.
+    /// The name of a VM's directory.
     pub(super) fn for_member(vm: &Name) -> Self {
         Self(vm.as_str().to_owned().into())
     }
@@ -53,7 +56,7 @@ impl FileName {
     }
 }
 
-/// The directory of a bundle.
+/// The open directory of a bundle that is being written.
 #[derive(Debug)]
 pub(super) struct BundleTree {
     dir: OwnedFd,
@@ -62,11 +65,12 @@ pub(super) struct BundleTree {
     budget: BundleBudget,
 }
 
-/// The files and bytes that may still be written, and what did not fit.
+/// How much may still be written to a bundle.
 #[derive(Debug)]
 struct BundleBudget {
     bytes_left: usize,
     files_left: usize,
+    /// The lines of [`CUT_LIST`].
     cut: Vec<String>,
 }
 
@@ -83,12 +87,12 @@ impl BundleTree {
         files: &[(FileName, GuestText)],
     ) -> Result<()> {
         let path = self.path.join(name.as_str());
-        let below = rustix::fs::mkdirat(&self.dir, name.as_str(), Mode::RWXU)
+        let subdir = rustix::fs::mkdirat(&self.dir, name.as_str(), Mode::RWXU)
             .and_then(|()| open_child_dir(&self.dir, name.as_str()))
             .map_err(|e| Error::io("create", &path, e.into()))?;
         for (file, content) in files {
             let write = |target, bytes| content.write_to(target, bytes);
-            self.budget.write_file(&below, &path, file, content.len(), write)?;
+            self.budget.write_file(&subdir, &path, file, content.len(), write)?;
         }
         Ok(())
     }
@@ -98,28 +102,24 @@ impl BundleTree {
         self.budget.write_file(&self.dir, &self.path, name, content.len(), write)
     }
 
-    /// Copies a file of the host. Skips it if it no longer exists or is not a regular file.
+    /// Copies a host file into the bundle. A file that no longer exists is skipped silently. One that cannot be opened,
+    /// or is not a regular file, is listed in [`CUT_LIST`].
     pub(super) fn copy_file(&mut self, name: &FileName, from: &Path) -> Result<()> {
-        let opened = nofollow::open_file(from, OFlags::RDONLY | OFlags::NONBLOCK);
-        let why = match opened.and_then(|source| Ok((source.metadata()?, source))) {
-            Ok((data, source)) if data.is_file() => {
-                let length = usize::try_from(data.len()).unwrap_or(usize::MAX);
-                return self.budget.write_file(
-                    &self.dir,
-                    &self.path,
-                    name,
-                    length,
-                    |mut target, bytes| {
-                        io::copy(&mut source.take(bytes as u64), &mut target).map(drop)
-                    },
-                );
+        let reason = match open_with_metadata(from) {
+            Ok((source, metadata)) if metadata.is_file() => {
+                let length = usize::try_from(metadata.len()).unwrap_or(usize::MAX);
+                let copy = |mut target: File, bytes: usize| {
+                    io::copy(&mut source.take(bytes as u64), &mut target).map(drop)
+                };
+                return self.budget.write_file(&self.dir, &self.path, name, length, copy);
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Ok(_) => "it is not a regular file".to_owned(),
             Err(e) => e.to_string(),
         };
+
         let from = from.display();
-        self.budget.cut.push(format!("{}: {from} was not copied: {why}", name.as_str()));
+        self.budget.cut.push(format!("{}: {from} was not copied: {reason}", name.as_str()));
         Ok(())
     }
 
@@ -128,14 +128,18 @@ impl BundleTree {
         if self.budget.cut.is_empty() {
             return Ok(());
         }
+
+        // The list is needed most when the budget is used up, so it gets a budget of its own.
         let text = GuestText::from(self.budget.cut.join("\n") + "\n");
-        (self.budget.bytes_left, self.budget.files_left) = (text.len(), 1);
+        self.budget.bytes_left = text.len();
+        self.budget.files_left = 1;
         self.write_file(&CUT_LIST, &text)
     }
 }
 
 impl BundleBudget {
-    /// Creates a file, into which `write` puts the given number of bytes: all of them, or as many as there is room for.
+    /// Creates a file for `length` bytes in `dir`, and charges it to the budget. `write` receives the file and the
+    /// number of bytes to write, which is less than `length` if the budget is running out.
     fn write_file(
         &mut self,
         dir: &OwnedFd,
@@ -148,16 +152,25 @@ impl BundleBudget {
             self.cut.push(format!("{}: omitted because there are too many files", name.as_str()));
             return Ok(());
         }
+
         let bytes = length.min(self.bytes_left);
         if bytes < length {
             self.cut.push(format!("{}: truncated after {bytes} of {length} bytes", name.as_str()));
         }
         self.files_left -= 1;
         self.bytes_left -= bytes;
+
         let path = path.join(name.as_str());
         let file = create_new_file(dir, &path, name)?;
         write(file, bytes).map_err(|e| Error::io("write", &path, e))
     }
+}
+
+fn open_with_metadata(path: &Path) -> io::Result<(File, Metadata)> {
+    // Without `NONBLOCK`, opening a FIFO would wait for a writer.
+    let file = nofollow::open_file(path, OFlags::RDONLY | OFlags::NONBLOCK)?;
+    let metadata = file.metadata()?;
+    Ok((file, metadata))
 }
 
 /// Creates a file, and fails if the name exists, even as a symbolic link.
@@ -181,7 +194,8 @@ mod tests {
     #[test]
     fn a_file_is_made_anew_and_through_no_link() {
         let base = tempfile::tempdir().unwrap();
-        let (dir, outside) = (base.path().join("dir"), base.path().join("outside"));
+        let dir = base.path().join("dir");
+        let outside = base.path().join("outside");
         std::fs::create_dir(&dir).unwrap();
         std::fs::create_dir(&outside).unwrap();
         symlink(outside.join("new"), dir.join("console.log")).unwrap();

@@ -1,5 +1,9 @@
-//! Owns the page of a bundle: a single HTML file without scripts. It must show everything that comes from a guest as
-//! text, never as markup.
+//! Renders the failure page: a single HTML file with the failure message, a `timeline`, and the logs of each VM. The
+//! pages of crash tests and fault tests reuse its [`head`].
+//!
+//! Much of the text comes from guests, and must never become markup. So all of it goes through [`escaped`], and as a
+//! second defence the page has a content security policy that allows no scripts. Writing to a `String` cannot fail, so
+//! the results of `write!` are ignored.
 
 mod timeline;
 
@@ -16,7 +20,7 @@ use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::secrets;
 
-/// How much of each file the page shows, in bytes. The complete files are in the same directory.
+/// How much of each file the page shows, in bytes. The complete files are in the bundle.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 /// The files that the page shows, in this order.
 const SHOWN_FILES: &[&str] = &[
@@ -37,7 +41,7 @@ const SHOWN_FILES: &[&str] = &[
 
 const STYLE: &str = include_str!("style.css");
 
-/// The content of a page.
+/// Everything that a failure page shows.
 pub(super) struct PageContent<'a> {
     pub record: &'a TestRecord,
     pub failure: &'a str,
@@ -45,70 +49,77 @@ pub(super) struct PageContent<'a> {
     pub events: &'a [BundleEvent],
 }
 
-// Writing to a String cannot fail, so its results are dropped throughout.
-pub(super) fn render(told: &PageContent<'_>) -> String {
-    let mut html = head(&told.record.test, told.record.began, told.failure);
+pub(super) fn render(content: &PageContent<'_>) -> String {
+    let mut html = head(&content.record.test, content.record.began, content.failure);
+
     html.push_str("<nav><a href=\"REPRODUCE.md\">how to reproduce</a>");
-    for (number, member) in told.evidence.iter().enumerate() {
+    for (number, member) in content.evidence.iter().enumerate() {
         let _ = write!(html, "<a href=\"#m{number}\">{}</a>", escaped(&member.vm));
     }
     html.push_str("</nav>\n<h2>Timeline</h2>\n");
-    timeline::draw(&mut html, told);
-    for (number, evidence) in told.evidence.iter().enumerate() {
-        write_vm_section(&mut html, number, evidence);
+    timeline::draw(&mut html, content);
+
+    for (number, member) in content.evidence.iter().enumerate() {
+        write_vm_section(&mut html, number, member);
     }
     html.push_str("</html>\n");
     html
 }
 
-/// The Content Security Policy (Level 3) of the page. It allows only the page's own style: no scripts, not even inline
-/// ones, no forms, and no change of the base URL.
+/// The Content Security Policy (Level 3) of the page. It allows only the page's own style sheet, identified by its
+/// digest: no scripts, not even inline ones, no forms, and no change of the base URL.
 fn content_security_policy() -> String {
     let digest = BASE64.encode(&Sha256::digest(STYLE.as_bytes()));
     format!("default-src 'none'; style-src 'sha256-{digest}'; base-uri 'none'; form-action 'none'")
 }
 
+/// Writes one VM's state, properties, startup time and logs. `number` is the anchor that the navigation links to.
 fn write_vm_section(html: &mut String, number: usize, member: &VmEvidence) {
-    let (vm, state) = (escaped(&member.vm), escaped(&member.state));
+    let vm = escaped(&member.vm);
+    let state = escaped(&member.state);
     let _ = writeln!(html, "<h2 id=\"m{number}\">{vm} <span class=\"dim\">{state}</span></h2>");
-    let facts: Vec<String> = member
-        .facts
-        .iter()
-        .filter(|(_, value)| !value.is_empty())
-        .map(|(what, value)| escaped(&format!("{what} {value}")))
-        .collect();
+
+    let mut facts = Vec::new();
+    for (name, value) in &member.facts {
+        if !value.is_empty() {
+            facts.push(escaped(&format!("{name} {value}")));
+        }
+    }
     let _ = writeln!(html, "<p class=\"dim\">{}</p>", facts.join(" · "));
     write_startup(html, member);
+
     for file in SHOWN_FILES {
-        let Some(text) = member.file_text(file).filter(|text| !text.trim().is_empty()) else {
+        let Some(text) = member.file_text(file) else { continue };
+        if text.trim().is_empty() {
             continue;
-        };
-        let open = if matches!(*file, "error.txt" | "blocked-tasks.txt" | "container.log") {
-            " open"
-        } else {
-            ""
-        };
+        }
+        let is_expanded = matches!(*file, "error.txt" | "blocked-tasks.txt" | "container.log");
+        let open = if is_expanded { " open" } else { "" };
         let _ = writeln!(
             html,
             "<details{open}><summary>{file}</summary><pre>{}</pre></details>",
             escaped(shown_tail(&text))
         );
     }
+
+    // A `.missing` file says why some evidence could not be collected.
     for (name, content) in member.files.iter().filter(|(name, _)| name.is_missing()) {
-        let (name, why) = (escaped(name.as_str()), escaped(&content.to_string()));
-        let _ = writeln!(html, "<p><b>{name}</b>: {why}</p>");
+        let name = escaped(name.as_str());
+        let reason = escaped(&content.to_string());
+        let _ = writeln!(html, "<p><b>{name}</b>: {reason}</p>");
     }
 }
 
-/// Shows the stages of the start as bars, and the boot report.
+/// Writes a bar for each stage of the VM's start, and its boot report.
 fn write_startup(html: &mut String, member: &VmEvidence) {
     let stages = member.timings.as_ref().map_or_default(Timings::stages);
-    let longest = stages.iter().map(|(_, took)| *took).max().unwrap_or_default();
+    let longest = stages.iter().map(|(_, duration)| *duration).max().unwrap_or_default();
     if longest > Duration::ZERO {
         html.push_str("<h3>Startup time</h3><div class=\"bars\">");
-        for (stage, took) in stages.iter().filter(|(_, took)| !took.is_zero()) {
-            let percent = 100.0 * took.as_secs_f64() / longest.as_secs_f64();
-            let seconds = took.as_secs_f64();
+        for (stage, duration) in stages.iter().filter(|(_, duration)| !duration.is_zero()) {
+            let seconds = duration.as_secs_f64();
+            let percent = 100.0 * seconds / longest.as_secs_f64();
+            // The bar is an SVG shape, because the content security policy forbids a `style` attribute with its width.
             let _ = write!(
                 html,
                 "<span>{stage}</span><svg viewBox=\"0 0 100 1\" preserveAspectRatio=\"none\">\
@@ -117,6 +128,7 @@ fn write_startup(html: &mut String, member: &VmEvidence) {
         }
         html.push_str("</div>\n");
     }
+
     if let Some(report) = &member.boot {
         let _ = writeln!(
             html,
@@ -126,13 +138,14 @@ fn write_startup(html: &mut String, member: &VmEvidence) {
     }
 }
 
-/// The last part of a text that is too long.
+/// The last [`FILE_BYTES_MAX`] bytes of a text, or slightly fewer if that would split a character.
 fn shown_tail(text: &str) -> &str {
-    &text[text.ceil_char_boundary(text.len().saturating_sub(FILE_BYTES_MAX))..]
+    let start = text.ceil_char_boundary(text.len().saturating_sub(FILE_BYTES_MAX));
+    &text[start..]
 }
 
-/// Escapes text for use between tags or in a double-quoted attribute. Control characters become visible, and markup
-/// becomes text, and secrets are masked.
+/// Escapes text for use between tags or in a double-quoted attribute. It also masks secrets, and makes control
+/// characters visible.
 pub(crate) fn escaped(text: &str) -> String {
     harmless(secrets::redacted(text).as_bytes())
         .replace('&', "&amp;")
@@ -142,7 +155,7 @@ pub(crate) fn escaped(text: &str) -> String {
         .replace('\'', "&#39;")
 }
 
-/// The beginning of a page, up to its failure.
+/// The beginning of a page: its policy, style sheet and title, and the failure message.
 pub(crate) fn head(test: &str, began: SystemTime, failure: &str) -> String {
     let mut html = String::with_capacity(1 << 16);
     let test = escaped(&harmless(test.as_bytes()));

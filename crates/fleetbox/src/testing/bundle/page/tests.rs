@@ -1,4 +1,5 @@
-//! Tests with hostile text in every place of a page: it never becomes markup, and a browser would not run any of it.
+//! Tests that hostile text never becomes markup, wherever it appears on a failure page, and that a browser would load
+//! nothing but the page's own style.
 
 use std::time::SystemTime;
 
@@ -41,7 +42,8 @@ fn event(vm: Option<&str>, kind: EventKind) -> BundleEvent {
 
 /// A page with hostile text in every place that shows foreign text.
 fn hostile() -> String {
-    let (record, evidence) = (TestRecord::new(HOSTILE), evidence());
+    let record = TestRecord::new(HOSTILE);
+    let evidence = evidence();
     let lane = Some(evidence.vm.as_str());
     let kinds =
         [EventKind::Command, EventKind::Vm, EventKind::Fault, EventKind::Heal, EventKind::Finding];
