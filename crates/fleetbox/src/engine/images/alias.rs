@@ -23,13 +23,13 @@ pub(crate) fn check_alias(alias: &str) -> Result<()> {
 
 /// The version of an image made on this host, such as 20261123-201500. Each image has a file of its own, so no VM's
 /// image is ever changed.
-pub(crate) fn snapshot_of(time: SystemTime) -> String {
+pub(crate) fn version_from_time(time: SystemTime) -> String {
     let time = humantime::format_rfc3339_seconds(time).to_string();
     time.replace(['-', ':', 'Z'], "").replace('T', "-")
 }
 
-/// The inverse of [`snapshot_of`]. `None` for a publisher's version.
-pub(super) fn time_of(version: &str) -> Option<SystemTime> {
+/// The inverse of [`version_from_time`]. `None` for a publisher's version.
+pub(super) fn time_from_version(version: &str) -> Option<SystemTime> {
     let (day, time) = version.split_once('-')?;
     let day = [day.get(..4)?, day.get(4..6)?, day.get(6..8)?].join("-");
     let time = [time.get(..2)?, time.get(2..4)?, time.get(4..6)?].join(":");
@@ -37,7 +37,7 @@ pub(super) fn time_of(version: &str) -> Option<SystemTime> {
 }
 
 /// Refuses the name of a published image, which could not be fetched any more, and names that cannot be an alias.
-pub(crate) fn check_name(name: &str) -> Result<()> {
+pub(crate) fn check_custom_name(name: &str) -> Result<()> {
     check_alias(name)?;
     if catalog::aliases().all(|alias| alias != catalog::canonical(name)) {
         return Ok(());
@@ -50,6 +50,6 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
 const SUITES: [(&str, &str); 2] = [("debian-12", "bookworm"), ("debian-13", "trixie")];
 
 /// Debian's name for the release behind an alias; `None` if the alias cannot be built.
-pub(crate) fn suite(alias: &str) -> Option<&'static str> {
+pub(crate) fn debian_suite(alias: &str) -> Option<&'static str> {
     SUITES.iter().find(|(name, _)| *name == alias).map(|(_, suite)| *suite)
 }

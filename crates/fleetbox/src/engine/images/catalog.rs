@@ -40,7 +40,7 @@ struct PinnedImage {
 
 /// A published image for one architecture.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Published {
+pub(super) struct PublishedImage {
     pub alias: &'static str,
     pub snapshot: &'static str,
     pub url: &'static str,
@@ -54,7 +54,7 @@ pub(super) struct CurrentImage {
     pub checksums_url: String,
 }
 
-impl Published {
+impl PublishedImage {
     /// Beside its dated directories, Debian has `latest` and Ubuntu has `release`. The file names in there have no date.
     pub(super) fn current(&self) -> CurrentImage {
         let (base, dated_name) = self
@@ -78,13 +78,13 @@ static ENTRIES: LazyLock<BTreeMap<String, Distribution>> = LazyLock::new(|| {
 
 /// Short names for URLs, by architecture. Most of these publishers remove a dated image after some months, so their URLs
 /// lead to the latest one. No test boots these images.
-static LINKS: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(|| {
+static SHORT_NAME_URLS: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(|| {
     serde_json::from_str(include_str!("links.json")).expect("a test reads links.json")
 });
 
 /// The URL that a short name stands for.
-pub(super) fn link(name: &str, arch: Arch) -> Option<&'static str> {
-    LINKS.get(name)?.get(arch.as_str()).copied()
+pub(super) fn short_name_url(name: &str, arch: Arch) -> Option<&'static str> {
+    SHORT_NAME_URLS.get(name)?.get(arch.as_str()).copied()
 }
 
 /// All aliases, in order.
@@ -101,13 +101,13 @@ pub(super) fn canonical(name: &str) -> &str {
 }
 
 /// The published image of a canonical alias.
-pub(super) fn find(alias: &str, arch: Arch) -> Option<Published> {
+pub(super) fn find(alias: &str, arch: Arch) -> Option<PublishedImage> {
     let (alias, entry) = ENTRIES.get_key_value(alias)?;
     let pinned = match arch {
         Arch::X86_64 => &entry.amd64,
         Arch::Aarch64 => &entry.arm64,
     };
-    Some(Published {
+    Some(PublishedImage {
         alias,
         snapshot: &entry.snapshot,
         url: &pinned.url,
@@ -135,10 +135,10 @@ pub(super) fn age_warning(alias: &str, now: SystemTime) -> Option<String> {
 }
 
 /// The error for a name that no image has. The hint suggests a similar name from the catalog or from `local`.
-pub(super) fn unknown(name: &str, local: &[String]) -> Error {
+pub(super) fn unknown_image_error(name: &str, local: &[String]) -> Error {
     let shown: String = name.chars().take(80).collect();
     let published = ENTRIES.iter().flat_map(|(alias, entry)| [alias, &entry.synonym]);
-    let links = || LINKS.keys().copied().filter(|link| *link != name);
+    let links = || SHORT_NAME_URLS.keys().copied().filter(|link| *link != name);
     let mut known: Vec<&str> = links().collect();
     known.extend(published.chain(local).map(String::as_str));
     let hint = if let Some(near) = nearest(&shown, known.into_iter()) {
@@ -210,9 +210,9 @@ mod tests {
     fn every_link_is_for_its_architecture_and_in_the_book() {
         let book = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/src/images.md");
         let book = std::fs::read_to_string(book).unwrap();
-        for (name, urls) in &*LINKS {
+        for (name, urls) in &*SHORT_NAME_URLS {
             assert!(
-                book.contains(&format!("`{name}`")) && link(name, Arch::X86_64).is_some(),
+                book.contains(&format!("`{name}`")) && short_name_url(name, Arch::X86_64).is_some(),
                 "{name}"
             );
             assert!(
@@ -225,13 +225,17 @@ mod tests {
     #[test]
     fn a_typing_error_gets_the_right_name_in_the_hint() {
         assert_eq!(canonical("bookworm"), "debian-12");
-        let error = unknown("debain-12", &[]);
+        let error = unknown_image_error("debain-12", &[]);
         assert_eq!(error.kind(), ErrorKind::UnknownImage);
         assert!(error.hint_text().unwrap().contains("debian-12"), "{error:?}");
-        let twice = unknown("debain-12", &["debian-12".into()]);
+        let twice = unknown_image_error("debain-12", &["debian-12".into()]);
         assert_eq!(twice.hint_text().unwrap().matches("debian-12").count(), 1, "{twice:?}");
-        assert!(unknown("mine2", &["mine".into()]).hint_text().unwrap().contains("mine"));
-        assert!(unknown("\u{1b}[2J", &[]).hint_text().unwrap().contains("ubuntu-24.04"));
-        assert!(!unknown("\u{1b}[2J", &[]).report().contains('\u{1b}'));
+        assert!(
+            unknown_image_error("mine2", &["mine".into()]).hint_text().unwrap().contains("mine")
+        );
+        assert!(
+            unknown_image_error("\u{1b}[2J", &[]).hint_text().unwrap().contains("ubuntu-24.04")
+        );
+        assert!(!unknown_image_error("\u{1b}[2J", &[]).report().contains('\u{1b}'));
     }
 }

@@ -38,12 +38,12 @@ impl Checksum {
 
 /// Computes a file's SHA-256, which is its identity in the cache, and the kind of checksum that pins it. ring's code is
 /// assembly, so this is fast in a user's debug build, too.
-pub(super) struct Hasher {
+pub(super) struct DownloadHasher {
     sha256: Context,
     sha512: Option<Context>,
 }
 
-impl Hasher {
+impl DownloadHasher {
     pub(super) fn new(pinned: Option<&Checksum>) -> Self {
         let sha512 = matches!(pinned, Some(Checksum::Sha512(_))).then(|| Context::new(&SHA512));
         Self { sha256: Context::new(&SHA256), sha512 }

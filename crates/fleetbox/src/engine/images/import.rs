@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use super::alias::{check_alias, check_name};
-use super::cache::{self, DiskOrigin, ImageRecord, Slot};
+use super::alias::{check_alias, check_custom_name};
+use super::cache::{self, CacheSlot, DiskOrigin, ImageRecord};
 use super::{catalog, download, layer, resolve};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
@@ -24,12 +24,12 @@ pub(crate) async fn import_at(
     let alias = catalog::canonical(alias);
     check_alias(alias)?;
     check_not_derived(paths, alias)?;
-    let (path, metadata) = resolve::local_file(path)?;
-    let turn = Slot::new(paths, alias, "build", arch);
-    let _turn = turn.hold(&format!("is creating {alias}"), progress).await?;
+    let (path, metadata) = resolve::check_local_file(path)?;
+    let turn = CacheSlot::new(paths, alias, "build", arch);
+    let _turn = turn.lock_for_writing(&format!("is creating {alias}"), progress).await?;
     let snapshot = cache::next_version(paths, alias, arch);
-    let slot = Slot::new(paths, alias, &snapshot, arch);
-    let held = slot.hold(&format!("is importing {alias}"), progress).await?;
+    let slot = CacheSlot::new(paths, alias, &snapshot, arch);
+    let held = slot.lock_for_writing(&format!("is importing {alias}"), progress).await?;
     let digest = cache::file_identity(&path, &metadata);
     let record = ImageRecord::new(DiskOrigin::Imported, alias, &snapshot, arch);
     let store = if with_backing { download::store_chain } else { download::store };
@@ -39,17 +39,22 @@ pub(crate) async fn import_at(
         store(&thread_slot, &path, ImageRecord { digest, ..record }, &sink, cancel)
     })
     .await?;
-    forget_older(paths, alias, arch, &slot)?;
+    remove_older_versions(paths, alias, arch, &slot)?;
     Ok(image)
 }
 
 /// Removes the local images that a newer one of the same name replaces, except those in use.
-pub(super) fn forget_older(paths: &Paths, alias: &str, arch: Arch, newest: &Slot) -> Result<()> {
-    cache::forget(paths, |slot, record| {
+pub(super) fn remove_older_versions(
+    paths: &Paths,
+    alias: &str,
+    arch: Arch,
+    newest: &CacheSlot,
+) -> Result<()> {
+    cache::remove_outdated(paths, |slot, record| {
         record.origin.is_local()
             && record.reference == alias
             && record.arch == arch
-            && slot.raw() != newest.raw()
+            && slot.raw_path() != newest.raw_path()
     })
 }
 
@@ -60,7 +65,7 @@ pub(super) fn check_not_derived(paths: &Paths, alias: &str) -> Result<()> {
 
 /// Refuses a name for a derived image if a cached or published image has it.
 pub(crate) fn check_derived_name(paths: &Paths, name: &str) -> Result<()> {
-    check_name(name)?;
+    check_custom_name(name)?;
     let is_free = cache::all(paths).iter().all(|(_, record)| record.reference != name);
     check_free(name, "another image", is_free)
 }
@@ -76,13 +81,13 @@ fn check_free(name: &str, owner: &str, is_free: bool) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::images::alias::snapshot_of;
+    use crate::engine::images::alias::version_from_time;
     use std::time::SystemTime;
 
     #[test]
     fn an_image_is_named_by_the_second_it_was_made_in() {
         let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(951_782_405);
-        assert_eq!(snapshot_of(time), "20000229-000005");
+        assert_eq!(version_from_time(time), "20000229-000005");
     }
 
     #[tokio::test]

@@ -30,7 +30,7 @@ use crate::model::spec::Arch;
 use crate::store::lock;
 use crate::store::paths::Paths;
 pub(crate) use build::build_at;
-use cache::{DiskOrigin, ImageRecord, Slot};
+use cache::{CacheSlot, DiskOrigin, ImageRecord};
 pub(crate) use checksum::Checksum;
 pub(crate) use download::{Settings, mirrored, with_retries};
 pub(crate) use import::{check_derived_name, import_at};
@@ -65,15 +65,17 @@ pub(super) async fn pull(
 /// Removes what killed processes left of images that they fetched, imported or built. Returns the removed paths.
 pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = cache::remove_half_made(&paths.images())?;
-    removed.extend(scratch::remove_left()?);
+    removed.extend(scratch::remove_abandoned()?);
     removed.extend(layer::remove_half_made(paths)?);
     Ok(removed)
 }
 
 pub(super) fn list_at(paths: &Paths) -> Vec<ImageInfo> {
     let cached = cache::all(paths);
-    let mut list: Vec<ImageInfo> =
-        cached.iter().map(|(slot, record)| describe(slot.raw(), record, slot.made_at())).collect();
+    let mut list: Vec<ImageInfo> = cached
+        .iter()
+        .map(|(slot, record)| describe(slot.raw_path(), record, slot.made_at()))
+        .collect();
     for alias in catalog::aliases() {
         let Some(published) = catalog::find(alias, Arch::host()) else { continue };
         let is_here = list.iter().any(|image| {
@@ -128,9 +130,9 @@ pub(super) fn info(paths: &Paths, image: &CachedImage) -> ImageInfo {
     if let Some(info) = layer::info(paths, image) {
         return info;
     }
-    let recorded = cache::all(paths).into_iter().find(|(slot, _)| slot.raw() == image.path);
+    let recorded = cache::all(paths).into_iter().find(|(slot, _)| slot.raw_path() == image.path);
     if let Some((slot, record)) = recorded {
-        return describe(slot.raw(), &record, slot.made_at());
+        return describe(slot.raw_path(), &record, slot.made_at());
     }
     // A raw file used in place has no record.
     let record = ImageRecord {
@@ -145,8 +147,8 @@ pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Re
     if let Some(freed_bytes) = layer::remove(paths, reference, force).await? {
         return Ok(freed_bytes);
     }
-    let name = catalog::canonical(resolve::spelled_out(paths, reference, Arch::host()));
-    let slots: Vec<Slot> = cache::all(paths)
+    let name = catalog::canonical(resolve::expand_short_name(paths, reference, Arch::host()));
+    let slots: Vec<CacheSlot> = cache::all(paths)
         .into_iter()
         // A URL may be given as it is, or as a list shows it.
         .filter(|(_, record)| {
@@ -181,8 +183,8 @@ pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Re
     }
     let mut freed_bytes = 0;
     for slot in slots {
-        freed_bytes += layer::remove_on_image(paths, &slot.raw()).await?;
-        let _held = lock::lock(&slot.lock(), || {}).await?;
+        freed_bytes += layer::remove_on_image(paths, &slot.raw_path()).await?;
+        let _held = lock::lock(&slot.lock_path(), || {}).await?;
         freed_bytes += slot.remove(paths)?;
     }
     Ok(freed_bytes)

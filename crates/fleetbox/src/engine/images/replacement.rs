@@ -3,9 +3,9 @@
 //! The catalog has no checksum for that image, so it is verified against the publisher's checksum file. It is then cached
 //! under the pin's version plus a suffix, and stands in for the pin until a new catalog has another.
 
-use super::cache::{DiskOrigin, ImageRecord, Slot};
-use super::catalog::{self, Published};
-use super::download::{self, Remote, mirrored, otherwise, with_retries};
+use super::cache::{CacheSlot, DiskOrigin, ImageRecord};
+use super::catalog::{self, PublishedImage};
+use super::download::{self, RemoteImage, alternatives_hint, mirrored, with_retries};
 use super::request::AllowedUrls;
 use super::transfer::{self, Transfer};
 use super::{Checksum, Settings};
@@ -21,11 +21,11 @@ pub(super) const SUFFIX: &str = "-replacement";
 const CHECKSUM_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The replacement for this pin, if it has been fetched.
-pub(super) fn cached(paths: &Paths, pin: &Published, arch: Arch) -> Option<CachedImage> {
-    Slot::new(paths, pin.alias, &version(pin), arch).cached(arch)
+pub(super) fn cached(paths: &Paths, pin: &PublishedImage, arch: Arch) -> Option<CachedImage> {
+    CacheSlot::new(paths, pin.alias, &version(pin), arch).cached(arch)
 }
 
-fn version(pin: &Published) -> String {
+fn version(pin: &PublishedImage) -> String {
     format!("{}{SUFFIX}", pin.snapshot)
 }
 
@@ -46,7 +46,7 @@ pub(super) async fn fetch_if_pin_is_gone(
         format!("the pinned image {} of {alias} is no longer published{place}", pin.snapshot);
     if settings.pinned_only {
         let setting = format!("unset {} to use the publisher's current image", env::PINNED_ONLY);
-        return Err(error.within(gone).hint(otherwise(alias, arch, &setting)));
+        return Err(error.within(gone).hint(alternatives_hint(alias, arch, &setting)));
     }
 
     // Only a refresh gets here with a replacement in the cache.
@@ -67,17 +67,17 @@ pub(super) async fn fetch_if_pin_is_gone(
         let setting = "update fleetbox; or set FLEETBOX_MIRROR to a site that serves the pinned image, \
             or the current one over https";
         e.within(format!("{gone}, and the current one cannot be verified"))
-            .hint(otherwise(alias, arch, setting))
+            .hint(alternatives_hint(alias, arch, setting))
     })?;
     let note = format!(
         "{gone}: fetching the current image instead, from {url} ({}=1 forbids this)",
         env::PINNED_ONLY
     );
-    let remote = Remote {
+    let remote = RemoteImage {
         record: ImageRecord::new(DiskOrigin::Fetched, alias, &version(&pin), arch),
         url,
         checksum: Some(checksum),
-        slot: Slot::new(paths, alias, &version(&pin), arch),
+        slot: CacheSlot::new(paths, alias, &version(&pin), arch),
         newer: None,
         note: Some(note),
     };

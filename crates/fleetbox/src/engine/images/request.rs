@@ -11,14 +11,14 @@ use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long finding a server's address may take, and then connecting to it.
-const DOWNLOAD_CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server may send nothing.
-const DOWNLOAD_STALL: Duration = Duration::from_secs(30);
-const HEAD_BYTES_MAX: usize = 64 << 10;
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const HEADER_BYTES_MAX: usize = 64 << 10;
 const REDIRECTS_MAX: usize = 10;
 
 /// Why there is no answer.
-pub(super) enum NoAnswer {
+pub(super) enum HttpRequestFailure {
     /// A request that began with https was redirected to http.
     Downgrade,
     /// This URL is on the way, and breaks the rule of [`AllowedUrls::Trusted`].
@@ -44,31 +44,33 @@ pub(super) fn send(
     url: &str,
     headers: &[(HeaderName, String)],
     allowed_urls: AllowedUrls,
-) -> Result<Response<ureq::Body>, NoAnswer> {
+) -> Result<Response<ureq::Body>, HttpRequestFailure> {
     let is_https = |url: &str| url.get(..8).is_some_and(|it| it.eq_ignore_ascii_case("https://"));
     let needs_https = is_https(url) && allowed_urls == AllowedUrls::NoDowngrade;
     let mut url = url.to_owned();
     for _ in 0..=REDIRECTS_MAX {
         if allowed_urls == AllowedUrls::Trusted && !is_https(&url) && !stays_on_this_host(&url) {
-            return Err(NoAnswer::Untrusted(url));
+            return Err(HttpRequestFailure::Untrusted(url));
         }
         if needs_https && !is_https(&url) {
-            return Err(NoAnswer::Downgrade);
+            return Err(HttpRequestFailure::Downgrade);
         }
         let request = Request::builder().method(method).uri(&url);
         let request =
             headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-        let request = request.body(()).map_err(|e| NoAnswer::Http(e.into()))?;
+        let request = request.body(()).map_err(|e| HttpRequestFailure::Http(e.into()))?;
         let base = request.uri().clone();
-        let answer =
-            agent(&url).map_err(NoAnswer::Setting)?.run(request).map_err(NoAnswer::Http)?;
+        let answer = agent(&url)
+            .map_err(HttpRequestFailure::Setting)?
+            .run(request)
+            .map_err(HttpRequestFailure::Http)?;
         let is_redirect = matches!(answer.status().as_u16(), 301..=303 | 307 | 308);
         match answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok()) {
-            Some(location) if is_redirect => url = resolved(&base, location),
+            Some(location) if is_redirect => url = resolve_location(&base, location),
             _ => return Ok(answer),
         }
     }
-    Err(NoAnswer::Http(ureq::Error::TooManyRedirects))
+    Err(HttpRequestFailure::Http(ureq::Error::TooManyRedirects))
 }
 
 fn stays_on_this_host(url: &str) -> bool {
@@ -76,11 +78,11 @@ fn stays_on_this_host(url: &str) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback =
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-    is_loopback && proxy(url).is_ok_and(|proxy| proxy.is_none())
+    is_loopback && proxy_for(url).is_ok_and(|proxy| proxy.is_none())
 }
 
 /// The URL that a `Location` means (RFC 3986, 5.2). Credentials in `base` stay with its host.
-fn resolved(base: &Uri, location: &str) -> String {
+fn resolve_location(base: &Uri, location: &str) -> String {
     let location = location.split('#').next().unwrap_or_default();
     let (scheme, authority) =
         (base.scheme_str().unwrap_or_default(), base.authority().map_or("", |it| it.as_str()));
@@ -115,21 +117,21 @@ fn agent(url: &str) -> Result<ureq::Agent> {
     let config = ureq::Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
-        .max_response_header_size(HEAD_BYTES_MAX)
+        .max_response_header_size(HEADER_BYTES_MAX)
         .user_agent(concat!("fleetbox/", env!("CARGO_PKG_VERSION")))
-        .timeout_resolve(Some(DOWNLOAD_CONNECT))
-        .timeout_connect(Some(DOWNLOAD_CONNECT))
-        .timeout_recv_response(Some(DOWNLOAD_STALL))
-        .timeout_per_read(Some(DOWNLOAD_STALL))
-        .proxy(proxy(url)?)
-        .tls_config(tls.root_certs(trusted()).build())
+        .timeout_resolve(Some(CONNECT_TIMEOUT))
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_recv_response(Some(STALL_TIMEOUT))
+        .timeout_per_read(Some(STALL_TIMEOUT))
+        .proxy(proxy_for(url)?)
+        .tls_config(tls.root_certs(root_certificates()).build())
         .build();
     Ok(config.new_agent())
 }
 
 /// The certificate authorities that the host trusts, such as a company's own, or those that `SSL_CERT_FILE` names. A host
 /// without any, such as a small container, trusts those of Mozilla.
-fn trusted() -> RootCerts {
+fn root_certificates() -> RootCerts {
     let found = rustls_native_certs::load_native_certs();
     for error in &found.errors {
         log::warn!("cannot read the host's certificate authorities: {error}");
@@ -141,10 +143,10 @@ fn trusted() -> RootCerts {
 }
 
 /// The proxy for the URL's scheme, as is customary. ureq itself would use the first proxy variable for all URLs.
-fn proxy(url: &str) -> Result<Option<ureq::Proxy>> {
+fn proxy_for(url: &str) -> Result<Option<ureq::Proxy>> {
     let Ok(uri) = url.parse::<Uri>() else { return Ok(None) };
     let excepted = env::no_proxy()?.unwrap_or_default();
-    if is_excepted(uri.host().unwrap_or_default(), &excepted) {
+    if bypasses_proxy(uri.host().unwrap_or_default(), &excepted) {
         return Ok(None);
     }
     let Some(value) = env::proxy(uri.scheme_str().unwrap_or("https"))? else { return Ok(None) };
@@ -156,7 +158,7 @@ fn proxy(url: &str) -> Result<Option<ureq::Proxy>> {
 }
 
 /// Whether the list of `NO_PROXY` has the host, a domain that it belongs to, or `*`.
-fn is_excepted(host: &str, list: &str) -> bool {
+fn bypasses_proxy(host: &str, list: &str) -> bool {
     let host = host.to_ascii_lowercase();
     list.to_ascii_lowercase().split(',').map(str::trim).any(|entry| {
         let domain = entry.trim_start_matches('*').trim_start_matches('.');
@@ -186,7 +188,7 @@ mod tests {
             ("../../g", "http://a/g"),
             ("../../../g", "http://a/g"),
         ] {
-            assert_eq!(resolved(&base, location), url);
+            assert_eq!(resolve_location(&base, location), url);
         }
     }
 
@@ -194,7 +196,7 @@ mod tests {
     fn trusted_urls_never_leave_this_host_over_plain_http() {
         for url in ["http://mirror.invalid/SHA512SUMS", "http://127.0.0.1@mirror.invalid/x"] {
             let answer = send(&Method::GET, url, &[], AllowedUrls::Trusted);
-            assert!(matches!(answer, Err(NoAnswer::Untrusted(_))), "{url}");
+            assert!(matches!(answer, Err(HttpRequestFailure::Untrusted(_))), "{url}");
         }
     }
 
@@ -202,11 +204,13 @@ mod tests {
     fn a_domain_is_excepted_with_all_its_hosts() {
         let list = "localhost, .corp.example,10.0.0.1 ,*.Internal";
         for host in ["localhost", "corp.example", "a.b.corp.example", "10.0.0.1", "x.internal"] {
-            assert!(is_excepted(host, list), "{host}");
+            assert!(bypasses_proxy(host, list), "{host}");
         }
         for host in ["example", "notcorp.example", "110.0.0.1", ""] {
-            assert!(!is_excepted(host, list), "{host}");
+            assert!(!bypasses_proxy(host, list), "{host}");
         }
-        assert!(is_excepted("any", "*") && !is_excepted("any", "") && !is_excepted("any", ","));
+        assert!(
+            bypasses_proxy("any", "*") && !bypasses_proxy("any", "") && !bypasses_proxy("any", ",")
+        );
     }
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-use super::cache::{self, DiskOrigin, ImageRecord, Slot};
-use super::download::{self, Remote, mirrored};
+use super::cache::{self, CacheSlot, DiskOrigin, ImageRecord};
+use super::download::{self, RemoteImage, mirrored};
 use super::{Checksum, Settings, catalog, layer, replacement, transfer};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -31,7 +31,8 @@ pub(crate) async fn resolve(
     let settings = Settings::from_env()?;
     loop {
         let image = resolve_with(paths, &settings, reference, arch, progress).await;
-        let image = image.or_else(|e| earlier_pin(paths, &settings, reference, arch, e, progress));
+        let image = image
+            .or_else(|e| fall_back_to_cached_pin(paths, &settings, reference, arch, e, progress));
         let image = match image {
             Ok(image) => image,
             Err(e) => {
@@ -47,7 +48,7 @@ pub(crate) async fn resolve(
 
 /// The image that an earlier catalog pinned for this alias, if it is cached and today's cannot be fetched. Otherwise
 /// this returns the error.
-pub(super) fn earlier_pin(
+pub(super) fn fall_back_to_cached_pin(
     paths: &Paths,
     settings: &Settings,
     reference: &str,
@@ -60,7 +61,8 @@ pub(super) fn earlier_pin(
     let is_allowed = |record: &ImageRecord| {
         !settings.pinned_only || !record.snapshot.ends_with(replacement::SUFFIX)
     };
-    let newest = cache::fetched(paths, alias, alias, arch).find(|(_, record)| is_allowed(record));
+    let newest =
+        cache::fetched_versions(paths, alias, alias, arch).find(|(_, record)| is_allowed(record));
     let Some((slot, record)) = newest.filter(|_| is_unreachable) else { return Err(error) };
     progress.note(format!(
         "{alias} resolves to the cached image {}, not the newest: {}",
@@ -101,38 +103,38 @@ pub(super) async fn resolve_with(
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let reference = spelled_out(paths, reference, arch);
+    let reference = expand_short_name(paths, reference, arch);
     if is_url(reference) {
-        let remote = remote_of_url(paths, reference, arch)?;
+        let remote = remote_from_url(paths, reference, arch)?;
         return download::fetch(remote, settings, progress).await;
     }
     if reference.contains('/') {
         return resolve_path(paths, Path::new(reference), arch, progress).await;
     }
     if let Some(image) = layer::resolve(paths, reference, arch)? {
-        return layer::for_guests(image);
+        return layer::require_disk(image);
     }
     let alias = catalog::canonical(reference);
     cache::check_readable(paths, alias, arch)?;
     if let Some(warning) = catalog::age_warning(alias, SystemTime::now()) {
         note_once(warning, progress);
     }
-    if let Some((slot, record)) = cache::local(paths, alias, arch) {
+    if let Some((slot, record)) = cache::newest_local(paths, alias, arch) {
         if record.origin == DiskOrigin::Built && catalog::find(alias, arch).is_some() {
-            note_once(built_locally(&slot, &record), progress);
+            note_once(built_locally_note(&slot, &record), progress);
         }
         return Ok(slot.image(record));
     }
     if let Some(published) = catalog::find(alias, arch) {
         let (name, snapshot) = (published.alias, published.snapshot);
-        let slot = Slot::new(paths, name, snapshot, arch);
+        let slot = CacheSlot::new(paths, name, snapshot, arch);
         if !settings.pinned_only
             && slot.load().is_none()
             && let Some(image) = replacement::cached(paths, &published, arch)
         {
             return Ok(image);
         }
-        let remote = Remote {
+        let remote = RemoteImage {
             record: ImageRecord::new(DiskOrigin::Fetched, name, snapshot, arch),
             url: mirrored(published.url, settings.mirror.as_deref())?,
             checksum: Some(published.checksum.clone()),
@@ -145,7 +147,7 @@ pub(super) async fn resolve_with(
     if Path::new(reference).exists() {
         return resolve_path(paths, Path::new(reference), arch, progress).await;
     }
-    Err(unknown(paths, reference))
+    Err(unknown_image_error(paths, reference))
 }
 
 /// Like [`resolve`], but asks the server for a newer version of an image that is cached and named by a URL. All other
@@ -157,14 +159,14 @@ pub(super) async fn refresh(
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let reference = spelled_out(paths, reference, arch);
+    let reference = expand_short_name(paths, reference, arch);
     if !is_url(reference) || reference.contains("#sha") {
         // This asks for an alias's pinned image even if a replacement is cached.
         let pinned_only = settings.pinned_only || !settings.offline;
         let settings = Settings { pinned_only, ..settings.clone() };
         return resolve_with(paths, &settings, reference, arch, progress).await;
     }
-    let mut remote = remote_of_url(paths, reference, arch)?;
+    let mut remote = remote_from_url(paths, reference, arch)?;
     let Some(record) = remote.slot.load() else {
         return download::fetch(remote, settings, progress).await;
     };
@@ -177,29 +179,31 @@ pub(super) async fn refresh(
         let url = remote.url.clone();
         let ask = move |_: &Cancel| transfer::is_current(&url, &version);
         if work::run("check for a newer image", ask).await? {
-            remote.slot.confirm(&record)?;
+            remote.slot.mark_current(&record)?;
             return Ok(remote.slot.image(record));
         }
     }
-    remote.record.snapshot = cache::next_version(paths, &url_name(reference), arch);
-    remote.newer = Some(Slot::new(paths, &url_name(reference), &remote.record.snapshot, arch));
+    remote.record.snapshot = cache::next_version(paths, &url_slot_name(reference), arch);
+    remote.newer =
+        Some(CacheSlot::new(paths, &url_slot_name(reference), &remote.record.snapshot, arch));
     let image = download::fetch(remote, settings, progress).await?;
-    cache::forget(paths, |slot, record| {
-        record.reference == reference && record.arch == arch && slot.raw() != image.path
+    cache::remove_outdated(paths, |slot, record| {
+        record.reference == reference && record.arch == arch && slot.raw_path() != image.path
     })?;
     Ok(image)
 }
 
 /// The URL of a short name, unless the user has given that name to an image. Any other reference stays as it is.
-pub(super) fn spelled_out<'a>(paths: &Paths, reference: &'a str, arch: Arch) -> &'a str {
+pub(super) fn expand_short_name<'a>(paths: &Paths, reference: &'a str, arch: Arch) -> &'a str {
     let name = reference.trim();
     let is_taken = || layer::is_reference(paths, name, arch) || is_local(paths, name, arch);
-    catalog::link(name, arch).filter(|_| !is_taken()).unwrap_or(name)
+    catalog::short_name_url(name, arch).filter(|_| !is_taken()).unwrap_or(name)
 }
 
 /// Whether an image that was made here has that name, or may have it.
 fn is_local(paths: &Paths, name: &str, arch: Arch) -> bool {
-    cache::local(paths, name, arch).is_some() || cache::check_readable(paths, name, arch).is_err()
+    cache::newest_local(paths, name, arch).is_some()
+        || cache::check_readable(paths, name, arch).is_err()
 }
 
 fn is_url(reference: &str) -> bool {
@@ -208,26 +212,26 @@ fn is_url(reference: &str) -> bool {
 
 /// The name of the files of the image at a URL. The checksum is part of the URL: the same URL with another checksum is
 /// another image.
-fn url_name(reference: &str) -> String {
+fn url_slot_name(reference: &str) -> String {
     format!("url-{}", &crate::base::text::hex(&Sha256::digest(reference))[..32])
 }
 
-fn unknown(paths: &Paths, reference: &str) -> Error {
+fn unknown_image_error(paths: &Paths, reference: &str) -> Error {
     let mut local = layer::all_names(paths);
     local.extend(cache::all(paths).into_iter().map(|(_, record)| record.reference));
-    catalog::unknown(reference, &local)
+    catalog::unknown_image_error(reference, &local)
 }
 
 /// Refuses an unknown name before any work is done.
 pub(crate) fn check(paths: &Paths, reference: &str, arch: Arch) -> Result<()> {
-    let reference = spelled_out(paths, reference, arch);
+    let reference = expand_short_name(paths, reference, arch);
     let alias = catalog::canonical(reference);
     let is_known = reference.contains('/')
         || layer::is_reference(paths, reference, arch)
         || catalog::find(alias, arch).is_some()
         || is_local(paths, alias, arch)
         || Path::new(reference).exists();
-    if is_known { Ok(()) } else { Err(unknown(paths, reference)) }
+    if is_known { Ok(()) } else { Err(unknown_image_error(paths, reference)) }
 }
 
 /// Once per process, not per VM.
@@ -240,13 +244,13 @@ fn note_once(text: String, progress: &ProgressSink) {
     }
 }
 
-fn built_locally(slot: &Slot, record: &ImageRecord) -> String {
+fn built_locally_note(slot: &CacheSlot, record: &ImageRecord) -> String {
     let time = slot.made_at().map(|time| humantime::format_rfc3339_seconds(time).to_string());
     let day = time.as_deref().and_then(|time| time.split('T').next()).unwrap_or("an unknown date");
     format!("{} is the image built locally on {day}, not the published one", record.reference)
 }
 
-fn remote_of_url(paths: &Paths, reference: &str, arch: Arch) -> Result<Remote> {
+fn remote_from_url(paths: &Paths, reference: &str, arch: Arch) -> Result<RemoteImage> {
     let (url, fragment) = reference.split_once('#').unwrap_or((reference, ""));
     let checksum = Checksum::parse(fragment);
     if !fragment.is_empty() && checksum.is_none() {
@@ -255,13 +259,14 @@ fn remote_of_url(paths: &Paths, reference: &str, arch: Arch) -> Result<Remote> {
         return Err(Error::new(ErrorKind::InvalidSpec, what)
             .hint("use #sha256= followed by 64 hex digits, or #sha512= followed by 128"));
     }
-    let name = url_name(reference);
-    let cached = cache::fetched(paths, &name, reference, arch).next().map(|(slot, _)| slot);
-    Ok(Remote {
+    let name = url_slot_name(reference);
+    let cached =
+        cache::fetched_versions(paths, &name, reference, arch).next().map(|(slot, _)| slot);
+    Ok(RemoteImage {
         record: ImageRecord::new(DiskOrigin::Fetched, reference, "", arch),
         url: url.to_owned(),
         checksum,
-        slot: cached.unwrap_or_else(|| Slot::new(paths, &name, "", arch)),
+        slot: cached.unwrap_or_else(|| CacheSlot::new(paths, &name, "", arch)),
         newer: None,
         note: None,
     })
@@ -273,11 +278,11 @@ async fn resolve_path(
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let (path, metadata) = local_file(path)?;
+    let (path, metadata) = check_local_file(path)?;
     let identity = cache::file_identity(&path, &metadata);
     let reference = path.display().to_string();
     let file = File::open(&path).map_err(|e| Error::io("read the image", &path, e))?;
-    if download::content(&file, &path)? == Content::Raw {
+    if download::detect_content(&file, &path)? == Content::Raw {
         download::check_length(metadata.len(), &path)?;
         return Ok(CachedImage {
             _in_use: None,
@@ -290,19 +295,19 @@ async fn resolve_path(
         });
     }
     // The identity is part of the name: a changed file is another image, and VMs made from the old one keep it.
-    let slot = Slot::new(paths, &format!("file-{}", &identity[..32]), "", arch);
+    let slot = CacheSlot::new(paths, &format!("file-{}", &identity[..32]), "", arch);
     if let Some(image) = slot.cached(arch) {
         return Ok(image);
     }
-    let held = slot.hold(&format!("is unpacking {reference}"), progress).await?;
+    let held = slot.lock_for_writing(&format!("is unpacking {reference}"), progress).await?;
     if let Some(image) = slot.cached(arch) {
         return Ok(image);
     }
     // The disks that were unpacked from earlier versions of the file go, unless they are in use.
-    cache::forget(paths, |old, record| {
+    cache::remove_outdated(paths, |old, record| {
         record.origin == DiskOrigin::Unpacked
             && record.reference == reference
-            && old.raw() != slot.raw()
+            && old.raw_path() != slot.raw_path()
     })?;
     let record = ImageRecord::new(DiskOrigin::Unpacked, &reference, "", arch);
     let progress = progress.clone();
@@ -315,7 +320,7 @@ async fn resolve_path(
 }
 
 /// The absolute path and the metadata of a regular file that is readable and not empty.
-pub(super) fn local_file(path: &Path) -> Result<(PathBuf, Metadata)> {
+pub(super) fn check_local_file(path: &Path) -> Result<(PathBuf, Metadata)> {
     let shown = path.display().to_string().escape_debug().to_string();
     let invalid = |what: &str| {
         Error::new(ErrorKind::InvalidPath, format!("the image {shown} {what}"))
@@ -359,15 +364,18 @@ mod tests {
         let paths = Paths::at(Path::new("/nowhere")).unwrap();
         let pin = "AB".repeat(32);
         let url = format!("https://h/x.img#sha256={pin}");
-        let remote = remote_of_url(&paths, &url, Arch::X86_64).unwrap();
+        let remote = remote_from_url(&paths, &url, Arch::X86_64).unwrap();
         assert_eq!(remote.url, "https://h/x.img");
         assert_eq!(remote.checksum, Some(Checksum::Sha256(pin.to_lowercase())));
         let remote =
-            remote_of_url(&paths, &format!("https://h/x#sha512={pin}{pin}"), Arch::X86_64).unwrap();
+            remote_from_url(&paths, &format!("https://h/x#sha512={pin}{pin}"), Arch::X86_64)
+                .unwrap();
         assert_eq!(remote.checksum, Some(Checksum::Sha512("ab".repeat(64))));
-        assert!(remote_of_url(&paths, &format!("https://h/x#sha512={pin}"), Arch::X86_64).is_err());
+        assert!(
+            remote_from_url(&paths, &format!("https://h/x#sha512={pin}"), Arch::X86_64).is_err()
+        );
         for bad in ["https://h/x#sha256=12", "https://h/x#md5=1", "https://h/x#frag"] {
-            let error = remote_of_url(&paths, bad, Arch::X86_64).unwrap_err();
+            let error = remote_from_url(&paths, bad, Arch::X86_64).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidSpec);
         }
     }
@@ -377,7 +385,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let empty = dir.path().join("empty");
         std::fs::write(&empty, "").unwrap();
-        let kind = |path: &Path| local_file(path).unwrap_err().kind();
+        let kind = |path: &Path| check_local_file(path).unwrap_err().kind();
         assert_eq!(kind(dir.path()), ErrorKind::InvalidPath);
         assert_eq!(kind(&dir.path().join("absent")), ErrorKind::InvalidPath);
         assert_eq!(kind(Path::new("/dev/null")), ErrorKind::InvalidPath);

@@ -23,7 +23,7 @@ const PREFIX: &str = "fleetbox-build-";
 
 /// The program that runs another one in namespaces of its own, and its arguments. `setpriv` has the kernel kill `unshare`
 /// with the thread that starts it, and `unshare` does the same with the first process of the pid namespace.
-const NAMESPACES: [&str; 9] = [
+const NAMESPACE_WRAPPER: [&str; 9] = [
     "setpriv",
     "--pdeathsig=KILL",
     "unshare",
@@ -37,21 +37,21 @@ const NAMESPACES: [&str; 9] = [
 
 /// A directory for large temporary files, which is removed when dropped.
 #[derive(Debug)]
-pub(super) struct Scratch {
+pub(super) struct BuildScratchDir {
     dir: tempfile::TempDir,
     _lock: File,
 }
 
-impl Scratch {
+impl BuildScratchDir {
     pub(super) fn new() -> Result<Self> {
-        let parent = parent();
+        let parent = parent_dir();
         let io = |e| Error::io("create a directory in", &parent, e);
         let mut dir = tempfile::Builder::new();
         // apt gives up its rights while it fetches, and still has to reach its files.
         dir.prefix(PREFIX).permissions(std::fs::Permissions::from_mode(0o755));
         loop {
             let dir = dir.tempdir_in(&parent).map_err(io)?;
-            let lock = open(dir.path()).map_err(io)?;
+            let lock = open_dir(dir.path()).map_err(io)?;
             lock.lock().map_err(io)?;
             // Another process may have removed the directory before it had its lock.
             if dir.path().exists() {
@@ -66,29 +66,29 @@ impl Scratch {
 }
 
 /// A command that runs `program` in namespaces of its own.
-pub(super) fn confined(program: &Path) -> Command {
+pub(super) fn command_in_namespaces(program: &Path) -> Command {
     #[expect(clippy::disallowed_methods, reason = "mmdebstrap and its kin do the work")]
-    let mut command = Command::new(NAMESPACES[0]);
-    command.args(&NAMESPACES[1..]).arg(program);
+    let mut command = Command::new(NAMESPACE_WRAPPER[0]);
+    command.args(&NAMESPACE_WRAPPER[1..]).arg(program);
     command
 }
 
 /// The directory for large temporary files. The root of an image has half a gigabyte and more, too much for a `/tmp` in
 /// memory.
-pub(super) fn parent() -> PathBuf {
+pub(super) fn parent_dir() -> PathBuf {
     env::path(env::TEMPORARY_DIR).unwrap_or_else(|| "/var/tmp".into())
 }
 
-fn open(dir: &Path) -> std::io::Result<File> {
+fn open_dir(dir: &Path) -> std::io::Result<File> {
     nofollow::open_file(dir, OFlags::RDONLY | OFlags::DIRECTORY)
 }
 
 /// Removes the directories of builds that were killed. Returns the removed directories.
-pub(crate) fn remove_left() -> Result<Vec<PathBuf>> {
-    remove_left_in(&parent())
+pub(crate) fn remove_abandoned() -> Result<Vec<PathBuf>> {
+    remove_abandoned_in(&parent_dir())
 }
 
-fn remove_left_in(parent: &Path) -> Result<Vec<PathBuf>> {
+fn remove_abandoned_in(parent: &Path) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     let user = rustix::process::geteuid().as_raw();
     for entry in optional::entries(parent)? {
@@ -100,7 +100,7 @@ fn remove_left_in(parent: &Path) -> Result<Vec<PathBuf>> {
             continue;
         }
         let io = |e| Error::io("remove", &path, e);
-        let lock = open(&path).map_err(io)?;
+        let lock = open_dir(&path).map_err(io)?;
         // Where namespaces are forbidden, a killed build leaves its mounts, and below them are files of the host.
         if has_mounts(&path)? {
             log::warn!("not removing {} because file systems are mounted under it", path.display());
@@ -134,9 +134,9 @@ mod tests {
         for dir in [&left, &busy, &other] {
             std::fs::create_dir_all(dir.join("root/dev")).unwrap();
         }
-        let lock = open(&busy).unwrap();
+        let lock = open_dir(&busy).unwrap();
         lock.lock().unwrap();
-        assert_eq!(remove_left_in(parent.path()).unwrap(), std::slice::from_ref(&left));
+        assert_eq!(remove_abandoned_in(parent.path()).unwrap(), std::slice::from_ref(&left));
         assert!(!left.exists() && busy.join("root/dev").exists() && other.exists());
     }
 }

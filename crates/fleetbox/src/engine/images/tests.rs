@@ -84,18 +84,18 @@ async fn an_imported_image_wins_over_the_published_one_and_can_be_removed() {
 #[tokio::test]
 async fn a_list_shows_no_credentials_and_its_names_can_be_removed() {
     let (_dir, paths) = home();
-    let slot = Slot::new(&paths, "url-1", "", Arch::X86_64);
+    let slot = CacheSlot::new(&paths, "url-1", "", Arch::X86_64);
     std::fs::create_dir_all(paths.images()).unwrap();
     let record = ImageRecord {
         digest: "ab".repeat(32),
         ..ImageRecord::new(DiskOrigin::Fetched, "https://me:word@h/x.img", "", Arch::X86_64)
     };
-    let disk = slot.temporary().unwrap();
+    let disk = slot.temporary_file().unwrap();
     slot.commit(disk.as_file(), disk.path(), record).unwrap();
     let shown = "https://***@h/x.img";
     assert!(list_at(&paths).iter().any(|image| image.reference == shown));
     remove_at(&paths, shown, false).await.unwrap();
-    assert!(!slot.raw().exists());
+    assert!(!slot.raw_path().exists());
 }
 
 #[tokio::test]

@@ -11,8 +11,8 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use ureq::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 
-use super::checksum::{Checksum, Hasher};
-use super::request::{self, AllowedUrls, NoAnswer};
+use super::checksum::{Checksum, DownloadHasher};
+use super::request::{self, AllowedUrls, HttpRequestFailure};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::disk::content::HEAD_BYTES;
@@ -22,10 +22,10 @@ use crate::store::whole::write_json;
 use crate::sys::nofollow;
 
 /// The pause between reports of progress. People read them; more frequent reports would only cost time.
-const DOWNLOAD_PROGRESS: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const BUFFER_BYTES: usize = 256 << 10;
 /// The number of bytes that arrive between two checks of the file's size and of the disk's free space.
-const LOOK_BYTES: u64 = 64 << 20;
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// Why an attempt failed.
 pub(crate) enum TransferFailure {
@@ -77,7 +77,7 @@ pub(crate) struct Transfer<'a> {
 
 /// A file that was fetched whole.
 #[derive(Debug)]
-pub(crate) struct Fetched {
+pub(crate) struct FetchedFile {
     pub sha256: String,
     /// What the server tells versions of the file apart by: an entity tag or a date.
     pub server_version: Option<String>,
@@ -94,7 +94,7 @@ struct PartRecord {
 /// The partial file, and the checksum of its bytes so far.
 struct PartialFile {
     file: File,
-    hash: Hasher,
+    hash: DownloadHasher,
     length: u64,
     validator: Option<String>,
 }
@@ -102,7 +102,7 @@ struct PartialFile {
 impl Transfer<'_> {
     /// Makes one attempt. On success the partial file is the whole file. After a failure the partial file stays for the
     /// next attempt, unless it is empty or the disk is full.
-    pub(crate) fn run(&self) -> Result<Fetched, TransferFailure> {
+    pub(crate) fn run(&self) -> Result<FetchedFile, TransferFailure> {
         self.fetch().inspect_err(|failure| {
             let (TransferFailure::Final(error) | TransferFailure::Transient(error)) = failure;
             let is_empty =
@@ -121,10 +121,10 @@ impl Transfer<'_> {
     }
 
     /// Refuses the whole file, and discards it, if its checksum is not the promised one.
-    fn finish(&self, part: PartialFile, server_version: Option<String>) -> Result<Fetched> {
+    fn finish(&self, part: PartialFile, server_version: Option<String>) -> Result<FetchedFile> {
         let (sha256, found) = part.hash.finish();
         let Some(promised) = self.checksum.filter(|promised| **promised != found) else {
-            return Ok(Fetched { sha256, server_version });
+            return Ok(FetchedFile { sha256, server_version });
         };
         self.discard()?;
         let ((kind, found), (_, promised)) = (found.parts(), promised.parts());
@@ -133,11 +133,11 @@ impl Transfer<'_> {
             .hint("the download was discarded; try again, and if it still fails, do not trust the mirror or proxy"))
     }
 
-    fn fetch(&self) -> Result<Fetched, TransferFailure> {
+    fn fetch(&self) -> Result<FetchedFile, TransferFailure> {
         let mut part = self.open_part()?;
         let response = self.request(&part)?;
         match response.status() {
-            StatusCode::PARTIAL_CONTENT if range_begin(response.headers()) == Some(part.length) => {
+            StatusCode::PARTIAL_CONTENT if range_start(response.headers()) == Some(part.length) => {
             }
             StatusCode::OK => self.restart(&mut part, response.headers())?,
             StatusCode::PARTIAL_CONTENT => {
@@ -146,9 +146,9 @@ impl Transfer<'_> {
             }
             // An earlier attempt got everything.
             StatusCode::RANGE_NOT_SATISFIABLE
-                if whole_length(response.headers()) == Some(part.length) =>
+                if complete_length(response.headers()) == Some(part.length) =>
             {
-                let server_version = version(response.headers());
+                let server_version = version_header(response.headers());
                 return Ok(self.finish(part, server_version)?);
             }
             StatusCode::RANGE_NOT_SATISFIABLE => {
@@ -175,7 +175,7 @@ impl Transfer<'_> {
         let rest = content_length(response.headers());
         let total = rest.map(|rest| part.length.saturating_add(rest));
         self.check_room(&part, total, rest)?;
-        let server_version = version(response.headers());
+        let server_version = version_header(response.headers());
         self.receive(&mut part, response.into_body().into_reader(), total)?;
         Ok(self.finish(part, server_version)?)
     }
@@ -188,7 +188,7 @@ impl Transfer<'_> {
         let more = if record.is_none() { OFlags::TRUNC } else { OFlags::empty() };
         let flags = OFlags::RDWR | OFlags::CREATE | more;
         let mut file = nofollow::open_file(&self.part, flags).map_err(io)?;
-        let mut hash = Hasher::new(self.checksum);
+        let mut hash = DownloadHasher::new(self.checksum);
         let mut length = 0;
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -216,7 +216,7 @@ impl Transfer<'_> {
             ]);
         }
         request::send(&Method::GET, self.url, &headers, self.allowed_urls)
-            .map_err(|why| failure(self.error(), why))
+            .map_err(|why| classify_failure(self.error(), why))
     }
 
     /// Begins again, as the server sends the whole file, and records the server's identifier for it.
@@ -225,12 +225,12 @@ impl Transfer<'_> {
         optional::remove_file(&self.part_record)?;
         part.file.set_len(0).map_err(io)?;
         std::io::Seek::rewind(&mut part.file).map_err(io)?;
-        part.hash = Hasher::new(self.checksum);
+        part.hash = DownloadHasher::new(self.checksum);
         part.length = 0;
         // A weak validator may stand for other bytes, and If-Range does not take one (RFC 9110).
-        let validator = text(headers, header::ETAG)
+        let validator = header_text(headers, header::ETAG)
             .filter(|tag| !tag.starts_with("W/"))
-            .or_else(|| text(headers, header::LAST_MODIFIED));
+            .or_else(|| header_text(headers, header::LAST_MODIFIED));
         if let Some(validator) = validator {
             let record = PartRecord { url: self.url.to_owned(), validator };
             write_json(&self.part_record, &record)?;
@@ -276,7 +276,7 @@ impl Transfer<'_> {
             }
             // The length that the server told may be wrong, so the bytes that arrive are counted.
             let length = part.length + read as u64;
-            if length > self.bytes_max || length - looked_at > LOOK_BYTES {
+            if length > self.bytes_max || length - looked_at > SPACE_CHECK_INTERVAL_BYTES {
                 self.check_room(part, Some(length), None)?;
                 looked_at = length;
             }
@@ -284,9 +284,9 @@ impl Transfer<'_> {
             part.file.write_all(&buffer[..read]).map_err(|e| Error::io("write", &self.part, e))?;
             part.length = length;
             if (length - read as u64..length).contains(&(HEAD_BYTES as u64)) {
-                self.look_at_head(part)?;
+                self.inspect_head(part)?;
             }
-            if shown.elapsed() >= DOWNLOAD_PROGRESS {
+            if shown.elapsed() >= PROGRESS_INTERVAL {
                 shown = Instant::now();
                 (self.progress)(part.length, total);
             }
@@ -298,7 +298,7 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    fn look_at_head(&self, part: &PartialFile) -> Result<()> {
+    fn inspect_head(&self, part: &PartialFile) -> Result<()> {
         let mut head = vec![0; HEAD_BYTES];
         part.file.read_exact_at(&mut head, 0).map_err(|e| Error::io("read", &self.part, e))?;
         (self.check_head)(&head).inspect_err(|_| {
@@ -330,39 +330,39 @@ pub(super) fn is_current(url: &str, fetched: &str) -> Result<bool> {
                 format!("cannot check for a newer version of {url}"),
             );
             let (TransferFailure::Transient(error) | TransferFailure::Final(error)) =
-                failure(error, why);
+                classify_failure(error, why);
             error
         })?;
-    let is_same = version(answer.headers()).as_deref() == Some(fetched);
+    let is_same = version_header(answer.headers()).as_deref() == Some(fetched);
     Ok(answer.status() == StatusCode::NOT_MODIFIED || answer.status().is_success() && is_same)
 }
 
 /// Gives `error` its cause, and decides whether another attempt may get an answer.
-fn failure(error: Error, why: NoAnswer) -> TransferFailure {
+fn classify_failure(error: Error, why: HttpRequestFailure) -> TransferFailure {
     use ureq::Error as E;
     match why {
-        NoAnswer::Setting(error) => error.into(),
-        NoAnswer::Downgrade => error
+        HttpRequestFailure::Setting(error) => error.into(),
+        HttpRequestFailure::Downgrade => error
             .because("the server redirects from https to http")
             .hint("to follow the redirect safely, append #sha256= or #sha512= and the file's checksum to the URL")
             .into(),
-        NoAnswer::Untrusted(url) => {
+        HttpRequestFailure::Untrusted(url) => {
             error.because(&format!("{url} uses plain http, to another host or through a proxy")).into()
         }
         // Which of these limits an endless head meets first depends on how much of it one read returns.
-        NoAnswer::Http(E::LargeResponseHeader(..) | E::Protocol(ureq_proto::Error::HttpParseTooManyHeaders)) => {
+        HttpRequestFailure::Http(E::LargeResponseHeader(..) | E::Protocol(ureq_proto::Error::HttpParseTooManyHeaders)) => {
             error.because("the server's response headers are too long").into()
         }
-        NoAnswer::Http(e @ (E::BadUri(_) | E::Http(_) | E::TooManyRedirects | E::InvalidProxyUrl)) => error.source(e).into(),
-        NoAnswer::Http(e) => TransferFailure::Transient(error.source(e)),
+        HttpRequestFailure::Http(e @ (E::BadUri(_) | E::Http(_) | E::TooManyRedirects | E::InvalidProxyUrl)) => error.source(e).into(),
+        HttpRequestFailure::Http(e) => TransferFailure::Transient(error.source(e)),
     }
 }
 
-fn version(headers: &HeaderMap) -> Option<String> {
-    text(headers, header::ETAG).or_else(|| text(headers, header::LAST_MODIFIED))
+fn version_header(headers: &HeaderMap) -> Option<String> {
+    header_text(headers, header::ETAG).or_else(|| header_text(headers, header::LAST_MODIFIED))
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
     headers.get(name)?.to_str().ok().map(str::to_owned)
 }
 
@@ -371,13 +371,13 @@ fn content_length(headers: &HeaderMap) -> Option<u64> {
 }
 
 /// The first byte of `Content-Range: bytes 5-9/10`.
-fn range_begin(headers: &HeaderMap) -> Option<u64> {
+fn range_start(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get(header::CONTENT_RANGE)?.to_str().ok()?;
     range.trim().strip_prefix("bytes")?.trim_start().split_once('-')?.0.parse().ok()
 }
 
 /// The length of the server's file, from the answer to a range that the file does not have (RFC 9110, 14.4).
-fn whole_length(headers: &HeaderMap) -> Option<u64> {
+fn complete_length(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get(header::CONTENT_RANGE)?.to_str().ok()?;
     range.trim().strip_prefix("bytes")?.trim_start().strip_prefix("*/")?.parse().ok()
 }

@@ -33,7 +33,7 @@ impl UnusableImage {
         ImageInfo {
             end_of_life: None,
             reference: without_credentials(&self.reference).into_owned(),
-            arch: field(&self.record, "arch")
+            arch: read_text_field(&self.record, "arch")
                 .and_then(|arch| arch.parse().ok())
                 .unwrap_or_else(Arch::host),
             snapshot: String::new(),
@@ -48,7 +48,7 @@ impl UnusableImage {
 }
 
 /// A text field of a record of any format.
-pub(super) fn field(record: &Path, name: &str) -> Option<String> {
+pub(super) fn read_text_field(record: &Path, name: &str) -> Option<String> {
     let text = optional::read_json::<Value>(record)?.get(name)?.as_str()?.to_owned();
     Some(crate::base::untrusted::console::harmless(text.as_bytes()))
 }

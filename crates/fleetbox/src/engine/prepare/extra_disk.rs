@@ -42,7 +42,7 @@ pub(crate) fn make(
         source.size_bytes
     };
     if disk.shared {
-        share(&name, &paths.shared(&name), size_bytes)?;
+        create_shared_file(&name, &paths.shared(&name), size_bytes)?;
     } else {
         create_empty(&paths.overlay(&name, 0), size_bytes)?;
     }
@@ -50,7 +50,7 @@ pub(crate) fn make(
 }
 
 /// Makes the file of a shared disk, unless another member has.
-fn share(name: &Name, path: &Path, size_bytes: u64) -> Result<()> {
+fn create_shared_file(name: &Name, path: &Path, size_bytes: u64) -> Result<()> {
     let io = |e| Error::io("create", path, e);
     let file = nofollow::open_file(path, OFlags::RDWR | OFlags::CREATE).map_err(io)?;
     match file.metadata().map_err(io)?.len() {
@@ -75,7 +75,7 @@ pub(crate) fn plan(placed: &PlacedDisk, paths: &AddedPaths) -> DiskPlan {
 }
 
 /// Links the files below the disk's overlay, which never change.
-fn link_below(placed: &PlacedDisk, from: &AddedPaths, to: &AddedPaths) -> Result<()> {
+fn link_backing_files(placed: &PlacedDisk, from: &AddedPaths, to: &AddedPaths) -> Result<()> {
     let below = |paths| -> Vec<PathBuf> {
         let DiskPlan { layers, base, .. } = plan(placed, paths);
         layers.into_iter().chain(base).collect()
@@ -92,7 +92,7 @@ pub(crate) fn prepare_save(
     member: &AddedPaths,
     saved: &AddedPaths,
 ) -> Result<()> {
-    link_below(placed, member, saved)?;
+    link_backing_files(placed, member, saved)?;
     let DiskSave { copy, spare, .. } = save_plan(placed, saved);
     if placed.is_attached() {
         [copy, spare].iter().try_for_each(|path| create_empty(path, placed.size_bytes))
@@ -113,6 +113,6 @@ pub(crate) fn restored(saved: &PlacedDisk) -> PlacedDisk {
 
 /// Makes the files of a [`restored`] disk.
 pub(crate) fn restore(placed: &PlacedDisk, saved: &AddedPaths, member: &AddedPaths) -> Result<()> {
-    link_below(placed, saved, member)?;
+    link_backing_files(placed, saved, member)?;
     create_empty(&plan(placed, member).file, placed.size_bytes)
 }

@@ -16,7 +16,7 @@ use crate::sys::{nofollow, random};
 const LAYERS_MAX: usize = 9;
 /// The lowest layers are not merged: they are those of images and golden snapshots, which are large and shared.
 const LAYERS_KEPT: usize = 4;
-const PIECE_BYTES_MAX: u64 = 64 << 10;
+const CHUNK_BYTES_MAX: u64 = 64 << 10;
 
 /// The name of a new layer.
 pub(crate) fn new_name() -> Result<String> {
@@ -65,14 +65,14 @@ fn merge(
     // Nothing names the file before it is whole, so one sync at the end is enough.
     let mut short = WritableChain::new(short, file.try_clone().map_err(io)?, false).map_err(io)?;
     let (mut wanted, mut there) =
-        (vec![0; PIECE_BYTES_MAX as usize], vec![0; PIECE_BYTES_MAX as usize]);
+        (vec![0; CHUNK_BYTES_MAX as usize], vec![0; CHUNK_BYTES_MAX as usize]);
     let mut at = 0;
     while at < long.length_bytes() {
         cancel.check()?;
         let (is_changed, length) = long.is_in_upper(upper, at)?;
         let mut length = length.min(long.length_bytes() - at);
         if is_changed {
-            length = length.min(PIECE_BYTES_MAX);
+            length = length.min(CHUNK_BYTES_MAX);
             let (wanted, there) = (&mut wanted[..length as usize], &mut there[..length as usize]);
             long.read(wanted, at)?;
             short.read_at(there, at).map_err(io)?;

@@ -15,7 +15,7 @@ use crate::store::optional;
 use crate::sys::{nofollow, sleep};
 
 /// The seconds that the host has slept since the last call with this file, if it has.
-pub(super) fn since_last(file: &Path) -> Option<i64> {
+pub(super) fn seconds_slept_since_last_call(file: &Path) -> Option<i64> {
     let now = sleep::slept_s();
     let slept = optional::read_json(file).map(|before| now.saturating_sub(before));
     if slept.is_some_and(|slept| slept.saturating_abs() < sleep::NOTICED_S_MIN) {

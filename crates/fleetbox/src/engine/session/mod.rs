@@ -115,7 +115,7 @@ impl SleepCorrection {
     /// Sets the clock if the host has slept, and returns the target to dial afterwards.
     async fn apply(&self) -> &SshTarget {
         let target = &self.target;
-        if let Some(slept_s) = host_sleep::since_last(&self.file)
+        if let Some(slept_s) = host_sleep::seconds_slept_since_last_call(&self.file)
             && let Err(e) = host_sleep::catch_up(Session::new(target.clone()), slept_s).await
         {
             // A guest that is still booting has the host's time.

@@ -16,14 +16,14 @@ const LINES_AFTER: usize = 60;
 pub(super) struct ConsolePanics {
     console: PathBuf,
     /// The console's size when the guest was last known to be alive.
-    alive_bytes: AtomicU64,
+    size_when_alive: AtomicU64,
     /// Its size when it last showed no panic, which saves reading it again.
-    calm_bytes: AtomicU64,
+    size_without_panic: AtomicU64,
 }
 
 impl ConsolePanics {
     pub(super) fn new(console: PathBuf) -> Self {
-        Self { console, alive_bytes: 0.into(), calm_bytes: 0.into() }
+        Self { console, size_when_alive: 0.into(), size_without_panic: 0.into() }
     }
 
     fn size(&self) -> u64 {
@@ -34,26 +34,26 @@ impl ConsolePanics {
 impl PanicSource for ConsolePanics {
     fn panic(&self) -> Option<KernelPanic> {
         let size = self.size();
-        if size == self.calm_bytes.load(Ordering::Relaxed) {
+        if size == self.size_without_panic.load(Ordering::Relaxed) {
             return None;
         }
         let mut offset =
-            self.alive_bytes.load(Ordering::Relaxed).max(size.saturating_sub(TAIL_BYTES));
+            self.size_when_alive.load(Ordering::Relaxed).max(size.saturating_sub(TAIL_BYTES));
         // If the console cannot be read, the connection's own timeout still ends the command.
         let bytes = logs::from(&self.console, &mut offset, TAIL_BYTES).ok()?;
-        let found = find(&String::from_utf8_lossy(&bytes));
+        let found = find_panic(&String::from_utf8_lossy(&bytes));
         if found.is_none() {
-            self.calm_bytes.store(size, Ordering::Relaxed);
+            self.size_without_panic.store(size, Ordering::Relaxed);
         }
         found
     }
 
     fn guest_is_alive(&self) {
-        self.alive_bytes.store(self.size(), Ordering::Relaxed);
+        self.size_when_alive.store(self.size(), Ordering::Relaxed);
     }
 }
 
-fn find(console: &str) -> Option<KernelPanic> {
+fn find_panic(console: &str) -> Option<KernelPanic> {
     let (before, after) = console.split_at(console.find(KERNEL_PANIC)?);
     let next_boot = after.find("] Linux version ");
     let after = &after[..next_boot.unwrap_or(after.len())];

@@ -11,27 +11,27 @@ use crate::store::whole::write_atomic;
 use crate::store::{logs, optional};
 
 /// After a golden snapshot could not be saved or restored, starts with its key boot cold for this long.
-const GOLDEN_GIVEN_UP: Duration = Duration::from_hours(24);
+const RETRY_AFTER: Duration = Duration::from_hours(24);
 /// The file is beside the golden snapshot's directory, under the same key, and has the error's text.
 const EXTENSION: &str = "given-up";
 const TEXT_BYTES_MAX: u64 = 16 << 10;
 
-fn file(golden: &SnapshotPaths) -> PathBuf {
+fn marker_path(golden: &SnapshotPaths) -> PathBuf {
     golden.dir().with_extension(EXTENSION)
 }
 
 pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
     let text = format!("{}\n{}", error.line(), error.detail_text().unwrap_or_default());
     // The disk may be full. The start goes on all the same.
-    if let Err(e) = write_atomic(&file(golden), text.trim_end().as_bytes()) {
+    if let Err(e) = write_atomic(&marker_path(golden), text.trim_end().as_bytes()) {
         log::warn!("the next start will retry the golden snapshot: {}", e.report());
     }
 }
 
 /// The note for a start that boots cold, if this golden snapshot was given up a short while ago.
 pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
-    let file = file(golden);
-    if !file.exists() || optional::is_older(&file, GOLDEN_GIVEN_UP) {
+    let file = marker_path(golden);
+    if !file.exists() || optional::is_older(&file, RETRY_AFTER) {
         return None;
     }
     let text = console::harmless(&logs::end(&file, TEXT_BYTES_MAX).ok()?);
@@ -46,8 +46,7 @@ pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
 pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
     let files = optional::entries(dir)?.into_iter().map(|entry| entry.path());
     let is_old = |file: &PathBuf| {
-        file.extension().is_some_and(|it| it == EXTENSION)
-            && optional::is_older(file, GOLDEN_GIVEN_UP)
+        file.extension().is_some_and(|it| it == EXTENSION) && optional::is_older(file, RETRY_AFTER)
     };
     files.filter(is_old).map(|file| optional::remove_file(&file).map(|()| file)).collect()
 }

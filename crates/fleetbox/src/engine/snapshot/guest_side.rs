@@ -18,35 +18,35 @@ use crate::sys::random;
 
 /// How long the helper in a saved guest waits for its holder. After that the guest is the one that was saved, and its
 /// holder is gone.
-const HELPER_PATIENCE: Duration = Duration::from_mins(15);
+const HOLDER_WAIT_TIMEOUT: Duration = Duration::from_mins(15);
 /// How long the helper may take until it waits. That includes stopping the timers, on a host that may be overloaded.
-const HELPER_START: Duration = Duration::from_mins(10);
+const START_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long sshd may take to restart with a new host key.
-const HELPER_SSHD: Duration = Duration::from_secs(10);
+const SSHD_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the helper waits for a restored guest to be idle before it tidies up. Some guests are never idle.
-const HELPER_TIDY: Duration = Duration::from_secs(10);
+const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the guest's journal daemon may take to answer earlier callers, and then to restart. `journalctl` is held back only
 /// until it has done so. If a limit runs out first, it fails, so the limits allow for an overloaded host.
-const HELPER_JOURNAL_ANSWER: Duration = Duration::from_secs(10);
-const HELPER_JOURNAL: Duration = Duration::from_secs(30);
+const JOURNAL_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const JOURNAL_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the helper waits for a moment at which no `journalctl` runs, before it freezes logins instead.
-const HELPER_LEASE: Duration = Duration::from_secs(2);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limits that the helper keeps, by their names in its text.
 const LIMITS: [(&str, Duration); 7] = [
-    ("PATIENCE_S", HELPER_PATIENCE),
-    ("SSHD_S", HELPER_SSHD),
-    ("TIDY_S", HELPER_TIDY),
-    ("JOURNAL_ANSWER_S", HELPER_JOURNAL_ANSWER),
-    ("JOURNAL_S", HELPER_JOURNAL),
-    ("LEASE_S", HELPER_LEASE),
+    ("PATIENCE_S", HOLDER_WAIT_TIMEOUT),
+    ("SSHD_S", SSHD_RESTART_TIMEOUT),
+    ("TIDY_S", IDLE_WAIT_TIMEOUT),
+    ("JOURNAL_ANSWER_S", JOURNAL_ANSWER_TIMEOUT),
+    ("JOURNAL_S", JOURNAL_RESTART_TIMEOUT),
+    ("LEASE_S", LEASE_TIMEOUT),
     ("REPORT_S", timeouts::HELPER_REPORT),
 ];
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The line that the helper prints when it waits.
-const WAITS: &str = "waits";
+const READY_LINE: &str = "waits";
 
 /// A new token for the messages that a helper accepts. It is empty for a backend without guests, which has no helper.
-pub(super) fn token(backend: Backend) -> Result<String> {
+pub(super) fn new_token(backend: Backend) -> Result<String> {
     if backend.capabilities().guest { random::hex::<16>() } else { Ok(String::new()) }
 }
 
@@ -65,8 +65,8 @@ pub(super) async fn start(
     let write_through = if holds_back_writes { "True" } else { "False" };
     let own = format!("TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n");
     let mut helper = Command::python_with(session, &HELPER, &(own + &common_settings()));
-    let output = helper.prefer_agent().timeout(HELPER_START).output().await?;
-    if output.stdout.trim_ascii() == WAITS.as_bytes() {
+    let output = helper.prefer_agent().timeout(START_TIMEOUT).output().await?;
+    if output.stdout.trim_ascii() == READY_LINE.as_bytes() {
         save_health_mark(session).await;
         return Ok(());
     }

@@ -20,14 +20,14 @@ use crate::model::spec::{Arch, Name};
 use crate::sys::hypervisor;
 
 /// What stands for the MAC addresses of the VM's NICs.
-const MAC: &str = "52:54:00:00:00:00";
+const PLACEHOLDER_MAC: &str = "52:54:00:00:00:00";
 
 /// The maker that can save and restore the plan's VM.
 pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
     Ok(Maker {
         backend: plan.backend,
         program: program(&plan.program)?,
-        machine: machine(plan)?,
+        machine: hardware_hash(plan)?,
         host: host(plan.accel, plan.arch),
     })
 }
@@ -54,7 +54,7 @@ pub(crate) fn program(path: &Path) -> Result<String> {
 }
 
 /// A hash of the VM, without the names, files and addresses that belong to one VM.
-fn machine(plan: &BootPlan) -> Result<String> {
+fn hardware_hash(plan: &BootPlan) -> Result<String> {
     let mut boot = plan.boot.clone();
     match &mut boot {
         Boot::Firmware(files) => {
@@ -71,7 +71,8 @@ fn machine(plan: &BootPlan) -> Result<String> {
     let drives = plan.fixtures.iter();
     let drives = drives.map(|drive| Drive { image: "/fixture".into(), ..drive.clone() }).collect();
     let nics = plan.nics.iter();
-    let nics = nics.map(|nic| PlacedNic { mac: MAC.to_owned(), ..nic.clone() }).collect();
+    let nics =
+        nics.map(|nic| PlacedNic { mac: PLACEHOLDER_MAC.to_owned(), ..nic.clone() }).collect();
     let without_files = |disk: &DiskPlan| DiskPlan {
         file: "/further".into(),
         layers: Vec::new(),
@@ -91,7 +92,7 @@ fn machine(plan: &BootPlan) -> Result<String> {
         console: "/console".into(),
         vmm_log: "/log".into(),
         scratch: "/scratch".into(),
-        mac: MAC.to_owned(),
+        mac: PLACEHOLDER_MAC.to_owned(),
         nics,
         ephemeral: true,
         durable: false,
@@ -117,7 +118,7 @@ mod tests {
             return crate::base::skip::skipped("these are the hashes of Linux hosts");
         }
         let hash =
-            |backend| machine(&BootPlan::sample(backend, Accel::Kvm).with_fixture()).unwrap();
+            |backend| hardware_hash(&BootPlan::sample(backend, Accel::Kvm).with_fixture()).unwrap();
         assert_eq!(
             [Backend::Qemu, Backend::CloudHypervisor].map(hash),
             [

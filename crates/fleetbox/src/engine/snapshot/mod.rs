@@ -36,16 +36,16 @@ pub(super) fn dir(paths: &Paths, id: &SnapshotId) -> SnapshotPaths {
 }
 
 pub(super) fn find(paths: &Paths, name: &Name) -> Result<SnapshotRecord> {
-    SnapshotRecord::read(&paths.snapshot(name))?.ok_or_else(|| not_found(paths, name))
+    SnapshotRecord::read(&paths.snapshot(name))?.ok_or_else(|| not_found_error(paths, name))
 }
 
 pub(super) fn list(paths: &Paths) -> Result<Vec<Result<(SnapshotId, SnapshotRecord)>>> {
-    let mut found = all(&paths.snapshots(), false)?;
-    found.extend(all(&paths.goldens(), true)?);
+    let mut found = list_dir(&paths.snapshots(), false)?;
+    found.extend(list_dir(&paths.goldens(), true)?);
     Ok(found)
 }
 
-fn all(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, SnapshotRecord)>>> {
+fn list_dir(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, SnapshotRecord)>>> {
     let mut found = Vec::new();
     for name in optional::subdirectories(dir)? {
         let paths = SnapshotPaths::at(dir.join(&name));
@@ -100,7 +100,7 @@ pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-fn not_found(paths: &Paths, name: &Name) -> Error {
+fn not_found_error(paths: &Paths, name: &Name) -> Error {
     let known = optional::subdirectories(&paths.snapshots()).unwrap_or_default();
     let hint = match nearest(name.as_str(), known.iter().map(String::as_str)) {
         Some(nearest) => {
@@ -147,14 +147,14 @@ pub(crate) fn remove(paths: &SnapshotPaths) -> Result<()> {
     for vm in optional::subdirectories(dir)?.iter().filter_map(|vm| Name::new(vm).ok()) {
         let memory = paths.member(&vm).memory();
         if memory.exists() {
-            let Some(lock) = lock::try_lock(&memory)? else { return Err(in_use(&name)) };
+            let Some(lock) = lock::try_lock(&memory)? else { return Err(in_use_error(&name)) };
             taken.push(lock);
         }
     }
     optional::remove_whole_dir(dir)
 }
 
-fn in_use(name: &str) -> Error {
+fn in_use_error(name: &str) -> Error {
     Error::new(ErrorKind::Conflict, format!("the snapshot {name} is in use"))
         .hint("VMs started from it still use its memory file: stop them first")
 }
@@ -169,11 +169,16 @@ pub(crate) fn keep_within_budget(paths: &Paths, made: &Path) -> Result<()> {
         for name in optional::subdirectories(&dir)? {
             let saved = SnapshotPaths::at(dir.join(name));
             let may_go = golden || SnapshotRecord::read(&saved).is_ok();
-            kept.push((last_used(&saved), saved.dir().to_owned(), may_go, ReplaceableEntry::Saved));
+            kept.push((
+                last_used(&saved),
+                saved.dir().to_owned(),
+                may_go,
+                CacheEntryKind::Snapshot,
+            ));
         }
     }
-    let layers = layer::kept(paths).into_iter();
-    kept.extend(layers.map(|(dir, used, may_go)| (used, dir, may_go, ReplaceableEntry::Layer)));
+    let layers = layer::eviction_candidates(paths).into_iter();
+    kept.extend(layers.map(|(dir, used, may_go)| (used, dir, may_go, CacheEntryKind::Layer)));
     kept.order_by_key(|(used, ..)| std::cmp::Reverse(*used));
     let (mut seen, mut bytes) = (HashSet::new(), 0);
     for (_, dir, may_go, kind) in kept {
@@ -182,19 +187,19 @@ pub(crate) fn keep_within_budget(paths: &Paths, made: &Path) -> Result<()> {
             continue;
         }
         match kind {
-            ReplaceableEntry::Saved => match remove(&SnapshotPaths::at(dir)) {
+            CacheEntryKind::Snapshot => match remove(&SnapshotPaths::at(dir)) {
                 Err(e) if e.kind() == ErrorKind::Conflict => {}
                 removed => removed?,
             },
-            ReplaceableEntry::Layer => layer::evict(paths, &dir)?,
+            CacheEntryKind::Layer => layer::evict(paths, &dir)?,
         }
     }
     Ok(())
 }
 
 /// A kind of cache entry that can be made again.
-enum ReplaceableEntry {
-    Saved,
+enum CacheEntryKind {
+    Snapshot,
     Layer,
 }
 

@@ -77,7 +77,7 @@ pub(crate) async fn save(
     target: &SnapshotPaths,
 ) -> Result<SnapshotRecord> {
     if target.record().exists() {
-        return Err(exists(target));
+        return Err(name_taken_error(target));
     }
     let parent = target.dir().parent().unwrap_or(target.dir());
     make_private_dir(parent)?;
@@ -85,11 +85,11 @@ pub(crate) async fn save(
     let paths = SnapshotPaths::at(half_made.path().to_owned());
     let mut prepared = Vec::new();
     for source in &sources {
-        prepared.push(prepare(cluster, &source.record, &paths)?);
+        prepared.push(prepare_member_dir(cluster, &source.record, &paths)?);
     }
     let tokens = sources
         .iter()
-        .map(|it| guest_side::token(it.record.backend))
+        .map(|it| guest_side::new_token(it.record.backend))
         .collect::<Result<Vec<_>>>()?;
     let plans = sources.iter().zip(&prepared).zip(&tokens);
     let plans = plans.map(|((source, layers), token)| {
@@ -113,7 +113,7 @@ pub(crate) async fn save(
         sources.into_iter().zip(prepared).zip(tokens).zip(running)
     {
         let saved = paths.member(&source.record.name);
-        tidy(&source.record, &saved)?;
+        remove_spare_files(&source.record, &saved)?;
         store_fixtures(&source.record, cluster.member(&source.record.name), saved.clone()).await?;
         let layers = layers::shorten(&plan.state_dir, &plan.image, saved.dir(), layers).await?;
         members.push(SavedMember {
@@ -137,7 +137,7 @@ pub(crate) async fn save(
     };
     super::touch(&paths)?;
     record.write(&paths)?;
-    appear(half_made, target)?;
+    commit(half_made, target)?;
     Ok(record)
 }
 
@@ -173,22 +173,22 @@ pub(crate) async fn save_disk(
     let created_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     super::touch(&paths)?;
     SnapshotRecord { format: FORMAT.newest, cluster: None, created_at, members }.write(&paths)?;
-    appear(half_made, target)
+    commit(half_made, target)
 }
 
 /// Gives the snapshot its final name, unless that name is taken.
-fn appear(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
+fn commit(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
     match nofollow::rename(half_made.path(), target.dir()) {
         Ok(()) => {
             half_made.keep();
             Ok(())
         }
-        Err(_) if target.dir().exists() => Err(exists(target)),
+        Err(_) if target.dir().exists() => Err(name_taken_error(target)),
         Err(e) => Err(Error::io("create", target.dir(), e)),
     }
 }
 
-fn exists(target: &SnapshotPaths) -> Error {
+fn name_taken_error(target: &SnapshotPaths) -> Error {
     let name = target.dir().file_name().unwrap_or_default().to_string_lossy();
     Error::new(ErrorKind::Conflict, format!("there is already a snapshot named \"{name}\""))
         .hint(format!("choose another name, or run `fleetbox snapshot rm {name}` first"))
@@ -196,7 +196,7 @@ fn exists(target: &SnapshotPaths) -> Error {
 
 /// Makes the directory of one VM, with the empty disks that are filled while it is saved, and with the layers
 /// below them. Returns the names of the VM's layers; the first one is still to be filled.
-fn prepare(
+fn prepare_member_dir(
     cluster: &ClusterPaths,
     record: &VmRecord,
     paths: &SnapshotPaths,
@@ -291,7 +291,7 @@ fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &s
     }
 }
 
-fn tidy(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
+fn remove_spare_files(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
     let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
     spares
         .chain([saved.spare(), saved.spare().with_extension(SPARE_VARIABLES), saved.vmm_log()])

@@ -36,14 +36,14 @@ pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptS
         return AptSources { lines, stanzas: String::new() };
     }
     let mut found = AptSources::default();
-    for path in files(etc_apt) {
+    for path in source_files(etc_apt) {
         let bytes = optional::read(&path).ok().flatten();
         let text = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let text = text.unwrap_or_default();
         if path.extension().is_some_and(|extension| extension == "sources") {
-            stanzas(&text, suite, &mut found.stanzas);
+            copy_matching_stanzas(&text, suite, &mut found.stanzas);
         } else {
-            one_line(&text, suite, &mut found.lines);
+            copy_matching_lines(&text, suite, &mut found.lines);
         }
     }
     if found.is_empty() {
@@ -59,7 +59,7 @@ fn trusts_debian(etc_apt: &Path) -> bool {
     keys.iter().any(|key| key.file_name().to_string_lossy().starts_with("debian-archive-"))
 }
 
-fn files(etc_apt: &Path) -> Vec<PathBuf> {
+fn source_files(etc_apt: &Path) -> Vec<PathBuf> {
     let mut files = vec![etc_apt.join("sources.list")];
     // Without the directory there are no further files.
     if let Ok(entries) = std::fs::read_dir(etc_apt.join("sources.list.d")) {
@@ -73,7 +73,7 @@ fn files(etc_apt: &Path) -> Vec<PathBuf> {
 }
 
 /// Whether the suite is part of the release itself, as backports and proposed updates are not.
-fn belongs(candidate: &str, suite: &str) -> bool {
+fn is_release_suite(candidate: &str, suite: &str) -> bool {
     candidate.strip_prefix(suite).is_some_and(|rest| matches!(rest, "" | "-updates" | "-security"))
 }
 
@@ -82,7 +82,7 @@ fn is_debian(components: &[&str]) -> bool {
     components.contains(&"main")
 }
 
-fn one_line(text: &str, suite: &str, out: &mut String) {
+fn copy_matching_lines(text: &str, suite: &str, out: &mut String) {
     for line in text.lines() {
         let line = line.split('#').next().unwrap_or_default().trim();
         let Some(rest) = line.strip_prefix("deb ").map(str::trim_start) else { continue };
@@ -92,7 +92,7 @@ fn one_line(text: &str, suite: &str, out: &mut String) {
         };
         let words: Vec<&str> = rest.split_whitespace().collect();
         if let [_, candidate, components @ ..] = words.as_slice()
-            && belongs(candidate, suite)
+            && is_release_suite(candidate, suite)
             && is_debian(components)
         {
             out.push_str(line);
@@ -101,7 +101,7 @@ fn one_line(text: &str, suite: &str, out: &mut String) {
     }
 }
 
-fn stanzas(text: &str, suite: &str, out: &mut String) {
+fn copy_matching_stanzas(text: &str, suite: &str, out: &mut String) {
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
     for stanza in lines.split(|line| line.trim().is_empty()) {
         let field = |name: &str| {
@@ -113,7 +113,7 @@ fn stanzas(text: &str, suite: &str, out: &mut String) {
         let suites: Vec<&str> = field("Suites")
             .unwrap_or_default()
             .split_whitespace()
-            .filter(|candidate| belongs(candidate, suite))
+            .filter(|candidate| is_release_suite(candidate, suite))
             .collect();
         let components: Vec<&str> =
             field("Components").unwrap_or_default().split_whitespace().collect();

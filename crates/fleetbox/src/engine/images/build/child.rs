@@ -14,7 +14,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 
 /// How long mmdebstrap may take to remove its temporary root after it was asked to exit. Then it is killed.
-const IMAGE_BUILD_CLEANUP: Duration = Duration::from_secs(15);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 const TAIL_LINES: usize = 40;
 const LINE_BYTES_MAX: u64 = 4096;
 
@@ -27,7 +27,7 @@ pub(super) fn run(
 ) -> Result<()> {
     // The command gets its own process group, so that a cancelled build also ends apt and dpkg below mmdebstrap.
     let mut child = command.process_group(0).stderr(Stdio::piped()).spawn().map_err(|e| {
-        Error::new(ErrorKind::HostUnsupported, format!("cannot start {}", name(&command)))
+        Error::new(ErrorKind::HostUnsupported, format!("cannot start {}", program_name(&command)))
             .source(e)
             .within(format!("cannot {what}"))
     })?;
@@ -39,12 +39,12 @@ pub(super) fn run(
             if cancel.raised_before(&ended) {
                 // An error means that the group has ended already.
                 let _ = kill_process_group(group, Signal::TERM);
-                if !cancel.ended_within(&ended, IMAGE_BUILD_CLEANUP) {
+                if !cancel.ended_within(&ended, CLEANUP_TIMEOUT) {
                     let _ = kill_process_group(group, Signal::KILL);
                 }
             }
         });
-        let tail = stderr.map_or_default(|pipe| tail(pipe, line));
+        let tail = stderr.map_or_default(|pipe| read_tail(pipe, line));
         let status = child.wait();
         ended.store(true, Ordering::Relaxed);
         cancel.wake();
@@ -57,19 +57,19 @@ pub(super) fn run(
         return Ok(());
     }
     Err(failed()
-        .because(&format!("{} failed with {status}", name(&command)))
+        .because(&format!("{} failed with {status}", program_name(&command)))
         .detail(tail)
         .hint(
             "see the program's output above; check that the Debian mirror is reachable and that the disk is not full",
         ))
 }
 
-fn name(command: &Command) -> String {
+fn program_name(command: &Command) -> String {
     command.get_program().to_string_lossy().into_owned()
 }
 
 /// Reads lines until the end and returns the last ones, with spaces instead of control characters.
-fn tail(pipe: impl Read, line: &dyn Fn(&str)) -> String {
+fn read_tail(pipe: impl Read, line: &dyn Fn(&str)) -> String {
     let mut reader = BufReader::new(pipe);
     let mut last = VecDeque::new();
     loop {

@@ -12,14 +12,14 @@ use crate::sys::random::{self, Uuid};
 /// The disk's size in bytes: room for the system and a little more. The guest grows it to the size of its own disk.
 const DISK_BYTES: u64 = 2 << 30;
 /// The disk's size with packages that the caller chose. The disk is sparse, so unused space costs nothing.
-const DISK_EXTRA_BYTES: u64 = 5 << 30;
+const LARGE_DISK_BYTES: u64 = 5 << 30;
 const SECTOR_BYTES: u64 = 512;
 /// Partitions begin and end on whole mebibytes, as every tool expects.
 const ALIGN_SECTORS: u64 = 2048;
 
 /// The place of the root file system on the disk.
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
+pub(super) struct RootPartition {
     pub offset_bytes: u64,
     pub length_bytes: u64,
     /// The partition's UUID, in lowercase as the kernel prints it.
@@ -27,8 +27,8 @@ pub(super) struct Layout {
 }
 
 /// Partitions an empty disk. `extra` makes room for more packages.
-pub(super) fn partition(disk: &File, path: &Path, extra: bool) -> Result<Layout> {
-    let disk_bytes = if extra { DISK_EXTRA_BYTES } else { DISK_BYTES };
+pub(super) fn partition(disk: &File, path: &Path, extra: bool) -> Result<RootPartition> {
+    let disk_bytes = if extra { LARGE_DISK_BYTES } else { DISK_BYTES };
     let table = PartitionTable {
         sectors: disk_bytes / SECTOR_BYTES,
         disk: random::uuid()?,
@@ -40,7 +40,7 @@ pub(super) fn partition(disk: &File, path: &Path, extra: bool) -> Result<Layout>
     disk.set_len(disk_bytes)
         .and_then(|()| table.write(disk))
         .map_err(|e| Error::io("partition", path, e))?;
-    Ok(Layout {
+    Ok(RootPartition {
         offset_bytes: table.first * SECTOR_BYTES,
         length_bytes: (table.last + 1 - table.first) * SECTOR_BYTES,
         partition_uuid: table.partition.to_string(),
@@ -75,14 +75,14 @@ impl PartitionTable {
         let entries = self.entries();
         let first = self.header(1, end, 2, &entries);
         let backup = self.header(end, 1, end - Self::ENTRIES_SECTORS, &entries);
-        disk.write_all_at(&self.protective_record(), 0)?;
+        disk.write_all_at(&self.protective_mbr(), 0)?;
         disk.write_all_at(&first, SECTOR_BYTES)?;
         disk.write_all_at(&entries, 2 * SECTOR_BYTES)?;
         disk.write_all_at(&entries, (end - Self::ENTRIES_SECTORS) * SECTOR_BYTES)?;
         disk.write_all_at(&backup, end * SECTOR_BYTES)
     }
 
-    fn protective_record(&self) -> Vec<u8> {
+    fn protective_mbr(&self) -> Vec<u8> {
         let sectors = u32::try_from(self.sectors - 1).unwrap_or(u32::MAX);
         let mut record = vec![0; 446];
         // The entry is not bootable, begins at the second sector, has the type 0xee, and ends at the last CHS address.

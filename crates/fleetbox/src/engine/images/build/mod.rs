@@ -11,9 +11,9 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::alias::{check_name, suite};
-use super::cache::{self, DiskOrigin, ImageRecord, Slot};
-use super::import::{check_not_derived, forget_older};
+use super::alias::{check_custom_name, debian_suite};
+use super::cache::{self, CacheSlot, DiskOrigin, ImageRecord};
+use super::import::{check_not_derived, remove_older_versions};
 use super::scratch;
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -38,7 +38,7 @@ pub(crate) async fn build_at(
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
     let alias = super::catalog::canonical(alias);
-    let Some(suite) = suite(alias) else {
+    let Some(suite) = debian_suite(alias) else {
         return Err(Error::new(
             ErrorKind::UnknownImage,
             format!("there is no recipe for the image \"{}\"", alias.escape_debug()),
@@ -48,39 +48,39 @@ pub(crate) async fn build_at(
     options.check()?;
     let name = options.name.as_deref().unwrap_or(alias).to_owned();
     check_not_derived(paths, &name)?;
-    let held = Slot::new(paths, &name, "build", arch);
-    let held = held.hold(&format!("is building {name}"), progress).await?;
+    let held = CacheSlot::new(paths, &name, "build", arch);
+    let held = held.lock_for_writing(&format!("is building {name}"), progress).await?;
     let snapshot = next_version(paths, &name, arch);
-    let slot = Slot::new(paths, &name, &snapshot, arch);
+    let slot = CacheSlot::new(paths, &name, &snapshot, arch);
     let record = ImageRecord::new(DiskOrigin::Built, &name, &snapshot, arch);
-    let recipe = Recipe { suite, arch, options };
+    let recipe = DebianBuild { suite, arch, options };
     let (thread_slot, sink) = (slot.clone(), progress.clone());
     let image = work::run("build an image", move |cancel| {
         let _held = held;
         recipe.run(&thread_slot, record, &sink, cancel)
     })
     .await?;
-    forget_older(paths, &name, arch, &slot)?;
+    remove_older_versions(paths, &name, arch, &slot)?;
     Ok(image)
 }
 
-struct Recipe {
+struct DebianBuild {
     suite: &'static str,
     arch: Arch,
     options: BuildOptions,
 }
 
-impl Recipe {
+impl DebianBuild {
     fn run(
         &self,
-        slot: &Slot,
+        slot: &CacheSlot,
         record: ImageRecord,
         progress: &ProgressSink,
         cancel: &Cancel,
     ) -> Result<CachedImage> {
         let began = Instant::now();
-        let tools = root::Tools::find(self.arch, cancel)?;
-        let parent = scratch::parent();
+        let tools = root::ImageBuildTools::find(self.arch, cancel)?;
+        let parent = scratch::parent_dir();
         let dir = File::open(&parent).map_err(|e| Error::io("open", &parent, e))?;
         space::check_room(dir, &parent, "build an image", WORK_BYTES)?;
         let say = |text: String| {
@@ -95,17 +95,17 @@ impl Recipe {
             WORK_BYTES >> 20,
             parent.display()
         ));
-        let mut tar = slot.temporary()?;
-        root::make(&tools, self, tar.as_file(), &say, cancel)?;
+        let mut tar = slot.temporary_file()?;
+        root::install_packages(&tools, self, tar.as_file(), &say, cancel)?;
         tar.rewind().map_err(|e| Error::io("read", tar.path(), e))?;
 
         progress.begin(Stage::Prepare);
         say(format!("writing the disk image for {}", record.reference));
-        let disk = slot.temporary()?;
+        let disk = slot.temporary_file()?;
         let extra = !self.options.packages.is_empty();
         let layout = disk::partition(disk.as_file(), disk.path(), extra)?;
         root::write_file_system(&tools, tar.as_file(), disk.as_file(), &layout, cancel)?;
-        let digest = self.identity(&layout, &record.snapshot);
+        let digest = self.digest(&layout, &record.snapshot);
         let image = slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })?;
         say(format!(
             "{} uses {} MiB of disk space and was built in {} s",
@@ -117,7 +117,7 @@ impl Recipe {
     }
 
     /// The identity of the image's content. Each build has a partition with a random UUID, so the UUID identifies it.
-    fn identity(&self, layout: &disk::Layout, snapshot: &str) -> String {
+    fn digest(&self, layout: &disk::RootPartition, snapshot: &str) -> String {
         let mut hash = Sha256::new();
         for part in [self.suite, self.arch.as_str(), &layout.partition_uuid, snapshot] {
             hash.update(part);
@@ -128,7 +128,7 @@ impl Recipe {
 }
 
 /// A temporary file for a tool that reads it by name. It is removed when dropped.
-fn temporary(
+fn temporary_file(
     dir: &Path,
     extension: &str,
     content: &str,
@@ -144,7 +144,7 @@ fn temporary(
 impl BuildOptions {
     fn check(&self) -> Result<()> {
         match &self.name {
-            Some(name) => check_name(name)?,
+            Some(name) => check_custom_name(name)?,
             None if !self.packages.is_empty() => {
                 return Err(Error::new(
                     ErrorKind::InvalidSpec,

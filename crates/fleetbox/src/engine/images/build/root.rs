@@ -6,12 +6,12 @@ use std::io::{Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::disk::Layout;
-use super::{Recipe, apt, child, temporary};
+use super::disk::RootPartition;
+use super::{DebianBuild, apt, child, temporary_file};
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
-use crate::engine::images::scratch::{self, Scratch};
+use crate::engine::images::scratch::{self, BuildScratchDir};
 use crate::model::spec::Arch;
 use crate::sys::packages::HostPackage;
 
@@ -44,7 +44,7 @@ const PACKAGES: &[&str] = &[
 
 /// How a step gets the right to give files to any user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum BuildRights {
+enum BuildPrivileges {
     Root,
     /// As root of a host, such as a container, that forbids new namespaces.
     RootWithoutNamespaces,
@@ -54,16 +54,16 @@ enum BuildRights {
 
 /// The programs that the build needs. They are found before it begins.
 #[derive(Debug)]
-pub(super) struct Tools {
+pub(super) struct ImageBuildTools {
     mmdebstrap: PathBuf,
-    mode: BuildRights,
+    privileges: BuildPrivileges,
     /// The directory for the files of root's build. For other users mmdebstrap makes one that belongs to their
     /// subordinate ids, and removes it.
-    scratch: Option<Scratch>,
+    scratch: Option<BuildScratchDir>,
     search_path: std::ffi::OsString,
 }
 
-impl Tools {
+impl ImageBuildTools {
     pub(super) fn find(arch: Arch, cancel: &Cancel) -> Result<Self> {
         // An ordinary user's PATH lacks the sbin directories, where mke2fs is.
         let mut search_path = env::os(env::SEARCH_PATH).unwrap_or_default();
@@ -93,9 +93,9 @@ impl Tools {
             )));
         }
         let is_root = rustix::process::geteuid().is_root();
-        let mode = if is_root { BuildRights::Root } else { BuildRights::Unshare };
-        let scratch = is_root.then(Scratch::new).transpose()?;
-        let mut tools = Self { mmdebstrap, mode, scratch, search_path };
+        let privileges = if is_root { BuildPrivileges::Root } else { BuildPrivileges::Unshare };
+        let scratch = is_root.then(BuildScratchDir::new).transpose()?;
+        let mut tools = Self { mmdebstrap, privileges, scratch, search_path };
         if let Err(error) = tools.probe(cancel) {
             cancel.check()?;
             if !is_root {
@@ -105,16 +105,16 @@ impl Tools {
                 "{}; if fleetbox is killed, the build will leave its mounts behind",
                 error.report()
             );
-            tools.mode = BuildRights::RootWithoutNamespaces;
+            tools.privileges = BuildPrivileges::RootWithoutNamespaces;
         }
         Ok(tools)
     }
 
     /// Checks that the namespaces can be made, before the build spends a minute.
     fn probe(&self, cancel: &Cancel) -> Result<()> {
-        let mut command = self.privileged("true")?;
+        let mut command = self.privileged_script("true")?;
         command.stdin(Stdio::null()).stdout(Stdio::null());
-        if self.mode == BuildRights::Root {
+        if self.privileges == BuildPrivileges::Root {
             return child::run(command, "create namespaces for the build", cancel, &|_| {});
         }
         let probed = child::run(command, "become root in a user namespace", cancel, &|_| {});
@@ -128,14 +128,16 @@ impl Tools {
     }
 
     fn temporary_dir(&self) -> PathBuf {
-        self.scratch.as_ref().map_or_else(scratch::parent, |scratch| scratch.path().to_owned())
+        self.scratch.as_ref().map_or_else(scratch::parent_dir, |scratch| scratch.path().to_owned())
     }
 
     fn command(&self, program: &Path) -> Result<Command> {
         #[expect(clippy::disallowed_methods, reason = "mmdebstrap and its kin do the work")]
-        let mut command = match self.mode {
-            BuildRights::Root => scratch::confined(program),
-            BuildRights::RootWithoutNamespaces | BuildRights::Unshare => Command::new(program),
+        let mut command = match self.privileges {
+            BuildPrivileges::Root => scratch::command_in_namespaces(program),
+            BuildPrivileges::RootWithoutNamespaces | BuildPrivileges::Unshare => {
+                Command::new(program)
+            }
         };
         command.env("PATH", &self.search_path).env("LC_ALL", "C.UTF-8").current_dir("/");
         command.env("TMPDIR", self.temporary_dir());
@@ -148,8 +150,8 @@ impl Tools {
     }
 
     /// A command that runs `script` as root, or as root of a user namespace in which the image's root can be unpacked.
-    fn privileged(&self, script: &str) -> Result<Command> {
-        let mut command = if self.mode == BuildRights::Unshare {
+    fn privileged_script(&self, script: &str) -> Result<Command> {
+        let mut command = if self.privileges == BuildPrivileges::Unshare {
             let mut command = self.command(&self.mmdebstrap)?;
             command.args(["--unshare-helper", "sh"]);
             command
@@ -166,9 +168,9 @@ fn can_emulate(arch: Arch) -> bool {
 }
 
 /// Installs the packages and writes the root to `tar`.
-pub(super) fn make(
-    tools: &Tools,
-    recipe: &Recipe,
+pub(super) fn install_packages(
+    tools: &ImageBuildTools,
+    recipe: &DebianBuild,
     tar: &File,
     say: &(dyn Fn(String) + Sync),
     cancel: &Cancel,
@@ -186,7 +188,7 @@ pub(super) fn make(
     let files: Vec<_> = files
         .into_iter()
         .filter(|(_, text)| !text.is_empty())
-        .map(|(extension, text)| temporary(&tools.temporary_dir(), extension, text))
+        .map(|(extension, text)| temporary_file(&tools.temporary_dir(), extension, text))
         .collect::<Result<_>>()?;
     let kernel = format!("linux-image-cloud-{}", recipe.arch.debian());
     let mut packages: Vec<&str> = PACKAGES.to_vec();
@@ -195,13 +197,17 @@ pub(super) fn make(
 
     let mut command = tools.command(&tools.mmdebstrap)?;
     command
-        .arg(if tools.mode == BuildRights::Unshare { "--mode=unshare" } else { "--mode=root" })
+        .arg(if tools.privileges == BuildPrivileges::Unshare {
+            "--mode=unshare"
+        } else {
+            "--mode=root"
+        })
         .args(["--variant=apt", "--format=tar"])
         .arg(format!("--architectures={}", recipe.arch.debian()))
-        // `Tools::find` has checked that the programs can run. mmdebstrap would need arch-test for that.
+        // `ImageBuildTools::find` has checked that the programs can run. mmdebstrap would need arch-test for that.
         .args((recipe.arch != Arch::host()).then_some("--skip=check/qemu"))
         .arg(format!("--include={}", packages.join(",")))
-        .args(host_proxies())
+        .args(host_proxy_options())
         .args([recipe.suite, "-"])
         .args(files.iter().map(|(_, path)| path))
         .stdin(Stdio::null())
@@ -222,7 +228,7 @@ pub(super) fn make(
 
 /// The proxy settings of the host's apt, which may reach its mirrors only through a proxy. mmdebstrap does not read
 /// them by itself. They are removed from the image again.
-fn host_proxies() -> Vec<String> {
+fn host_proxy_options() -> Vec<String> {
     // Without apt-config there is no apt, and no proxy setting.
     #[expect(clippy::disallowed_methods, reason = "only apt knows its own settings")]
     let Ok(dump) = Command::new("apt-config").arg("dump").stderr(Stdio::null()).output() else {
@@ -242,17 +248,17 @@ fn host_proxies() -> Vec<String> {
 
 /// Unpacks `tar`, runs the last step, and writes the root as ext4 into its partition of `disk`.
 pub(super) fn write_file_system(
-    tools: &Tools,
+    tools: &ImageBuildTools,
     tar: &File,
     disk: &File,
-    layout: &Layout,
+    layout: &RootPartition,
     cancel: &Cancel,
 ) -> Result<()> {
     let io = |e| Error::new(ErrorKind::Io, "cannot write the image's file system").source(e);
     // The step gets the open file at the place of the partition, as it may have no access to the file's name.
     let mut partition = disk.try_clone().map_err(io)?;
     partition.seek(SeekFrom::Start(layout.offset_bytes)).map_err(io)?;
-    let mut command = tools.privileged(include_str!("finish.sh"))?;
+    let mut command = tools.privileged_script(include_str!("finish.sh"))?;
     command
         .arg(&layout.partition_uuid)
         .arg((layout.length_bytes >> 10).to_string())

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tempfile::NamedTempFile;
 
 use super::Checksum;
-use super::cache::{ImageRecord, Slot};
+use super::cache::{CacheSlot, ImageRecord};
 use super::request::AllowedUrls;
-use super::transfer::{Fetched, Transfer, TransferFailure};
-use super::unpack::{self, NoDisk, Watched};
+use super::transfer::{FetchedFile, Transfer, TransferFailure};
+use super::unpack::{self, ImageUnpackFailure, UnpackProgressReader};
 use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -26,7 +26,7 @@ use crate::model::spec::Arch;
 use crate::sys::packages;
 
 /// The pauses before the second and later tries. A transfer continues where it broke off, so a few tries suffice.
-const DOWNLOAD_RETRIES: [Duration; 4] = [
+const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(500),
     Duration::from_secs(1),
     Duration::from_secs(3),
@@ -35,23 +35,23 @@ const DOWNLOAD_RETRIES: [Duration; 4] = [
 
 /// A remote image and the slot it goes into.
 #[derive(Debug, Clone)]
-pub(super) struct Remote {
+pub(super) struct RemoteImage {
     /// The record of the image. Its content is known once it is fetched.
     pub record: ImageRecord,
     pub url: String,
     /// The expected checksum of the file at `url`.
     pub checksum: Option<Checksum>,
     /// The place of the image, of its lock and of its partial file.
-    pub slot: Slot,
+    pub slot: CacheSlot,
     /// The place of a newer version, if the image is cached already.
-    pub newer: Option<Slot>,
+    pub newer: Option<CacheSlot>,
     /// What to tell the user before the download. Callers that only wait for it are not told.
     pub note: Option<String>,
 }
 
 /// Returns the cached image, or fetches it.
 pub(super) async fn fetch(
-    remote: Remote,
+    remote: RemoteImage,
     settings: &Settings,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
@@ -63,13 +63,13 @@ pub(super) async fn fetch(
     if settings.offline {
         let what =
             format!("the image {reference} is not in the cache, and FLEETBOX_OFFLINE is set");
-        return Err(Error::new(ErrorKind::Offline, what).hint(otherwise(
+        return Err(Error::new(ErrorKind::Offline, what).hint(alternatives_hint(
             &reference,
             arch,
             "unset FLEETBOX_OFFLINE",
         )));
     }
-    let held = remote.slot.hold(&format!("is fetching {reference}"), progress).await?;
+    let held = remote.slot.lock_for_writing(&format!("is fetching {reference}"), progress).await?;
     if let Some(image) = cached() {
         return Ok(image);
     }
@@ -95,7 +95,7 @@ pub(super) async fn fetch(
         let _held = held;
         fetch_blocking(&remote, &progress, cancel).map_err(|error| {
             if error.kind() == ErrorKind::Download && error.hint_text().is_none() {
-                error.hint(otherwise(&reference, arch, setting))
+                error.hint(alternatives_hint(&reference, arch, setting))
             } else {
                 error
             }
@@ -105,8 +105,8 @@ pub(super) async fn fetch(
 }
 
 /// How to get the image without its server, or to reach the server after all.
-pub(super) fn otherwise(reference: &str, arch: Arch, setting: &str) -> String {
-    if super::alias::suite(reference).is_some() && packages::can_build_images() {
+pub(super) fn alternatives_hint(reference: &str, arch: Arch, setting: &str) -> String {
+    if super::alias::debian_suite(reference).is_some() && packages::can_build_images() {
         let option = if arch == Arch::host() { String::new() } else { format!(" --arch {arch}") };
         format!(
             "run `fleetbox image build {reference}{option}` to build it from Debian packages; or {setting}"
@@ -117,7 +117,7 @@ pub(super) fn otherwise(reference: &str, arch: Arch, setting: &str) -> String {
 }
 
 fn fetch_blocking(
-    remote: &Remote,
+    remote: &RemoteImage,
     progress: &ProgressSink,
     cancel: &Cancel,
 ) -> Result<CachedImage> {
@@ -125,7 +125,7 @@ fn fetch_blocking(
     let if_aged = match super::catalog::find(&remote.record.reference, remote.record.arch) {
         Some(_) => format!(
             "the pinned image is no longer published: update fleetbox, or specify a newer image by its URL; {}",
-            otherwise(&remote.record.reference, remote.record.arch, "set FLEETBOX_MIRROR to a site that still serves it")
+            alternatives_hint(&remote.record.reference, remote.record.arch, "set FLEETBOX_MIRROR to a site that still serves it")
         ),
         None => "check the URL; if it is correct, the pinned image is no longer published: specify a newer image \
             by its URL and checksum".to_owned(),
@@ -139,14 +139,14 @@ fn fetch_blocking(
         } else {
             AllowedUrls::NoDowngrade
         },
-        part: remote.slot.part(),
-        part_record: remote.slot.part_record(),
+        part: remote.slot.part_path(),
+        part_record: remote.slot.part_record_path(),
         bytes_max: space::DATA_BYTES_MAX,
         cancel,
         progress: &advance,
         check_head: &|head| unpack::check_head(head, &remote.url),
     };
-    let Fetched { sha256: digest, server_version } = with_retries(&transfer, cancel)?;
+    let FetchedFile { sha256: digest, server_version } = with_retries(&transfer, cancel)?;
     let record = ImageRecord { digest, server_version, ..remote.record.clone() };
     let target = remote.newer.as_ref().unwrap_or(&remote.slot);
     let image = store(target, &transfer.part, record, progress, cancel);
@@ -158,8 +158,8 @@ fn fetch_blocking(
 }
 
 /// Retries after transient failures, with growing delays.
-pub(crate) fn with_retries(transfer: &Transfer<'_>, cancel: &Cancel) -> Result<Fetched> {
-    let mut delays = DOWNLOAD_RETRIES.iter();
+pub(crate) fn with_retries(transfer: &Transfer<'_>, cancel: &Cancel) -> Result<FetchedFile> {
+    let mut delays = RETRY_DELAYS.iter();
     loop {
         match transfer.run() {
             Ok(fetched) => return Ok(fetched),
@@ -174,14 +174,16 @@ pub(crate) fn with_retries(transfer: &Transfer<'_>, cancel: &Cancel) -> Result<F
 }
 
 /// What the file at `path` is by its first bytes.
-pub(super) fn content(file: &File, path: &Path) -> Result<Content> {
+pub(super) fn detect_content(file: &File, path: &Path) -> Result<Content> {
     let mut head = Vec::new();
     file.take(HEAD_BYTES as u64)
         .read_to_end(&mut head)
         .and_then(|_| (&mut &*file).rewind())
         .map_err(|e| Error::io("read the image", path, e))?;
     match Content::of(&head) {
-        Content::Other(what) => Err(NoDisk::Is(what.to_owned()).error(&path.display().to_string())),
+        Content::Other(what) => {
+            Err(ImageUnpackFailure::NotADisk(what.to_owned()).error(&path.display().to_string()))
+        }
         content => Ok(content),
     }
 }
@@ -199,7 +201,7 @@ pub(super) fn check_length(length_bytes: u64, path: &Path) -> Result<()> {
 
 /// Puts the image file at `source` into the slot as a sparse raw disk. A partial file of the cache is not kept.
 pub(super) fn store(
-    slot: &Slot,
+    slot: &CacheSlot,
     source: &Path,
     record: ImageRecord,
     progress: &ProgressSink,
@@ -207,7 +209,7 @@ pub(super) fn store(
 ) -> Result<CachedImage> {
     let read = |e| Error::io("read the image", source, e);
     let file = File::open(source).map_err(read)?;
-    let content = content(&file, source)?;
+    let content = detect_content(&file, source)?;
     let length = file.metadata().map_err(read)?.len();
     if content == Content::Raw {
         check_length(length, source)?;
@@ -215,7 +217,7 @@ pub(super) fn store(
             return slot.commit(&file, source, record);
         }
     }
-    let disk = slot.temporary()?;
+    let disk = slot.temporary_file()?;
     let advance = |done, total| progress.advance(Stage::Prepare, done, Some(total));
     progress.begin(Stage::Prepare);
     match content {
@@ -226,7 +228,8 @@ pub(super) fn store(
         })?,
         _ => {
             let shown = |done| advance(done, length);
-            let packed = Watched { file: &file, done_bytes: 0, cancel, progress: &shown };
+            let packed =
+                UnpackProgressReader { file: &file, done_bytes: 0, cancel, progress: &shown };
             let unpacked = unpack_into(&disk, slot, packed, source, cancel);
             // The reader of a packed file cannot tell why the file ended early.
             cancel.check()?;
@@ -238,20 +241,20 @@ pub(super) fn store(
 
 /// Like [`store`], but for a qcow2 file and the files that it is based on.
 pub(super) fn store_chain(
-    slot: &Slot,
+    slot: &CacheSlot,
     source: &Path,
     record: ImageRecord,
     progress: &ProgressSink,
     cancel: &Cancel,
 ) -> Result<CachedImage> {
-    let disk = slot.temporary()?;
+    let disk = slot.temporary_file()?;
     progress.begin(Stage::Prepare);
     qcow2::convert_chain(source, disk.as_file(), cancel)?;
     let read = |e| Error::io("read the image", source, e);
     let whole = File::open(disk.path()).map_err(read)?;
-    if content(&whole, source)? != Content::Raw {
+    if detect_content(&whole, source)? != Content::Raw {
         let what = "compressed or archived, or backed by such a file".to_owned();
-        return Err(NoDisk::Is(what).error(&source.display().to_string()));
+        return Err(ImageUnpackFailure::NotADisk(what).error(&source.display().to_string()));
     }
     check_length(whole.metadata().map_err(read)?.len(), source)?;
     // The file's own identity does not tell whether a file below it has changed.
@@ -262,19 +265,19 @@ pub(super) fn store_chain(
 /// Writes the disk in a packed file to `disk`.
 fn unpack_into(
     disk: &NamedTempFile,
-    slot: &Slot,
-    packed: Watched<'_>,
+    slot: &CacheSlot,
+    packed: UnpackProgressReader<'_>,
     source: &Path,
     cancel: &Cancel,
 ) -> Result<()> {
     let unpacked = unpack::with_disk(Box::new(packed), 0, &mut |content, bytes| {
         if content == Content::Raw {
-            let length = unpack::write(bytes, disk.as_file(), source)?;
+            let length = unpack::write_sparse(bytes, disk.as_file(), source)?;
             return check_length(length, source);
         }
         // The clusters of a qcow2 file are in any order, so the file is needed whole.
-        let whole = slot.temporary()?;
-        unpack::write(bytes, whole.as_file(), source)?;
+        let whole = slot.temporary_file()?;
+        unpack::write_sparse(bytes, whole.as_file(), source)?;
         qcow2::convert(whole.path(), disk.as_file(), |_, _| {}, cancel)
     });
     unpacked.map_err(|e| e.error(&source.display().to_string()))

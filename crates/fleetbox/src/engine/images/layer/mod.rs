@@ -23,10 +23,10 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::name::{
-    all_names, for_guests, has_name, info, is_reference, list, on_image, unusable_names,
+    all_names, has_name, info, is_reference, list, require_disk, unusable_names, users_of_image,
 };
 pub(crate) use self::name::{resolve, set_name};
-pub(crate) use self::remove::{evict, kept, remove_half_made};
+pub(crate) use self::remove::{evict, eviction_candidates, remove_half_made};
 pub(super) use self::remove::{remove, remove_on_image};
 use super::unusable::UnusableImage;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -104,12 +104,12 @@ impl Layer {
 
     fn is_usable(&self, paths: &Paths) -> bool {
         let dir = dir(paths, &self.key);
-        self.has_base()
+        self.has_unchanged_base()
             && self.layers.iter().all(|layer| dir.join(layer).is_file())
             && moved::truncated_file(&dir, &self.file_sizes).is_none()
     }
 
-    fn has_base(&self) -> bool {
+    fn has_unchanged_base(&self) -> bool {
         ImageStamp::of(&self.image_path).is_ok_and(|s| s.matches(&self.image_stamp))
     }
 
@@ -142,7 +142,7 @@ impl Layer {
             arch: self.arch,
             snapshot: String::new(),
             size_bytes: Some(u64::from(self.disk_gib) << 30),
-            disk_bytes: bytes(&dir, |_| true),
+            disk_bytes: disk_bytes(&dir, |_| true),
             state: ImageState::Derived,
             created_at: Some(self.created_at.clone()),
             from: Some(without_credentials(&self.from).into_owned()),
@@ -162,7 +162,7 @@ impl Layer {
     pub(crate) fn commit(&self, paths: &Paths) -> Result<()> {
         let dir = dir(paths, &self.key);
         // An existing layer is unusable, or this one would not have been made.
-        remove::clear(paths, &dir)?;
+        remove::remove_dir_and_kernel(paths, &dir)?;
         nofollow::rename(&half_made_dir(paths, &self.key), &dir)
             .map_err(|e| Error::io("create", &dir, e))
     }
@@ -188,7 +188,7 @@ fn half_made_dir(paths: &Paths, key: &str) -> PathBuf {
 /// Makes an empty directory for the files of a new layer. The caller holds the layer's lock.
 pub(crate) fn half_made(paths: &Paths, key: &str) -> Result<PathBuf> {
     let dir = half_made_dir(paths, key);
-    remove::clear(paths, &dir)?;
+    remove::remove_dir_and_kernel(paths, &dir)?;
     make_private_dir(&dir)?;
     Ok(dir)
 }
@@ -220,16 +220,16 @@ pub(super) fn unusable(paths: &Paths) -> Vec<(String, UnusableImage)> {
     let unusable = |key: String| {
         let (dir, alias) = (dir(paths, &key), reference(&key));
         let error = Layer::read(&dir).err()?;
-        let named = name::names(paths).into_iter().find(|named| named.key == key);
+        let named = name::name_records(paths).into_iter().find(|named| named.key == key);
         let reference = named.map_or_else(|| alias.clone(), |named| named.name);
-        let (record, disk_bytes) = (dir.join(RECORD), bytes(&dir, |_| true));
+        let (record, disk_bytes) = (dir.join(RECORD), disk_bytes(&dir, |_| true));
         Some((key, UnusableImage { reference, alias, record, disk_bytes, error }))
     };
     keys(paths).into_iter().filter_map(unusable).collect()
 }
 
 /// The disk space of the directory's files that `counted` accepts, in bytes.
-fn bytes(dir: &Path, counted: impl Fn(&std::fs::Metadata) -> bool) -> u64 {
+fn disk_bytes(dir: &Path, counted: impl Fn(&std::fs::Metadata) -> bool) -> u64 {
     let entries = optional::entries(dir).unwrap_or_default().into_iter();
     let found = entries.filter_map(|entry| entry.metadata().ok());
     found.filter(|m| m.is_file() && counted(m)).map(|m| m.blocks().saturating_mul(512)).sum()

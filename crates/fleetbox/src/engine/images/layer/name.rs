@@ -18,7 +18,7 @@ use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_json};
 
 /// The minimum number of a key's digits in a reference.
-const DIGITS_MIN: usize = 8;
+const KEY_DIGITS_MIN: usize = 8;
 
 /// The record that gives a layer its name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -37,17 +37,17 @@ pub(super) struct LayerName {
 /// [`ErrorKind::UnknownImage`] if no layer has that key; [`ErrorKind::ImageUnreadable`] if a file of the image is gone,
 /// or the raw image below it was changed or removed.
 pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<CachedImage>> {
-    let Some(key) = key_of(paths, reference, arch)? else { return Ok(None) };
+    let Some(key) = find_key(paths, reference, arch)? else { return Ok(None) };
     let Some(layer) = Layer::read(&dir(paths, &key))? else {
-        return Err(broken(reference, "its layer is missing"));
+        return Err(unusable_error(reference, "its layer is missing"));
     };
-    if !layer.has_base() {
+    if !layer.has_unchanged_base() {
         let base = layer.image_path.display();
         let why = format!("its base image {base} was changed or removed");
-        return Err(broken(reference, &why));
+        return Err(unusable_error(reference, &why));
     }
     if !layer.is_usable(paths) {
-        return Err(broken(reference, "one of its layer files is missing or truncated"));
+        return Err(unusable_error(reference, "one of its layer files is missing or truncated"));
     }
     touch_key(paths, &key)?;
     Ok(Some(layer.image(paths, reference)))
@@ -55,32 +55,32 @@ pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Opti
 
 /// Whether the reference names a derived image, or begins like a reference by key.
 pub(in crate::engine::images) fn is_reference(paths: &Paths, reference: &str, arch: Arch) -> bool {
-    reference.starts_with(PREFIX) || !matches!(named(paths, reference, arch), Ok(None))
+    reference.starts_with(PREFIX) || !matches!(find_name_record(paths, reference, arch), Ok(None))
 }
 
 /// Refuses an image that fake VMs made, because it has no disk.
-pub(in crate::engine::images) fn for_guests(image: CachedImage) -> Result<CachedImage> {
+pub(in crate::engine::images) fn require_disk(image: CachedImage) -> Result<CachedImage> {
     if image.is_without_disk() {
-        return Err(broken(&image.reference, "it was built by the fake backend"));
+        return Err(unusable_error(&image.reference, "it was built by the fake backend"));
     }
     Ok(image)
 }
 
-fn broken(reference: &str, why: &str) -> Error {
+fn unusable_error(reference: &str, why: &str) -> Error {
     Error::new(ErrorKind::ImageUnreadable, format!("cannot use the derived image {reference}"))
         .because(why)
         .hint("build it again")
 }
 
-pub(super) fn key_of(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<String>> {
+pub(super) fn find_key(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<String>> {
     let Some(digits) = reference.strip_prefix(PREFIX) else {
-        return Ok(named(paths, reference, arch)?.map(|named| named.key));
+        return Ok(find_name_record(paths, reference, arch)?.map(|named| named.key));
     };
     let unknown = |what: &str| {
         let message = format!("{what} \"{}\"", reference.escape_debug());
         Error::new(ErrorKind::UnknownImage, message).hint("`fleetbox image ls` lists all images")
     };
-    let is_key = digits.len() >= DIGITS_MIN && digits.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_key = digits.len() >= KEY_DIGITS_MIN && digits.bytes().all(|b| b.is_ascii_hexdigit());
     if !is_key {
         return Err(unknown("no image named"));
     }
@@ -96,7 +96,7 @@ fn name_path(paths: &Paths, name: &str, arch: Arch) -> PathBuf {
     paths.derived().join(format!("{name}-{}.json", arch.debian()))
 }
 
-fn named(paths: &Paths, name: &str, arch: Arch) -> Result<Option<LayerName>> {
+fn find_name_record(paths: &Paths, name: &str, arch: Arch) -> Result<Option<LayerName>> {
     if check_alias(name).is_err() {
         return Ok(None);
     }
@@ -104,18 +104,18 @@ fn named(paths: &Paths, name: &str, arch: Arch) -> Result<Option<LayerName>> {
 }
 
 fn read_name(path: &Path) -> Result<Option<LayerName>> {
-    FORMAT.read(path, &format!("fleetbox image rm {}", name_of(path)))
+    FORMAT.read(path, &format!("fleetbox image rm {}", name_from_path(path)))
 }
 
 /// The reverse of [`name_path`].
-fn name_of(path: &Path) -> String {
+fn name_from_path(path: &Path) -> String {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     stem.rsplit_once('-').map_or(&*stem, |(name, _)| name).to_owned()
 }
 
 /// Whether a derived image of any architecture has that name.
 pub(in crate::engine::images) fn has_name(paths: &Paths, name: &str) -> bool {
-    records(paths).any(|record| name_of(&record) == name)
+    name_files(paths).any(|record| name_from_path(&record) == name)
 }
 
 /// Gives the layer that name. If another layer has the name, it loses it.
@@ -133,13 +133,13 @@ pub(crate) fn set_name(paths: &Paths, name: &str, layer: &Layer) -> Result<()> {
 }
 
 impl LayerName {
-    pub(super) fn forget(&self, paths: &Paths) -> Result<()> {
+    pub(super) fn remove(&self, paths: &Paths) -> Result<()> {
         optional::remove_file(&name_path(paths, &self.name, self.arch))
     }
 }
 
 /// The files of all names.
-fn records(paths: &Paths) -> impl Iterator<Item = PathBuf> + use<> {
+fn name_files(paths: &Paths) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = optional::entries(&paths.derived()).unwrap_or_default().into_iter();
     let records = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
     records.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "json"))
@@ -148,26 +148,27 @@ fn records(paths: &Paths) -> impl Iterator<Item = PathBuf> + use<> {
 /// The names whose records cannot be read. Each may stand for any layer.
 pub(in crate::engine::images) fn unusable_names(paths: &Paths) -> Vec<UnusableImage> {
     let unusable = |record: PathBuf| {
-        let (error, alias) = (read_name(&record).err()?, name_of(&record));
+        let (error, alias) = (read_name(&record).err()?, name_from_path(&record));
         Some(UnusableImage { reference: alias.clone(), alias, record, disk_bytes: 0, error })
     };
-    records(paths).filter_map(unusable).collect()
+    name_files(paths).filter_map(unusable).collect()
 }
 
-pub(super) fn names(paths: &Paths) -> Vec<LayerName> {
-    let mut names: Vec<_> = records(paths).filter_map(|record| read_name(&record).ok()?).collect();
+pub(super) fn name_records(paths: &Paths) -> Vec<LayerName> {
+    let mut names: Vec<_> =
+        name_files(paths).filter_map(|record| read_name(&record).ok()?).collect();
     names.order_by(|a, b| a.name.cmp(&b.name));
     names
 }
 
 /// The names of all derived images, for hints.
 pub(in crate::engine::images) fn all_names(paths: &Paths) -> Vec<String> {
-    names(paths).into_iter().map(|named| named.name).collect()
+    name_records(paths).into_iter().map(|named| named.name).collect()
 }
 
 /// Lists the derived images: those with a name, and the layers without a name that no other layer is based on.
 pub(in crate::engine::images) fn list(paths: &Paths) -> Vec<ImageInfo> {
-    images(paths).iter().map(|(reference, layer)| layer.describe(paths, reference)).collect()
+    listed_images(paths).iter().map(|(reference, layer)| layer.describe(paths, reference)).collect()
 }
 
 /// The entry of a derived image in the list; `None` for other images.
@@ -179,8 +180,8 @@ pub(in crate::engine::images) fn info(paths: &Paths, image: &CachedImage) -> Opt
     Some(layer.describe(paths, &image.reference))
 }
 
-fn images(paths: &Paths) -> Vec<(String, Layer)> {
-    let (layers, names) = (all(paths), names(paths));
+fn listed_images(paths: &Paths) -> Vec<(String, Layer)> {
+    let (layers, names) = (all(paths), name_records(paths));
     let layer_of = |named: &LayerName| layers.iter().find(|layer| layer.key == named.key).cloned();
     let has_name = |layer: &&Layer| names.iter().any(|named| named.key == layer.key);
     let is_used = |layer: &&Layer| layers.iter().any(|l| l.parent.as_ref() == Some(&layer.key));
@@ -190,9 +191,10 @@ fn images(paths: &Paths) -> Vec<(String, Layer)> {
 }
 
 /// Describes the derived images that are based on the raw image at `path`, or may be.
-pub(in crate::engine::images) fn on_image(paths: &Paths, path: &Path) -> Vec<String> {
-    let images =
-        images(paths).into_iter().filter(|(_, layer)| optional::is_same(&layer.image_path, path));
+pub(in crate::engine::images) fn users_of_image(paths: &Paths, path: &Path) -> Vec<String> {
+    let images = listed_images(paths)
+        .into_iter()
+        .filter(|(_, layer)| optional::is_same(&layer.image_path, path));
     let unusable = super::unusable(paths).into_iter();
     let unusable =
         unusable.map(|(_, image)| format!("possibly the unusable image {}", image.reference));

@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::name::{key_of, names, unusable_names};
-use super::{Layer, all, bytes, dir, keys, lock_path};
+use super::name::{find_key, name_records, unusable_names};
+use super::{Layer, all, dir, disk_bytes, keys, lock_path};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::image::PREFIX;
 use crate::model::spec::Arch;
@@ -19,10 +19,10 @@ use crate::store::{lock, optional, record};
 pub(in crate::engine::images) async fn remove_on_image(paths: &Paths, path: &Path) -> Result<u64> {
     let mut freed_bytes = 0;
     for layer in all(paths).into_iter().filter(|layer| optional::is_same(&layer.image_path, path)) {
-        for named in names(paths).into_iter().filter(|named| named.key == layer.key) {
-            named.forget(paths)?;
+        for named in name_records(paths).into_iter().filter(|named| named.key == layer.key) {
+            named.remove(paths)?;
         }
-        freed_bytes += remove_waiting(paths, &layer.key).await?;
+        freed_bytes += lock_and_remove(paths, &layer.key).await?;
     }
     Ok(freed_bytes)
 }
@@ -36,7 +36,8 @@ pub(in crate::engine::images) async fn remove(
 ) -> Result<Option<u64>> {
     let (own, others): (Vec<_>, Vec<_>) =
         unusable_names(paths).into_iter().partition(|name| name.is_named(reference));
-    let named: Vec<_> = names(paths).into_iter().filter(|named| named.name == reference).collect();
+    let named: Vec<_> =
+        name_records(paths).into_iter().filter(|named| named.name == reference).collect();
     let is_derived = !named.is_empty() || reference.starts_with(PREFIX);
     if let Some(other) = others.first().filter(|_| is_derived && !force) {
         let message =
@@ -48,12 +49,12 @@ pub(in crate::engine::images) async fn remove(
     own.iter().try_for_each(|name| optional::remove_file(&name.record))?;
     let mut doomed = Vec::new();
     for named in named {
-        named.forget(paths)?;
+        named.remove(paths)?;
         doomed.push(named.key);
     }
     if reference.starts_with(PREFIX) {
         // A reference by key is the same for all architectures.
-        doomed.extend(key_of(paths, reference, Arch::host())?);
+        doomed.extend(find_key(paths, reference, Arch::host())?);
     }
     if doomed.is_empty() && own.is_empty() {
         return Ok(None);
@@ -62,7 +63,7 @@ pub(in crate::engine::images) async fn remove(
     for key in doomed {
         let mut next = Some(key);
         while let Some(key) = next {
-            if names(paths).iter().any(|named| named.key == key) {
+            if name_records(paths).iter().any(|named| named.key == key) {
                 break;
             }
             let layers = all(paths);
@@ -70,13 +71,13 @@ pub(in crate::engine::images) async fn remove(
                 break;
             }
             next = layers.into_iter().find(|l| l.key == key).and_then(|layer| layer.parent);
-            freed_bytes += remove_waiting(paths, &key).await?;
+            freed_bytes += lock_and_remove(paths, &key).await?;
         }
     }
     Ok(Some(freed_bytes))
 }
 
-async fn remove_waiting(paths: &Paths, key: &str) -> Result<u64> {
+async fn lock_and_remove(paths: &Paths, key: &str) -> Result<u64> {
     let _held = lock::lock(&lock_path(paths, key), || ()).await?;
     remove_locked(paths, key)
 }
@@ -85,18 +86,18 @@ async fn remove_waiting(paths: &Paths, key: &str) -> Result<u64> {
 /// so that a kill leaves no half of a layer under its name. The caller holds the layer's lock.
 fn remove_locked(paths: &Paths, key: &str) -> Result<u64> {
     let (dir, gone) = (dir(paths, key), paths.layers().join(format!("{GONE}{key}")));
-    let freed_bytes = bytes(&dir, |m| m.nlink() == 1);
-    clear(paths, &gone)?;
+    let freed_bytes = disk_bytes(&dir, |m| m.nlink() == 1);
+    remove_dir_and_kernel(paths, &gone)?;
     optional::rename(&dir, &gone)?;
-    clear(paths, &gone)?;
+    remove_dir_and_kernel(paths, &gone)?;
     optional::remove_file(&lock_path(paths, key))?;
     Ok(freed_bytes)
 }
 
 /// Removes a layer's directory, and the kernel that was extracted from the layer unless a VM needs it.
-pub(super) fn clear(paths: &Paths, dir: &Path) -> Result<()> {
+pub(super) fn remove_dir_and_kernel(paths: &Paths, dir: &Path) -> Result<()> {
     if let Ok(Some(layer)) = Layer::read(dir)
-        && !has_machines(paths, &layer.digest)?
+        && !is_used_by_vm(paths, &layer.digest)?
     {
         optional::remove_dir(&paths.kernels().join(layer.digest))?;
     }
@@ -104,14 +105,14 @@ pub(super) fn clear(paths: &Paths, dir: &Path) -> Result<()> {
 }
 
 /// Whether a VM was or may have been made from the layer with that digest. Such a VM boots the layer's kernel.
-fn has_machines(paths: &Paths, digest: &str) -> Result<bool> {
+fn is_used_by_vm(paths: &Paths, digest: &str) -> Result<bool> {
     Ok(record::all(paths)?.into_iter().any(|vm| vm.ok().is_none_or(|vm| vm.image_digest == digest)))
 }
 
 /// The directories of all layers, with the time of the last use and whether the layer may go: it has no name,
 /// and its record and those of all names can be read.
-pub(crate) fn kept(paths: &Paths) -> Vec<(PathBuf, SystemTime, bool)> {
-    let named: HashSet<String> = names(paths).into_iter().map(|named| named.key).collect();
+pub(crate) fn eviction_candidates(paths: &Paths) -> Vec<(PathBuf, SystemTime, bool)> {
+    let named: HashSet<String> = name_records(paths).into_iter().map(|named| named.key).collect();
     let knows_all = unusable_names(paths).is_empty();
     let may_go =
         |key: &String| knows_all && !named.contains(key) && Layer::read(&dir(paths, key)).is_ok();
@@ -139,7 +140,7 @@ pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
         if let Some(key) = key
             && let Some(_held) = lock::try_lock(&lock_path(paths, key))?
         {
-            clear(paths, &entry.path())?;
+            remove_dir_and_kernel(paths, &entry.path())?;
             removed.push(entry.path());
         }
     }

@@ -219,10 +219,11 @@ fn what_killed_processes_left_goes_and_what_is_worked_on_stays() {
     let locks = ['a', 'b', 'c'].map(|digit| lock_path(paths, &key(digit)).exists());
     assert_eq!(locks, [true, false, true], "of a layer, of none, and held");
     assert!(Layer::find(paths, &whole.key).is_some());
-    let kept: Vec<bool> = kept(paths).into_iter().map(|(_, _, may_go)| may_go).collect();
+    let kept: Vec<bool> =
+        eviction_candidates(paths).into_iter().map(|(_, _, may_go)| may_go).collect();
     assert_eq!(kept, [true]);
     set_name(paths, "web", &whole).unwrap();
-    assert!(!self::kept(paths)[0].2, "it has a name");
+    assert!(!self::eviction_candidates(paths)[0].2, "it has a name");
     evict(paths, &dir(paths, &whole.key)).unwrap();
     assert!(Layer::find(paths, &whole.key).is_none());
 }

@@ -13,7 +13,7 @@ use crate::model::vz::REBOOT_MARK;
 const CONFIGURED_MARK: &str = "/var/lib/cloud/instance/fleetbox-configured";
 
 /// The value of `bootcmd`, which cloud-init turns into one shell script and runs at every boot.
-pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
+pub(super) fn bootcmd(spec: &SeedSpec<'_>) -> Vec<Value> {
     let mut commands = at_every_boot(spec);
     commands.push(json!(format!("if [ ! -e {CONFIGURED_MARK} ]; then")));
     commands.extend(at_first_boot(spec));

@@ -134,7 +134,7 @@ pub(crate) fn render(spec: &SeedSpec<'_>) -> Vec<(&'static str, String)> {
         "instance-id": spec.instance_id,
         "local-hostname": spec.hostname,
     });
-    let added = SeedAdditions::to(user_data(spec), spec);
+    let added = SeedAdditions::new(own_cloud_config(spec), spec);
     let mut files = vec![
         ("meta-data", format!("{meta_data:#}\n")),
         (USER_DATA, added.user_data()),
@@ -146,10 +146,10 @@ pub(crate) fn render(spec: &SeedSpec<'_>) -> Vec<(&'static str, String)> {
 
 /// What the caller must know about keys that will not count.
 pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
-    SeedAdditions::to(user_data(spec), spec).warnings()
+    SeedAdditions::new(own_cloud_config(spec), spec).warnings()
 }
 
-fn user_data(spec: &SeedSpec<'_>) -> Value {
+fn own_cloud_config(spec: &SeedSpec<'_>) -> Value {
     let mut modules: Vec<Value> = INIT_MODULES.iter().copied().map(module_entry).collect();
     if !spec.ca_certificates.is_empty() {
         modules.insert(1, "ca_certs".into());
@@ -176,7 +176,7 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
             format!("{kind}_private"): spec.host_key_private_openssh,
             format!("{kind}_public"): spec.host_key_public,
         },
-        "bootcmd": commands::of(spec),
+        "bootcmd": commands::bootcmd(spec),
         "cloud_init_modules": modules,
         "cloud_config_modules": CONFIG_MODULES,
         "cloud_final_modules": FINAL_MODULES,
@@ -277,14 +277,14 @@ pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
     // The guest searches the bare drive for the script. The first file of a new volume is in one piece, and found soonest.
     let mut files = vec![("fleetbox.sh", identity::script_of_full_boot(spec))];
     files.extend(render(spec));
-    let volume = volume(&files).map_err(|e| {
+    let volume = fat_volume(&files).map_err(|e| {
         Error::new(ErrorKind::Internal, format!("cannot create the seed {}", path.display()))
             .source(e)
     })?;
     write_atomic(path, &volume)
 }
 
-fn volume(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
+fn fat_volume(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; VOLUME_BYTES]);
     let options = fatfs::FormatVolumeOptions::new().volume_label(VOLUME_LABEL);
     fatfs::format_volume(&mut disk, options)?;
@@ -331,12 +331,12 @@ mod tests {
 
     #[test]
     fn fixtures_are_mounted_and_keys_flushed_when_the_user_has_a_home() {
-        let data = user_data(&spec());
+        let data = own_cloud_config(&spec());
         assert_eq!(data["cloud_init_modules"].as_array().unwrap().last().unwrap(), "bootcmd");
         let rest = data["bootcmd"].as_array().unwrap().clone();
         assert_eq!(rest[rest.len() - 2..], [json!(["sync"]), json!("fi")]);
         let mount = Mount { serial: "fleetbox-0".into(), path: "/srv/it's \"odd\"\n".into() };
-        let data = user_data(&SeedSpec { mounts: vec![mount.clone()], ..spec() });
+        let data = own_cloud_config(&SeedSpec { mounts: vec![mount.clone()], ..spec() });
         let words = data["bootcmd"][0].as_array().unwrap();
         assert_eq!(words[words.len() - 2..], [mount.serial, mount.path]);
         assert_eq!(data["bootcmd"].as_array().unwrap()[1..], rest);
@@ -345,18 +345,21 @@ mod tests {
     #[test]
     fn a_nic_with_an_mtu_gets_a_naming_policy() {
         let has_policy = |mtu| {
-            user_data(&SeedSpec { mtu, ..spec() })["bootcmd"].to_string().contains("NamePolicy")
+            own_cloud_config(&SeedSpec { mtu, ..spec() })["bootcmd"]
+                .to_string()
+                .contains("NamePolicy")
         };
         assert!(has_policy(Some(1400)) && !has_policy(None));
     }
 
     #[test]
     fn certificates_and_a_proxy_reach_the_modules_that_use_them() {
-        let plain = user_data(&spec());
+        let plain = own_cloud_config(&spec());
         assert!(!plain["cloud_init_modules"].as_array().unwrap().contains(&json!("ca_certs")));
         assert_eq!((&plain["apt"], &plain["write_files"]), (&json!(null), &json!(null)));
         let (own, url) = (["PEM".to_owned()], "http://proxy:3128");
-        let data = user_data(&SeedSpec { ca_certificates: &own, proxy: Some(url), ..spec() });
+        let data =
+            own_cloud_config(&SeedSpec { ca_certificates: &own, proxy: Some(url), ..spec() });
         assert!(data["cloud_init_modules"].as_array().unwrap().contains(&json!("ca_certs")));
         assert_eq!(data["ca_certs"]["trusted"], json!(own));
         assert_eq!(data["apt"]["http_proxy"], url);
@@ -370,7 +373,7 @@ mod tests {
     #[test]
     fn the_largest_bundle_of_certificates_fits_a_command_line() {
         let own = [format!("{}\n", "A".repeat(63)).repeat(crate::model::spec::CA_BYTES_MAX / 64)];
-        let data = user_data(&SeedSpec { ca_certificates: &own, ..spec() });
+        let data = own_cloud_config(&SeedSpec { ca_certificates: &own, ..spec() });
         for command in data["bootcmd"].as_array().unwrap().iter().filter_map(Value::as_array) {
             let words = command.iter().map(|word| word.as_str().unwrap());
             assert!(std::process::Command::new("true").args(words).status().unwrap().success());
@@ -431,6 +434,6 @@ mod tests {
 
     #[test]
     fn the_same_guest_gets_the_same_bytes() {
-        assert_eq!(volume(&render(&spec())).unwrap(), volume(&render(&spec())).unwrap());
+        assert_eq!(fat_volume(&render(&spec())).unwrap(), fat_volume(&render(&spec())).unwrap());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::additions::list;
+use super::additions::ensure_list;
 
 pub(super) const INIT: &str = "cloud_init_modules";
 pub(super) const CONFIG: &str = "cloud_config_modules";
@@ -38,7 +38,7 @@ const LEFT_OUT: [(&str, &str, &str); 7] = [
     (FINAL, "", "power_state_change power_state"),
 ];
 /// The modules of every seed, in the same form. The last keys are for cloud-init itself.
-const ALWAYS: &str = "write_files, growpart, resizefs resize_rootfs, mounts mounts mount_default_fields swap, \
+const ALWAYS_LISTED: &str = "write_files, growpart, resizefs resize_rootfs, mounts mounts mount_default_fields swap, \
     set_hostname hostname fqdn preserve_hostname prefer_fqdn_over_hostname create_hostname_file, \
     update_etc_hosts manage_etc_hosts, users_groups users user groups, bootcmd, runcmd, apt_configure apt, final_message, \
     ssh ssh_keys ssh_authorized_keys ssh_deletekeys ssh_genkeytypes disable_root disable_root_opts allow_public_ssh_keys \
@@ -48,7 +48,7 @@ const ALWAYS: &str = "write_files, growpart, resizefs resize_rootfs, mounts moun
     - cloud_init_modules cloud_config_modules cloud_final_modules launch_index merge_how merge_type system_info output \
     reporting unverified_modules version";
 
-fn rows(
+fn parse_table(
     table: &'static str,
 ) -> impl Iterator<Item = (&'static str, std::str::Split<'static, char>)> {
     let rows = table.split(", ").map(|row| row.split_once(' ').unwrap_or((row, row)));
@@ -56,27 +56,31 @@ fn rows(
 }
 
 fn tables() -> impl Iterator<Item = &'static str> {
-    LEFT_OUT.into_iter().map(|(.., table)| table).chain([ALWAYS])
+    LEFT_OUT.into_iter().map(|(.., table)| table).chain([ALWAYS_LISTED])
 }
 
-fn called_in(table: &'static str, keys: &BTreeSet<String>) -> impl Iterator<Item = &'static str> {
-    rows(table).filter_map(|(module, mut own)| own.any(|key| keys.contains(key)).then_some(module))
+fn modules_in_table(
+    table: &'static str,
+    keys: &BTreeSet<String>,
+) -> impl Iterator<Item = &'static str> {
+    parse_table(table)
+        .filter_map(|(module, mut own)| own.any(|key| keys.contains(key)).then_some(module))
 }
 
 /// The modules that these keys call for.
-pub(super) fn called(keys: &BTreeSet<String>) -> Vec<&'static str> {
-    tables().flat_map(|table| called_in(table, keys)).collect()
+pub(super) fn for_keys(keys: &BTreeSet<String>) -> Vec<&'static str> {
+    tables().flat_map(|table| modules_in_table(table, keys)).collect()
 }
 
 pub(super) fn known_keys() -> BTreeSet<&'static str> {
-    tables().flat_map(rows).flat_map(|(_, keys)| keys).collect()
+    tables().flat_map(parse_table).flat_map(|(_, keys)| keys).collect()
 }
 
 /// Adds the modules that these keys call for to the lists of a cloud-config.
 pub(super) fn add(config: &mut Value, keys: &BTreeSet<String>) {
     for (stage, before, table) in LEFT_OUT {
-        let listed = list(config, stage);
-        for module in called_in(table, keys) {
+        let listed = ensure_list(config, stage);
+        for module in modules_in_table(table, keys) {
             if listed.iter().all(|known| known != module) {
                 let place = listed.iter().position(|known| known == before).unwrap_or(listed.len());
                 listed.insert(place, json!(module));

@@ -42,7 +42,7 @@ const FORMAT: Format = Format {
 };
 /// The prefix of the names of disks that are being written. Each is locked. Half-written records have another prefix and
 /// no lock.
-const UNFINISHED_DISK: &str = ".disk-";
+const UNFINISHED_DISK_PREFIX: &str = ".disk-";
 
 /// Where a cached disk came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,12 +99,12 @@ impl ImageRecord {
 
 /// The files of one cached disk, whether or not they exist.
 #[derive(Debug, Clone)]
-pub(super) struct Slot {
+pub(super) struct CacheSlot {
     dir: PathBuf,
     stem: String,
 }
 
-impl Slot {
+impl CacheSlot {
     pub(super) fn new(paths: &Paths, name: &str, snapshot: &str, arch: Arch) -> Self {
         let stem = if snapshot.is_empty() {
             format!("{name}-{}", arch.debian())
@@ -118,20 +118,20 @@ impl Slot {
         self.dir.join(format!("{}.{extension}", self.stem))
     }
 
-    pub(super) fn raw(&self) -> PathBuf {
+    pub(super) fn raw_path(&self) -> PathBuf {
         self.file("raw")
     }
 
-    pub(super) fn record(&self) -> PathBuf {
+    pub(super) fn record_path(&self) -> PathBuf {
         self.file("json")
     }
 
-    pub(super) fn lock(&self) -> PathBuf {
+    pub(super) fn lock_path(&self) -> PathBuf {
         self.file("lock")
     }
 
     /// The partial file of an unfinished transfer.
-    pub(super) fn part(&self) -> PathBuf {
+    pub(super) fn part_path(&self) -> PathBuf {
         self.file("part")
     }
 
@@ -141,45 +141,49 @@ impl Slot {
     }
 
     /// The record of the image that the partial file belongs to.
-    pub(super) fn part_record(&self) -> PathBuf {
+    pub(super) fn part_record_path(&self) -> PathBuf {
         self.file("part.json")
     }
 
     /// The time at which the disk was put into the cache, or last confirmed.
     pub(super) fn made_at(&self) -> Option<SystemTime> {
-        self.record().metadata().and_then(|metadata| metadata.modified()).ok()
+        self.record_path().metadata().and_then(|metadata| metadata.modified()).ok()
     }
 
     /// Records that the disk still is the server's newest one.
-    pub(super) fn confirm(&self, record: &ImageRecord) -> Result<()> {
-        write_json(&self.record(), record)
+    pub(super) fn mark_current(&self, record: &ImageRecord) -> Result<()> {
+        write_json(&self.record_path(), record)
     }
 
     /// Takes the lock of whoever fills the slot. `what` tells what another process may be doing, such as "fetches x".
-    pub(super) async fn hold(&self, what: &str, progress: &ProgressSink) -> Result<Lock> {
+    pub(super) async fn lock_for_writing(
+        &self,
+        what: &str,
+        progress: &ProgressSink,
+    ) -> Result<Lock> {
         // The disk of a record that cannot be read is not replaced: VMs may be based on it.
-        self.read()?;
+        self.read_record()?;
         // What killed processes left may take the room that is needed.
         let dir = self.dir.clone();
         let removed = work::run("clean up after killed processes", move |_| {
             remove_half_made(&dir)?;
-            scratch::remove_left()
+            scratch::remove_abandoned()
         });
         if let Err(error) = removed.await {
             log::warn!("{}", error.report());
         }
         let waiting = || progress.note(format!("waiting for another process that {what}"));
-        lock::lock(&self.lock(), waiting).await
+        lock::lock(&self.lock_path(), waiting).await
     }
 
-    fn read(&self) -> Result<Option<ImageRecord>> {
-        FORMAT.read(&self.record(), &format!("fleetbox image rm {}", self.stem))
+    fn read_record(&self) -> Result<Option<ImageRecord>> {
+        FORMAT.read(&self.record_path(), &format!("fleetbox image rm {}", self.stem))
     }
 
     /// The record, if the disk is cached: its record can be read, and it has the right length.
     pub(super) fn load(&self) -> Option<ImageRecord> {
-        let record = self.read().ok()??;
-        let metadata = self.raw().symlink_metadata().ok()?;
+        let record = self.read_record().ok()??;
+        let metadata = self.raw_path().symlink_metadata().ok()?;
         let fits =
             metadata.is_file() && metadata.len() == record.size_bytes && is_digest(&record.digest);
         fits.then_some(record)
@@ -195,7 +199,7 @@ impl Slot {
         CachedImage {
             _in_use: None,
             reference: record.reference,
-            path: self.raw(),
+            path: self.raw_path(),
             digest: record.digest,
             size_bytes: record.size_bytes,
             arch: record.arch,
@@ -211,21 +215,21 @@ impl Slot {
         path: &Path,
         mut record: ImageRecord,
     ) -> Result<CachedImage> {
-        let raw = self.raw();
+        let raw = self.raw_path();
         let io = |e| Error::io("write the image", &raw, e);
         disk.sync_all().map_err(io)?;
         record.size_bytes = disk.metadata().map_err(io)?.len();
         nofollow::rename(path, &raw).map_err(io)?;
-        write_json(&self.record(), &record)?;
+        write_json(&self.record_path(), &record)?;
         Ok(self.image(record))
     }
 
     /// A temporary file in the cache. It is readable by its owner only, and removed when dropped. Its lock tells that
     /// somebody works on it.
-    pub(super) fn temporary(&self) -> Result<tempfile::NamedTempFile> {
+    pub(super) fn temporary_file(&self) -> Result<tempfile::NamedTempFile> {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         tempfile::Builder::new()
-            .prefix(UNFINISHED_DISK)
+            .prefix(UNFINISHED_DISK_PREFIX)
             .make_in(&self.dir, |path| {
                 let file = nofollow::open_file(path, flags)?;
                 // Another process may have removed the file before it had its lock. Then another name is tried.
@@ -240,12 +244,12 @@ impl Slot {
     /// Removes the disk and its kernel, and returns the bytes of disk that this frees. The record is removed first, so
     /// that a disk which a crash leaves behind does not count as cached.
     pub(super) fn remove(&self, paths: &Paths) -> Result<u64> {
-        let raw = self.raw();
+        let raw = self.raw_path();
         let freed_bytes = disk_bytes(&raw);
         if let Some(record) = self.load() {
             optional::remove_dir(&paths.kernels().join(record.digest))?;
         }
-        for path in [self.record(), raw, self.part(), self.part_record()] {
+        for path in [self.record_path(), raw, self.part_path(), self.part_record_path()] {
             optional::remove_file(&path)?;
         }
         Ok(freed_bytes)
@@ -254,7 +258,7 @@ impl Slot {
     /// The VMs whose disks are backed by this one, and the derived images and snapshots that are based on it. Whatever
     /// has a record that cannot be read may be. Golden snapshots do not count: they can be made again.
     pub(super) fn users(&self, paths: &Paths) -> Result<Vec<String>> {
-        let raw = self.raw();
+        let raw = self.raw_path();
         let mut users = Vec::new();
         for vm in record::all(paths)? {
             users.extend(match vm {
@@ -262,7 +266,7 @@ impl Slot {
                 Err(e) => e.vm_name().map(|name| format!("possibly the unusable VM {name}")),
             });
         }
-        users.extend(super::layer::on_image(paths, &raw));
+        users.extend(super::layer::users_of_image(paths, &raw));
         users.extend(crate::store::snapshot::on_image(paths, &raw)?);
         if lock::is_shared(&self.file(crate::disk::image::IN_USE))? {
             users.push("a VM that is being started".to_owned());
@@ -273,11 +277,12 @@ impl Slot {
 }
 
 /// The disks whose records cannot be read.
-pub(super) fn unusable(paths: &Paths) -> Vec<(Slot, UnusableImage)> {
-    let unusable = |slot: Slot| {
-        let (error, record) = (slot.read().err()?, slot.record());
-        let reference = unusable::field(&record, "reference").unwrap_or_else(|| slot.stem.clone());
-        let (alias, disk_bytes) = (slot.stem.clone(), disk_bytes(&slot.raw()));
+pub(super) fn unusable(paths: &Paths) -> Vec<(CacheSlot, UnusableImage)> {
+    let unusable = |slot: CacheSlot| {
+        let (error, record) = (slot.read_record().err()?, slot.record_path());
+        let reference =
+            unusable::read_text_field(&record, "reference").unwrap_or_else(|| slot.stem.clone());
+        let (alias, disk_bytes) = (slot.stem.clone(), disk_bytes(&slot.raw_path()));
         Some((slot, UnusableImage { reference, alias, record, disk_bytes, error }))
     };
     slots(paths, "").filter_map(unusable).collect()
@@ -285,33 +290,33 @@ pub(super) fn unusable(paths: &Paths) -> Vec<(Slot, UnusableImage)> {
 
 /// Returns an error if a record that cannot be read may be that of the newest image of this name.
 pub(super) fn check_readable(paths: &Paths, name: &str, arch: Arch) -> Result<()> {
-    let newest = local(paths, name, arch).map(|(slot, _)| slot.stem);
+    let newest = newest_local(paths, name, arch).map(|(slot, _)| slot.stem);
     let (prefix, suffix) = (format!("{name}-"), format!("-{}", arch.debian()));
     for slot in slots(paths, &prefix) {
-        // The version of an image that was made here, as `import::snapshot_of` writes it.
+        // The version of an image that was made here, as `import::version_from_time` writes it.
         let is_version = |text: &str| text.split('-').map(str::len).eq([8, 6]);
         let is_it = slot.stem[prefix.len()..].strip_suffix(&suffix).is_some_and(is_version);
         if is_it && Some(&slot.stem) > newest.as_ref() {
-            slot.read()?;
+            slot.read_record()?;
         }
     }
     Ok(())
 }
 
 /// All cached disks, sorted by reference; the newest snapshot comes first.
-pub(super) fn all(paths: &Paths) -> Vec<(Slot, ImageRecord)> {
+pub(super) fn all(paths: &Paths) -> Vec<(CacheSlot, ImageRecord)> {
     scan(paths, "")
 }
 
 /// Removes the outdated disks, except those that are in use or locked.
-pub(super) fn forget(
+pub(super) fn remove_outdated(
     paths: &Paths,
-    is_outdated: impl Fn(&Slot, &ImageRecord) -> bool,
+    is_outdated: impl Fn(&CacheSlot, &ImageRecord) -> bool,
 ) -> Result<()> {
     for (slot, record) in all(paths) {
         if is_outdated(&slot, &record)
             && slot.users(paths)?.is_empty()
-            && let Some(_held) = lock::try_lock(&slot.lock())?
+            && let Some(_held) = lock::try_lock(&slot.lock_path())?
         {
             slot.remove(paths)?;
         }
@@ -325,7 +330,7 @@ pub(super) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     for entry in optional::entries(dir)? {
         let (name, path) = (entry.file_name(), entry.path());
         let name = name.to_string_lossy();
-        let is_disk = name.starts_with(UNFINISHED_DISK);
+        let is_disk = name.starts_with(UNFINISHED_DISK_PREFIX);
         // Whoever makes such a disk must not get its lock between the look at it and its removal.
         let held = if is_disk { lock::try_lock(&path)? } else { None };
         let is_record = name.starts_with(HALF_MADE);
@@ -338,7 +343,11 @@ pub(super) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// The newest built or imported image of this name and architecture.
-pub(super) fn local(paths: &Paths, name: &str, arch: Arch) -> Option<(Slot, ImageRecord)> {
+pub(super) fn newest_local(
+    paths: &Paths,
+    name: &str,
+    arch: Arch,
+) -> Option<(CacheSlot, ImageRecord)> {
     scan(paths, &format!("{name}-")).into_iter().find(|(_, record)| {
         record.reference == name && record.arch == arch && record.origin.is_local()
     })
@@ -348,27 +357,27 @@ pub(super) fn local(paths: &Paths, name: &str, arch: Arch) -> Option<(Slot, Imag
 /// VMs may be running on their files.
 pub(super) fn next_version(paths: &Paths, name: &str, arch: Arch) -> String {
     let cached = scan(paths, &format!("{name}-"));
-    let own = cached
-        .iter()
-        .filter(|(slot, record)| slot.stem == Slot::new(paths, name, &record.snapshot, arch).stem);
-    let times = own.filter_map(|(_, record)| alias::time_of(&record.snapshot));
+    let own = cached.iter().filter(|(slot, record)| {
+        slot.stem == CacheSlot::new(paths, name, &record.snapshot, arch).stem
+    });
+    let times = own.filter_map(|(_, record)| alias::time_from_version(&record.snapshot));
     let after_each = times.map(|time| time + std::time::Duration::from_secs(1));
-    alias::snapshot_of(after_each.fold(SystemTime::now(), SystemTime::max))
+    alias::version_from_time(after_each.fold(SystemTime::now(), SystemTime::max))
 }
 
 /// The versions of the image that were fetched for a URL or an alias, newest first. Their files begin with `name`.
-pub(super) fn fetched(
+pub(super) fn fetched_versions(
     paths: &Paths,
     name: &str,
     url: &str,
     arch: Arch,
-) -> impl Iterator<Item = (Slot, ImageRecord)> {
+) -> impl Iterator<Item = (CacheSlot, ImageRecord)> {
     let versions = scan(paths, &format!("{name}-")).into_iter();
     versions.filter(move |(_, record)| record.reference == url && record.arch == arch)
 }
 
 /// The slots that have a record, and whose names begin with `prefix`.
-fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = Slot> + use<'a> {
+fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = CacheSlot> + use<'a> {
     let dir = paths.images();
     // Without a readable directory there are no images. A writer reports an error about it.
     let entries = optional::entries(&dir).unwrap_or_default().into_iter();
@@ -378,11 +387,11 @@ fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = Slot> + use
             name.starts_with(prefix) && !name.starts_with('.') && !name.ends_with(".part.json")
         })
         .filter_map(move |name| {
-            Some(Slot { dir: dir.clone(), stem: name.strip_suffix(".json")?.to_owned() })
+            Some(CacheSlot { dir: dir.clone(), stem: name.strip_suffix(".json")?.to_owned() })
         })
 }
 
-fn scan(paths: &Paths, prefix: &str) -> Vec<(Slot, ImageRecord)> {
+fn scan(paths: &Paths, prefix: &str) -> Vec<(CacheSlot, ImageRecord)> {
     let mut found: Vec<_> =
         slots(paths, prefix).filter_map(|slot| slot.load().map(|record| (slot, record))).collect();
     found.order_by(|(_, a), (_, b)| (&a.reference, &b.snapshot).cmp(&(&b.reference, &a.snapshot)));
@@ -412,74 +421,4 @@ pub(super) fn file_identity(path: &Path, metadata: &std::fs::Metadata) -> String
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::Write;
-
-    use super::*;
-    use crate::model::machine::Backend;
-    use crate::model::record::VmRecord;
-    use crate::model::spec::{Name, VmSpec};
-    use crate::store::paths::MemberPaths;
-
-    fn committed(paths: &Paths, name: &str, snapshot: &str, origin: DiskOrigin) -> Slot {
-        let slot = Slot::new(paths, name, snapshot, Arch::X86_64);
-        std::fs::create_dir_all(paths.images()).unwrap();
-        let mut disk = slot.temporary().unwrap();
-        disk.write_all(&[7; 4096]).unwrap();
-        let record = ImageRecord {
-            digest: hex(&Sha256::digest(snapshot)),
-            ..ImageRecord::new(origin, name, snapshot, Arch::X86_64)
-        };
-        slot.commit(disk.as_file(), disk.path(), record).unwrap();
-        slot
-    }
-
-    #[test]
-    fn only_a_whole_record_with_its_disk_is_cached() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::at(dir.path()).unwrap();
-        let slot = committed(&paths, "debian-12", "1", DiskOrigin::Fetched);
-        assert!(slot.cached(Arch::X86_64).is_some());
-        assert!(slot.cached(Arch::Aarch64).is_none());
-        let json = std::fs::read(slot.record()).unwrap();
-        for length in 0..json.len() {
-            std::fs::write(slot.record(), &json[..length]).unwrap();
-            assert!(slot.load().is_none(), "cut at {length}");
-        }
-        std::fs::write(slot.record(), &json).unwrap();
-        std::fs::OpenOptions::new().write(true).open(slot.raw()).unwrap().set_len(10).unwrap();
-        assert!(slot.load().is_none());
-        assert!(all(&paths).is_empty());
-    }
-
-    #[test]
-    fn the_newest_local_image_is_found_and_published_ones_are_not() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::at(dir.path()).unwrap();
-        committed(&paths, "debian-12", "20991231", DiskOrigin::Fetched);
-        committed(&paths, "debian-12", "20260102", DiskOrigin::Built);
-        committed(&paths, "debian-12", "20260103", DiskOrigin::Built);
-        committed(&paths, "debian-12-mine", "20990101", DiskOrigin::Imported);
-        let (_, record) = local(&paths, "debian-12", Arch::X86_64).unwrap();
-        assert_eq!(record.snapshot, "20260103");
-        assert!(local(&paths, "debian-12", Arch::Aarch64).is_none());
-        assert_eq!(all(&paths).len(), 4);
-    }
-
-    #[test]
-    fn users_are_the_vms_that_name_the_disk() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::at(dir.path()).unwrap();
-        let slot = committed(&paths, "debian-12", "1", DiskOrigin::Fetched);
-        for (vm, path) in [("web-1", slot.raw()), ("web-2", "/elsewhere".into())] {
-            let member = paths.clusters().join("web").join(vm);
-            std::fs::create_dir_all(&member).unwrap();
-            let described = VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
-            let vm = VmRecord { name: Name::new(vm).unwrap(), image_path: path, ..described };
-            vm.write(&MemberPaths::at(member)).unwrap();
-        }
-        assert_eq!(slot.users(&paths).unwrap(), ["the disk of web-1"]);
-        slot.remove(&paths).unwrap();
-        assert!(!slot.raw().exists());
-    }
-}
+mod tests;
