@@ -1,5 +1,14 @@
-//! Owns a VM's own disk: an empty qcow2 overlay on a raw image, written in process.
-//! It must not copy or change the image.
+//! Creates a VM's disk as an empty qcow2 overlay, without running `qemu-img`.
+//!
+//! An *overlay* stores only what the guest writes, and reads everything else from its *backing file*. The image is
+//! therefore never copied or changed. A qcow2 file consists of *clusters*, and an empty one needs only these:
+//!
+//! ```text
+//! 0    the header, followed by the backing file's format and name
+//! 1    the refcount table, which points to cluster 2
+//! 2    the only refcount block, which marks these clusters as used
+//! 3…   the L1 table, the top level of the map from guest offsets to clusters; all zeros, since nothing is mapped
+//! ```
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
@@ -13,31 +22,42 @@ use crate::model::record::VmRecord;
 use crate::store::whole::write_atomic;
 use crate::sys::nofollow;
 
+const SECTOR_BYTES: u64 = 512;
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
-/// The part of the disk that one cluster of 8-byte entries maps, in bytes.
-const BYTES_PER_L1_ENTRY: u64 = CLUSTER_BYTES * CLUSTER_BYTES / 8;
-const HEADER_BYTES: u32 = 104;
-/// QEMU refuses longer names of a backing file.
-const BACKING_PATH_MAX: usize = 1023;
-const EXTENSION_BACKING_FORMAT: u32 = 0xe279_2aca;
+/// The size of an entry in the L1 and L2 tables.
+const TABLE_ENTRY_BYTES: u64 = 8;
+/// How much of the disk one L1 entry covers. It points to one cluster of L2 entries, each of which maps one cluster.
+const BYTES_PER_L1_ENTRY: u64 = CLUSTER_BYTES / TABLE_ENTRY_BYTES * CLUSTER_BYTES;
 
-/// The number of clusters before the first-level table: the header, the table of reference counts, and its one block.
+const HEADER_BYTES: u32 = 104;
+const EXTENSION_BACKING_FORMAT: u32 = 0xe279_2aca;
+/// The backing file's name comes after the header and three 8-byte fields: the type and length of the backing format
+/// extension, its padded data, and the zeros that end the list of extensions.
+const BACKING_NAME_OFFSET: u32 = HEADER_BYTES + 3 * 8;
+/// QEMU rejects longer backing file names.
+const BACKING_PATH_MAX: usize = 1023;
+
+const REFCOUNT_TABLE_OFFSET: u64 = CLUSTER_BYTES;
+const REFCOUNT_BLOCK_OFFSET: u64 = 2 * CLUSTER_BYTES;
+/// The number of clusters before the L1 table.
 const FIXED_CLUSTERS: u64 = 3;
 
-/// Writes an empty disk for the VM at `path`, based on the topmost of its layers, or on its image if it has no
-/// layers. A VM that boots no image gets no disk.
+/// Writes an empty root disk for the VM at `path`. It is backed by the VM's topmost layer, or by its image if it has no
+/// layers. A VM without an image, as on the fake backend, gets no disk.
 pub(crate) fn create_for(record: &VmRecord, path: &Path) -> Result<()> {
+    if record.image_path.as_os_str().is_empty() {
+        return Ok(());
+    }
     let size_bytes = u64::from(record.spec.disk_gib) << 30;
     match record.layers.first() {
-        _ if record.image_path.as_os_str().is_empty() => Ok(()),
         Some(layer) => create_overlay_on_layer(path, layer, size_bytes),
         None => create_overlay(path, &record.image_path, size_bytes),
     }
 }
 
-/// Writes an empty disk of `size_bytes` at `path`. It reads as the raw image `backing` until it is written to. The
-/// image must stay in its place, unchanged, for as long as the disk is used.
+/// Writes an empty overlay at `path` that is backed by the raw image `backing`. The image must stay where it is,
+/// unchanged, for as long as the overlay is used.
 pub(crate) fn create_overlay(path: &Path, backing: &Path, size_bytes: u64) -> Result<()> {
     let metadata = backing.metadata().map_err(|e| Error::io("open the image", backing, e))?;
     if size_bytes < metadata.len() {
@@ -52,6 +72,7 @@ pub(crate) fn create_overlay(path: &Path, backing: &Path, size_bytes: u64) -> Re
         )
         .hint(format!("use a disk of {image_gib} GiB or more")));
     }
+
     let name = backing.as_os_str().as_bytes();
     if !backing.is_absolute() || name.len() > BACKING_PATH_MAX {
         return Err(Error::new(
@@ -63,81 +84,94 @@ pub(crate) fn create_overlay(path: &Path, backing: &Path, size_bytes: u64) -> Re
     write_atomic(path, &render(name, "raw", size_bytes))
 }
 
-/// The same, based on another overlay. `layer` is that overlay's name in the directory of the disk.
+/// Writes an empty overlay that is backed by another overlay. `layer` is that file's name in the same directory.
 pub(crate) fn create_overlay_on_layer(path: &Path, layer: &str, size_bytes: u64) -> Result<()> {
     write_atomic(path, &render(layer.as_bytes(), "qcow2", size_bytes))
 }
 
-/// The same without the name of a backing file. The VMM is told what is below it, if anything is.
+/// Writes an empty overlay whose header names no backing file. If it has one, the VMM is told about it separately.
 pub(crate) fn create_empty(path: &Path, size_bytes: u64) -> Result<()> {
     write_atomic(path, &render(b"", "raw", size_bytes))
 }
 
 /// Updates the image path in an overlay's header after the state directory has moved. Only cloud-hypervisor reads it.
 pub(crate) fn point_at_image(overlay: &Path, image: &Path) -> Result<()> {
-    const OFFSET_FIELD: u64 = 8;
-    const LENGTH_FIELD: u64 = 16;
-    let name = image.as_os_str().as_bytes();
-    let update = || -> std::io::Result<()> {
-        let file = nofollow::open_file(overlay, OFlags::RDONLY)?;
-        let mut offset = [0; 8];
-        let mut length = [0; 4];
-        file.read_exact_at(&mut offset, OFFSET_FIELD)?;
-        file.read_exact_at(&mut length, LENGTH_FIELD)?;
-        let offset = u64::from_be_bytes(offset);
-        // A VMM may have rewritten the header, and the name must stay inside it.
-        let allowed = u64::from(HEADER_BYTES)..CLUSTER_BYTES - BACKING_PATH_MAX as u64;
-        if !allowed.contains(&offset) || name.len() > BACKING_PATH_MAX {
-            return Err(std::io::ErrorKind::InvalidData.into());
-        }
-        let mut current = vec![0; BACKING_PATH_MAX.min(u32::from_be_bytes(length) as usize)];
-        file.read_exact_at(&mut current, offset)?;
-        if current == name {
-            return Ok(());
-        }
-        // Concurrent starts write the same bytes, and an interrupted update is repeated by the next start.
-        let file = nofollow::open_file(overlay, OFlags::RDWR)?;
-        file.write_all_at(name, offset)?;
-        file.write_all_at(&(name.len() as u32).to_be_bytes(), LENGTH_FIELD)
-    };
-    update().map_err(|e| Error::io("update the image path in", overlay, e))
+    set_backing_name(overlay, image.as_os_str().as_bytes())
+        .map_err(|e| Error::io("update the image path in", overlay, e))
 }
 
-/// Renders the whole file, with the tables that the guest's first write needs. `format` is that of the backing file.
-fn render(backing: &[u8], format: &str, size_bytes: u64) -> Vec<u8> {
-    let size_bytes = size_bytes.next_multiple_of(512);
+fn set_backing_name(overlay: &Path, name: &[u8]) -> std::io::Result<()> {
+    // The positions of the two header fields that locate the name.
+    const OFFSET_FIELD: u64 = 8;
+    const LENGTH_FIELD: u64 = 16;
+
+    let file = nofollow::open_file(overlay, OFlags::RDONLY)?;
+    let mut offset = [0; 8];
+    let mut length = [0; 4];
+    file.read_exact_at(&mut offset, OFFSET_FIELD)?;
+    file.read_exact_at(&mut length, LENGTH_FIELD)?;
+    let offset = u64::from_be_bytes(offset);
+    let length = u32::from_be_bytes(length) as usize;
+
+    // A VMM may have rewritten the header, so check that the new name would stay within the first cluster.
+    let allowed_offsets = u64::from(HEADER_BYTES)..CLUSTER_BYTES - BACKING_PATH_MAX as u64;
+    if !allowed_offsets.contains(&offset) || name.len() > BACKING_PATH_MAX {
+        return Err(std::io::ErrorKind::InvalidData.into());
+    }
+    let mut current_name = vec![0; length.min(BACKING_PATH_MAX)];
+    file.read_exact_at(&mut current_name, offset)?;
+    if current_name == name {
+        return Ok(());
+    }
+
+    // This needs no lock: concurrent starts write the same bytes, and the next start repeats an interrupted update.
+    let file = nofollow::open_file(overlay, OFlags::RDWR)?;
+    file.write_all_at(name, offset)?;
+    file.write_all_at(&(name.len() as u32).to_be_bytes(), LENGTH_FIELD)
+}
+
+/// Returns the bytes of an empty qcow2 file, with the tables that the guest's first write needs.
+fn render(backing_name: &[u8], backing_format: &str, size_bytes: u64) -> Vec<u8> {
+    let size_bytes = size_bytes.next_multiple_of(SECTOR_BYTES);
     let l1_entries = size_bytes.div_ceil(BYTES_PER_L1_ENTRY).max(1);
-    let clusters = FIXED_CLUSTERS + (l1_entries * 8).div_ceil(CLUSTER_BYTES);
+    let clusters = FIXED_CLUSTERS + (l1_entries * TABLE_ENTRY_BYTES).div_ceil(CLUSTER_BYTES);
+    let backing_name_offset = if backing_name.is_empty() { 0 } else { BACKING_NAME_OFFSET };
+
+    // The header.
     let mut file = Vec::new();
-    let backing_offset = HEADER_BYTES + 8 + 8 + 8;
     file.extend(b"QFI\xfb");
-    file.extend(3u32.to_be_bytes());
-    file.extend(u64::from(if backing.is_empty() { 0 } else { backing_offset }).to_be_bytes());
-    file.extend((backing.len() as u32).to_be_bytes());
+    file.extend(3u32.to_be_bytes()); // version
+    file.extend(u64::from(backing_name_offset).to_be_bytes());
+    file.extend((backing_name.len() as u32).to_be_bytes());
     file.extend(CLUSTER_BITS.to_be_bytes());
     file.extend(size_bytes.to_be_bytes());
     file.extend(0u32.to_be_bytes()); // not encrypted
     file.extend((l1_entries as u32).to_be_bytes());
-    file.extend((FIXED_CLUSTERS * CLUSTER_BYTES).to_be_bytes());
-    file.extend(CLUSTER_BYTES.to_be_bytes()); // offset of the table of reference counts
-    file.extend(1u32.to_be_bytes()); // its length in clusters
+    file.extend((FIXED_CLUSTERS * CLUSTER_BYTES).to_be_bytes()); // offset of the L1 table
+    file.extend(REFCOUNT_TABLE_OFFSET.to_be_bytes());
+    file.extend(1u32.to_be_bytes()); // clusters in the refcount table
     file.extend([0; 12]); // no snapshots
-    file.extend([0; 24]); // no features
-    file.extend(4u32.to_be_bytes()); // reference counts of 2^4 bits
+    file.extend([0; 24]); // no feature flags
+    file.extend(4u32.to_be_bytes()); // refcounts are 2^4 bits wide
     file.extend(HEADER_BYTES.to_be_bytes());
-    file.extend(EXTENSION_BACKING_FORMAT.to_be_bytes());
-    file.extend((format.len() as u32).to_be_bytes());
-    file.extend(format.bytes());
-    pad_to(&mut file, backing_offset as usize, 0); // padding, and the end of the extensions
-    file.extend(backing);
 
-    pad_to(&mut file, CLUSTER_BYTES as usize, 0);
-    file.extend((2 * CLUSTER_BYTES).to_be_bytes());
-    pad_to(&mut file, 2 * CLUSTER_BYTES as usize, 0);
-    // One block counts 32768 clusters, and the first-level table of 64 TiB needs only 16.
+    // The backing file. The zero padding also ends the list of extensions.
+    file.extend(EXTENSION_BACKING_FORMAT.to_be_bytes());
+    file.extend((backing_format.len() as u32).to_be_bytes());
+    file.extend(backing_format.bytes());
+    pad_to(&mut file, BACKING_NAME_OFFSET as usize, 0);
+    file.extend(backing_name);
+
+    // The refcount table needs only one entry: a block covers 32,768 clusters, and even the L1 table of a 64 TiB disk
+    // takes only 16.
+    pad_to(&mut file, REFCOUNT_TABLE_OFFSET as usize, 0);
+    file.extend(REFCOUNT_BLOCK_OFFSET.to_be_bytes());
+    pad_to(&mut file, REFCOUNT_BLOCK_OFFSET as usize, 0);
     for _ in 0..clusters {
         file.extend(1u16.to_be_bytes());
     }
+
+    // The rest of the refcount block, and the empty L1 table.
     pad_to(&mut file, (clusters * CLUSTER_BYTES) as usize, 0);
     file
 }

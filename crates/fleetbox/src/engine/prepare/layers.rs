@@ -1,5 +1,8 @@
-//! Owns keeping a chain of layers short enough for every VMM, by merging its upper layers into one. It must not
-//! change a layer: others have links to it.
+//! Keeps a root disk's chain of qcow2 layers short enough for every VMM, by merging the upper layers into one.
+//!
+//! A *layer* is a read-only overlay between the raw image and a VM's own disk. Each snapshot or image build adds one,
+//! but cloud-hypervisor limits the length of a chain. Other directories have hard links to the existing layers, so a
+//! merge always writes a new file and never changes a layer.
 
 use std::path::{Path, PathBuf};
 
@@ -12,78 +15,100 @@ use crate::disk::qcow2::{DiskChain, WritableChain};
 use crate::store::optional;
 use crate::sys::{nofollow, random};
 
-/// cloud-hypervisor opens ten qcow2 files above an image (`MAX_NESTING_DEPTH`), and one is the VM's own disk.
+/// cloud-hypervisor opens at most ten qcow2 files above an image (`MAX_NESTING_DEPTH`), and one is the VM's own disk.
 const LAYERS_MAX: usize = 9;
-/// The lowest layers are not merged: they are those of images and golden snapshots, which are large and shared.
+/// How many of the lowest layers are never merged. They belong to derived images and golden snapshots, so they are
+/// large and widely shared.
 const LAYERS_KEPT: usize = 4;
 const CHUNK_BYTES_MAX: u64 = 64 << 10;
 
-/// The name of a new layer.
+/// Generates a random file name for a new layer.
 pub(crate) fn new_name() -> Result<String> {
     Ok(format!("layer-{}.qcow2", random::hex::<8>()?))
 }
 
-/// Returns layers that make the same disk on `image`, and are few enough. They are files in `dir`, the topmost first.
-/// Those that were merged are removed from there. `root` is the state directory.
+/// Returns a chain with the same content as `layers`, but no more than [`LAYERS_MAX`] files.
+///
+/// Both chains are lists of file names in `dir`, topmost first, on top of the raw `image`. The merged layers are
+/// removed from `dir`.
 pub(crate) async fn shorten(
-    root: &Path,
+    state_dir: &Path,
     image: &Path,
     dir: &Path,
     layers: Vec<String>,
 ) -> Result<Vec<String>> {
-    // The layers of a VM without an image are no disks.
+    // The fake backend has no image, and its layers are not qcow2 files.
     if layers.len() <= LAYERS_MAX || image.as_os_str().is_empty() {
         return Ok(layers);
     }
-    let (root, image, dir) = (root.to_owned(), image.to_owned(), dir.to_owned());
+
+    let state_dir = state_dir.to_owned();
+    let image = image.to_owned();
+    let dir = dir.to_owned();
     work::run("merge layers", move |cancel| {
-        let (upper, kept) = layers.split_at(layers.len() - LAYERS_KEPT);
-        let short: Vec<String> = std::iter::once(new_name()?).chain(kept.iter().cloned()).collect();
-        let open = |names: &[String]| {
+        let open_chain = |names: &[String]| {
             let files: Vec<PathBuf> = names.iter().map(|name| dir.join(name)).collect();
-            DiskChain::open(&root, &image, &files)
+            DiskChain::open(&state_dir, &image, &files)
         };
-        let (long, merged) = (open(&layers)?, dir.join(&short[0]));
-        disk::create_overlay_on_layer(&merged, &kept[0], long.length_bytes())?;
-        merge(&long, upper.len(), open(&short)?, &merged, cancel)?;
-        upper.iter().try_for_each(|name| optional::remove_file(&dir.join(name)))?;
-        Ok(short)
+        let (upper, kept) = layers.split_at(layers.len() - LAYERS_KEPT);
+        let merged_name = new_name()?;
+        let merged_path = dir.join(&merged_name);
+        let mut new_layers = vec![merged_name];
+        new_layers.extend_from_slice(kept);
+
+        let old_chain = open_chain(&layers)?;
+        disk::create_overlay_on_layer(&merged_path, &kept[0], old_chain.length_bytes())?;
+        merge(&old_chain, upper.len(), open_chain(&new_layers)?, &merged_path, cancel)?;
+
+        for name in upper {
+            optional::remove_file(&dir.join(name))?;
+        }
+        Ok(new_layers)
     })
     .await
 }
 
-/// Writes what the `upper` layers of `long` change into `merged`, the empty topmost layer of `short`.
+/// Copies the changes in the top `upper_count` layers of `old_chain` into `merged_path`, which is the empty topmost
+/// layer of `new_chain`.
 fn merge(
-    long: &DiskChain,
-    upper: usize,
-    short: DiskChain,
-    merged: &Path,
+    old_chain: &DiskChain,
+    upper_count: usize,
+    new_chain: DiskChain,
+    merged_path: &Path,
     cancel: &Cancel,
 ) -> Result<()> {
-    let io = |e| Error::io("write", merged, e);
-    let file = nofollow::open_file(merged, OFlags::RDWR).map_err(io)?;
-    // Nothing names the file before it is whole, so one sync at the end is enough.
-    let mut short = WritableChain::new(short, file.try_clone().map_err(io)?, false).map_err(io)?;
-    let (mut wanted, mut there) =
-        (vec![0; CHUNK_BYTES_MAX as usize], vec![0; CHUNK_BYTES_MAX as usize]);
-    let mut at = 0;
-    while at < long.length_bytes() {
+    let write_error = |e| Error::io("write", merged_path, e);
+    let file = nofollow::open_file(merged_path, OFlags::RDWR).map_err(write_error)?;
+    let chain_file = file.try_clone().map_err(write_error)?;
+    // Nothing refers to the file until it is complete, so the chain need not sync. One sync at the end is enough.
+    let mut new_chain = WritableChain::new(new_chain, chain_file, false).map_err(write_error)?;
+
+    let mut old_buffer = vec![0; CHUNK_BYTES_MAX as usize];
+    let mut new_buffer = vec![0; CHUNK_BYTES_MAX as usize];
+    let mut offset = 0;
+    while offset < old_chain.length_bytes() {
         cancel.check()?;
-        let (is_changed, length) = long.is_in_upper(upper, at)?;
-        let mut length = length.min(long.length_bytes() - at);
-        if is_changed {
-            length = length.min(CHUNK_BYTES_MAX);
-            let (wanted, there) = (&mut wanted[..length as usize], &mut there[..length as usize]);
-            long.read(wanted, at)?;
-            short.read_at(there, at).map_err(io)?;
-            // A guest that trims its free space marks gigabytes as zeros, which they are already.
-            if wanted != there {
-                short.write_at(wanted, at).map_err(io)?;
-            }
+        // Both chains share their lower layers, so a range that no upper layer covers is skipped without reading it.
+        let (is_in_upper, range_bytes) = old_chain.is_in_upper(upper_count, offset)?;
+        let range_bytes = range_bytes.min(old_chain.length_bytes() - offset);
+        if !is_in_upper {
+            offset += range_bytes;
+            continue;
         }
-        at += length;
+
+        let chunk_bytes = range_bytes.min(CHUNK_BYTES_MAX);
+        let wanted = &mut old_buffer[..chunk_bytes as usize];
+        let current = &mut new_buffer[..chunk_bytes as usize];
+        old_chain.read(wanted, offset)?;
+        new_chain.read_at(current, offset).map_err(write_error)?;
+        // Only real differences are written. A guest that trims its free space marks gigabytes as zeros in an upper
+        // layer, although they already read as zeros below it.
+        if wanted != current {
+            new_chain.write_at(wanted, offset).map_err(write_error)?;
+        }
+        offset += chunk_bytes;
     }
-    file.sync_all().map_err(io)
+    file.sync_all().map_err(write_error)
 }
 
 #[cfg(test)]
@@ -99,7 +124,8 @@ mod tests {
     #[tokio::test]
     async fn a_long_chain_becomes_a_short_one_with_the_same_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, image) = (dir.path(), dir.path().join("image.raw"));
+        let dir = dir.path();
+        let image = dir.join("image.raw");
         if run(dir, "qemu-io", &["--version"]).is_none() {
             return crate::base::skip::missing("qemu-io");
         }

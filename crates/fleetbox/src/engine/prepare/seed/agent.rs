@@ -1,24 +1,32 @@
-//! The part of a seed that contains the guest agent. Every boot unpacks it into `/run`, so a guest has no copy that
-//! could be outdated or damaged.
+//! Generates the shell code that installs and starts the guest agent, for inclusion in a seed.
+//!
+//! The code contains the agent's source files, and every boot writes them to `/run`. The guest's disk therefore holds
+//! no copy that could become outdated or damaged.
 
 use super::SeedSpec;
 use crate::guest::agent::{LAUNCH, PACKAGE, UNIT};
 use crate::model::agent::{ADDRESS, MAC};
 use crate::ssh::shell_word;
 
-/// `launch.sh` with what it needs, or nothing for a VM without an agent.
+/// Returns `launch.sh`, preceded by the variables and the `write_agent_files` function that it expects. The result is
+/// empty for a VM without an agent.
 pub(super) fn shell_functions(spec: &SeedSpec<'_>) -> String {
     if !spec.has_agent {
         return String::new();
     }
-    let writes = PACKAGE
+    let write_commands = PACKAGE
         .map(|file| format!("printf %s {} >$AGENT_DIR/{}\n", shell_word(file.text), file.path));
-    let call = format!("import agent; agent.run('{MAC}', '{}', {})", ADDRESS.ip(), ADDRESS.port());
+    let python_call =
+        format!("import agent; agent.run('{MAC}', '{}', {})", ADDRESS.ip(), ADDRESS.port());
     format!(
-        "agent_mac={MAC}\nagent_call={}\nagent_unit={}\nwrite_agent_files() {{\n{}}}\n{}",
-        shell_word(&call),
+        "agent_mac={MAC}\n\
+         agent_call={}\n\
+         agent_unit={}\n\
+         write_agent_files() {{\n{}}}\n\
+         {}",
+        shell_word(&python_call),
         shell_word(UNIT.text),
-        writes.concat(),
+        write_commands.concat(),
         LAUNCH.text
     )
 }

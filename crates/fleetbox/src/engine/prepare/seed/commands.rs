@@ -1,6 +1,7 @@
-//! The commands that cloud-init runs in a guest, after it has made the user and the SSH keys.
+//! Lists the commands that cloud-init runs for fleetbox in a guest, after it has created the user and the SSH keys.
 //!
-//! Each command asks the guest what it has, never which distribution it is. The network may or may not be up by then.
+//! The scripts are in `guest/boot/`, where each one explains its purpose. They detect features rather than
+//! distributions, and cannot assume that the network is up.
 
 use serde_json::{Value, json};
 
@@ -9,29 +10,37 @@ use crate::guest::{self, Script, boot, packages};
 use crate::model::address;
 use crate::model::vz::REBOOT_MARK;
 
-/// Exists once the first boot's commands have run. cloud-init has one such directory for each instance.
+/// Exists once the first boot's commands have run. cloud-init keeps a separate directory for each instance ID, so a new
+/// instance runs them again.
 const CONFIGURED_MARK: &str = "/var/lib/cloud/instance/fleetbox-configured";
 
-/// The value of `bootcmd`, which cloud-init turns into one shell script and runs at every boot.
+/// Returns the value of the `bootcmd` key.
 pub(super) fn bootcmd(spec: &SeedSpec<'_>) -> Vec<Value> {
     let mut commands = at_every_boot(spec);
+
+    // cloud-init joins all entries into one shell script and runs it at every boot. String entries are inserted
+    // verbatim, so an `if` can span several entries.
     commands.push(json!(format!("if [ ! -e {CONFIGURED_MARK} ]; then")));
     commands.extend(at_first_boot(spec));
     commands.push(json!(["touch", CONFIGURED_MARK]));
-    // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
-    // be an empty file, and no sshd would start again.
+    // cloud-init writes the host key only once, and does not flush it. A power cut soon after the first boot would
+    // leave an empty key file, and sshd would never start again.
     commands.push(json!(["sync"]));
     commands.push(json!("fi"));
     commands
 }
 
-/// These provide what belongs to the VM or is lost in a reboot. None may repair the guest's configuration.
+/// Commands for whatever belongs to the VM itself or is lost in a reboot. They must never repair the guest's
+/// configuration, because a test may have changed it on purpose.
 fn at_every_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
     let mut commands = Vec::new();
     if !spec.mounts.is_empty() {
-        let mut mount = vec![boot::MOUNT.text];
-        mount.extend(spec.mounts.iter().flat_map(|m| [m.serial.as_str(), m.path.as_str()]));
-        commands.push(shell(guest::PYTHON, &mount));
+        let mut arguments = vec![boot::MOUNT.text];
+        for mount in &spec.mounts {
+            arguments.push(mount.serial.as_str());
+            arguments.push(mount.path.as_str());
+        }
+        commands.push(shell(guest::PYTHON, &arguments));
     }
     commands.extend([
         shell(boot::LOG_CRASHES, &[]),
@@ -41,44 +50,61 @@ fn at_every_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
     commands
 }
 
-/// These change the guest's configuration, which belongs to the test from then on.
+/// Commands that change the guest's configuration. They run only once, because it then belongs to the test.
 fn at_first_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
-    let mut commands = Vec::new();
-    let gateway6 = address::GATEWAY6.to_string();
-    let network = network_config(spec);
-    let mut nics = vec![gateway6.as_str()];
-    for (id, nic) in network["ethernets"].as_object().into_iter().flatten() {
-        nics.extend([id, nic["match"]["macaddress"].as_str().unwrap_or_default()]);
-        if !nic["mtu"].is_null() {
-            commands.push(shell(boot::NIC_NAME_POLICY, &[id]));
-        }
-    }
+    let mut commands = network_commands(spec);
     commands.extend([
-        shell(boot::NIC_NAMES, &nics),
-        shell(boot::ROUTE6, &[&gateway6]),
         shell(boot::NO_LLMNR, &[]),
         shell(boot::NO_TIME_WAIT, &[]),
         shell(boot::HOST_KEYS, &[]),
     ]);
+
     if !spec.ca_certificates.is_empty() {
+        // Linux limits one argument to 128 KiB, so each line is passed separately.
         let lines: Vec<_> = spec.ca_certificates.iter().flat_map(|text| text.lines()).collect();
         commands.push(shell(boot::CERTIFICATES, &lines));
     }
     if spec.is_labelled {
-        let line = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
-        commands.push(shell(boot::OWN_NAME, &[&line]));
+        let hostname = spec.hostname;
+        let hosts_line = format!("{} {hostname}.{} {hostname}", spec.address, address::DOMAIN);
+        commands.push(shell(boot::OWN_NAME, &[&hosts_line]));
     }
-    if spec.origin == (GuestOrigin::ForkAsNewInstance { boots_from_disk: true }) {
-        commands.extend(spec.machine_id.map(|id| shell(boot::MACHINE_ID, &[id])));
+    if spec.origin == (GuestOrigin::ForkAsNewInstance { boots_from_disk: true })
+        && let Some(machine_id) = spec.machine_id
+    {
+        commands.push(shell(boot::MACHINE_ID, &[machine_id]));
     }
     if !spec.user_data.packages.is_empty() && !spec.is_fork_as_new_instance() {
         commands.push(shell(packages::WRAP_APT, &["sh", packages::APT.text, "for-cloud-init"]));
     }
+
     let stamp = identity::stamp_of_full_boot(spec).to_string();
     commands.push(shell(guest::identity::INSTALL, &[&stamp, guest::identity::UNIT.text]));
     commands
 }
 
+/// Commands that fix up the network configuration that cloud-init has written.
+fn network_commands(spec: &SeedSpec<'_>) -> Vec<Value> {
+    let gateway6 = address::GATEWAY6.to_string();
+    let network = network_config(spec);
+
+    let mut commands = Vec::new();
+    // `nic_names.sh` takes the IPv6 gateway, followed by the ID and MAC address of each NIC.
+    let mut nic_names_arguments = vec![gateway6.as_str()];
+    for (id, nic) in network["ethernets"].as_object().into_iter().flatten() {
+        nic_names_arguments.push(id.as_str());
+        nic_names_arguments.push(nic["match"]["macaddress"].as_str().unwrap_or_default());
+        // With netplan, setting an MTU would otherwise change the NIC's name at the second boot.
+        if !nic["mtu"].is_null() {
+            commands.push(shell(boot::NIC_NAME_POLICY, &[id]));
+        }
+    }
+    commands.push(shell(boot::NIC_NAMES, &nic_names_arguments));
+    commands.push(shell(boot::ROUTE6, &[&gateway6]));
+    commands
+}
+
+/// Creates a `bootcmd` entry that runs `script`. As always with `sh -c`, the first argument becomes `$0`.
 fn shell(script: Script, arguments: &[&str]) -> Value {
     json!([&["sh", "-c", &script.code()], arguments].concat())
 }

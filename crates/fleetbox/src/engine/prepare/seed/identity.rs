@@ -1,10 +1,12 @@
-//! The part of a seed that makes sure, at every boot, that the guest's disk has this VM's identity.
+//! Generates the boot script that gives a guest's disk this VM's identity: its name, machine ID, host key and
+//! addresses.
 //!
-//! A fork starts with the disk of another VM, and cloud-init must not configure it again. The snapshot helper changes
-//! the identity when the fork is restored, but that is not always enough: a power cut may lose its writes, a fork may be
-//! booted instead of restored, and a NIC's permanent MAC address only changes in a reset. So the disk has a *stamp*, a
-//! line of JSON with the identity that its files contain. A boot compares the stamp with the one in the seed, and
-//! replaces the values that differ. The guest's side is in `guest/identity/`.
+//! A fork starts with another VM's disk, and cloud-init must not configure it again. The snapshot helper changes the
+//! identity when the fork is restored, but that is not always enough: a power cut may lose its writes, a fork may be
+//! booted instead of restored, and a NIC's permanent MAC address only changes in a reset.
+//!
+//! The disk therefore carries a *stamp*, one line of JSON that describes the identity in its files. Every boot compares
+//! that stamp with the seed's, and replaces the values that differ. The guest's code is in `guest/identity/`.
 
 use std::net::Ipv4Addr;
 
@@ -15,58 +17,68 @@ use crate::guest::identity::{BOOT, DISK};
 use crate::model::address;
 use crate::ssh::shell_word;
 
-/// The unit that a guest installs at its first boot looks for these lines, so they can never change.
+/// A systemd unit in the guest finds the script on the seed drive by these two lines. Existing guests keep the unit
+/// from their first boot, so the lines can never change.
 const SCRIPT_BEGINS: &str = "# begin of the fleetbox boot script";
 const SCRIPT_ENDS: &str = "# end of the fleetbox boot script";
 
+/// The stamp for a boot with systemd and cloud-init, as opposed to a lean boot.
 pub(super) fn stamp_of_full_boot(spec: &SeedSpec<'_>) -> Value {
     let mut nics = vec![nic_stamp(spec.mac, Some(spec.address))];
     nics.extend(spec.nics.iter().map(|nic| nic_stamp(&nic.mac, nic.address)));
     stamp(spec, spec.machine_id, &nics)
 }
 
-/// The script that `fleetbox-identity.service` runs, which also starts the guest agent.
+/// The script that `fleetbox-identity.service` runs before cloud-init. It also starts the guest agent.
 pub(super) fn script_of_full_boot(spec: &SeedSpec<'_>) -> String {
-    let functions = shell_functions(spec, &stamp_of_full_boot(spec));
-    let agent = agent::shell_functions(spec);
-    // The agent comes first, so that it is there to show why a later step has failed.
+    let identity_functions = shell_functions(spec, &stamp_of_full_boot(spec));
+    let agent_functions = agent::shell_functions(spec);
+    // The agent starts first, so that it is available for debugging if a later step fails.
     let start_agent = if spec.has_agent { "start_agent_with_systemd\n" } else { "" };
-    format!("\n{SCRIPT_BEGINS}\n{functions}{agent}{start_agent}before_cloud_init\n{SCRIPT_ENDS}\n")
+    format!(
+        "\n{SCRIPT_BEGINS}\n{identity_functions}{agent_functions}{start_agent}before_cloud_init\n{SCRIPT_ENDS}\n"
+    )
 }
 
-/// The functions that the init of a lean boot calls.
+/// The shell functions with which a lean boot's init script updates the identity.
 pub(super) fn functions_of_lean_boot(spec: &SeedSpec<'_>, machine_id: &str) -> String {
-    // That init configures the NICs from the seed, and reads no network files.
+    // The stamp lists no NICs, because that script configures them from the seed and reads no network files.
     shell_functions(spec, &stamp(spec, Some(machine_id), &[]))
 }
 
-/// `named_address` is the address that `/etc/hosts` gives the VM's own name, unless that is a loopback address.
-/// `machine_id` is null if the guest has chosen one itself.
+/// Builds a stamp. `machine_id` is `None` if the guest has chosen its own.
 fn stamp(spec: &SeedSpec<'_>, machine_id: Option<&str>, nics: &[Value]) -> Value {
-    // The guest compares stamps as text, and writes its own with sorted keys.
+    // The address that `/etc/hosts` gives the VM's own name. An unlabelled VM uses a loopback address there instead.
+    let named_address = spec.is_labelled.then_some(spec.address);
+    // The guest compares stamps as text and writes its own with sorted keys, so these keys must be sorted too.
     json!({
         "fqdn": format!("{}.{}", spec.hostname, address::DOMAIN),
         "host_key": spec.host_key_public,
         "hostname": spec.hostname,
         "instance_id": spec.instance_id,
         "machine_id": machine_id,
-        "named_address": spec.is_labelled.then_some(spec.address),
+        "named_address": named_address,
         "nics": nics,
     })
 }
 
-/// `macs` has all MAC addresses by which the guest's files may name the NIC, the current one last. Each fork adds its
-/// own, and the next boot leaves only that one.
-fn nic_stamp(mac: &str, address: Option<Ipv4Addr>) -> Value {
-    let addresses = address.map_or(json!([]), |own| json!([own, address::in_ipv6(own)]));
+/// The part of a stamp that describes one NIC.
+fn nic_stamp(mac: &str, ipv4: Option<Ipv4Addr>) -> Value {
+    let addresses = match ipv4 {
+        Some(ipv4) => json!([ipv4, address::in_ipv6(ipv4)]),
+        None => json!([]),
+    };
+    // `macs` lists every MAC address by which the guest's files may refer to this NIC, with the current one last. A
+    // restored fork appends its new address, and the next boot removes the others.
     json!({ "addresses": addresses, "macs": [mac.to_ascii_lowercase()] })
 }
 
-/// `boot.sh` with the variables that it needs.
+/// Returns `boot.sh`, preceded by the variables that it expects.
 fn shell_functions(spec: &SeedSpec<'_>, stamp: &Value) -> String {
     let stamp = stamp.to_string();
-    // A JSON string is also a string in Python.
-    let call = format!(
+    // `update_program` is the Python program that runs if the stamps differ. Its arguments are quoted with `json!`,
+    // because a JSON string is also a valid Python string.
+    let python_call = format!(
         "apply_at_boot(json.loads({}), {})",
         json!(stamp),
         json!(spec.host_key_private_openssh)
@@ -75,7 +87,7 @@ fn shell_functions(spec: &SeedSpec<'_>, stamp: &Value) -> String {
         "own_stamp={}\ninstance_id={}\nupdate_program={}\n{}",
         shell_word(&stamp),
         shell_word(spec.instance_id),
-        shell_word(&format!("{}\n{call}\n", DISK.text)),
+        shell_word(&format!("{}\n{python_call}\n", DISK.text)),
         BOOT.text
     )
 }

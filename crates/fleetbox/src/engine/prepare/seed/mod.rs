@@ -1,20 +1,24 @@
-//! Owns the seed: the `NoCloud` volume that tells a stock guest its name, user, keys and address.
-//! It must not depend on the distribution: one seed serves all.
+//! Writes a VM's *seed*: the small drive from which cloud-init gives a stock guest its name, user, keys and addresses.
 //!
-//! # What a first boot does not do
-//! With emulation Python is slow, and most of a first boot is cloud-init importing modules that find nothing to do. So
-//! the seed
-//! names the modules to run: those that this seed needs, those that run scripts of a user or an image, and
-//! `apt_configure`, without which some images have no package sources. It leaves out modules that only act on
-//! settings which this seed does not make (ntp, timezone, keyboard, locale, `disk_setup`, `ca_certs`, rsyslog,
-//! snap, lxd, puppet, chef, …), `grub_dpkg`, because the guest's boot loader is not used, and the two modules
-//! that print key fingerprints to the console. A module comes back if the caller's user data needs it.
+//! The seed is a FAT volume in cloud-init's `NoCloud` format, and is the same for every distribution. This file builds
+//! fleetbox's own cloud-config and the network configuration, and `commands` supplies the boot commands. `additions`
+//! combines that config with the caller's user data, using the tables in `modules`. `identity` and `agent` generate a
+//! script that runs before cloud-init. A lean boot has no cloud-init, so `lean` writes a different kind of seed.
 //!
-//! Every cloud-init from 20.4 on knows all these modules. An unknown name would cause a warning and a degraded state.
+//! The output of `render` is hashed into the cache keys of golden snapshots, so any change to it invalidates them.
 //!
-//! # What a later boot does not do
-//! It changes nothing that a test may have configured. A fork has the instance ID of the VM that it was made from, so
-//! cloud-init does not configure it again. `identity` gives it what must differ.
+//! # The first boot runs few modules
+//! Python is slow under emulation, and cloud-init spends most of a first boot importing modules that find nothing to
+//! do. The seed therefore lists the modules to run: the ones that it needs, the ones that run a user's or an image's
+//! scripts, and `apt_configure`, without which some images have no package sources.
+//!
+//! It leaves out the modules for settings that it does not use (ntp, timezone, keyboard, locale, `disk_setup`,
+//! `ca_certs`, rsyslog, snap, lxd, puppet, chef, …), the two that print key fingerprints to the console, and
+//! `grub_dpkg`, because the guest's boot loader is not used. A module is added back if the caller's user data needs it.
+//!
+//! # Later boots change nothing
+//! A reboot must not undo what a test has configured. A fork keeps the instance ID of the VM that it came from, so
+//! cloud-init does not configure it again either. `identity` changes only the values that must differ in a fork.
 
 mod additions;
 mod agent;
@@ -44,6 +48,8 @@ const VOLUME_BYTES: usize = 1 << 20;
 /// The label that cloud-init looks for, in upper or lower case.
 const VOLUME_LABEL: [u8; 11] = *b"CIDATA     ";
 
+// The modules for cloud-init's three stages. Every version since 20.4 knows all of them. An unknown name would cause a
+// warning, and cloud-init would report a degraded state.
 const INIT_MODULES: &[&str] = &[
     "write_files",
     "growpart",
@@ -54,7 +60,8 @@ const INIT_MODULES: &[&str] = &[
     "update_etc_hosts",
     "users_groups",
     "ssh",
-    // Fixtures are mounted when the user has a home, which a fixture may be in, and before anyone can log in.
+    // Our boot commands mount the fixtures. They come last, because a fixture may be inside the user's home directory,
+    // but they still run before anyone can log in.
     "bootcmd",
 ];
 const CONFIG_MODULES: &[&str] = &["apt_configure", "runcmd"];
@@ -68,97 +75,103 @@ const FINAL_MODULES: &[&str] = &[
     "final_message",
 ];
 
-/// What a guest's disk has been through before it first boots with its seed.
+/// Where a guest's disk comes from, which decides whether cloud-init configures it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GuestOrigin {
-    /// It is an image, which cloud-init configures.
+    /// A fresh image, which cloud-init configures.
     Image,
-    /// It comes from a snapshot of the same instance, so it is configured already.
+    /// A snapshot whose instance ID the guest keeps, so cloud-init treats it as already configured.
     Fork,
-    /// It comes from a snapshot that lacks the `identity` unit, because an earlier release has configured the guest. Only
-    /// cloud-init can give it an identity at a boot, and does so by configuring it again as a new instance.
+    /// A snapshot of a guest that an earlier release configured, and that therefore lacks the systemd unit from
+    /// `identity`. Only cloud-init can change its identity at a boot, so it is configured again as a new instance.
     ForkAsNewInstance {
-        /// Whether it boots without having been restored, so that no helper has changed its machine-id.
+        /// Whether the fork boots instead of being restored, so that no snapshot helper has changed its machine ID.
         boots_from_disk: bool,
     },
 }
 
-/// The content of one guest's seed.
+/// The settings that go into one guest's seed.
 #[derive(Debug, Clone)]
 pub(crate) struct SeedSpec<'a> {
-    /// A new id makes cloud-init configure the guest again.
+    /// A new ID makes cloud-init configure the guest again.
     pub instance_id: &'a str,
     pub hostname: &'a str,
     pub user: &'a str,
-    /// One line in the form of `authorized_keys`.
+    /// fleetbox's login key, as a line for `authorized_keys`.
     pub authorized_key: &'a str,
     /// The guest's private host key, in OpenSSH's PEM form.
     pub host_key_private_openssh: &'a str,
-    /// The public half of the host key, in one line.
+    /// The public host key, on one line.
     pub host_key_public: &'a str,
-    /// The MAC address of the guest's first interface.
+    /// The MAC address of the main NIC.
     pub mac: &'a str,
     pub address: Ipv4Addr,
-    /// The MTU of the guest's first interface, if it is not the usual one.
+    /// The MTU of the main NIC, if it differs from the default.
     pub mtu: Option<u32>,
-    /// The guest's extra interfaces.
+    /// The extra NICs.
     pub nics: Vec<PlacedNic>,
-    /// The MAC address of the interface by which a Mac reaches the guest, if it has one.
+    /// The MAC address of the NIC through which a macOS host reaches the guest, if there is one.
     pub host_mac: Option<&'a str>,
-    /// The mounts, in the order in which they are made.
+    /// The host directories to mount, in order.
     pub mounts: Vec<Mount>,
-    /// Certificates in PEM form that the guest trusts, too.
+    /// Additional CA certificates for the guest to trust, in PEM form.
     pub ca_certificates: &'a [String],
     /// The URL of the proxy that the guest's programs use.
     pub proxy: Option<&'a str>,
-    /// What the caller adds.
+    /// The caller's own cloud-init settings.
     pub user_data: UserData,
     pub origin: GuestOrigin,
-    /// The guest's machine-id, unless it chooses one itself.
+    /// The value for `/etc/machine-id`, or `None` to let the guest choose.
     pub machine_id: Option<&'a str>,
-    /// Whether the host name is a label. A service that listens at it must be reached by the other members.
+    /// Whether the host name is a label that the user gave the VM. The guest then resolves that name to its cluster
+    /// address rather than to loopback, so that other members can reach a service that listens on it.
     pub is_labelled: bool,
     pub has_agent: bool,
 }
 
 impl SeedSpec<'_> {
-    /// Whether cloud-init takes the guest for a new one, although it has already applied the caller's user data.
+    /// Whether cloud-init treats the guest as new, although it has already applied the caller's user data.
     fn is_fork_as_new_instance(&self) -> bool {
         matches!(self.origin, GuestOrigin::ForkAsNewInstance { .. })
     }
 }
 
-/// Renders the files for a guest, each with its name. JSON is also YAML, and needs no escaping by hand.
+/// Renders cloud-init's files, as pairs of name and content. cloud-init expects YAML, but JSON is valid YAML and
+/// needs no manual escaping.
 pub(crate) fn render(spec: &SeedSpec<'_>) -> Vec<(&'static str, String)> {
     let meta_data = json!({
         "instance-id": spec.instance_id,
         "local-hostname": spec.hostname,
     });
-    let added = SeedAdditions::new(own_cloud_config(spec), spec);
+    let additions = SeedAdditions::new(own_cloud_config(spec), spec);
     let mut files = vec![
         ("meta-data", format!("{meta_data:#}\n")),
-        (USER_DATA, added.user_data()),
+        (USER_DATA, additions.user_data()),
         ("network-config", format!("{:#}\n", network_config(spec))),
     ];
-    files.extend(added.vendor_data().map(|text| ("vendor-data", text)));
+    if let Some(vendor_data) = additions.vendor_data() {
+        files.push(("vendor-data", vendor_data));
+    }
     files
 }
 
-/// What the caller must know about keys that will not count.
+/// Warns about keys in the caller's user data that will have no effect.
 pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
     SeedAdditions::new(own_cloud_config(spec), spec).warnings()
 }
 
+/// Builds fleetbox's own cloud-config, before it is adapted to the caller's user data.
 fn own_cloud_config(spec: &SeedSpec<'_>) -> Value {
-    let mut modules: Vec<Value> = INIT_MODULES.iter().copied().map(module_entry).collect();
+    let mut init_modules: Vec<Value> = INIT_MODULES.iter().copied().map(module_entry).collect();
     if !spec.ca_certificates.is_empty() {
-        modules.insert(1, "ca_certs".into());
+        init_modules.insert(1, "ca_certs".into());
     }
-    let kind = KeyKind::of(spec.host_key_public).name();
-    let mut data = json!({
+
+    let key_kind = KeyKind::of(spec.host_key_public).name();
+    let mut config = json!({
         "hostname": spec.hostname,
         "fqdn": format!("{}.{}", spec.hostname, address::DOMAIN),
-        // Red Hat's family would take the FQDN as the host name.
+        // Red Hat and its derivatives would otherwise use the FQDN as the host name.
         "prefer_fqdn_over_hostname": false,
         // cloud-init adds the guest's own name to /etc/hosts and leaves the rest of the file alone.
         "manage_etc_hosts": "localhost",
@@ -170,77 +183,89 @@ fn own_cloud_config(spec: &SeedSpec<'_>) -> Value {
             "lock_passwd": true,
             "ssh_authorized_keys": [spec.authorized_key],
         }],
+        // Replace the image's host keys with the one that fleetbox has generated and pinned.
         "ssh_deletekeys": true,
-        "ssh_genkeytypes": [kind],
+        "ssh_genkeytypes": [key_kind],
         "ssh_keys": {
-            format!("{kind}_private"): spec.host_key_private_openssh,
-            format!("{kind}_public"): spec.host_key_public,
+            format!("{key_kind}_private"): spec.host_key_private_openssh,
+            format!("{key_kind}_public"): spec.host_key_public,
         },
         "bootcmd": commands::bootcmd(spec),
-        "cloud_init_modules": modules,
+        "cloud_init_modules": init_modules,
         "cloud_config_modules": CONFIG_MODULES,
         "cloud_final_modules": FINAL_MODULES,
     });
+
     if spec.origin == GuestOrigin::Fork {
-        // cloud-init remembers the original's name. It would take this one for a change, and overwrite a test's name.
-        data["preserve_hostname"] = true.into();
+        // cloud-init remembers the original VM's host name. It would take the fork's name for a change, and overwrite
+        // any name that a test has set.
+        config["preserve_hostname"] = true.into();
     }
     if !spec.ca_certificates.is_empty() {
-        data["ca_certs"] = json!({ "trusted": spec.ca_certificates });
+        config["ca_certs"] = json!({ "trusted": spec.ca_certificates });
     }
     if let Some(url) = spec.proxy {
-        data["apt"] = json!({ "http_proxy": url, "https_proxy": url });
-        data["write_files"] = proxy_files(url, spec.address);
+        config["apt"] = json!({ "http_proxy": url, "https_proxy": url });
+        config["write_files"] = proxy_files(url, spec.address);
     }
-    data
+    config
 }
 
-/// A module as an entry of one of cloud-init's lists.
+/// Turns a module name into an entry for one of cloud-init's module lists.
 fn module_entry(name: &str) -> Value {
-    // By default this one rewrites /etc/hosts at every boot.
+    // By default, this module would rewrite /etc/hosts at every boot.
     if name == "update_etc_hosts" { json!([name, "once-per-instance"]) } else { name.into() }
 }
 
-/// The files that give commands the proxy's variables. sudo keeps only variables that it is told to keep.
-fn proxy_files(url: &str, address: Ipv4Addr) -> Value {
-    let members = format!("{address}/{}", address::PREFIX_LENGTH);
-    let members6 = format!("{}/{}", address::in_ipv6(address), address::PREFIX_LENGTH6);
-    let direct = format!("localhost,127.0.0.1,{members},{members6},.{}", address::DOMAIN);
-    let (mut variables, mut names) = (String::new(), Vec::new());
-    for (name, value) in [("http_proxy", url), ("https_proxy", url), ("no_proxy", &direct)] {
-        for name in [name.to_owned(), name.to_uppercase()] {
-            variables.extend([&name, "=", value, "\n"]);
-            names.push(name);
+/// Returns `write_files` entries that set the proxy variables for all commands. Traffic within the cluster bypasses the
+/// proxy.
+fn proxy_files(url: &str, own_address: Ipv4Addr) -> Value {
+    let subnet4 = format!("{own_address}/{}", address::PREFIX_LENGTH);
+    let subnet6 = format!("{}/{}", address::in_ipv6(own_address), address::PREFIX_LENGTH6);
+    let no_proxy = format!("localhost,127.0.0.1,{subnet4},{subnet6},.{}", address::DOMAIN);
+
+    let mut assignments = Vec::new();
+    let mut names = Vec::new();
+    for (name, value) in [("http_proxy", url), ("https_proxy", url), ("no_proxy", &no_proxy)] {
+        for spelling in [name.to_owned(), name.to_uppercase()] {
+            assignments.push(format!("{spelling}={value}\n"));
+            names.push(spelling);
         }
     }
-    let kept = format!("Defaults env_keep += \"{}\"\n", names.join(" "));
+    let environment = assignments.concat();
+    // sudo drops all variables that it is not told to keep.
+    let sudoers = format!("Defaults env_keep += \"{}\"\n", names.join(" "));
     json!([
-        { "path": "/etc/environment", "content": variables, "append": true },
-        { "path": "/etc/sudoers.d/fleetbox-proxy", "content": kept, "permissions": "0440" },
+        { "path": "/etc/environment", "content": environment, "append": true },
+        { "path": "/etc/sudoers.d/fleetbox-proxy", "content": sudoers, "permissions": "0440" },
     ])
 }
 
+/// Builds the `network-config` file, in cloud-init's version 2 format.
 fn network_config(spec: &SeedSpec<'_>) -> Value {
-    let mut ethernets = json!({ "primary": ethernet(spec.mac, Some(spec.address), spec.mtu) });
-    let primary = &mut ethernets["primary"];
-    // Older versions of cloud-init do not know "default" here. Newer ones deprecate `gateway6`, which degrades their state.
+    let mut primary = ethernet(spec.mac, Some(spec.address), spec.mtu);
+    // The default routes are spelled out. Older cloud-init versions do not understand `to: default`, and newer ones
+    // report a degraded state for the deprecated `gateway6`.
     primary["routes"] = json!([
         { "to": "0.0.0.0/0", "via": address::GATEWAY },
         { "to": "::/0", "via": address::GATEWAY6 },
     ]);
-    // Newer ones write an empty list for a protocol without name servers, which ifupdown refuses.
+    // Both protocols need a name server. Newer versions would otherwise write an empty list, which ifupdown rejects.
     primary["nameservers"] = json!({
         "addresses": [address::GATEWAY.to_string(), address::GATEWAY6.to_string()],
         "search": [address::DOMAIN],
     });
-    for (place, nic) in (1..).zip(&spec.nics) {
-        let further = &mut ethernets[format!("nic{place}")];
-        *further = ethernet(&nic.mac, nic.address, nic.mtu);
-        // No boot waits for an interface that a test may use in its own way.
-        further["optional"] = json!(true);
+    let mut ethernets = json!({ "primary": primary });
+
+    for (number, nic) in (1..).zip(&spec.nics) {
+        let mut extra = ethernet(&nic.mac, nic.address, nic.mtu);
+        // A test may reconfigure an extra NIC as it likes, so the boot must not wait for it.
+        extra["optional"] = json!(true);
+        ethernets[format!("nic{number}")] = extra;
     }
+
     if let Some(mac) = spec.host_mac {
-        // The Mac gives it an address. Names and other networks are still reached through the cluster's gateway.
+        // macOS assigns this NIC's address by DHCP. DNS and all other traffic still use the cluster's gateway.
         ethernets["host"] = json!({
             "match": { "macaddress": mac },
             "dhcp4": true,
@@ -252,18 +277,18 @@ fn network_config(spec: &SeedSpec<'_>) -> Value {
     json!({ "version": 2, "ethernets": ethernets })
 }
 
-/// An interface with that address in both protocols.
-fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
+/// Configures a NIC statically, with `ipv4` and the corresponding IPv6 address.
+fn ethernet(mac: &str, ipv4: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
     let mut interface = json!({
         "match": { "macaddress": mac.to_ascii_lowercase() },
         "dhcp4": false,
         "dhcp6": false,
         "accept-ra": false,
     });
-    if let Some(address) = address {
+    if let Some(ipv4) = ipv4 {
         interface["addresses"] = json!([
-            format!("{address}/{}", address::PREFIX_LENGTH),
-            format!("{}/{}", address::in_ipv6(address), address::PREFIX_LENGTH6),
+            format!("{ipv4}/{}", address::PREFIX_LENGTH),
+            format!("{}/{}", address::in_ipv6(ipv4), address::PREFIX_LENGTH6),
         ]);
     }
     if let Some(mtu) = mtu {
@@ -272,9 +297,10 @@ fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
     interface
 }
 
-/// Writes the volume at `path`, as a whole or not at all. Only its owner can read it, because it has a private key.
+/// Writes the seed to `path` atomically. It contains a private key, so only its owner can read it.
 pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
-    // The guest searches the bare drive for the script. The first file of a new volume is in one piece, and found soonest.
+    // A hardened guest may be unable to mount FAT, so it searches the raw drive for this script. As the first file of a
+    // new volume, the script is stored contiguously and near the start.
     let mut files = vec![("fleetbox.sh", identity::script_of_full_boot(spec))];
     files.extend(render(spec));
     let volume = fat_volume(&files).map_err(|e| {
@@ -284,10 +310,12 @@ pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
     write_atomic(path, &volume)
 }
 
+/// Builds a FAT file system in memory that contains these files.
 fn fat_volume(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; VOLUME_BYTES]);
     let options = fatfs::FormatVolumeOptions::new().volume_label(VOLUME_LABEL);
     fatfs::format_volume(&mut disk, options)?;
+
     let volume = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
     for (name, text) in files {
         let mut file = volume.root_dir().create_file(name)?;
@@ -357,7 +385,8 @@ mod tests {
         let plain = own_cloud_config(&spec());
         assert!(!plain["cloud_init_modules"].as_array().unwrap().contains(&json!("ca_certs")));
         assert_eq!((&plain["apt"], &plain["write_files"]), (&json!(null), &json!(null)));
-        let (own, url) = (["PEM".to_owned()], "http://proxy:3128");
+        let own = ["PEM".to_owned()];
+        let url = "http://proxy:3128";
         let data =
             own_cloud_config(&SeedSpec { ca_certificates: &own, proxy: Some(url), ..spec() });
         assert!(data["cloud_init_modules"].as_array().unwrap().contains(&json!("ca_certs")));

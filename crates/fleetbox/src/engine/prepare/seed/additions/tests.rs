@@ -1,5 +1,5 @@
-//! Owns the tests that hold seeds against cloud-init's own reader, schema and examples. `./check` unpacks the distribution's
-//! package.
+//! Checks generated seeds against cloud-init's own parser, schema and examples. `./check` unpacks the distribution's
+//! cloud-init package for these tests.
 
 use std::io::{Seek, Write};
 use std::path::PathBuf;
@@ -73,7 +73,8 @@ fn an_example_means_in_a_seed_what_it_means_alone() {
     let Some((alone, seeded)) = cloud_init(&texts).zip(cloud_init(&seeds)) else { return };
     assert!(texts.len() > 35, "{} examples", texts.len());
     for ((text, alone), seeded) in texts.iter().zip(alone).zip(seeded) {
-        let (config, warned) = (&seeded["config"], warnings(&with(text)).concat());
+        let config = &seeded["config"];
+        let warned = warnings(&with(text)).concat();
         assert_eq!(seeded["others"], alone["others"], "{text}");
         assert!(seeded["valid"] == true || alone["valid"] == false, "{text}");
         assert!(config["hostname"] == "web" && config["users"][0]["name"] == "fleetbox", "{text}");
