@@ -1,5 +1,8 @@
-//! Owns the published images that have an alias: a pinned URL and checksum for each architecture. It must not fetch
-//! anything, nor know what is cached.
+//! Looks up the image names that are built into fleetbox. Nothing here downloads an image or reads the cache.
+//!
+//! - An *alias* such as `debian-12` comes from `catalog.json`. For each architecture, it is *pinned* to the URL and
+//!   checksum of one dated image. Its *synonym* is the release's code name, such as `bookworm`.
+//! - A *short name* such as `rocky-9` comes from `links.json`, and is only an abbreviation for a URL.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,20 +15,33 @@ use crate::base::error::{Error, ErrorKind};
 use crate::base::text::nearest;
 use crate::model::spec::Arch;
 
-/// The catalog is a file of its own, so that a refresh (`cargo xtask catalog`) changes no code. Each image is pinned to
-/// a dated snapshot and to the published checksum of the file at its URL.
+/// The catalog is a separate file, so that updating the pins (`cargo xtask catalog`) changes no code.
 const CATALOG: &str = include_str!("catalog.json");
 
-/// How long before its end of life an image is announced.
+/// How long before an image's end of life its users start to get a warning.
 const NOTICE_PERIOD: Duration = Duration::from_hours(90 * 24);
+/// How much of an unknown name is quoted in its error.
+const QUOTED_CHARS_MAX: usize = 80;
 
-/// One published distribution.
+/// The catalog's entries, by alias.
+static ENTRIES: LazyLock<BTreeMap<String, Distribution>> = LazyLock::new(|| {
+    serde_json::from_str(CATALOG).expect("catalog.json is part of this build and covered by a test")
+});
+
+/// The URLs by short name and architecture. Most of these publishers remove a dated image after a few months, so their
+/// URLs point to the latest image. No test boots these images.
+static SHORT_NAME_URLS: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(|| {
+    serde_json::from_str(include_str!("links.json")).expect("a test reads links.json")
+});
+
+/// One release of a distribution, as stored in `catalog.json`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Distribution {
     synonym: String,
     /// The last day of free security updates, from distro-info-data.
     end_of_life: String,
+    /// The publisher's dated version, such as `20261006-2623`.
     snapshot: String,
     amd64: PinnedImage,
     arm64: PinnedImage,
@@ -38,10 +54,11 @@ struct PinnedImage {
     checksum: Checksum,
 }
 
-/// A published image for one architecture.
+/// The image that an alias is pinned to on one architecture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PublishedImage {
     pub alias: &'static str,
+    /// The publisher's dated version.
     pub snapshot: &'static str,
     pub url: &'static str,
     pub checksum: &'static Checksum,
@@ -55,52 +72,45 @@ pub(super) struct CurrentImage {
 }
 
 impl PublishedImage {
-    /// Beside its dated directories, Debian has `latest` and Ubuntu has `release`. The file names in there have no date.
+    /// Derives the location of the publisher's newest image from the pinned URL.
     pub(super) fn current(&self) -> CurrentImage {
         let (base, dated_name) = self
             .url
             .split_once(&format!("/{}/", self.snapshot))
             .expect("a test checks that each URL has its snapshot's directory");
-        let dir = if self.snapshot.starts_with("release-") { "release" } else { "latest" };
+
+        // Next to the dated directories, Ubuntu has one called `release` and Debian has one called `latest`. The file
+        // names in them contain no date.
+        let is_ubuntu = self.snapshot.starts_with("release-");
+        let dir = if is_ubuntu { "release" } else { "latest" };
         let file_name = dated_name.replace(&format!("-{}", self.snapshot), "");
-        let (kind, _) = self.checksum.parts();
+        let (algorithm, _) = self.checksum.parts();
         CurrentImage {
             image_url: format!("{base}/{dir}/{file_name}"),
-            checksums_url: format!("{base}/{dir}/{}SUMS", kind.to_uppercase()),
+            checksums_url: format!("{base}/{dir}/{}SUMS", algorithm.to_uppercase()),
             file_name,
         }
     }
 }
 
-static ENTRIES: LazyLock<BTreeMap<String, Distribution>> = LazyLock::new(|| {
-    serde_json::from_str(CATALOG).expect("catalog.json is part of this build and covered by a test")
-});
-
-/// Short names for URLs, by architecture. Most of these publishers remove a dated image after some months, so their URLs
-/// lead to the latest one. No test boots these images.
-static SHORT_NAME_URLS: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(|| {
-    serde_json::from_str(include_str!("links.json")).expect("a test reads links.json")
-});
-
-/// The URL that a short name stands for.
 pub(super) fn short_name_url(name: &str, arch: Arch) -> Option<&'static str> {
     SHORT_NAME_URLS.get(name)?.get(arch.as_str()).copied()
 }
 
-/// All aliases, in order.
+/// Lists all aliases, in alphabetical order.
 pub(super) fn aliases() -> impl Iterator<Item = &'static str> + use<> {
     ENTRIES.keys().map(String::as_str)
 }
 
-/// The alias that a name stands for: `bookworm` is `debian-12`. An unknown name is returned as it is.
+/// Turns a synonym into its alias, such as `bookworm` into `debian-12`. Any other name is returned unchanged.
 pub(super) fn canonical(name: &str) -> &str {
-    ENTRIES
-        .iter()
-        .find(|(_, entry)| entry.synonym == name)
-        .map_or(name, |(alias, _)| alias.as_str())
+    match ENTRIES.iter().find(|(_, entry)| entry.synonym == name) {
+        Some((alias, _)) => alias.as_str(),
+        None => name,
+    }
 }
 
-/// The published image of a canonical alias.
+/// Finds the image that an alias is pinned to. A synonym must go through [`canonical`] first.
 pub(super) fn find(alias: &str, arch: Arch) -> Option<PublishedImage> {
     let (alias, entry) = ENTRIES.get_key_value(alias)?;
     let pinned = match arch {
@@ -119,35 +129,44 @@ pub(super) fn end_of_life(alias: &str) -> Option<String> {
     Some(ENTRIES.get(alias)?.end_of_life.clone())
 }
 
-/// The warning for a canonical alias that is near or past its end of life.
+/// Returns a warning if the alias is near or past its end of life.
 pub(super) fn age_warning(alias: &str, now: SystemTime) -> Option<String> {
     let day = end_of_life(alias)?;
     let end = humantime::parse_rfc3339(&format!("{day}T23:59:59Z")).ok()?;
-    let what = match end.duration_since(now) {
-        Ok(left) if left > NOTICE_PERIOD => return None,
+    let problem = match end.duration_since(now) {
+        Ok(remaining) if remaining > NOTICE_PERIOD => return None,
         Ok(_) => format!("reaches its end of life on {day}"),
         Err(_) => format!("reached its end of life on {day}, so installing packages may fail"),
     };
-    let family = alias.split('-').next()?;
-    let newest = aliases().filter(|other| other.starts_with(family)).last()?;
+
+    let distribution = alias.split('-').next()?;
+    let newest = aliases().filter(|other| other.starts_with(distribution)).last()?;
     let remedy = if newest == alias { "a newer release" } else { newest };
-    Some(format!("{alias} {what}; consider {remedy}"))
+    Some(format!("{alias} {problem}; consider {remedy}"))
 }
 
-/// The error for a name that no image has. The hint suggests a similar name from the catalog or from `local`.
-pub(super) fn unknown_image_error(name: &str, local: &[String]) -> Error {
-    let shown: String = name.chars().take(80).collect();
-    let published = ENTRIES.iter().flat_map(|(alias, entry)| [alias, &entry.synonym]);
-    let links = || SHORT_NAME_URLS.keys().copied().filter(|link| *link != name);
-    let mut known: Vec<&str> = links().collect();
-    known.extend(published.chain(local).map(String::as_str));
-    let hint = if let Some(near) = nearest(&shown, known.into_iter()) {
-        format!("did you mean {near}?")
+/// Creates the error for an unknown image name. The hint suggests a similar built-in or local name if there is one.
+pub(super) fn unknown_image_error(name: &str, local_names: &[String]) -> Error {
+    let quoted: String = name.chars().take(QUOTED_CHARS_MAX).collect();
+    // `name` can be a short name that has no URL for the requested architecture. It is not suggested back to the user.
+    let short_names: Vec<&str> =
+        SHORT_NAME_URLS.keys().copied().filter(|short_name| *short_name != name).collect();
+
+    let mut candidates = short_names.clone();
+    for (alias, entry) in &*ENTRIES {
+        candidates.push(alias.as_str());
+        candidates.push(entry.synonym.as_str());
+    }
+    candidates.extend(local_names.iter().map(String::as_str));
+
+    let hint = if let Some(similar) = nearest(&quoted, candidates.into_iter()) {
+        format!("did you mean {similar}?")
     } else {
-        let all: Vec<&str> = aliases().chain(links()).collect();
-        format!("use one of {}, a URL, or a path with a slash in it", all.join(", "))
+        let mut built_in: Vec<&str> = aliases().collect();
+        built_in.extend(short_names);
+        format!("use one of {}, a URL, or a path with a slash in it", built_in.join(", "))
     };
-    Error::new(ErrorKind::UnknownImage, format!("no image named \"{}\"", shown.escape_debug()))
+    Error::new(ErrorKind::UnknownImage, format!("no image named \"{}\"", quoted.escape_debug()))
         .hint(hint)
 }
 

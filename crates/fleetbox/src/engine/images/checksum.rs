@@ -1,11 +1,11 @@
-//! Owns the checksums that pin a download, and computing them. It must not know where the bytes come from.
+//! Parses the checksum that a download must have, and computes the actual checksum while the bytes arrive.
 
 use ring::digest::{Context, SHA256, SHA512};
 use serde::Deserialize;
 
 use crate::base::text::hex;
 
-/// The checksum that a file must have, in lowercase hex.
+/// A file's checksum, in lowercase hex.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Checksum {
@@ -15,19 +15,21 @@ pub(crate) enum Checksum {
 }
 
 impl Checksum {
-    /// Reads the fragment of a URL: `sha256=` or `sha512=`, and the digits.
+    /// Parses a URL fragment of the form `sha256=DIGITS` or `sha512=DIGITS`.
     pub(super) fn parse(fragment: &str) -> Option<Self> {
-        let (kind, digits) = fragment.split_once('=')?;
-        let digits = Some(digits.to_ascii_lowercase())
-            .filter(|it| it.bytes().all(|b| b.is_ascii_hexdigit()))?;
-        match (kind, digits.len()) {
+        let (algorithm, digits) = fragment.split_once('=')?;
+        if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        let digits = digits.to_ascii_lowercase();
+        match (algorithm, digits.len()) {
             ("sha256", 64) => Some(Self::Sha256(digits)),
             ("sha512", 128) => Some(Self::Sha512(digits)),
             _ => None,
         }
     }
 
-    /// The name of the kind, and the digits.
+    /// Returns the algorithm's name and the hex digits.
     pub(super) fn parts(&self) -> (&'static str, &str) {
         match self {
             Self::Sha256(digits) => ("sha256", digits),
@@ -36,31 +38,38 @@ impl Checksum {
     }
 }
 
-/// Computes a file's SHA-256, which is its identity in the cache, and the kind of checksum that pins it. ring's code is
-/// assembly, so this is fast in a user's debug build, too.
+/// Hashes a download in one pass. It always computes the SHA-256, which identifies the content in the cache, and adds
+/// the SHA-512 if the expected checksum is of that kind.
+///
+/// ring's hash functions are written in assembly, so they are fast even in a user's debug build.
 pub(super) struct DownloadHasher {
     sha256: Context,
     sha512: Option<Context>,
 }
 
 impl DownloadHasher {
-    pub(super) fn new(pinned: Option<&Checksum>) -> Self {
-        let sha512 = matches!(pinned, Some(Checksum::Sha512(_))).then(|| Context::new(&SHA512));
+    pub(super) fn new(expected: Option<&Checksum>) -> Self {
+        let sha512 = match expected {
+            Some(Checksum::Sha512(_)) => Some(Context::new(&SHA512)),
+            Some(Checksum::Sha256(_)) | None => None,
+        };
         Self { sha256: Context::new(&SHA256), sha512 }
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
-        std::iter::once(&mut self.sha256)
-            .chain(&mut self.sha512)
-            .for_each(|hash| hash.update(bytes));
+        self.sha256.update(bytes);
+        if let Some(sha512) = &mut self.sha512 {
+            sha512.update(bytes);
+        }
     }
 
-    /// The SHA-256, and the checksum of the pinned kind.
+    /// Returns the SHA-256 in hex, and the checksum to compare with the expected one.
     pub(super) fn finish(self) -> (String, Checksum) {
-        let digits = |hash: Context| hex(hash.finish().as_ref());
-        let sha256 = digits(self.sha256);
-        let pinned =
-            self.sha512.map_or(Checksum::Sha256(sha256.clone()), |it| Checksum::Sha512(digits(it)));
-        (sha256, pinned)
+        let sha256 = hex(self.sha256.finish().as_ref());
+        let checksum = match self.sha512 {
+            Some(sha512) => Checksum::Sha512(hex(sha512.finish().as_ref())),
+            None => Checksum::Sha256(sha256.clone()),
+        };
+        (sha256, checksum)
     }
 }

@@ -1,5 +1,7 @@
-//! Owns the names and versions of images that are imported or built on this host, and replacing an older one by a newer
-//! one. It must not read the content of an image.
+//! Imports a user's disk image into the cache under a name.
+//!
+//! Each import creates a new version, because VMs may be running on the previous one. This file also removes the
+//! versions that are no longer needed, and ensures that a derived image and a cached disk never share a name.
 
 use std::path::Path;
 
@@ -13,6 +15,8 @@ use crate::disk::image::CachedImage;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
+/// Imports the file at `path` as the newest version of `alias`. With `with_backing`, the backing files of a qcow2 image
+/// are read too.
 pub(crate) async fn import_at(
     paths: &Paths,
     path: &Path,
@@ -25,25 +29,34 @@ pub(crate) async fn import_at(
     check_alias(alias)?;
     check_not_derived(paths, alias)?;
     let (path, metadata) = resolve::check_local_file(path)?;
-    let turn = CacheSlot::new(paths, alias, "build", arch);
-    let _turn = turn.lock_for_writing(&format!("is creating {alias}"), progress).await?;
-    let snapshot = cache::next_version(paths, alias, arch);
-    let slot = CacheSlot::new(paths, alias, &snapshot, arch);
-    let held = slot.lock_for_writing(&format!("is importing {alias}"), progress).await?;
-    let digest = cache::file_identity(&path, &metadata);
-    let record = ImageRecord::new(DiskOrigin::Imported, alias, &snapshot, arch);
+
+    // The version "build" never holds a disk. Imports and builds lock it to take turns, so that two of them cannot
+    // choose the same version for one name.
+    let name_slot = CacheSlot::new(paths, alias, "build", arch);
+    let _name_lock = name_slot.lock_for_writing(&format!("is creating {alias}"), progress).await?;
+    let version = cache::next_version(paths, alias, arch);
+    let slot = CacheSlot::new(paths, alias, &version, arch);
+    let slot_lock = slot.lock_for_writing(&format!("is importing {alias}"), progress).await?;
+
+    let record = ImageRecord {
+        digest: cache::file_identity(&path, &metadata),
+        ..ImageRecord::new(DiskOrigin::Imported, alias, &version, arch)
+    };
     let store = if with_backing { download::store_chain } else { download::store };
-    let (thread_slot, sink) = (slot.clone(), progress.clone());
+    let thread_slot = slot.clone();
+    let thread_progress = progress.clone();
     let image = work::run("import an image", move |cancel| {
-        let _held = held;
-        store(&thread_slot, &path, ImageRecord { digest, ..record }, &sink, cancel)
+        // The thread owns the lock, because it may still be writing after this future is dropped.
+        let _slot_lock = slot_lock;
+        store(&thread_slot, &path, record, &thread_progress, cancel)
     })
     .await?;
+
     remove_older_versions(paths, alias, arch, &slot)?;
     Ok(image)
 }
 
-/// Removes the local images that a newer one of the same name replaces, except those in use.
+/// Removes the built and imported versions of `alias` other than `newest`, unless they are in use.
 pub(super) fn remove_older_versions(
     paths: &Paths,
     alias: &str,
@@ -58,24 +71,26 @@ pub(super) fn remove_older_versions(
     })
 }
 
-/// Refuses a name that a derived image has: the derived image would hide the other one.
+/// Rejects the name of a derived image. Derived images are resolved first, so it would hide the new image.
 pub(super) fn check_not_derived(paths: &Paths, alias: &str) -> Result<()> {
-    check_free(alias, "a derived image", !layer::has_name(paths, alias))
+    if layer::has_name(paths, alias) {
+        return Err(name_taken_error(alias, "a derived image"));
+    }
+    Ok(())
 }
 
-/// Refuses a name for a derived image if a cached or published image has it.
+/// Rejects a name for a derived image if a cached or published image already has it.
 pub(crate) fn check_derived_name(paths: &Paths, name: &str) -> Result<()> {
     check_custom_name(name)?;
-    let is_free = cache::all(paths).iter().all(|(_, record)| record.reference != name);
-    check_free(name, "another image", is_free)
+    if cache::all(paths).iter().any(|(_, record)| record.reference == name) {
+        return Err(name_taken_error(name, "another image"));
+    }
+    Ok(())
 }
 
-fn check_free(name: &str, owner: &str, is_free: bool) -> Result<()> {
-    if is_free {
-        return Ok(());
-    }
-    Err(Error::new(ErrorKind::Conflict, format!("the name {name} belongs to {owner}"))
-        .hint(format!("choose another name, or run `fleetbox image rm {name}` first")))
+fn name_taken_error(name: &str, owner: &str) -> Error {
+    Error::new(ErrorKind::Conflict, format!("the name {name} belongs to {owner}"))
+        .hint(format!("choose another name, or run `fleetbox image rm {name}` first"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,20 @@
-//! Owns images: the meaning of a reference, and the cache of raw disks. It must not know what a VM does with an image.
+//! Finds, downloads, imports and builds disk images, and caches them in the state directory as raw disks.
+//!
+//! Users name an image by a *reference*: an *alias* from the built-in catalog (`debian-12`), a *short name* for a URL
+//! (`rocky-9`), a URL, a path, or the name of an image that was imported, built or derived on this host. A *derived*
+//! image is a stack of qcow2 layers that a recipe has added on top of a raw disk. One reference can have several cached
+//! versions. For images, a field called `snapshot` holds that version, and has nothing to do with VM snapshots.
+//!
+//! A request for an image goes through these files:
+//!
+//! 1. `resolve` decides what the reference means, using `catalog` for aliases and `layer` for derived images.
+//! 2. `cache` returns the disk if it is already there.
+//! 3. Otherwise `download` fetches it. `transfer` makes each attempt, with `request` for HTTP and `checksum` for
+//!    verification. `download` then converts the file to a raw disk, with `unpack` if it is compressed.
+//! 4. If the publisher has removed the image that an alias is pinned to, `replacement` fetches the current one.
+//!
+//! `import` and `build` add images without downloading them. `alias` validates their names, and `scratch` isolates a
+//! build. `unusable` describes images whose records cannot be read. This file pulls, lists and removes images.
 
 mod alias;
 mod build;
@@ -38,7 +54,9 @@ pub(crate) use request::AllowedUrls;
 pub(crate) use resolve::{check, resolve, resolve_for};
 pub(crate) use transfer::{Transfer, TransferFailure};
 
-/// Fetches an image unless it is cached. `refresh` asks its server for a newer one.
+/// Fetches an image unless it is cached. With `refresh`, it also asks the server for a newer version.
+///
+/// Unlike the start of a VM, this never falls back to an older cached version of an alias.
 pub(super) async fn pull(
     paths: &Paths,
     reference: &str,
@@ -47,12 +65,12 @@ pub(super) async fn pull(
     progress: &ProgressSink,
 ) -> Result<ImageInfo> {
     let settings = Settings::from_env()?;
-    let image = if refresh {
+    let resolved = if refresh {
         resolve::refresh(paths, &settings, reference, arch, progress).await
     } else {
         resolve::resolve_with(paths, &settings, reference, arch, progress).await
     };
-    let image = match image {
+    let image = match resolved {
         Ok(image) => image,
         Err(e) => {
             replacement::fetch_if_pin_is_gone(paths, &settings, reference, arch, e, progress)
@@ -62,7 +80,7 @@ pub(super) async fn pull(
     Ok(info(paths, &image))
 }
 
-/// Removes what killed processes left of images that they fetched, imported or built. Returns the removed paths.
+/// Removes the files of downloads, imports and builds whose processes were killed. Returns the removed paths.
 pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = cache::remove_half_made(&paths.images())?;
     removed.extend(scratch::remove_abandoned()?);
@@ -70,22 +88,16 @@ pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
+/// Lists the cached, derived and unusable images, and the aliases that are not downloaded yet.
 pub(super) fn list_at(paths: &Paths) -> Vec<ImageInfo> {
-    let cached = cache::all(paths);
-    let mut list: Vec<ImageInfo> = cached
-        .iter()
-        .map(|(slot, record)| describe(slot.raw_path(), record, slot.made_at()))
-        .collect();
+    let mut list = Vec::new();
+    for (slot, record) in cache::all(paths) {
+        list.push(describe(slot.raw_path(), &record, slot.made_at()));
+    }
+
     for alias in catalog::aliases() {
         let Some(published) = catalog::find(alias, Arch::host()) else { continue };
-        let is_here = list.iter().any(|image| {
-            image.reference == alias
-                && image.arch == Arch::host()
-                // An image that was made here is used instead of the published one.
-                && (image.snapshot.trim_end_matches(replacement::SUFFIX) == published.snapshot
-                    || matches!(image.state, ImageState::Built | ImageState::Imported))
-        });
-        if !is_here {
+        if !list.iter().any(|image| provides_alias(image, alias, published.snapshot)) {
             list.push(ImageInfo {
                 reference: alias.to_owned(),
                 arch: Arch::host(),
@@ -100,11 +112,24 @@ pub(super) fn list_at(paths: &Paths) -> Vec<ImageInfo> {
             });
         }
     }
+
     list.extend(layer::list(paths));
     list.extend(all_unusable(paths).iter().map(UnusableImage::info));
-    // The sort is stable: of one reference, the cached images stay first and in their order.
+    // The sort is stable, so the cached versions of a reference stay ahead of its other entries, newest first.
     list.order_by(|a, b| a.reference.cmp(&b.reference));
     list
+}
+
+/// Whether a cached image makes it unnecessary to download the alias for this host's architecture.
+fn provides_alias(image: &ImageInfo, alias: &str, pinned_version: &str) -> bool {
+    if image.reference != alias || image.arch != Arch::host() {
+        return false;
+    }
+    let is_pin_or_replacement =
+        image.snapshot.trim_end_matches(replacement::SUFFIX) == pinned_version;
+    // A built or imported image takes precedence over the published one.
+    let is_local = matches!(image.state, ImageState::Built | ImageState::Imported);
+    is_pin_or_replacement || is_local
 }
 
 fn describe(path: PathBuf, record: &ImageRecord, made_at: Option<SystemTime>) -> ImageInfo {
@@ -126,15 +151,17 @@ fn describe(path: PathBuf, record: &ImageRecord, made_at: Option<SystemTime>) ->
     }
 }
 
+/// Describes a resolved image for the user.
 pub(super) fn info(paths: &Paths, image: &CachedImage) -> ImageInfo {
     if let Some(info) = layer::info(paths, image) {
         return info;
     }
-    let recorded = cache::all(paths).into_iter().find(|(slot, _)| slot.raw_path() == image.path);
-    if let Some((slot, record)) = recorded {
+    let cached = cache::all(paths).into_iter().find(|(slot, _)| slot.raw_path() == image.path);
+    if let Some((slot, record)) = cached {
         return describe(slot.raw_path(), &record, slot.made_at());
     }
-    // A raw file used in place has no record.
+
+    // A user's raw file is used where it is, so the cache has no record of it.
     let record = ImageRecord {
         size_bytes: image.size_bytes,
         ..ImageRecord::new(DiskOrigin::Unpacked, &image.reference, "", image.arch)
@@ -143,24 +170,16 @@ pub(super) fn info(paths: &Paths, image: &CachedImage) -> ImageInfo {
     describe(image.path.clone(), &record, made_at)
 }
 
+/// Removes every version and architecture of an image, and returns the number of bytes freed.
+///
+/// Without `force`, this fails if any version is in use.
 pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
     if let Some(freed_bytes) = layer::remove(paths, reference, force).await? {
         return Ok(freed_bytes);
     }
+
     let name = catalog::canonical(resolve::expand_short_name(paths, reference, Arch::host()));
-    let slots: Vec<CacheSlot> = cache::all(paths)
-        .into_iter()
-        // A URL may be given as it is, or as a list shows it.
-        .filter(|(_, record)| {
-            record.reference == name || without_credentials(&record.reference) == name
-        })
-        .map(|(slot, _)| slot)
-        .chain(
-            cache::unusable(paths)
-                .into_iter()
-                .filter_map(|(slot, image)| image.is_named(name).then_some(slot)),
-        )
-        .collect();
+    let slots = slots_named(paths, name);
     if slots.is_empty() {
         return Err(Error::new(
             ErrorKind::NotFound,
@@ -168,34 +187,57 @@ pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Re
         )
         .hint("`fleetbox image ls` lists all images"));
     }
-    for slot in slots.iter().filter(|_| !force) {
-        let users = slot.users(paths)?;
-        if !users.is_empty() {
-            return Err(Error::new(
-                ErrorKind::Conflict,
-                format!("the image {name} is in use by {}", users.join(", ")),
-            )
-            .hint(
-                "`fleetbox ls` and `fleetbox snapshot ls` list them; --force removes the image anyway and leaves \
-                 them unusable",
-            ));
+    if !force {
+        for slot in &slots {
+            check_unused(paths, slot, name)?;
         }
     }
+
     let mut freed_bytes = 0;
     for slot in slots {
         freed_bytes += layer::remove_on_image(paths, &slot.raw_path()).await?;
-        let _held = lock::lock(&slot.lock_path(), || {}).await?;
+        let _lock = lock::lock(&slot.lock_path(), || {}).await?;
         freed_bytes += slot.remove(paths)?;
     }
     Ok(freed_bytes)
 }
 
+/// Finds the cached disks with this name, even if their records cannot be read.
+fn slots_named(paths: &Paths, name: &str) -> Vec<CacheSlot> {
+    let mut slots = Vec::new();
+    for (slot, record) in cache::all(paths) {
+        // `image ls` masks the credentials in a URL, so the masked form is accepted too.
+        if record.reference == name || without_credentials(&record.reference) == name {
+            slots.push(slot);
+        }
+    }
+    for (slot, image) in cache::unusable(paths) {
+        if image.is_named(name) {
+            slots.push(slot);
+        }
+    }
+    slots
+}
+
+fn check_unused(paths: &Paths, slot: &CacheSlot, name: &str) -> Result<()> {
+    let users = slot.users(paths)?;
+    if users.is_empty() {
+        return Ok(());
+    }
+    let message = format!("the image {name} is in use by {}", users.join(", "));
+    Err(Error::new(ErrorKind::Conflict, message).hint(
+        "`fleetbox ls` and `fleetbox snapshot ls` list them; --force removes the image anyway and leaves \
+         them unusable",
+    ))
+}
+
+/// Lists the cached disks, layers and derived image names whose records cannot be read.
 pub(crate) fn all_unusable(paths: &Paths) -> Vec<UnusableImage> {
-    let disks = cache::unusable(paths).into_iter().map(|(_, image)| image);
-    disks
-        .chain(layer::unusable(paths).into_iter().map(|(_, image)| image))
-        .chain(layer::unusable_names(paths))
-        .collect()
+    let mut images = Vec::new();
+    images.extend(cache::unusable(paths).into_iter().map(|(_, image)| image));
+    images.extend(layer::unusable(paths));
+    images.extend(layer::unusable_names(paths));
+    images
 }
 
 /// Whether the reference names a distribution's stock image.

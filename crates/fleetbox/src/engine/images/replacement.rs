@@ -1,7 +1,9 @@
-//! Replaces a pinned image that its publisher has removed with the publisher's current one.
+//! Downloads the publisher's current image when the image that an alias is pinned to no longer exists.
 //!
-//! The catalog has no checksum for that image, so it is verified against the publisher's checksum file. It is then cached
-//! under the pin's version plus a suffix, and stands in for the pin until a new catalog has another.
+//! The catalog *pins* each alias to a dated image and its checksum, but publishers remove dated images after a few
+//! months. The catalog has no checksum for the current image, so that image is verified against the publisher's
+//! checksum file. It is cached under the pin's version plus a suffix, and replaces the pin until a newer catalog pins
+//! another version.
 
 use super::cache::{CacheSlot, DiskOrigin, ImageRecord};
 use super::catalog::{self, PublishedImage};
@@ -17,8 +19,10 @@ use crate::disk::image::CachedImage;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
+/// Appended to a pin's version to form the version of its replacement.
 pub(super) const SUFFIX: &str = "-replacement";
 const CHECKSUM_FILE_BYTES_MAX: u64 = 1 << 20;
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The replacement for this pin, if it has been fetched.
 pub(super) fn cached(paths: &Paths, pin: &PublishedImage, arch: Arch) -> Option<CachedImage> {
@@ -29,7 +33,7 @@ fn version(pin: &PublishedImage) -> String {
     format!("{}{SUFFIX}", pin.snapshot)
 }
 
-/// Fetches the current image if `error` says that the pin of an alias is gone. Otherwise this returns the error.
+/// Fetches the current image if `error` means that an alias's pinned image is gone. Any other error is returned.
 pub(super) async fn fetch_if_pin_is_gone(
     paths: &Paths,
     settings: &Settings,
@@ -38,21 +42,26 @@ pub(super) async fn fetch_if_pin_is_gone(
     error: Error,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let pin = catalog::find(catalog::canonical(reference.trim()), arch);
-    let Some(pin) = pin.filter(|_| transfer::is_not_published(&error)) else { return Err(error) };
-    let alias = pin.alias;
-    let place = if settings.mirror.is_some() { " on the mirror" } else { "" };
-    let gone =
-        format!("the pinned image {} of {alias} is no longer published{place}", pin.snapshot);
-    if settings.pinned_only {
-        let setting = format!("unset {} to use the publisher's current image", env::PINNED_ONLY);
-        return Err(error.within(gone).hint(alternatives_hint(alias, arch, &setting)));
+    let Some(pin) = catalog::find(catalog::canonical(reference.trim()), arch) else {
+        return Err(error);
+    };
+    if !transfer::is_not_published(&error) {
+        return Err(error);
     }
 
-    // Only a refresh gets here with a replacement in the cache.
+    let alias = pin.alias;
+    let place = if settings.mirror.is_some() { " on the mirror" } else { "" };
+    let problem =
+        format!("the pinned image {} of {alias} is no longer published{place}", pin.snapshot);
+    if settings.pinned_only {
+        let remedy = format!("unset {} to use the publisher's current image", env::PINNED_ONLY);
+        return Err(error.within(problem).hint(alternatives_hint(alias, arch, &remedy)));
+    }
+
+    // Only a refresh gets here with a cached replacement. Other requests use it without asking for the pin.
     if let Some(image) = cached(paths, &pin, arch) {
         progress.note(format!(
-            "{gone}: keeping its replacement; to get a newer one, first run `fleetbox image rm {alias}`"
+            "{problem}: keeping its replacement; to get a newer one, first run `fleetbox image rm {alias}`"
         ));
         return Ok(image);
     }
@@ -64,13 +73,14 @@ pub(super) async fn fetch_if_pin_is_gone(
     let listed = ListedImage { checksums_url, file_name: current.file_name, algorithm };
     let checksum = work::run("fetch a checksum file", move |cancel| listed.checksum(cancel)).await;
     let checksum = checksum.map_err(|e| {
-        let setting = "update fleetbox; or set FLEETBOX_MIRROR to a site that serves the pinned image, \
+        let remedy = "update fleetbox; or set FLEETBOX_MIRROR to a site that serves the pinned image, \
             or the current one over https";
-        e.within(format!("{gone}, and the current one cannot be verified"))
-            .hint(alternatives_hint(alias, arch, setting))
+        e.within(format!("{problem}, and the current one cannot be verified"))
+            .hint(alternatives_hint(alias, arch, remedy))
     })?;
+
     let note = format!(
-        "{gone}: fetching the current image instead, from {url} ({}=1 forbids this)",
+        "{problem}: fetching the current image instead, from {url} ({}=1 forbids this)",
         env::PINNED_ONLY
     );
     let remote = RemoteImage {
@@ -84,36 +94,49 @@ pub(super) async fn fetch_if_pin_is_gone(
     download::fetch(remote, settings, progress).await
 }
 
-/// An image, and the file that lists its checksum.
+/// An image that is listed in a publisher's checksum file, such as `SHA512SUMS`.
 struct ListedImage {
     checksums_url: String,
+    /// The image's name in that file.
     file_name: String,
     /// The kind of checksum that the file contains, such as `sha512`.
     algorithm: &'static str,
 }
 
 impl ListedImage {
+    /// Downloads the checksum file and looks the image up in it.
     fn checksum(&self, cancel: &Cancel) -> Result<Checksum> {
         let url = &self.checksums_url;
-        let failed = |why: &str| Error::new(ErrorKind::Download, format!("{url} {why}"));
-        let text = self.download(cancel)?;
-        let text = text.trim_start_matches('\u{feff}');
+        let invalid = |problem: &str| Error::new(ErrorKind::Download, format!("{url} {problem}"));
+
+        let text = self.download_checksum_file(cancel)?;
+        let text = text.trim_start_matches(BYTE_ORDER_MARK);
         if text.trim_start().starts_with('<') {
-            return Err(failed("is an HTML page, not a checksum file"));
+            return Err(invalid("is an HTML page, not a checksum file"));
         }
-        // sha256sum writes the digits, a space, and then a space or an asterisk before the name.
-        let mut lines = text.lines().filter_map(|line| line.split_once(' '));
-        let line = lines.find(|(_, name)| name.trim().trim_start_matches('*') == self.file_name);
-        line.and_then(|(digits, _)| Checksum::parse(&format!("{}={digits}", self.algorithm)))
-            .ok_or_else(|| failed(&format!("has no valid checksum for {}", self.file_name)))
+        self.find_checksum(text)
+            .ok_or_else(|| invalid(&format!("has no valid checksum for {}", self.file_name)))
     }
 
-    fn download(&self, cancel: &Cancel) -> Result<String> {
+    fn find_checksum(&self, checksum_file: &str) -> Option<Checksum> {
+        for line in checksum_file.lines() {
+            // sha256sum writes the digits, a space, and then a space or an asterisk before the name.
+            if let Some((digits, name)) = line.split_once(' ')
+                && name.trim().trim_start_matches('*') == self.file_name
+            {
+                return Checksum::parse(&format!("{}={digits}", self.algorithm));
+            }
+        }
+        None
+    }
+
+    fn download_checksum_file(&self, cancel: &Cancel) -> Result<String> {
         let dir =
             tempfile::tempdir().map_err(|e| Error::io("write to", &std::env::temp_dir(), e))?;
         let transfer = Transfer {
             url: &self.checksums_url,
-            // Anybody on the way could otherwise hide the pinned image, and serve an image and a checksum of their own.
+            // Over plain HTTP, anyone on the network path could pretend that the pinned image is gone, and then serve
+            // their own image with a matching checksum.
             allowed_urls: AllowedUrls::Trusted,
             checksum: None,
             if_aged: "",

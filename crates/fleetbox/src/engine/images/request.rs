@@ -1,5 +1,6 @@
-//! Owns one HTTP request for a file, with its redirects, its proxies and its certificate authorities. It must not read
-//! the answer's body.
+//! Sends one HTTP request for a download, and handles its redirects, proxies and certificate authorities.
+//!
+//! The caller reads the response body.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,42 +11,45 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// How long finding a server's address may take, and then connecting to it.
+/// The limit for resolving a server's name, and again for connecting to it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server may send nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const HEADER_BYTES_MAX: usize = 64 << 10;
 const REDIRECTS_MAX: usize = 10;
 
-/// Why there is no answer.
+/// Why a request got no response.
 pub(super) enum HttpRequestFailure {
-    /// A request that began with https was redirected to http.
+    /// An HTTPS request was redirected to plain HTTP, which [`AllowedUrls::NoDowngrade`] forbids.
     Downgrade,
-    /// This URL is on the way, and breaks the rule of [`AllowedUrls::Trusted`].
+    /// The request or a redirect led to this URL, which [`AllowedUrls::Trusted`] forbids.
     Untrusted(String),
+    /// A proxy variable in the environment is invalid.
     Setting(Error),
     Http(ureq::Error),
 }
 
-/// The URLs that a request may visit, the first one included.
+/// The URLs that a request may visit. The rule applies to the first URL and to every redirect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AllowedUrls {
-    /// For a file that a checksum protects.
+    /// For a file that is protected by a checksum.
     Any,
-    /// A request that begins with https stays there.
+    /// A request that starts with HTTPS must stay on HTTPS.
     NoDowngrade,
-    /// Only https, and this host without a proxy, so that nobody on the way can change the answer.
+    /// Only HTTPS, or a loopback address without a proxy, so that nobody on the network can change the response.
     Trusted,
 }
 
-/// Sends the request, and follows redirects. That is done here, because ureq would keep the first URL's proxy.
+/// Sends the request and follows redirects.
+///
+/// ureq can follow redirects itself, but it would keep using the first URL's proxy. This loop instead chooses a proxy
+/// for each URL, and checks each one against `allowed_urls`.
 pub(super) fn send(
     method: &Method,
     url: &str,
     headers: &[(HeaderName, String)],
     allowed_urls: AllowedUrls,
 ) -> Result<Response<ureq::Body>, HttpRequestFailure> {
-    let is_https = |url: &str| url.get(..8).is_some_and(|it| it.eq_ignore_ascii_case("https://"));
     let needs_https = is_https(url) && allowed_urls == AllowedUrls::NoDowngrade;
     let mut url = url.to_owned();
     for _ in 0..=REDIRECTS_MAX {
@@ -55,24 +59,38 @@ pub(super) fn send(
         if needs_https && !is_https(&url) {
             return Err(HttpRequestFailure::Downgrade);
         }
-        let request = Request::builder().method(method).uri(&url);
-        let request =
-            headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-        let request = request.body(()).map_err(|e| HttpRequestFailure::Http(e.into()))?;
-        let base = request.uri().clone();
-        let answer = agent(&url)
+
+        let mut builder = Request::builder().method(method).uri(&url);
+        for (name, value) in headers {
+            builder = builder.header(name, value);
+        }
+        let request = builder.body(()).map_err(|e| HttpRequestFailure::Http(e.into()))?;
+        let request_uri = request.uri().clone();
+        let response = agent(&url)
             .map_err(HttpRequestFailure::Setting)?
             .run(request)
             .map_err(HttpRequestFailure::Http)?;
-        let is_redirect = matches!(answer.status().as_u16(), 301..=303 | 307 | 308);
-        match answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok()) {
-            Some(location) if is_redirect => url = resolve_location(&base, location),
-            _ => return Ok(answer),
-        }
+
+        let Some(location) = redirect_location(&response) else { return Ok(response) };
+        url = resolve_location(&request_uri, location);
     }
     Err(HttpRequestFailure::Http(ureq::Error::TooManyRedirects))
 }
 
+fn is_https(url: &str) -> bool {
+    const PREFIX: &str = "https://";
+    url.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+}
+
+/// The `Location` header, if the response is a redirect.
+fn redirect_location(response: &Response<ureq::Body>) -> Option<&str> {
+    if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
+        return None;
+    }
+    response.headers().get(header::LOCATION)?.to_str().ok()
+}
+
+/// Whether a request for `url` goes to a loopback address without passing through a proxy.
 fn stays_on_this_host(url: &str) -> bool {
     let Ok(uri) = url.parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -81,32 +99,44 @@ fn stays_on_this_host(url: &str) -> bool {
     is_loopback && proxy_for(url).is_ok_and(|proxy| proxy.is_none())
 }
 
-/// The URL that a `Location` means (RFC 3986, 5.2). Credentials in `base` stay with its host.
+/// Resolves a `Location` header against the URL that was requested (RFC 3986, 5.2). Credentials in `base` are only
+/// kept if the location names no host.
 fn resolve_location(base: &Uri, location: &str) -> String {
     let location = location.split('#').next().unwrap_or_default();
-    let (scheme, authority) =
-        (base.scheme_str().unwrap_or_default(), base.authority().map_or("", |it| it.as_str()));
     let (path, query) = location.split_at(location.find('?').unwrap_or(location.len()));
-    if path.split('/').next().is_some_and(|first| first.contains(':')) {
+    let scheme = base.scheme_str().unwrap_or_default();
+    let authority = base.authority().map_or("", |authority| authority.as_str());
+
+    let has_scheme = path.split('/').next().is_some_and(|first| first.contains(':'));
+    if has_scheme {
         return location.to_owned();
     }
     if location.starts_with("//") {
         return format!("{scheme}:{location}");
     }
-    let mut parts: Vec<&str> = base.path().split('/').skip(1).collect();
+
+    // An empty path keeps the base's path, an absolute one replaces it, and a relative one replaces its last segment.
+    let mut segments: Vec<&str> = base.path().split('/').skip(1).collect();
     if !path.is_empty() {
-        parts.truncate(if path.starts_with('/') { 0 } else { parts.len().saturating_sub(1) });
-        for part in path.strip_prefix('/').unwrap_or(path).split('/') {
-            match part {
+        if path.starts_with('/') {
+            segments.clear();
+        } else {
+            segments.pop();
+        }
+        for segment in path.strip_prefix('/').unwrap_or(path).split('/') {
+            match segment {
                 "." => {}
-                ".." => drop(parts.pop()),
-                part => parts.push(part),
+                ".." => {
+                    segments.pop();
+                }
+                name => segments.push(name),
             }
         }
     }
-    format!("{scheme}://{authority}/{}{query}", parts.join("/"))
+    format!("{scheme}://{authority}/{}{query}", segments.join("/"))
 }
 
+/// Creates an HTTP client with the proxy for `url`.
 fn agent(url: &str) -> Result<ureq::Agent> {
     #[expect(
         deprecated,
@@ -129,24 +159,25 @@ fn agent(url: &str) -> Result<ureq::Agent> {
     Ok(config.new_agent())
 }
 
-/// The certificate authorities that the host trusts, such as a company's own, or those that `SSL_CERT_FILE` names. A host
-/// without any, such as a small container, trusts those of Mozilla.
+/// The certificate authorities that the host trusts, which may include a company's own, or the ones in
+/// `SSL_CERT_FILE`. A host without any, such as a small container, gets Mozilla's list.
 fn root_certificates() -> RootCerts {
-    let found = rustls_native_certs::load_native_certs();
-    for error in &found.errors {
+    let native = rustls_native_certs::load_native_certs();
+    for error in &native.errors {
         log::warn!("cannot read the host's certificate authorities: {error}");
     }
-    if found.certs.is_empty() {
+    if native.certs.is_empty() {
         return RootCerts::WebPki;
     }
-    found.certs.iter().map(|certificate| Certificate::from_der(certificate).to_owned()).into()
+    native.certs.iter().map(|certificate| Certificate::from_der(certificate).to_owned()).into()
 }
 
-/// The proxy for the URL's scheme, as is customary. ureq itself would use the first proxy variable for all URLs.
+/// Chooses the proxy by the URL's scheme, as most tools do. ureq itself would use the first proxy variable that it
+/// finds for all URLs.
 fn proxy_for(url: &str) -> Result<Option<ureq::Proxy>> {
     let Ok(uri) = url.parse::<Uri>() else { return Ok(None) };
-    let excepted = env::no_proxy()?.unwrap_or_default();
-    if bypasses_proxy(uri.host().unwrap_or_default(), &excepted) {
+    let no_proxy = env::no_proxy()?.unwrap_or_default();
+    if bypasses_proxy(uri.host().unwrap_or_default(), &no_proxy) {
         return Ok(None);
     }
     let Some(value) = env::proxy(uri.scheme_str().unwrap_or("https"))? else { return Ok(None) };
@@ -157,14 +188,15 @@ fn proxy_for(url: &str) -> Result<Option<ureq::Proxy>> {
     })
 }
 
-/// Whether the list of `NO_PROXY` has the host, a domain that it belongs to, or `*`.
-fn bypasses_proxy(host: &str, list: &str) -> bool {
+/// Whether the `NO_PROXY` list contains the host, one of its parent domains, or `*`.
+fn bypasses_proxy(host: &str, no_proxy: &str) -> bool {
     let host = host.to_ascii_lowercase();
-    list.to_ascii_lowercase().split(',').map(str::trim).any(|entry| {
+    no_proxy.to_ascii_lowercase().split(',').map(str::trim).any(|entry| {
         let domain = entry.trim_start_matches('*').trim_start_matches('.');
-        let above =
+        // Only whole labels match, so `notcorp.example` is not in `corp.example`.
+        let is_in_domain =
             host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-        entry == "*" || !domain.is_empty() && above
+        entry == "*" || (!domain.is_empty() && is_in_domain)
     })
 }
 

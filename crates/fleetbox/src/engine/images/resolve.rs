@@ -1,5 +1,8 @@
-//! Owns what a reference means: an alias, a URL or a path, and which of several images is used. It must not transfer or
-//! convert by itself.
+//! Resolves an image reference, such as an alias, a URL or a path, to a raw disk that a VM can use.
+//!
+//! A reference can match several images, so `resolve_with` tries them in a fixed order: a URL, a path with a slash, a
+//! derived image, a built or imported image, a catalog alias, and finally a file in the current directory. The catalog
+//! *pins* each alias to one dated image. Downloading and converting are left to `download`.
 
 use std::fs::{File, Metadata};
 use std::path::{Path, PathBuf};
@@ -7,12 +10,14 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 use super::cache::{self, CacheSlot, DiskOrigin, ImageRecord};
+use super::catalog::PublishedImage;
 use super::download::{self, RemoteImage, mirrored};
 use super::{Checksum, Settings, catalog, layer, replacement, transfer};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;
+use crate::base::text::hex;
 use crate::base::work::{self, Cancel};
 use crate::disk::content::Content;
 use crate::disk::image::CachedImage;
@@ -20,8 +25,13 @@ use crate::model::machine::Backend;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
-/// The raw disk that `reference` stands for. It is fetched or unpacked first if it is not cached. Of a cached image
-/// only the record is read, never the disk.
+/// How many hex digits of a hash go into a cache file name.
+const SLOT_NAME_DIGITS: usize = 32;
+
+/// Returns the image for `reference`, after fetching or unpacking it if it is not cached. For a cached image, this
+/// reads only the record, never the disk.
+///
+/// The returned value marks the image as in use until it is dropped.
 pub(crate) async fn resolve(
     paths: &Paths,
     reference: &str,
@@ -30,24 +40,27 @@ pub(crate) async fn resolve(
 ) -> Result<CachedImage> {
     let settings = Settings::from_env()?;
     loop {
-        let image = resolve_with(paths, &settings, reference, arch, progress).await;
-        let image = image
+        // If an alias cannot be downloaded, use an older cached version, or else the publisher's current image.
+        let resolved = resolve_with(paths, &settings, reference, arch, progress).await;
+        let resolved = resolved
             .or_else(|e| fall_back_to_cached_pin(paths, &settings, reference, arch, e, progress));
-        let image = match image {
+        let image = match resolved {
             Ok(image) => image,
             Err(e) => {
                 replacement::fetch_if_pin_is_gone(paths, &settings, reference, arch, e, progress)
                     .await?
             }
         };
+
+        // Another process can remove the image before it is marked as in use. In that case, resolve it again.
         if let Some(image) = image.shared(paths)? {
             return Ok(image);
         }
     }
 }
 
-/// The image that an earlier catalog pinned for this alias, if it is cached and today's cannot be fetched. Otherwise
-/// this returns the error.
+/// Returns the newest cached version of an alias if `error` means that its current pin cannot be downloaded. Such a
+/// version was pinned by an earlier release's catalog. If there is none, this returns the error.
 pub(super) fn fall_back_to_cached_pin(
     paths: &Paths,
     settings: &Settings,
@@ -56,24 +69,30 @@ pub(super) fn fall_back_to_cached_pin(
     error: Error,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
+    if !matches!(error.kind(), ErrorKind::Offline | ErrorKind::Download) {
+        return Err(error);
+    }
+
     let alias = catalog::canonical(reference.trim());
-    let is_unreachable = matches!(error.kind(), ErrorKind::Offline | ErrorKind::Download);
-    let is_allowed = |record: &ImageRecord| {
-        !settings.pinned_only || !record.snapshot.ends_with(replacement::SUFFIX)
-    };
-    let newest =
-        cache::fetched_versions(paths, alias, alias, arch).find(|(_, record)| is_allowed(record));
-    let Some((slot, record)) = newest.filter(|_| is_unreachable) else { return Err(error) };
-    progress.note(format!(
-        "{alias} resolves to the cached image {}, not the newest: {}",
-        record.snapshot,
-        error.line()
-    ));
-    Ok(slot.image(record))
+    for (slot, record) in cache::fetched_versions(paths, alias, alias, arch) {
+        // No catalog has ever pinned a replacement.
+        if settings.pinned_only && record.snapshot.ends_with(replacement::SUFFIX) {
+            continue;
+        }
+        progress.note(format!(
+            "{alias} resolves to the cached image {}, not the newest: {}",
+            record.snapshot,
+            error.line()
+        ));
+        return Ok(slot.image(record));
+    }
+    Err(error)
 }
 
-/// The image for VMs of that backend, or of the one that the host has if there is none. VMs that boot no
-/// image use the layers that such VMs made, and nothing else of an image.
+/// Like [`resolve`], for a VM on `backend`. `None` stands for any backend that runs real guests.
+///
+/// The fake backend boots no guest, so nothing is downloaded for it. It gets a derived image that fake VMs have built,
+/// or else a placeholder without a disk.
 pub(crate) async fn resolve_for(
     backend: Option<Backend>,
     paths: &Paths,
@@ -84,18 +103,23 @@ pub(crate) async fn resolve_for(
     if backend.is_none_or(|backend| backend.capabilities().guest) {
         return resolve(paths, reference, arch, progress).await;
     }
-    let layers = layer::resolve(paths, reference, arch)?.filter(CachedImage::is_without_disk);
-    Ok(layers.unwrap_or_else(|| CachedImage {
+    if let Some(derived) = layer::resolve(paths, reference, arch)?
+        && derived.is_without_disk()
+    {
+        return Ok(derived);
+    }
+    Ok(CachedImage {
         _in_use: None,
         reference: reference.to_owned(),
         path: PathBuf::new(),
-        digest: crate::base::text::hex(&Sha256::digest(format!("no disk {reference}"))),
+        digest: hex(&Sha256::digest(format!("no disk {reference}"))),
         size_bytes: 0,
         arch,
         layers: Vec::new(),
-    }))
+    })
 }
 
+/// Resolves the reference once, without the fallbacks of [`resolve`].
 pub(super) async fn resolve_with(
     paths: &Paths,
     settings: &Settings,
@@ -111,38 +135,25 @@ pub(super) async fn resolve_with(
     if reference.contains('/') {
         return resolve_path(paths, Path::new(reference), arch, progress).await;
     }
-    if let Some(image) = layer::resolve(paths, reference, arch)? {
-        return layer::require_disk(image);
+    if let Some(derived) = layer::resolve(paths, reference, arch)? {
+        return layer::require_disk(derived);
     }
+
     let alias = catalog::canonical(reference);
     cache::check_readable(paths, alias, arch)?;
     if let Some(warning) = catalog::age_warning(alias, SystemTime::now()) {
         note_once(warning, progress);
     }
+
+    // A built or imported image takes precedence over a published image with the same name.
     if let Some((slot, record)) = cache::newest_local(paths, alias, arch) {
         if record.origin == DiskOrigin::Built && catalog::find(alias, arch).is_some() {
             note_once(built_locally_note(&slot, &record), progress);
         }
         return Ok(slot.image(record));
     }
-    if let Some(published) = catalog::find(alias, arch) {
-        let (name, snapshot) = (published.alias, published.snapshot);
-        let slot = CacheSlot::new(paths, name, snapshot, arch);
-        if !settings.pinned_only
-            && slot.load().is_none()
-            && let Some(image) = replacement::cached(paths, &published, arch)
-        {
-            return Ok(image);
-        }
-        let remote = RemoteImage {
-            record: ImageRecord::new(DiskOrigin::Fetched, name, snapshot, arch),
-            url: mirrored(published.url, settings.mirror.as_deref())?,
-            checksum: Some(published.checksum.clone()),
-            slot,
-            newer: None,
-            note: None,
-        };
-        return download::fetch(remote, settings, progress).await;
+    if let Some(pin) = catalog::find(alias, arch) {
+        return resolve_pin(paths, settings, &pin, arch, progress).await;
     }
     if Path::new(reference).exists() {
         return resolve_path(paths, Path::new(reference), arch, progress).await;
@@ -150,8 +161,37 @@ pub(super) async fn resolve_with(
     Err(unknown_image_error(paths, reference))
 }
 
-/// Like [`resolve`], but asks the server for a newer version of an image that is cached and named by a URL. All other
-/// images have a checksum or a version, or are files of this host.
+/// Returns the image that the catalog pins, or its cached replacement.
+async fn resolve_pin(
+    paths: &Paths,
+    settings: &Settings,
+    pin: &PublishedImage,
+    arch: Arch,
+    progress: &ProgressSink,
+) -> Result<CachedImage> {
+    let slot = CacheSlot::new(paths, pin.alias, pin.snapshot, arch);
+    // A cached replacement shows that the pinned image was gone before, so the server is not asked for it again.
+    if !settings.pinned_only
+        && slot.load().is_none()
+        && let Some(image) = replacement::cached(paths, pin, arch)
+    {
+        return Ok(image);
+    }
+
+    let remote = RemoteImage {
+        record: ImageRecord::new(DiskOrigin::Fetched, pin.alias, pin.snapshot, arch),
+        url: mirrored(pin.url, settings.mirror.as_deref())?,
+        checksum: Some(pin.checksum.clone()),
+        slot,
+        newer: None,
+        note: None,
+    };
+    download::fetch(remote, settings, progress).await
+}
+
+/// Like [`resolve_with`], but asks the server whether a cached image has changed.
+///
+/// Only a URL without a checksum can change. Every other image is fixed by a checksum or a version, or is a local file.
 pub(super) async fn refresh(
     paths: &Paths,
     settings: &Settings,
@@ -160,32 +200,37 @@ pub(super) async fn refresh(
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
     let reference = expand_short_name(paths, reference, arch);
-    if !is_url(reference) || reference.contains("#sha") {
-        // This asks for an alias's pinned image even if a replacement is cached.
+    let can_change = is_url(reference) && !reference.contains("#sha");
+    if !can_change {
+        // Unless we are offline, ignore a cached replacement and ask for the alias's pinned image again.
         let pinned_only = settings.pinned_only || !settings.offline;
         let settings = Settings { pinned_only, ..settings.clone() };
         return resolve_with(paths, &settings, reference, arch, progress).await;
     }
+
     let mut remote = remote_from_url(paths, reference, arch)?;
-    let Some(record) = remote.slot.load() else {
+    let Some(cached) = remote.slot.load() else {
         return download::fetch(remote, settings, progress).await;
     };
     if settings.offline {
-        let what =
+        let message =
             format!("cannot check for a newer version of {reference}: FLEETBOX_OFFLINE is set");
-        return Err(Error::new(ErrorKind::Offline, what).hint("unset FLEETBOX_OFFLINE"));
+        return Err(Error::new(ErrorKind::Offline, message).hint("unset FLEETBOX_OFFLINE"));
     }
-    if let Some(version) = record.server_version.clone() {
+
+    if let Some(version) = cached.server_version.clone() {
         let url = remote.url.clone();
-        let ask = move |_: &Cancel| transfer::is_current(&url, &version);
-        if work::run("check for a newer image", ask).await? {
-            remote.slot.mark_current(&record)?;
-            return Ok(remote.slot.image(record));
+        let is_current = move |_: &Cancel| transfer::is_current(&url, &version);
+        if work::run("check for a newer image", is_current).await? {
+            remote.slot.mark_current(&cached)?;
+            return Ok(remote.slot.image(cached));
         }
     }
-    remote.record.snapshot = cache::next_version(paths, &url_slot_name(reference), arch);
-    remote.newer =
-        Some(CacheSlot::new(paths, &url_slot_name(reference), &remote.record.snapshot, arch));
+
+    // VMs may be using the cached disk, so the download goes into a new slot. Unused old versions are then removed.
+    let slot_name = url_slot_name(reference);
+    remote.record.snapshot = cache::next_version(paths, &slot_name, arch);
+    remote.newer = Some(CacheSlot::new(paths, &slot_name, &remote.record.snapshot, arch));
     let image = download::fetch(remote, settings, progress).await?;
     cache::remove_outdated(paths, |slot, record| {
         record.reference == reference && record.arch == arch && slot.raw_path() != image.path
@@ -193,14 +238,16 @@ pub(super) async fn refresh(
     Ok(image)
 }
 
-/// The URL of a short name, unless the user has given that name to an image. Any other reference stays as it is.
+/// Expands a short name such as `rocky-9` to its URL, unless the user has given that name to an image. Any other
+/// reference is only trimmed.
 pub(super) fn expand_short_name<'a>(paths: &Paths, reference: &'a str, arch: Arch) -> &'a str {
     let name = reference.trim();
-    let is_taken = || layer::is_reference(paths, name, arch) || is_local(paths, name, arch);
-    catalog::short_name_url(name, arch).filter(|_| !is_taken()).unwrap_or(name)
+    let Some(url) = catalog::short_name_url(name, arch) else { return name };
+    let is_taken = layer::is_reference(paths, name, arch) || is_local(paths, name, arch);
+    if is_taken { name } else { url }
 }
 
-/// Whether an image that was made here has that name, or may have it.
+/// Whether a built or imported image has this name. An unreadable record that may belong to one counts too.
 fn is_local(paths: &Paths, name: &str, arch: Arch) -> bool {
     cache::newest_local(paths, name, arch).is_some()
         || cache::check_readable(paths, name, arch).is_err()
@@ -210,19 +257,19 @@ fn is_url(reference: &str) -> bool {
     reference.starts_with("http://") || reference.starts_with("https://")
 }
 
-/// The name of the files of the image at a URL. The checksum is part of the URL: the same URL with another checksum is
-/// another image.
+/// The name under which a URL's image is cached. The hash covers the checksum fragment, so the same URL with another
+/// checksum is another image.
 fn url_slot_name(reference: &str) -> String {
-    format!("url-{}", &crate::base::text::hex(&Sha256::digest(reference))[..32])
+    format!("url-{}", &hex(&Sha256::digest(reference))[..SLOT_NAME_DIGITS])
 }
 
 fn unknown_image_error(paths: &Paths, reference: &str) -> Error {
-    let mut local = layer::all_names(paths);
-    local.extend(cache::all(paths).into_iter().map(|(_, record)| record.reference));
-    catalog::unknown_image_error(reference, &local)
+    let mut local_names = layer::all_names(paths);
+    local_names.extend(cache::all(paths).into_iter().map(|(_, record)| record.reference));
+    catalog::unknown_image_error(reference, &local_names)
 }
 
-/// Refuses an unknown name before any work is done.
+/// Rejects an unknown image name before any work is done. URLs and paths with a slash always pass.
 pub(crate) fn check(paths: &Paths, reference: &str, arch: Arch) -> Result<()> {
     let reference = expand_short_name(paths, reference, arch);
     let alias = catalog::canonical(reference);
@@ -234,12 +281,12 @@ pub(crate) fn check(paths: &Paths, reference: &str, arch: Arch) -> Result<()> {
     if is_known { Ok(()) } else { Err(unknown_image_error(paths, reference)) }
 }
 
-/// Once per process, not per VM.
+/// Shows a note once per process, rather than once for each VM.
 fn note_once(text: String, progress: &ProgressSink) {
-    static SAID: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let mut said = unpoisoned(&SAID);
-    if !said.contains(&text) {
-        said.push(text.clone());
+    static SHOWN: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut shown = unpoisoned(&SHOWN);
+    if !shown.contains(&text) {
+        shown.push(text.clone());
         progress.note(text);
     }
 }
@@ -250,28 +297,34 @@ fn built_locally_note(slot: &CacheSlot, record: &ImageRecord) -> String {
     format!("{} is the image built locally on {day}, not the published one", record.reference)
 }
 
+/// Splits off the URL's checksum fragment, and finds the slot of its newest cached version, or an empty slot.
 fn remote_from_url(paths: &Paths, reference: &str, arch: Arch) -> Result<RemoteImage> {
     let (url, fragment) = reference.split_once('#').unwrap_or((reference, ""));
     let checksum = Checksum::parse(fragment);
     if !fragment.is_empty() && checksum.is_none() {
-        let what =
+        let message =
             format!("the fragment in the image URL {} is not a checksum", url.escape_debug());
-        return Err(Error::new(ErrorKind::InvalidSpec, what)
+        return Err(Error::new(ErrorKind::InvalidSpec, message)
             .hint("use #sha256= followed by 64 hex digits, or #sha512= followed by 128"));
     }
-    let name = url_slot_name(reference);
-    let cached =
-        cache::fetched_versions(paths, &name, reference, arch).next().map(|(slot, _)| slot);
+
+    let slot_name = url_slot_name(reference);
+    let newest = cache::fetched_versions(paths, &slot_name, reference, arch).next();
+    let slot = match newest {
+        Some((slot, _)) => slot,
+        None => CacheSlot::new(paths, &slot_name, "", arch),
+    };
     Ok(RemoteImage {
         record: ImageRecord::new(DiskOrigin::Fetched, reference, "", arch),
         url: url.to_owned(),
         checksum,
-        slot: cached.unwrap_or_else(|| CacheSlot::new(paths, &name, "", arch)),
+        slot,
         newer: None,
         note: None,
     })
 }
 
+/// Resolves a local file. A raw disk is used where it is. Any other format is unpacked into the cache once.
 async fn resolve_path(
     paths: &Paths,
     path: &Path,
@@ -294,38 +347,45 @@ async fn resolve_path(
             layers: Vec::new(),
         });
     }
-    // The identity is part of the name: a changed file is another image, and VMs made from the old one keep it.
-    let slot = CacheSlot::new(paths, &format!("file-{}", &identity[..32]), "", arch);
+
+    // The slot is named after the file's identity. A changed file therefore gets a new slot, and VMs that were created
+    // from the old content keep their disk.
+    let slot = CacheSlot::new(paths, &format!("file-{}", &identity[..SLOT_NAME_DIGITS]), "", arch);
     if let Some(image) = slot.cached(arch) {
         return Ok(image);
     }
-    let held = slot.lock_for_writing(&format!("is unpacking {reference}"), progress).await?;
+    let lock = slot.lock_for_writing(&format!("is unpacking {reference}"), progress).await?;
+    // Another process may have unpacked the file while we waited for the lock.
     if let Some(image) = slot.cached(arch) {
         return Ok(image);
     }
-    // The disks that were unpacked from earlier versions of the file go, unless they are in use.
-    cache::remove_outdated(paths, |old, record| {
+
+    // Remove the disks that were unpacked from earlier versions of this file, unless they are in use.
+    cache::remove_outdated(paths, |other_slot, record| {
         record.origin == DiskOrigin::Unpacked
             && record.reference == reference
-            && old.raw_path() != slot.raw_path()
+            && other_slot.raw_path() != slot.raw_path()
     })?;
+
     let record = ImageRecord::new(DiskOrigin::Unpacked, &reference, "", arch);
     let progress = progress.clone();
     work::run("unpack an image", move |cancel| {
-        let _held = held;
+        // The thread owns the lock, because it may still be writing after this future is dropped.
+        let _lock = lock;
         let record = ImageRecord { digest: identity, ..record };
         download::store(&slot, &path, record, &progress, cancel)
     })
     .await
 }
 
-/// The absolute path and the metadata of a regular file that is readable and not empty.
+/// Checks that `path` is a readable, non-empty regular file, and returns its absolute path and metadata.
 pub(super) fn check_local_file(path: &Path) -> Result<(PathBuf, Metadata)> {
     let shown = path.display().to_string().escape_debug().to_string();
-    let invalid = |what: &str| {
-        Error::new(ErrorKind::InvalidPath, format!("the image {shown} {what}"))
+    let invalid = |problem: &str| {
+        Error::new(ErrorKind::InvalidPath, format!("the image {shown} {problem}"))
             .hint("specify the path of a readable raw or qcow2 disk image")
     };
+
     let absolute = path.canonicalize().map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => invalid("does not exist"),
         _ => invalid("cannot be accessed").source(e),
@@ -334,7 +394,7 @@ pub(super) fn check_local_file(path: &Path) -> Result<(PathBuf, Metadata)> {
     if metadata.is_dir() {
         return Err(invalid("is a directory"));
     }
-    // A device or a pipe has no reliable length, and opening a pipe would wait for ever.
+    // A device or a pipe has no reliable length, and opening a pipe could block forever.
     if !metadata.is_file() {
         return Err(invalid("is not a regular file"));
     }

@@ -1,11 +1,12 @@
-//! Owns the directory in which root builds an image, and the namespaces of the build. It must not know what is built.
+//! Provides the temporary directory and the namespaces for an image build that runs as root, so that a killed build
+//! leaves no mounts or processes behind.
 //!
 //! mmdebstrap mounts `/proc`, `/sys` and more below the directory, and starts programs there. If fleetbox is killed, it
-//! cannot undo this:
+//! cannot undo any of that, so the cleanup works without it:
 //!
-//! 1. The tools run in a mount namespace and in a pid namespace, whose first process dies with fleetbox. The kernel then
-//!    kills all processes of the pid namespace, and drops the mounts with the last process.
-//! 2. The directory is left. Its lock (flock(2)) was released, so the next command removes it.
+//! 1. The tools run in their own mount and PID namespaces, whose first process dies with fleetbox. The kernel then
+//!    kills every process in the PID namespace, and the mounts disappear with the last one.
+//! 2. The directory remains, but the kernel has released its lock (flock(2)). A later command sees that and removes it.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -21,8 +22,8 @@ use crate::sys::nofollow;
 
 const PREFIX: &str = "fleetbox-build-";
 
-/// The program that runs another one in namespaces of its own, and its arguments. `setpriv` has the kernel kill `unshare`
-/// with the thread that starts it, and `unshare` does the same with the first process of the pid namespace.
+/// The command line that runs a program in new namespaces. `setpriv` makes the kernel kill `unshare` when the thread
+/// that started it exits, and `--kill-child` passes that on to the first process of the PID namespace.
 const NAMESPACE_WRAPPER: [&str; 9] = [
     "setpriv",
     "--pdeathsig=KILL",
@@ -35,7 +36,7 @@ const NAMESPACE_WRAPPER: [&str; 9] = [
     "--",
 ];
 
-/// A directory for large temporary files, which is removed when dropped.
+/// A directory for a build's temporary files. It is locked while the build runs, and removed when dropped.
 #[derive(Debug)]
 pub(super) struct BuildScratchDir {
     dir: tempfile::TempDir,
@@ -45,15 +46,15 @@ pub(super) struct BuildScratchDir {
 impl BuildScratchDir {
     pub(super) fn new() -> Result<Self> {
         let parent = parent_dir();
-        let io = |e| Error::io("create a directory in", &parent, e);
-        let mut dir = tempfile::Builder::new();
-        // apt gives up its rights while it fetches, and still has to reach its files.
-        dir.prefix(PREFIX).permissions(std::fs::Permissions::from_mode(0o755));
+        let create_error = |e| Error::io("create a directory in", &parent, e);
+        let mut builder = tempfile::Builder::new();
+        // apt drops its privileges while it downloads, and must still be able to reach its files.
+        builder.prefix(PREFIX).permissions(std::fs::Permissions::from_mode(0o755));
         loop {
-            let dir = dir.tempdir_in(&parent).map_err(io)?;
-            let lock = open_dir(dir.path()).map_err(io)?;
-            lock.lock().map_err(io)?;
-            // Another process may have removed the directory before it had its lock.
+            let dir = builder.tempdir_in(&parent).map_err(create_error)?;
+            let lock = open_dir(dir.path()).map_err(create_error)?;
+            lock.lock().map_err(create_error)?;
+            // Until it was locked, the directory looked abandoned, so another process may have removed it.
             if dir.path().exists() {
                 return Ok(Self { dir, _lock: lock });
             }
@@ -65,16 +66,16 @@ impl BuildScratchDir {
     }
 }
 
-/// A command that runs `program` in namespaces of its own.
+/// Creates a command that runs `program` in new mount and PID namespaces.
 pub(super) fn command_in_namespaces(program: &Path) -> Command {
-    #[expect(clippy::disallowed_methods, reason = "mmdebstrap and its kin do the work")]
+    #[expect(clippy::disallowed_methods, reason = "an image build runs external tools")]
     let mut command = Command::new(NAMESPACE_WRAPPER[0]);
     command.args(&NAMESPACE_WRAPPER[1..]).arg(program);
     command
 }
 
-/// The directory for large temporary files. The root of an image has half a gigabyte and more, too much for a `/tmp` in
-/// memory.
+/// The directory for large temporary files. An image's root file system takes half a gigabyte or more, which is too
+/// much for a `/tmp` that lives in memory.
 pub(super) fn parent_dir() -> PathBuf {
     env::path(env::TEMPORARY_DIR).unwrap_or_else(|| "/var/tmp".into())
 }
@@ -83,7 +84,7 @@ fn open_dir(dir: &Path) -> std::io::Result<File> {
     nofollow::open_file(dir, OFlags::RDONLY | OFlags::DIRECTORY)
 }
 
-/// Removes the directories of builds that were killed. Returns the removed directories.
+/// Removes the directories of killed builds, and returns their paths.
 pub(crate) fn remove_abandoned() -> Result<Vec<PathBuf>> {
     remove_abandoned_in(&parent_dir())
 }
@@ -92,30 +93,34 @@ fn remove_abandoned_in(parent: &Path) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     let user = rustix::process::geteuid().as_raw();
     for entry in optional::entries(parent)? {
-        let path = entry.path();
-        // Every user can make entries in this directory.
+        // Any user can create entries in the parent directory, so the name alone proves nothing.
         let is_ours = entry.file_name().to_string_lossy().starts_with(PREFIX)
-            && entry.metadata().is_ok_and(|m| m.is_dir() && m.uid() == user);
+            && entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user);
         if !is_ours {
             continue;
         }
-        let io = |e| Error::io("remove", &path, e);
-        let lock = open_dir(&path).map_err(io)?;
-        // Where namespaces are forbidden, a killed build leaves its mounts, and below them are files of the host.
+
+        let path = entry.path();
+        let remove_error = |e| Error::io("remove", &path, e);
+        let lock = open_dir(&path).map_err(remove_error)?;
+        // On a host that forbids namespaces, a killed build leaves its mounts behind. Removing the directory would then
+        // descend into them and reach the host's own files.
         if has_mounts(&path)? {
             log::warn!("not removing {} because file systems are mounted under it", path.display());
             continue;
         }
         match lock.try_lock() {
-            Ok(()) => nofollow::remove_dir_all(&path).map_err(io)?,
+            Ok(()) => nofollow::remove_dir_all(&path).map_err(remove_error)?,
+            // The build is still running.
             Err(TryLockError::WouldBlock) => continue,
-            Err(TryLockError::Error(e)) => return Err(io(e)),
+            Err(TryLockError::Error(e)) => return Err(remove_error(e)),
         }
         removed.push(path);
     }
     Ok(removed)
 }
 
+/// Whether any file system is mounted below `dir`.
 fn has_mounts(dir: &Path) -> Result<bool> {
     let table = Path::new("/proc/self/mountinfo");
     let mounts = std::fs::read_to_string(table).map_err(|e| Error::io("read", table, e))?;

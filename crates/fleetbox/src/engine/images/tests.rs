@@ -1,4 +1,4 @@
-//! Tests of the image cache through the functions that its callers use: references, imports, removal.
+//! Tests resolving, importing, listing and removing images, through the functions that the engine calls.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

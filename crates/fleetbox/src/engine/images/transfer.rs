@@ -1,5 +1,10 @@
-//! Owns one attempt to fetch a file over HTTP, into a partial file that the next attempt continues. It must not know
-//! what an image is, nor retry.
+//! Makes one attempt to download a file over HTTP, continuing where an earlier attempt stopped.
+//!
+//! The bytes go into a *partial file*. A small record beside it stores the URL and the server's *validator*: the `ETag`
+//! or `Last-Modified` value that identifies this version of the file. The next attempt asks only for the missing bytes,
+//! on the condition that the validator still matches, so that two versions are never spliced together.
+//!
+//! This works for any file, and also downloads VMM programs. `download::with_retries` repeats failed attempts.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -21,17 +26,17 @@ use crate::store::optional;
 use crate::store::whole::write_json;
 use crate::sys::nofollow;
 
-/// The pause between reports of progress. People read them; more frequent reports would only cost time.
+/// The time between progress reports. They are meant for people, so more frequent ones would only cost time.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const BUFFER_BYTES: usize = 256 << 10;
-/// The number of bytes that arrive between two checks of the file's size and of the disk's free space.
+/// How many bytes may arrive between two checks of the free disk space.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// Why an attempt failed.
 pub(crate) enum TransferFailure {
     /// Another attempt may succeed.
     Transient(Error),
-    /// Another attempt would fail, too.
+    /// Another attempt would fail too.
     Final(Error),
 }
 
@@ -41,7 +46,7 @@ impl From<Error> for TransferFailure {
     }
 }
 
-/// The cause of a failure if the server no longer has a pinned file.
+/// The source of the error when a file with a known checksum is missing on the server.
 #[derive(Debug)]
 struct NotPublished(StatusCode);
 
@@ -53,37 +58,41 @@ impl std::fmt::Display for NotPublished {
 
 impl std::error::Error for NotPublished {}
 
+/// Whether a download failed because the server answered 404 or 410 for a file with a known checksum.
 pub(super) fn is_not_published(error: &Error) -> bool {
     std::error::Error::source(error).is_some_and(<dyn std::error::Error>::is::<NotPublished>)
 }
 
-/// One file to fetch.
+/// One file to download.
 pub(crate) struct Transfer<'a> {
     pub url: &'a str,
-    /// The checksum that the file must have. A file with another one is refused, and discarded.
+    /// The expected checksum. A file that does not match it is discarded.
     pub checksum: Option<&'a Checksum>,
     pub allowed_urls: AllowedUrls,
-    /// The hint if the server does not have a file with a checksum. Publishers remove dated files after some months.
+    /// The hint for when a file with a checksum is missing. Publishers remove dated files after a few months.
     pub if_aged: &'a str,
+    /// The path of the partial file.
     pub part: PathBuf,
+    /// The path of the partial file's record.
     pub part_record: PathBuf,
-    /// The maximum size of the file, in bytes, whether or not the server tells its length.
+    /// The maximum file size, which applies whether or not the server announces a length.
     pub bytes_max: u64,
     pub cancel: &'a Cancel,
+    /// Called with the number of bytes so far, and the total if it is known.
     pub progress: &'a dyn Fn(u64, Option<u64>),
-    /// Gets the file's first [`HEAD_BYTES`] as soon as they are here. An error ends the transfer, and nothing is kept.
+    /// Called with the file's first [`HEAD_BYTES`] as soon as they arrive. An error aborts and discards the download.
     pub check_head: &'a dyn Fn(&[u8]) -> Result<()>,
 }
 
-/// A file that was fetched whole.
+/// The result of a complete download.
 #[derive(Debug)]
 pub(crate) struct FetchedFile {
     pub sha256: String,
-    /// What the server tells versions of the file apart by: an entity tag or a date.
+    /// The `ETag` or `Last-Modified` header, for asking later whether the file has changed.
     pub server_version: Option<String>,
 }
 
-/// The record of the file that the bytes in the partial file belong to.
+/// Records where the bytes in the partial file came from.
 #[derive(Serialize, Deserialize)]
 struct PartRecord {
     url: String,
@@ -91,146 +100,149 @@ struct PartRecord {
     validator: String,
 }
 
-/// The partial file, and the checksum of its bytes so far.
+/// The open partial file, and the hash of its content so far.
 struct PartialFile {
     file: File,
-    hash: DownloadHasher,
-    length: u64,
+    hasher: DownloadHasher,
+    length_bytes: u64,
     validator: Option<String>,
 }
 
 impl Transfer<'_> {
-    /// Makes one attempt. On success the partial file is the whole file. After a failure the partial file stays for the
-    /// next attempt, unless it is empty or the disk is full.
+    /// Makes one attempt. On success, the partial file is complete. After a failure it is kept for the next attempt,
+    /// unless it is invalid or empty, or the disk is full.
     pub(crate) fn run(&self) -> Result<FetchedFile, TransferFailure> {
-        self.fetch().inspect_err(|failure| {
-            let (TransferFailure::Final(error) | TransferFailure::Transient(error)) = failure;
-            let is_empty =
-                self.part.symlink_metadata().is_ok_and(|it| it.is_file() && it.len() == 0);
-            if (is_empty || error.kind() == ErrorKind::NoSpace) && self.discard().is_err() {
-                log::warn!("{} could not be removed", self.part.display());
+        let result = self.fetch();
+        if let Err(TransferFailure::Final(error) | TransferFailure::Transient(error)) = &result {
+            let metadata = self.part.symlink_metadata();
+            let is_empty = metadata.is_ok_and(|file| file.is_file() && file.len() == 0);
+            if is_empty || error.kind() == ErrorKind::NoSpace {
+                self.discard_or_warn();
             }
-        })
-    }
-
-    pub(crate) fn discard(&self) -> Result<()> {
-        for path in [&self.part_record, &self.part] {
-            optional::remove_file(path)?;
         }
-        Ok(())
+        result
     }
 
-    /// Refuses the whole file, and discards it, if its checksum is not the promised one.
-    fn finish(&self, part: PartialFile, server_version: Option<String>) -> Result<FetchedFile> {
-        let (sha256, found) = part.hash.finish();
-        let Some(promised) = self.checksum.filter(|promised| **promised != found) else {
-            return Ok(FetchedFile { sha256, server_version });
-        };
-        self.discard()?;
-        let ((kind, found), (_, promised)) = (found.parts(), promised.parts());
-        let what = format!("the {kind} of {} is {found}, but {promised} was expected", self.url);
-        Err(Error::new(ErrorKind::ChecksumMismatch, what)
-            .hint("the download was discarded; try again, and if it still fails, do not trust the mirror or proxy"))
+    /// Removes the partial file and its record.
+    pub(crate) fn discard(&self) -> Result<()> {
+        optional::remove_file(&self.part_record)?;
+        optional::remove_file(&self.part)
+    }
+
+    fn discard_or_warn(&self) {
+        if self.discard().is_err() {
+            log::warn!("{} could not be removed", self.part.display());
+        }
     }
 
     fn fetch(&self) -> Result<FetchedFile, TransferFailure> {
         let mut part = self.open_part()?;
         let response = self.request(&part)?;
+        let headers = response.headers();
+        let server_version = version_header(headers);
+
         match response.status() {
-            StatusCode::PARTIAL_CONTENT if range_start(response.headers()) == Some(part.length) => {
-            }
-            StatusCode::OK => self.restart(&mut part, response.headers())?,
+            // The server sends the whole file: we asked for it, the file has changed, or the server ignores ranges.
+            StatusCode::OK => self.restart(&mut part, headers)?,
             StatusCode::PARTIAL_CONTENT => {
-                self.discard()?;
-                return Err(self.transient("the server sent the wrong byte range"));
-            }
-            // An earlier attempt got everything.
-            StatusCode::RANGE_NOT_SATISFIABLE
-                if complete_length(response.headers()) == Some(part.length) =>
-            {
-                let server_version = version_header(response.headers());
-                return Ok(self.finish(part, server_version)?);
+                if range_start(headers) != Some(part.length_bytes) {
+                    self.discard()?;
+                    return Err(self.transient("the server sent the wrong byte range"));
+                }
             }
             StatusCode::RANGE_NOT_SATISFIABLE => {
+                // If the lengths are equal, an earlier attempt already received every byte.
+                if complete_length(headers) == Some(part.length_bytes) {
+                    return Ok(self.finish(part, server_version)?);
+                }
                 self.discard()?;
                 return Err(self.transient(
                     "the file on the server is shorter than the part already downloaded",
                 ));
             }
-            status @ (StatusCode::NOT_FOUND | StatusCode::GONE) if self.checksum.is_some() => {
-                return Err(self.error().source(NotPublished(status)).hint(self.if_aged).into());
-            }
-            status => {
-                let why = format!("the server answered {status}");
-                let is_transient = status.is_server_error()
-                    || status == StatusCode::TOO_MANY_REQUESTS
-                    || status == StatusCode::REQUEST_TIMEOUT;
-                return Err(if is_transient {
-                    self.transient(&why)
-                } else {
-                    self.error().because(&why).into()
-                });
-            }
+            status => return Err(self.status_failure(status)),
         }
-        let rest = content_length(response.headers());
-        let total = rest.map(|rest| part.length.saturating_add(rest));
-        self.check_room(&part, total, rest)?;
-        let server_version = version_header(response.headers());
-        self.receive(&mut part, response.into_body().into_reader(), total)?;
+
+        let remaining_bytes = content_length(headers);
+        let total_bytes = remaining_bytes.map(|bytes| part.length_bytes.saturating_add(bytes));
+        self.check_room(&part, total_bytes, remaining_bytes)?;
+        self.receive(&mut part, response.into_body().into_reader(), total_bytes)?;
         Ok(self.finish(part, server_version)?)
     }
 
-    /// Opens the partial file of an earlier attempt, and empties it unless its record names this URL.
+    /// Turns an unexpected HTTP status into a failure, and decides whether a retry could help.
+    fn status_failure(&self, status: StatusCode) -> TransferFailure {
+        let is_missing = status == StatusCode::NOT_FOUND || status == StatusCode::GONE;
+        if is_missing && self.checksum.is_some() {
+            let error = self.error().source(NotPublished(status)).hint(self.if_aged);
+            return TransferFailure::Final(error);
+        }
+
+        let error = self.error().because(&format!("the server answered {status}"));
+        let is_transient = status.is_server_error()
+            || status == StatusCode::TOO_MANY_REQUESTS
+            || status == StatusCode::REQUEST_TIMEOUT;
+        if is_transient { TransferFailure::Transient(error) } else { TransferFailure::Final(error) }
+    }
+
+    /// Opens or creates the partial file. Its content is only kept if its record names this URL.
     fn open_part(&self) -> Result<PartialFile> {
-        let io = |e| Error::io("write", &self.part, e);
+        let write_error = |e| Error::io("write", &self.part, e);
         let record: Option<PartRecord> = optional::read_json(&self.part_record);
         let record = record.filter(|record| record.url == self.url);
-        let more = if record.is_none() { OFlags::TRUNC } else { OFlags::empty() };
-        let flags = OFlags::RDWR | OFlags::CREATE | more;
-        let mut file = nofollow::open_file(&self.part, flags).map_err(io)?;
-        let mut hash = DownloadHasher::new(self.checksum);
-        let mut length = 0;
+        let mut flags = OFlags::RDWR | OFlags::CREATE;
+        if record.is_none() {
+            flags |= OFlags::TRUNC;
+        }
+        let mut file = nofollow::open_file(&self.part, flags).map_err(write_error)?;
+
+        // The checksum covers the whole file, so the bytes of earlier attempts are hashed again. Reading them also
+        // moves the file position to the end, where writing continues.
+        let mut hasher = DownloadHasher::new(self.checksum);
+        let mut length_bytes = 0;
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             self.cancel.check()?;
-            // Reading to the end leaves the position where writing continues.
-            let read = file.read(&mut buffer).map_err(io)?;
-            if read == 0 {
+            let count = file.read(&mut buffer).map_err(write_error)?;
+            if count == 0 {
                 break;
             }
-            hash.update(&buffer[..read]);
-            length += read as u64;
+            hasher.update(&buffer[..count]);
+            length_bytes += count as u64;
         }
-        Ok(PartialFile { file, hash, length, validator: record.map(|record| record.validator) })
+        let validator = record.map(|record| record.validator);
+        Ok(PartialFile { file, hasher, length_bytes, validator })
     }
 
+    /// Requests the missing bytes. With `If-Range`, the server sends the whole file instead if it has changed.
     fn request(
         &self,
         part: &PartialFile,
     ) -> Result<ureq::http::Response<ureq::Body>, TransferFailure> {
         let mut headers = Vec::new();
-        if let Some(validator) = part.validator.clone().filter(|_| part.length > 0) {
-            headers.extend([
-                (header::RANGE, format!("bytes={}-", part.length)),
-                (header::IF_RANGE, validator),
-            ]);
+        if part.length_bytes > 0
+            && let Some(validator) = &part.validator
+        {
+            headers.push((header::RANGE, format!("bytes={}-", part.length_bytes)));
+            headers.push((header::IF_RANGE, validator.clone()));
         }
         request::send(&Method::GET, self.url, &headers, self.allowed_urls)
-            .map_err(|why| classify_failure(self.error(), why))
+            .map_err(|cause| classify_failure(self.error(), cause))
     }
 
-    /// Begins again, as the server sends the whole file, and records the server's identifier for it.
+    /// Empties the partial file, and records the validator of the version that the server is about to send.
     fn restart(&self, part: &mut PartialFile, headers: &HeaderMap) -> Result<()> {
-        let io = |e| Error::io("write", &self.part, e);
+        let write_error = |e| Error::io("write", &self.part, e);
         optional::remove_file(&self.part_record)?;
-        part.file.set_len(0).map_err(io)?;
-        std::io::Seek::rewind(&mut part.file).map_err(io)?;
-        part.hash = DownloadHasher::new(self.checksum);
-        part.length = 0;
-        // A weak validator may stand for other bytes, and If-Range does not take one (RFC 9110).
-        let validator = header_text(headers, header::ETAG)
-            .filter(|tag| !tag.starts_with("W/"))
-            .or_else(|| header_text(headers, header::LAST_MODIFIED));
+        part.file.set_len(0).map_err(write_error)?;
+        std::io::Seek::rewind(&mut part.file).map_err(write_error)?;
+        part.hasher = DownloadHasher::new(self.checksum);
+        part.length_bytes = 0;
+
+        // A weak ETag (`W/…`) does not guarantee identical bytes, so `If-Range` does not accept one (RFC 9110).
+        // Without any validator there is no record, and the next attempt starts over.
+        let strong_etag = header_text(headers, header::ETAG).filter(|tag| !tag.starts_with("W/"));
+        let validator = strong_etag.or_else(|| header_text(headers, header::LAST_MODIFIED));
         if let Some(validator) = validator {
             let record = PartRecord { url: self.url.to_owned(), validator };
             write_json(&self.part_record, &record)?;
@@ -238,126 +250,167 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Refuses a file that is too large or does not fit on the disk. `rest` is the number of bytes still to come.
-    fn check_room(&self, part: &PartialFile, total: Option<u64>, rest: Option<u64>) -> Result<()> {
-        if total.unwrap_or(part.length) > self.bytes_max {
+    /// Fails if the file exceeds the size limit, or if its remaining bytes do not fit on the disk.
+    fn check_room(
+        &self,
+        part: &PartialFile,
+        total_bytes: Option<u64>,
+        remaining_bytes: Option<u64>,
+    ) -> Result<()> {
+        if total_bytes.unwrap_or(part.length_bytes) > self.bytes_max {
             self.discard()?;
+            let reason =
+                format!("the file exceeds the maximum size of {} MiB", self.bytes_max >> 20);
             return Err(self
                 .error()
-                .because(&format!(
-                    "the file exceeds the maximum size of {} MiB",
-                    self.bytes_max >> 20
-                ))
+                .because(&reason)
                 .hint("check that the URL is correct; the download was discarded"));
         }
         let action = format!("fetch {}", self.url);
-        space::check_room(&part.file, &self.part, &action, rest.unwrap_or(0))
+        space::check_room(&part.file, &self.part, &action, remaining_bytes.unwrap_or(0))
     }
 
+    /// Appends the response body to the partial file.
     fn receive(
         &self,
         part: &mut PartialFile,
         mut body: impl Read,
-        total: Option<u64>,
+        total_bytes: Option<u64>,
     ) -> Result<(), TransferFailure> {
         let mut buffer = vec![0; BUFFER_BYTES];
-        let mut shown = Instant::now();
-        let mut looked_at = part.length;
-        (self.progress)(part.length, total);
+        let mut last_report = Instant::now();
+        let mut length_at_last_check = part.length_bytes;
+        (self.progress)(part.length_bytes, total_bytes);
         loop {
             self.cancel.check()?;
-            let read = match body.read(&mut buffer) {
-                Ok(read) => read,
+            let count = match body.read(&mut buffer) {
+                Ok(0) => break,
+                Ok(count) => count,
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(TransferFailure::Transient(self.error().source(e))),
             };
-            if read == 0 {
-                break;
+            let old_length = part.length_bytes;
+            let new_length = old_length + count as u64;
+
+            // The announced length may be wrong or missing, so the limits also apply to the bytes that arrive.
+            let is_check_due = new_length - length_at_last_check > SPACE_CHECK_INTERVAL_BYTES;
+            if new_length > self.bytes_max || is_check_due {
+                self.check_room(part, Some(new_length), None)?;
+                length_at_last_check = new_length;
             }
-            // The length that the server told may be wrong, so the bytes that arrive are counted.
-            let length = part.length + read as u64;
-            if length > self.bytes_max || length - looked_at > SPACE_CHECK_INTERVAL_BYTES {
-                self.check_room(part, Some(length), None)?;
-                looked_at = length;
-            }
-            part.hash.update(&buffer[..read]);
-            part.file.write_all(&buffer[..read]).map_err(|e| Error::io("write", &self.part, e))?;
-            part.length = length;
-            if (length - read as u64..length).contains(&(HEAD_BYTES as u64)) {
+
+            let chunk = &buffer[..count];
+            part.hasher.update(chunk);
+            part.file.write_all(chunk).map_err(|e| Error::io("write", &self.part, e))?;
+            part.length_bytes = new_length;
+
+            let has_just_passed_head = (old_length..new_length).contains(&(HEAD_BYTES as u64));
+            if has_just_passed_head {
                 self.inspect_head(part)?;
             }
-            if shown.elapsed() >= PROGRESS_INTERVAL {
-                shown = Instant::now();
-                (self.progress)(part.length, total);
+            if last_report.elapsed() >= PROGRESS_INTERVAL {
+                last_report = Instant::now();
+                (self.progress)(part.length_bytes, total_bytes);
             }
         }
-        (self.progress)(part.length, total);
-        if total.is_some_and(|total| part.length != total) {
+
+        (self.progress)(part.length_bytes, total_bytes);
+        if total_bytes.is_some_and(|total| part.length_bytes != total) {
             return Err(self.transient("the server ended the transfer early"));
         }
         Ok(())
     }
 
+    /// Lets the caller reject the file by its first bytes, before the rest is downloaded.
     fn inspect_head(&self, part: &PartialFile) -> Result<()> {
         let mut head = vec![0; HEAD_BYTES];
         part.file.read_exact_at(&mut head, 0).map_err(|e| Error::io("read", &self.part, e))?;
-        (self.check_head)(&head).inspect_err(|_| {
-            if self.discard().is_err() {
-                log::warn!("{} could not be removed", self.part.display());
-            }
-        })
+        (self.check_head)(&head).inspect_err(|_| self.discard_or_warn())
+    }
+
+    /// Verifies the checksum of the complete file, and discards the file if it does not match.
+    fn finish(&self, part: PartialFile, server_version: Option<String>) -> Result<FetchedFile> {
+        let (sha256, actual) = part.hasher.finish();
+        if let Some(expected) = self.checksum
+            && *expected != actual
+        {
+            self.discard()?;
+            let (algorithm, actual) = actual.parts();
+            let (_, expected) = expected.parts();
+            let message =
+                format!("the {algorithm} of {} is {actual}, but {expected} was expected", self.url);
+            return Err(Error::new(ErrorKind::ChecksumMismatch, message).hint(
+                "the download was discarded; try again, and if it still fails, do not trust the mirror or proxy",
+            ));
+        }
+        Ok(FetchedFile { sha256, server_version })
     }
 
     fn error(&self) -> Error {
         Error::new(ErrorKind::Download, format!("cannot fetch {}", self.url))
     }
 
-    fn transient(&self, why: &str) -> TransferFailure {
-        TransferFailure::Transient(self.error().because(why))
+    fn transient(&self, reason: &str) -> TransferFailure {
+        TransferFailure::Transient(self.error().because(reason))
     }
 }
 
-/// Whether the server's file still is the version that it had when it was fetched. A server that cannot tell is taken to
-/// have a new one.
-pub(super) fn is_current(url: &str, fetched: &str) -> Result<bool> {
-    let condition =
-        if fetched.contains('"') { header::IF_NONE_MATCH } else { header::IF_MODIFIED_SINCE };
-    let headers = [(condition, fetched.to_owned())];
-    let answer =
-        request::send(&Method::HEAD, url, &headers, AllowedUrls::NoDowngrade).map_err(|why| {
-            let error = Error::new(
-                ErrorKind::Download,
-                format!("cannot check for a newer version of {url}"),
-            );
-            let (TransferFailure::Transient(error) | TransferFailure::Final(error)) =
-                classify_failure(error, why);
-            error
-        })?;
-    let is_same = version_header(answer.headers()).as_deref() == Some(fetched);
-    Ok(answer.status() == StatusCode::NOT_MODIFIED || answer.status().is_success() && is_same)
+/// Asks the server whether it still has the version that was downloaded. If its response does not confirm that, the
+/// file counts as changed.
+pub(super) fn is_current(url: &str, cached_version: &str) -> Result<bool> {
+    // An ETag is always quoted, and a date never is.
+    let is_etag = cached_version.contains('"');
+    let condition = if is_etag { header::IF_NONE_MATCH } else { header::IF_MODIFIED_SINCE };
+    let headers = [(condition, cached_version.to_owned())];
+    let response = match request::send(&Method::HEAD, url, &headers, AllowedUrls::NoDowngrade) {
+        Ok(response) => response,
+        Err(cause) => {
+            let message = format!("cannot check for a newer version of {url}");
+            let failure = classify_failure(Error::new(ErrorKind::Download, message), cause);
+            let (TransferFailure::Transient(error) | TransferFailure::Final(error)) = failure;
+            return Err(error);
+        }
+    };
+
+    // A server may ignore the condition, so a normal response with the same version counts too.
+    let status = response.status();
+    let is_same = version_header(response.headers()).as_deref() == Some(cached_version);
+    Ok(status == StatusCode::NOT_MODIFIED || (status.is_success() && is_same))
 }
 
-/// Gives `error` its cause, and decides whether another attempt may get an answer.
-fn classify_failure(error: Error, why: HttpRequestFailure) -> TransferFailure {
-    use ureq::Error as E;
-    match why {
-        HttpRequestFailure::Setting(error) => error.into(),
-        HttpRequestFailure::Downgrade => error
-            .because("the server redirects from https to http")
-            .hint("to follow the redirect safely, append #sha256= or #sha512= and the file's checksum to the URL")
-            .into(),
+/// Attaches `cause` to `error`, and decides whether a retry could help.
+fn classify_failure(error: Error, cause: HttpRequestFailure) -> TransferFailure {
+    match cause {
+        HttpRequestFailure::Setting(error) => TransferFailure::Final(error),
+        HttpRequestFailure::Downgrade => {
+            let hint = "to follow the redirect safely, append #sha256= or #sha512= and the file's checksum to the URL";
+            let error = error.because("the server redirects from https to http").hint(hint);
+            TransferFailure::Final(error)
+        }
         HttpRequestFailure::Untrusted(url) => {
-            error.because(&format!("{url} uses plain http, to another host or through a proxy")).into()
+            let reason = format!("{url} uses plain http, to another host or through a proxy");
+            TransferFailure::Final(error.because(&reason))
         }
-        // Which of these limits an endless head meets first depends on how much of it one read returns.
-        HttpRequestFailure::Http(E::LargeResponseHeader(..) | E::Protocol(ureq_proto::Error::HttpParseTooManyHeaders)) => {
-            error.because("the server's response headers are too long").into()
-        }
-        HttpRequestFailure::Http(e @ (E::BadUri(_) | E::Http(_) | E::TooManyRedirects | E::InvalidProxyUrl)) => error.source(e).into(),
-        HttpRequestFailure::Http(e) => TransferFailure::Transient(error.source(e)),
+        HttpRequestFailure::Http(cause) => classify_http_error(error, cause),
     }
 }
 
+fn classify_http_error(error: Error, cause: ureq::Error) -> TransferFailure {
+    match cause {
+        // Endless headers hit one of these two limits, depending on how many bytes each read returns.
+        ureq::Error::LargeResponseHeader(..)
+        | ureq::Error::Protocol(ureq_proto::Error::HttpParseTooManyHeaders) => {
+            TransferFailure::Final(error.because("the server's response headers are too long"))
+        }
+        ureq::Error::BadUri(_)
+        | ureq::Error::Http(_)
+        | ureq::Error::TooManyRedirects
+        | ureq::Error::InvalidProxyUrl => TransferFailure::Final(error.source(cause)),
+        _ => TransferFailure::Transient(error.source(cause)),
+    }
+}
+
+/// The header value that identifies this version of the file.
 fn version_header(headers: &HeaderMap) -> Option<String> {
     header_text(headers, header::ETAG).or_else(|| header_text(headers, header::LAST_MODIFIED))
 }
@@ -367,19 +420,24 @@ fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
 }
 
 fn content_length(headers: &HeaderMap) -> Option<u64> {
-    headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.trim().parse().ok()
+    header_text(headers, header::CONTENT_LENGTH)?.trim().parse().ok()
 }
 
-/// The first byte of `Content-Range: bytes 5-9/10`.
+/// The `5-9/10` in `Content-Range: bytes 5-9/10`.
+fn content_range(headers: &HeaderMap) -> Option<&str> {
+    let value = headers.get(header::CONTENT_RANGE)?.to_str().ok()?;
+    Some(value.trim().strip_prefix("bytes")?.trim_start())
+}
+
+/// The offset of the first byte in a partial response: the 5 in `Content-Range: bytes 5-9/10`.
 fn range_start(headers: &HeaderMap) -> Option<u64> {
-    let range = headers.get(header::CONTENT_RANGE)?.to_str().ok()?;
-    range.trim().strip_prefix("bytes")?.trim_start().split_once('-')?.0.parse().ok()
+    let (start, _) = content_range(headers)?.split_once('-')?;
+    start.parse().ok()
 }
 
-/// The length of the server's file, from the answer to a range that the file does not have (RFC 9110, 14.4).
+/// The file's length in the response to an unsatisfiable range: the 10 in `Content-Range: bytes */10` (RFC 9110, 14.4).
 fn complete_length(headers: &HeaderMap) -> Option<u64> {
-    let range = headers.get(header::CONTENT_RANGE)?.to_str().ok()?;
-    range.trim().strip_prefix("bytes")?.trim_start().strip_prefix("*/")?.parse().ok()
+    content_range(headers)?.strip_prefix("*/")?.parse().ok()
 }
 
 #[cfg(test)]
@@ -393,7 +451,8 @@ mod tests {
             return;
         }
         let base = tempfile::tempdir().unwrap();
-        let (cache, file) = (base.path().join("cache"), base.path().join("file"));
+        let cache = base.path().join("cache");
+        let file = base.path().join("file");
         std::fs::create_dir(&cache).unwrap();
         std::os::unix::fs::chown(&cache, Some(54_321), Some(54_321)).unwrap();
         std::fs::write(&file, "kept").unwrap();

@@ -1,5 +1,7 @@
-//! Owns finding the disk in a packed file, and writing it as a sparse file while it is unpacked. It must not trust the
-//! sizes that such a file claims, nor keep the unpacked disk in memory.
+//! Extracts the disk from a compressed file or a tar archive, and writes it as a sparse file.
+//!
+//! The disk is streamed, and never held in memory. A small file can expand to any size, so the limits are checked
+//! against the bytes that actually come out, not against the sizes that the file claims.
 
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
@@ -11,16 +13,21 @@ use crate::base::work::Cancel;
 use crate::disk::content::{Content, HEAD_BYTES};
 use crate::disk::{space, sparse};
 
-/// How often one file may be packed in another: a disk in an archive that is compressed.
+/// How many containers may surround a disk. Two allow for a compressed archive.
 const DEPTH_MAX: usize = 2;
 const BLOCK_BYTES: u64 = 1 << 20;
+const PROGRESS_STEP_BYTES: u64 = 1 << 20;
+/// The unit of a file's block count in stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Why a file has no disk that can be used.
+/// Why no disk could be extracted from a file.
 #[derive(Debug)]
 pub(super) enum ImageUnpackFailure {
-    /// The text completes "the file is …".
+    /// The file contains something else. The text completes "the image is …".
     NotADisk(String),
+    /// The file is truncated or damaged, or could not be read.
     Unreadable(io::Error),
+    /// The disk was found, but the [`DiskConsumer`] failed.
     Failed(Error),
 }
 
@@ -31,107 +38,119 @@ impl From<io::Error> for ImageUnpackFailure {
 }
 
 impl ImageUnpackFailure {
-    /// The error for the image at `path`, a path or a URL.
-    pub(super) fn error(self, path: &str) -> Error {
-        let unusable = |what: String| Error::new(ErrorKind::ImageUnreadable, what);
+    /// Converts the failure into an error about the image at `location`, which is a path or a URL.
+    pub(super) fn error(self, location: &str) -> Error {
         match self {
-            Self::NotADisk(what) => unusable(format!("the image {path} is {what}")).hint(
-                "use a single-file raw or plain qcow2 image, optionally compressed with gzip, xz or zstd",
-            ),
-            Self::Unreadable(error) => unusable(format!("cannot unpack the image {path}"))
-                .source(error)
-                .hint("download or copy the complete file again"),
+            Self::NotADisk(description) => {
+                let message = format!("the image {location} is {description}");
+                Error::new(ErrorKind::ImageUnreadable, message).hint(
+                    "use a single-file raw or plain qcow2 image, optionally compressed with gzip, xz or zstd",
+                )
+            }
+            Self::Unreadable(error) => {
+                let message = format!("cannot unpack the image {location}");
+                Error::new(ErrorKind::ImageUnreadable, message)
+                    .source(error)
+                    .hint("download or copy the complete file again")
+            }
             Self::Failed(error) => error,
+        }
+    }
+
+    /// Turns the description of an inner file into a description of the container around it.
+    fn inside(self, container: &str) -> Self {
+        match self {
+            Self::NotADisk(description) => Self::NotADisk(format!("{container} {description}")),
+            other => other,
         }
     }
 }
 
-/// Refuses a file whose first bytes tell that it has no disk. A packed file is unpacked as far as these bytes allow.
-pub(super) fn check_head(head: &[u8], path: &str) -> Result<()> {
+/// Rejects a download whose first bytes already show that it contains no disk, such as an HTML login page. A compressed
+/// file or an archive is unpacked as far as these bytes allow.
+pub(super) fn check_head(head: &[u8], location: &str) -> Result<()> {
     match with_disk(Box::new(head), 0, &mut |_, _| Ok(())) {
-        Err(ImageUnpackFailure::NotADisk(what)) => {
-            Err(ImageUnpackFailure::NotADisk(what).error(path))
-        }
-        // The rest of the file may be needed to tell.
+        Err(failure @ ImageUnpackFailure::NotADisk(_)) => Err(failure.error(location)),
+        // A read error proves nothing here, because the rest of the file is still missing.
         _ => Ok(()),
     }
 }
 
-/// What `use_disk` needs: whether the disk is raw or qcow2, and its bytes.
+/// Receives the disk's format, which is raw or qcow2, and a reader for its bytes.
 type DiskConsumer<'a> = &'a mut dyn FnMut(Content, &mut dyn Read) -> Result<()>;
 
-/// Calls `use_disk` with the disk in the file. The file may be compressed, and may be an archive whose first file is the
-/// disk. `depth` counts the files around this one.
+/// Finds the disk in `file` and passes it to `use_disk`.
+///
+/// If the file is compressed, or is an archive, this calls itself for the decompressed content or the archive's first
+/// file. `depth` counts the containers that were already opened. The disk is passed to a callback rather than returned,
+/// because the reader of a tar entry borrows its archive.
 pub(super) fn with_disk(
     mut file: Box<dyn Read + '_>,
     depth: usize,
     use_disk: DiskConsumer<'_>,
 ) -> Result<(), ImageUnpackFailure> {
     let mut head = Vec::new();
-    let read = file.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head);
+    let head_result = file.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head);
     let content = Content::of(&head);
-    // An error after some bytes is not lost: the next reader gets it where it happened.
-    let rest: Box<dyn Read + '_> = match read {
+
+    // A stream cannot be rewound, so the bytes that identified the format are put back in front of it. If reading
+    // failed partway, those bytes may still be enough to reject the file. The error is therefore postponed: the next
+    // reader gets it at the position where it happened.
+    let rest: Box<dyn Read + '_> = match head_result {
         Err(error) if head.is_empty() => return Err(error.into()),
         Err(error) => Box::new(FailedReader(error)),
         Ok(_) => file,
     };
-    let mut whole = Cursor::new(head).chain(rest);
+    let mut stream = Cursor::new(head).chain(rest);
+
     match content {
         Content::Raw | Content::Qcow2 => {
-            use_disk(content, &mut whole).map_err(ImageUnpackFailure::Failed)
+            use_disk(content, &mut stream).map_err(ImageUnpackFailure::Failed)
         }
-        Content::Other(what) => Err(ImageUnpackFailure::NotADisk(what.to_owned())),
+        Content::Other(description) => Err(ImageUnpackFailure::NotADisk(description.to_owned())),
         Content::Packed(_) | Content::Tar if depth >= DEPTH_MAX => {
             Err(ImageUnpackFailure::NotADisk("compressed or archived too many times".to_owned()))
         }
         Content::Packed(packing) => {
-            let unpacked = packing.unpacked(BufReader::new(whole))?;
-            with_disk(unpacked, depth + 1, use_disk).map_err(|e| match e {
-                ImageUnpackFailure::NotADisk(what) => {
-                    ImageUnpackFailure::NotADisk(format!("compressed, and its content is {what}"))
-                }
-                other => other,
-            })
+            let decompressed = packing.unpacked(BufReader::new(stream))?;
+            with_disk(decompressed, depth + 1, use_disk)
+                .map_err(|failure| failure.inside("compressed, and its content is"))
         }
         Content::Tar => {
-            let mut archive = tar::Archive::new(whole);
+            let mut archive = tar::Archive::new(stream);
             for entry in archive.entries()? {
                 let entry = entry?;
                 if entry.header().entry_type().is_dir() {
                     continue;
                 }
-                let whole = TarEntryReader { left_bytes: entry.size(), entry };
-                return with_disk(Box::new(whole), depth + 1, use_disk).map_err(|e| match e {
-                    ImageUnpackFailure::NotADisk(what) => ImageUnpackFailure::NotADisk(format!(
-                        "a tar archive, and its first file is {what}"
-                    )),
-                    other => other,
-                });
+                let first_file = TarEntryReader { remaining_bytes: entry.size(), entry };
+                return with_disk(Box::new(first_file), depth + 1, use_disk)
+                    .map_err(|failure| failure.inside("a tar archive, and its first file is"));
             }
             Err(ImageUnpackFailure::NotADisk("a tar archive that contains no files".to_owned()))
         }
     }
 }
 
-/// A file of an archive. If the archive ends before the file does, that is an error, and no shorter disk.
+/// Reads one file of an archive, and fails if the archive ends before that file does. A truncated archive would
+/// otherwise look like a valid, shorter disk.
 struct TarEntryReader<R> {
-    left_bytes: u64,
+    remaining_bytes: u64,
     entry: R,
 }
 
 impl<R: Read> Read for TarEntryReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.entry.read(buffer)?;
-        if length == 0 && self.left_bytes > 0 && !buffer.is_empty() {
+        if length == 0 && self.remaining_bytes > 0 && !buffer.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.left_bytes = self.left_bytes.saturating_sub(length as u64);
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(length as u64);
         Ok(length)
     }
 }
 
-/// A file that cannot be read any further.
+/// Replays an earlier error on every read.
 struct FailedReader(io::Error);
 
 impl Read for FailedReader {
@@ -140,12 +159,12 @@ impl Read for FailedReader {
     }
 }
 
-/// A file that is read from its begin to its end while somebody waits.
+/// Reads a file while reporting progress, and fails as soon as the work is cancelled.
 pub(super) struct UnpackProgressReader<'a> {
     pub file: &'a File,
     pub done_bytes: u64,
     pub cancel: &'a Cancel,
-    /// Gets the number of bytes that are read, at each mebibyte.
+    /// Called after each mebibyte, with the number of bytes read so far.
     pub progress: &'a dyn Fn(u64),
 }
 
@@ -153,34 +172,41 @@ impl Read for UnpackProgressReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.cancel.check().map_err(io::Error::other)?;
         let length = self.file.read(buffer)?;
-        let before = self.done_bytes;
+
+        let previous_step = self.done_bytes / PROGRESS_STEP_BYTES;
         self.done_bytes += length as u64;
-        if before >> 20 != self.done_bytes >> 20 {
+        if self.done_bytes / PROGRESS_STEP_BYTES != previous_step {
             (self.progress)(self.done_bytes);
         }
         Ok(length)
     }
 }
 
-/// Writes all bytes of `disk` into the empty file `to`, with holes where they are zero, and returns their number. `path`
-/// is that of the packed file.
-pub(super) fn write_sparse(disk: &mut dyn Read, to: &File, path: &Path) -> Result<u64> {
-    let io = |e| Error::io("unpack the image", path, e);
-    let action = format!("unpack the image {}", path.display());
-    let (mut block, mut length) = (Vec::new(), 0);
+/// Copies `disk` into the empty file `target`, leaving holes for zeros, and returns its length. `source` is the path of
+/// the packed file, for error messages.
+pub(super) fn write_sparse(disk: &mut dyn Read, target: &File, source: &Path) -> Result<u64> {
+    let write_error = |e| Error::io("unpack the image", source, e);
+    let action = format!("unpack the image {}", source.display());
+    let mut block = Vec::new();
+    let mut length_bytes = 0;
     loop {
         block.clear();
         disk.take(BLOCK_BYTES)
             .read_to_end(&mut block)
-            .map_err(|e| ImageUnpackFailure::Unreadable(e).error(&path.display().to_string()))?;
+            .map_err(|e| ImageUnpackFailure::Unreadable(e).error(&source.display().to_string()))?;
         if block.is_empty() {
-            return to.set_len(length).map(|()| length).map_err(io);
+            // Zeros at the end were never written, so the file may still be too short.
+            target.set_len(length_bytes).map_err(write_error)?;
+            return Ok(length_bytes);
         }
-        space::check_room(to, path, &action, block.len() as u64)?;
-        sparse::write(to, &block, length).map_err(io)?;
-        length += block.len() as u64;
-        space::check_disk_bytes(length, path)?;
-        let data_bytes = to.metadata().map_err(io)?.blocks().saturating_mul(512);
-        space::check_data_bytes(data_bytes, path)?;
+
+        space::check_room(target, source, &action, block.len() as u64)?;
+        sparse::write(target, &block, length_bytes).map_err(write_error)?;
+        length_bytes += block.len() as u64;
+
+        // There is one limit for the disk's size, and another for the space that its data occupies.
+        space::check_disk_bytes(length_bytes, source)?;
+        let blocks = target.metadata().map_err(write_error)?.blocks();
+        space::check_data_bytes(blocks.saturating_mul(STAT_BLOCK_BYTES), source)?;
     }
 }

@@ -1,62 +1,71 @@
-//! Owns the memory that a golden snapshot could not be saved or restored, so that later starts do not boot twice. It
-//! must not decide which failures count.
+//! Remembers for a day that a golden snapshot could not be saved or restored.
+//!
+//! Without this, every start would try the golden snapshot again, fail, and then boot cold, which can mean booting
+//! twice. Instead, the error is written to a marker file next to the snapshot's directory, and later starts that find
+//! the marker boot cold right away. `launch` decides which failures count.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::base::untrusted::console;
 use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
 use crate::store::{logs, optional};
 
-/// After a golden snapshot could not be saved or restored, starts with its key boot cold for this long.
+/// How long a marker stays in effect.
 const RETRY_AFTER: Duration = Duration::from_hours(24);
-/// The file is beside the golden snapshot's directory, under the same key, and has the error's text.
+/// A marker has the same name as the snapshot's directory, plus this extension.
 const EXTENSION: &str = "given-up";
+/// How much of the stored error is shown.
 const TEXT_BYTES_MAX: u64 = 16 << 10;
 
 fn marker_path(golden: &SnapshotPaths) -> PathBuf {
     golden.dir().with_extension(EXTENSION)
 }
 
+/// Writes the marker for a golden snapshot that failed with `error`.
 pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
     let text = format!("{}\n{}", error.line(), error.detail_text().unwrap_or_default());
-    // The disk may be full. The start goes on all the same.
+    // The disk may be full, which must not fail the current start.
     if let Err(e) = write_atomic(&marker_path(golden), text.trim_end().as_bytes()) {
         log::warn!("the next start will retry the golden snapshot: {}", e.report());
     }
 }
 
-/// The note for a start that boots cold, if this golden snapshot was given up a short while ago.
+/// If this golden snapshot has failed recently, returns a note that tells the user why the VM boots cold.
 pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
-    let file = marker_path(golden);
-    if !file.exists() || optional::is_older(&file, RETRY_AFTER) {
+    let marker = marker_path(golden);
+    if !marker.exists() || optional::is_older(&marker, RETRY_AFTER) {
         return None;
     }
-    let text = console::harmless(&logs::end(&file, TEXT_BYTES_MAX).ok()?);
+    let text = console::harmless(&logs::end(&marker, TEXT_BYTES_MAX).ok()?);
     Some(format!(
         "using a cold boot because an earlier warm start failed: {text}\nhint: warm starts are retried after a \
          day, or once {} is removed",
-        file.display()
+        marker.display()
     ))
 }
 
-/// Removes the files in the directory of golden snapshots whose time is over. Returns them.
+/// Removes the expired markers from the directory of golden snapshots, and returns their paths.
 pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
-    let files = optional::entries(dir)?.into_iter().map(|entry| entry.path());
-    let is_old = |file: &PathBuf| {
-        file.extension().is_some_and(|it| it == EXTENSION) && optional::is_older(file, RETRY_AFTER)
-    };
-    files.filter(is_old).map(|file| optional::remove_file(&file).map(|()| file)).collect()
+    let mut removed = Vec::new();
+    for entry in optional::entries(dir)? {
+        let path = entry.path();
+        let is_marker = path.extension().is_some_and(|extension| extension == EXTENSION);
+        if is_marker && optional::is_older(&path, RETRY_AFTER) {
+            optional::remove_file(&path)?;
+            removed.push(path);
+        }
+    }
+    Ok(removed)
 }
 
-/// Gives up the golden snapshot from which a VM could not be restored, after that VM has booted cold: so the fault is not
-/// the VM's own. The files stay while other VMs run on them.
-pub(crate) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
-    remember(dir, error);
-    match super::remove(dir) {
-        Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
-        removed => removed,
-    }
+/// Marks a golden snapshot that could not be restored, and removes it unless other VMs are running from it.
+///
+/// Call this only after the same VM has booted cold, which shows that the snapshot was at fault and not the VM.
+pub(crate) fn give_up(golden: &SnapshotPaths, error: &Error) -> Result<()> {
+    remember(golden, error);
+    super::remove_unless_in_use(golden)?;
+    Ok(())
 }

@@ -1,37 +1,48 @@
-//! Owns starting the helper: a program that waits in a guest while the guest is saved, until the holder tells it the
-//! guest's identity. The helper must not run any longer than that.
+//! Starts the *snapshot helper* in a guest that is about to be saved.
 //!
-//! The helper stops the guest's timers during a save. It resets the start limit of every unit that it restarts, since systemd
-//! fails a unit that starts more than five times in ten seconds.
+//! A fork wakes up with the saved VM's name, addresses and keys, and needs its own before it joins a network. The
+//! helper (`guest/snapshot/helper.py`) is saved along with the guest, while it waits for a message from the holder. In
+//! a fork, that message contains the new identity. In the original VM, it tells the helper to keep the current one.
+//! The helper must exit once it has done that work.
+//!
+//! The helper also stops the guest's systemd timers during a save. It resets the start limit of every unit that it
+//! restarts, because systemd fails a unit that starts more than five times in ten seconds.
 
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
+use crate::base::untrusted::console::harmless;
 use crate::guest::health::MARK;
 use crate::guest::snapshot::HELPER;
-use crate::model::machine::{Backend, Capabilities};
+use crate::model::machine::Backend;
 use crate::model::upkeep;
 use crate::ssh::channel::answer_within;
 use crate::ssh::{Command, Session};
 use crate::sys::random;
 
-/// How long the helper in a saved guest waits for its holder. After that the guest is the one that was saved, and its
-/// holder is gone.
-const HOLDER_WAIT_TIMEOUT: Duration = Duration::from_mins(15);
-/// How long the helper may take until it waits. That includes stopping the timers, on a host that may be overloaded.
+/// How long the helper may take to get ready. This includes stopping the timers, possibly on an overloaded host.
 const START_TIMEOUT: Duration = Duration::from_mins(10);
+const MARK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The line that the helper prints when it is ready to be saved.
+const READY_LINE: &str = "waits";
+
+/// How long the helper waits for the holder's message. After that, it assumes that it is in the original VM and that
+/// the holder is gone.
+const HOLDER_WAIT_TIMEOUT: Duration = Duration::from_mins(15);
 /// How long sshd may take to restart with a new host key.
 const SSHD_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the helper waits for a restored guest to be idle before it tidies up. Some guests are never idle.
+/// How long the helper waits for a fork to become idle before it does its less urgent work. Some guests are never idle.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the guest's journal daemon may take to answer earlier callers, and then to restart. `journalctl` is held back only
-/// until it has done so. If a limit runs out first, it fails, so the limits allow for an overloaded host.
+/// How long journald may take to answer pending requests before the helper restarts it.
 const JOURNAL_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long journald may take to restart. The helper holds back `journalctl` until then, and `journalctl` fails if
+/// either journald timeout expires first. Both therefore allow for an overloaded host.
 const JOURNAL_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the helper waits for a moment at which no `journalctl` runs, before it freezes logins instead.
+/// The helper holds back `journalctl` with a file lease, which it can only get while no `journalctl` is running. After
+/// this long, it freezes the users' processes instead.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limits that the helper keeps, by their names in its text.
+/// The timeouts that are passed to the helper, with the names of their Python variables.
 const LIMITS: [(&str, Duration); 7] = [
     ("PATIENCE_S", HOLDER_WAIT_TIMEOUT),
     ("SSHD_S", SSHD_RESTART_TIMEOUT),
@@ -41,41 +52,48 @@ const LIMITS: [(&str, Duration); 7] = [
     ("LEASE_S", LEASE_TIMEOUT),
     ("REPORT_S", timeouts::HELPER_REPORT),
 ];
-const MARK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The line that the helper prints when it waits.
-const READY_LINE: &str = "waits";
 
-/// A new token for the messages that a helper accepts. It is empty for a backend without guests, which has no helper.
+/// Generates the token that a message must contain for the helper to accept it. The fake backend runs no guest and no
+/// helper, so its token is empty.
 pub(super) fn new_token(backend: Backend) -> Result<String> {
     if backend.capabilities().guest { random::hex::<16>() } else { Ok(String::new()) }
 }
 
-/// Starts the helper in the guest with that MAC address. If the backend holds back writes, the guest flushes each write
-/// while the helper waits.
+/// Starts the helper, and returns once the guest is ready to be saved. `mac` is the guest's current MAC address.
 pub(super) async fn start(
     session: &Session,
     token: &str,
     mac: &str,
     backend: Backend,
 ) -> Result<()> {
-    let Capabilities { guest: true, holds_back_writes, .. } = backend.capabilities() else {
-        return Ok(());
-    };
-    let mac = mac.to_ascii_lowercase();
-    let write_through = if holds_back_writes { "True" } else { "False" };
-    let own = format!("TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n");
-    let mut helper = Command::python_with(session, &HELPER, &(own + &common_settings()));
-    let output = helper.prefer_agent().timeout(START_TIMEOUT).output().await?;
-    if output.stdout.trim_ascii() == READY_LINE.as_bytes() {
-        save_health_mark(session).await;
+    if !backend.capabilities().guest {
         return Ok(());
     }
-    Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
+
+    // The settings are Python assignments. If the VMM holds back disk writes until a flush, `WRITE_THROUGH` makes the
+    // guest flush every write while the helper waits.
+    let mac = mac.to_ascii_lowercase();
+    let write_through = if backend.capabilities().holds_back_writes { "True" } else { "False" };
+    let vm_settings =
+        format!("TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n");
+    let settings = vm_settings + &common_settings();
+
+    let mut helper = Command::python_with(session, &HELPER, &settings);
+    let output = helper.prefer_agent().timeout(START_TIMEOUT).output().await?;
+    if output.stdout.trim_ascii() != READY_LINE.as_bytes() {
+        return Err(Error::new(
+            ErrorKind::Unsupported,
+            "the guest cannot be prepared for a snapshot",
+        )
         .hint("the guest needs Python 3 and sudo, which cloud images include")
-        .detail(crate::base::untrusted::console::harmless(&output.stderr)))
+        .detail(harmless(&output.stderr)));
+    }
+    save_health_mark(session).await;
+    Ok(())
 }
 
-/// Forks that find no saved mark take their own.
+/// Stores a health mark in the guest: the position in its logs from which a fork's health check starts. A failure is
+/// harmless, because a fork that finds no stored mark takes its own.
 async fn save_health_mark(session: &Session) {
     let mut mark = Command::script(session, MARK);
     mark.arg("save").sudo().prefer_agent().for_fleetbox();
@@ -84,17 +102,18 @@ async fn save_health_mark(session: &Session) {
     }
 }
 
-/// Differs between helpers that behave differently.
+/// A string that changes whenever the helper's code or its common settings do.
 pub(super) fn version() -> String {
     HELPER.digest() + &common_settings()
 }
 
-/// The settings that are the same in every guest.
+/// The helper's settings that are the same in every guest, as Python assignments.
 fn common_settings() -> String {
     let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
     upkeep_setting() + &limits
 }
 
+/// The pattern for the distribution's maintenance timers, such as apt's. A fork restarts them later than other timers.
 fn upkeep_setting() -> String {
     format!("UPKEEP = '{}[.]timer$'\n", upkeep::UNITS)
 }

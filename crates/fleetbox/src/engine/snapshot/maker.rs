@@ -1,5 +1,8 @@
-//! Owns the facts that a snapshot depends on besides its files: the VMM, the VM that the VMM builds, and
-//! the host as far as the guest sees it. It must not decide what follows from a difference.
+//! Computes a snapshot's `Maker`: everything besides its files that must be the same for it to be restored.
+//!
+//! Saved memory and device state are only valid for the same VMM program, the same virtual hardware, and a host that
+//! looks the same to the guest. A snapshot stores these facts, and `launch` compares them before it restores one. The
+//! strings and hashes in existing snapshots must keep matching, so their formats cannot change.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -19,10 +22,10 @@ use crate::model::record::Maker;
 use crate::model::spec::{Arch, Name};
 use crate::sys::hypervisor;
 
-/// What stands for the MAC addresses of the VM's NICs.
+/// Replaces every MAC address in the hardware hash.
 const PLACEHOLDER_MAC: &str = "52:54:00:00:00:00";
 
-/// The maker that can save and restore the plan's VM.
+/// Describes the VMM, virtual hardware and host of the VM in `plan`.
 pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
     Ok(Maker {
         backend: plan.backend,
@@ -32,59 +35,51 @@ pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
     })
 }
 
-/// The host, as far as a guest can see it.
+/// Describes the properties of the host that a guest can observe.
 pub(crate) fn host(accel: Accel, arch: Arch) -> String {
     match accel {
         Accel::Kvm | Accel::Hvf => hypervisor::processor(),
-        // An emulated x86 processor has the host's counter, whose speed the guest has measured.
+        // An emulated x86 processor exposes the host's cycle counter, and the guest has measured its speed.
         Accel::Tcg if arch == Arch::X86_64 => hypervisor::counter(),
         Accel::Tcg => String::new(),
     }
 }
 
-/// Whether the maker's program is still there, unchanged.
+/// Whether the VMM program that made a snapshot still exists, unchanged.
 pub(crate) fn is_installed(maker: &Maker) -> bool {
+    // The stored description starts with the program's path.
     let path = maker.program.rsplit_once(" (").map_or("", |(path, _)| path);
-    program(Path::new(path)).is_ok_and(|now| now == maker.program)
+    program(Path::new(path)).is_ok_and(|current| current == maker.program)
 }
 
+/// Identifies a VMM program by its path, size and modification time.
 pub(crate) fn program(path: &Path) -> Result<String> {
     let metadata = path.metadata().map_err(|e| Error::io("find", path, e))?;
     Ok(format!("{} ({} bytes, {})", path.display(), metadata.len(), metadata.mtime()))
 }
 
-/// A hash of the VM, without the names, files and addresses that belong to one VM.
+/// Hashes the VM's virtual hardware.
+///
+/// The VMM's command line describes that hardware, but it also contains names, paths and MAC addresses, which differ
+/// between a saved VM and its forks. The command line is therefore rendered from a plan with fixed placeholders.
 fn hardware_hash(plan: &BootPlan) -> Result<String> {
-    let mut boot = plan.boot.clone();
-    match &mut boot {
-        Boot::Firmware(files) => {
-            let has_them = files.variables.is_some() || files.code.as_os_str().is_empty();
-            files.variables = has_them.then(|| "/variables".into());
-        }
-        // The kernel is in the guest's memory. The VM has the same devices with any other.
-        Boot::Kernel { kernel, initrd, cmdline } => {
-            (*kernel, *initrd, *cmdline) = ("/kernel".into(), None, String::new());
-        }
-        Boot::Bios | Boot::Nothing => {}
+    // The number of fixture drives matters, but not their content.
+    let mut fixtures = Vec::new();
+    for drive in &plan.fixtures {
+        fixtures.push(Drive { image: "/fixture".into(), ..drive.clone() });
     }
-    // The number of drives counts, not their content.
-    let drives = plan.fixtures.iter();
-    let drives = drives.map(|drive| Drive { image: "/fixture".into(), ..drive.clone() }).collect();
-    let nics = plan.nics.iter();
-    let nics =
-        nics.map(|nic| PlacedNic { mac: PLACEHOLDER_MAC.to_owned(), ..nic.clone() }).collect();
-    let without_files = |disk: &DiskPlan| DiskPlan {
-        file: "/further".into(),
-        layers: Vec::new(),
-        base: None,
-        ..disk.clone()
-    };
-    let mut disks: Vec<_> = plan.disks.iter().map(without_files).collect();
+    let mut nics = Vec::new();
+    for nic in &plan.nics {
+        nics.push(PlacedNic { mac: PLACEHOLDER_MAC.to_owned(), ..nic.clone() });
+    }
+    // An extra disk's slot matters, but not the order in which the disks were attached.
+    let mut disks: Vec<DiskPlan> = plan.disks.iter().map(disk_without_paths).collect();
     disks.order_by_key(|disk| disk.placed.slots.clone());
-    let plan = BootPlan {
+
+    let generic_plan = BootPlan {
         disks,
-        boot,
-        fixtures: drives,
+        boot: boot_without_paths(&plan.boot),
+        fixtures,
         vm: Name::new("x")?,
         disk: "/disk".into(),
         image: "/image".into(),
@@ -102,8 +97,36 @@ fn hardware_hash(plan: &BootPlan) -> Result<String> {
         turns: Turns::default(),
         ..plan.clone()
     };
-    let told = json!({ "arguments": backend::command_line(&plan), "disk_bytes": plan.disk_bytes });
-    Ok(hex(&Sha256::digest(told.to_string())))
+    let description = json!({
+        "arguments": backend::command_line(&generic_plan),
+        "disk_bytes": generic_plan.disk_bytes,
+    });
+    Ok(hex(&Sha256::digest(description.to_string())))
+}
+
+fn disk_without_paths(disk: &DiskPlan) -> DiskPlan {
+    DiskPlan { file: "/further".into(), layers: Vec::new(), base: None, ..disk.clone() }
+}
+
+fn boot_without_paths(boot: &Boot) -> Boot {
+    let mut boot = boot.clone();
+    match &mut boot {
+        Boot::Firmware(files) => {
+            // Each VM has its own file of firmware variables, so only the existence of that file matters.
+            let is_built_into_vmm = files.code.as_os_str().is_empty();
+            if files.variables.is_some() || is_built_into_vmm {
+                files.variables = Some("/variables".into());
+            }
+        }
+        // The running kernel is already in the saved memory, and the VM has the same devices with any other kernel.
+        Boot::Kernel { kernel, initrd, cmdline } => {
+            *kernel = "/kernel".into();
+            *initrd = None;
+            *cmdline = String::new();
+        }
+        Boot::Bios | Boot::Nothing => {}
+    }
+    boot
 }
 
 #[cfg(test)]

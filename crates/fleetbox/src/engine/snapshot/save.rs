@@ -1,5 +1,10 @@
-//! Owns saving running VMs as a snapshot: preparing the guests, asking the holder to save, and writing the record.
-//! A snapshot appears as a whole or not at all. This file must not restore a VM.
+//! Saves running VMs as a snapshot.
+//!
+//! `save` creates the empty files, starts the snapshot helper in each guest (`guest_side`), and asks the holder to copy
+//! memory, device state and disks into those files. It then writes the record. All of this happens in a temporary
+//! directory that is renamed at the end, so a snapshot appears completely or not at all.
+//!
+//! Restoring is done by `launch`, which uses two functions here to link a snapshot's files into a fork.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -14,6 +19,7 @@ use crate::disk::fixture::stored;
 use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, extra_disk, layers};
 use crate::engine::{keys, session};
+use crate::model::plan::BootPlan;
 use crate::model::record::{
     ImageStamp, Maker, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord,
 };
@@ -26,54 +32,76 @@ use crate::store::whole::{HalfMade, half_made_dir, make_private_dir, write_atomi
 use crate::store::{instance, moved, optional, record};
 use crate::sys::nofollow;
 
-/// One running VM that is to be saved.
+/// A running VM to save.
 pub(crate) struct SaveSource {
     pub record: VmRecord,
     pub session: Session,
 }
 
-/// Saves members under a name. `sessions` are those that the caller has to them.
+/// One VM's part of a snapshot, before the holder has filled it.
+struct PendingSave {
+    /// The VM's directory in the unfinished snapshot.
+    saved: SavedPaths,
+    /// The file names of the root disk's layers, topmost first. The first one receives a copy of the VM's overlay.
+    layers: Vec<String>,
+    /// The token that the guest's helper expects in messages from the holder.
+    token: String,
+}
+
+/// Saves VMs of one cluster as the user's snapshot `name`.
+///
+/// `sessions` are the caller's existing sessions to those VMs, if it has any. `whole_cluster` means that the VMs are
+/// all of the cluster's members.
 pub(crate) async fn save_named(
     paths: &Paths,
     vms: &[VmId],
     sessions: &[Session],
-    whole: bool,
+    whole_cluster: bool,
     name: &Name,
 ) -> Result<SnapshotRecord> {
+    // The cache limit is only applied at the end, but an invalid value should fail before anything is saved.
     env::cache_bytes()?;
     let Some(first) = vms.first() else {
         return Err(Error::new(ErrorKind::NotFound, "the cluster has no members to save"));
     };
-    let (cluster, target) = (paths.cluster(&first.cluster), paths.snapshot(name));
-    if whole {
-        // No handle has a member whose record cannot be read, and the snapshot would lack it.
-        record::members(&cluster)?.into_iter().try_for_each(|member| member.map(drop))?;
-    }
-    let source = |(place, vm)| {
-        let (record, session) = session::reach(paths, vm, sessions.get(place))?;
-        Ok(SaveSource { record, session })
-    };
-    let sources = vms.iter().enumerate().map(source).collect::<Result<_>>()?;
-    let saved =
-        save(&cluster, sources, whole.then(|| first.cluster.clone()), false, &target).await?;
-    for member in vms.iter().map(|vm| paths.member(vm)) {
-        // This is the snapshot that a revert goes back to.
-        if let Some(record) = VmRecord::read(&member)? {
-            let of = SnapshotOf { snapshot: name.clone(), vm: record.name.clone() };
-            VmRecord { snapshot: Some(of), ..record }.write(&member)?;
+    let cluster = paths.cluster(&first.cluster);
+    let target = paths.snapshot(name);
+    if whole_cluster {
+        // A member with an unreadable record is missing from `vms`. Fail rather than save the cluster without it.
+        for member in record::members(&cluster)? {
+            member?;
         }
     }
-    super::keep_within_budget(paths, target.dir()).map(|()| saved)
+
+    let mut sources = Vec::new();
+    for (index, vm) in vms.iter().enumerate() {
+        let (record, session) = session::reach(paths, vm, sessions.get(index))?;
+        sources.push(SaveSource { record, session });
+    }
+    let cluster_name = whole_cluster.then(|| first.cluster.clone());
+    let snapshot = save(&cluster, sources, cluster_name, false, &target).await?;
+
+    // Each VM remembers its latest snapshot, because a revert goes back to it.
+    for vm in vms {
+        let member = paths.member(vm);
+        if let Some(record) = VmRecord::read(&member)? {
+            let latest = SnapshotOf { snapshot: name.clone(), vm: record.name.clone() };
+            VmRecord { snapshot: Some(latest), ..record }.write(&member)?;
+        }
+    }
+    super::keep_within_budget(paths, target.dir())?;
+    Ok(snapshot)
 }
 
-/// Saves the VMs, which all belong to one cluster, as they are at one instant. They keep running. `whole` is the
-/// cluster if these are all its members. `alone` means that only the caller has connections to the guests, which are
-/// closed then.
+/// Saves VMs of one cluster, all at the same instant. They keep running afterwards.
+///
+/// `cluster_name` is set if the VMs are all of the cluster's members. `close_sessions` is for a caller that has the
+/// only connections to the guests, as when a golden snapshot is saved.
 pub(crate) async fn save(
     cluster: &ClusterPaths,
     sources: Vec<SaveSource>,
-    whole: Option<Name>,
-    alone: bool,
+    cluster_name: Option<Name>,
+    close_sessions: bool,
     target: &SnapshotPaths,
 ) -> Result<SnapshotRecord> {
     if target.record().exists() {
@@ -82,66 +110,192 @@ pub(crate) async fn save(
     let parent = target.dir().parent().unwrap_or(target.dir());
     make_private_dir(parent)?;
     let half_made = half_made_dir(parent)?;
-    let paths = SnapshotPaths::at(half_made.path().to_owned());
-    let mut prepared = Vec::new();
-    for source in &sources {
-        prepared.push(prepare_member_dir(cluster, &source.record, &paths)?);
+    let unfinished = SnapshotPaths::at(half_made.path().to_owned());
+
+    let mut pending_saves = Vec::new();
+    let mut save_plans = Vec::new();
+    for SaveSource { record, .. } in &sources {
+        let pending = prepare_member_dir(cluster, record, &unfinished)?;
+        save_plans.push(save_plan(record, &pending));
+        pending_saves.push(pending);
     }
-    let tokens = sources
-        .iter()
-        .map(|it| guest_side::new_token(it.record.backend))
-        .collect::<Result<Vec<_>>>()?;
-    let plans = sources.iter().zip(&prepared).zip(&tokens);
-    let plans = plans.map(|((source, layers), token)| {
-        save_plan(&source.record, &paths.member(&source.record.name), layers, token)
-    });
+
     let client = Client::new(cluster.socket());
-    let helpers = start_helpers(&sources, &tokens);
-    let running = if alone {
-        helpers.await?;
-        // A restored guest must not have one end of a connection whose other end is gone. The guest ends the login
-        // while its memory is copied, which spares every fork that work.
+    let helpers_ready = start_helpers(&sources, &pending_saves);
+    let boot_plans = if close_sessions {
+        helpers_ready.await?;
+        // A fork would inherit its end of each open connection, with nobody at the other end. If we close them now, the
+        // guest ends the login once, while its memory is being copied, rather than again in every fork.
         for source in &sources {
             source.session.close();
         }
-        client.save(plans.collect()).await?
+        client.save(save_plans).await?
     } else {
-        client.save_after(plans.collect(), helpers).await?
+        // Starting the helper is slow in an emulated guest, so the holder may already copy memory in the meantime.
+        client.save_after(save_plans, helpers_ready).await?
     };
+
     let mut members = Vec::new();
-    for (((source, layers), token), plan) in
-        sources.into_iter().zip(prepared).zip(tokens).zip(running)
-    {
-        let saved = paths.member(&source.record.name);
-        remove_spare_files(&source.record, &saved)?;
-        store_fixtures(&source.record, cluster.member(&source.record.name), saved.clone()).await?;
-        let layers = layers::shorten(&plan.state_dir, &plan.image, saved.dir(), layers).await?;
-        members.push(SavedMember {
-            layers,
-            token,
-            maker: maker::of(&plan)?,
-            memory: ImageStamp::of(&saved.memory())?,
-            device_digest: digest(&saved.device())
-                .map_err(|e| Error::io("read", &saved.device(), e))?,
-            file_sizes: moved::file_sizes(saved.dir())?,
-            login_key: Some(keys::login_key(target.state_dir(), &source.record)?),
-            record: source.record,
-        });
+    for ((source, pending), boot_plan) in sources.into_iter().zip(pending_saves).zip(boot_plans) {
+        members.push(finish_member(cluster, &source.record, pending, &boot_plan, target).await?);
     }
     members.order_by_key(|member| member.record.index);
+
     let record = SnapshotRecord {
         format: FORMAT.newest,
-        cluster: whole,
+        cluster: cluster_name,
         created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
         members,
     };
-    super::touch(&paths)?;
-    record.write(&paths)?;
+    super::touch(&unfinished)?;
+    record.write(&unfinished)?;
     commit(half_made, target)?;
     Ok(record)
 }
 
-/// Stores the root disk of a stopped VM as a snapshot whose memory and device state are empty. It cannot be restored.
+/// Creates one VM's directory in the snapshot, with empty disks for the holder to fill and links to everything that
+/// does not change.
+fn prepare_member_dir(
+    cluster: &ClusterPaths,
+    record: &VmRecord,
+    snapshot: &SnapshotPaths,
+) -> Result<PendingSave> {
+    check_can_be_saved(record)?;
+    let saved = snapshot.member(&record.name);
+    make_private_dir(saved.dir())?;
+    let member = cluster.member(&record.name);
+    given::link(&record.spec.kernel, &member.added(), &saved.added())?;
+    instance::copy(&member.added(), &saved.added())?;
+    for placed in &record.placed_disks {
+        extra_disk::prepare_save(placed, &member.added(), &saved.added())?;
+    }
+
+    // The backend copies the VM's overlay into a new top layer, and may use the spare disk as it needs while it saves.
+    let top_layer = layers::new_name()?;
+    disk::create_for(record, &saved.layer(&top_layer))?;
+    disk::create_for(record, &saved.spare())?;
+    let layers = link_lower_layers(top_layer, record, &member, &saved)?;
+
+    let token = guest_side::new_token(record.backend)?;
+    Ok(PendingSave { saved, layers, token })
+}
+
+fn check_can_be_saved(record: &VmRecord) -> Result<()> {
+    // A shared disk belongs to the cluster, so it counts even while it is detached from this VM.
+    let disks =
+        record.placed_disks.iter().filter(|placed| placed.is_attached() || placed.disk.shared);
+    let Some(feature) = record.spec.unsavable(disks.map(|placed| &placed.disk)) else {
+        return Ok(());
+    };
+    Err(Error::new(ErrorKind::Unsupported, format!("a VM with {feature} cannot be saved"))
+        .vm(record.name.as_str())
+        .hint("create the VM without that feature"))
+}
+
+/// Links the VM's existing layers into the snapshot. Returns the snapshot's whole chain, starting with `top_layer`.
+fn link_lower_layers(
+    top_layer: String,
+    record: &VmRecord,
+    member: &MemberPaths,
+    saved: &SavedPaths,
+) -> Result<Vec<String>> {
+    let mut chain = vec![top_layer];
+    for layer in &record.layers {
+        link(&member.layer(layer), &saved.layer(layer))?;
+        chain.push(layer.clone());
+    }
+    Ok(chain)
+}
+
+/// Tells the holder where to write one VM's state.
+fn save_plan(record: &VmRecord, pending: &PendingSave) -> SavePlan {
+    let PendingSave { saved, layers, token } = pending;
+    SavePlan {
+        vm: record.name.clone(),
+        memory: saved.memory(),
+        device: saved.device(),
+        disk: saved.layer(&layers[0]),
+        spare: saved.spare(),
+        vmm_log: saved.vmm_log(),
+        token: token.clone(),
+        disks: record
+            .attached_disks()
+            .map(|placed| extra_disk::save_plan(placed, &saved.added()))
+            .collect(),
+        spare_tpm: record.spec.hardware.tpm.then(|| saved.spare_tpm()),
+    }
+}
+
+/// Starts the snapshot helper in all guests concurrently.
+async fn start_helpers(sources: &[SaveSource], pending_saves: &[PendingSave]) -> Result<()> {
+    let mut starts = Vec::new();
+    for (SaveSource { record, session }, PendingSave { token, .. }) in
+        sources.iter().zip(pending_saves)
+    {
+        starts.push(async move {
+            let started = guest_side::start(session, token, &record.mac, record.backend).await;
+            started.map_err(|e| e.vm(record.name.as_str()))
+        });
+    }
+    try_join_all(starts).await?;
+    Ok(())
+}
+
+/// Completes one VM's directory after the holder has saved it, and returns its entry for the snapshot's record.
+/// `boot_plan` is the plan that the VM is running with.
+async fn finish_member(
+    cluster: &ClusterPaths,
+    record: &VmRecord,
+    pending: PendingSave,
+    boot_plan: &BootPlan,
+    target: &SnapshotPaths,
+) -> Result<SavedMember> {
+    let PendingSave { saved, layers, token } = pending;
+    remove_spare_files(record, &saved)?;
+    store_fixtures(record, cluster.member(&record.name), saved.clone()).await?;
+    let layers =
+        layers::shorten(&boot_plan.state_dir, &boot_plan.image, saved.dir(), layers).await?;
+
+    // The stamp, digest and file sizes let a later restore detect damaged files.
+    Ok(SavedMember {
+        layers,
+        token,
+        maker: maker::of(boot_plan)?,
+        memory: ImageStamp::of(&saved.memory())?,
+        device_digest: digest(&saved.device())
+            .map_err(|e| Error::io("read", &saved.device(), e))?,
+        file_sizes: moved::file_sizes(saved.dir())?,
+        login_key: Some(keys::login_key(target.state_dir(), record)?),
+        record: record.clone(),
+    })
+}
+
+/// Removes the files that the backend only needed while it was saving.
+fn remove_spare_files(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
+    for placed in record.attached_disks() {
+        optional::remove_file(&saved.added().spare(&placed.name))?;
+    }
+    optional::remove_file(&saved.spare())?;
+    optional::remove_file(&saved.spare().with_extension(SPARE_VARIABLES))?;
+    optional::remove_file(&saved.vmm_log())?;
+    optional::remove_dir(&saved.spare_tpm())
+}
+
+/// Stores the drives of the VM's mounted fixtures in the snapshot.
+async fn store_fixtures(record: &VmRecord, member: MemberPaths, saved: SavedPaths) -> Result<()> {
+    let fixtures: Vec<_> = record.spec.mounted_fixtures().collect();
+    work::run("write fixtures to the disk", move |_| {
+        for fixture in fixtures {
+            stored::save(&member.fixture(fixture), &saved.fixture(fixture))?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Stores only the root disk of a stopped VM, as the basis for lean boots.
+///
+/// The result has the layout of a snapshot, but its memory and device files are empty, so it cannot be restored.
 pub(crate) async fn save_disk(
     member: &MemberPaths,
     record: &VmRecord,
@@ -149,19 +303,21 @@ pub(crate) async fn save_disk(
     target: &SnapshotPaths,
 ) -> Result<()> {
     let half_made = half_made_dir(target.dir().parent().unwrap_or(target.dir()))?;
-    let paths = SnapshotPaths::at(half_made.path().to_owned());
-    let saved = paths.member(&record.name);
+    let unfinished = SnapshotPaths::at(half_made.path().to_owned());
+    let saved = unfinished.member(&record.name);
     make_private_dir(saved.dir())?;
-    let top = layers::new_name()?;
-    let disk = member.disk();
-    let copy = saved.layer(&top);
-    work::run("copy a disk", move |_| crate::disk::sparse::copy(&disk, &copy)).await?;
-    record.layers.iter().try_for_each(|layer| link(&member.layer(layer), &saved.layer(layer)))?;
+
+    let top_layer = layers::new_name()?;
+    let overlay = member.disk();
+    let copy = saved.layer(&top_layer);
+    work::run("copy a disk", move |_| crate::disk::sparse::copy(&overlay, &copy)).await?;
+    let layers = link_lower_layers(top_layer, record, member, &saved)?;
     write_atomic(&saved.memory(), b"")?;
     write_atomic(&saved.device(), b"")?;
+
     let members = vec![SavedMember {
         record: record.clone(),
-        layers: std::iter::once(top).chain(record.layers.clone()).collect(),
+        layers,
         token: String::new(),
         file_sizes: moved::file_sizes(saved.dir())?,
         login_key: Some(keys::login_key(target.state_dir(), record)?),
@@ -171,12 +327,13 @@ pub(crate) async fn save_disk(
             .map_err(|e| Error::io("read", &saved.device(), e))?,
     }];
     let created_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    super::touch(&paths)?;
-    SnapshotRecord { format: FORMAT.newest, cluster: None, created_at, members }.write(&paths)?;
+    let snapshot = SnapshotRecord { format: FORMAT.newest, cluster: None, created_at, members };
+    super::touch(&unfinished)?;
+    snapshot.write(&unfinished)?;
     commit(half_made, target)
 }
 
-/// Gives the snapshot its final name, unless that name is taken.
+/// Renames the finished directory to its final name. This fails if another process has taken that name meanwhile.
 fn commit(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
     match nofollow::rename(half_made.path(), target.dir()) {
         Ok(()) => {
@@ -194,107 +351,31 @@ fn name_taken_error(target: &SnapshotPaths) -> Error {
         .hint(format!("choose another name, or run `fleetbox snapshot rm {name}` first"))
 }
 
-/// Makes the directory of one VM, with the empty disks that are filled while it is saved, and with the layers
-/// below them. Returns the names of the VM's layers; the first one is still to be filled.
-fn prepare_member_dir(
-    cluster: &ClusterPaths,
-    record: &VmRecord,
-    paths: &SnapshotPaths,
-) -> Result<Vec<String>> {
-    // A shared disk is the cluster's, whether it is attached or not.
-    let disks =
-        record.placed_disks.iter().filter(|placed| placed.is_attached() || placed.disk.shared);
-    if let Some(what) = record.spec.unsavable(disks.map(|placed| &placed.disk)) {
-        return Err(Error::new(
-            ErrorKind::Unsupported,
-            format!("a VM with {what} cannot be saved"),
-        )
-        .vm(record.name.as_str())
-        .hint("create the VM without that feature"));
-    }
-    let saved = paths.member(&record.name);
-    make_private_dir(saved.dir())?;
-    let member = cluster.member(&record.name);
-    given::link(&record.spec.kernel, &member.added(), &saved.added())?;
-    instance::copy(&member.added(), &saved.added())?;
-    for placed in &record.placed_disks {
-        extra_disk::prepare_save(placed, &member.added(), &saved.added())?;
-    }
-    let top = layers::new_name()?;
-    disk::create_for(record, &saved.layer(&top))?;
-    disk::create_for(record, &saved.spare())?;
-    record.layers.iter().try_for_each(|layer| link(&member.layer(layer), &saved.layer(layer)))?;
-    let below = record.layers.iter().cloned();
-    Ok([top].into_iter().chain(below).collect())
-}
-
-/// Puts the drives of a saved VM into the directory of a VM that is made from it.
+/// Puts a saved VM's fixture drives into the directory of its fork, `member`.
 pub(crate) fn restore_fixtures(
     saved_member: &SavedMember,
     saved: &SavedPaths,
     member: &MemberPaths,
 ) -> Result<()> {
-    let mut places = saved_member.record.spec.mounted_fixtures();
-    places.try_for_each(|place| stored::restore(&saved.fixture(place), &member.fixture(place)))
+    for fixture in saved_member.record.spec.mounted_fixtures() {
+        stored::restore(&saved.fixture(fixture), &member.fixture(fixture))?;
+    }
+    Ok(())
 }
 
-async fn store_fixtures(record: &VmRecord, member: MemberPaths, saved: SavedPaths) -> Result<()> {
-    let places: Vec<_> = record.spec.mounted_fixtures().collect();
-    work::run("write fixtures to the disk", move |_| {
-        places
-            .into_iter()
-            .try_for_each(|place| stored::save(&member.fixture(place), &saved.fixture(place)))
-    })
-    .await
-}
-
-/// Links the layers of a saved VM into the directory of a VM that is made from it. A layer is one file with a
-/// name in each directory that needs it.
+/// Hard-links a saved VM's layers into the directory of its fork, `member`. The fork's disk then stays intact even if
+/// the snapshot is removed.
 pub(crate) fn link_into_member(
     layers: &[String],
     saved: &SavedPaths,
     member: &MemberPaths,
 ) -> Result<()> {
-    layers.iter().try_for_each(|layer| link(&saved.layer(layer), &member.layer(layer)))
+    for layer in layers {
+        link(&saved.layer(layer), &member.layer(layer))?;
+    }
+    Ok(())
 }
 
 fn link(from: &Path, to: &Path) -> Result<()> {
     nofollow::hard_link(from, to).map_err(|e| Error::io("link", from, e))
-}
-
-/// Starts the helper in all guests, each with its token.
-async fn start_helpers(sources: &[SaveSource], tokens: &[String]) -> Result<()> {
-    let mut starts = Vec::new();
-    for (SaveSource { record, session }, token) in sources.iter().zip(tokens) {
-        starts.push(async move {
-            let started = guest_side::start(session, token, &record.mac, record.backend).await;
-            started.map_err(|e| e.vm(record.name.as_str()))
-        });
-    }
-    try_join_all(starts).await.map(drop)
-}
-
-fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &str) -> SavePlan {
-    SavePlan {
-        vm: record.name.clone(),
-        memory: saved.memory(),
-        device: saved.device(),
-        disk: saved.layer(&layers[0]),
-        spare: saved.spare(),
-        vmm_log: saved.vmm_log(),
-        token: token.to_owned(),
-        disks: record
-            .attached_disks()
-            .map(|placed| extra_disk::save_plan(placed, &saved.added()))
-            .collect(),
-        spare_tpm: record.spec.hardware.tpm.then(|| saved.spare_tpm()),
-    }
-}
-
-fn remove_spare_files(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
-    let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
-    spares
-        .chain([saved.spare(), saved.spare().with_extension(SPARE_VARIABLES), saved.vmm_log()])
-        .try_for_each(|path| optional::remove_file(&path))?;
-    optional::remove_dir(&saved.spare_tpm())
 }

@@ -1,4 +1,8 @@
-//! Owns finding the host's apt sources for a Debian release. It must not change the host's configuration.
+//! Selects the apt sources from which an image's packages are installed.
+//!
+//! The host's own sources for the Debian release are preferred. apt has two file formats for them (sources.list(5)):
+//! one line per source in `.list` files, and deb822 paragraphs, or *stanzas*, in `.sources` files. A *suite* is a
+//! release name such as `bookworm`. The host's configuration is only read, never changed.
 
 use std::path::{Path, PathBuf};
 
@@ -8,10 +12,12 @@ const FALLBACK_MIRROR: &str = "http://deb.debian.org/debian";
 const FALLBACK_SECURITY: &str = "http://deb.debian.org/debian-security";
 pub(super) const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// Apt sources in the one-line format and in the deb822 format. Either text may be empty.
+/// The content of two apt source files, either of which may be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct AptSources {
+    /// Sources in the one-line format.
     pub lines: String,
+    /// Sources in the deb822 format.
     pub stanzas: String,
 }
 
@@ -21,25 +27,26 @@ impl AptSources {
     }
 }
 
-/// The mirror, if there is one; else the host's sources for `suite`; else Debian's own.
+/// Returns the first of these that exists: the given mirror, the host's sources for `suite`, or Debian's own servers.
 pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptSources {
-    // mmdebstrap only adds Debian's key to a mirror that it gets as a URL, not to a list. Ubuntu's apt does not trust that key.
+    // apt on a host such as Ubuntu does not trust Debian's key. mmdebstrap adds that key for a mirror that it gets as a
+    // URL, but not for a sources file, so our lines have to name the keyring themselves.
     let deb = if trusts_debian(etc_apt) {
         "deb".to_owned()
     } else {
         format!("deb [signed-by={KEYRING}]")
     };
     if let Some(mirror) = mirror {
-        // Without the keyring, a private mirror may still be signed with a key that the host trusts.
+        // Even without Debian's keyring, a private mirror may be signed with a key that the host trusts.
         let deb = if Path::new(KEYRING).exists() { &deb } else { "deb" };
         let lines = format!("{deb} {mirror} {suite} main\n");
         return AptSources { lines, stanzas: String::new() };
     }
+
     let mut found = AptSources::default();
     for path in source_files(etc_apt) {
-        let bytes = optional::read(&path).ok().flatten();
-        let text = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        let text = text.unwrap_or_default();
+        let Ok(Some(bytes)) = optional::read(&path) else { continue };
+        let text = String::from_utf8_lossy(&bytes);
         if path.extension().is_some_and(|extension| extension == "sources") {
             copy_matching_stanzas(&text, suite, &mut found.stanzas);
         } else {
@@ -48,50 +55,59 @@ pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptS
     }
     if found.is_empty() {
         found.lines = format!(
-            "{deb} {FALLBACK_MIRROR} {suite} main\n{deb} {FALLBACK_MIRROR} {suite}-updates main\n{deb} {FALLBACK_SECURITY} {suite}-security main\n"
+            "{deb} {FALLBACK_MIRROR} {suite} main\n\
+             {deb} {FALLBACK_MIRROR} {suite}-updates main\n\
+             {deb} {FALLBACK_SECURITY} {suite}-security main\n"
         );
     }
     found
 }
 
+/// Whether the host's apt trusts Debian's archive keys for all sources.
 fn trusts_debian(etc_apt: &Path) -> bool {
     let keys = optional::entries(&etc_apt.join("trusted.gpg.d")).unwrap_or_default();
     keys.iter().any(|key| key.file_name().to_string_lossy().starts_with("debian-archive-"))
 }
 
+/// Lists the files in which the host's apt looks for sources.
 fn source_files(etc_apt: &Path) -> Vec<PathBuf> {
     let mut files = vec![etc_apt.join("sources.list")];
-    // Without the directory there are no further files.
     if let Ok(entries) = std::fs::read_dir(etc_apt.join("sources.list.d")) {
-        let wanted = |path: &PathBuf| {
-            path.extension().is_some_and(|extension| extension == "list" || extension == "sources")
-        };
-        files.extend(entries.filter_map(|entry| Some(entry.ok()?.path())).filter(wanted));
+        for entry in entries.flatten() {
+            let path = entry.path();
+            let extension = path.extension().unwrap_or_default();
+            if extension == "list" || extension == "sources" {
+                files.push(path);
+            }
+        }
     }
     files.sort();
     files
 }
 
-/// Whether the suite is part of the release itself, as backports and proposed updates are not.
+/// Whether `candidate` is the release `suite` or its regular updates. Backports and proposed updates do not count.
 fn is_release_suite(candidate: &str, suite: &str) -> bool {
     candidate.strip_prefix(suite).is_some_and(|rest| matches!(rest, "" | "-updates" | "-security"))
 }
 
-/// Debian's archive has the component `main`. Archives of other vendors that use the same suite name do not.
+/// Other vendors' archives use Debian's suite names too, so Debian's is recognized by its `main` component.
 fn is_debian(components: &[&str]) -> bool {
     components.contains(&"main")
 }
 
+/// Appends the lines of a `.list` file that provide Debian's binary packages for `suite`.
 fn copy_matching_lines(text: &str, suite: &str, out: &mut String) {
     for line in text.lines() {
+        // The format is `deb [OPTIONS] URL SUITE COMPONENT... # comment`, where the options are optional.
         let line = line.split('#').next().unwrap_or_default().trim();
         let Some(rest) = line.strip_prefix("deb ").map(str::trim_start) else { continue };
-        let rest = match rest.strip_prefix('[') {
-            Some(options) => options.split_once(']').map_or("", |(_, rest)| rest),
+        let after_options = match rest.strip_prefix('[') {
+            Some(options) => options.split_once(']').map_or("", |(_, after)| after),
             None => rest,
         };
-        let words: Vec<&str> = rest.split_whitespace().collect();
-        if let [_, candidate, components @ ..] = words.as_slice()
+
+        let fields: Vec<&str> = after_options.split_whitespace().collect();
+        if let [_url, candidate, components @ ..] = fields.as_slice()
             && is_release_suite(candidate, suite)
             && is_debian(components)
         {
@@ -101,30 +117,26 @@ fn copy_matching_lines(text: &str, suite: &str, out: &mut String) {
     }
 }
 
+/// Appends the stanzas of a `.sources` file that provide Debian's binary packages for `suite`.
 fn copy_matching_stanzas(text: &str, suite: &str, out: &mut String) {
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
     for stanza in lines.split(|line| line.trim().is_empty()) {
-        let field = |name: &str| {
-            stanza.iter().find_map(|line| {
-                let (key, value) = line.split_once(':')?;
-                key.eq_ignore_ascii_case(name).then_some(value.trim())
-            })
-        };
-        let suites: Vec<&str> = field("Suites")
-            .unwrap_or_default()
+        let suites: Vec<&str> = stanza_field(stanza, "Suites")
             .split_whitespace()
             .filter(|candidate| is_release_suite(candidate, suite))
             .collect();
-        let components: Vec<&str> =
-            field("Components").unwrap_or_default().split_whitespace().collect();
-        let is_binary = field("Types").unwrap_or_default().split_whitespace().any(|t| t == "deb");
-        let is_off = field("Enabled").is_some_and(|value| value.eq_ignore_ascii_case("no"));
-        if suites.is_empty() || !is_debian(&components) || !is_binary || is_off {
+        let components: Vec<&str> = stanza_field(stanza, "Components").split_whitespace().collect();
+        let is_binary = stanza_field(stanza, "Types").split_whitespace().any(|kind| kind == "deb");
+        let is_disabled = stanza_field(stanza, "Enabled").eq_ignore_ascii_case("no");
+        if suites.is_empty() || !is_debian(&components) || !is_binary || is_disabled {
             continue;
         }
+
+        // The image needs neither other releases nor source packages, so two fields are narrowed. All other lines are
+        // copied unchanged.
         for line in stanza {
-            // Only these two fields change: the image needs neither other releases nor source packages.
-            match line.split_once(':').map(|(key, _)| key.to_ascii_lowercase()).as_deref() {
+            let field_name = line.split_once(':').map(|(name, _)| name.to_ascii_lowercase());
+            match field_name.as_deref() {
                 Some("suites") => {
                     out.push_str("Suites: ");
                     out.push_str(&suites.join(" "));
@@ -136,6 +148,18 @@ fn copy_matching_stanzas(text: &str, suite: &str, out: &mut String) {
         }
         out.push('\n');
     }
+}
+
+/// The value of a field, or an empty string if the stanza lacks it. Field names are case-insensitive.
+fn stanza_field<'a>(stanza: &[&'a str], name: &str) -> &'a str {
+    for &line in stanza {
+        if let Some((key, value)) = line.split_once(':')
+            && key.eq_ignore_ascii_case(name)
+        {
+            return value.trim();
+        }
+    }
+    ""
 }
 
 #[cfg(test)]

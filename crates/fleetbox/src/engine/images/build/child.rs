@@ -1,5 +1,7 @@
-//! Owns running one of the build's tools: it keeps the last lines of the tool's stderr, and ends the tool when the
-//! build is cancelled. It must not know what the tools do.
+//! Runs one external tool of an image build.
+//!
+//! If the tool fails, the error shows the end of its standard error. If the build is cancelled, the tool is killed
+//! along with its child processes.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read};
@@ -13,81 +15,89 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 
-/// How long mmdebstrap may take to remove its temporary root after it was asked to exit. Then it is killed.
+/// How long mmdebstrap may take to remove its temporary root directory after SIGTERM, before it gets SIGKILL.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How many lines of standard error are kept for the error message.
 const TAIL_LINES: usize = 40;
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Runs `command` to its end. `line` gets each line of its stderr.
+/// Runs `command` until it exits, and passes each line of its standard error to `on_line`. `action` completes the error
+/// message "cannot …".
 pub(super) fn run(
     mut command: Command,
-    what: &str,
+    action: &str,
     cancel: &Cancel,
-    line: &(dyn Fn(&str) + Sync),
+    on_line: &(dyn Fn(&str) + Sync),
 ) -> Result<()> {
-    // The command gets its own process group, so that a cancelled build also ends apt and dpkg below mmdebstrap.
+    // With its own process group, one signal also reaches the apt and dpkg processes that mmdebstrap has started.
     let mut child = command.process_group(0).stderr(Stdio::piped()).spawn().map_err(|e| {
         Error::new(ErrorKind::HostUnsupported, format!("cannot start {}", program_name(&command)))
             .source(e)
-            .within(format!("cannot {what}"))
+            .within(format!("cannot {action}"))
     })?;
     let stderr = child.stderr.take();
     let group = Pid::from_child(&child);
-    let ended = AtomicBool::new(false);
-    let (status, tail) = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            if cancel.raised_before(&ended) {
-                // An error means that the group has ended already.
-                let _ = kill_process_group(group, Signal::TERM);
-                if !cancel.ended_within(&ended, CLEANUP_TIMEOUT) {
-                    let _ = kill_process_group(group, Signal::KILL);
-                }
-            }
-        });
-        let tail = stderr.map_or_default(|pipe| read_tail(pipe, line));
+
+    // This thread blocks on the tool's output and exit, so a second thread has to watch for cancellation.
+    let has_exited = AtomicBool::new(false);
+    let (status, stderr_tail) = std::thread::scope(|scope| {
+        scope.spawn(|| kill_on_cancel(group, cancel, &has_exited));
+        let stderr_tail = stderr.map_or_default(|pipe| read_tail(pipe, on_line));
         let status = child.wait();
-        ended.store(true, Ordering::Relaxed);
+        has_exited.store(true, Ordering::Relaxed);
         cancel.wake();
-        (status, tail)
+        (status, stderr_tail)
     });
     cancel.check()?;
-    let failed = || Error::new(ErrorKind::HostUnsupported, format!("cannot {what}"));
+
+    let failed = || Error::new(ErrorKind::HostUnsupported, format!("cannot {action}"));
     let status = status.map_err(|e| failed().source(e))?;
     if status.success() {
         return Ok(());
     }
     Err(failed()
         .because(&format!("{} failed with {status}", program_name(&command)))
-        .detail(tail)
+        .detail(stderr_tail)
         .hint(
             "see the program's output above; check that the Debian mirror is reachable and that the disk is not full",
         ))
+}
+
+/// Blocks until the tool exits or the build is cancelled. In the second case, it terminates the tool's process group.
+fn kill_on_cancel(group: Pid, cancel: &Cancel, has_exited: &AtomicBool) {
+    if !cancel.raised_before(has_exited) {
+        return;
+    }
+    // An error only means that the group is already gone.
+    let _ = kill_process_group(group, Signal::TERM);
+    if !cancel.ended_within(has_exited, CLEANUP_TIMEOUT) {
+        let _ = kill_process_group(group, Signal::KILL);
+    }
 }
 
 fn program_name(command: &Command) -> String {
     command.get_program().to_string_lossy().into_owned()
 }
 
-/// Reads lines until the end and returns the last ones, with spaces instead of control characters.
-fn read_tail(pipe: impl Read, line: &dyn Fn(&str)) -> String {
+/// Passes every line to `on_line` until the pipe closes, and returns the last lines. Control characters become spaces.
+fn read_tail(pipe: impl Read, on_line: &dyn Fn(&str)) -> String {
     let mut reader = BufReader::new(pipe);
-    let mut last = VecDeque::new();
+    let mut tail = VecDeque::new();
     loop {
         let mut bytes = Vec::new();
         match reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes) {
             Ok(0) | Err(_) => break,
             Ok(_) => {}
         }
-        let text = String::from_utf8_lossy(&bytes);
-        let text: String =
-            text.trim_end().chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-        line(&text);
-        last.push_back(text);
-        if last.len() > TAIL_LINES {
-            last.pop_front();
+        let line = String::from_utf8_lossy(&bytes).trim_end().replace(char::is_control, " ");
+        on_line(&line);
+
+        tail.push_back(line);
+        if tail.len() > TAIL_LINES {
+            tail.pop_front();
         }
     }
-    Vec::from(last).join("\n")
+    Vec::from(tail).join("\n")
 }
 
 #[cfg(test)]

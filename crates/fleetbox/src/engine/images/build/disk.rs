@@ -1,5 +1,11 @@
-//! Owns the built image's partition table: one root partition on a GPT disk.
-//! It must not write the file system.
+//! Writes the partition table of a built image: a GUID partition table (GPT) with a single root partition.
+//!
+//! The format is defined in chapter 5 of the UEFI specification 2.10. It is written by hand because it is small, and
+//! the `gpt` crate would add to every user's build time. A test reads it back with that crate.
+//!
+//! ```text
+//! sector 0: protective MBR | 1: header | 2: entries | root partition | backup entries | last: backup header
+//! ```
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -9,15 +15,15 @@ use crate::base::digest::crc32;
 use crate::base::error::{Error, Result};
 use crate::sys::random::{self, Uuid};
 
-/// The disk's size in bytes: room for the system and a little more. The guest grows it to the size of its own disk.
+/// Enough for the base system and a little more. At its first boot, a guest grows the partition to fill its own disk.
 const DISK_BYTES: u64 = 2 << 30;
-/// The disk's size with packages that the caller chose. The disk is sparse, so unused space costs nothing.
+/// The size for an image with extra packages. The disk is sparse, so unused space costs nothing.
 const LARGE_DISK_BYTES: u64 = 5 << 30;
 const SECTOR_BYTES: u64 = 512;
-/// Partitions begin and end on whole mebibytes, as every tool expects.
+/// Partitions start and end on mebibyte boundaries, as partitioning tools expect.
 const ALIGN_SECTORS: u64 = 2048;
 
-/// The place of the root file system on the disk.
+/// Where the root file system goes on the disk.
 #[derive(Debug, Clone)]
 pub(super) struct RootPartition {
     pub offset_bytes: u64,
@@ -26,36 +32,42 @@ pub(super) struct RootPartition {
     pub partition_uuid: String,
 }
 
-/// Partitions an empty disk. `extra` makes room for more packages.
-pub(super) fn partition(disk: &File, path: &Path, extra: bool) -> Result<RootPartition> {
-    let disk_bytes = if extra { LARGE_DISK_BYTES } else { DISK_BYTES };
+/// Gives the empty file `disk` its size and its partition table. `path` is for error messages.
+pub(super) fn partition(
+    disk: &File,
+    path: &Path,
+    has_extra_packages: bool,
+) -> Result<RootPartition> {
+    let disk_bytes = if has_extra_packages { LARGE_DISK_BYTES } else { DISK_BYTES };
+    let disk_sectors = disk_bytes / SECTOR_BYTES;
     let table = PartitionTable {
-        sectors: disk_bytes / SECTOR_BYTES,
-        disk: random::uuid()?,
-        partition: random::uuid()?,
-        first: ALIGN_SECTORS,
-        // The backup table takes the last sectors, so the partition ends a mebibyte before the disk.
-        last: disk_bytes / SECTOR_BYTES - ALIGN_SECTORS - 1,
+        disk_sectors,
+        disk_uuid: random::uuid()?,
+        partition_uuid: random::uuid()?,
+        first_sector: ALIGN_SECTORS,
+        // The backup table occupies the last sectors, so the partition ends one mebibyte before the disk does.
+        last_sector: disk_sectors - ALIGN_SECTORS - 1,
     };
-    disk.set_len(disk_bytes)
-        .and_then(|()| table.write(disk))
-        .map_err(|e| Error::io("partition", path, e))?;
+
+    let write_error = |e| Error::io("partition", path, e);
+    disk.set_len(disk_bytes).map_err(write_error)?;
+    table.write(disk).map_err(write_error)?;
     Ok(RootPartition {
-        offset_bytes: table.first * SECTOR_BYTES,
-        length_bytes: (table.last + 1 - table.first) * SECTOR_BYTES,
-        partition_uuid: table.partition.to_string(),
+        offset_bytes: table.first_sector * SECTOR_BYTES,
+        length_bytes: (table.last_sector + 1 - table.first_sector) * SECTOR_BYTES,
+        partition_uuid: table.partition_uuid.to_string(),
     })
 }
 
-/// A table with one partition, called `root` (UEFI specification 2.10, chapter 5, "GUID Partition
-/// Table (GPT) Disk Layout").
+/// A GPT with one partition, called `root`.
 struct PartitionTable {
-    sectors: u64,
-    disk: Uuid,
-    partition: Uuid,
-    /// The partition's first and last sector.
-    first: u64,
-    last: u64,
+    disk_sectors: u64,
+    disk_uuid: Uuid,
+    partition_uuid: Uuid,
+    /// The partition's first sector.
+    first_sector: u64,
+    /// The partition's last sector, inclusive.
+    last_sector: u64,
 }
 
 impl PartitionTable {
@@ -63,59 +75,102 @@ impl PartitionTable {
     const ENTRY_BYTES: u32 = 128;
     const ENTRIES_SECTORS: u64 = (Self::ENTRIES * Self::ENTRY_BYTES) as u64 / SECTOR_BYTES;
     const HEADER_BYTES: u32 = 92;
-    /// `0FC63DAF-8483-4772-8E79-3D69D8477DE4`, a Linux file system.
+    const PRIMARY_HEADER_SECTOR: u64 = 1;
+    const PRIMARY_ENTRIES_SECTOR: u64 = 2;
+    /// The partition type of a Linux file system, `0FC63DAF-8483-4772-8E79-3D69D8477DE4`.
     const LINUX: Uuid = Uuid([
         0x0f, 0xc6, 0x3d, 0xaf, 0x84, 0x83, 0x47, 0x72, 0x8e, 0x79, 0x3d, 0x69, 0xd8, 0x47, 0x7d,
         0xe4,
     ]);
 
-    /// Writes both copies of the table, and the master boot record that keeps old tools away from the disk.
+    /// Writes the protective MBR, the primary table at the start of the disk, and the backup table at its end.
     fn write(&self, disk: &File) -> std::io::Result<()> {
-        let end = self.sectors - 1;
+        let backup_header_sector = self.disk_sectors - 1;
+        let backup_entries_sector = backup_header_sector - Self::ENTRIES_SECTORS;
         let entries = self.entries();
-        let first = self.header(1, end, 2, &entries);
-        let backup = self.header(end, 1, end - Self::ENTRIES_SECTORS, &entries);
+        let primary_header = self.header(
+            Self::PRIMARY_HEADER_SECTOR,
+            backup_header_sector,
+            Self::PRIMARY_ENTRIES_SECTOR,
+            &entries,
+        );
+        let backup_header = self.header(
+            backup_header_sector,
+            Self::PRIMARY_HEADER_SECTOR,
+            backup_entries_sector,
+            &entries,
+        );
+
         disk.write_all_at(&self.protective_mbr(), 0)?;
-        disk.write_all_at(&first, SECTOR_BYTES)?;
-        disk.write_all_at(&entries, 2 * SECTOR_BYTES)?;
-        disk.write_all_at(&entries, (end - Self::ENTRIES_SECTORS) * SECTOR_BYTES)?;
-        disk.write_all_at(&backup, end * SECTOR_BYTES)
+        disk.write_all_at(&primary_header, Self::PRIMARY_HEADER_SECTOR * SECTOR_BYTES)?;
+        disk.write_all_at(&entries, Self::PRIMARY_ENTRIES_SECTOR * SECTOR_BYTES)?;
+        disk.write_all_at(&entries, backup_entries_sector * SECTOR_BYTES)?;
+        disk.write_all_at(&backup_header, backup_header_sector * SECTOR_BYTES)
     }
 
+    /// A master boot record with one partition that covers the whole disk, so that tools without GPT support do not
+    /// treat the disk as empty.
     fn protective_mbr(&self) -> Vec<u8> {
-        let sectors = u32::try_from(self.sectors - 1).unwrap_or(u32::MAX);
-        let mut record = vec![0; 446];
-        // The entry is not bootable, begins at the second sector, has the type 0xee, and ends at the last CHS address.
-        record.extend([0, 0, 2, 0, 0xee, 0xff, 0xff, 0xff, 1, 0, 0, 0]);
-        record.extend(sectors.to_le_bytes());
-        record.resize(510, 0);
-        record.extend([0x55, 0xaa]);
-        record
+        const FIRST_ENTRY_OFFSET: usize = 446;
+        const SIGNATURE_OFFSET: usize = 510;
+        let covered_sectors = u32::try_from(self.disk_sectors - 1).unwrap_or(u32::MAX);
+
+        let mut mbr: Vec<u8> = vec![0; FIRST_ENTRY_OFFSET];
+        mbr.push(0); // not bootable
+        mbr.extend([0, 2, 0]); // start in CHS form: the second sector
+        mbr.push(0xee); // type: GPT
+        mbr.extend([0xff, 0xff, 0xff]); // end in CHS form: the highest address
+        mbr.extend(1u32.to_le_bytes()); // start as a sector number
+        mbr.extend(covered_sectors.to_le_bytes());
+        mbr.resize(SIGNATURE_OFFSET, 0);
+        mbr.extend([0x55, 0xaa]);
+        mbr
     }
 
+    /// The array of partition entries. Only the first one is used.
     fn entries(&self) -> Vec<u8> {
         let mut entries = Vec::new();
+        // GPT stores UUIDs in mixed byte order.
         entries.extend(Self::LINUX.mixed().0);
-        entries.extend(self.partition.mixed().0);
-        entries.extend([self.first, self.last, 0].map(u64::to_le_bytes).as_flattened());
+        entries.extend(self.partition_uuid.mixed().0);
+        entries.extend(self.first_sector.to_le_bytes());
+        entries.extend(self.last_sector.to_le_bytes());
+        entries.extend(0u64.to_le_bytes()); // no attributes
         entries.extend("root".encode_utf16().flat_map(u16::to_le_bytes));
         entries.resize((Self::ENTRIES * Self::ENTRY_BYTES) as usize, 0);
         entries
     }
 
-    fn header(&self, own: u64, other: u64, entries_at: u64, entries: &[u8]) -> Vec<u8> {
-        let first_usable = 2 + Self::ENTRIES_SECTORS;
-        let last_usable = self.sectors - 2 - Self::ENTRIES_SECTORS;
-        let mut header = b"EFI PART\0\0\x01\0".to_vec();
-        // The header's own checksum is computed with zeros in its place.
-        header.extend([Self::HEADER_BYTES, 0, 0].map(u32::to_le_bytes).as_flattened());
-        header.extend([own, other, first_usable, last_usable].map(u64::to_le_bytes).as_flattened());
-        header.extend(self.disk.mixed().0);
-        header.extend(entries_at.to_le_bytes());
-        let sizes = [Self::ENTRIES, Self::ENTRY_BYTES, crc32(entries)];
-        header.extend(sizes.map(u32::to_le_bytes).as_flattened());
-        let sum = crc32(&header);
-        header[16..20].copy_from_slice(&sum.to_le_bytes());
+    /// One of the two headers. Each contains its own position, the other header's, and the position of its entries.
+    fn header(
+        &self,
+        own_sector: u64,
+        other_sector: u64,
+        entries_sector: u64,
+        entries: &[u8],
+    ) -> Vec<u8> {
+        const CHECKSUM_FIELD: std::ops::Range<usize> = 16..20;
+        let first_usable_sector = Self::PRIMARY_ENTRIES_SECTOR + Self::ENTRIES_SECTORS;
+        let backup_entries_sector = self.disk_sectors - 1 - Self::ENTRIES_SECTORS;
+        let last_usable_sector = backup_entries_sector - 1;
+
+        let mut header = b"EFI PART\0\0\x01\0".to_vec(); // signature, and revision 1.0
+        header.extend(Self::HEADER_BYTES.to_le_bytes());
+        header.extend(0u32.to_le_bytes()); // the header's checksum
+        header.extend(0u32.to_le_bytes()); // reserved
+        header.extend(own_sector.to_le_bytes());
+        header.extend(other_sector.to_le_bytes());
+        header.extend(first_usable_sector.to_le_bytes());
+        header.extend(last_usable_sector.to_le_bytes());
+        header.extend(self.disk_uuid.mixed().0);
+        header.extend(entries_sector.to_le_bytes());
+        header.extend(Self::ENTRIES.to_le_bytes());
+        header.extend(Self::ENTRY_BYTES.to_le_bytes());
+        header.extend(crc32(entries).to_le_bytes());
+
+        // The checksum is computed while its own field is zero, and does not cover the padding.
+        let checksum = crc32(&header);
+        header[CHECKSUM_FIELD].copy_from_slice(&checksum.to_le_bytes());
         header.resize(SECTOR_BYTES as usize, 0);
         header
     }

@@ -1,5 +1,14 @@
-//! Owns building a Debian image from the host's own packages: the steps and the record. The programs of those packages
-//! must run only inside mmdebstrap.
+//! Builds a Debian cloud image from packages, as an alternative to downloading one (`fleetbox image build`).
+//!
+//! `DebianBuild::run` performs these steps on a blocking thread:
+//!
+//! 1. `root` finds the tools, and a way to get the root privileges that they need.
+//! 2. `root` runs mmdebstrap, which installs the packages from the sources that `apt` selects, and outputs a tar file.
+//! 3. `disk` writes a partition table.
+//! 4. `root` runs `finish.sh`, which turns the tar file into an ext4 file system in that partition.
+//!
+//! `child` runs each tool, and kills it if the build is cancelled. Programs from the installed packages must only ever
+//! run inside mmdebstrap.
 
 mod apt;
 mod child;
@@ -7,14 +16,13 @@ mod disk;
 mod root;
 
 use std::fs::File;
-use std::io::{Seek, Write};
-use std::path::{Path, PathBuf};
+use std::io::Seek;
 use std::time::Instant;
 
 use super::alias::{check_custom_name, debian_suite};
 use super::cache::{self, CacheSlot, DiskOrigin, ImageRecord};
 use super::import::{check_not_derived, remove_older_versions};
-use super::scratch;
+use super::{catalog, scratch};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
@@ -22,14 +30,14 @@ use crate::base::text::hex;
 use crate::base::work::{self, Cancel};
 use crate::disk::image::CachedImage;
 use crate::disk::space;
-use crate::engine::images::cache::next_version;
 use crate::model::image::BuildOptions;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
-/// The space that a build needs for its files besides the image, in bytes. More packages need more.
+/// The temporary space that a build needs in addition to the image. Extra packages need more.
 const WORK_BYTES: u64 = 1536 << 20;
 
+/// Builds the Debian release behind `alias`, and caches it as the newest version of that alias or of `options.name`.
 pub(crate) async fn build_at(
     paths: &Paths,
     alias: &str,
@@ -37,7 +45,7 @@ pub(crate) async fn build_at(
     options: BuildOptions,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let alias = super::catalog::canonical(alias);
+    let alias = catalog::canonical(alias);
     let Some(suite) = debian_suite(alias) else {
         return Err(Error::new(
             ErrorKind::UnknownImage,
@@ -48,23 +56,32 @@ pub(crate) async fn build_at(
     options.check()?;
     let name = options.name.as_deref().unwrap_or(alias).to_owned();
     check_not_derived(paths, &name)?;
-    let held = CacheSlot::new(paths, &name, "build", arch);
-    let held = held.lock_for_writing(&format!("is building {name}"), progress).await?;
-    let snapshot = next_version(paths, &name, arch);
-    let slot = CacheSlot::new(paths, &name, &snapshot, arch);
-    let record = ImageRecord::new(DiskOrigin::Built, &name, &snapshot, arch);
-    let recipe = DebianBuild { suite, arch, options };
-    let (thread_slot, sink) = (slot.clone(), progress.clone());
+
+    // The version "build" never holds a disk. Imports and builds lock it to take turns, so that two of them cannot
+    // choose the same version for one name.
+    let name_slot = CacheSlot::new(paths, &name, "build", arch);
+    let name_lock = name_slot.lock_for_writing(&format!("is building {name}"), progress).await?;
+    let version = cache::next_version(paths, &name, arch);
+    let slot = CacheSlot::new(paths, &name, &version, arch);
+    let record = ImageRecord::new(DiskOrigin::Built, &name, &version, arch);
+
+    let build = DebianBuild { suite, arch, options };
+    let thread_slot = slot.clone();
+    let thread_progress = progress.clone();
     let image = work::run("build an image", move |cancel| {
-        let _held = held;
-        recipe.run(&thread_slot, record, &sink, cancel)
+        // The thread owns the lock, because it may still be writing after this future is dropped.
+        let _name_lock = name_lock;
+        build.run(&thread_slot, record, &thread_progress, cancel)
     })
     .await?;
+
     remove_older_versions(paths, &name, arch, &slot)?;
     Ok(image)
 }
 
+/// The parameters of one build.
 struct DebianBuild {
+    /// Debian's name for the release, such as `bookworm`.
     suite: &'static str,
     arch: Arch,
     options: BuildOptions,
@@ -78,108 +95,103 @@ impl DebianBuild {
         progress: &ProgressSink,
         cancel: &Cancel,
     ) -> Result<CachedImage> {
-        let began = Instant::now();
+        let started = Instant::now();
         let tools = root::ImageBuildTools::find(self.arch, cancel)?;
-        let parent = scratch::parent_dir();
-        let dir = File::open(&parent).map_err(|e| Error::io("open", &parent, e))?;
-        space::check_room(dir, &parent, "build an image", WORK_BYTES)?;
-        let say = |text: String| {
+        let temp_dir = scratch::parent_dir();
+        let temp_dir_file = File::open(&temp_dir).map_err(|e| Error::io("open", &temp_dir, e))?;
+        space::check_room(temp_dir_file, &temp_dir, "build an image", WORK_BYTES)?;
+
+        // Unlike `ProgressSink::note`, this does not log its text as a warning.
+        let report = |text: String| {
             log::info!("{text}");
             progress.send(Progress::Note(text));
         };
         progress.begin(Stage::Image);
-        say(format!(
+        report(format!(
             "building {} from this host's Debian packages: this takes a minute or more and temporarily needs {} \
              MiB in {}",
             record.reference,
             WORK_BYTES >> 20,
-            parent.display()
+            temp_dir.display()
         ));
         let mut tar = slot.temporary_file()?;
-        root::install_packages(&tools, self, tar.as_file(), &say, cancel)?;
+        root::install_packages(&tools, self, tar.as_file(), &report, cancel)?;
         tar.rewind().map_err(|e| Error::io("read", tar.path(), e))?;
 
         progress.begin(Stage::Prepare);
-        say(format!("writing the disk image for {}", record.reference));
+        report(format!("writing the disk image for {}", record.reference));
         let disk = slot.temporary_file()?;
-        let extra = !self.options.packages.is_empty();
-        let layout = disk::partition(disk.as_file(), disk.path(), extra)?;
-        root::write_file_system(&tools, tar.as_file(), disk.as_file(), &layout, cancel)?;
-        let digest = self.digest(&layout, &record.snapshot);
+        let has_extra_packages = !self.options.packages.is_empty();
+        let partition = disk::partition(disk.as_file(), disk.path(), has_extra_packages)?;
+        root::write_file_system(&tools, tar.as_file(), disk.as_file(), &partition, cancel)?;
+
+        let digest = self.digest(&partition, &record.snapshot);
         let image = slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })?;
-        say(format!(
+        report(format!(
             "{} uses {} MiB of disk space and was built in {} s",
             image.reference,
             cache::disk_bytes(&image.path) >> 20,
-            began.elapsed().as_secs()
+            started.elapsed().as_secs()
         ));
         Ok(image)
     }
 
-    /// The identity of the image's content. Each build has a partition with a random UUID, so the UUID identifies it.
-    fn digest(&self, layout: &disk::RootPartition, snapshot: &str) -> String {
+    /// Identifies the image's content without reading it. This works because each build has a random partition UUID.
+    fn digest(&self, partition: &disk::RootPartition, version: &str) -> String {
         let mut hash = Sha256::new();
-        for part in [self.suite, self.arch.as_str(), &layout.partition_uuid, snapshot] {
-            hash.update(part);
+        for field in [self.suite, self.arch.as_str(), &partition.partition_uuid, version] {
+            hash.update(field);
             hash.update([0]);
         }
         hex(&hash.finalize())
     }
 }
 
-/// A temporary file for a tool that reads it by name. It is removed when dropped.
-fn temporary_file(
-    dir: &Path,
-    extension: &str,
-    content: &str,
-) -> Result<(tempfile::NamedTempFile, PathBuf)> {
-    let io = |e| Error::io("write a file in", dir, e);
-    let mut file = tempfile::Builder::new();
-    let mut file = file.prefix("fleetbox-").suffix(extension).tempfile_in(dir).map_err(io)?;
-    file.write_all(content.as_bytes()).map_err(io)?;
-    let path = file.path().to_owned();
-    Ok((file, path))
-}
-
 impl BuildOptions {
+    /// Validates the options. Package names and the mirror are passed to mmdebstrap and apt, so they must not be able
+    /// to smuggle in further arguments.
     fn check(&self) -> Result<()> {
-        match &self.name {
-            Some(name) => check_custom_name(name)?,
-            None if !self.packages.is_empty() => {
-                return Err(Error::new(
-                    ErrorKind::InvalidSpec,
-                    "an image with extra packages needs its own name",
-                )
-                .hint("name it with `--as NAME` or BuildOptions::name"));
-            }
-            None => {}
-        }
-        let good = |name: &str| {
-            name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit())
-                && name
-                    .chars()
-                    .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c))
-        };
-        if let Some(bad) = self.packages.iter().find(|name| !good(name)) {
+        // An image under a catalog alias replaces the published one, so it must be the plain release.
+        if let Some(name) = &self.name {
+            check_custom_name(name)?;
+        } else if !self.packages.is_empty() {
             return Err(Error::new(
                 ErrorKind::InvalidSpec,
-                format!("\"{}\" is not a valid package name", bad.escape_debug()),
+                "an image with extra packages needs its own name",
+            )
+            .hint("name it with `--as NAME` or BuildOptions::name"));
+        }
+
+        if let Some(package) = self.packages.iter().find(|package| !is_package_name(package)) {
+            return Err(Error::new(
+                ErrorKind::InvalidSpec,
+                format!("\"{}\" is not a valid package name", package.escape_debug()),
             )
             .hint("use the names that you would pass to `apt-get install`"));
         }
-        let is_url = |url: &String| {
-            ["http://", "https://", "file:/"].iter().any(|scheme| url.starts_with(scheme))
-                && !url.contains(|c: char| c.is_whitespace() || c.is_control())
-        };
-        match self.mirror.as_ref().filter(|url| !is_url(url)) {
-            Some(bad) => Err(Error::new(
+
+        if let Some(mirror) = &self.mirror
+            && !is_mirror_url(mirror)
+        {
+            return Err(Error::new(
                 ErrorKind::InvalidSpec,
-                format!("\"{}\" is not a valid Debian mirror URL", bad.escape_debug()),
+                format!("\"{}\" is not a valid Debian mirror URL", mirror.escape_debug()),
             )
-            .hint("use a URL such as http://deb.debian.org/debian")),
-            None => Ok(()),
+            .hint("use a URL such as http://deb.debian.org/debian"));
         }
+        Ok(())
     }
+}
+
+fn is_package_name(name: &str) -> bool {
+    let is_letter_or_digit = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    name.starts_with(is_letter_or_digit)
+        && name.chars().all(|c| is_letter_or_digit(c) || "+-.".contains(c))
+}
+
+fn is_mirror_url(url: &str) -> bool {
+    ["http://", "https://", "file:/"].iter().any(|scheme| url.starts_with(scheme))
+        && !url.contains(|c: char| c.is_whitespace() || c.is_control())
 }
 
 #[cfg(test)]

@@ -1,11 +1,23 @@
-//! Owns the cache of raw disks: the record beside each disk, when a record is valid, and who uses a disk. A disk counts
-//! as cached only if its record is valid and fits it. The record is written last, and a recorded disk is never changed,
-//! only removed. This file must not fetch, build or convert a disk.
+//! Stores raw disk images in the state directory, and finds out who is using them.
+//!
+//! Each version of an image has a *slot*: a set of files that share the name `NAME-VERSION-ARCH`.
+//!
+//! ```text
+//! .raw               the disk
+//! .json              its record
+//! .lock              held while the slot is filled or removed
+//! .use               locked by starts whose VM has no record yet
+//! .part, .part.json  an unfinished download
+//! ```
+//!
+//! A disk counts as cached only if its record is valid and matches it. The record is written last and removed first,
+//! so a killed process never leaves an incomplete disk that looks cached. A cached disk backs the disks of VMs, so it
+//! is never changed, only removed. Nothing here downloads, builds or converts a disk.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -33,62 +45,66 @@ const FORMAT: Format = Format {
     field: "version",
     newest: 1,
     kind: ErrorKind::ImageUnreadable,
-    // Release 1d7dc80 noted where an image came from, which nothing reads.
+    // Release 1d7dc80 also recorded where an image came from. Nothing reads those fields, so they are dropped.
     upgrade: |_, record| {
         if let Some(record) = record.as_object_mut() {
             record.retain(|field, _| !["source", "made_on", "suite"].contains(&field.as_str()));
         }
     },
 };
-/// The prefix of the names of disks that are being written. Each is locked. Half-written records have another prefix and
-/// no lock.
+/// Starts the name of a disk that is still being written. Its writer keeps it locked.
 const UNFINISHED_DISK_PREFIX: &str = ".disk-";
+/// The unit of a file's block count in stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Where a cached disk came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum DiskOrigin {
-    /// It was fetched from the catalog or a URL.
+    /// Downloaded for a catalog alias or a URL.
     Fetched,
-    /// It was built from packages on this host.
+    /// Built from Debian packages on this host.
     Built,
-    /// The user imported it under an alias.
+    /// Imported by the user under a name.
     Imported,
-    /// It was unpacked from a local file, which its reference names by path.
+    /// Unpacked from a local file, whose path is the image's reference.
     Unpacked,
 }
 
 impl DiskOrigin {
-    /// Whether the disk was made on this host, and given its name here.
+    /// Whether the disk was created and named on this host.
     pub(super) fn is_local(self) -> bool {
         matches!(self, Self::Built | Self::Imported)
     }
 }
 
-/// The record beside each cached disk.
+/// The JSON file beside each cached disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct ImageRecord {
+    /// The format version of this record.
     pub version: u32,
+    /// The alias, URL, path or name by which users refer to the image.
     pub reference: String,
     pub arch: Arch,
+    /// The image's version, or empty if it has none. This is unrelated to VM snapshots.
     pub snapshot: String,
     pub origin: DiskOrigin,
-    /// The identity of the content: 64 hex digits.
+    /// Identifies the content, in 64 hex digits.
     pub digest: String,
     pub size_bytes: u64,
-    /// What the server told this version of the file apart by.
+    /// The `ETag` or `Last-Modified` header of the download, which a refresh compares with the server's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_version: Option<String>,
 }
 
 impl ImageRecord {
-    /// The record of an image whose disk has no content yet.
-    pub(super) fn new(origin: DiskOrigin, reference: &str, snapshot: &str, arch: Arch) -> Self {
+    /// Creates the record of a disk that is not written yet, so its digest and size are still unset.
+    pub(super) fn new(origin: DiskOrigin, reference: &str, version: &str, arch: Arch) -> Self {
         Self {
             version: FORMAT.newest,
             reference: reference.to_owned(),
             arch,
-            snapshot: snapshot.to_owned(),
+            snapshot: version.to_owned(),
             origin,
             digest: String::new(),
             size_bytes: 0,
@@ -101,15 +117,16 @@ impl ImageRecord {
 #[derive(Debug, Clone)]
 pub(super) struct CacheSlot {
     dir: PathBuf,
+    /// The files' common name, without an extension.
     stem: String,
 }
 
 impl CacheSlot {
-    pub(super) fn new(paths: &Paths, name: &str, snapshot: &str, arch: Arch) -> Self {
-        let stem = if snapshot.is_empty() {
+    pub(super) fn new(paths: &Paths, name: &str, version: &str, arch: Arch) -> Self {
+        let stem = if version.is_empty() {
             format!("{name}-{}", arch.debian())
         } else {
-            format!("{name}-{snapshot}-{}", arch.debian())
+            format!("{name}-{version}-{}", arch.debian())
         };
         Self { dir: paths.images(), stem }
     }
@@ -130,66 +147,70 @@ impl CacheSlot {
         self.file("lock")
     }
 
-    /// The partial file of an unfinished transfer.
+    /// The partial file that a download writes to.
     pub(super) fn part_path(&self) -> PathBuf {
         self.file("part")
     }
 
-    /// Whether the file is a partial file of the cache that this slot belongs to.
-    pub(super) fn owns_part(&self, path: &Path) -> bool {
-        path.parent() == Some(&self.dir) && path.extension().is_some_and(|kind| kind == "part")
-    }
-
-    /// The record of the image that the partial file belongs to.
+    /// The file that records which URL and version the partial file came from.
     pub(super) fn part_record_path(&self) -> PathBuf {
         self.file("part.json")
     }
 
-    /// The time at which the disk was put into the cache, or last confirmed.
+    /// Whether `path` is the partial file of any slot in this cache, as opposed to a user's file.
+    pub(super) fn owns_part(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.dir) && path.extension().is_some_and(|kind| kind == "part")
+    }
+
+    /// When the disk was cached, or last found to be current by a refresh.
     pub(super) fn made_at(&self) -> Option<SystemTime> {
         self.record_path().metadata().and_then(|metadata| metadata.modified()).ok()
     }
 
-    /// Records that the disk still is the server's newest one.
+    /// Notes that the server still has the same version. Rewriting the record updates [`Self::made_at`].
     pub(super) fn mark_current(&self, record: &ImageRecord) -> Result<()> {
         write_json(&self.record_path(), record)
     }
 
-    /// Takes the lock of whoever fills the slot. `what` tells what another process may be doing, such as "fetches x".
+    /// Takes the lock that is needed to fill the slot. `activity`, such as "is fetching debian-12", completes the note
+    /// that the user sees if another process holds the lock.
     pub(super) async fn lock_for_writing(
         &self,
-        what: &str,
+        activity: &str,
         progress: &ProgressSink,
     ) -> Result<Lock> {
-        // The disk of a record that cannot be read is not replaced: VMs may be based on it.
+        // Fail if the slot has an unreadable record. VMs may be based on its disk, so it must not be overwritten.
         self.read_record()?;
-        // What killed processes left may take the room that is needed.
+
+        // The leftovers of killed processes may occupy space that the new disk needs.
         let dir = self.dir.clone();
-        let removed = work::run("clean up after killed processes", move |_| {
+        let cleanup = work::run("clean up after killed processes", move |_| {
             remove_half_made(&dir)?;
             scratch::remove_abandoned()
         });
-        if let Err(error) = removed.await {
+        if let Err(error) = cleanup.await {
             log::warn!("{}", error.report());
         }
-        let waiting = || progress.note(format!("waiting for another process that {what}"));
-        lock::lock(&self.lock_path(), waiting).await
+
+        let on_wait = || progress.note(format!("waiting for another process that {activity}"));
+        lock::lock(&self.lock_path(), on_wait).await
     }
 
     fn read_record(&self) -> Result<Option<ImageRecord>> {
-        FORMAT.read(&self.record_path(), &format!("fleetbox image rm {}", self.stem))
+        let removal_command = format!("fleetbox image rm {}", self.stem);
+        FORMAT.read(&self.record_path(), &removal_command)
     }
 
-    /// The record, if the disk is cached: its record can be read, and it has the right length.
+    /// Returns the record if the disk is cached, which requires a valid record and a disk of the recorded size.
     pub(super) fn load(&self) -> Option<ImageRecord> {
         let record = self.read_record().ok()??;
         let metadata = self.raw_path().symlink_metadata().ok()?;
-        let fits =
+        let is_valid =
             metadata.is_file() && metadata.len() == record.size_bytes && is_digest(&record.digest);
-        fits.then_some(record)
+        is_valid.then_some(record)
     }
 
-    /// The cached image, if it is for `arch`.
+    /// Returns the cached image, if there is one for `arch`.
     pub(super) fn cached(&self, arch: Arch) -> Option<CachedImage> {
         let record = self.load().filter(|record| record.arch == arch)?;
         Some(self.image(record))
@@ -207,32 +228,34 @@ impl CacheSlot {
         }
     }
 
-    /// Makes the finished disk at `path` the cached one: the data is synced, the disk gets its name, the record is
-    /// written.
+    /// Moves the finished `disk`, which is at `path`, into the slot.
     pub(super) fn commit(
         &self,
         disk: &File,
         path: &Path,
         mut record: ImageRecord,
     ) -> Result<CachedImage> {
-        let raw = self.raw_path();
-        let io = |e| Error::io("write the image", &raw, e);
-        disk.sync_all().map_err(io)?;
-        record.size_bytes = disk.metadata().map_err(io)?.len();
-        nofollow::rename(path, &raw).map_err(io)?;
+        let raw_path = self.raw_path();
+        let write_error = |e| Error::io("write the image", &raw_path, e);
+
+        // The record makes the disk count as cached, so the data must be durable and in place before it is written.
+        disk.sync_all().map_err(write_error)?;
+        record.size_bytes = disk.metadata().map_err(write_error)?.len();
+        nofollow::rename(path, &raw_path).map_err(write_error)?;
         write_json(&self.record_path(), &record)?;
         Ok(self.image(record))
     }
 
-    /// A temporary file in the cache. It is readable by its owner only, and removed when dropped. Its lock tells that
-    /// somebody works on it.
+    /// Creates a temporary file in the cache, which only its owner can read and which is removed when dropped. It stays
+    /// locked, so that [`remove_half_made`] can tell it from the leftovers of a killed process.
     pub(super) fn temporary_file(&self) -> Result<tempfile::NamedTempFile> {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         tempfile::Builder::new()
             .prefix(UNFINISHED_DISK_PREFIX)
             .make_in(&self.dir, |path| {
                 let file = nofollow::open_file(path, flags)?;
-                // Another process may have removed the file before it had its lock. Then another name is tried.
+                // Until it is locked, the new file looks abandoned, so another process's cleanup may have locked or
+                // unlinked it. `AlreadyExists` makes tempfile try again with another name.
                 match file.try_lock() {
                     Ok(()) if file.metadata()?.nlink() > 0 => Ok(file),
                     _ => Err(std::io::ErrorKind::AlreadyExists.into()),
@@ -241,33 +264,44 @@ impl CacheSlot {
             .map_err(|e| Error::io("create a file in", &self.dir, e))
     }
 
-    /// Removes the disk and its kernel, and returns the bytes of disk that this frees. The record is removed first, so
-    /// that a disk which a crash leaves behind does not count as cached.
+    /// Removes the disk and the kernel that was extracted from it. Returns the space that the disk occupied, in bytes.
     pub(super) fn remove(&self, paths: &Paths) -> Result<u64> {
-        let raw = self.raw_path();
-        let freed_bytes = disk_bytes(&raw);
+        let raw_path = self.raw_path();
+        let freed_bytes = disk_bytes(&raw_path);
         if let Some(record) = self.load() {
             optional::remove_dir(&paths.kernels().join(record.digest))?;
         }
-        for path in [self.record_path(), raw, self.part_path(), self.part_record_path()] {
+        // The record goes first, so that a disk left behind by a crash does not count as cached.
+        for path in [self.record_path(), raw_path, self.part_path(), self.part_record_path()] {
             optional::remove_file(&path)?;
         }
         Ok(freed_bytes)
     }
 
-    /// The VMs whose disks are backed by this one, and the derived images and snapshots that are based on it. Whatever
-    /// has a record that cannot be read may be. Golden snapshots do not count: they can be made again.
+    /// Describes the VMs, derived images and snapshots that are based on this disk, for an error message.
+    ///
+    /// Anything with an unreadable record counts as a possible user. Golden snapshots do not count, because they can be
+    /// recreated.
     pub(super) fn users(&self, paths: &Paths) -> Result<Vec<String>> {
-        let raw = self.raw_path();
+        let raw_path = self.raw_path();
         let mut users = Vec::new();
         for vm in record::all(paths)? {
-            users.extend(match vm {
-                Ok(vm) => is_same(&vm.image_path, &raw).then(|| format!("the disk of {}", vm.name)),
-                Err(e) => e.vm_name().map(|name| format!("possibly the unusable VM {name}")),
-            });
+            match vm {
+                Ok(vm) if is_same(&vm.image_path, &raw_path) => {
+                    users.push(format!("the disk of {}", vm.name));
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    if let Some(name) = error.vm_name() {
+                        users.push(format!("possibly the unusable VM {name}"));
+                    }
+                }
+            }
         }
-        users.extend(super::layer::users_of_image(paths, &raw));
-        users.extend(crate::store::snapshot::on_image(paths, &raw)?);
+        users.extend(super::layer::users_of_image(paths, &raw_path));
+        users.extend(crate::store::snapshot::on_image(paths, &raw_path)?);
+
+        // A VM that is being created has no record yet, so its start holds a shared lock on this file instead.
         if lock::is_shared(&self.file(crate::disk::image::IN_USE))? {
             users.push("a VM that is being started".to_owned());
         }
@@ -276,39 +310,53 @@ impl CacheSlot {
     }
 }
 
-/// The disks whose records cannot be read.
+/// Lists the disks whose records cannot be read.
 pub(super) fn unusable(paths: &Paths) -> Vec<(CacheSlot, UnusableImage)> {
-    let unusable = |slot: CacheSlot| {
-        let (error, record) = (slot.read_record().err()?, slot.record_path());
-        let reference =
-            unusable::read_text_field(&record, "reference").unwrap_or_else(|| slot.stem.clone());
-        let (alias, disk_bytes) = (slot.stem.clone(), disk_bytes(&slot.raw_path()));
-        Some((slot, UnusableImage { reference, alias, record, disk_bytes, error }))
-    };
-    slots(paths, "").filter_map(unusable).collect()
+    let mut found = Vec::new();
+    for slot in slots(paths, "") {
+        let Err(error) = slot.read_record() else { continue };
+        let record = slot.record_path();
+        let reference = unusable::read_text_field(&record, "reference");
+        let image = UnusableImage {
+            reference: reference.unwrap_or_else(|| slot.stem.clone()),
+            alias: slot.stem.clone(),
+            record,
+            disk_bytes: disk_bytes(&slot.raw_path()),
+            error,
+        };
+        found.push((slot, image));
+    }
+    found
 }
 
-/// Returns an error if a record that cannot be read may be that of the newest image of this name.
+/// Fails if the newest built or imported version of `name` may have an unreadable record. Lookups skip such records, so
+/// they would otherwise silently return an older version or the published image.
 pub(super) fn check_readable(paths: &Paths, name: &str, arch: Arch) -> Result<()> {
-    let newest = newest_local(paths, name, arch).map(|(slot, _)| slot.stem);
-    let (prefix, suffix) = (format!("{name}-"), format!("-{}", arch.debian()));
+    let newest_readable = newest_local(paths, name, arch).map(|(slot, _)| slot.stem);
+    let prefix = format!("{name}-");
+    let suffix = format!("-{}", arch.debian());
     for slot in slots(paths, &prefix) {
-        // The version of an image that was made here, as `import::version_from_time` writes it.
-        let is_version = |text: &str| text.split('-').map(str::len).eq([8, 6]);
-        let is_it = slot.stem[prefix.len()..].strip_suffix(&suffix).is_some_and(is_version);
-        if is_it && Some(&slot.stem) > newest.as_ref() {
+        // Without the record, only the file name shows what a slot contains. Versions sort by time.
+        let version = slot.stem[prefix.len()..].strip_suffix(&suffix);
+        let is_newer = newest_readable.as_ref().is_none_or(|newest| slot.stem > *newest);
+        if version.is_some_and(is_local_version) && is_newer {
             slot.read_record()?;
         }
     }
     Ok(())
 }
 
-/// All cached disks, sorted by reference; the newest snapshot comes first.
+/// Whether the text has the shape `YYYYMMDD-HHMMSS`, which [`alias::version_from_time`] produces.
+fn is_local_version(text: &str) -> bool {
+    text.split('-').map(str::len).eq([8, 6])
+}
+
+/// Lists all cached disks, sorted by reference and then newest version first.
 pub(super) fn all(paths: &Paths) -> Vec<(CacheSlot, ImageRecord)> {
     scan(paths, "")
 }
 
-/// Removes the outdated disks, except those that are in use or locked.
+/// Removes the disks that `is_outdated` selects, unless they are in use or locked.
 pub(super) fn remove_outdated(
     paths: &Paths,
     is_outdated: impl Fn(&CacheSlot, &ImageRecord) -> bool,
@@ -316,7 +364,7 @@ pub(super) fn remove_outdated(
     for (slot, record) in all(paths) {
         if is_outdated(&slot, &record)
             && slot.users(paths)?.is_empty()
-            && let Some(_held) = lock::try_lock(&slot.lock_path())?
+            && let Some(_lock) = lock::try_lock(&slot.lock_path())?
         {
             slot.remove(paths)?;
         }
@@ -324,17 +372,22 @@ pub(super) fn remove_outdated(
     Ok(())
 }
 
-/// Removes the temporary files that killed processes left. Returns the removed files.
+/// Removes the temporary files of killed processes, and returns their paths.
 pub(super) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for entry in optional::entries(dir)? {
-        let (name, path) = (entry.file_name(), entry.path());
-        let name = name.to_string_lossy();
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = entry.path();
+
+        // An unfinished disk is abandoned if nobody has it locked. We keep the lock until the file is gone, so that a
+        // process that has only just created it cannot lock it in between.
         let is_disk = name.starts_with(UNFINISHED_DISK_PREFIX);
-        // Whoever makes such a disk must not get its lock between the look at it and its removal.
-        let held = if is_disk { lock::try_lock(&path)? } else { None };
-        let is_record = name.starts_with(HALF_MADE);
-        if held.is_some() || is_record && optional::is_older(&path, timeouts::SNAPSHOT_LEFT) {
+        let disk_lock = if is_disk { lock::try_lock(&path)? } else { None };
+        // An unfinished record is never locked, so only its age shows that it is abandoned.
+        let is_old_record =
+            name.starts_with(HALF_MADE) && optional::is_older(&path, timeouts::SNAPSHOT_LEFT);
+
+        if disk_lock.is_some() || is_old_record {
             optional::remove_file(&path)?;
             removed.push(path);
         }
@@ -342,7 +395,7 @@ pub(super) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-/// The newest built or imported image of this name and architecture.
+/// Finds the newest built or imported image with this name and architecture.
 pub(super) fn newest_local(
     paths: &Paths,
     name: &str,
@@ -353,62 +406,78 @@ pub(super) fn newest_local(
     })
 }
 
-/// A version for a new image of that name. It is later than all cached ones, even those from the same second, because
-/// VMs may be running on their files.
+/// Chooses the version for a new image with this name, normally from the current time.
 pub(super) fn next_version(paths: &Paths, name: &str, arch: Arch) -> String {
     let cached = scan(paths, &format!("{name}-"));
-    let own = cached.iter().filter(|(slot, record)| {
-        slot.stem == CacheSlot::new(paths, name, &record.snapshot, arch).stem
-    });
-    let times = own.filter_map(|(_, record)| alias::time_from_version(&record.snapshot));
-    let after_each = times.map(|time| time + std::time::Duration::from_secs(1));
-    alias::version_from_time(after_each.fold(SystemTime::now(), SystemTime::max))
+
+    // Versions only have a resolution of one second. Two images from the same second would share a file, on which a VM
+    // may be running, so the new version must be later than every cached one.
+    let mut time = SystemTime::now();
+    for (slot, record) in cached {
+        // The prefix also matches longer names and other architectures.
+        let is_same_image = slot.stem == CacheSlot::new(paths, name, &record.snapshot, arch).stem;
+        if is_same_image && let Some(cached_time) = alias::time_from_version(&record.snapshot) {
+            time = time.max(cached_time + Duration::from_secs(1));
+        }
+    }
+    alias::version_from_time(time)
 }
 
-/// The versions of the image that were fetched for a URL or an alias, newest first. Their files begin with `name`.
+/// Lists the cached versions of a URL or an alias, newest first. Their file names start with `slot_name`.
 pub(super) fn fetched_versions(
     paths: &Paths,
-    name: &str,
-    url: &str,
+    slot_name: &str,
+    reference: &str,
     arch: Arch,
 ) -> impl Iterator<Item = (CacheSlot, ImageRecord)> {
-    let versions = scan(paths, &format!("{name}-")).into_iter();
-    versions.filter(move |(_, record)| record.reference == url && record.arch == arch)
+    let versions = scan(paths, &format!("{slot_name}-")).into_iter();
+    versions.filter(move |(_, record)| record.reference == reference && record.arch == arch)
 }
 
-/// The slots that have a record, and whose names begin with `prefix`.
-fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = CacheSlot> + use<'a> {
+/// Lists the slots that start with `prefix` and have a record, whether or not it can be read.
+fn slots(paths: &Paths, prefix: &str) -> Vec<CacheSlot> {
     let dir = paths.images();
-    // Without a readable directory there are no images. A writer reports an error about it.
-    let entries = optional::entries(&dir).unwrap_or_default().into_iter();
-    entries
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(move |name| {
-            name.starts_with(prefix) && !name.starts_with('.') && !name.ends_with(".part.json")
-        })
-        .filter_map(move |name| {
-            Some(CacheSlot { dir: dir.clone(), stem: name.strip_suffix(".json")?.to_owned() })
-        })
-}
-
-fn scan(paths: &Paths, prefix: &str) -> Vec<(CacheSlot, ImageRecord)> {
-    let mut found: Vec<_> =
-        slots(paths, prefix).filter_map(|slot| slot.load().map(|record| (slot, record))).collect();
-    found.order_by(|(_, a), (_, b)| (&a.reference, &b.snapshot).cmp(&(&b.reference, &a.snapshot)));
+    let mut found = Vec::new();
+    // An unreadable directory counts as empty. The first attempt to write to it reports the problem.
+    for entry in optional::entries(&dir).unwrap_or_default() {
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        let is_unfinished = name.starts_with('.') || name.ends_with(".part.json");
+        if name.starts_with(prefix)
+            && !is_unfinished
+            && let Some(stem) = name.strip_suffix(".json")
+        {
+            found.push(CacheSlot { dir: dir.clone(), stem: stem.to_owned() });
+        }
+    }
     found
 }
 
-/// The space that a file takes on the disk, in bytes.
-pub(super) fn disk_bytes(path: &Path) -> u64 {
-    path.symlink_metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(512))
+/// Like [`all`], but only reads the slots that start with `prefix`.
+fn scan(paths: &Paths, prefix: &str) -> Vec<(CacheSlot, ImageRecord)> {
+    let mut found: Vec<(CacheSlot, ImageRecord)> = Vec::new();
+    for slot in slots(paths, prefix) {
+        if let Some(record) = slot.load() {
+            found.push((slot, record));
+        }
+    }
+    found.order_by(|(_, a), (_, b)| {
+        let newest_first = b.snapshot.cmp(&a.snapshot);
+        a.reference.cmp(&b.reference).then(newest_first)
+    });
+    found
 }
 
-/// Whether the text is the identity of a content, such as a sha256.
+/// The disk space that a file occupies, which is less than its length if it is sparse.
+pub(super) fn disk_bytes(path: &Path) -> u64 {
+    path.symlink_metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(STAT_BLOCK_BYTES))
+}
+
+/// Whether the text consists of 64 hex digits, like a SHA-256.
 pub(super) fn is_digest(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The identity of a local file, without reading it: a hash of its path, size, times and inode, as 64 hex digits.
+/// Computes a digest for a local file without reading it, by hashing its path, size, inode and times.
 pub(super) fn file_identity(path: &Path, metadata: &std::fs::Metadata) -> String {
     let mut hash = Sha256::new();
     hash.update(path.as_os_str().as_encoded_bytes());

@@ -1,4 +1,4 @@
-//! Tests of transfers from a local server that breaks off, lies, or ignores the requested range.
+//! Tests image downloads against a local HTTP server that drops connections, ignores ranges or sends invalid data.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -30,7 +30,8 @@ fn serve(content: Vec<u8>, answer: Answer) -> Server {
     let url = format!("http://{}/image.raw", listener.local_addr().unwrap());
     let requests = Arc::new(AtomicUsize::new(0));
     let ranges = Arc::new(Mutex::new(Vec::new()));
-    let (count, seen) = (requests.clone(), ranges.clone());
+    let count = requests.clone();
+    let seen = ranges.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
@@ -164,7 +165,8 @@ fn leftovers(home: &Home, extension: &str) -> usize {
 
 #[tokio::test]
 async fn a_fetched_image_is_whole_private_and_fetched_once() {
-    let (home, server) = (home(), serve(content(), whole));
+    let home = home();
+    let server = serve(content(), whole);
     let image = get(&home, &server.url).await.unwrap();
     assert!(std::fs::read(&image.path).unwrap() == content());
     assert_eq!(image.digest, hex(&Sha256::digest(content())));
@@ -177,7 +179,8 @@ async fn a_fetched_image_is_whole_private_and_fetched_once() {
 
 #[tokio::test]
 async fn a_broken_transfer_goes_on_where_it_stopped() {
-    let (home, server) = (home(), serve(content(), breaks_once));
+    let home = home();
+    let server = serve(content(), breaks_once);
     let image = get(&home, &server.url).await.unwrap();
     assert!(std::fs::read(&image.path).unwrap() == content());
     assert_eq!(image.digest, hex(&Sha256::digest(content())));
@@ -187,16 +190,19 @@ async fn a_broken_transfer_goes_on_where_it_stopped() {
 
 #[tokio::test]
 async fn a_server_that_ignores_the_range_starts_over_cleanly() {
-    let (home, server) = (home(), serve(content(), ignores_range));
+    let home = home();
+    let server = serve(content(), ignores_range);
     let image = get(&home, &server.url).await.unwrap();
     assert!(std::fs::read(&image.path).unwrap() == content());
 }
 
 #[tokio::test]
 async fn a_busy_server_is_asked_again_and_a_missing_file_is_not() {
-    let (first, server) = (home(), serve(content(), busy_once));
+    let first = home();
+    let server = serve(content(), busy_once);
     get(&first, &server.url).await.unwrap();
-    let (second, server) = (home(), serve(content(), not_found));
+    let second = home();
+    let server = serve(content(), not_found);
     let error = get(&second, &server.url).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Download);
     assert!(error.report().contains("404"), "{error:?}");
@@ -205,7 +211,8 @@ async fn a_busy_server_is_asked_again_and_a_missing_file_is_not() {
 
 #[tokio::test]
 async fn a_wrong_checksum_is_named_and_nothing_is_kept() {
-    let (home, server) = (home(), serve(content(), whole));
+    let home = home();
+    let server = serve(content(), whole);
     let promised = "0".repeat(64);
     let error = get(&home, &format!("{}#sha256={promised}", server.url)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ChecksumMismatch);
@@ -218,7 +225,8 @@ async fn a_wrong_checksum_is_named_and_nothing_is_kept() {
 
 #[tokio::test]
 async fn a_file_that_is_too_large_is_refused_before_it_is_fetched() {
-    let (first, server) = (home(), serve(content(), huge));
+    let first = home();
+    let server = serve(content(), huge);
     let error = get(&first, &server.url).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Download);
     assert!(error.report().contains("maximum size of 131072 MiB"), "{error:?}");
@@ -237,9 +245,11 @@ async fn a_file_that_is_too_large_is_refused_before_it_is_fetched() {
 
 #[test]
 fn a_file_without_a_length_ends_at_its_bound() {
-    let (home, server) = (home(), serve(content(), endless));
+    let home = home();
+    let server = serve(content(), endless);
     std::fs::create_dir_all(home.paths.images()).unwrap();
-    let (cancel, part) = (Cancel::default(), home.paths.images().join("x.part"));
+    let cancel = Cancel::default();
+    let part = home.paths.images().join("x.part");
     let transfer = Transfer {
         checksum: None,
         allowed_urls: AllowedUrls::NoDowngrade,
@@ -262,7 +272,8 @@ fn a_file_without_a_length_ends_at_its_bound() {
 #[tokio::test]
 async fn a_head_without_an_end_is_no_answer() {
     for answer in [endless_head::<1>, endless_head::<4000>] {
-        let (home, server) = (home(), serve(content(), answer));
+        let home = home();
+        let server = serve(content(), answer);
         let error = get(&home, &server.url).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Download);
         assert!(error.report().contains("response headers are too long"), "{error:?}");
@@ -275,7 +286,8 @@ async fn http_without_a_checksum_is_said() {
     let server = serve(content(), whole);
     for (fragment, times) in [("", 1), ("#sha256=", 0)] {
         let home = home();
-        let (notes, settings) = (Arc::new(Mutex::new(Vec::new())), Settings::default());
+        let notes = Arc::new(Mutex::new(Vec::new()));
+        let settings = Settings::default();
         let kept = notes.clone();
         let sink = ProgressSink::new(move |event| {
             if let Progress::Note(text) = event {
@@ -304,7 +316,8 @@ fn assert_suggests_a_build_where_it_works(error: &Error) {
 
 #[tokio::test]
 async fn offline_refuses_before_any_connection_and_says_how_to_go_on() {
-    let (home, server) = (home(), serve(content(), whole));
+    let home = home();
+    let server = serve(content(), whole);
     let settings = Settings { offline: true, mirror: Some(server.url.clone()), pinned_only: false };
     let sink = ProgressSink::default();
     let error =
@@ -316,7 +329,8 @@ async fn offline_refuses_before_any_connection_and_says_how_to_go_on() {
 
 #[tokio::test]
 async fn a_mirror_without_the_image_leads_to_the_build() {
-    let (home, server) = (home(), serve(content(), not_found));
+    let home = home();
+    let server = serve(content(), not_found);
     let base = server.url.trim_end_matches("/image.raw").to_owned();
     let settings = Settings { mirror: Some(base), ..Settings::default() };
     let sink = ProgressSink::default();
@@ -328,11 +342,14 @@ async fn a_mirror_without_the_image_leads_to_the_build() {
 
 #[tokio::test]
 async fn many_at_once_fetch_once() {
-    let (home, server) = (Arc::new(home()), serve(content(), whole));
+    let home = Arc::new(home());
+    let server = serve(content(), whole);
     let notes = Arc::new(Mutex::new(Vec::new()));
     let tasks: Vec<_> = (0..6)
         .map(|_| {
-            let (home, url, notes) = (home.clone(), server.url.clone(), notes.clone());
+            let home = home.clone();
+            let url = server.url.clone();
+            let notes = notes.clone();
             tokio::spawn(async move {
                 let sink = ProgressSink::new(move |event| {
                     if let Progress::Note(text) = event {
@@ -372,14 +389,16 @@ async fn what_is_no_disk_is_refused_by_what_it_is_and_not_kept() {
         (gzip(b"404 not found"), "compressed, and its content is a text"),
         (gzip(&gzip(&gzip(&content()))), "archived too many times"),
     ] {
-        let (home, server) = (home(), serve(bytes, whole));
+        let home = home();
+        let server = serve(bytes, whole);
         let error = get(&home, &server.url).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ImageUnreadable);
         assert!(error.report().contains(name), "{name}: {error:?}");
         assert_eq!(leftovers(&home, ".part") + leftovers(&home, ".raw"), 0);
         assert_eq!(leftovers(&home, ".json"), 0);
     }
-    let (home, server) = (home(), serve(Vec::new(), endless_page));
+    let home = home();
+    let server = serve(Vec::new(), endless_page);
     let error = get(&home, &server.url).await.unwrap_err();
     assert!(error.report().contains("an HTML page"), "the first bytes tell: {error:?}");
     assert_eq!(leftovers(&home, ".part"), 0);
@@ -403,7 +422,8 @@ fn archive(file: &[u8]) -> Vec<u8> {
 async fn an_archive_that_ends_early_is_no_shorter_disk() {
     let whole_archive = archive(&content());
     let cut = 512 + content().len() / 1024 * 512;
-    let (home, server) = (home(), serve(whole_archive[..cut].to_vec(), whole));
+    let home = home();
+    let server = serve(whole_archive[..cut].to_vec(), whole);
     let error = get(&home, &server.url).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ImageUnreadable, "{error:?}");
     assert_eq!(leftovers(&home, ".raw"), 0);
@@ -422,7 +442,8 @@ async fn a_packed_disk_is_unpacked() {
     ];
     for (number, bytes) in packed.into_iter().enumerate() {
         let half = bytes[..bytes.len() / 2].to_vec();
-        let (home, server) = (home(), serve(bytes, whole));
+        let home = home();
+        let server = serve(bytes, whole);
         let image = get(&home, &server.url).await.unwrap();
         assert!(std::fs::read(&image.path).unwrap() == content(), "{number}");
         assert_eq!(image.size_bytes, content().len() as u64);
@@ -452,8 +473,10 @@ fn moves(n: usize, begin: Option<usize>, content: &[u8], out: &mut TcpStream) {
 
 #[tokio::test]
 async fn a_url_whose_file_changes_is_asked_again_on_demand_only() {
-    let (home, server) = (home(), serve(content(), moves));
-    let (settings, sink) = (Settings::default(), ProgressSink::default());
+    let home = home();
+    let server = serve(content(), moves);
+    let settings = Settings::default();
+    let sink = ProgressSink::default();
     let refresh = || refresh(&home.paths, &settings, &server.url, Arch::X86_64, &sink);
     let first = refresh().await.unwrap();
     assert_eq!(refresh().await.unwrap().path, first.path, "it has not changed");

@@ -1,14 +1,22 @@
-//! Owns the cache of layers: the disks that the steps of derived images wrote, found by key. `name` owns the names of
-//! derived images, `remove` removes layers. A layer exists if its directory does, which appears and disappears by a
-//! rename. VMs and layers based on a layer have links of their own to its files, so a layer can be removed at any
-//! time. This file must not build a layer.
+//! Caches the layers of derived images.
+//!
+//! A *derived image* is built from a recipe. After each step, the VM's disk is saved as a *layer*: a qcow2 overlay on
+//! top of a raw base image. A layer is stored under its *key*, a hash of the base image and all steps up to this one.
 //!
 //! ```text
-//! cache/layers/KEY/layer.json, used     cache/layers/KEY.lock: held while the layer is made or removed
-//!                  layer-1.qcow2        the changes of this step, and of earlier ones on the same VM
-//!                  layer-2.qcow2 …      the layers below that VM's disk, down to the raw image
-//! cache/derived/NAME-ARCH.json          the key of the layer that has this name
+//! cache/layers/KEY/layer.json        the layer's record
+//!                  used              an empty file, whose time is the layer's last use
+//!                  layer-1.qcow2     the changes of this step, and of earlier steps in the same VM
+//!                  layer-2.qcow2 …   the layers below that VM's disk, down to the raw image
+//! cache/layers/KEY.lock              held while the layer is created or removed
+//! cache/derived/NAME-ARCH.json       the key of the layer that has this name
 //! ```
+//!
+//! `engine/derived.rs` creates a layer: it gets a temporary directory from `half_made`, fills it, and calls
+//! `Layer::write` and `Layer::commit`. `name` names, resolves and lists derived images, and `remove` deletes layers.
+//!
+//! A layer exists if its directory does, and that directory appears and disappears by a rename. Every VM or layer that
+//! builds on a layer has its own hard links to the layer's files, so a layer can be removed at any time.
 
 mod name;
 mod remove;
@@ -43,23 +51,28 @@ use crate::store::paths::Paths;
 use crate::store::whole::{HALF_MADE, make_private_dir, write_json};
 use crate::sys::nofollow;
 
-/// The format of a layer's record and of its name's. Format 2 adds `file_sizes`.
+/// The format of layer records and name records. Format 2 added `file_sizes`.
 pub(crate) const FORMAT: Format =
     Format { field: "format", newest: 2, kind: ErrorKind::ImageUnreadable, upgrade: |_, _| () };
 const RECORD: &str = "layer.json";
-/// The number of a key's digits that are shown.
+/// The file whose modification time is the layer's last use.
+const USED: &str = "used";
+/// How many digits of a key appear in a reference such as `derived:0123456789abcdef`.
 const SHOWN_DIGITS: usize = 16;
+/// The unit of a file's block count in stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
 
-/// The record of the layer that one step made.
+/// The record of the layer that one recipe step created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layer {
     pub format: u32,
     #[serde(deserialize_with = "file_name::read")]
     pub key: String,
-    /// The identity of the content. It is new each time the layer is built, as the same steps may have another result.
+    /// Identifies the content. Unlike the key, it changes with every build, since the same steps can produce different
+    /// files.
     #[serde(deserialize_with = "file_name::read")]
     pub digest: String,
-    /// The key of the layer that the previous step made; `None` for the first step.
+    /// The key of the previous step's layer, or `None` for the first step.
     #[serde(deserialize_with = "file_name::read")]
     pub parent: Option<String>,
     /// The image that the first step ran on, as the caller named it.
@@ -68,56 +81,59 @@ pub(crate) struct Layer {
     pub step: String,
     pub arch: Arch,
     pub disk_gib: u32,
-    /// The raw image below all layers; empty if a VM that boots no image made the layer.
+    /// The raw image below all layers. Empty if the fake backend, which boots no image, created the layer.
     pub image_path: PathBuf,
+    /// The raw image's size and modification time, to detect a change.
     pub image_stamp: ImageStamp,
-    /// The names of the disk files in the layer's directory; the layer's own is the first.
+    /// The names of the disk files in the layer's directory, starting with the layer's own.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
     /// The sizes of those files, to detect truncation.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub file_sizes: BTreeMap<String, u64>,
-    /// The time in RFC 3339 form, in UTC.
+    /// In RFC 3339 format and UTC.
     pub created_at: String,
 }
 
 impl Layer {
-    /// The layer with that key, if all its files exist and the raw image below it is unchanged.
+    /// Returns the layer with this key, if all its files are complete and its base image is unchanged.
     pub(crate) fn find(paths: &Paths, key: &str) -> Option<Self> {
         let layer = Self::read(&dir(paths, key)).ok()??;
         (layer.key == key && layer.is_usable(paths)).then_some(layer)
     }
 
+    /// Reads the record in a layer's directory, without checking the layer's files.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>> {
-        let removal = format!(
-            "fleetbox image rm {}",
-            reference(&dir.file_name().unwrap_or_default().to_string_lossy())
-        );
-        let mut layer: Option<Self> = FORMAT.read(&dir.join(RECORD), &removal)?;
-        if let Some(layer) = &mut layer
-            && let Some(root) = dir.ancestors().nth(3)
-        {
-            moved::relocate_image(root, &mut layer.image_path, &layer.image_stamp);
+        let key = dir.file_name().unwrap_or_default().to_string_lossy();
+        let removal_command = format!("fleetbox image rm {}", reference(&key));
+        let Some(mut layer) = FORMAT.read::<Self>(&dir.join(RECORD), &removal_command)? else {
+            return Ok(None);
+        };
+
+        // The state directory may have moved since the record was written. `dir` is `STATE/cache/layers/KEY`.
+        if let Some(state_dir) = dir.ancestors().nth(3) {
+            moved::relocate_image(state_dir, &mut layer.image_path, &layer.image_stamp);
         }
-        Ok(layer.filter(|layer| !layer.layers.is_empty()))
+        if layer.layers.is_empty() { Ok(None) } else { Ok(Some(layer)) }
     }
 
     fn is_usable(&self, paths: &Paths) -> bool {
         let dir = dir(paths, &self.key);
         self.has_unchanged_base()
-            && self.layers.iter().all(|layer| dir.join(layer).is_file())
+            && self.layers.iter().all(|file| dir.join(file).is_file())
             && moved::truncated_file(&dir, &self.file_sizes).is_none()
     }
 
     fn has_unchanged_base(&self) -> bool {
-        ImageStamp::of(&self.image_path).is_ok_and(|s| s.matches(&self.image_stamp))
+        ImageStamp::of(&self.image_path).is_ok_and(|stamp| stamp.matches(&self.image_stamp))
     }
 
+    /// The image that has this layer on top.
     pub(crate) fn image(&self, paths: &Paths, reference: &str) -> CachedImage {
         self.image_in(&dir(paths, &self.key), reference)
     }
 
-    /// The same image, with its files in `dir`.
+    /// Like [`Self::image`], for a layer whose files are in `dir` because it is not committed yet.
     pub(crate) fn image_in(&self, dir: &Path, reference: &str) -> CachedImage {
         CachedImage {
             _in_use: None,
@@ -126,14 +142,16 @@ impl Layer {
             digest: self.digest.clone(),
             size_bytes: u64::from(self.disk_gib) << 30,
             arch: self.arch,
-            layers: self.layers.iter().map(|layer| dir.join(layer)).collect(),
+            layers: self.layers.iter().map(|file| dir.join(file)).collect(),
         }
     }
 
+    /// The reference by which users can select this layer even if it has no name.
     pub(crate) fn reference(&self) -> String {
         reference(&self.key)
     }
 
+    /// The layer's entry in `fleetbox image ls`.
     pub(crate) fn describe(&self, paths: &Paths, reference: &str) -> ImageInfo {
         let dir = dir(paths, &self.key);
         ImageInfo {
@@ -146,22 +164,24 @@ impl Layer {
             state: ImageState::Derived,
             created_at: Some(self.created_at.clone()),
             from: Some(without_credentials(&self.from).into_owned()),
-            path: self.layers.first().map(|layer| dir.join(layer)),
+            path: self.layers.first().map(|file| dir.join(file)),
         }
     }
 
-    /// Writes the layer's record into the directory that [`half_made`] returned, beside the layer's files. If the layer
-    /// is never finished, the record tells which kernel to remove with it. The caller holds the layer's lock.
+    /// Writes the record into the directory from [`half_made`]. The caller holds the layer's lock.
+    ///
+    /// This is separate from [`Self::commit`] because the layer's kernel is extracted in between. If the layer is never
+    /// committed, the record tells the cleanup which kernel to remove with it.
     pub(crate) fn write(&self, paths: &Paths) -> Result<()> {
         let half_made = half_made_dir(paths, &self.key);
         write_json(&half_made.join(RECORD), self)?;
         touch(&half_made)
     }
 
-    /// Gives the finished directory its final name.
+    /// Renames the finished directory, which makes the layer visible.
     pub(crate) fn commit(&self, paths: &Paths) -> Result<()> {
         let dir = dir(paths, &self.key);
-        // An existing layer is unusable, or this one would not have been made.
+        // Any existing layer with this key is unusable, or it would not have been built again.
         remove::remove_dir_and_kernel(paths, &dir)?;
         nofollow::rename(&half_made_dir(paths, &self.key), &dir)
             .map_err(|e| Error::io("create", &dir, e))
@@ -169,14 +189,15 @@ impl Layer {
 }
 
 fn reference(key: &str) -> String {
-    PREFIX.chars().chain(key.chars().take(SHOWN_DIGITS)).collect()
+    let digits: String = key.chars().take(SHOWN_DIGITS).collect();
+    format!("{PREFIX}{digits}")
 }
 
 pub(crate) fn dir(paths: &Paths, key: &str) -> PathBuf {
     paths.layers().join(key)
 }
 
-/// The lock that is held while the layer is made or removed.
+/// The lock that is held while the layer is created or removed.
 pub(crate) fn lock_path(paths: &Paths, key: &str) -> PathBuf {
     paths.layers().join(format!("{key}.lock"))
 }
@@ -185,7 +206,7 @@ fn half_made_dir(paths: &Paths, key: &str) -> PathBuf {
     paths.layers().join(format!("{HALF_MADE}{key}"))
 }
 
-/// Makes an empty directory for the files of a new layer. The caller holds the layer's lock.
+/// Creates an empty temporary directory for a new layer's files. The caller holds the layer's lock.
 pub(crate) fn half_made(paths: &Paths, key: &str) -> Result<PathBuf> {
     let dir = half_made_dir(paths, key);
     remove::remove_dir_and_kernel(paths, &dir)?;
@@ -193,53 +214,65 @@ pub(crate) fn half_made(paths: &Paths, key: &str) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Marks the layer as used now.
+/// Marks the layer as just used, which protects it from eviction for longer.
 pub(crate) fn touch_key(paths: &Paths, key: &str) -> Result<()> {
     touch(&dir(paths, key))
 }
 
 fn touch(dir: &Path) -> Result<()> {
-    let path = dir.join("used");
+    let path = dir.join(USED);
+    let write_error = |e| Error::io("write", &path, e);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
-    let touched =
-        nofollow::open_file(&path, flags).and_then(|file| file.set_modified(SystemTime::now()));
-    touched.map_err(|e| Error::io("write", &path, e))
+    let file = nofollow::open_file(&path, flags).map_err(write_error)?;
+    file.set_modified(SystemTime::now()).map_err(write_error)
 }
 
 fn keys(paths: &Paths) -> Vec<String> {
-    // Without a readable directory there are no layers. A writer reports an error about it.
+    // An unreadable directory counts as empty. The first attempt to write to it reports the problem.
     optional::subdirectories(&paths.layers()).unwrap_or_default()
 }
 
+/// Lists the layers whose records can be read.
 fn all(paths: &Paths) -> Vec<Layer> {
     keys(paths).iter().filter_map(|key| Layer::read(&dir(paths, key)).ok()?).collect()
 }
 
-/// The layers whose records cannot be read, each with its key.
-pub(super) fn unusable(paths: &Paths) -> Vec<(String, UnusableImage)> {
-    let unusable = |key: String| {
-        let (dir, alias) = (dir(paths, &key), reference(&key));
-        let error = Layer::read(&dir).err()?;
-        let named = name::name_records(paths).into_iter().find(|named| named.key == key);
-        let reference = named.map_or_else(|| alias.clone(), |named| named.name);
-        let (record, disk_bytes) = (dir.join(RECORD), disk_bytes(&dir, |_| true));
-        Some((key, UnusableImage { reference, alias, record, disk_bytes, error }))
-    };
-    keys(paths).into_iter().filter_map(unusable).collect()
+/// Lists the layers whose records cannot be read.
+pub(super) fn unusable(paths: &Paths) -> Vec<UnusableImage> {
+    let mut images = Vec::new();
+    for key in keys(paths) {
+        let dir = dir(paths, &key);
+        let Err(error) = Layer::read(&dir) else { continue };
+        let alias = reference(&key);
+        let name_record = name::name_records(paths).into_iter().find(|record| record.key == key);
+        images.push(UnusableImage {
+            reference: name_record.map_or_else(|| alias.clone(), |record| record.name),
+            alias,
+            record: dir.join(RECORD),
+            disk_bytes: disk_bytes(&dir, |_| true),
+            error,
+        });
+    }
+    images
 }
 
-/// The disk space of the directory's files that `counted` accepts, in bytes.
-fn disk_bytes(dir: &Path, counted: impl Fn(&std::fs::Metadata) -> bool) -> u64 {
-    let entries = optional::entries(dir).unwrap_or_default().into_iter();
-    let found = entries.filter_map(|entry| entry.metadata().ok());
-    found.filter(|m| m.is_file() && counted(m)).map(|m| m.blocks().saturating_mul(512)).sum()
+/// Adds up the disk space of the files in `dir` that `is_counted` accepts.
+fn disk_bytes(dir: &Path, is_counted: impl Fn(&std::fs::Metadata) -> bool) -> u64 {
+    let mut total_bytes = 0;
+    for entry in optional::entries(dir).unwrap_or_default() {
+        let Ok(metadata) = entry.metadata() else { continue };
+        if metadata.is_file() && is_counted(&metadata) {
+            total_bytes += metadata.blocks().saturating_mul(STAT_BLOCK_BYTES);
+        }
+    }
+    total_bytes
 }
 
-/// Links the layers into the directory `to`, under their own names.
-pub(crate) fn link(layers: &[PathBuf], to: &Path) -> Result<()> {
+/// Hard-links layer files into `target_dir`, keeping their names.
+pub(crate) fn link(layers: &[PathBuf], target_dir: &Path) -> Result<()> {
     for layer in layers {
         let name = layer.file_name().unwrap_or_default();
-        nofollow::hard_link(layer, &to.join(name)).map_err(|e| match e.kind() {
+        nofollow::hard_link(layer, &target_dir.join(name)).map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => Error::new(
                 ErrorKind::ImageUnreadable,
                 format!("the layer {} is missing", layer.display()),

@@ -1,4 +1,7 @@
-//! Owns the names of derived images, their references by key, and the list of both. It must not make or remove a layer.
+//! Names, resolves and lists derived images.
+//!
+//! A derived image is its topmost layer. Users refer to it by a name, or by `derived:` and the first digits of the
+//! layer's key. A name is a small record that points to a key, so one layer can have several names, or none.
 
 use std::path::{Path, PathBuf};
 
@@ -17,10 +20,10 @@ use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_json};
 
-/// The minimum number of a key's digits in a reference.
+/// How many digits of a key a `derived:` reference must contain.
 const KEY_DIGITS_MIN: usize = 8;
 
-/// The record that gives a layer its name.
+/// The record that gives a layer a name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LayerName {
     format: u32,
@@ -31,11 +34,18 @@ pub(super) struct LayerName {
     pub key: String,
 }
 
-/// The derived image that the reference names; `None` if it names another image. Marks the image as used.
+impl LayerName {
+    /// Removes the name, but not its layer.
+    pub(super) fn remove(&self, paths: &Paths) -> Result<()> {
+        optional::remove_file(&name_path(paths, &self.name, self.arch))
+    }
+}
+
+/// Returns the derived image for `reference`, and marks it as used. Returns `None` for any other kind of reference.
 ///
 /// # Errors
-/// [`ErrorKind::UnknownImage`] if no layer has that key; [`ErrorKind::ImageUnreadable`] if a file of the image is gone,
-/// or the raw image below it was changed or removed.
+/// [`ErrorKind::UnknownImage`] if no layer has the given key. [`ErrorKind::ImageUnreadable`] if one of the image's
+/// files is missing, or its base image was changed or removed.
 pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<CachedImage>> {
     let Some(key) = find_key(paths, reference, arch)? else { return Ok(None) };
     let Some(layer) = Layer::read(&dir(paths, &key))? else {
@@ -43,8 +53,8 @@ pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Opti
     };
     if !layer.has_unchanged_base() {
         let base = layer.image_path.display();
-        let why = format!("its base image {base} was changed or removed");
-        return Err(unusable_error(reference, &why));
+        let reason = format!("its base image {base} was changed or removed");
+        return Err(unusable_error(reference, &reason));
     }
     if !layer.is_usable(paths) {
         return Err(unusable_error(reference, "one of its layer files is missing or truncated"));
@@ -53,12 +63,12 @@ pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Opti
     Ok(Some(layer.image(paths, reference)))
 }
 
-/// Whether the reference names a derived image, or begins like a reference by key.
+/// Whether the reference starts with `derived:`, or is a name with a record, even an unreadable one.
 pub(in crate::engine::images) fn is_reference(paths: &Paths, reference: &str, arch: Arch) -> bool {
     reference.starts_with(PREFIX) || !matches!(find_name_record(paths, reference, arch), Ok(None))
 }
 
-/// Refuses an image that fake VMs made, because it has no disk.
+/// Rejects an image that the fake backend has built, because it has no disk for a real guest to boot.
 pub(in crate::engine::images) fn require_disk(image: CachedImage) -> Result<CachedImage> {
     if image.is_without_disk() {
         return Err(unusable_error(&image.reference, "it was built by the fake backend"));
@@ -66,29 +76,36 @@ pub(in crate::engine::images) fn require_disk(image: CachedImage) -> Result<Cach
     Ok(image)
 }
 
-fn unusable_error(reference: &str, why: &str) -> Error {
+fn unusable_error(reference: &str, reason: &str) -> Error {
     Error::new(ErrorKind::ImageUnreadable, format!("cannot use the derived image {reference}"))
-        .because(why)
+        .because(reason)
         .hint("build it again")
 }
 
+/// Finds the full key for a name or a `derived:` reference.
+///
+/// An unknown name gives `None`, since it may belong to another kind of image. A `derived:` reference cannot, so it is
+/// an error unless exactly one key matches.
 pub(super) fn find_key(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<String>> {
     let Some(digits) = reference.strip_prefix(PREFIX) else {
-        return Ok(find_name_record(paths, reference, arch)?.map(|named| named.key));
+        return Ok(find_name_record(paths, reference, arch)?.map(|record| record.key));
     };
-    let unknown = |what: &str| {
-        let message = format!("{what} \"{}\"", reference.escape_debug());
+    let unknown = |problem: &str| {
+        let message = format!("{problem} \"{}\"", reference.escape_debug());
         Error::new(ErrorKind::UnknownImage, message).hint("`fleetbox image ls` lists all images")
     };
-    let is_key = digits.len() >= KEY_DIGITS_MIN && digits.bytes().all(|b| b.is_ascii_hexdigit());
-    if !is_key {
+
+    let is_key_prefix =
+        digits.len() >= KEY_DIGITS_MIN && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !is_key_prefix {
         return Err(unknown("no image named"));
     }
-    let mut matching = keys(paths).into_iter().filter(|key| key.starts_with(digits));
-    match (matching.next(), matching.next()) {
-        (Some(key), None) => Ok(Some(key)),
-        (Some(_), Some(_)) => Err(unknown("several images match")),
-        (None, _) => Err(unknown("no image named")),
+    let matching: Vec<String> =
+        keys(paths).into_iter().filter(|key| key.starts_with(digits)).collect();
+    match matching.as_slice() {
+        [] => Err(unknown("no image named")),
+        [key] => Ok(Some(key.clone())),
+        _ => Err(unknown("several images match")),
     }
 }
 
@@ -96,82 +113,96 @@ fn name_path(paths: &Paths, name: &str, arch: Arch) -> PathBuf {
     paths.derived().join(format!("{name}-{}.json", arch.debian()))
 }
 
+/// The inverse of [`name_path`], which works even if the record cannot be read.
+fn name_from_path(path: &Path) -> String {
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    let (name, _arch) = stem.rsplit_once('-').unwrap_or((&*stem, ""));
+    name.to_owned()
+}
+
 fn find_name_record(paths: &Paths, name: &str, arch: Arch) -> Result<Option<LayerName>> {
+    // Any reference can get here, including a path or a URL, but only a valid name may become part of a file name.
     if check_alias(name).is_err() {
         return Ok(None);
     }
-    Ok(read_name(&name_path(paths, name, arch))?.filter(|named| named.name == name))
+    let record = read_name(&name_path(paths, name, arch))?;
+    Ok(record.filter(|record| record.name == name))
 }
 
 fn read_name(path: &Path) -> Result<Option<LayerName>> {
-    FORMAT.read(path, &format!("fleetbox image rm {}", name_from_path(path)))
+    let removal_command = format!("fleetbox image rm {}", name_from_path(path));
+    FORMAT.read(path, &removal_command)
 }
 
-/// The reverse of [`name_path`].
-fn name_from_path(path: &Path) -> String {
-    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-    stem.rsplit_once('-').map_or(&*stem, |(name, _)| name).to_owned()
-}
-
-/// Whether a derived image of any architecture has that name.
+/// Whether a derived image of any architecture has this name.
 pub(in crate::engine::images) fn has_name(paths: &Paths, name: &str) -> bool {
-    name_files(paths).any(|record| name_from_path(&record) == name)
+    name_files(paths).iter().any(|path| name_from_path(path) == name)
 }
 
-/// Gives the layer that name. If another layer has the name, it loses it.
+/// Points `name` at this layer, even if it pointed to another layer before.
 pub(crate) fn set_name(paths: &Paths, name: &str, layer: &Layer) -> Result<()> {
-    let named = LayerName {
+    let record = LayerName {
         format: FORMAT.newest,
         name: name.to_owned(),
         arch: layer.arch,
         key: layer.key.clone(),
     };
     make_private_dir(&paths.derived())?;
-    // A record that cannot be read is not replaced.
-    read_name(&name_path(paths, name, layer.arch))?;
-    write_json(&name_path(paths, name, layer.arch), &named)
+    let path = name_path(paths, name, layer.arch);
+    // Fail rather than overwrite a record that cannot be read.
+    read_name(&path)?;
+    write_json(&path, &record)
 }
 
-impl LayerName {
-    pub(super) fn remove(&self, paths: &Paths) -> Result<()> {
-        optional::remove_file(&name_path(paths, &self.name, self.arch))
+/// Lists the paths of all name records.
+fn name_files(paths: &Paths) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in optional::entries(&paths.derived()).unwrap_or_default() {
+        let path = entry.path();
+        let is_unfinished = entry.file_name().to_string_lossy().starts_with('.');
+        if !is_unfinished && path.extension().is_some_and(|extension| extension == "json") {
+            files.push(path);
+        }
     }
+    files
 }
 
-/// The files of all names.
-fn name_files(paths: &Paths) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = optional::entries(&paths.derived()).unwrap_or_default().into_iter();
-    let records = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
-    records.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "json"))
-}
-
-/// The names whose records cannot be read. Each may stand for any layer.
+/// Lists the names whose records cannot be read. Each of them may point to any layer.
 pub(in crate::engine::images) fn unusable_names(paths: &Paths) -> Vec<UnusableImage> {
-    let unusable = |record: PathBuf| {
-        let (error, alias) = (read_name(&record).err()?, name_from_path(&record));
-        Some(UnusableImage { reference: alias.clone(), alias, record, disk_bytes: 0, error })
-    };
-    name_files(paths).filter_map(unusable).collect()
+    let mut images = Vec::new();
+    for path in name_files(paths) {
+        let Err(error) = read_name(&path) else { continue };
+        let name = name_from_path(&path);
+        images.push(UnusableImage {
+            reference: name.clone(),
+            alias: name,
+            record: path,
+            disk_bytes: 0,
+            error,
+        });
+    }
+    images
 }
 
+/// Lists the readable name records, sorted by name.
 pub(super) fn name_records(paths: &Paths) -> Vec<LayerName> {
-    let mut names: Vec<_> =
-        name_files(paths).filter_map(|record| read_name(&record).ok()?).collect();
-    names.order_by(|a, b| a.name.cmp(&b.name));
-    names
+    let mut records: Vec<LayerName> =
+        name_files(paths).iter().filter_map(|path| read_name(path).ok()?).collect();
+    records.order_by(|a, b| a.name.cmp(&b.name));
+    records
 }
 
-/// The names of all derived images, for hints.
+/// Lists the names of all derived images, for hints.
 pub(in crate::engine::images) fn all_names(paths: &Paths) -> Vec<String> {
-    name_records(paths).into_iter().map(|named| named.name).collect()
+    name_records(paths).into_iter().map(|record| record.name).collect()
 }
 
-/// Lists the derived images: those with a name, and the layers without a name that no other layer is based on.
+/// Describes the derived images for `fleetbox image ls`.
 pub(in crate::engine::images) fn list(paths: &Paths) -> Vec<ImageInfo> {
     listed_images(paths).iter().map(|(reference, layer)| layer.describe(paths, reference)).collect()
 }
 
-/// The entry of a derived image in the list; `None` for other images.
+/// Describes a resolved image, or returns `None` if it is not a derived image.
 pub(in crate::engine::images) fn info(paths: &Paths, image: &CachedImage) -> Option<ImageInfo> {
     if image.layers.is_empty() {
         return None;
@@ -180,23 +211,39 @@ pub(in crate::engine::images) fn info(paths: &Paths, image: &CachedImage) -> Opt
     Some(layer.describe(paths, &image.reference))
 }
 
+/// Lists the layers that users see as images, each with its reference.
 fn listed_images(paths: &Paths) -> Vec<(String, Layer)> {
-    let (layers, names) = (all(paths), name_records(paths));
-    let layer_of = |named: &LayerName| layers.iter().find(|layer| layer.key == named.key).cloned();
-    let has_name = |layer: &&Layer| names.iter().any(|named| named.key == layer.key);
-    let is_used = |layer: &&Layer| layers.iter().any(|l| l.parent.as_ref() == Some(&layer.key));
-    let named = names.iter().filter_map(|named| Some((named.name.clone(), layer_of(named)?)));
-    let others = layers.iter().filter(|layer| !has_name(layer) && !is_used(layer));
-    named.chain(others.map(|layer| (layer.reference(), layer.clone()))).collect()
+    let layers = all(paths);
+    let names = name_records(paths);
+
+    let mut images = Vec::new();
+    for record in &names {
+        if let Some(layer) = layers.iter().find(|layer| layer.key == record.key) {
+            images.push((record.name.clone(), layer.clone()));
+        }
+    }
+    // An unnamed layer is left out if another layer builds on it, because it is then only an intermediate step.
+    for layer in &layers {
+        let is_named = names.iter().any(|record| record.key == layer.key);
+        let has_child = layers.iter().any(|other| other.parent.as_ref() == Some(&layer.key));
+        if !is_named && !has_child {
+            images.push((layer.reference(), layer.clone()));
+        }
+    }
+    images
 }
 
-/// Describes the derived images that are based on the raw image at `path`, or may be.
+/// Describes the derived images that are based on the raw image at `path`, for an error message. Every layer with an
+/// unreadable record counts as a possible user.
 pub(in crate::engine::images) fn users_of_image(paths: &Paths, path: &Path) -> Vec<String> {
-    let images = listed_images(paths)
-        .into_iter()
-        .filter(|(_, layer)| optional::is_same(&layer.image_path, path));
-    let unusable = super::unusable(paths).into_iter();
-    let unusable =
-        unusable.map(|(_, image)| format!("possibly the unusable image {}", image.reference));
-    images.map(|(reference, _)| format!("the image {reference}")).chain(unusable).collect()
+    let mut users = Vec::new();
+    for (reference, layer) in listed_images(paths) {
+        if optional::is_same(&layer.image_path, path) {
+            users.push(format!("the image {reference}"));
+        }
+    }
+    for image in super::unusable(paths) {
+        users.push(format!("possibly the unusable image {}", image.reference));
+    }
+    users
 }

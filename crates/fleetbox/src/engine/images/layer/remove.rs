@@ -1,5 +1,7 @@
-//! Owns removing layers: those of an unwanted image, those that were not used for long, and those that killed processes
-//! left half made. It must not decide how much space layers may take.
+//! Removes the layers of derived images: on a user's request, to free cache space, or after a process was killed.
+//!
+//! VMs have their own hard links to the layer files that they use, so removing a layer never breaks a VM. The cache's
+//! size limit is enforced by `snapshot::keep_within_budget`, which chooses the layers to evict.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -7,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::name::{find_key, name_records, unusable_names};
-use super::{Layer, all, dir, disk_bytes, keys, lock_path};
+use super::{Layer, USED, all, dir, disk_bytes, keys, lock_path};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::image::PREFIX;
 use crate::model::spec::Arch;
@@ -15,86 +17,126 @@ use crate::store::paths::Paths;
 use crate::store::whole::{GONE, HALF_MADE};
 use crate::store::{lock, optional, record};
 
-/// Removes the layers that are based on the raw image at `path`, because they are useless without it.
+/// The facts about a layer that decide whether and when it is evicted.
+pub(crate) struct LayerUsage {
+    pub dir: PathBuf,
+    pub last_used: SystemTime,
+    pub is_evictable: bool,
+}
+
+/// Removes the layers that are based on the raw image at `path`, because they are useless without it. Returns the
+/// number of bytes freed.
 pub(in crate::engine::images) async fn remove_on_image(paths: &Paths, path: &Path) -> Result<u64> {
     let mut freed_bytes = 0;
-    for layer in all(paths).into_iter().filter(|layer| optional::is_same(&layer.image_path, path)) {
-        for named in name_records(paths).into_iter().filter(|named| named.key == layer.key) {
-            named.remove(paths)?;
+    for layer in all(paths) {
+        if !optional::is_same(&layer.image_path, path) {
+            continue;
+        }
+        for name_record in name_records(paths) {
+            if name_record.key == layer.key {
+                name_record.remove(paths)?;
+            }
         }
         freed_bytes += lock_and_remove(paths, &layer.key).await?;
     }
     Ok(freed_bytes)
 }
 
-/// Removes the derived image with that name or key, and the layers below it that nothing else needs. Returns `None` if
-/// there is no such image. VMs that were made from it keep all the files they need.
+/// Removes the derived image with this name or `derived:` reference, along with the layers that only it needs. Returns
+/// the number of bytes freed, or `None` if the reference is not a derived image.
 pub(in crate::engine::images) async fn remove(
     paths: &Paths,
     reference: &str,
     force: bool,
 ) -> Result<Option<u64>> {
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (unreadable_matches, unreadable_others): (Vec<_>, Vec<_>) =
         unusable_names(paths).into_iter().partition(|name| name.is_named(reference));
-    let named: Vec<_> =
-        name_records(paths).into_iter().filter(|named| named.name == reference).collect();
-    let is_derived = !named.is_empty() || reference.starts_with(PREFIX);
-    if let Some(other) = others.first().filter(|_| is_derived && !force) {
+    // A name has one record for each architecture.
+    let readable_matches: Vec<_> =
+        name_records(paths).into_iter().filter(|record| record.name == reference).collect();
+    let is_key_reference = reference.starts_with(PREFIX);
+
+    // Another name with an unreadable record could point to any of the layers that we are about to remove.
+    let may_remove_layers = !readable_matches.is_empty() || is_key_reference;
+    if may_remove_layers
+        && !force
+        && let Some(other) = unreadable_others.first()
+    {
         let message =
             format!("the unusable image {} may need the layers of {reference}", other.reference);
         return Err(Error::new(ErrorKind::Conflict, message).hint(
             "`fleetbox image ls` shows why it is unusable; --force removes the layers anyway",
         ));
     }
-    own.iter().try_for_each(|name| optional::remove_file(&name.record))?;
-    let mut doomed = Vec::new();
-    for named in named {
-        named.remove(paths)?;
-        doomed.push(named.key);
+
+    // Remove the names first, because a layer stays as long as any name points to it.
+    for name in &unreadable_matches {
+        optional::remove_file(&name.record)?;
     }
-    if reference.starts_with(PREFIX) {
-        // A reference by key is the same for all architectures.
-        doomed.extend(find_key(paths, reference, Arch::host())?);
+    let mut top_keys = Vec::new();
+    for name_record in readable_matches {
+        name_record.remove(paths)?;
+        top_keys.push(name_record.key);
     }
-    if doomed.is_empty() && own.is_empty() {
+    // The architecture only matters for looking up a name, not a key.
+    if is_key_reference && let Some(key) = find_key(paths, reference, Arch::host())? {
+        top_keys.push(key);
+    }
+    if top_keys.is_empty() && unreadable_matches.is_empty() {
         return Ok(None);
     }
+
     let mut freed_bytes = 0;
-    for key in doomed {
-        let mut next = Some(key);
-        while let Some(key) = next {
-            if name_records(paths).iter().any(|named| named.key == key) {
-                break;
-            }
-            let layers = all(paths);
-            if layers.iter().any(|layer| layer.parent.as_deref() == Some(&key)) {
-                break;
-            }
-            next = layers.into_iter().find(|l| l.key == key).and_then(|layer| layer.parent);
-            freed_bytes += lock_and_remove(paths, &key).await?;
-        }
+    for key in top_keys {
+        freed_bytes += remove_unneeded_chain(paths, key).await?;
     }
     Ok(Some(freed_bytes))
 }
 
+/// Removes a layer, then its parent, and so on. It stops at the first layer that has a name or another child.
+async fn remove_unneeded_chain(paths: &Paths, top_key: String) -> Result<u64> {
+    let mut freed_bytes = 0;
+    let mut next_key = Some(top_key);
+    while let Some(key) = next_key {
+        let is_named = name_records(paths).iter().any(|record| record.key == key);
+        if is_named {
+            break;
+        }
+        let layers = all(paths);
+        let has_child = layers.iter().any(|layer| layer.parent.as_ref() == Some(&key));
+        if has_child {
+            break;
+        }
+
+        next_key = layers.into_iter().find(|layer| layer.key == key).and_then(|layer| layer.parent);
+        freed_bytes += lock_and_remove(paths, &key).await?;
+    }
+    Ok(freed_bytes)
+}
+
 async fn lock_and_remove(paths: &Paths, key: &str) -> Result<u64> {
-    let _held = lock::lock(&lock_path(paths, key), || ()).await?;
+    let _lock = lock::lock(&lock_path(paths, key), || ()).await?;
     remove_locked(paths, key)
 }
 
-/// Removes a layer and its lock's file, and returns the bytes of disk that this frees. The directory is renamed first,
-/// so that a kill leaves no half of a layer under its name. The caller holds the layer's lock.
+/// Removes a layer and its lock file, and returns the number of bytes freed. The caller holds the layer's lock.
 fn remove_locked(paths: &Paths, key: &str) -> Result<u64> {
-    let (dir, gone) = (dir(paths, key), paths.layers().join(format!("{GONE}{key}")));
-    let freed_bytes = disk_bytes(&dir, |m| m.nlink() == 1);
-    remove_dir_and_kernel(paths, &gone)?;
-    optional::rename(&dir, &gone)?;
-    remove_dir_and_kernel(paths, &gone)?;
+    let dir = dir(paths, key);
+    // A file that a VM or another layer also links to stays on the disk.
+    let freed_bytes = disk_bytes(&dir, |metadata| metadata.nlink() == 1);
+
+    // The directory is renamed first, so that a killed process cannot leave a partial layer under its key. An earlier
+    // removal may have been killed and left a directory with the temporary name.
+    let renamed = paths.layers().join(format!("{GONE}{key}"));
+    remove_dir_and_kernel(paths, &renamed)?;
+    optional::rename(&dir, &renamed)?;
+    remove_dir_and_kernel(paths, &renamed)?;
+
     optional::remove_file(&lock_path(paths, key))?;
     Ok(freed_bytes)
 }
 
-/// Removes a layer's directory, and the kernel that was extracted from the layer unless a VM needs it.
+/// Removes a layer's directory. The kernel that was extracted from the layer goes too, unless a VM still boots it.
 pub(super) fn remove_dir_and_kernel(paths: &Paths, dir: &Path) -> Result<()> {
     if let Ok(Some(layer)) = Layer::read(dir)
         && !is_used_by_vm(paths, &layer.digest)?
@@ -104,57 +146,74 @@ pub(super) fn remove_dir_and_kernel(paths: &Paths, dir: &Path) -> Result<()> {
     optional::remove_dir(dir)
 }
 
-/// Whether a VM was or may have been made from the layer with that digest. Such a VM boots the layer's kernel.
+/// Whether a VM was created from the layer with this digest. A VM with an unreadable record counts too.
 fn is_used_by_vm(paths: &Paths, digest: &str) -> Result<bool> {
-    Ok(record::all(paths)?.into_iter().any(|vm| vm.ok().is_none_or(|vm| vm.image_digest == digest)))
+    let vms = record::all(paths)?;
+    Ok(vms.iter().any(|vm| match vm {
+        Ok(vm) => vm.image_digest == digest,
+        Err(_) => true,
+    }))
 }
 
-/// The directories of all layers, with the time of the last use and whether the layer may go: it has no name,
-/// and its record and those of all names can be read.
-pub(crate) fn eviction_candidates(paths: &Paths) -> Vec<(PathBuf, SystemTime, bool)> {
-    let named: HashSet<String> = name_records(paths).into_iter().map(|named| named.key).collect();
-    let knows_all = unusable_names(paths).is_empty();
-    let may_go =
-        |key: &String| knows_all && !named.contains(key) && Layer::read(&dir(paths, key)).is_ok();
-    let dirs = keys(paths).into_iter().map(|key| (dir(paths, &key), may_go(&key)));
-    dirs.map(|(dir, may_go)| (dir.clone(), last_used(&dir), may_go)).collect()
+/// Lists all layers for cache eviction. Only a layer that has no name and a readable record may be evicted.
+pub(crate) fn eviction_candidates(paths: &Paths) -> Vec<LayerUsage> {
+    let named_keys: HashSet<String> =
+        name_records(paths).into_iter().map(|record| record.key).collect();
+    // An unreadable name could point to any layer, so it protects all of them.
+    let are_names_readable = unusable_names(paths).is_empty();
+
+    let mut layers = Vec::new();
+    for key in keys(paths) {
+        let dir = dir(paths, &key);
+        let is_evictable =
+            are_names_readable && !named_keys.contains(&key) && Layer::read(&dir).is_ok();
+        layers.push(LayerUsage { last_used: last_used(&dir), dir, is_evictable });
+    }
+    layers
 }
 
-/// Removes the layer in that directory, unless another process has its lock.
+/// When the layer was created or last used.
+fn last_used(dir: &Path) -> SystemTime {
+    let modified = dir.join(USED).metadata().and_then(|metadata| metadata.modified());
+    modified.unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// Removes the layer in `dir`, unless another process holds its lock.
 pub(crate) fn evict(paths: &Paths, dir: &Path) -> Result<()> {
     let key = dir.file_name().unwrap_or_default().to_string_lossy();
-    match lock::try_lock(&lock_path(paths, &key))? {
-        Some(_held) => remove_locked(paths, &key).map(drop),
-        None => Ok(()),
+    if let Some(_lock) = lock::try_lock(&lock_path(paths, &key))? {
+        remove_locked(paths, &key)?;
     }
+    Ok(())
 }
 
-/// Removes the layers that killed processes left half made or half removed, and the locks of layers that do not exist.
+/// Removes the layers that killed processes were creating or removing, and the lock files of layers that do not exist.
 /// Returns the removed directories.
 pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
-    let (mut removed, mut locks) = (Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut keys_with_lock_file = Vec::new();
     for entry in optional::entries(&paths.layers())? {
         let name = entry.file_name().to_string_lossy().into_owned();
-        locks.extend(name.strip_suffix(".lock").map(str::to_owned));
-        let key = name.strip_prefix(HALF_MADE).or_else(|| name.strip_prefix(GONE));
-        if let Some(key) = key
-            && let Some(_held) = lock::try_lock(&lock_path(paths, key))?
+        if let Some(key) = name.strip_suffix(".lock") {
+            keys_with_lock_file.push(key.to_owned());
+        }
+        // A process holds the layer's lock while it works on such a directory, so a free lock means it was abandoned.
+        let unfinished_key = name.strip_prefix(HALF_MADE).or_else(|| name.strip_prefix(GONE));
+        if let Some(key) = unfinished_key
+            && let Some(_lock) = lock::try_lock(&lock_path(paths, key))?
         {
             remove_dir_and_kernel(paths, &entry.path())?;
             removed.push(entry.path());
         }
     }
-    for key in locks.into_iter().filter(|key| !dir(paths, key).exists()) {
+
+    for key in keys_with_lock_file {
         let path = lock_path(paths, &key);
-        if let Some(_held) = lock::try_lock(&path)? {
+        if !dir(paths, &key).exists()
+            && let Some(_lock) = lock::try_lock(&path)?
+        {
             optional::remove_file(&path)?;
         }
     }
     Ok(removed)
-}
-
-/// The time at which the layer was made or last used.
-fn last_used(dir: &Path) -> SystemTime {
-    let modified = dir.join("used").metadata().and_then(|metadata| metadata.modified());
-    modified.unwrap_or(SystemTime::UNIX_EPOCH)
 }

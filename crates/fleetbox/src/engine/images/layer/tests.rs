@@ -1,4 +1,4 @@
-//! Tests of layers on disk: when a layer exists, what its names are, and what is removed with it.
+//! Tests the layer cache: when a layer counts as usable, how it is named, and what is removed along with it.
 
 use super::*;
 use crate::engine::images::{list_at, remove_at};
@@ -86,7 +86,8 @@ fn a_record_is_read_as_its_sample_is() {
 #[test]
 fn only_a_whole_layer_on_an_unchanged_image_is_there() {
     let home = home();
-    let (low, paths) = (home.layer('a', None), &home.paths);
+    let low = home.layer('a', None);
+    let paths = &home.paths;
     let top = home.layer('b', Some(&low));
     assert_eq!(Layer::find(paths, &top.key), Some(top.clone()));
     assert_eq!(Layer::find(paths, &key('c')), None);
@@ -136,7 +137,8 @@ async fn removal_takes_what_only_that_image_needs_and_leaves_what_lies_on_it_who
     let home = home();
     let paths = &home.paths;
     let low = home.layer('a', None);
-    let (one, two) = (home.layer('b', Some(&low)), home.layer('c', Some(&low)));
+    let one = home.layer('b', Some(&low));
+    let two = home.layer('c', Some(&low));
     set_name(paths, "one", &one).unwrap();
     assert_eq!(home.derived(), [two.reference(), "one".to_owned()]);
     let vm = home.base.with_file_name("vm");
@@ -220,10 +222,10 @@ fn what_killed_processes_left_goes_and_what_is_worked_on_stays() {
     assert_eq!(locks, [true, false, true], "of a layer, of none, and held");
     assert!(Layer::find(paths, &whole.key).is_some());
     let kept: Vec<bool> =
-        eviction_candidates(paths).into_iter().map(|(_, _, may_go)| may_go).collect();
+        eviction_candidates(paths).into_iter().map(|layer| layer.is_evictable).collect();
     assert_eq!(kept, [true]);
     set_name(paths, "web", &whole).unwrap();
-    assert!(!self::eviction_candidates(paths)[0].2, "it has a name");
+    assert!(!eviction_candidates(paths)[0].is_evictable, "it has a name");
     evict(paths, &dir(paths, &whole.key)).unwrap();
     assert!(Layer::find(paths, &whole.key).is_none());
 }
