@@ -1,4 +1,10 @@
-//! Owns the SSH session of a VM: its keys, and how its connections are dialled.
+//! Creates the `Session` through which commands reach a VM on this host, over SSH or through the guest agent.
+//!
+//! The `ssh` layer knows nothing about holders or the state directory. This file supplies what it needs: the keys, and
+//! the *dial* functions that ask the holder for a connection into the cluster's network. A session calls them lazily.
+//!
+//! Before each dial, `host_sleep` corrects the guest's clock if the host was suspended. While a command runs, `panic`
+//! lets the session detect a kernel panic. `numbered` lets a caller on another host refer to a session.
 
 mod host_sleep;
 pub(super) mod numbered;
@@ -20,25 +26,32 @@ use crate::ssh::keys::KeyKind;
 use crate::ssh::{Session, SshTarget};
 use crate::store::paths::Paths;
 
-/// The record of a running VM, and a session to it: that of a caller in this process, or a new one.
+/// Returns a running VM's record and a session to it. This reuses `existing`, which a caller in this process may have.
 pub(super) fn reach(
     paths: &Paths,
     vm: &VmId,
-    callers: Option<&Session>,
+    existing: Option<&Session>,
 ) -> Result<(VmRecord, Session)> {
-    let record =
-        VmRecord::read(&paths.member(vm))?.ok_or_else(|| Error::not_running(vm.name.as_str()))?;
+    let Some(record) = VmRecord::read(&paths.member(vm))? else {
+        return Err(Error::not_running(vm.name.as_str()));
+    };
+    if let Some(existing) = existing {
+        return Ok((record, existing.clone()));
+    }
     let client = Client::new(paths.cluster(&vm.cluster).socket());
-    let session = callers.cloned().map_or_else(|| session(paths, &record, &client), Ok)?;
-    Ok((record, session))
+    let new_session = session(paths, &record, &client)?;
+    Ok((record, new_session))
 }
 
-/// The SSH session of a VM of this state directory; nothing is dialled yet.
+/// Creates a session for a VM in this state directory, without connecting yet.
 pub(super) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Result<Session> {
     session_with(paths, record, client, None, None)
 }
 
-/// `accel` is known to a start. `watch` is for a VM that the caller does not keep running.
+/// Like [`session`], with two options.
+///
+/// `accel` is the VM's accelerator, which only the start that booted it knows. `watch` is for a caller that does not
+/// keep the VM running: it cuts the session's connections when the VM or its holder ends.
 pub(super) fn session_with(
     paths: &Paths,
     record: &VmRecord,
@@ -46,22 +59,30 @@ pub(super) fn session_with(
     accel: Option<Accel>,
     watch: Option<Arc<FoundWatch>>,
 ) -> Result<Session> {
-    let (client, vm) = (client.clone(), record.name.clone());
+    let member = paths.member(&record.id());
+    let client = client.clone();
+    let vm = record.name.clone();
     let agent = AgentTarget {
         state: record.agent,
         guest_address: record.address,
         dial: agent_dial(client.clone(), vm.clone(), watch.clone()),
     };
-    let target = SshTarget {
+    // Only QEMU can emulate a processor. SSH prefers a different cipher unless the guest is known to run natively.
+    let is_native =
+        record.backend != Backend::Qemu || accel.is_some_and(|accel| accel != Accel::Tcg);
+
+    let mut target = SshTarget {
         agent,
         vm: record.label().to_string(),
         user: record.user.clone(),
         client_key: keys::installation_key(paths, KeyKind::of(&record.host_key))?,
         host_key: record.host_key.clone(),
-        is_native: record.backend != Backend::Qemu || accel.is_some_and(|it| it != Accel::Tcg),
-        console: Some(Arc::new(ConsolePanics::new(paths.member(&record.id()).console()))),
+        is_native,
+        console: Some(Arc::new(ConsolePanics::new(member.console()))),
         dial: Arc::new(move |port| {
-            let (client, vm, watch) = (client.clone(), vm.clone(), watch.clone());
+            let client = client.clone();
+            let vm = vm.clone();
+            let watch = watch.clone();
             Box::pin(async move {
                 if let Some(watch) = watch {
                     watch.begin().await;
@@ -70,23 +91,10 @@ pub(super) fn session_with(
             })
         }),
     };
-    if !record.backend.capabilities().clock {
-        return Ok(Session::new(target));
+    // Only a guest with its own clock can fall behind the host.
+    if record.backend.capabilities().clock {
+        add_sleep_correction(&mut target, member.host_slept());
     }
-    let file = paths.member(&record.id()).host_slept();
-    let clock = Arc::new(SleepCorrection { target: target.clone(), file });
-    let mut target = target;
-    target.dial = Arc::new({
-        let clock = clock.clone();
-        move |port| {
-            let clock = clock.clone();
-            Box::pin(async move { (clock.apply().await.dial)(port).await })
-        }
-    });
-    target.agent.dial = Arc::new(move || {
-        let clock = clock.clone();
-        Box::pin(async move { (clock.apply().await.agent.dial)().await })
-    });
     Ok(Session::new(target))
 }
 
@@ -104,23 +112,46 @@ fn agent_dial(client: Client, vm: Name, watch: Option<Arc<FoundWatch>>) -> Agent
     })
 }
 
-/// Makes the first connection after a sleep of the host find the guest's clock set.
+/// Wraps both dial functions, so that the first connection after a host sleep finds the guest's clock corrected.
+fn add_sleep_correction(target: &mut SshTarget, state_file: PathBuf) {
+    // Correcting the clock needs a connection of its own. It uses a copy of the unwrapped target, so that it does not
+    // trigger itself.
+    let correction = Arc::new(SleepCorrection { plain_target: target.clone(), state_file });
+
+    let ssh_correction = correction.clone();
+    target.dial = Arc::new(move |port| {
+        let correction = ssh_correction.clone();
+        Box::pin(async move {
+            correction.apply().await;
+            (correction.plain_target.dial)(port).await
+        })
+    });
+    target.agent.dial = Arc::new(move || {
+        let correction = correction.clone();
+        Box::pin(async move {
+            correction.apply().await;
+            (correction.plain_target.agent.dial)().await
+        })
+    });
+}
+
 struct SleepCorrection {
-    /// It dials without this correction.
-    target: SshTarget,
-    file: PathBuf,
+    /// The target with its original dial functions.
+    plain_target: SshTarget,
+    /// Stores how long the host had slept at the last check.
+    state_file: PathBuf,
 }
 
 impl SleepCorrection {
-    /// Sets the clock if the host has slept, and returns the target to dial afterwards.
-    async fn apply(&self) -> &SshTarget {
-        let target = &self.target;
-        if let Some(slept_s) = host_sleep::seconds_slept_since_last_call(&self.file)
-            && let Err(e) = host_sleep::catch_up(Session::new(target.clone()), slept_s).await
-        {
-            // A guest that is still booting has the host's time.
+    /// Advances the guest's clock if the host has slept since the last check.
+    async fn apply(&self) {
+        let Some(slept_s) = host_sleep::seconds_slept_since_last_call(&self.state_file) else {
+            return;
+        };
+        let target = &self.plain_target;
+        if let Err(e) = host_sleep::catch_up(Session::new(target.clone()), slept_s).await {
+            // This is not an error: a guest that is still booting cannot answer, but it has the host's time anyway.
             log::info!("the clock of {} is not set after a sleep: {}", target.vm, e.report());
         }
-        target
     }
 }

@@ -1,4 +1,7 @@
-//! Owns finding a kernel panic at the end of a VM's console.
+//! Finds a kernel panic at the end of a VM's console log.
+//!
+//! A panicked kernel closes no connections, so a running command would hang for minutes. `ssh/panic.rs` therefore polls
+//! the console through this type, and ends the commands of a dead guest with the panic's trace.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,17 +10,21 @@ use crate::base::untrusted::console::{KERNEL_PANIC, uncoloured};
 use crate::ssh::{KernelPanic, PanicSource};
 use crate::store::logs;
 
-/// A kernel repeats its panic as its last line, so the end of a console is enough.
+/// How much of the console is searched. A kernel repeats its panic message as its last line, so the end is enough.
 const TAIL_BYTES: u64 = 128 << 10;
-/// A panic that an oops has caused follows that oops's trace, and has none of its own.
+/// How many lines before the panic message are shown, if the panic has no trace of its own.
 const LINES_BEFORE: usize = 70;
 const LINES_AFTER: usize = 60;
+/// Longer lines are truncated.
+const LINE_CHARS_MAX: usize = 300;
+/// Part of the first line that a booting kernel prints.
+const BOOT_BANNER: &str = "] Linux version ";
 
 pub(super) struct ConsolePanics {
     console: PathBuf,
-    /// The console's size when the guest was last known to be alive.
+    /// The console's size in bytes when the guest last proved to be alive. Panic messages before that are ignored.
     size_when_alive: AtomicU64,
-    /// Its size when it last showed no panic, which saves reading it again.
+    /// The console's size in bytes at the last search that found nothing. It is not read again until that changes.
     size_without_panic: AtomicU64,
 }
 
@@ -37,8 +44,9 @@ impl PanicSource for ConsolePanics {
         if size == self.size_without_panic.load(Ordering::Relaxed) {
             return None;
         }
-        let mut offset =
-            self.size_when_alive.load(Ordering::Relaxed).max(size.saturating_sub(TAIL_BYTES));
+
+        let tail_start = size.saturating_sub(TAIL_BYTES);
+        let mut offset = self.size_when_alive.load(Ordering::Relaxed).max(tail_start);
         // If the console cannot be read, the connection's own timeout still ends the command.
         let bytes = logs::from(&self.console, &mut offset, TAIL_BYTES).ok()?;
         let found = find_panic(&String::from_utf8_lossy(&bytes));
@@ -53,21 +61,36 @@ impl PanicSource for ConsolePanics {
     }
 }
 
+/// Extracts the first panic message in `console`, with the lines around it that contain its stack trace.
 fn find_panic(console: &str) -> Option<KernelPanic> {
-    let (before, after) = console.split_at(console.find(KERNEL_PANIC)?);
-    let next_boot = after.find("] Linux version ");
-    let after = &after[..next_boot.unwrap_or(after.len())];
+    let (before_panic, from_panic) = console.split_at(console.find(KERNEL_PANIC)?);
+    // If the guest has rebooted since, the panic's output ends where the new boot begins.
+    let next_boot = from_panic.find(BOOT_BANNER);
+    let panic_output = &from_panic[..next_boot.unwrap_or(from_panic.len())];
 
-    let has_own_trace = after.contains("Call Trace:") || after.contains("Call trace:");
+    // A panic normally prints its trace after the message. A panic caused by an oops prints none, because the oops has
+    // just printed one. In that case, the excerpt has to start earlier.
+    let has_own_trace =
+        panic_output.contains("Call Trace:") || panic_output.contains("Call trace:");
     let lines_before = if has_own_trace { 0 } else { LINES_BEFORE };
-    let start = before.rmatch_indices('\n').nth(lines_before).map_or(0, |(at, _)| at + 1);
-    let lines = console[start..before.len() + after.len()].lines().take(lines_before + LINES_AFTER);
-    let shown = |line: &str| format!("{:.300}", uncoloured(line).trim_end());
+    let excerpt_start = match before_panic.rmatch_indices('\n').nth(lines_before) {
+        Some((newline, _)) => newline + 1,
+        None => 0,
+    };
+    let excerpt = &console[excerpt_start..before_panic.len() + panic_output.len()];
+
+    let trace: Vec<String> =
+        excerpt.lines().take(lines_before + LINES_AFTER).map(clean_line).collect();
     Some(KernelPanic {
-        line: shown(after.lines().next()?),
-        trace: lines.map(shown).collect::<Vec<_>>().join("\n"),
+        line: clean_line(panic_output.lines().next()?),
+        trace: trace.join("\n"),
         has_rebooted: next_boot.is_some(),
     })
+}
+
+/// Removes colour codes and trailing white space, and truncates the line.
+fn clean_line(line: &str) -> String {
+    uncoloured(line).trim_end().chars().take(LINE_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
