@@ -20,19 +20,19 @@ const TAIL_BYTES: usize = 16 << 10;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This call's row in the timeline, from when it first names a VM of the test.
-static RECORDED: Mutex<Option<RecordedCall>> = Mutex::new(None);
+static RECORDED_CALL: Mutex<Option<RecordedCall>> = Mutex::new(None);
 
 struct RecordedCall {
     connection: UnixStream,
     output: CallOutput,
 }
 
-fn recorded() -> MutexGuard<'static, Option<RecordedCall>> {
-    RECORDED.lock().unwrap_or_else(PoisonError::into_inner)
+fn recorded_call() -> MutexGuard<'static, Option<RecordedCall>> {
+    RECORDED_CALL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The unique name of the test's VM that has this label, name or Compose service name.
-fn test_vm(wanted: &str) -> Option<String> {
+fn test_vm_name(wanted: &str) -> Option<String> {
     let labels = std::env::var(variables::VMS).ok()?;
     labels.split(' ').find_map(|label| {
         let name = std::env::var(variables::of_vm(label, "NAME")).ok()?;
@@ -41,7 +41,7 @@ fn test_vm(wanted: &str) -> Option<String> {
 }
 
 pub(crate) fn is_test_vm(name: &str) -> bool {
-    test_vm(name).is_some()
+    test_vm_name(name).is_some()
 }
 
 /// Replaces a label with its VM's name, and a forked cluster with its fork. Any other name is returned as it is.
@@ -51,7 +51,7 @@ pub(crate) fn resolve(given: &str) -> String {
 
 /// `is_work` says that this call is a command or copy.
 pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
-    let name = test_vm(given);
+    let name = test_vm_name(given);
     // Otherwise the workload of a search could reach the original cluster, which has no faults.
     let is_original = !given.is_empty()
         && std::env::var(variables::ORIGINAL).is_ok_and(|original| original == given);
@@ -72,7 +72,7 @@ pub(crate) fn record_input(path: &Path) -> Result<()> {
         path: std::path::absolute(Path::new(".").join(path))?,
         extent: InputExtent::Copy,
     };
-    tell(socket.as_ref(), NestedAction::Read(SetupRead::Path(input))).map_err(|error| {
+    send_action(socket.as_ref(), NestedAction::Read(SetupRead::Path(input))).map_err(|error| {
         let message = format!("cannot record {} as an input of the setup: {error}", path.display());
         new_error(
             ErrorKind::ConnectionLost,
@@ -85,18 +85,18 @@ pub(crate) fn record_input(path: &Path) -> Result<()> {
 /// If this call is part of a setup, tells it that the call writes this host file.
 pub(crate) fn record_output(path: &Path) {
     if let Ok(path) = std::path::absolute(path) {
-        tell_setup(SetupRead::Written(InputPath { path, extent: InputExtent::Content }));
+        report_to_setup(SetupRead::Written(InputPath { path, extent: InputExtent::Content }));
     }
 }
 
 /// If this call is part of a setup, keeps strict tests from using its snapshot.
 pub(crate) fn record_warning() {
-    tell_setup(SetupRead::Strictness);
+    report_to_setup(SetupRead::Strictness);
 }
 
-fn tell_setup(read: SetupRead) {
+fn report_to_setup(read: SetupRead) {
     if let Some(socket) = std::env::var_os(variables::SETUP_SOCKET)
-        && let Err(error) = tell(socket.as_ref(), NestedAction::Read(read))
+        && let Err(error) = send_action(socket.as_ref(), NestedAction::Read(read))
     {
         log::info!("cannot reach the setup: {error}");
     }
@@ -105,14 +105,14 @@ fn tell_setup(read: SetupRead) {
 /// Lets the test know that this call was refused. A script may take its exit code for a guest's, as in `! fleetbox exec`.
 pub(crate) fn record_refusal(message: String) {
     if std::env::var_os(variables::TEST_DIR).is_some()
-        && let Err(error) = tell(&socket(), NestedAction::Refused(message))
+        && let Err(error) = send_action(&socket_path(), NestedAction::Refused(message))
     {
         log::info!("cannot report this error to the test: {error}");
     }
 }
 
 /// Returns once the server has handled the action.
-fn tell(socket: &Path, action: NestedAction) -> io::Result<()> {
+fn send_action(socket: &Path, action: NestedAction) -> io::Result<()> {
     let mut connection = UnixStream::connect(socket)?;
     connection.write_all(request_line(None, action).as_bytes())?;
     connection.read_to_end(&mut Vec::new()).map(drop)
@@ -134,7 +134,7 @@ pub(crate) async fn change_power(vm: Vm, change: PowerChange) -> Result<()> {
 
 pub(crate) async fn ask<T: DeserializeOwned>(vm: &Vm, action: NestedAction) -> Result<T> {
     let exchange = async {
-        let mut connection = tokio::net::UnixStream::connect(socket()).await?;
+        let mut connection = tokio::net::UnixStream::connect(socket_path()).await?;
         connection.write_all(request_line(Some(vm.name()), action).as_bytes()).await?;
         let mut reply = Vec::new();
         connection.read_to_end(&mut reply).await?;
@@ -147,7 +147,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(vm: &Vm, action: NestedAction) -> R
     })?
 }
 
-fn socket() -> PathBuf {
+fn socket_path() -> PathBuf {
     PathBuf::from(std::env::var_os(variables::TEST_DIR).unwrap_or_default()).join(SOCKET)
 }
 
@@ -156,9 +156,9 @@ fn request_line(vm: Option<&str>, action: NestedAction) -> String {
 }
 
 fn begin_recording(vm: Option<&str>, is_work: bool) -> io::Result<()> {
-    let mut call = recorded();
+    let mut call = recorded_call();
     if call.is_none() {
-        let mut connection = UnixStream::connect(socket())?;
+        let mut connection = UnixStream::connect(socket_path())?;
         connection.set_read_timeout(Some(RECORD_TIMEOUT))?;
         connection.set_write_timeout(Some(RECORD_TIMEOUT))?;
         let text = format!("{:.4000}", crate::render::own_command_line());
@@ -170,13 +170,13 @@ fn begin_recording(vm: Option<&str>, is_work: bool) -> io::Result<()> {
 }
 
 pub(crate) fn record_stdout(bytes: &[u8]) {
-    if let Some(call) = recorded().as_mut() {
+    if let Some(call) = recorded_call().as_mut() {
         keep_tail(&mut call.output.stdout, bytes);
     }
 }
 
 pub(crate) fn record_stderr(bytes: &[u8]) {
-    if let Some(call) = recorded().as_mut() {
+    if let Some(call) = recorded_call().as_mut() {
         keep_tail(&mut call.output.stderr, bytes);
     }
 }
@@ -188,7 +188,7 @@ fn keep_tail(tail: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Completes this call's row, if it has one.
 pub(crate) fn record_exit(code: u8) {
-    let Some(RecordedCall { mut connection, output }) = recorded().take() else { return };
+    let Some(RecordedCall { mut connection, output }) = recorded_call().take() else { return };
     let line = format!("{}\n", json!(CallOutput { code, ..output }));
     // Waiting for the reply keeps the test from ending before the row is complete.
     let sent = connection

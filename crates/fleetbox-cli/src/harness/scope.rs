@@ -33,10 +33,10 @@ use crate::args::test::InventoryGroup;
 const SSH_CONFIG: &str = "ssh_config";
 const INVENTORY: &str = "inventory.json";
 /// A command can explain its failure in this file.
-const FAILURE: &str = "failure";
+const FAILURE_FILE: &str = "failure";
 const FAILURE_BYTES_MAX: u64 = 16 << 10;
 /// How long the calls that outlive a command get to close their sessions on a remote host.
-const FAREWELL: Duration = Duration::from_secs(2);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default, Clone)]
 pub(crate) struct ScopeOptions {
@@ -89,7 +89,7 @@ impl CommandScope {
             cluster: cluster.clone(),
             reads: cluster.vms().first().and_then(InputRecorder::of).map(CommandReads::new),
             parts: options.parts.take(),
-            contacts: AtomicU64::default(),
+            contact_count: AtomicU64::default(),
             refusal: OnceLock::new(),
             connections: watch::Sender::new(()),
         });
@@ -207,7 +207,8 @@ impl CommandScope {
             ));
         }
         // Inside the network, a command needs no call to reach the VMs.
-        let is_idle = !self.options.in_network && self.test.contacts.load(Ordering::Relaxed) == 0;
+        let is_idle =
+            !self.options.in_network && self.test.contact_count.load(Ordering::Relaxed) == 0;
         is_idle.then(|| "never contacted its VMs".to_owned())
     }
 
@@ -221,7 +222,7 @@ impl CommandScope {
             let status = child.wait().await;
             // ssh does not wait for its proxy. If the guard killed that too early, the host would wait for it to reconnect.
             if is_remote() {
-                _ = tokio::time::timeout(FAREWELL, self.test.connections.closed()).await;
+                _ = tokio::time::timeout(DISCONNECT_TIMEOUT, self.test.connections.closed()).await;
             }
             status
         };
@@ -239,7 +240,7 @@ impl CommandScope {
 
     /// Closes the scope, and turns the exit code of `what` into a result.
     pub(crate) async fn conclude(self, what: &str, code: u8) -> Result<()> {
-        let explanation = read_explanation(&self.file(FAILURE));
+        let explanation = read_explanation(&self.file(FAILURE_FILE));
         self.close().await?;
         if code == 0 {
             return Ok(());

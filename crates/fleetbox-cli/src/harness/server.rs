@@ -28,7 +28,7 @@ pub(super) struct ServedTest {
     pub reads: Option<CommandReads>,
     pub parts: Option<PartSender>,
     /// How many calls have used the VMs.
-    pub contacts: AtomicU64,
+    pub contact_count: AtomicU64,
     /// The error of the first call that was refused.
     pub refusal: OnceLock<String>,
     /// Each open connection has a receiver.
@@ -50,7 +50,7 @@ pub(super) async fn serve(listener: &UnixListener, test: &Arc<ServedTest>) -> io
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => drop(calls.spawn(answer(BufReader::new(stream), test.clone()))),
+                Ok((stream, _)) => drop(calls.spawn(handle_connection(BufReader::new(stream), test.clone()))),
                 Err(error) => return error,
             },
             Some(_) = calls.join_next() => {}
@@ -58,9 +58,9 @@ pub(super) async fn serve(listener: &UnixListener, test: &Arc<ServedTest>) -> io
     }
 }
 
-async fn answer(mut stream: BufReader<UnixStream>, test: Arc<ServedTest>) {
+async fn handle_connection(mut stream: BufReader<UnixStream>, test: Arc<ServedTest>) {
     let _open = test.connections.subscribe();
-    let reply = Box::pin(carry_out(&mut stream, &test)).await;
+    let reply = Box::pin(handle_request(&mut stream, &test)).await;
     // This fails if the caller was killed, and then nobody needs the reply.
     drop(stream.write_all(json!(reply).to_string().as_bytes()).await);
     drop(stream.shutdown().await);
@@ -68,7 +68,7 @@ async fn answer(mut stream: BufReader<UnixStream>, test: Arc<ServedTest>) {
     drop(stream.read_u8().await);
 }
 
-async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Result<Value> {
+async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Result<Value> {
     let request: NestedRequest = read_line(stream).await?;
     let cluster = &test.cluster;
     let vm = request.vm.map_or_else(|| Ok(cluster[0].clone()), |name| cluster.vm(&name))?;
@@ -103,11 +103,11 @@ async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Res
             };
             parts.ask(request).await
         }
-        NestedAction::CountContacts => Ok(json!(test.contacts.load(Ordering::Relaxed))),
+        NestedAction::CountContacts => Ok(json!(test.contact_count.load(Ordering::Relaxed))),
         NestedAction::Blackout(names) => cluster.blackout(names).await.map(|()| Value::Null),
         NestedAction::CutAtFlush(cut) => cut.apply(cluster).await.map(|()| Value::Null),
         NestedAction::Record { text, is_work } => {
-            test.contacts.fetch_add(1, Ordering::Relaxed);
+            test.contact_count.fetch_add(1, Ordering::Relaxed);
             let row = CallRow::begin(&vm, &text, is_work);
             let output = read_line(stream).await.ok();
             if let Some(row) = row {

@@ -22,7 +22,9 @@ use super::inputs::manifest::{INPUTS_MAX, SetupManifest};
 use super::inputs::memo::InputMemo;
 use super::inputs::recorder::{InputRecorder, RecordedInputs};
 use super::inputs::scan::first_difference;
-use super::inputs::{InputRules, ProjectView, SetupEnvironment, SetupInput, current_run, digest};
+use super::inputs::{
+    InputRules, ProjectView, SetupEnvironment, SetupInput, current_run_id, digest,
+};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::env;
@@ -136,25 +138,25 @@ impl SetupKey {
     /// Compares the family's manifest with the present. `damaged` is a snapshot that could not be restored.
     pub(crate) fn look_up(&self, damaged: Option<&Snapshot>) -> Result<SetupLookup> {
         let stale = |why: &str| Ok(SetupLookup::Stale(format!("{why:.600}")));
-        let Some(manifest) = self.manifest()? else {
+        let Some(manifest) = self.load_manifest()? else {
             return Ok(SetupLookup::New);
         };
         let is_forced = self.setup.is_forced || env::is_on(env::RERUN_SETUPS);
-        if is_forced && manifest.run != current_run() {
+        if is_forced && manifest.run != current_run_id() {
             return stale("a rerun was requested");
         }
         if let Some(part) = first_difference(&manifest.parts, &self.part_digests) {
             return stale(&format!("{part} changed"));
         }
         let mut memo = InputMemo::load(&self.family);
-        if let Some(why) = manifest.why_stale(&self.rules, &mut memo)? {
+        if let Some(why) = manifest.stale_reason(&self.rules, &mut memo)? {
             return stale(&why);
         }
         memo.save();
-        let name = self.name(&manifest);
+        let name = self.snapshot_name(&manifest);
         match now(Snapshot::on(&HostPool::of(&self.engine), &name)) {
             Ok(found) if damaged.is_none_or(|damaged| damaged.name() != name) => {
-                Ok(SetupLookup::Current(Box::new(with_memory(found))))
+                Ok(SetupLookup::Current(Box::new(require_memory(found))))
             }
             Err(e) if e.kind() == ErrorKind::NotFound => stale("its snapshot was removed"),
             Err(e) if e.kind() != ErrorKind::SnapshotUnusable => Err(e),
@@ -162,17 +164,17 @@ impl SetupKey {
         }
     }
 
-    fn manifest(&self) -> Result<Option<SetupManifest>> {
-        let manifest = self.note::<SetupManifest>(SetupFile::Inputs)?;
+    fn load_manifest(&self) -> Result<Option<SetupManifest>> {
+        let manifest = self.read_note::<SetupManifest>(SetupFile::Inputs)?;
         Ok(manifest.filter(|it| {
             let projects = it.doubts.as_ref().map_or(0, |doubts| doubts.projects.len());
             it.paths.len() <= INPUTS_MAX
                 && projects <= PROJECTS_MAX
-                && Name::new(&self.name(it)).is_ok()
+                && Name::new(&self.snapshot_name(it)).is_ok()
         }))
     }
 
-    fn name(&self, manifest: &SetupManifest) -> String {
+    fn snapshot_name(&self, manifest: &SetupManifest) -> String {
         format!("{}{}", self.family, manifest.suffix)
     }
 
@@ -192,22 +194,22 @@ impl SetupKey {
     ) -> Result<Snapshot> {
         let manifest = SetupManifest {
             parts: self.part_digests.clone(),
-            run: current_run().to_owned(),
+            run: current_run_id().to_owned(),
             suffix: random::hex::<8>()?,
             ..recorded.manifest
         };
         let mut memo = InputMemo::reset(&self.family, &recorded.contents);
         for (stamp, content) in recorded.stamps.into_iter().zip(&recorded.contents) {
-            memo.learn(stamp, &content.digest);
+            memo.remember_stamp(stamp, &content.digest);
         }
         memo.save();
         // The manifest comes first, because only a snapshot whose family has one is removed when it gets old.
         self.write_note(SetupFile::Inputs, json!(manifest))?;
-        Ok(with_memory(save(self.name(&manifest)).await?))
+        Ok(require_memory(save(self.snapshot_name(&manifest)).await?))
     }
 
     /// A note that an earlier test has left for the family.
-    fn note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
+    fn read_note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
         let note = now(self.engine.setup_note(FileWord(self.family.clone()), file))?;
         Ok(note.and_then(|note| json::from_value(&note).ok()))
     }
@@ -218,14 +220,17 @@ impl SetupKey {
 
     /// Tells those who are waiting for their turn that they need not try.
     pub(crate) fn note_failure(&self, failure: &str) -> Result<()> {
-        self.write_note(SetupFile::Failure, json!([self.attempt(), SystemTime::now(), failure]))
+        self.write_note(
+            SetupFile::Failure,
+            json!([self.version_digest(), SystemTime::now(), failure]),
+        )
     }
 
     /// Why another attempt at this version of the setup has failed since that time, if one has.
     pub(crate) fn failure_since(&self, since: SystemTime) -> Result<Option<String>> {
-        let note = self.note::<(String, SystemTime, String)>(SetupFile::Failure)?;
+        let note = self.read_note::<(String, SystemTime, String)>(SetupFile::Failure)?;
         Ok(note
-            .filter(|(of, at, _)| *of == self.attempt() && *at >= since)
+            .filter(|(of, at, _)| *of == self.version_digest() && *at >= since)
             .map(|(.., failure)| failure))
     }
 
@@ -234,7 +239,7 @@ impl SetupKey {
         self.engine.telling([waiting]).setup_turn(FileWord(self.family.clone())).await
     }
 
-    fn attempt(&self) -> String {
+    fn version_digest(&self) -> String {
         digest(json!([self.part_digests, self.rules.is_strict]).to_string())
     }
 
@@ -266,7 +271,7 @@ pub fn setup_inputs(snapshot: &Snapshot) -> Result<Option<Vec<SetupInput>>> {
 }
 
 /// Tests count on the setup's processes, so it must run again if their memory cannot be restored.
-fn with_memory(mut snapshot: Snapshot) -> Snapshot {
+fn require_memory(mut snapshot: Snapshot) -> Snapshot {
     snapshot.forking = Forking::Restore;
     snapshot
 }

@@ -20,7 +20,7 @@ const NON_READERS: [&str; 6] = ["echo", "printf", "mkdir", "rm", "tee", "touch"]
 /// These `fleetbox` commands report what they read, and their other arguments belong to the guest.
 const SELF_REPORTING: [&str; 5] = ["cp", "exec", "ssh", "wait", "container"];
 /// Scripts use these on optional files, which may appear later.
-const PROBES: [&str; 6] = ["test", "[", "[[", "cat", ".", "source"];
+const FILE_PROBES: [&str; 6] = ["test", "[", "[[", "cat", ".", "source"];
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", ".", "source"];
 
 pub(super) struct Mentions {
@@ -30,18 +30,18 @@ pub(super) struct Mentions {
 }
 
 /// What the command mentions, if it runs in `directory`.
-pub(super) fn mentions(
+pub(super) fn find_mentions(
     command: &str,
     directory: &Path,
     environment: &SetupEnvironment,
 ) -> Mentions {
     let mut search = MentionSearch {
         environment: environment.clone(),
-        bases: [directory.to_owned()].into(),
+        base_directories: [directory.to_owned()].into(),
         ..MentionSearch::default()
     };
-    search.text(command, 0);
-    search.directories.extend(search.bases);
+    search.search_text(command, 0);
+    search.directories.extend(search.base_directories);
     let repository = search.uses_git.then_some(SetupRead::Repository);
     let variables = search.variables.into_iter().map(SetupRead::Variable);
     let reads = search
@@ -59,7 +59,7 @@ struct MentionSearch {
     environment: SetupEnvironment,
     directories: BTreeSet<PathBuf>,
     /// Where a relative path may start: the working directory, the targets of `cd`, and the directories of scripts.
-    bases: BTreeSet<PathBuf>,
+    base_directories: BTreeSet<PathBuf>,
     scripts: BTreeSet<PathBuf>,
     uses_git: bool,
     paths: BTreeSet<InputPath>,
@@ -67,7 +67,7 @@ struct MentionSearch {
 }
 
 impl MentionSearch {
-    fn text(&mut self, text: &str, depth: usize) {
+    fn search_text(&mut self, text: &str, depth: usize) {
         if depth > DEPTH_MAX {
             return;
         }
@@ -75,27 +75,29 @@ impl MentionSearch {
         self.variables.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
         let script = parse_shell(text);
         for command in &script.commands {
-            self.command(command, depth);
+            self.search_command(command, depth);
         }
         for document in &script.here_documents {
-            self.text(document, depth + 1);
+            self.search_text(document, depth + 1);
         }
     }
 
-    fn command(&mut self, command: &SimpleCommand, depth: usize) {
+    fn search_command(&mut self, command: &SimpleCommand, depth: usize) {
         let words: Vec<_> = command.words.iter().map(|word| word.text.as_str()).collect();
         let first_word = words.first().copied().unwrap_or_default();
         let program = first_word.rsplit('/').next().unwrap_or_default();
         let first_argument = words.get(1).copied().unwrap_or_default();
         if matches!(program, "cd" | "pushd") {
             let targets = self.candidates(first_argument);
-            return self.bases.extend(targets.iter().flat_map(|path| path.canonicalize()));
+            return self
+                .base_directories
+                .extend(targets.iter().flat_map(|path| path.canonicalize()));
         }
         let reads_nothing = NON_READERS.contains(&program)
             || program == "fleetbox" && SELF_REPORTING.contains(&first_argument);
         let is_shell = SHELLS.contains(&program) || words.iter().any(|word| SHELLS.contains(word));
         for word in &command.inputs {
-            self.word(&word.text, false, depth);
+            self.search_word(&word.text, false, depth);
         }
         // A relative path may be the project's own wrapper of that name.
         if reads_nothing && (program == first_word || first_word.starts_with('/')) {
@@ -103,9 +105,9 @@ impl MentionSearch {
         }
         self.uses_git |= words.contains(&"git");
         for word in words.into_iter().skip(usize::from(program == ".")) {
-            self.word(word, is_shell, depth);
+            self.search_word(word, is_shell, depth);
             // A variable's value may be a secret, and the manifest stores each path.
-            if PROBES.contains(&program)
+            if FILE_PROBES.contains(&program)
                 && word != program
                 && !word.starts_with(['-', ']'])
                 && (!word.contains('$') || word.contains('/'))
@@ -116,17 +118,17 @@ impl MentionSearch {
             }
             if word.contains([' ', '\t', '\n', '<', ';', '|', '&']) {
                 // This may be the argument of `sh -c`.
-                self.text(word, depth + 1);
+                self.search_text(word, depth + 1);
             }
         }
     }
 
-    fn word(&mut self, word: &str, is_for_shell: bool, depth: usize) {
+    fn search_word(&mut self, word: &str, is_for_shell: bool, depth: usize) {
         for path in self.candidates(word) {
             if path.exists() {
-                self.path(path, is_for_shell, depth);
+                self.search_path(path, is_for_shell, depth);
             } else if word.contains(['*', '?']) && !word.contains("**") {
-                self.pattern(&path, is_for_shell, depth);
+                self.search_pattern(&path, is_for_shell, depth);
             }
         }
     }
@@ -146,23 +148,27 @@ impl MentionSearch {
             ]);
         }
         let texts = texts.iter().filter(|text| !text.is_empty());
-        texts.flat_map(|text| self.bases.iter().map(move |base| base.join(text))).collect()
+        texts
+            .flat_map(|text| self.base_directories.iter().map(move |base| base.join(text)))
+            .collect()
     }
 
-    fn pattern(&mut self, pattern: &Path, is_for_shell: bool, depth: usize) {
+    fn search_pattern(&mut self, pattern: &Path, is_for_shell: bool, depth: usize) {
         // A lone star is more often a `case` label or part of a query, and an absolute pattern is usually the guest's.
-        if self.bases.iter().any(|base| pattern == base.join("*")) || !is_in_project(pattern) {
+        if self.base_directories.iter().any(|base| pattern == base.join("*"))
+            || !is_in_project(pattern)
+        {
             return;
         }
         for path in glob::glob(&pattern.to_string_lossy()).into_iter().flatten().flatten() {
             // The listing shows when another file begins to match.
             let directory = path.parent().unwrap_or(&path).to_owned();
             self.paths.insert(InputPath { path: directory, extent: InputExtent::Content });
-            self.path(path, is_for_shell, depth);
+            self.search_path(path, is_for_shell, depth);
         }
     }
 
-    fn path(&mut self, path: PathBuf, is_for_shell: bool, depth: usize) {
+    fn search_path(&mut self, path: PathBuf, is_for_shell: bool, depth: usize) {
         let Ok(real) = path.canonicalize() else { return };
         if real.is_dir() {
             self.directories.insert(real.clone());
@@ -177,8 +183,8 @@ impl MentionSearch {
         } else if let Some(script) = read_script(&real, is_for_shell)
             && self.scripts.insert(real.clone())
         {
-            self.bases.extend(real.parent().map(Path::to_owned));
-            self.text(&script, depth + 1);
+            self.base_directories.extend(real.parent().map(Path::to_owned));
+            self.search_text(&script, depth + 1);
         }
         self.paths.insert(InputPath { path, extent: InputExtent::Reachable });
     }
@@ -256,7 +262,7 @@ mod tests {
         ] {
             let is_conf = |read: &SetupRead| matches!(read, SetupRead::Mentioned(it) if it.path.ends_with("sub/conf"));
             assert_eq!(
-                mentions(command, directory.path(), &SetupEnvironment::default())
+                find_mentions(command, directory.path(), &SetupEnvironment::default())
                     .reads
                     .iter()
                     .any(is_conf),

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fleetbox::__private::{InputExtent, InputPath, InputRecorder, STRICT, SetupRead};
 
-use self::mentions::mentions;
-use self::visibility::{AwaitedProgram, unseen_program, visibility};
+use self::mentions::find_mentions;
+use self::visibility::{PythonCandidate, check_visibility, unseen_program_reason};
 
 pub(super) const PYTHON_TRACKER: &str = include_str!("sitecustomize.py");
 /// By default, Ansible skips a play whose hosts do not exist, and succeeds. Strict mode sets this.
@@ -27,9 +27,9 @@ pub(super) struct CommandReads {
 
 #[derive(Default)]
 struct SetupPrograms {
-    awaited: Vec<AwaitedProgram>,
+    python_candidates: Vec<PythonCandidate>,
     /// How often a tracker has started in each script.
-    starts: HashMap<PathBuf, usize>,
+    tracker_starts: HashMap<PathBuf, usize>,
 }
 
 impl CommandReads {
@@ -59,32 +59,33 @@ impl CommandReads {
     /// Must be called before the command runs.
     pub(super) fn add_command(&self, command: &str, directory: &Path) {
         let environment = self.recorder.environment();
-        let mentioned = mentions(command, directory, environment);
-        let visibility = visibility(command, directory, environment);
+        let mentioned = find_mentions(command, directory, environment);
+        let visibility = check_visibility(command, directory, environment);
         let whole = |path| InputPath { path, extent: InputExtent::Content };
-        if visibility.unseen.is_some() || !visibility.awaited.is_empty() {
+        if visibility.unseen_reason.is_some() || !visibility.python_candidates.is_empty() {
             mentioned.directories.into_iter().for_each(|it| self.add(SetupRead::Near(whole(it))));
         }
         mentioned.reads.into_iter().for_each(|read| self.add(read));
         visibility.written.into_iter().for_each(|it| self.add(SetupRead::Written(whole(it))));
-        if let Some(why) = visibility.unseen {
+        if let Some(why) = visibility.unseen_reason {
             self.add(SetupRead::Unseen(why));
         }
-        self.programs().awaited.extend(visibility.awaited);
+        self.programs().python_candidates.extend(visibility.python_candidates);
     }
 
     pub(super) fn note_tracker(&self, script: &Path) {
         let script = script.canonicalize().unwrap_or_else(|_| script.to_owned());
-        *self.programs().starts.entry(script).or_default() += 1;
+        *self.programs().tracker_starts.entry(script).or_default() += 1;
     }
 
     /// Doubts each program that has not reported back, whether it is no Python, ignores `PYTHONPATH` or never ran.
     pub(super) fn finish(&self) {
-        let SetupPrograms { awaited, mut starts } = std::mem::take(&mut *self.programs());
-        for program in awaited {
-            match starts.get_mut(&program.script) {
+        let SetupPrograms { python_candidates, mut tracker_starts } =
+            std::mem::take(&mut *self.programs());
+        for program in python_candidates {
+            match tracker_starts.get_mut(&program.script) {
                 Some(count @ 1..) => *count -= 1,
-                _ => return self.add(SetupRead::Unseen(unseen_program(&program.name))),
+                _ => return self.add(SetupRead::Unseen(unseen_program_reason(&program.name))),
             }
         }
     }

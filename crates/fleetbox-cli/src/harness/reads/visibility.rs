@@ -23,7 +23,7 @@ const SENSITIVE_VARIABLES: [&str; 7] =
     ["PATH", "ENV", "BASH", "LD_", "DYLD_", "PYTHON", "FLEETBOX_"];
 
 /// A program that is only visible if it is Python, and its tracker reports back.
-pub(super) struct AwaitedProgram {
+pub(super) struct PythonCandidate {
     pub name: String,
     /// The real path of its script, or an option such as `-c`.
     pub script: PathBuf,
@@ -32,12 +32,12 @@ pub(super) struct AwaitedProgram {
 #[derive(Default)]
 pub(super) struct CommandVisibility {
     /// The first reason to assume that the command reads more than fleetbox sees.
-    pub unseen: Option<String>,
-    pub awaited: Vec<AwaitedProgram>,
+    pub unseen_reason: Option<String>,
+    pub python_candidates: Vec<PythonCandidate>,
     pub written: Vec<PathBuf>,
 }
 
-pub(super) fn visibility(
+pub(super) fn check_visibility(
     command: &str,
     directory: &Path,
     environment: &SetupEnvironment,
@@ -49,7 +49,7 @@ pub(super) fn visibility(
         has_loop: false,
         found: CommandVisibility::default(),
     };
-    review.text(command, 0);
+    review.review_text(command, 0);
     review.found
 }
 
@@ -78,23 +78,23 @@ struct ScriptReview<'a> {
 }
 
 impl ScriptReview<'_> {
-    fn text(&mut self, text: &str, depth: usize) {
+    fn review_text(&mut self, text: &str, depth: usize) {
         let script = parse_shell(text);
         self.has_loop |= script.has_loop;
         if let Some(what) = script.unknown_syntax {
-            self.found.unseen.get_or_insert(format!("its shell code uses {what}"));
+            self.found.unseen_reason.get_or_insert(format!("its shell code uses {what}"));
         }
         for command in &script.commands {
             self.note_outputs(&command.outputs);
             if let Some(word) = self.unseen_part(command, depth) {
-                self.found.unseen.get_or_insert(unseen_program(&word));
+                self.found.unseen_reason.get_or_insert(unseen_program_reason(&word));
             }
         }
     }
 
     fn note_outputs(&mut self, words: &[ShellWord]) {
         for word in words {
-            self.found.written.extend(self.path(word));
+            self.found.written.extend(self.literal_path(word));
         }
     }
 
@@ -145,8 +145,9 @@ impl ScriptReview<'_> {
             name if name.contains('/') && self.review_script(program, false, depth) => true,
             name => {
                 let script = self.python_script(program, arguments);
-                let awaited = script.map(|script| AwaitedProgram { name: name.to_owned(), script });
-                awaited.map(|it| self.found.awaited.push(it)).is_some()
+                let awaited =
+                    script.map(|script| PythonCandidate { name: name.to_owned(), script });
+                awaited.map(|it| self.found.python_candidates.push(it)).is_some()
             }
         }
     }
@@ -160,7 +161,7 @@ impl ScriptReview<'_> {
             return false;
         }
         if options.contains('c') {
-            self.text(&operand.text, depth + 1);
+            self.review_text(&operand.text, depth + 1);
             return true;
         }
         self.review_script(operand, true, depth)
@@ -168,7 +169,7 @@ impl ScriptReview<'_> {
 
     /// Returns whether the word names a shell script.
     fn review_script(&mut self, word: &ShellWord, is_for_shell: bool, depth: usize) -> bool {
-        let Some(path) = self.path(word) else { return false };
+        let Some(path) = self.literal_path(word) else { return false };
         if !path.metadata().is_ok_and(|file| file.is_file() && file.len() <= SCRIPT_BYTES_MAX) {
             return false;
         }
@@ -177,7 +178,7 @@ impl ScriptReview<'_> {
             // In another directory, it would read other files than the first time.
             return self.directory.is_some();
         }
-        self.text(&script, depth + 1);
+        self.review_text(&script, depth + 1);
         true
     }
 
@@ -189,9 +190,9 @@ impl ScriptReview<'_> {
             if is_listed(&script.text, "- -c -m") {
                 return Some(script.text.clone().into());
             }
-            self.path(script)?
+            self.literal_path(script)?
         } else if program.text.contains('/') {
-            self.path(program)?
+            self.literal_path(program)?
         } else {
             let search_path = self.environment.get("PATH")?;
             let mut candidates = std::env::split_paths(&search_path).map(|it| it.join(name));
@@ -201,17 +202,17 @@ impl ScriptReview<'_> {
         path.canonicalize().ok()
     }
 
-    fn path(&self, word: &ShellWord) -> Option<PathBuf> {
+    fn literal_path(&self, word: &ShellWord) -> Option<PathBuf> {
         let base = if word.text.starts_with('/') { Path::new("/") } else { self.directory? };
         (!word.is_computed).then(|| base.join(&word.text))
     }
 
     fn is_known_file(&self, word: &ShellWord) -> bool {
-        word.text == "/dev/null" || self.path(word).is_some_and(|path| path.is_file())
+        word.text == "/dev/null" || self.literal_path(word).is_some_and(|path| path.is_file())
     }
 }
 
-pub(super) fn unseen_program(name: &str) -> String {
+pub(super) fn unseen_program_reason(name: &str) -> String {
     format!("fleetbox cannot see what `{name:.80}` reads")
 }
 
@@ -226,8 +227,8 @@ mod tests {
         {
             std::fs::write(directory.path().join(name), text).unwrap();
         }
-        let found = visibility(command, directory.path(), &SetupEnvironment::default());
-        found.unseen.is_none() && found.awaited.is_empty()
+        let found = check_visibility(command, directory.path(), &SetupEnvironment::default());
+        found.unseen_reason.is_none() && found.python_candidates.is_empty()
     }
 
     #[test]

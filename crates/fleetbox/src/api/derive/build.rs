@@ -19,7 +19,7 @@ use crate::model::spec::DEFAULT_DISK_GIB;
 use crate::sys::random;
 
 /// How long a guest may take to shut down if its layer cannot be taken while it runs.
-const DERIVE_STOP_GRACE: Duration = Duration::from_mins(2);
+const STOP_GRACE: Duration = Duration::from_mins(2);
 
 pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
     let hosts = image.hosts.clone().map_or_else(HostPool::from_env, Ok)?;
@@ -34,19 +34,19 @@ async fn build_on(engine: Engine, image: ImageRecipe) -> Result<ImageInfo> {
     if let Some(name) = &image.name {
         engine.check_image_name(name.clone()).await?;
     }
-    image.check()?;
-    let plan = BuildPlan::of(&engine, image).await?;
+    image.validate()?;
+    let plan = BuildPlan::new(&engine, image).await?;
     let keys: Vec<_> = plan.steps.iter().map(|step| FileWord(step.key.clone())).collect();
     let claimed = engine.claim_layers(keys.clone()).await?;
     let last = claimed.value.filter(|(at, _)| *at < keys.len());
     let first = last.as_ref().map_or(0, |(at, _)| at + 1);
-    (0..first).for_each(|at| plan.tell(at, true));
+    (0..first).for_each(|at| plan.report_step(at, true));
     if first < keys.len() {
-        plan.make(plan.start(last).await?, first).await?;
+        plan.build_layers(plan.start_vm(last).await?, first).await?;
     }
     drop(claimed.lease);
     let finished = engine.finish_image(keys[keys.len() - 1].clone(), plan.image.name.clone());
-    let info = finished.await?.ok_or_else(|| plan.changed("a layer"))?;
+    let info = finished.await?.ok_or_else(|| plan.changed_error("a layer"))?;
     engine.checked_image(info, plan.image.name.as_deref().unwrap_or_default())
 }
 
@@ -71,28 +71,29 @@ struct KeyedStep {
 }
 
 /// A VM that runs the steps, and the facts that all its layers share.
-struct Builder {
+struct BuildVm {
     vm: Vm,
     /// The state of /boot before the first step.
-    boot: String,
+    boot_checksum: String,
     /// The digest of the image that the VM was made from.
-    started_on: String,
+    image_digest: String,
 }
 
 impl<'a> BuildPlan<'a> {
-    async fn of(engine: &'a Engine, image: ImageRecipe) -> Result<Self> {
+    async fn new(engine: &'a Engine, image: ImageRecipe) -> Result<Self> {
         let named = FromCaller::argument(image.spec.image.as_str());
         let base_reference = engine.send_image(named, image.spec.arch).await?;
         let base = engine.base_image(base_reference.for_request(), image.spec.arch, image.backend);
-        let base = base.await.map_err(|e| image.at_step(0, e))?;
+        let base = base.await.map_err(|e| image.locate_error(0, e))?;
         let disk_gib = disk_gib(&image, &base.value)?;
         let (root, described) =
-            (key::root(&base.value.digest, image.spec.arch, disk_gib), image.clone());
+            (key::root_key(&base.value.digest, image.spec.arch, disk_gib), image.clone());
         let steps = work::run("read the files to copy into the image", move |cancel| {
             let mut parent = root;
             let keyed = described.steps.iter().cloned().zip(1..).map(|(step, number)| {
                 cancel.check()?;
-                let key = key::of_step(&parent, &step).map_err(|e| described.at_step(number, e))?;
+                let key =
+                    key::step_key(&parent, &step).map_err(|e| described.locate_error(number, e))?;
                 Ok(KeyedStep { step, parent: std::mem::replace(&mut parent, key.clone()), key })
             });
             keyed.collect()
@@ -102,7 +103,7 @@ impl<'a> BuildPlan<'a> {
         Ok(Self { engine, image, label, base, base_reference, disk_gib, steps, progress })
     }
 
-    fn tell(&self, at: usize, cached: bool) {
+    fn report_step(&self, at: usize, cached: bool) {
         self.progress.send(Progress::Step {
             number: at + 1,
             total: self.steps.len(),
@@ -112,20 +113,20 @@ impl<'a> BuildPlan<'a> {
     }
 
     /// Makes the layers of the step `first` and of all steps after it.
-    async fn make(&self, mut builder: Builder, first: usize) -> Result<()> {
+    async fn build_layers(&self, mut builder: BuildVm, first: usize) -> Result<()> {
         for at in first..self.steps.len() {
-            self.tell(at, false);
-            if let Err(e) = self.run(&builder.vm, at).await {
+            self.report_step(at, false);
+            if let Err(e) = self.run_step(&builder.vm, at).await {
                 builder.vm.destroy().await?;
-                return Err(self.failed(at, e));
+                return Err(self.step_error(at, e));
             }
-            self.take(&mut builder, at).await.map_err(|e| self.failed(at, e))?;
+            self.save_layer(&mut builder, at).await.map_err(|e| self.step_error(at, e))?;
         }
         builder.vm.destroy().await
     }
 
     /// Starts the VM on the last layer that exists, given by its index and its digest.
-    async fn start(&self, last: Option<(usize, String)>) -> Result<Builder> {
+    async fn start_vm(&self, last: Option<(usize, String)>) -> Result<BuildVm> {
         let (reference, digest) = match &last {
             None => (self.base_reference.clone(), self.base.value.digest.clone()),
             Some((at, digest)) => {
@@ -135,15 +136,16 @@ impl<'a> BuildPlan<'a> {
         let name = format!("build-{}x", random::hex::<4>()?);
         // A golden snapshot of the base image is useful to other starts; a golden snapshot of an intermediate layer
         // hardly ever is.
-        let vm = self.builder(&name).engine_image(reference).warm(last.is_none()).start().await?;
+        let vm =
+            self.vm_builder(&name).engine_image(reference).warm(last.is_none()).start().await?;
         if vm.record().image_digest != digest {
-            return Err(self.changed("the base image"));
+            return Err(self.changed_error("the base image"));
         }
-        guest::settle(&vm).await?;
-        Ok(Builder { boot: guest::boot_files(&vm).await?, started_on: digest, vm })
+        guest::wait_for_boot(&vm).await?;
+        Ok(BuildVm { boot_checksum: guest::boot_checksum(&vm).await?, image_digest: digest, vm })
     }
 
-    fn builder(&self, name: &str) -> VmBuilder {
+    fn vm_builder(&self, name: &str) -> VmBuilder {
         let spec = &self.image.spec;
         let outer = self.progress.clone();
         let mut builder = Vm::builder(name)
@@ -165,7 +167,7 @@ impl<'a> BuildPlan<'a> {
         self.image.egress.clone().into_iter().fold(builder, VmBuilder::egress)
     }
 
-    async fn run(&self, vm: &Vm, at: usize) -> Result<()> {
+    async fn run_step(&self, vm: &Vm, at: usize) -> Result<()> {
         match &self.steps[at].step {
             DeriveStep::Run { line, env, exports } => {
                 guest::tolerate_dead_sources(vm, true).await?;
@@ -183,7 +185,7 @@ impl<'a> BuildPlan<'a> {
     async fn check_unchanged(&self, at: usize) -> Result<()> {
         let (step, parent) = (self.steps[at].step.clone(), self.steps[at].parent.clone());
         let now = work::run("read the files to copy into the image", move |_| {
-            key::of_step(&parent, &step)
+            key::step_key(&parent, &step)
         });
         if now.await? == self.steps[at].key {
             return Ok(());
@@ -193,35 +195,35 @@ impl<'a> BuildPlan<'a> {
     }
 
     /// Saves the layer of the step that just ran.
-    async fn take(&self, builder: &mut Builder, at: usize) -> Result<()> {
+    async fn save_layer(&self, builder: &mut BuildVm, at: usize) -> Result<()> {
         let (vm, KeyedStep { step, parent, key }) = (&builder.vm, &self.steps[at]);
-        let is_same = guest::boot_files(vm).await? == builder.boot;
+        let is_same = guest::boot_checksum(vm).await? == builder.boot_checksum;
         let layer = LayerPlan {
             key: FileWord(key.clone()),
             parent: (at > 0).then(|| FileWord(parent.clone())),
             from: self.base_reference.for_request(),
             step: step.to_string(),
             label: self.label.clone(),
-            kernel_of: is_same.then(|| FileWord(builder.started_on.clone())),
+            kernel_of: is_same.then(|| FileWord(builder.image_digest.clone())),
         };
-        guest::forget(vm).await?;
+        guest::remove_identity(vm).await?;
         if !vm.backend().capabilities().holds_back_writes {
             self.engine.take_layer(vm.id(), layer).await?;
-            return guest::remember(vm).await;
+            return guest::restore_identity(vm).await;
         }
         // This disk cannot be copied while its VM runs.
         let _holder = self.engine.client(&vm.record().cluster).hold(None).await?;
-        vm.stop_within(DERIVE_STOP_GRACE).await?;
+        vm.stop_within(STOP_GRACE).await?;
         self.engine.take_layer(vm.id(), layer).await?;
         if at + 1 < self.steps.len() {
             let image = EngineImage::new(vm.record().spec.image.clone());
-            builder.vm = self.builder(vm.name()).engine_image(image).start().await?;
-            guest::settle(&builder.vm).await?;
+            builder.vm = self.vm_builder(vm.name()).engine_image(image).start().await?;
+            guest::wait_for_boot(&builder.vm).await?;
         }
         Ok(())
     }
 
-    fn changed(&self, what: &str) -> Error {
+    fn changed_error(&self, what: &str) -> Error {
         Error::new(
             ErrorKind::Conflict,
             format!("{what} of the image {} changed during the build", self.label),
@@ -230,11 +232,11 @@ impl<'a> BuildPlan<'a> {
     }
 
     /// The error, with the step at which it happened.
-    fn failed(&self, at: usize, error: Error) -> Error {
+    fn step_error(&self, at: usize, error: Error) -> Error {
         let (number, total, step) = (at + 1, self.steps.len(), &self.steps[at].step);
         let what =
             format!("step {number} of {total} of the image {}, `{step}`, failed", self.label);
-        self.image.at_step(number, error.within(what))
+        self.image.locate_error(number, error.within(what))
     }
 }
 

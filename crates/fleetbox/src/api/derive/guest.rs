@@ -20,7 +20,7 @@ use crate::ssh::copy::{self, GuestUser};
 
 /// How long the VM that an image is built in may take from its first login to the end of its boot. A system that
 /// has not finished by then is used as it is.
-const DERIVE_SETTLE: Duration = Duration::from_mins(5);
+const BOOT_END_TIMEOUT: Duration = Duration::from_mins(5);
 /// Lines of both streams shown with a failure.
 const TAIL_LINES: usize = 20;
 /// Bytes of each stream that an error carries.
@@ -30,23 +30,23 @@ const LINE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 16 * 1024;
 
 /// Waits for the end of the boot.
-pub(super) async fn settle(vm: &Vm) -> Result<()> {
+pub(super) async fn wait_for_boot(vm: &Vm) -> Result<()> {
     let script = "systemctl is-system-running --wait";
-    crate::ssh::settle(vm.session(), script, DERIVE_SETTLE).await
+    crate::ssh::settle(vm.session(), script, BOOT_END_TIMEOUT).await
 }
 
 /// The state of /boot, as text. If two texts are equal, /boot has not changed in between.
-pub(super) async fn boot_files(vm: &Vm) -> Result<String> {
+pub(super) async fn boot_checksum(vm: &Vm) -> Result<String> {
     as_root(vm, BOOT_FILES).await
 }
 
 /// Removes the VM's identity from its disk and flushes all writes.
-pub(super) async fn forget(vm: &Vm) -> Result<()> {
+pub(super) async fn remove_identity(vm: &Vm) -> Result<()> {
     as_root(vm, FORGET).await.map(drop)
 }
 
-/// Undoes [`forget`] in the running VM.
-pub(super) async fn remember(vm: &Vm) -> Result<()> {
+/// Undoes [`remove_identity`] in the running VM.
+pub(super) async fn restore_identity(vm: &Vm) -> Result<()> {
     as_root(vm, REMEMBER).await.map(drop)
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn run(
     }
     let mut child = command.spawn().await?;
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let last = LastLines { lines: Mutex::default(), progress };
+    let last = OutputTail { lines: Mutex::default(), progress };
     let (status, stdout, stderr) =
         tokio::join!(child.wait(), last.follow(stdout), last.follow(stderr));
     let (status, stdout, stderr) = (status?, stdout?, stderr?);
@@ -108,12 +108,12 @@ pub(super) async fn run(
 }
 
 /// The last lines of both streams, in the order of their arrival.
-struct LastLines<'a> {
+struct OutputTail<'a> {
     lines: Mutex<VecDeque<String>>,
     progress: &'a ProgressSink,
 }
 
-impl LastLines<'_> {
+impl OutputTail<'_> {
     /// Reports each line of a stream. Returns the last `TAIL_BYTES` of the stream.
     async fn follow(&self, stream: Option<impl AsyncRead + Unpin>) -> Result<Vec<u8>> {
         let (mut end, mut line) = (Vec::new(), Vec::new());
@@ -128,7 +128,7 @@ impl LastLines<'_> {
             end.drain(..end.len().saturating_sub(TAIL_BYTES));
             for byte in bytes {
                 if *byte == b'\n' || line.len() >= LINE_BYTES {
-                    self.tell(&std::mem::take(&mut line));
+                    self.report_line(&std::mem::take(&mut line));
                 }
                 if *byte != b'\n' {
                     line.push(*byte);
@@ -136,14 +136,14 @@ impl LastLines<'_> {
             }
             if length == 0 {
                 if !line.is_empty() {
-                    self.tell(&line);
+                    self.report_line(&line);
                 }
                 return Ok(end);
             }
         }
     }
 
-    fn tell(&self, line: &[u8]) {
+    fn report_line(&self, line: &[u8]) {
         // If a line was redrawn by carriage returns, only its last state counts.
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         let line = line.rsplit(|byte| *byte == b'\r').next().unwrap_or_default();
@@ -172,7 +172,7 @@ mod tests {
                 sink.lock().unwrap().push(line);
             }
         });
-        let last = LastLines { lines: Mutex::default(), progress: &progress };
+        let last = OutputTail { lines: Mutex::default(), progress: &progress };
         let end = last.follow(Some(stream)).await.unwrap();
         let told = told.lock().unwrap().clone();
         (told, end)

@@ -19,7 +19,7 @@ const GENERATION: &[u8] = b"1";
 const BLOCK_BYTES: usize = 1 << 20;
 
 /// The key below all steps, for an image's content on a disk of the given size.
-pub(super) fn root(image_digest: &str, arch: Arch, disk_gib: u32) -> String {
+pub(super) fn root_key(image_digest: &str, arch: Arch, disk_gib: u32) -> String {
     let mut hash = Sha256::new();
     for part in [GENERATION, image_digest.as_bytes(), arch.as_str().as_bytes()] {
         add(&mut hash, part);
@@ -29,7 +29,7 @@ pub(super) fn root(image_digest: &str, arch: Arch, disk_gib: u32) -> String {
 }
 
 /// The key of a step that comes after the step with the key `parent`. Reads the files that the step copies.
-pub(super) fn of_step(parent: &str, step: &DeriveStep) -> Result<String> {
+pub(super) fn step_key(parent: &str, step: &DeriveStep) -> Result<String> {
     let mut hash = Sha256::new();
     add(&mut hash, parent.as_bytes());
     match step {
@@ -70,7 +70,7 @@ fn add_source(hash: &mut Sha256, path: &Path) -> Result<()> {
         return add_tree(hash, path);
     }
     if !metadata.is_file() {
-        return Err(special(path));
+        return Err(special_file_error(path));
     }
     add_file(hash, path)
 }
@@ -97,7 +97,7 @@ fn add_tree(hash: &mut Sha256, dir: &Path) -> Result<()> {
         } else if metadata.is_file() {
             add_file(hash, &path)?;
         } else {
-            return Err(special(&path));
+            return Err(special_file_error(&path));
         }
     }
     add(hash, b"end");
@@ -123,7 +123,7 @@ fn add_file(hash: &mut Sha256, path: &Path) -> Result<()> {
     Ok(())
 }
 
-fn special(path: &Path) -> Error {
+fn special_file_error(path: &Path) -> Error {
     Error::new(
         ErrorKind::InvalidPath,
         format!(
@@ -145,17 +145,17 @@ mod tests {
     }
 
     fn key(parent: &str, step: &DeriveStep) -> String {
-        of_step(parent, step).unwrap()
+        step_key(parent, step).unwrap()
     }
 
     #[test]
     fn a_key_changes_with_all_that_shapes_the_layer() {
-        let first = root("a", Arch::X86_64, 20);
-        assert_eq!(first, root("a", Arch::X86_64, 20));
+        let first = root_key("a", Arch::X86_64, 20);
+        assert_eq!(first, root_key("a", Arch::X86_64, 20));
         let others = [
-            root("b", Arch::X86_64, 20),
-            root("a", Arch::Aarch64, 20),
-            root("a", Arch::X86_64, 21),
+            root_key("b", Arch::X86_64, 20),
+            root_key("a", Arch::Aarch64, 20),
+            root_key("a", Arch::X86_64, 21),
         ];
         assert!(!others.contains(&first));
         let step = key(&first, &run("true"));
@@ -220,7 +220,7 @@ mod tests {
     fn what_cannot_be_copied_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
         let copy = |host: &Path| {
-            of_step("p", &DeriveStep::Copy { host: host.to_owned(), guest: "/x".to_owned() })
+            step_key("p", &DeriveStep::Copy { host: host.to_owned(), guest: "/x".to_owned() })
         };
         let absent = copy(&dir.path().join("absent")).unwrap_err();
         assert_eq!(absent.kind(), ErrorKind::InvalidPath);

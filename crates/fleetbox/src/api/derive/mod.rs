@@ -21,7 +21,7 @@ use crate::model::machine::Backend;
 use crate::model::spec::{Arch, VmSpec};
 
 #[cfg(feature = "unstable-fuzz")]
-pub(crate) use self::recipe::of_text as recipe_of_text;
+pub(crate) use self::recipe::parse_text as recipe_of_text;
 
 /// A recipe that derives one image from another in a series of steps, like a Dockerfile.
 ///
@@ -246,7 +246,7 @@ impl ImageRecipe {
     }
 
     /// Adds to an error where the step with that number is written. 0 is `from`.
-    fn at_step(&self, number: usize, error: Error) -> Error {
+    fn locate_error(&self, number: usize, error: Error) -> Error {
         match self
             .recipe
             .as_ref()
@@ -260,14 +260,14 @@ impl ImageRecipe {
     }
 
     /// Refuses a wrong description before any work.
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         let bad =
             |what: String, hint: &str| Err(Error::new(ErrorKind::InvalidSpec, what).hint(hint));
         VmSpec { disk_gib: self.disk_gib.unwrap_or(1), ..self.spec.clone() }.check()?;
 
         self.egress.as_ref().map(crate::model::policy::CheckedEgress::try_from).transpose()?;
         if self.steps.is_empty() {
-            return Err(self.at_step(
+            return Err(self.locate_error(
                 0,
                 Error::refused("the image has no steps", "add one with `run` or `copy`"),
             ));

@@ -21,12 +21,12 @@ pub(super) struct RecipeLines {
 }
 
 pub(super) fn read(path: &Path) -> Result<ImageRecipe> {
-    of_text(&UserFile { path, what: "image file", bytes_max: BYTES_MAX }.text()?, path)
+    parse_text(&UserFile { path, what: "image file", bytes_max: BYTES_MAX }.text()?, path)
 }
 
 /// The image that the text of the file at `path` describes.
-pub(crate) fn of_text(text: &str, path: &Path) -> Result<ImageRecipe> {
-    parse(&crate::base::text::unix(text), path).map_err(|RecipeMistake { line, what, hint }| {
+pub(crate) fn parse_text(text: &str, path: &Path) -> Result<ImageRecipe> {
+    parse(&crate::base::text::unix(text), path).map_err(|RecipeError { line, what, hint }| {
         Error::new(
             ErrorKind::InvalidSpec,
             format!("cannot read line {line} of the image file {}", path.display()),
@@ -38,25 +38,25 @@ pub(crate) fn of_text(text: &str, path: &Path) -> Result<ImageRecipe> {
 
 /// A mistake in a recipe, and its fix.
 #[derive(Debug)]
-struct RecipeMistake {
+struct RecipeError {
     line: usize,
     what: String,
     hint: &'static str,
 }
 
-const HINT_WORDS: &str = "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
+const SYNTAX_HINT: &str = "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
 
-fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeMistake> {
+fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeError> {
     let dir = path.parent().unwrap_or(Path::new(""));
     let (mut image, mut lines) = (None, Vec::new());
     for (line, text) in logical_lines(text)? {
-        let wrong = |(what, hint): (String, &'static str)| RecipeMistake { line, what, hint };
+        let wrong = |(what, hint): (String, &'static str)| RecipeError { line, what, hint };
         let text = text.trim();
         let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
         let rest = rest.trim();
         lines.extend((word != "env").then_some(line));
         image = Some(match (word, image.take()) {
-            ("from", None) => from(rest).map_err(wrong)?,
+            ("from", None) => parse_from(rest).map_err(wrong)?,
             ("from", Some(_)) => {
                 return Err(wrong((
                     "a second `from`".to_owned(),
@@ -69,36 +69,36 @@ fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeMistake> {
                     "begin with `from debian-12`",
                 )));
             }
-            ("run", Some(image)) => run(image, rest).map_err(wrong)?,
-            ("copy", Some(image)) => copy(image, rest, dir).map_err(wrong)?,
-            ("env", Some(image)) => env(image, rest).map_err(wrong)?,
-            _ => return Err(wrong(unknown(word))),
+            ("run", Some(image)) => parse_run(image, rest).map_err(wrong)?,
+            ("copy", Some(image)) => parse_copy(image, rest, dir).map_err(wrong)?,
+            ("env", Some(image)) => parse_env(image, rest).map_err(wrong)?,
+            _ => return Err(wrong(unknown_keyword(word))),
         });
     }
     let line = text.lines().count().max(1);
     let what = "there is no `from`".to_owned();
-    let image = image.ok_or(RecipeMistake { line, what, hint: "begin with `from debian-12`" })?;
+    let image = image.ok_or(RecipeError { line, what, hint: "begin with `from debian-12`" })?;
     Ok(ImageRecipe { recipe: Some(RecipeLines { path: path.to_owned(), lines }), ..image })
 }
 
 /// An image, or the mistake in a line and its fix.
 type ParsedLine = Result<ImageRecipe, (String, &'static str)>;
 
-fn from(rest: &str) -> ParsedLine {
+fn parse_from(rest: &str) -> ParsedLine {
     if rest.is_empty() || rest.contains(char::is_whitespace) {
         return Err(("`from` takes one image".to_owned(), "write `from debian-12`"));
     }
     Ok(ImageRecipe::from(rest))
 }
 
-fn run(image: ImageRecipe, rest: &str) -> ParsedLine {
+fn parse_run(image: ImageRecipe, rest: &str) -> ParsedLine {
     if rest.is_empty() {
-        return Err(("`run` requires a shell command".to_owned(), HINT_WORDS));
+        return Err(("`run` requires a shell command".to_owned(), SYNTAX_HINT));
     }
     Ok(image.run(rest))
 }
 
-fn env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
+fn parse_env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
     // A pair also costs memory besides its text.
     let size = |image: &ImageRecipe| {
         image.exports.len()
@@ -110,20 +110,20 @@ fn env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
             "copy a file instead",
         ));
     }
-    match variables::read(rest).map_err(|what| (format!("`env` {what}"), variables::HINT))? {
+    match variables::parse(rest).map_err(|what| (format!("`env` {what}"), variables::HINT))? {
         variables::EnvLine::Plain(name, value) => return Ok(image.env(name, value)),
         variables::EnvLine::Export(command) => image.exports.push_str(&command),
     }
     Ok(image)
 }
 
-fn copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
-    match &words(rest)
+fn parse_copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
+    match &split_words(rest)
         .ok_or(("`copy` has a quote that is not closed".to_owned(), "add the closing quote"))?[..]
     {
         [host, guest] if guest.starts_with('/') => Ok(image.copy(dir.join(host), guest)),
         [_, guest] => Err((
-            format!("the guest path {} is not absolute", shown(guest)),
+            format!("the guest path {} is not absolute", excerpt(guest)),
             "use an absolute guest path, such as /opt/data",
         )),
         _ => Err((
@@ -133,25 +133,25 @@ fn copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
     }
 }
 
-fn unknown(word: &str) -> (String, &'static str) {
+fn unknown_keyword(word: &str) -> (String, &'static str) {
     let hint = match &*word.to_ascii_lowercase() {
         "from" | "run" | "copy" | "env" => "write it in lowercase letters",
-        _ => HINT_WORDS,
+        _ => SYNTAX_HINT,
     };
-    (format!("\"{}\" is not a keyword in image files", shown(word)), hint)
+    (format!("\"{}\" is not a keyword in image files", excerpt(word)), hint)
 }
 
 /// The logical lines, each with the number of its first line: a line that ends in `\` continues on the next one.
 /// Comments and empty lines are skipped, also inside a continued line.
-fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeMistake> {
+fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeError> {
     let mut lines = Vec::new();
     let mut open: Option<(usize, String)> = None;
     for (text, number) in text.lines().zip(1..) {
         let trimmed = text.trim();
         // A comment would hide the line after a lone CR.
         if trimmed.contains('\0') || trimmed.starts_with('#') && trimmed.contains('\r') {
-            let what = format!("\"{}\" has a control character", shown(trimmed));
-            return Err(RecipeMistake {
+            let what = format!("\"{}\" has a control character", excerpt(trimmed));
+            return Err(RecipeError {
                 line: number,
                 what,
                 hint: "save the file as UTF-8 with consistent line endings",
@@ -163,9 +163,9 @@ fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeMistake> {
         if lines.len() == LINES_MAX {
             let what = format!(
                 "the file is too large at \"{}\": the limit is {LINES_MAX} instructions",
-                shown(trimmed)
+                excerpt(trimmed)
             );
-            return Err(RecipeMistake { line: number, what, hint: "join commands with &&" });
+            return Err(RecipeError { line: number, what, hint: "join commands with &&" });
         }
         let (begun, mut whole) = open.take().unwrap_or((number, String::new()));
         if let Some(more) = text.trim_end().strip_suffix('\\') {
@@ -178,7 +178,7 @@ fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeMistake> {
     }
     match open {
         None => Ok(lines),
-        Some((line, _)) => Err(RecipeMistake {
+        Some((line, _)) => Err(RecipeError {
             line,
             what: "the line ends in `\\` and no line follows".to_owned(),
             hint: "complete the line, or remove the `\\`",
@@ -187,7 +187,7 @@ fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeMistake> {
 }
 
 /// The words, separated by white space or in quotes; `None` if a quote is not closed.
-fn words(text: &str) -> Option<Vec<String>> {
+fn split_words(text: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for c in text.chars() {
         if quote == Some(c) {
@@ -205,7 +205,7 @@ fn words(text: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(words)
 }
 
-fn shown(word: &str) -> String {
+fn excerpt(word: &str) -> String {
     word.chars().take(60).collect::<String>().escape_debug().to_string()
 }
 
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn a_recipe_is_the_same_however_it_was_saved() {
         let text = include_str!("../../../tests/cases/env.recipe");
-        let steps = |text: &str| of_text(text, Path::new("")).unwrap().steps;
+        let steps = |text: &str| parse_text(text, Path::new("")).unwrap().steps;
         for saved in crate::base::text::as_people_save(text) {
             assert_eq!(steps(&saved), steps(text), "{saved:?}");
         }

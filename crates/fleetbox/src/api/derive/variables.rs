@@ -13,14 +13,14 @@ pub(super) enum EnvLine<'a> {
 }
 
 /// Reads what follows `env`. The error reads on after that word.
-pub(super) fn read(text: &str) -> Result<EnvLine<'_>, String> {
-    let (name, value) = pair(text).ok_or("takes NAME=VALUE")?;
-    let pairs = words(text, true)
-        .ok()
-        .filter(|words| words.len() > 1 && words.iter().all(|word| pair(word).is_some()));
+pub(super) fn parse(text: &str) -> Result<EnvLine<'_>, String> {
+    let (name, value) = split_assignment(text).ok_or("takes NAME=VALUE")?;
+    let pairs = escaped_words(text, true).ok().filter(|words| {
+        words.len() > 1 && words.iter().all(|word| split_assignment(word).is_some())
+    });
     let pairs = match pairs {
         Some(pairs) => pairs,
-        None if value.contains('$') => words(text, false)?,
+        None if value.contains('$') => escaped_words(text, false)?,
         None => {
             let inner = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
             return Ok(EnvLine::Plain(name, inner('"').or_else(|| inner('\'')).unwrap_or(value)));
@@ -29,12 +29,12 @@ pub(super) fn read(text: &str) -> Result<EnvLine<'_>, String> {
     Ok(EnvLine::Export(format!("export \"{}\"; ", pairs.join("\" \""))))
 }
 
-fn pair(text: &str) -> Option<(&str, &str)> {
+fn split_assignment(text: &str) -> Option<(&str, &str)> {
     text.split_once('=').filter(|(name, _)| is_variable(name.as_bytes()))
 }
 
 /// The words as a shell reads them between double quotes. Unless it `splits`, white space is part of the only word.
-fn words(text: &str, splits: bool) -> Result<Vec<String>, String> {
+fn escaped_words(text: &str, splits: bool) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quote, mut chars) =
         (Vec::new(), String::new(), None, text.chars());
     let literal = |c: char| "\"$`\\".contains(c).then_some('\\').into_iter().chain([c]);
@@ -53,7 +53,7 @@ fn words(text: &str, splits: bool) -> Result<Vec<String>, String> {
             (None | Some('"'), '$')
                 if rest.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_' || c == '{') =>
             {
-                let (inner, after) = reference(rest)?;
+                let (inner, after) = split_reference(rest)?;
                 word.extend(["${", inner, "}"]);
                 chars = after.chars();
             }
@@ -67,7 +67,7 @@ fn words(text: &str, splits: bool) -> Result<Vec<String>, String> {
 }
 
 /// Splits the text after a `$` into what belongs between braces, and the rest.
-fn reference(text: &str) -> Result<(&str, &str), String> {
+fn split_reference(text: &str) -> Result<(&str, &str), String> {
     let name_end = |text: &str| {
         text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len())
     };
@@ -102,7 +102,7 @@ mod tests {
             let mut shell = std::process::Command::new("/bin/sh");
             shell.env_clear().env("OLD", "o d").arg("-c");
             let print = r#"printf '%s|%s' "$A" "$B""#;
-            match read(text).unwrap() {
+            match parse(text).unwrap() {
                 EnvLine::Plain(name, value) => shell.env(name, value).arg(print),
                 EnvLine::Export(command) => shell.arg(command + print),
             };

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::sections::{self, Section};
 use crate::model::given_code::{GivenCode, GivenKernel, GivenModule, build_ids};
 
-const AT_BOOT: &str = "/run/fleetbox-modules/at-boot";
+const AT_BOOT_SECTION: &str = "/run/fleetbox-modules/at-boot";
 /// `TAINT_OOT_MODULE`.
 const TAINT_OUT_OF_TREE: u64 = 1 << 12;
 const NAMES_MAX: usize = 10_000;
 /// The end of each finding about an outdated build.
-pub(super) const RESTART: &str = "stop the VM and start it again to load the new build";
+pub(super) const RESTART_HINT: &str = "stop the VM and start it again to load the new build";
 
 /// What a guest's logs and files reveal about the code that it runs.
 #[derive(Default)]
@@ -72,14 +72,14 @@ impl RunningCode {
     }
 
     /// Whether a module of that name is loaded, and nothing shows that it is another build.
-    fn has(&self, name: &str, id: Option<&String>) -> bool {
+    fn has_build(&self, name: &str, id: Option<&String>) -> bool {
         // Without `CONFIG_KALLSYMS`, no module shows its ID.
         let hides_ids = self.modules.values().all(Option::is_none);
         self.modules.get(name).is_some_and(|loaded| hides_ids || loaded.as_ref() == id)
     }
 
     fn has_given(&self, module: &GivenModule) -> bool {
-        self.has(&module.build.name, module.build.id.as_ref())
+        self.has_build(&module.build.name, module.build.id.as_ref())
     }
 
     /// Describes the loaded module of the same name, if it is none of the caller's builds.
@@ -91,7 +91,7 @@ impl RunningCode {
         }
         let stock = module.stock.as_ref().filter(|stock| stock.build_id == *id);
         let place = stock.map_or_else(|| format!("another build of {name}"), |it| it.place.clone());
-        Some(format!("{place} ({})", describe(id.as_ref())))
+        Some(format!("{place} ({})", describe_id(id.as_ref())))
     }
 }
 
@@ -118,7 +118,7 @@ fn accepted_modules(sections: &[Section<'_>]) -> Option<BTreeSet<String>> {
     Some(names.into_iter().take(NAMES_MAX).map(str::to_owned).collect())
 }
 
-fn describe(id: Option<&String>) -> String {
+fn describe_id(id: Option<&String>) -> String {
     id.map_or_else(|| "no build ID".to_owned(), |id| format!("build ID {id:.12}"))
 }
 
@@ -140,7 +140,7 @@ impl BuildEvidence {
     }
 
     pub(super) fn note_answer(&mut self, sections: &[Section<'_>], taint: u64, has_rebooted: bool) {
-        let boot_start = sections.iter().position(|section| section.name == AT_BOOT);
+        let boot_start = sections.iter().position(|section| section.name == AT_BOOT_SECTION);
         let (now, at_boot) = sections.split_at(boot_start.unwrap_or(sections.len()));
         self.now = Some(RunningCode::parse(now));
         self.at_boot = RunningCode::parse(at_boot);
@@ -173,7 +173,8 @@ impl BuildEvidence {
     fn compare_kernel(&self, kernel: &GivenKernel, verdict: &mut BuildVerdict) {
         let Some(now) = &self.now else { return };
         let path = kernel.path.display();
-        let running = format!("Linux {:.100} ({})", now.release, describe(now.kernel_id.as_ref()));
+        let running =
+            format!("Linux {:.100} ({})", now.release, describe_id(now.kernel_id.as_ref()));
         let is_given = match &now.kernel_id {
             Some(id) if !kernel.build_ids.is_empty() => kernel.build_ids.contains(id),
             _ => kernel.release.is_empty() || kernel.release == now.release,
@@ -181,7 +182,7 @@ impl BuildEvidence {
         if !is_given {
             verdict.wrong.push(format!("{running} runs instead of {path} ({})", kernel.release));
         } else if kernel.is_rebuilt {
-            verdict.outdated.push(format!("{running} is older than {path}; {RESTART}"));
+            verdict.outdated.push(format!("{running} is older than {path}; {RESTART_HINT}"));
         }
     }
 
@@ -215,8 +216,8 @@ impl BuildEvidence {
         };
         let has_run = now.has_given(module) || self.at_boot.has_given(module) || was_unloaded;
         let rebuilt = module.rebuilt.as_ref();
-        let runs_rebuilt =
-            other_now.is_some() && rebuilt.is_some_and(|it| now.has(&it.name, it.id.as_ref()));
+        let runs_rebuilt = other_now.is_some()
+            && rebuilt.is_some_and(|it| now.has_build(&it.name, it.id.as_ref()));
         verdict.has_added_modules |= module.is_added;
         verdict.has_loaded_one |= module.is_added && (has_run || runs_rebuilt);
         if runs_rebuilt {
@@ -224,13 +225,13 @@ impl BuildEvidence {
         }
 
         let ours =
-            format!("{} ({})", path.display(), describe(rebuilt.unwrap_or(build).id.as_ref()));
+            format!("{} ({})", path.display(), describe_id(rebuilt.unwrap_or(build).id.as_ref()));
         if has_run {
             if rebuilt.is_some() {
-                let old = describe(build.id.as_ref());
+                let old = describe_id(build.id.as_ref());
                 verdict
                     .outdated
-                    .push(format!("{} ({old}) is older than {ours}; {RESTART}", build.name));
+                    .push(format!("{} ({old}) is older than {ours}; {RESTART_HINT}", build.name));
             }
         } else if let Some(other) = other_at_boot {
             verdict.wrong.push(format!("the boot loaded {other} instead of {ours}"));
@@ -306,7 +307,7 @@ mod tests {
             let accepted = if events.contains("accepted") { "acme O\n" } else { "other\n" };
             let trace = if events.contains("traced") { "accepted" } else { "nothing" };
             let text = format!(
-                "0\n==> {trace} <==\n{accepted}==> files <==\n{read}{}\n==> {AT_BOOT} <==\n{}",
+                "0\n==> {trace} <==\n{accepted}==> files <==\n{read}{}\n==> {AT_BOOT_SECTION} <==\n{}",
                 answer(kernel, now),
                 answer(kernel, at_boot)
             );

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use regex_lite::Regex;
 
-use super::builds::RESTART;
+use super::builds::RESTART_HINT;
 use super::console::{self, ConsolePosition};
 use super::guest::GuestPosition;
 use super::reports::TRACE_BYTES_MAX;
 use super::scan::HealthScan;
-use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
+use super::{ANSWER_TIMEOUT, Ailment, Finding, HealthMark};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::api::vm::watcher::LogWatcher;
@@ -23,7 +23,7 @@ use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::console::harmless;
 
 /// How long a guest may take to answer when its silence would not be a failure.
-const BRIEF_ANSWER: Duration = Duration::from_secs(20);
+const BRIEF_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const FINDINGS_SHOWN: usize = 20;
 const TRACES_SHOWN: usize = 3;
 
@@ -84,12 +84,12 @@ pub struct HealthCheck {
     allowed: AllowedHealth,
     /// Findings from logs that are gone by now, or that precede the mark.
     saved: Mutex<Vec<Finding>>,
-    modules: Mutex<ModuleUse>,
+    own_code: Mutex<OwnCodeState>,
 }
 
 /// What the scans so far have shown of the caller's kernel and modules.
 #[derive(Default)]
-struct ModuleUse {
+struct OwnCodeState {
     has_added: bool,
     /// This outlasts a reboot.
     has_loaded_one: bool,
@@ -108,7 +108,7 @@ impl HealthCheck {
             mark,
             allowed: allowed.clone(),
             saved: Mutex::default(),
-            modules: Mutex::default(),
+            own_code: Mutex::default(),
         }
     }
 
@@ -119,7 +119,7 @@ impl HealthCheck {
 
     /// The same for a VM that has only just started, which is quicker if it is a fork.
     pub(crate) async fn of_new_vm(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
-        Ok(Self::new(vm, vm.mark(true).await?, allowed))
+        Ok(Self::new(vm, vm.take_health_mark(true).await?, allowed))
     }
 
     /// Watches only the kernel, including the oopses and bugs of its boot. This runs no command in the guest yet.
@@ -142,7 +142,7 @@ impl HealthCheck {
         if self.vm.record().spec.has_own_kernel_code() {
             let boot = Self::of_whole_console(&self.vm, &self.allowed);
             let mut findings = boot.findings().await?;
-            self.modules = boot.modules;
+            self.own_code = boot.own_code;
             findings.retain(|it| it.ailment == Ailment::Panic || it.counts_during_boot());
             *unpoisoned(&self.saved) = findings;
         }
@@ -164,15 +164,15 @@ impl HealthCheck {
     /// run then, because `modprobe` would wait for that module for ever.
     pub fn crash_at_boot(&self) -> Option<String> {
         let findings = self.allowed.unexpected(&unpoisoned(&self.saved));
-        let has_crashed =
-            unpoisoned(&self.modules).is_loading && findings.iter().any(Finding::is_kernel_failure);
+        let has_crashed = unpoisoned(&self.own_code).is_loading
+            && findings.iter().any(Finding::is_kernel_failure);
         has_crashed
             .then(|| format!("a module crashed during the boot:\n{}", health_report(&findings)))
     }
 
     /// The warnings of the last scan about the builds that run.
     pub fn build_warnings(&self) -> Vec<String> {
-        let modules = unpoisoned(&self.modules);
+        let modules = unpoisoned(&self.own_code);
         let lines = modules.warnings.iter().map(|it| format!("{}: {it}", self.vm.label()));
         let unexpected = lines.filter(|line| !self.allowed.matches(line));
         unexpected.take(FINDINGS_SHOWN).map(|line| harmless(line.as_bytes())).collect()
@@ -180,10 +180,10 @@ impl HealthCheck {
 
     /// Says so if the scans have seen none of these VMs load a module that the caller has added.
     pub fn unused_modules<'a>(checks: impl Iterator<Item = &'a Self> + Clone) -> Option<String> {
-        if checks.clone().any(|check| unpoisoned(&check.modules).has_loaded_one) {
+        if checks.clone().any(|check| unpoisoned(&check.own_code).has_loaded_one) {
             return None;
         }
-        let check = checks.into_iter().find(|check| unpoisoned(&check.modules).has_added)?;
+        let check = checks.into_iter().find(|check| unpoisoned(&check.own_code).has_added)?;
         let source = check.vm.record().spec.modules()?.display();
         let message = format!("no module from {source} was ever loaded; load one with modprobe");
         (!check.allowed.matches(&message)).then_some(message)
@@ -198,12 +198,12 @@ impl HealthCheck {
 
     /// All findings so far, including the allowed ones.
     pub async fn findings(&self) -> Result<Vec<Finding>> {
-        self.findings_within(HEALTH_ANSWER).await
+        self.findings_within(ANSWER_TIMEOUT).await
     }
 
     /// The same without a long wait, for when the verdict does not depend on the guest's answer.
     pub async fn findings_at_hand(&self) -> Result<Vec<Finding>> {
-        self.findings_within(BRIEF_ANSWER).await
+        self.findings_within(BRIEF_ANSWER_TIMEOUT).await
     }
 
     async fn findings_within(&self, patience: Duration) -> Result<Vec<Finding>> {
@@ -221,13 +221,13 @@ impl HealthCheck {
 
     /// Once a boot has ended, only its console is left, and a quiet one does not show a WARNING.
     async fn notice_lost_log(&self, scan: &mut HealthScan) -> Result<()> {
-        let quiet_boot = unpoisoned(&self.modules).quiet_boot.clone();
+        let quiet_boot = unpoisoned(&self.own_code).quiet_boot.clone();
         let has_ended = match (quiet_boot, &scan.boot) {
             (None, _) => false,
             (Some(id), Some(now)) => id != now.id,
             (Some(_), None) => self.vm.state().await? == State::Stopped,
         };
-        let mut modules = unpoisoned(&self.modules);
+        let mut modules = unpoisoned(&self.own_code);
         if has_ended {
             let text = "a boot with a quiet console has ended, so its reports are lost; raise the console's log level to 5";
             scan.report(Ailment::KernelReport, text);
@@ -241,7 +241,7 @@ impl HealthCheck {
 
     async fn compare_builds(&self, scan: &mut HealthScan) -> Result<()> {
         if scan.boot.is_none() {
-            for problem in &unpoisoned(&self.modules).outdated {
+            for problem in &unpoisoned(&self.own_code).outdated {
                 scan.report(Ailment::WrongBuild, problem);
             }
         }
@@ -254,7 +254,7 @@ impl HealthCheck {
             _ if scan.boot.is_none() || spec.kernel.file.is_none() => return Ok(()),
             _ => {
                 let warning = "its kernel and modules are not verified, because an earlier release has read them";
-                unpoisoned(&self.modules).warnings = vec![warning.to_owned()];
+                unpoisoned(&self.own_code).warnings = vec![warning.to_owned()];
                 return Ok(());
             }
         };
@@ -266,7 +266,7 @@ impl HealthCheck {
         for problem in verdict.wrong.iter().chain(&verdict.outdated) {
             scan.report(Ailment::WrongBuild, problem);
         }
-        let mut modules = unpoisoned(&self.modules);
+        let mut modules = unpoisoned(&self.own_code);
         modules.has_added = verdict.has_added_modules;
         modules.has_loaded_one |= verdict.has_loaded_one;
         modules.is_loading = scan.builds.is_loading_module();
@@ -283,10 +283,10 @@ impl LogWatcher for HealthCheck {
                     // Tests stop and revert guests that they have broken on purpose.
                     findings.retain(|finding| finding.ailment != Ailment::Unreadable);
                     // A test may rebuild its kernel, and then restart the VM for that very reason.
-                    let outdated = findings.extract_if(.., |it| it.line.ends_with(RESTART));
+                    let outdated = findings.extract_if(.., |it| it.line.ends_with(RESTART_HINT));
                     let outdated: Vec<_> = outdated.map(|finding| finding.line).collect();
                     *unpoisoned(&self.saved) = findings;
-                    let mut modules = unpoisoned(&self.modules);
+                    let mut modules = unpoisoned(&self.own_code);
                     modules.outdated = outdated;
                     modules.quiet_boot = None;
                 }

@@ -11,9 +11,9 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::untrusted::console::{LineCutter, UNEXPECTED_RESET};
 use crate::model::request::LogKind;
 
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// The holder keeps no more than this, and a guest must not keep the reader busy forever.
-const PIECES_MAX: usize = 64;
+const CHUNKS_MAX: usize = 64;
 /// The holder punches a hole into the beginning of a console that grows too large.
 const HOLE: [u8; 4096] = [0; 4096];
 
@@ -48,21 +48,21 @@ pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> R
     let start = if has_restarted { marked.earlier_bytes } else { 0 };
     let offset = start.saturating_add(marked.current_bytes);
     if marked.includes_boot {
-        scan.begin(LineSource::BootLog, None);
+        scan.begin_source(LineSource::BootLog, None);
         read_log(vm, log, start..offset, scan).await?;
     }
-    scan.begin(LineSource::Console, mark.guest.booted);
+    scan.begin_source(LineSource::Console, mark.guest.booted);
     let end = read_log(vm, log, offset..u64::MAX, scan).await?;
     if !has_restarted {
         return Ok(end);
     }
-    scan.begin(LineSource::Console, None);
+    scan.begin_source(LineSource::Console, None);
     read_log(vm, LogKind::Console, 0..u64::MAX, scan).await
 }
 
 /// Looks only for the holder's report of a reset, in what the console has got since `offset`.
 pub(super) async fn find_reset(vm: &Vm, mut offset: u64, scan: &mut HealthScan) -> Result<()> {
-    let bytes = vm.log(LogKind::Console, &mut offset, PIECE_BYTES).await?;
+    let bytes = vm.log(LogKind::Console, &mut offset, CHUNK_BYTES).await?;
     if memchr::memmem::find(&bytes, UNEXPECTED_RESET.as_bytes()).is_some() {
         scan.report(Ailment::UnexpectedReset, UNEXPECTED_RESET);
     }
@@ -74,15 +74,15 @@ async fn read_log(vm: &Vm, log: LogKind, range: Range<u64>, scan: &mut HealthSca
     const TOO_LONG: &str = "the console output is too long to be checked in full";
     let mut lines = LineCutter::default();
     let mut offset = range.start;
-    for _ in 0..PIECES_MAX {
-        let wanted = PIECE_BYTES.min(range.end.saturating_sub(offset));
+    for _ in 0..CHUNKS_MAX {
+        let wanted = CHUNK_BYTES.min(range.end.saturating_sub(offset));
         let bytes = vm.log(log, &mut offset, wanted).await?;
         if bytes.starts_with(&HOLE) {
             scan.report(Ailment::Unreadable, TOO_LONG);
         }
-        lines.take(&bytes, |line| scan.look(line));
-        if (bytes.len() as u64) < PIECE_BYTES {
-            scan.look(&lines.unfinished());
+        lines.take(&bytes, |line| scan.scan_line(line));
+        if (bytes.len() as u64) < CHUNK_BYTES {
+            scan.scan_line(&lines.unfinished());
             return Ok(offset);
         }
     }

@@ -10,8 +10,8 @@ pub(crate) fn logs(data: &[u8]) {
     let new_scan = || HealthScan::new("fuzz", AllowedHealth::default());
     let mut console = new_scan();
     for line in String::from_utf8_lossy(data).lines() {
-        console.look(line);
-        if let Some((_, essence)) = signs::sign(line) {
+        console.scan_line(line);
+        if let Some((_, essence)) = signs::recognize(line) {
             assert!(line.contains(essence));
         }
     }
@@ -26,7 +26,7 @@ pub(crate) fn logs(data: &[u8]) {
 
 /// No earlier text may hide a later failure of the kernel, or make the report unsafe to print.
 fn check_end(mut scan: HealthScan) {
-    scan.look("[   99.000000] kernel BUG at mm/slub.c:1!");
+    scan.scan_line("[   99.000000] kernel BUG at mm/slub.c:1!");
     let findings = scan.findings();
     assert!(findings.iter().any(Finding::is_kernel_failure));
     assert!(findings.len() <= FINDINGS_MAX);

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::reports::seconds;
+use super::reports::parse_seconds;
 use super::scan::{CurrentBoot, HealthScan, LineSource};
-use super::{Ailment, Finding, HEALTH_ANSWER, hang, kmsg, sections, signs};
+use super::{ANSWER_TIMEOUT, Ailment, Finding, hang, kmsg, sections, signs};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
@@ -60,7 +60,7 @@ impl GuestPosition {
     }
 }
 
-fn script(vm: &Vm, script: Script) -> Command {
+fn health_command(vm: &Vm, script: Script) -> Command {
     let mut command = vm.script(script);
     command.for_fleetbox().prefer_agent().output_limit_bytes(LOG_BYTES_MAX);
     command
@@ -68,14 +68,14 @@ fn script(vm: &Vm, script: Script) -> Command {
 
 /// `is_new` allows the mark that the VM's snapshot has saved, for a VM that has only just started.
 pub(super) async fn position(vm: &Vm, is_new: bool) -> Result<GuestPosition> {
-    let mut command = script(vm, health::MARK);
+    let mut command = health_command(vm, health::MARK);
     // A fake guest has a stand-in for journalctl, but no journald.
     if !vm.is_able(|can| can.guest) {
         command.arg("journal");
     } else if is_new {
         command.arg("saved");
     }
-    let output = command.sudo().timeout(HEALTH_ANSWER).output().await?;
+    let output = command.sudo().timeout(ANSWER_TIMEOUT).output().await?;
     let text = output.stdout_text();
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
     let log = match value("journal ") {
@@ -84,8 +84,8 @@ pub(super) async fn position(vm: &Vm, is_new: bool) -> Result<GuestPosition> {
         None if value("boot ").is_none() => GuestPosition::at_journal_start(vm).log,
         None => LogPosition::KernelLog,
     };
-    let uptime = value("uptime ").and_then(seconds);
-    let uptime_now = value("now ").and_then(seconds).or(uptime);
+    let uptime = value("uptime ").and_then(parse_seconds);
+    let uptime_now = value("now ").and_then(parse_seconds).or(uptime);
     Ok(GuestPosition {
         booted: uptime_now.and_then(|uptime| SystemTime::now().checked_sub(uptime)),
         boot_id: value("boot ").unwrap_or_default().to_owned(),
@@ -134,7 +134,7 @@ pub(super) async fn read(
                     output.status
                 )));
             }
-            Err(e) if signs::is_panic(&e.line()) || !is_silence(e.kind()) => {
+            Err(e) if signs::is_panic(&e.line()) || !is_unreachable(e.kind()) => {
                 return Ok(Some(e.line()));
             }
             // This handle was closed, and another one has started the VM again.
@@ -152,22 +152,22 @@ pub(super) async fn read(
 
 fn log_command(vm: &Vm, since: &GuestPosition, scan: &HealthScan) -> Command {
     if let LogPosition::Journal(cursor) = &since.log {
-        let mut command = script(vm, health::JOURNAL);
-        command.args([&since.boot_id, cursor, &signs::selection(), JOURNAL_FILES]).sudo();
+        let mut command = health_command(vm, health::JOURNAL);
+        command.args([&since.boot_id, cursor, &signs::journal_pattern(), JOURNAL_FILES]).sudo();
         if vm.is_able(|can| can.guest) {
             command.arg(since.uptime.as_micros().to_string());
         }
         return command;
     }
-    let mut command = script(vm, health::KERNEL_LOG);
+    let mut command = health_command(vm, health::KERNEL_LOG);
     // A fork's console lacks the boot, and UBSAN leaves no taint. So the log of a user's kernel is always read.
-    let may_skip = !scan.has_mention && !vm.record().spec.has_own_kernel_code();
+    let may_skip = !scan.has_ambiguous_line && !vm.record().spec.has_own_kernel_code();
     command.arg(if may_skip { since.taint.to_string() } else { String::new() });
     command.arg(health::KERNEL_STATE.code());
     command
 }
 
-fn is_silence(kind: ErrorKind) -> bool {
+fn is_unreachable(kind: ErrorKind) -> bool {
     use ErrorKind as K;
     matches!(kind, K::NotRunning | K::Connect | K::ConnectionLost | K::TimedOut)
 }
@@ -180,25 +180,25 @@ pub(super) fn scan_answer(answer: &[u8], since: &GuestPosition, scan: &mut Healt
     let Some(taint) = journal.next().and_then(|line| line.parse::<u64>().ok()) else {
         return false;
     };
-    scan.begin(LineSource::Journal, Some(UNIX_EPOCH));
-    journal.for_each(|line| scan.look(line));
+    scan.begin_source(LineSource::Journal, Some(UNIX_EPOCH));
+    journal.for_each(|line| scan.scan_line(line));
 
     match &since.log {
-        LogPosition::Boot => scan.begin(LineSource::BootLog, None),
-        _ => scan.begin(LineSource::KernelLog, since.booted),
+        LogPosition::Boot => scan.begin_source(LineSource::BootLog, None),
+        _ => scan.begin_source(LineSource::KernelLog, since.booted),
     }
     let log = sections::text(&sections, "log");
     let marked = since.last_kernel_line.trim_end();
     let is_marked = |line: &str| !marked.is_empty() && line.trim_end() == marked;
     let old_lines = log.lines().position(is_marked).map_or(0, |at| at + 1);
     // A log that has wrapped may begin in the middle of a report, which must not count as an unknown one.
-    if old_lines == 0 && scan.has(|finding| finding.ailment.has_trace()) {
+    if old_lines == 0 && scan.any_finding(|finding| finding.ailment.has_trace()) {
         scan.expect_trace();
     }
     for record in log.lines().skip(old_lines) {
-        match kmsg::lines(record) {
-            Some(lines) => lines.iter().for_each(|line| scan.look(line)),
-            None => scan.look(record),
+        match kmsg::decode_record(record) {
+            Some(lines) => lines.iter().for_each(|line| scan.scan_line(line)),
+            None => scan.scan_line(record),
         }
     }
     let levels = sections::text(&sections, "/proc/sys/kernel/printk");

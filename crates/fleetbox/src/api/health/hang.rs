@@ -11,8 +11,8 @@ use crate::model::agent::{AgentState, Via};
 use crate::ssh::Command;
 use crate::ssh::channel::answer_within;
 
-const ANSWER: Duration = Duration::from_secs(30);
-const AGENT_ANSWER: Duration = Duration::from_secs(5);
+const STACKS_TIMEOUT: Duration = Duration::from_secs(30);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const STACKS_BYTES_MAX: u64 = 8 << 20;
 
 /// The kernel stacks of the guest's blocked tasks, and of the commands that a test has ended.
@@ -34,7 +34,7 @@ async fn stacks(vm: &Vm, mut command: Command) -> Result<String> {
     }
     command.sudo().prefer_agent().for_fleetbox().output_limit_bytes(STACKS_BYTES_MAX);
     // The command's own timeout would wait once more for a silent guest, to end the command.
-    match tokio::time::timeout(ANSWER, command.output()).await {
+    match tokio::time::timeout(STACKS_TIMEOUT, command.output()).await {
         Ok(output) => Ok(harmless(output?.stdout.trim_ascii())),
         Err(_) => Err(Error::new(ErrorKind::TimedOut, "the guest did not list its blocked tasks")),
     }
@@ -46,7 +46,7 @@ pub(super) async fn explain_silence(vm: &Vm) -> String {
     let mut ping = vm.command("true");
     ping.via(Via::Agent).sudo().for_fleetbox();
     let (agent_answer, connection) =
-        tokio::join!(answer_within(AGENT_ANSWER, ping.run()), vm.dial(SSH_PORT));
+        tokio::join!(answer_within(AGENT_TIMEOUT, ping.run()), vm.dial(SSH_PORT));
     match connection {
         _ if agent_answer.is_ok() => "its agent answers, so it is overloaded or reading its log is blocked".to_owned(),
         Ok(_) => "its kernel is alive and accepts connections, so it is overloaded or its processes are blocked".to_owned(),

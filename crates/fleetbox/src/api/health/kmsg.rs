@@ -4,7 +4,7 @@
 const RECORD_BYTES_MAX: usize = 8192;
 
 /// The lines of a record, as `dmesg --raw` prints them. `None` for any other text.
-pub(super) fn lines(record: &str) -> Option<Vec<String>> {
+pub(super) fn decode_record(record: &str) -> Option<Vec<String>> {
     let record = &record[..record.floor_char_boundary(RECORD_BYTES_MAX)];
     let (head, escaped) = record.split_once(';')?;
     let mut fields = head.split(',');
@@ -33,8 +33,8 @@ mod tests {
 
     #[test]
     fn a_record_becomes_the_lines_of_the_console() {
-        let decoded = lines(r"3,17,2000005,-,caller=T1;a; \xc3\xa4\x0a\x5cb").unwrap();
+        let decoded = decode_record(r"3,17,2000005,-,caller=T1;a; \xc3\xa4\x0a\x5cb").unwrap();
         assert_eq!(decoded, ["<3>[    2.000005] a; \u{e4}", r"<3>[    2.000005] \b"]);
-        assert_eq!(lines("<3>[ 1.0] a, b, 3; c"), None);
+        assert_eq!(decode_record("<3>[ 1.0] a, b, 3; c"), None);
     }
 }

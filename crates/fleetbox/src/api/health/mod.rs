@@ -32,7 +32,7 @@ use crate::base::error::Result;
 
 /// How long a guest may take to answer questions about its health. A healthy emulated guest answers in a second or two;
 /// a guest whose journal is flooded takes longer.
-const HEALTH_ANSWER: Duration = Duration::from_mins(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A problem in a guest, found by [`Vm::health`]. `Display` formats it on one line.
 ///
@@ -140,10 +140,10 @@ impl Vm {
     /// # }
     /// ```
     pub async fn health_mark(&self) -> Result<HealthMark> {
-        self.mark(false).await
+        self.take_health_mark(false).await
     }
 
-    async fn mark(&self, is_new: bool) -> Result<HealthMark> {
+    async fn take_health_mark(&self, is_new: bool) -> Result<HealthMark> {
         let at = SystemTime::now();
         let console = console::position(self).await?;
         let guest = guest::position(self, is_new).await?;
@@ -166,7 +166,7 @@ impl Vm {
     /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read, or any error from [`Vm::state`].
     pub async fn health(&self, mark: &HealthMark) -> Result<Vec<Finding>> {
         let mut scan = HealthScan::new(self.label(), AllowedHealth::default());
-        self.scan_health(mark, HEALTH_ANSWER, &mut scan).await?;
+        self.scan_health(mark, ANSWER_TIMEOUT, &mut scan).await?;
         Ok(scan.findings())
     }
 
@@ -189,7 +189,7 @@ impl Vm {
         // The kernel may have died while the guest was asked.
         console::read(self, mark, scan).await?;
         // Both of these explain the failure, and are findings that a test has to allow.
-        if !scan.is_dead && !scan.has(|finding| finding.ailment == Ailment::IoError) {
+        if !scan.is_dead && !scan.any_finding(|finding| finding.ailment == Ailment::IoError) {
             scan.report(Ailment::Unreadable, &why);
         }
         Ok(())
@@ -200,5 +200,5 @@ impl Vm {
 #[cfg(feature = "unstable-bench")]
 #[must_use]
 pub fn is_known_heading(message: &str) -> bool {
-    signs::sign(message).is_some()
+    signs::recognize(message).is_some()
 }

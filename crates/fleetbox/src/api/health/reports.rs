@@ -35,7 +35,7 @@ pub(super) struct LogLine<'a> {
     pub text: &'a str,
     /// Without the timestamp, too.
     pub message: &'a str,
-    pub stamp: Option<Duration>,
+    pub timestamp: Option<Duration>,
     /// The facility times eight, plus the level (syslog(2)). Only dmesg shows it.
     priority: Option<u32>,
 }
@@ -47,11 +47,13 @@ impl<'a> LogLine<'a> {
             parts.and_then(|(number, text)| Some((number.parse().ok()?, text))).unzip();
         let text = text.unwrap_or(line);
         // On a console, a kernel message may follow a program's unfinished line.
-        let stamp = seconds(text).or_else(|| {
+        let timestamp = parse_seconds(text).or_else(|| {
             let bracketed = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
-            bracketed.filter(|(inner, _)| inner.contains('.')).find_map(|(inner, _)| seconds(inner))
+            bracketed
+                .filter(|(inner, _)| inner.contains('.'))
+                .find_map(|(inner, _)| parse_seconds(inner))
         });
-        Self { text, message: signs::essence(text), stamp, priority }
+        Self { text, message: signs::strip_prefixes(text), timestamp, priority }
     }
 
     /// Whether a program has written it to `/dev/kmsg`. The kernel lets none use its own facility.
@@ -61,7 +63,7 @@ impl<'a> LogLine<'a> {
 
     /// Whether it went through the kernel's log, and was not just printed on the console.
     pub(super) fn is_logged(&self) -> bool {
-        self.stamp.is_some() || self.priority.is_some()
+        self.timestamp.is_some() || self.priority.is_some()
     }
 
     /// Whether it is a frame or a row of registers. Most lines of a flood are, and none of them is a sign.
@@ -74,13 +76,13 @@ impl<'a> LogLine<'a> {
         first.contains("+0x") && words.count() <= 2
     }
 
-    fn is_rule(&self) -> bool {
+    fn is_separator(&self) -> bool {
         self.message.starts_with("==========")
     }
 }
 
 /// The seconds that a line begins with, in brackets or not.
-pub(super) fn seconds(line: &str) -> Option<Duration> {
+pub(super) fn parse_seconds(line: &str) -> Option<Duration> {
     let number = line.trim_start_matches(['[', ' ']).split([']', ' ']).next()?;
     Duration::try_from_secs_f64(number.parse().ok()?).ok()
 }
@@ -99,8 +101,8 @@ pub(super) struct ReportTracker {
     /// The last lines since a pause, a rule or a trace.
     recent: VecDeque<String>,
     /// Whether `recent` still begins with the line after a rule, which is where a heading is.
-    follows_rule: bool,
-    last_stamp: Option<Duration>,
+    follows_separator: bool,
+    last_timestamp: Option<Duration>,
     /// Findings with their whole traces, for the caller to take.
     pub ended: Vec<Finding>,
 }
@@ -109,14 +111,18 @@ impl ReportTracker {
     /// The first step for each line.
     pub(super) fn advance_to(&mut self, line: &LogLine<'_>) {
         let pause = if self.awaits_trace() { PAUSE_BEFORE_TRACE } else { PAUSE };
-        if line.stamp.zip(self.last_stamp).is_some_and(|(now, last)| now.abs_diff(last) > pause) {
+        if line
+            .timestamp
+            .zip(self.last_timestamp)
+            .is_some_and(|(now, last)| now.abs_diff(last) > pause)
+        {
             self.end();
             self.forget_recent();
-        } else if line.stamp.is_some() && self.last_stamp.is_none() {
+        } else if line.timestamp.is_some() && self.last_timestamp.is_none() {
             // This kernel stamps its lines, so the earlier ones were a program's.
             self.forget_recent();
         }
-        self.last_stamp = line.stamp.or(self.last_stamp);
+        self.last_timestamp = line.timestamp.or(self.last_timestamp);
         if let Some(report) = self.open.as_mut().filter(|_| line.is_logged())
             && std::mem::take(&mut report.ends_without_trace)
             && !line.message.starts_with("CPU: ")
@@ -144,10 +150,10 @@ impl ReportTracker {
         }
         if is_trace_start(line) {
             // `dump_stack` begins with the CPU, the task and the hardware.
-            let messages = self.recent.iter().map(|text| signs::essence(text));
+            let messages = self.recent.iter().map(|text| signs::strip_prefixes(text));
             let mut said =
                 messages.filter(|it| !it.is_empty()).take_while(|it| !it.starts_with("CPU: "));
-            let heading = if self.follows_rule { said.next() } else { said.last() };
+            let heading = if self.follows_separator { said.next() } else { said.last() };
             return Some(heading.unwrap_or("a call trace without a message").to_owned());
         }
         let level = line.priority.filter(|_| !line.is_from_program())?;
@@ -174,7 +180,7 @@ impl ReportTracker {
                 .map(|at| at.saturating_sub(1))
         };
         if let Some((finding, first)) = finding.as_mut().zip(first) {
-            self.recent.range(first..).for_each(|text| append(&mut finding.trace, text));
+            self.recent.range(first..).for_each(|text| append_trace_line(&mut finding.trace, text));
         }
         self.forget_recent();
         let awaits_trace = !is_failed_test && !line.message.contains(signs::MEMORY_LEAKS);
@@ -184,24 +190,24 @@ impl ReportTracker {
     /// The last step for each line.
     pub(super) fn add(&mut self, line: &LogLine<'_>) {
         if let Some(finding) = self.open.as_mut().and_then(|report| report.finding.as_mut()) {
-            append(&mut finding.trace, line.text);
+            append_trace_line(&mut finding.trace, line.text);
         }
         if line.is_trace_body() {
             self.forget_recent();
-        } else if line.is_rule() || line.message.starts_with("---[ end ") {
+        } else if line.is_separator() || line.message.starts_with("---[ end ") {
             self.end();
             self.forget_recent();
-            self.follows_rule = line.is_rule();
+            self.follows_separator = line.is_separator();
         } else if is_trace_start(line) || line.message == "</TASK>" {
             self.open.iter_mut().for_each(|report| report.awaits_trace = false);
             self.open.take_if(|report| report.finding.is_none() && !is_trace_start(line));
             self.forget_recent();
         } else if self.announces_trace(line.message) {
             self.expect_trace();
-        } else if line.is_logged() || self.last_stamp.is_none() {
+        } else if line.is_logged() || self.last_timestamp.is_none() {
             if self.recent.len() == RECENT_LINES {
                 self.recent.pop_front();
-                self.follows_rule = false;
+                self.follows_separator = false;
             }
             self.recent.push_back(line.text.to_owned());
         }
@@ -229,7 +235,7 @@ impl ReportTracker {
 
     fn forget_recent(&mut self) {
         self.recent.clear();
-        self.follows_rule = false;
+        self.follows_separator = false;
     }
 }
 
@@ -237,7 +243,7 @@ fn is_trace_start(line: &LogLine<'_>) -> bool {
     matches!(line.message, "Call Trace:" | "Call trace:")
 }
 
-pub(super) fn append(trace: &mut String, line: &str) {
+pub(super) fn append_trace_line(trace: &mut String, line: &str) {
     if trace.len() < TRACE_BYTES_MAX {
         trace.extend(harmless(line.trim_end().as_bytes()).chars().take(LINE_CHARS_MAX));
         trace.push('\n');

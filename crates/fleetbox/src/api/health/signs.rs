@@ -78,7 +78,7 @@ pub(super) const MEMORY_LEAKS: &str = " new suspected memory leaks";
 /// The texts are from the kernel (`kernel/panic.c`, `kernel/watchdog.c`, `kernel/hung_task.c`, `mm/oom_kill.c`,
 /// `arch/*/mm/fault.c`, `block/blk-core.c`, `fs/ext4/super.c`, `fs/xfs`, `fs/btrfs`) and systemd (`src/core/unit.c`,
 /// `transaction.c`). `cargo xtask kernel-reports` lists the headings of a kernel source tree that are missing.
-const SIGNS: &[(Ailment, &[&str])] = &[
+const SIGNATURES: &[(Ailment, &[&str])] = &[
     (Ailment::Panic, &[KERNEL_PANIC]),
     (Ailment::SoftLockup, &["soft lockup - CPU#"]),
     (Ailment::SoftLockup, &["detected stalls on CPUs"]),
@@ -179,43 +179,48 @@ const MULTI_LINE_BUGS: [&str; 17] = [
 ];
 
 /// The failure of a unit of the distribution's upkeep, which runs at times of its own and often needs the internet.
-static UPKEEP_FAILED: LazyLock<Regex> = LazyLock::new(|| {
+static MAINTENANCE_UNIT_FAILED: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!("^{}[.](service|timer): Failed with result '", upkeep::UNITS))
         .expect("a test uses the pattern")
 });
 
 /// The extended regular expression by which `grep` selects the journal's lines in the guest.
-pub(super) fn selection() -> String {
-    let needles = SIGNS.iter().filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()));
+pub(super) fn journal_pattern() -> String {
+    let needles =
+        SIGNATURES.iter().filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()));
     let pattern = |needle: &&str| {
-        let before = if needle.starts_with(is_of_word) { "(^|[^[:alnum:]_])" } else { "" };
+        let before = if needle.starts_with(is_word_char) { "(^|[^[:alnum:]_])" } else { "" };
         format!("{before}{}", needle.replace('(', "[(]").replace(')', "[)]"))
     };
     needles.map(pattern).collect::<Vec<_>>().join("|")
 }
 
 /// The problem that the line shows, and the part of the line that is the same in the console and the journal.
-pub(super) fn sign(line: &str) -> Option<(Ailment, &str)> {
-    let (ailment, _) = SIGNS.iter().find(|(_, parts)| parts.iter().all(|part| has(line, part)))?;
-    let essence = essence(line);
+pub(super) fn recognize(line: &str) -> Option<(Ailment, &str)> {
+    let (ailment, _) = SIGNATURES
+        .iter()
+        .find(|(_, parts)| parts.iter().all(|part| contains_at_word_start(line, part)))?;
+    let essence = strip_prefixes(line);
     // The container's exit has a line of its own, with its status.
     let is_repeat = essence.starts_with("fleetbox-container.service: Failed with result");
-    (!is_repeat && !UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
+    (!is_repeat && !MAINTENANCE_UNIT_FAILED.is_match(essence)).then_some((*ailment, essence))
 }
 
 /// Whether the message is a sign only because of a common word in its middle, as in `testing BUG: 1234`.
-pub(super) fn is_mention(message: &str) -> bool {
+pub(super) fn is_ambiguous(message: &str) -> bool {
     const WORDS: [&str; 2] = ["BUG: ", "Oops: "];
     let start = message.trim_start_matches("[ ");
-    let mut matching =
-        SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| has(message, part)));
+    let mut matching = SIGNATURES
+        .iter()
+        .filter(|(_, parts)| parts.iter().all(|part| contains_at_word_start(message, part)));
     matching.all(|(_, parts)| WORDS.contains(&parts[0]) && !start.starts_with(parts[0]))
 }
 
 /// Whether the problem may be a single line. That is so for a driver's own `BUG: `, and for a report of an unknown kind.
 pub(super) fn may_be_one_line(ailment: Ailment, message: &str) -> bool {
-    let mut matching =
-        SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| has(message, part)));
+    let mut matching = SIGNATURES
+        .iter()
+        .filter(|(_, parts)| parts.iter().all(|part| contains_at_word_start(message, part)));
     let has_only_common_word = matching.all(|(_, parts)| *parts == ["BUG: "]);
     let is_explained =
         |(_, rest): (&str, &str)| MULTI_LINE_BUGS.iter().any(|it| rest.starts_with(it));
@@ -235,17 +240,17 @@ pub(super) fn is_panic(line: &str) -> bool {
 }
 
 /// Whether the line has the text, and not as the end of a longer word: `DEBUG: ` is no `BUG: `.
-fn has(line: &str, text: &str) -> bool {
+fn contains_at_word_start(line: &str, text: &str) -> bool {
     line.match_indices(text)
-        .any(|(at, _)| !(text.starts_with(is_of_word) && line[..at].ends_with(is_of_word)))
+        .any(|(at, _)| !(text.starts_with(is_word_char) && line[..at].ends_with(is_word_char)))
 }
 
-fn is_of_word(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
 /// The line without the prefixes that a console or journal adds: times, `kernel:`, `systemd[1]:`.
-pub(super) fn essence(line: &str) -> &str {
+pub(super) fn strip_prefixes(line: &str) -> &str {
     let mut rest = line.trim();
     // A kernel message may follow a login prompt on the same line of the console.
     if let Some((prompt, _)) = rest.split_once(" login: [") {
@@ -308,8 +313,8 @@ mod tests {
             ("I/O error, dev vda, sector 2048 op 0x1:(WRITE)", Ailment::IoError),
             ("EXT4-fs (vda1): Remounting filesystem read-only", Ailment::ReadOnly),
         ] {
-            assert_eq!(sign(line).map(|(ailment, _)| ailment), Some(ailment), "{line}");
-            assert!(Regex::new(&selection()).unwrap().is_match(line), "{line}");
+            assert_eq!(recognize(line).map(|(ailment, _)| ailment), Some(ailment), "{line}");
+            assert!(Regex::new(&journal_pattern()).unwrap().is_match(line), "{line}");
         }
         for line in [
             "EXT4-fs (vda1): mounted filesystem",
@@ -320,7 +325,7 @@ mod tests {
             "apt-daily-upgrade.service: Failed with result 'exit-code'.",
             "WARNING: the clock is unsynchronized at boot",
         ] {
-            assert_eq!(sign(line), None, "{line}");
+            assert_eq!(recognize(line), None, "{line}");
         }
     }
 
@@ -333,10 +338,10 @@ mod tests {
             format!("1700000000.123 kernel: {line}"),
             format!("[12345.000001] kernel: {line}"),
         ] {
-            assert_eq!(sign(&whole).unwrap().1, line);
+            assert_eq!(recognize(&whole).unwrap().1, line);
         }
         assert_eq!(
-            sign("[ 5.0] systemd[1]: x.service: Failed with result 'signal'.").unwrap().1,
+            recognize("[ 5.0] systemd[1]: x.service: Failed with result 'signal'.").unwrap().1,
             "x.service: Failed with result 'signal'."
         );
     }

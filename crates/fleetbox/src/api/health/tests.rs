@@ -11,7 +11,7 @@ fn scanned(
 ) -> Vec<Finding> {
     let mut scan = HealthScan::new("web", allowed.clone());
     for line in lines {
-        scan.look(line.as_ref());
+        scan.scan_line(line.as_ref());
     }
     scan.findings()
 }
@@ -71,7 +71,7 @@ fn of_tainted_logs(lines: &str, taint: u64, allowed: &AllowedHealth) -> Vec<Find
         let prefixed = line.strip_prefix('<').and_then(|rest| rest.split_once('>'));
         let (priority, message) = prefixed.unwrap_or(("4", line));
         let line = format!("[    9.000000][   T7] {message}");
-        scan.look(&line);
+        scan.scan_line(&line);
         answer.extend(["<", priority, ">", &line, "\n"]);
     }
     assert!(guest::scan_answer(answer.as_bytes(), &GuestPosition::default(), &mut scan));
@@ -159,7 +159,7 @@ fn read_journal(journalctl: &str, journal: &str) -> std::process::Output {
     let script =
         format!("journalctl() {{ {journalctl}; }}\n{}", crate::guest::health::JOURNAL.text);
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &script, "sh", "", "", &signs::selection(), "*.journal"]);
+    shell.args(["-c", &script, "sh", "", "", &signs::journal_pattern(), "*.journal"]);
     shell.current_dir(&dir).output().unwrap()
 }
 

@@ -14,7 +14,7 @@ use super::memo::InputMemo;
 use super::project::{
     self, IgnoredReads, IgnoredWatch, SearchedDirectory, SetupOutputs, TestSources,
 };
-use super::scan::{InputContent, changed_at, first_difference, read_path, write_path};
+use super::scan::{InputContent, changed_at, deserialize_path, first_difference, serialize_path};
 use crate::base::env;
 use crate::sys::process;
 
@@ -44,7 +44,7 @@ pub(in crate::api) struct SetupDoubts {
 
 #[derive(Serialize, Deserialize)]
 pub(in crate::api) struct ManifestProject {
-    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    #[serde(serialize_with = "serialize_path", deserialize_with = "deserialize_path")]
     pub root: PathBuf,
     pub file_count: usize,
     digest: String,
@@ -57,7 +57,7 @@ pub(in crate::api) struct ManifestProject {
 
 impl SetupDoubts {
     /// Says what has changed in the environment or a project. The text reads on after "because".
-    pub(in crate::api) fn change(
+    pub(in crate::api) fn find_change(
         &self,
         rules: &InputRules,
         memo: &mut InputMemo,
@@ -81,12 +81,12 @@ impl SetupDoubts {
             return Some("the commit, branch or index changed".to_owned());
         }
         self.projects.iter().find_map(|project| {
-            project.change(rules, memo).or_else(|| project.new_ignored_file(rules))
+            project.find_change(rules, memo).or_else(|| project.new_ignored_file(rules))
         })
     }
 
     /// Whether the path is a directory in one of the projects.
-    pub(super) fn covers_directory(&self, path: &Path) -> bool {
+    pub(super) fn is_project_directory(&self, path: &Path) -> bool {
         let Ok(real) = path.canonicalize() else { return false };
         real.is_dir() && self.projects.iter().any(|project| real.starts_with(&project.root))
     }
@@ -102,21 +102,21 @@ impl SetupDoubts {
 impl ManifestProject {
     fn new_ignored_file(&self, rules: &InputRules) -> Option<String> {
         let file = self.searched.iter().find_map(|it| it.new_file(&rules.exclusions))?;
-        Some(format!("{} is new", super::shown(&file)))
+        Some(format!("{} is new", super::display_name(&file)))
     }
 
-    fn change(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {
+    fn find_change(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {
         let scan = match rules.projects.scan(&self.root) {
             Ok(scan) => scan,
             Err(why) => return Some(why),
         };
         let stamp = scan.stamp();
-        if memo.proves(stamp.as_deref(), &self.digest) {
+        if memo.is_unchanged(stamp.as_deref(), &self.digest) {
             return None;
         }
         let now = scan.content(&rules.exclusions, &SetupOutputs::default());
         if now.digest == self.digest {
-            memo.learn(stamp, &self.digest);
+            memo.remember_stamp(stamp, &self.digest);
             return None;
         }
         Some(match memo.changed_file(&self.digest, &now) {
@@ -174,12 +174,12 @@ impl DoubtRecorder {
             return Ok(());
         }
         if self.baselines.is_empty() {
-            self.take_baseline(project::own_root()?, rules);
+            self.take_baseline(project::current_root()?, rules);
         }
         if let Ok(real) = directory.canonicalize()
             && !self.contains(&real)
-            && !rules.exclusions.covers(directory)
-            && let Some(root) = project::root_around(&real)
+            && !rules.exclusions.excludes_path(directory)
+            && let Some(root) = project::find_root(&real)
         {
             self.take_baseline(root, rules);
         }
@@ -266,7 +266,7 @@ impl RecordedDoubts {
             self.stored.note_concurrent_change(&file, IGNORE_HINT);
         }
         if matches!(rules.projects.tests, TestSources::Rust)
-            && let Some(built) = build_began()
+            && let Some(built) = build_start_time()
             && let Some(file) = scan.rust_changed_since(built).find(|it| now.files.contains_key(it))
         {
             self.stored
@@ -290,15 +290,20 @@ impl RecordedDoubts {
         if reads.reads_history && reads.has_head_moved {
             self.stored.single_run.get_or_insert("the commit changed while it last ran".to_owned());
         }
-        if let Some((notice, gap)) = self.notice.as_mut().zip(reads.gap) {
-            notice.extend(["; declare any file that it reads and git ignores (", &gap, ")"]);
+        if let Some((notice, incomplete_reason)) = self.notice.as_mut().zip(reads.incomplete_reason)
+        {
+            notice.extend([
+                "; declare any file that it reads and git ignores (",
+                &incomplete_reason,
+                ")",
+            ]);
         }
         Ok(())
     }
 }
 
 /// This executable may contain an older version of any source that has changed since then.
-fn build_began() -> Option<SystemTime> {
+fn build_start_time() -> Option<SystemTime> {
     let linked = changed_at(&std::env::current_exe().ok()?.metadata().ok()?);
     // cargo and nextest bring the executable up to date when they start.
     let cargo_began = env::os(env::CARGO_PACKAGE).and_then(|_| process::parent_began());

@@ -9,9 +9,9 @@ use super::scan::InputContent;
 use crate::base::env;
 
 /// These differ between terminals or test runs, and almost every program reads them. They only count if declared.
-const INCIDENTAL: &str = "_ COLORTERM COLUMNS DISPLAY LINES OLDPWD PATH PYTHONPATH SHLVL TEMP TERM TMP TMPDIR FLEETBOX_* PYTEST_* SSH_AUTH_*";
+const INCIDENTAL_VARIABLES: &str = "_ COLORTERM COLUMNS DISPLAY LINES OLDPWD PATH PYTHONPATH SHLVL TEMP TERM TMP TMPDIR FLEETBOX_* PYTEST_* SSH_AUTH_*";
 /// These identify a login, a terminal, a test runner or a CI job. They only count if a setup reads them by name.
-const OF_THE_SESSION: [&str; 4] = [
+const SESSION_VARIABLES: [&str; 4] = [
     "DBUS_* GNOME_* GPG_* HOME HOSTNAME INVOCATION_ID JOURNAL_STREAM KDE_* LaunchInstanceID PWD SECURITYSESSIONID \
      SESSION_MANAGER SSH_* SUDO_* SYSTEMD_* WAYLAND_* WSL_* XAUTHORITY XDG_* XPC_* _*",
     "ALACRITTY_* ATUIN_* COLORFGBG DIRENV_* GHOSTTY_* GIT_ASKPASS ITERM_* KITTY_* KONSOLE_* LS_COLORS NO_COLOR NVIM PS1 \
@@ -32,7 +32,7 @@ fn is_listed(name: &str, list: &str) -> bool {
 }
 
 pub(super) fn is_incidental(name: &str) -> bool {
-    is_listed(name, INCIDENTAL)
+    is_listed(name, INCIDENTAL_VARIABLES)
 }
 
 /// This process's environment, with changes that only apply to the setup. `None` removes a variable.
@@ -57,12 +57,12 @@ impl SetupEnvironment {
         let mut variables = BTreeMap::new();
         for name in env::names().chain(self.0.keys().cloned()) {
             let is_left_out = is_incidental(&name)
-                || OF_THE_SESSION.iter().any(|list| is_listed(&name, list))
-                || exclusions.covers_variable(&name);
+                || SESSION_VARIABLES.iter().any(|list| is_listed(&name, list))
+                || exclusions.excludes_variable(&name);
             if !is_left_out && self.get(&name).is_some() {
                 variables.insert(format!("the variable {name}"), self.digest_of(&name));
             }
         }
-        InputContent::of(variables)
+        InputContent::from_files(variables)
     }
 }

@@ -50,7 +50,7 @@ impl InputExclusions {
     }
 
     /// Whether this entry of a directory is excluded.
-    pub(in crate::api) fn matches(&self, path: &Path, name: &OsStr) -> bool {
+    pub(in crate::api) fn excludes_entry(&self, path: &Path, name: &OsStr) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         CACHE_NAMES.iter().any(|cache| name == *cache)
             || self.names.iter().any(|pattern| pattern.matches(&name.to_string_lossy()))
@@ -62,7 +62,7 @@ impl InputExclusions {
     }
 
     /// Whether a pattern such as `$AWS_*` matches the variable.
-    pub(in crate::api) fn covers_variable(&self, name: &str) -> bool {
+    pub(in crate::api) fn excludes_variable(&self, name: &str) -> bool {
         let mut patterns = self.names.iter().filter(|pattern| pattern.as_str().starts_with('$'));
         patterns.any(|pattern| pattern.matches(&format!("${name}")))
     }
@@ -72,11 +72,12 @@ impl InputExclusions {
     }
 
     /// Whether the path or a directory above it is excluded.
-    pub(in crate::api) fn covers(&self, path: &Path) -> bool {
+    pub(in crate::api) fn excludes_path(&self, path: &Path) -> bool {
         // Otherwise `build` would exclude every file of a project that is checked out in /build.
         let mut ancestors =
             path.ancestors().take_while(|above| !self.working_directory.starts_with(above));
         self.is_volatile(path)
-            || ancestors.any(|above| self.matches(above, above.file_name().unwrap_or_default()))
+            || ancestors
+                .any(|above| self.excludes_entry(above, above.file_name().unwrap_or_default()))
     }
 }

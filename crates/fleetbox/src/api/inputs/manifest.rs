@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::doubts::SetupDoubts;
 use super::memo::InputMemo;
 use super::scan::{InputPath, InputScan};
-use super::{InputRules, current_run, digest, shown};
+use super::{InputRules, current_run_id, digest, display_name};
 use crate::base::error::Result;
 
 /// A manifest must fit into one message to a remote host.
@@ -45,14 +45,14 @@ pub(in crate::api) struct ManifestPath {
 }
 
 /// Tells the working directory from another one with the same path, as in the next CI job.
-pub(super) fn current_checkout() -> Option<String> {
+pub(super) fn current_checkout_id() -> Option<String> {
     let directory = Path::new(".").metadata().ok()?;
     Some(digest(format!("{} {:?}", directory.ino(), directory.created().ok())))
 }
 
 impl SetupManifest {
     /// Why the snapshot cannot be reused. The text reads on after "because".
-    pub(in crate::api) fn why_stale(
+    pub(in crate::api) fn stale_reason(
         &self,
         rules: &InputRules,
         memo: &mut InputMemo,
@@ -64,7 +64,7 @@ impl SetupManifest {
             let is_enough = rules.are_inputs_complete && !rules.is_strict;
             return Ok((!is_enough).then(|| "an older fleetbox has recorded its inputs".to_owned()));
         };
-        Ok(if doubts.single_run.is_some() && self.run != current_run() {
+        Ok(if doubts.single_run.is_some() && self.run != current_run_id() {
             doubts.single_run.clone()
         } else if rules.is_strict && doubts.may_fail_if_strict {
             Some("it has not passed in strict mode yet".to_owned())
@@ -73,13 +73,13 @@ impl SetupManifest {
         } else if doubts.were_ignored {
             Some("its inputs are no longer declared complete".to_owned())
         } else {
-            doubts.change(rules, memo)
+            doubts.find_change(rules, memo)
         })
     }
 
     /// Names a variable or file that differs from what the setup read.
     fn changed_input(&self, rules: &InputRules, memo: &mut InputMemo) -> Result<Option<String>> {
-        let outdated = self.outdated.as_ref().filter(|_| self.run != current_run());
+        let outdated = self.outdated.as_ref().filter(|_| self.run != current_run_id());
         if let Some(file) = self.unsettled.as_ref().or(outdated) {
             return Ok(Some(file.clone()));
         }
@@ -89,18 +89,18 @@ impl SetupManifest {
             }
         }
         for ManifestPath { input, digest, checkout } in &self.paths {
-            if checkout.is_some() && !input.path.exists() && *checkout != current_checkout() {
+            if checkout.is_some() && !input.path.exists() && *checkout != current_checkout_id() {
                 continue;
             }
-            let scan = InputScan::of(input, &rules.exclusions)?;
+            let scan = InputScan::new(input, &rules.exclusions)?;
             let stamp = scan.stamp();
-            if !memo.proves(stamp.as_deref(), digest) {
+            if !memo.is_unchanged(stamp.as_deref(), digest) {
                 let content = scan.content();
                 if content.digest != *digest {
                     let file = memo.changed_file(digest, &content);
-                    return Ok(Some(file.unwrap_or_else(|| shown(&input.path))));
+                    return Ok(Some(file.unwrap_or_else(|| display_name(&input.path))));
                 }
-                memo.learn(stamp, digest);
+                memo.remember_stamp(stamp, digest);
             }
         }
         Ok(None)

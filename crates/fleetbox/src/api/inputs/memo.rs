@@ -18,14 +18,14 @@ pub(in crate::api) struct InputMemo {
     family: String,
     /// The stamp that an input had when it was read, by the digest of its content.
     stamps: BTreeMap<String, String>,
-    is_changed: bool,
+    needs_saving: bool,
 }
 
 impl InputMemo {
     pub(in crate::api) fn load(family: &str) -> Self {
         let stored = Engine::own_setup_memo(&format!("{family}stamps")).unwrap_or_default();
         let stamps = json::from_value(&stored).unwrap_or_default();
-        Self { family: family.to_owned(), stamps, is_changed: false }
+        Self { family: family.to_owned(), stamps, needs_saving: false }
     }
 
     /// Starts again for a new snapshot.
@@ -39,18 +39,18 @@ impl InputMemo {
             }
         }
         write(&format!("{family}files"), &files.into());
-        Self { family: family.to_owned(), stamps: BTreeMap::new(), is_changed: true }
+        Self { family: family.to_owned(), stamps: BTreeMap::new(), needs_saving: true }
     }
 
     /// Whether an input with this stamp is known to have that content.
-    pub(in crate::api) fn proves(&self, stamp: Option<&str>, content_digest: &str) -> bool {
+    pub(in crate::api) fn is_unchanged(&self, stamp: Option<&str>, content_digest: &str) -> bool {
         stamp.is_some() && stamp == self.stamps.get(content_digest).map(String::as_str)
     }
 
-    pub(in crate::api) fn learn(&mut self, stamp: Option<String>, content_digest: &str) {
+    pub(in crate::api) fn remember_stamp(&mut self, stamp: Option<String>, content_digest: &str) {
         if let Some(stamp) = stamp {
             self.stamps.insert(content_digest.to_owned(), stamp);
-            self.is_changed = true;
+            self.needs_saving = true;
         }
     }
 
@@ -64,7 +64,7 @@ impl InputMemo {
     }
 
     pub(in crate::api) fn save(&self) {
-        if self.is_changed {
+        if self.needs_saving {
             write(&format!("{}stamps", self.family), &json!(self.stamps));
         }
     }

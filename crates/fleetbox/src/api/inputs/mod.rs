@@ -44,7 +44,7 @@ pub(super) struct InputRules {
 }
 
 /// Identifies one invocation of the test runner, which may consist of many processes.
-pub(super) fn current_run() -> &'static str {
+pub(super) fn current_run_id() -> &'static str {
     static RUN: OnceLock<String> = OnceLock::new();
     RUN.get_or_init(|| match env::os(env::RUN_ID).or_else(|| env::os(env::NEXTEST_RUN_ID)) {
         Some(id) => digest(id.as_encoded_bytes()),
@@ -59,16 +59,16 @@ pub(super) fn digest(bytes: impl AsRef<[u8]>) -> String {
 /// A digest of everything that a copy of the path transfers.
 pub(crate) fn copy_digest(path: &Path) -> crate::Result<String> {
     let input = InputPath { path: path.to_owned(), extent: InputExtent::Copy };
-    Ok(scan::InputScan::of(&input, &exclusions::InputExclusions::new(&[])?)?.content().digest)
+    Ok(scan::InputScan::new(&input, &exclusions::InputExclusions::new(&[])?)?.content().digest)
 }
 
 /// A path for a message: relative if it is inside the working directory.
-fn shown(path: &Path) -> String {
-    format!("{:.500}", shown_from(&std::env::current_dir().unwrap_or_default(), path))
+fn display_name(path: &Path) -> String {
+    format!("{:.500}", display_name_from(&std::env::current_dir().unwrap_or_default(), path))
 }
 
-/// Like [`shown`], but different paths always get different names.
-fn shown_from(directory: &Path, path: &Path) -> String {
+/// Like [`display_name`], but different paths always get different names.
+fn display_name_from(directory: &Path, path: &Path) -> String {
     let relative = path.strip_prefix(directory).ok().filter(|it| !it.as_os_str().is_empty());
     let path = relative.unwrap_or(path);
     path.to_str().map_or_else(|| format!("{path:?}"), str::to_owned)

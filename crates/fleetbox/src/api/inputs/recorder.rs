@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::doubts::{DoubtRecorder, RecordedDoubts};
 use super::environment::is_incidental;
-use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest, current_checkout};
+use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest, current_checkout_id};
 use super::project::repository_digest;
 use super::scan::{InputContent, InputExtent, InputPath, InputScan, first_difference};
-use super::{InputRules, SetupEnvironment, shown};
+use super::{InputRules, SetupEnvironment, display_name};
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 
@@ -56,12 +56,12 @@ enum InputSource {
     Declared,
 }
 
-struct SeenInput {
+struct TrackedInput {
     source: InputSource,
     stamp: Option<String>,
     content: InputContent,
     /// It was created or written after the setup began.
-    is_fresh: bool,
+    changed_since_start: bool,
     /// A file whose content differed between two looks.
     changed_file: Option<String>,
 }
@@ -75,7 +75,7 @@ pub struct InputRecorder {
 
 #[derive(Default)]
 struct RecorderState {
-    seen: BTreeMap<InputPath, SeenInput>,
+    seen: BTreeMap<InputPath, TrackedInput>,
     manifest: SetupManifest,
     doubts: DoubtRecorder,
     error: Option<Error>,
@@ -129,11 +129,14 @@ impl InputRecorder {
     /// Adds an input that must exist and be readable.
     pub(in crate::api) fn declare(&self, path: &Path, follows_links: bool) -> Result<()> {
         let input = InputPath { path: std::path::absolute(path)?, extent: InputExtent::Copy };
-        let scan = InputScan::of(&input, &self.rules.exclusions)?;
+        let scan = InputScan::new(&input, &self.rules.exclusions)?;
         scan.check_readable()?;
         self.insert(input.clone(), &scan, InputSource::Declared);
         if follows_links && scan.has_links() {
-            self.look_at(InputPath { extent: InputExtent::Reachable, ..input }, InputSource::Read)?;
+            self.track_path(
+                InputPath { extent: InputExtent::Reachable, ..input },
+                InputSource::Read,
+            )?;
         }
         Ok(())
     }
@@ -141,28 +144,28 @@ impl InputRecorder {
     /// Adds an input. If that is impossible, the setup fails when it ends.
     pub fn add(&self, read: SetupRead) {
         let looked = match read {
-            SetupRead::Path(input) => self.look_at(input, InputSource::Read),
-            SetupRead::Mentioned(input) => self.look_at(input, InputSource::Mentioned),
-            other => self.note(other),
+            SetupRead::Path(input) => self.track_path(input, InputSource::Read),
+            SetupRead::Mentioned(input) => self.track_path(input, InputSource::Mentioned),
+            other => self.record_non_path(other),
         };
         if let Err(error) = looked {
             unpoisoned(&self.state).error.get_or_insert(error);
         }
     }
 
-    fn note(&self, read: SetupRead) -> Result<()> {
+    fn record_non_path(&self, read: SetupRead) -> Result<()> {
         let RecorderState { seen, manifest, doubts, .. } = &mut *unpoisoned(&self.state);
         let exclusions = &self.rules.exclusions;
         match read {
             SetupRead::Created(input) => drop(seen.remove(&input)),
             SetupRead::Variable(name)
-                if !is_incidental(&name) && !exclusions.covers_variable(&name) =>
+                if !is_incidental(&name) && !exclusions.excludes_variable(&name) =>
             {
                 let digest = self.rules.environment.digest_of(&name);
                 manifest.variables.insert(name, digest);
             }
-            SetupRead::Outdated(input) if !exclusions.covers(&input.path) => {
-                manifest.outdated = Some(shown(&input.path));
+            SetupRead::Outdated(input) if !exclusions.excludes_path(&input.path) => {
+                manifest.outdated = Some(display_name(&input.path));
             }
             SetupRead::Written(InputPath { path, .. })
                 if doubts.outputs.written.len() < INPUTS_MAX =>
@@ -187,27 +190,27 @@ impl InputRecorder {
         Ok(())
     }
 
-    fn look_at(&self, mut input: InputPath, source: InputSource) -> Result<()> {
+    fn track_path(&self, mut input: InputPath, source: InputSource) -> Result<()> {
         // Only an empty path fails, and the setup cannot read that either.
         let Ok(path) = std::path::absolute(&input.path) else { return Ok(()) };
         input.path = path;
-        if self.rules.exclusions.covers(&input.path) {
+        if self.rules.exclusions.excludes_path(&input.path) {
             return Ok(());
         }
         if unpoisoned(&self.state).seen.len() >= INPUTS_MAX {
             let message = format!("the setup reads more than {INPUTS_MAX} separate paths");
             return Err(Error::refused(message, EXCLUDE_HINT));
         }
-        let scan = InputScan::of(&input, &self.rules.exclusions)?;
+        let scan = InputScan::new(&input, &self.rules.exclusions)?;
         self.insert(input, &scan, source);
         Ok(())
     }
 
     fn insert(&self, input: InputPath, scan: &InputScan, source: InputSource) {
         let RecorderState { seen, doubts, .. } = &mut *unpoisoned(&self.state);
-        let is_fresh = scan.changed_at().is_some_and(|at| at >= self.began);
+        let changed_since_start = scan.changed_at().is_some_and(|at| at >= self.began);
         if input.extent == InputExtent::Copy {
-            if is_fresh {
+            if changed_since_start {
                 doubts.outputs.built.extend(input.path.canonicalize());
             }
             // In `tar cf app.tar src && fleetbox cp app.tar vm:`, only the content at the time of the copy counts.
@@ -218,13 +221,19 @@ impl InputRecorder {
         }
         if let Some(earlier) = seen.get_mut(&input) {
             earlier.source = earlier.source.max(source);
-            earlier.is_fresh |= is_fresh;
+            earlier.changed_since_start |= changed_since_start;
             return earlier.compare(scan);
         }
         let content = scan.content();
         seen.insert(
             input,
-            SeenInput { source, stamp: scan.stamp(), content, is_fresh, changed_file: None },
+            TrackedInput {
+                source,
+                stamp: scan.stamp(),
+                content,
+                changed_since_start,
+                changed_file: None,
+            },
         );
     }
 
@@ -244,9 +253,9 @@ impl InputRecorder {
             notice,
         };
         for (input, mut seen) in seen {
-            let scan = InputScan::of(&input, &self.rules.exclusions)?;
+            let scan = InputScan::new(&input, &self.rules.exclusions)?;
             let is_gone = scan.changed_at().is_none();
-            if is_gone && seen.is_fresh && seen.source != InputSource::Declared {
+            if is_gone && seen.changed_since_start && seen.source != InputSource::Declared {
                 // This was one of the setup's temporary files.
                 continue;
             }
@@ -264,7 +273,7 @@ impl InputRecorder {
             let may_be_output = seen.source == InputSource::Mentioned || is_updated;
             if let Some(file) = seen.changed_file.take_if(|_| may_be_output) {
                 // `make -C app` writes into the directory that it names. The project shows whether a source has changed.
-                if !doubts.covers_directory(&input.path) {
+                if !doubts.is_project_directory(&input.path) {
                     doubts.note_concurrent_change(&file, EXCLUDE_HINT);
                 }
                 seen.content = scan.content();
@@ -281,13 +290,15 @@ impl InputRecorder {
         // fleetbox itself reads the inputs above to compare them, which the watch takes for reads of the setup.
         let is_compared =
             |file: &String| recorded.contents.iter().any(|it| it.files.contains_key(file));
-        if let Some(file) = changed_ignored.iter().map(|it| shown(it)).find(|it| !is_compared(it)) {
+        if let Some(file) =
+            changed_ignored.iter().map(|it| display_name(it)).find(|it| !is_compared(it))
+        {
             doubts.note_concurrent_change(&file, EXCLUDE_HINT);
         }
         for path in ignored {
             let input = InputPath { path, extent: InputExtent::Content };
-            let scan = InputScan::of(&input, &self.rules.exclusions)?;
-            recorded.add_path(input, scan.content(), scan.stamp(), current_checkout());
+            let scan = InputScan::new(&input, &self.rules.exclusions)?;
+            recorded.add_path(input, scan.content(), scan.stamp(), current_checkout_id());
         }
         recorded.contents.extend(contents);
         recorded.manifest.doubts = Some(doubts);
@@ -295,7 +306,7 @@ impl InputRecorder {
     }
 }
 
-impl SeenInput {
+impl TrackedInput {
     fn compare(&mut self, scan: &InputScan) {
         let stamp = scan.stamp();
         if stamp.is_some() && stamp == self.stamp {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use super::exclusions::InputExclusions;
-use super::{digest, shown};
+use super::{digest, display_name};
 use crate::base::digest::Sha256;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -43,21 +43,21 @@ pub enum InputExtent {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InputPath {
     /// Links in it are not resolved, so that a link that gets a new target is noticed.
-    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    #[serde(serialize_with = "serialize_path", deserialize_with = "deserialize_path")]
     pub path: PathBuf,
     /// How much of it counts.
     pub extent: InputExtent,
 }
 
 /// A path that is not UTF-8 becomes an array of bytes.
-pub(super) fn write_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
     match path.to_str() {
         Some(text) => to.serialize_str(text),
         None => to.serialize_bytes(path.as_os_str().as_bytes()),
     }
 }
 
-pub(super) fn read_path<'a, D: Deserializer<'a>>(from: D) -> Result<PathBuf, D::Error> {
+pub(super) fn deserialize_path<'a, D: Deserializer<'a>>(from: D) -> Result<PathBuf, D::Error> {
     match Value::deserialize(from)? {
         Value::String(text) => Ok(text.into()),
         bytes => {
@@ -90,7 +90,7 @@ pub(in crate::api) struct InputContent {
 }
 
 impl InputContent {
-    pub(super) fn of(files: BTreeMap<String, String>) -> Self {
+    pub(super) fn from_files(files: BTreeMap<String, String>) -> Self {
         let mut text = String::new();
         for (name, digest) in &files {
             text.extend([name, "\0", digest, "\0"]);
@@ -100,7 +100,7 @@ impl InputContent {
 }
 
 impl InputScan {
-    pub(in crate::api) fn of(input: &InputPath, exclusions: &InputExclusions) -> Result<Self> {
+    pub(in crate::api) fn new(input: &InputPath, exclusions: &InputExclusions) -> Result<Self> {
         let mut scan = Self { began: SystemTime::now(), entries: Vec::new() };
         scan.walk(&input.path, input.extent, exclusions)?;
         if input.extent == InputExtent::Reachable {
@@ -130,7 +130,7 @@ impl InputScan {
                 self.entries[next].metadata = Err(e);
             }
             if self.entries.len() > ENTRIES_MAX {
-                let input = shown(&self.entries[0].path);
+                let input = display_name(&self.entries[0].path);
                 return Err(Error::refused(
                     format!("the setup input {input} contains more than {ENTRIES_MAX} files"),
                     super::recorder::EXCLUDE_HINT,
@@ -153,7 +153,7 @@ impl InputScan {
             let entry = entry?;
             let path = entry.path();
             let name = entry.file_name();
-            if !(exclusions.matches(&path, &name) || skips_git && name == ".git") {
+            if !(exclusions.excludes_entry(&path, &name) || skips_git && name == ".git") {
                 self.entries.push(ScanEntry { path, metadata: entry.metadata(), only_type_counts });
             }
         }
@@ -170,7 +170,8 @@ impl InputScan {
             targets.order_by(Ord::cmp);
             followed = self.entries.len();
             for target in targets {
-                if !trees.iter().any(|tree| target.starts_with(tree)) && !exclusions.covers(&target)
+                if !trees.iter().any(|tree| target.starts_with(tree))
+                    && !exclusions.excludes_path(&target)
                 {
                     self.walk(&target, InputExtent::Reachable, exclusions)?;
                     trees.push(target);
@@ -194,15 +195,15 @@ impl InputScan {
         for ScanEntry { path, metadata, .. } in &self.entries {
             let problem = match metadata {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    format!("cannot find {}", shown(path))
+                    format!("cannot find {}", display_name(path))
                 }
-                Err(e) => format!("cannot read {}: {e}", shown(path)),
+                Err(e) => format!("cannot read {}: {e}", display_name(path)),
                 Ok(file) if file.is_dir() || file.is_symlink() => continue,
-                Ok(file) if file.is_file() => match open(path) {
+                Ok(file) if file.is_file() => match open_nonblocking(path) {
                     Ok(_) => continue,
-                    Err(e) => format!("cannot read {}: {e}", shown(path)),
+                    Err(e) => format!("cannot read {}: {e}", display_name(path)),
                 },
-                Ok(_) => format!("{} is a socket, FIFO or device", shown(path)),
+                Ok(_) => format!("{} is a socket, FIFO or device", display_name(path)),
             };
             return Err(Error::new(ErrorKind::InvalidPath, problem).hint(
                 "setup inputs must be readable files or directories; relative paths start at the working directory",
@@ -216,8 +217,8 @@ impl InputScan {
     pub(in crate::api) fn stamp(&self) -> Option<String> {
         let mut bytes = Vec::new();
         for entry in &self.entries {
-            if let Some(file) = entry.describe(&mut bytes) {
-                if !is_settled(file, self.began) {
+            if let Some(file) = entry.append_attributes(&mut bytes) {
+                if !is_stamp_reliable(file, self.began) {
                     return None;
                 }
                 append_stamp(file, &mut bytes);
@@ -233,7 +234,7 @@ impl InputScan {
         let mut block = vec![0; BLOCK_BYTES];
         for entry in &self.entries {
             let mut bytes = Vec::new();
-            let data = match entry.describe(&mut bytes) {
+            let data = match entry.append_attributes(&mut bytes) {
                 Some(file) if file.is_file() => hash_file(&entry.path, file.len(), &mut block),
                 Some(_) => entry.path.read_link().map(|target| target.into_os_string().into_vec()),
                 None => Ok(Vec::new()),
@@ -241,7 +242,7 @@ impl InputScan {
             bytes.extend(data.unwrap_or_else(|e| e.kind().to_string().into_bytes()));
             let of_file = digest(bytes);
             digests.push(of_file.clone());
-            files.insert(shown(&entry.path), of_file);
+            files.insert(display_name(&entry.path), of_file);
         }
         // A directory lists its entries in no particular order.
         digests.sort_unstable();
@@ -255,7 +256,7 @@ impl ScanEntry {
     }
 
     /// Appends the name and the attributes that count. Returns the metadata if the entry's data counts too.
-    fn describe(&self, bytes: &mut Vec<u8>) -> Option<&Metadata> {
+    fn append_attributes(&self, bytes: &mut Vec<u8>) -> Option<&Metadata> {
         bytes.extend_from_slice(self.path.as_os_str().as_bytes());
         bytes.push(0);
         let attributes = match &self.metadata {
@@ -280,7 +281,7 @@ pub(in crate::api) fn first_difference(
 }
 
 /// Whether any later write must change the metadata, which was read after `looked_at`.
-pub(super) fn is_settled(file: &Metadata, looked_at: SystemTime) -> bool {
+pub(super) fn is_stamp_reliable(file: &Metadata, looked_at: SystemTime) -> bool {
     changed_at(file) <= looked_at - TIME_RESOLUTION
 }
 
@@ -300,14 +301,14 @@ pub(super) fn changed_at(file: &Metadata) -> SystemTime {
 }
 
 /// Does not block if a FIFO has just replaced the file.
-pub(super) fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
 /// Stops after `length` bytes, because a file may grow for ever.
 pub(super) fn hash_file(path: &Path, length: u64, block: &mut [u8]) -> io::Result<Vec<u8>> {
-    let mut file = open(path)?.take(length);
+    let mut file = open_nonblocking(path)?.take(length);
     let mut hash = Sha256::new();
     loop {
         match file.read(block)? {

@@ -47,7 +47,7 @@ pub struct ShellScript {
 pub fn parse_shell(text: &str) -> ShellScript {
     let mut parser =
         ShellParser { rest: text, script: ShellScript::default(), nesting: 0, pending: Vec::new() };
-    parser.commands(None);
+    parser.parse_commands(None);
     parser.script
 }
 
@@ -65,15 +65,15 @@ struct ShellParser<'a> {
 }
 
 impl<'a> ShellParser<'a> {
-    fn unknown(&mut self, what: &'static str) {
+    fn mark_unknown(&mut self, what: &'static str) {
         self.script.unknown_syntax.get_or_insert(what);
     }
 
-    fn skip(&mut self, prefix: &str) -> bool {
+    fn consume(&mut self, prefix: &str) -> bool {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
 
-    fn next(&mut self) -> Option<char> {
+    fn next_char(&mut self) -> Option<char> {
         let next = self.rest.chars().next()?;
         self.rest = &self.rest[next.len_utf8()..];
         Some(next)
@@ -87,27 +87,27 @@ impl<'a> ShellParser<'a> {
     }
 
     fn skip_blanks(&mut self) {
-        while self.skip(" ") || self.skip("\t") || self.skip("\\\n") {}
+        while self.consume(" ") || self.consume("\t") || self.consume("\\\n") {}
     }
 
     /// Reads up to and including `closing`, or to the end.
-    fn commands(&mut self, closing: Option<char>) {
+    fn parse_commands(&mut self, closing: Option<char>) {
         if self.nesting == NESTING_MAX {
-            return self.unknown("deep nesting");
+            return self.mark_unknown("deep nesting");
         }
         self.nesting += 1;
         loop {
-            let command = self.command();
+            let command = self.parse_command();
             let has_words = !command.words.is_empty();
             self.script.commands.push(command);
-            match self.next() {
+            match self.next_char() {
                 end if end == closing => break,
-                None => break self.unknown("an unclosed parenthesis"),
-                Some('(') if has_words => self.unknown("a function or an array"),
-                Some('(') if self.rest.starts_with('(') => self.unknown("arithmetic"),
-                Some('(') => self.commands(Some(')')),
-                Some(')') => self.unknown("a case statement"),
-                Some('\n') => self.here_documents(),
+                None => break self.mark_unknown("an unclosed parenthesis"),
+                Some('(') if has_words => self.mark_unknown("a function or an array"),
+                Some('(') if self.rest.starts_with('(') => self.mark_unknown("arithmetic"),
+                Some('(') => self.parse_commands(Some(')')),
+                Some(')') => self.mark_unknown("a case statement"),
+                Some('\n') => self.parse_here_documents(),
                 Some(_) => {}
             }
         }
@@ -115,20 +115,20 @@ impl<'a> ShellParser<'a> {
     }
 
     /// Stops before the operator that ends the command.
-    fn command(&mut self) -> SimpleCommand {
+    fn parse_command(&mut self) -> SimpleCommand {
         let mut command = SimpleCommand::default();
         loop {
             self.skip_blanks();
             let after_descriptor = self.rest.trim_start_matches(|c: char| c.is_ascii_digit());
             if after_descriptor.starts_with(['<', '>']) {
                 self.rest = after_descriptor;
-                self.redirection(&mut command);
+                self.parse_redirection(&mut command);
             } else if self.rest.starts_with('#') {
                 self.take_until('\n');
             } else if self.is_at_end_of_word() {
                 return command;
             } else {
-                let word = self.word();
+                let word = self.parse_word();
                 let is_among =
                     |list: &[&str]| command.words.is_empty() && list.contains(&word.text.as_str());
                 self.script.has_loop |= is_among(&LOOPS);
@@ -139,31 +139,31 @@ impl<'a> ShellParser<'a> {
         }
     }
 
-    fn redirection(&mut self, command: &mut SimpleCommand) {
+    fn parse_redirection(&mut self, command: &mut SimpleCommand) {
         let operators = ["<<<", "<<-", "<<", "<&", "<>", "<", ">>", ">&", ">|", ">"];
-        let operator = operators.into_iter().find(|it| self.skip(it)).unwrap_or_default();
+        let operator = operators.into_iter().find(|it| self.consume(it)).unwrap_or_default();
         self.skip_blanks();
         if self.is_at_end_of_word() {
-            return self.unknown("a process substitution");
+            return self.mark_unknown("a process substitution");
         }
-        let word = self.word();
+        let word = self.parse_word();
         match operator {
             "<<" | "<<-" => {
                 self.pending.push(PendingDocument { end: word, strips_tabs: operator == "<<-" });
             }
             "<" | "<>" => command.inputs.push(word),
             ">" | ">>" | ">|" => command.outputs.push(word),
-            "<&" => self.unknown("a file descriptor"),
+            "<&" => self.mark_unknown("a file descriptor"),
             _ => {}
         }
     }
 
-    fn here_documents(&mut self) {
+    fn parse_here_documents(&mut self) {
         for PendingDocument { end, strips_tabs } in std::mem::take(&mut self.pending) {
             let mut text = String::new();
             while !self.rest.is_empty() {
                 let line = self.take_until('\n');
-                self.next();
+                self.next_char();
                 if line.trim_start_matches(|c| strips_tabs && c == '\t') == end.text {
                     break;
                 }
@@ -172,7 +172,7 @@ impl<'a> ShellParser<'a> {
             if !end.is_quoted
                 && ["$(", "$[", "${#", "${!", "`", "\\\n"].iter().any(|it| text.contains(it))
             {
-                self.unknown("a substitution in a here-document");
+                self.mark_unknown("a substitution in a here-document");
             }
             self.script.here_documents.push(text);
         }
@@ -182,29 +182,29 @@ impl<'a> ShellParser<'a> {
         self.rest.chars().next().is_none_or(|c| " \t\n;|&()<>".contains(c))
     }
 
-    fn word(&mut self) -> ShellWord {
+    fn parse_word(&mut self) -> ShellWord {
         let mut word = ShellWord::default();
         while !self.is_at_end_of_word()
-            && let Some(next) = self.next()
+            && let Some(next) = self.next_char()
         {
             word.is_quoted |= "\\'\"".contains(next);
             word.is_computed |= "*?~{".contains(next);
             match next {
-                '\\' => word.text.extend(self.next().filter(|c| *c != '\n')),
+                '\\' => word.text.extend(self.next_char().filter(|c| *c != '\n')),
                 '\'' => {
                     word.text.push_str(self.take_until('\''));
-                    if self.next().is_none() {
-                        self.unknown("an unclosed quote");
+                    if self.next_char().is_none() {
+                        self.mark_unknown("an unclosed quote");
                     }
                 }
-                '"' => self.double_quoted(&mut word),
-                '$' if self.rest.starts_with('\'') => self.unknown("$'…'"),
-                '$' => self.dollar(&mut word),
-                '`' => self.backquoted(&mut word),
+                '"' => self.parse_double_quoted(&mut word),
+                '$' if self.rest.starts_with('\'') => self.mark_unknown("$'…'"),
+                '$' => self.parse_dollar(&mut word),
+                '`' => self.parse_backquoted(&mut word),
                 other => {
                     // A bracket by itself is the command `test`.
                     if "*?".contains(other) || other == '[' && !self.is_at_end_of_word() {
-                        self.unknown("a wildcard");
+                        self.mark_unknown("a wildcard");
                     }
                     word.text.push(other);
                 }
@@ -213,49 +213,49 @@ impl<'a> ShellParser<'a> {
         word
     }
 
-    fn double_quoted(&mut self, word: &mut ShellWord) {
+    fn parse_double_quoted(&mut self, word: &mut ShellWord) {
         loop {
-            match self.next() {
-                None => return self.unknown("an unclosed quote"),
+            match self.next_char() {
+                None => return self.mark_unknown("an unclosed quote"),
                 Some('"') => return,
                 Some('\\') if self.rest.starts_with(['"', '$', '`', '\\', '\n']) => {
-                    word.text.extend(self.next().filter(|c| *c != '\n'));
+                    word.text.extend(self.next_char().filter(|c| *c != '\n'));
                 }
-                Some('$') => self.dollar(word),
-                Some('`') => self.backquoted(word),
+                Some('$') => self.parse_dollar(word),
+                Some('`') => self.parse_backquoted(word),
                 Some(other) => word.text.push(other),
             }
         }
     }
 
-    fn dollar(&mut self, word: &mut ShellWord) {
+    fn parse_dollar(&mut self, word: &mut ShellWord) {
         word.is_computed = true;
         word.text.push('$');
         // Arithmetic reads variables without a dollar sign.
         if self.rest.starts_with("((") || self.rest.starts_with('[') {
-            self.unknown("arithmetic");
+            self.mark_unknown("arithmetic");
         }
-        if self.skip("(") {
+        if self.consume("(") {
             word.text.push_str("()");
-            self.commands(Some(')'));
+            self.parse_commands(Some(')'));
         } else if self.rest.starts_with(['?', '*', '$']) {
-            word.text.extend(self.next());
+            word.text.extend(self.next_char());
         } else if let Some(inner) = self.rest.strip_prefix('{') {
             let after =
                 inner.trim_start_matches(|c: char| c.is_alphanumeric() || "_:-./".contains(c));
             if !after.starts_with('}') {
-                self.unknown("a complex `${…}`");
+                self.mark_unknown("a complex `${…}`");
             }
         }
     }
 
     /// Shells disagree about the quotes in here, so the words are only a guess.
-    fn backquoted(&mut self, word: &mut ShellWord) {
-        self.unknown("backquotes");
+    fn parse_backquoted(&mut self, word: &mut ShellWord) {
+        self.mark_unknown("backquotes");
         word.is_computed = true;
         word.text.push_str("$()");
         let inner = parse_shell(self.take_until('`'));
-        self.next();
+        self.next_char();
         self.script.commands.extend(inner.commands);
     }
 }

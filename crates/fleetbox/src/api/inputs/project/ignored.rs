@@ -40,7 +40,7 @@ pub(in crate::api) struct IgnoredReads {
     /// Whether a commit or checkout happened meanwhile.
     pub has_head_moved: bool,
     /// Why some reads may be missing.
-    pub gap: Option<String>,
+    pub incomplete_reason: Option<String>,
 }
 
 impl IgnoredWatch {
@@ -68,9 +68,10 @@ impl IgnoredWatch {
         let mut reads = IgnoredReads::default();
         let opened = match self.watch {
             Ok(watch) => watch.finish()?,
-            Err(e) => return Ok(IgnoredReads { gap: Some(e.to_string()), ..reads }),
+            Err(e) => return Ok(IgnoredReads { incomplete_reason: Some(e.to_string()), ..reads }),
         };
-        reads.gap = self.is_partial.then(|| "the project is too large to watch".to_owned());
+        reads.incomplete_reason =
+            self.is_partial.then(|| "the project is too large to watch".to_owned());
         if let Some(git) = &self.git_directory {
             reads.note_history(git, &opened);
         }
@@ -79,8 +80,7 @@ impl IgnoredWatch {
         let during_setup = self.began..=SystemTime::now();
         for (path, file_use) in &opened {
             let is_in_git = self.git_directory.as_ref().is_some_and(|git| path.starts_with(git));
-            if is_in_git || sources.contains(&**path) || !project.may_have_inputs(path, exclusions)
-            {
+            if is_in_git || sources.contains(&**path) || !project.may_be_input(path, exclusions) {
                 continue;
             }
             let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
@@ -156,14 +156,14 @@ fn is_build_record(path: &Path) -> bool {
 }
 
 impl ProjectScan {
-    fn may_have_inputs(&self, path: &Path, exclusions: &InputExclusions) -> bool {
+    fn may_be_input(&self, path: &Path, exclusions: &InputExclusions) -> bool {
         !is_never_a_source(path.file_name().unwrap_or_default().as_bytes())
             && !self.skipped.iter().any(|skipped| path.starts_with(skipped))
-            && !exclusions.covers(path)
+            && !exclusions.excludes_path(path)
     }
 
     fn is_worth_watching(&self, path: &Path, exclusions: &InputExclusions) -> bool {
-        if !path.is_dir() || !self.may_have_inputs(path, exclusions) {
+        if !path.is_dir() || !self.may_be_input(path, exclusions) {
             return false;
         }
         let root = &self.root;

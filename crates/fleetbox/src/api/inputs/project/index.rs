@@ -14,7 +14,9 @@ use std::time::SystemTime;
 use super::listing::ListedFile;
 use super::runs::ProjectRuns;
 use super::test_code;
-use crate::api::inputs::scan::{BLOCK_BYTES, append_stamp, changed_at, hash_file, is_settled};
+use crate::api::inputs::scan::{
+    BLOCK_BYTES, append_stamp, changed_at, hash_file, is_stamp_reliable,
+};
 use crate::api::inputs::{digest, memo};
 use crate::engine::Engine;
 
@@ -70,7 +72,7 @@ impl IndexUpdate<'_> {
             let entry = known.remove(name.as_str()).unwrap_or_else(|| {
                 // Some file systems have no creation time.
                 let created = file.metadata.created().unwrap_or(changed_at(&file.metadata));
-                let is_output = !file.is_tracked && self.runs.contain(created);
+                let is_output = !file.is_tracked && self.runs.were_active_at(created);
                 new_outputs.extend(is_output.then_some(entries.len()));
                 IndexedFile { is_output, ..IndexedFile::default() }
             });
@@ -79,10 +81,10 @@ impl IndexUpdate<'_> {
         if !new_outputs.is_empty() {
             let sources = names.iter().zip(&entries).filter(|(_, entry)| !entry.is_output);
             let source_kinds: HashSet<_> =
-                sources.filter_map(|(name, _)| FileKind::of(name)).collect();
+                sources.filter_map(|(name, _)| FileKind::from_name(name)).collect();
             for at in new_outputs {
-                entries[at].is_output =
-                    FileKind::of(&names[at]).is_none_or(|kind| !source_kinds.contains(&kind));
+                entries[at].is_output = FileKind::from_name(&names[at])
+                    .is_none_or(|kind| !source_kinds.contains(&kind));
             }
         }
 
@@ -107,7 +109,7 @@ impl IndexUpdate<'_> {
         }
         let content = reader.content(file).unwrap_or_else(|| stamp.clone());
         entry.stamp =
-            if is_settled(&file.metadata, self.listed_at) { stamp } else { String::new() };
+            if is_stamp_reliable(&file.metadata, self.listed_at) { stamp } else { String::new() };
         let was_added_to_git = file.is_tracked && (entry.is_output || entry.source.is_empty());
         if content == entry.content && !was_added_to_git {
             return;
@@ -119,7 +121,7 @@ impl IndexUpdate<'_> {
             && ["", EMPTY].contains(&entry.source.as_str());
         let is_of_setup =
             !file.is_tracked && (is_scratch || self.outputs.built.contains(&file.path));
-        let is_of_run = self.runs.contain(changed_at(&file.metadata));
+        let is_of_run = self.runs.were_active_at(changed_at(&file.metadata));
         entry.is_output &= is_of_run && !file.is_tracked;
         if !entry.is_output && !is_of_setup {
             entry.source.clone_from(&entry.content);
@@ -146,7 +148,7 @@ struct FileKind<'a> {
 
 impl<'a> FileKind<'a> {
     /// Without an extension, a file is of no kind if it is in the root, or capitalized like `Makefile`.
-    fn of(name: &'a str) -> Option<Self> {
+    fn from_name(name: &'a str) -> Option<Self> {
         let top_directory = name.split_once('/').map(|(top, _)| top);
         let extension = Path::new(name).extension();
         let is_capitalized = name.rsplit('/').next()?.starts_with(char::is_uppercase);

@@ -26,8 +26,8 @@ use self::runs::{ProjectRuns, RunMembership};
 pub(in crate::api) use self::searched::SearchedDirectory;
 pub use self::test_code::TestSources;
 use super::exclusions::InputExclusions;
-use super::scan::{InputContent, append_stamp, changed_at, is_settled};
-use super::{digest, shown, shown_from};
+use super::scan::{InputContent, append_stamp, changed_at, is_stamp_reliable};
+use super::{digest, display_name, display_name_from};
 use crate::base::env;
 use crate::base::mutex::unpoisoned;
 use crate::engine::Engine;
@@ -44,8 +44,8 @@ const BUILD_FILES: [&str; 7] = [
 ];
 
 /// The root of the repository or build that contains the directory, which must be a real path.
-pub(in crate::api) fn root_around(directory: &Path) -> Option<PathBuf> {
-    let candidates = || directory.ancestors().take_while(|it| !is_too_wide(it));
+pub(in crate::api) fn find_root(directory: &Path) -> Option<PathBuf> {
+    let candidates = || directory.ancestors().take_while(|it| !is_shared_directory(it));
     let mut repository = None;
     for candidate in candidates().filter(|it| it.join(".git").exists()) {
         // A submodule's build may well read its superproject.
@@ -64,13 +64,13 @@ pub(in crate::api) fn root_around(directory: &Path) -> Option<PathBuf> {
 }
 
 /// The root of the project in which the tests run.
-pub(in crate::api) fn own_root() -> std::io::Result<PathBuf> {
+pub(in crate::api) fn current_root() -> std::io::Result<PathBuf> {
     let directory = std::env::current_dir()?;
-    Ok(root_around(&directory).unwrap_or(directory))
+    Ok(find_root(&directory).unwrap_or(directory))
 }
 
 /// Whether the directory is the home or temporary directory, or above one of them.
-fn is_too_wide(directory: &Path) -> bool {
+fn is_shared_directory(directory: &Path) -> bool {
     let shared = [std::env::home_dir(), Some(std::env::temp_dir()), Some("/".into())];
     shared.into_iter().flatten().flat_map(std::fs::canonicalize).any(|it| it.starts_with(directory))
 }
@@ -81,7 +81,7 @@ fn project_id(root: &Path) -> String {
 
 /// Notes that the current test run has been going on since `began`, and writes these reports.
 pub fn note_test_run(began: SystemTime, reports: &[PathBuf]) -> crate::Result<()> {
-    ProjectRuns::extend_current(&project_id(&own_root()?), began, reports);
+    ProjectRuns::extend_current(&project_id(&current_root()?), began, reports);
     Ok(())
 }
 
@@ -95,8 +95,8 @@ pub(crate) struct ProjectView {
 impl ProjectView {
     /// The error says why the project's files cannot be compared.
     pub(in crate::api) fn scan(&self, root: &Path) -> Result<ProjectScan, String> {
-        if is_too_wide(root) {
-            return Err(format!("{} is not a project directory", shown(root)));
+        if is_shared_directory(root) {
+            return Err(format!("{} is not a project directory", display_name(root)));
         }
         let id = project_id(root);
         unpoisoned(&self.memberships)
@@ -112,7 +112,10 @@ impl ProjectView {
 
         let listed_at = SystemTime::now();
         let files = listing::list(root, &skipped).map_err(|TooManyFiles| {
-            format!("{} has more than {FILES_MAX} files that git does not ignore", shown(root))
+            format!(
+                "{} has more than {FILES_MAX} files that git does not ignore",
+                display_name(root)
+            )
         })?;
         let tests = self.tests.clone();
         Ok(ProjectScan { root: root.to_owned(), tests, skipped, listed_at, files })
@@ -134,7 +137,7 @@ impl ProjectScan {
     pub(in crate::api) fn stamp(&self) -> Option<String> {
         let mut bytes = format!("{:?}", self.tests).into_bytes();
         for file in &self.files {
-            if !is_settled(&file.metadata, self.listed_at) {
+            if !is_stamp_reliable(&file.metadata, self.listed_at) {
                 return None;
             }
             bytes.extend_from_slice(file.path.as_os_str().as_bytes());
@@ -167,12 +170,12 @@ impl ProjectScan {
             let has_tests =
                 !entry.source_without_tests.is_empty() && self.tests.may_be_in(&file.path);
             let source = if has_tests { entry.source_without_tests } else { entry.source };
-            let is_excluded = exclusions.has_patterns() && exclusions.covers(&file.path);
+            let is_excluded = exclusions.has_patterns() && exclusions.excludes_path(&file.path);
             if !source.is_empty() && source != test_code::ONLY_TESTS && !is_excluded {
-                files.insert(shown_from(&directory, &file.path), source);
+                files.insert(display_name_from(&directory, &file.path), source);
             }
         }
-        InputContent::of(files)
+        InputContent::from_files(files)
     }
 
     /// Whether git does not track the file with this name, and a test run may have written it.
@@ -180,7 +183,7 @@ impl ProjectScan {
         let path = std::path::absolute(name).unwrap_or_default();
         let file = self.files.iter().find(|file| !file.is_tracked && file.path == path);
         let runs = ProjectRuns::load(&project_id(&self.root));
-        file.is_some_and(|file| runs.contain(changed_at(&file.metadata)))
+        file.is_some_and(|file| runs.were_active_at(changed_at(&file.metadata)))
     }
 
     /// The Rust files that have changed since that time.
@@ -189,6 +192,6 @@ impl ProjectScan {
         time: SystemTime,
     ) -> impl Iterator<Item = String> {
         let changed = self.files.iter().filter(move |file| changed_at(&file.metadata) > time);
-        changed.filter(|file| test_code::is_rust(&file.path)).map(|file| shown(&file.path))
+        changed.filter(|file| test_code::is_rust(&file.path)).map(|file| display_name(&file.path))
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::api::inputs::{current_run, memo};
+use crate::api::inputs::{current_run_id, memo};
 use crate::base::erased::json;
 use crate::engine::Engine;
 use crate::engine::answer::MemoGuard;
@@ -45,12 +45,12 @@ impl ProjectRuns {
         let _lock = Engine::lock_own_setup_memo(&name);
         let mut periods = Self::load(project_id).periods;
         let mut current = RunPeriod {
-            run: current_run().to_owned(),
+            run: current_run_id().to_owned(),
             began,
             ended: SystemTime::now() - CLOCK_TICK,
             reports: reports.iter().map(|path| path.display().to_string()).collect(),
         };
-        for earlier in periods.extract_if(.., |it| it.run == current_run()) {
+        for earlier in periods.extract_if(.., |it| it.run == current_run_id()) {
             current.began = current.began.min(earlier.began);
             current.reports.extend(earlier.reports);
         }
@@ -74,7 +74,7 @@ impl ProjectRuns {
         }
     }
 
-    pub(super) fn contain(&self, time: SystemTime) -> bool {
+    pub(super) fn were_active_at(&self, time: SystemTime) -> bool {
         self.periods.iter().any(|period| period.began < time && time < period.ended)
     }
 }
@@ -94,7 +94,7 @@ impl RunMembership {
         let redirected = [fd::path_of(std::io::stdout()), fd::path_of(std::io::stderr())];
         let reports: Vec<_> = redirected.into_iter().flatten().collect();
         ProjectRuns::extend_current(project_id, SystemTime::now(), &reports);
-        let running = Engine::share_own_setup_memo(&running_marker(project_id, current_run()));
+        let running = Engine::share_own_setup_memo(&running_marker(project_id, current_run_id()));
         Self { project_id: project_id.to_owned(), _running: running }
     }
 }

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::listing::is_never_a_source;
 use crate::api::inputs::exclusions::InputExclusions;
-use crate::api::inputs::scan::{read_path, write_path};
+use crate::api::inputs::scan::{deserialize_path, serialize_path};
 
 /// Only new names count. A missing one may be an output of the setup, which a fresh checkout lacks.
 #[derive(Serialize, Deserialize)]
 pub(in crate::api) struct SearchedDirectory {
-    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    #[serde(serialize_with = "serialize_path", deserialize_with = "deserialize_path")]
     path: PathBuf,
     /// If this is set, only names with one of these extensions count.
     extensions: Option<BTreeSet<String>>,
@@ -42,7 +42,8 @@ impl SearchedDirectory {
     }
 
     pub(in crate::api) fn new_file(&self, exclusions: &InputExclusions) -> Option<PathBuf> {
-        self.files().find(|file| !self.names.contains(&name(file)) && !exclusions.covers(file))
+        self.files()
+            .find(|file| !self.names.contains(&name(file)) && !exclusions.excludes_path(file))
     }
 
     fn files(&self) -> impl Iterator<Item = PathBuf> {

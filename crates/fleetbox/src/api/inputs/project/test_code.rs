@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::listing::ListedFile;
 use crate::api::inputs::digest;
-use crate::api::inputs::scan::open;
+use crate::api::inputs::scan::open_nonblocking;
 
 const SOURCE_BYTES_MAX: u64 = 4 << 20;
 /// The digest of a file that is left out as a whole.
@@ -47,7 +47,7 @@ pub(super) fn digest_without_tests(file: &ListedFile) -> Option<String> {
         return None;
     }
     let mut text = String::new();
-    open(&file.path).ok()?.take(SOURCE_BYTES_MAX).read_to_string(&mut text).ok()?;
+    open_nonblocking(&file.path).ok()?.take(SOURCE_BYTES_MAX).read_to_string(&mut text).ok()?;
     if is_python {
         // The plugin itself tracks what a setup function uses from such a module.
         return text.contains("def test").then(|| ONLY_TESTS.to_owned());
