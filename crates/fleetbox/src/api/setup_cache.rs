@@ -16,15 +16,16 @@ use std::time::SystemTime;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::inputs::digests::digest;
 use super::inputs::doubts::PROJECTS_MAX;
 use super::inputs::exclusions::InputExclusions;
 use super::inputs::manifest::{INPUTS_MAX, SetupManifest};
 use super::inputs::memo::InputMemo;
 use super::inputs::recorder::{InputRecorder, RecordedInputs};
+use super::inputs::rules::InputRules;
+use super::inputs::run_id::current_run_id;
 use super::inputs::scan::first_difference;
-use super::inputs::{
-    InputRules, ProjectView, SetupEnvironment, SetupInput, current_run_id, digest,
-};
+use super::inputs::{ProjectView, SetupEnvironment, SetupInput};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::env;

@@ -9,11 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::InputRules;
+use super::display_names::display_name;
 use super::memo::InputMemo;
 use super::project::{
     self, IgnoredReads, IgnoredWatch, SearchedDirectory, SetupOutputs, TestSources,
 };
+use super::rules::InputRules;
 use super::scan::{InputContent, changed_at, deserialize_path, first_difference, serialize_path};
 use crate::base::env;
 use crate::sys::process;
@@ -102,7 +103,7 @@ impl SetupDoubts {
 impl ManifestProject {
     fn new_ignored_file(&self, rules: &InputRules) -> Option<String> {
         let file = self.searched.iter().find_map(|it| it.new_file(&rules.exclusions))?;
-        Some(format!("{} is new", super::display_name(&file)))
+        Some(format!("{} is new", display_name(&file)))
     }
 
     fn find_change(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::digest;
+use super::digests::digest;
 use super::exclusions::InputExclusions;
 use super::scan::InputContent;
 use crate::base::env;

@@ -8,6 +8,9 @@ use glob::{MatchOptions, Pattern};
 use crate::base::error::{Error, Result};
 use crate::engine::Engine;
 
+pub(super) const EXCLUDE_HINT: &str =
+    "exclude what the VMs do not depend on with `setup_exclude` (--setup-exclude)";
+
 /// Running the tests rewrites these.
 const CACHE_NAMES: [&str; 2] = ["__pycache__", ".pytest_cache"];
 /// These files change by themselves, and reading some of them never ends.

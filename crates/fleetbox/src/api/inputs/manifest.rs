@@ -6,10 +6,13 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::digests::digest;
+use super::display_names::display_name;
 use super::doubts::SetupDoubts;
 use super::memo::InputMemo;
+use super::rules::InputRules;
+use super::run_id::current_run_id;
 use super::scan::{InputPath, InputScan};
-use super::{InputRules, current_run_id, digest, display_name};
 use crate::base::error::Result;
 
 /// A manifest must fit into one message to a remote host.

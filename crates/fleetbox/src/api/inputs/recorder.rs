@@ -7,17 +7,16 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use super::display_names::display_name;
 use super::doubts::{DoubtRecorder, RecordedDoubts};
-use super::environment::is_incidental;
+use super::environment::{SetupEnvironment, is_incidental};
+use super::exclusions::EXCLUDE_HINT;
 use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest, current_checkout_id};
 use super::project::repository_digest;
+use super::rules::InputRules;
 use super::scan::{InputContent, InputExtent, InputPath, InputScan, first_difference};
-use super::{InputRules, SetupEnvironment, display_name};
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
-
-pub(in crate::api) const EXCLUDE_HINT: &str =
-    "exclude what the VMs do not depend on with `setup_exclude` (--setup-exclude)";
 
 /// Something that a setup is about to read.
 #[derive(Debug, Serialize, Deserialize)]

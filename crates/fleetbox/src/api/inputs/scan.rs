@@ -13,8 +13,9 @@ use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::exclusions::InputExclusions;
-use super::{digest, display_name};
+use super::digests::digest;
+use super::display_names::display_name;
+use super::exclusions::{EXCLUDE_HINT, InputExclusions};
 use crate::base::digest::Sha256;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -133,7 +134,7 @@ impl InputScan {
                 let input = display_name(&self.entries[0].path);
                 return Err(Error::refused(
                     format!("the setup input {input} contains more than {ENTRIES_MAX} files"),
-                    super::recorder::EXCLUDE_HINT,
+                    EXCLUDE_HINT,
                 ));
             }
             next += 1;
@@ -270,6 +271,12 @@ impl ScanEntry {
         let file = self.metadata.as_ref().ok()?;
         (!self.only_type_counts && (file.is_file() || file.is_symlink())).then_some(file)
     }
+}
+
+/// A digest of everything that a copy of the path transfers.
+pub(crate) fn copy_digest(path: &Path) -> Result<String> {
+    let input = InputPath { path: path.to_owned(), extent: InputExtent::Copy };
+    Ok(InputScan::new(&input, &InputExclusions::new(&[])?)?.content().digest)
 }
 
 /// The first file that is different, new or gone.

@@ -11,7 +11,8 @@ use std::time::SystemTime;
 
 use super::listing::{git_directory, is_never_a_source};
 use super::searched::SearchedDirectory;
-use super::{ProjectScan, TestSources};
+use super::test_code::TestSources;
+use super::view::ProjectScan;
 use crate::api::inputs::exclusions::InputExclusions;
 use crate::api::inputs::scan::changed_at;
 use crate::sys::opened::{FileUse, OpenedFiles};

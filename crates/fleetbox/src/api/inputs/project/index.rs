@@ -14,10 +14,11 @@ use std::time::SystemTime;
 use super::listing::ListedFile;
 use super::runs::ProjectRuns;
 use super::test_code;
+use crate::api::inputs::digests::digest;
+use crate::api::inputs::memo;
 use crate::api::inputs::scan::{
     BLOCK_BYTES, append_stamp, changed_at, hash_file, is_stamp_reliable,
 };
-use crate::api::inputs::{digest, memo};
 use crate::engine::Engine;
 
 /// Once an update has read this much, the remaining files are compared by their times.

@@ -9,6 +9,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use crate::api::inputs::digests::digest;
+
 pub(super) const FILES_MAX: usize = 100_000;
 const GIT_TIMEOUT: Duration = Duration::from_secs(20);
 const GIT_OUTPUT_BYTES_MAX: u64 = 64 << 20;
@@ -162,7 +164,7 @@ pub(in crate::api) fn repository_digest(directory: &Path) -> String {
     ];
     let answers = queries
         .map(|query| git(directory, &query.split(' ').collect::<Vec<_>>()).unwrap_or_default());
-    crate::api::inputs::digest(answers.join(&0))
+    digest(answers.join(&0))
 }
 
 /// The directory with the repository's objects and branches, which a linked work tree shares with the main one.

@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::api::inputs::{current_run_id, memo};
+use super::root::{current_root, project_id};
+use crate::api::inputs::memo;
+use crate::api::inputs::run_id::current_run_id;
 use crate::base::erased::json;
 use crate::engine::Engine;
 use crate::engine::answer::MemoGuard;
@@ -77,6 +79,12 @@ impl ProjectRuns {
     pub(super) fn were_active_at(&self, time: SystemTime) -> bool {
         self.periods.iter().any(|period| period.began < time && time < period.ended)
     }
+}
+
+/// Notes that the current test run has been going on since `began`, and writes these reports.
+pub fn note_test_run(began: SystemTime, reports: &[PathBuf]) -> crate::Result<()> {
+    ProjectRuns::extend_current(&project_id(&current_root()?), began, reports);
+    Ok(())
 }
 
 fn running_marker(project_id: &str, run: &str) -> String {

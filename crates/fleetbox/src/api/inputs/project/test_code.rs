@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use super::listing::ListedFile;
-use crate::api::inputs::digest;
+use crate::api::inputs::digests::digest;
 use crate::api::inputs::scan::open_nonblocking;
 
 const SOURCE_BYTES_MAX: u64 = 4 << 20;
