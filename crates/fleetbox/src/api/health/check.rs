@@ -5,18 +5,18 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use regex_lite::Regex;
 
+pub use super::allowed::AllowedHealth;
 use super::builds::RESTART_HINT;
 use super::console::{self, ConsolePosition};
-use super::guest::GuestPosition;
+use super::finding::{Ailment, Finding};
+use super::guest::{ANSWER_TIMEOUT, GuestPosition};
+use super::mark::HealthMark;
 use super::reports::TRACE_BYTES_MAX;
 use super::scan::HealthScan;
-use super::{ANSWER_TIMEOUT, Ailment, Finding, HealthMark};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::api::vm::watcher::LogWatcher;
-use crate::base::env;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -26,56 +26,6 @@ use crate::base::untrusted::console::harmless;
 const BRIEF_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const FINDINGS_SHOWN: usize = 20;
 const TRACES_SHOWN: usize = 3;
-
-/// The patterns of the findings that a user expects.
-#[derive(Debug, Clone, Default)]
-pub struct AllowedHealth {
-    patterns: Arc<[Regex]>,
-    /// Whether a kernel report of an unknown kind or an unexpected reset is a problem, and not just a warning.
-    pub(crate) is_strict: bool,
-}
-
-impl AllowedHealth {
-    /// Compiles the regular expressions.
-    pub fn new(patterns: &[String]) -> Result<Self> {
-        let compile = |pattern: &String| {
-            Regex::new(pattern).map_err(|e| {
-                let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
-                Error::new(ErrorKind::InvalidSpec, message)
-                    .source(e)
-                    .hint("use a valid regular expression")
-            })
-        };
-        let patterns = patterns.iter().map(compile).collect::<Result<_>>()?;
-        Ok(Self { patterns, is_strict: env::is_strict() })
-    }
-
-    /// Makes it strict even without `FLEETBOX_STRICT`.
-    #[must_use]
-    pub fn strict_if(self, is_strict: bool) -> Self {
-        Self { is_strict: self.is_strict || is_strict, ..self }
-    }
-
-    pub(crate) fn allows(&self, finding: &Finding) -> bool {
-        self.matches(&finding.to_string())
-    }
-
-    pub(crate) fn matches(&self, text: &str) -> bool {
-        self.patterns.iter().any(|pattern| pattern.is_match(text))
-    }
-
-    /// Whether the finding gets a warning where other problems fail.
-    #[must_use]
-    pub fn only_warns_of(&self, finding: &Finding) -> bool {
-        matches!(finding.ailment, Ailment::KernelReport | Ailment::UnexpectedReset)
-            && !self.is_strict
-    }
-
-    /// The findings that no pattern matches.
-    pub fn unexpected(&self, findings: &[Finding]) -> Vec<Finding> {
-        findings.iter().filter(|finding| !self.allows(finding)).cloned().collect()
-    }
-}
 
 /// Watches one VM from a moment on.
 pub struct HealthCheck {

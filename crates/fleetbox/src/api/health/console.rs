@@ -3,9 +3,10 @@
 //! Each start gets a new console file, and the holder appends the old one to the log of earlier consoles.
 
 use std::ops::Range;
+use std::time::SystemTime;
 
+use super::finding::Ailment;
 use super::scan::{HealthScan, LineSource};
-use super::{Ailment, HealthMark};
 use crate::api::vm::Vm;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::untrusted::console::{LineCutter, UNEXPECTED_RESET};
@@ -41,8 +42,12 @@ async fn earlier_bytes(vm: &Vm) -> Result<u64> {
 }
 
 /// Scans everything since the mark. Returns the offset in the current console up to which it has read.
-pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> Result<u64> {
-    let marked = mark.console;
+pub(super) async fn read(
+    vm: &Vm,
+    marked: ConsolePosition,
+    booted: Option<SystemTime>,
+    scan: &mut HealthScan,
+) -> Result<u64> {
     let has_restarted = earlier_bytes(vm).await? > marked.earlier_bytes;
     let log = if has_restarted { LogKind::EarlierConsoles } else { LogKind::Console };
     let start = if has_restarted { marked.earlier_bytes } else { 0 };
@@ -51,7 +56,7 @@ pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> R
         scan.begin_source(LineSource::BootLog, None);
         read_log(vm, log, start..offset, scan).await?;
     }
-    scan.begin_source(LineSource::Console, mark.guest.booted);
+    scan.begin_source(LineSource::Console, booted);
     let end = read_log(vm, log, offset..u64::MAX, scan).await?;
     if !has_restarted {
         return Ok(end);

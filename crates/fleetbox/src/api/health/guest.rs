@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::finding::{Ailment, Finding};
 use super::reports::parse_seconds;
 use super::scan::{CurrentBoot, HealthScan, LineSource};
-use super::{ANSWER_TIMEOUT, Ailment, Finding, hang, kmsg, sections, signs};
+use super::{hang, kmsg, sections, signs};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
@@ -12,6 +13,9 @@ use crate::base::timeouts;
 use crate::guest::{Script, health};
 use crate::ssh::Command;
 
+/// How long a guest may take to answer questions about its health. A healthy emulated guest answers in a second or two;
+/// a guest whose journal is flooded takes longer.
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_mins(5);
 /// The patterns of the journal's files (systemd-journald.service(8)).
 const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
 /// The console only shows messages below its level.

@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{Finding, signs};
+use super::finding::Finding;
+use super::signs;
 use crate::base::untrusted::console::harmless;
 
 pub(super) const TRACE_BYTES_MAX: usize = 24 << 10;

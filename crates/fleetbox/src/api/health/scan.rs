@@ -2,10 +2,11 @@
 
 use std::time::SystemTime;
 
+use super::allowed::AllowedHealth;
 use super::builds::BuildEvidence;
-use super::check::AllowedHealth;
+use super::finding::{Ailment, Finding};
 use super::reports::{self, LogLine, ReportTracker};
-use super::{Ailment, Finding, signs};
+use super::signs;
 use crate::base::untrusted::console::{harmless, uncoloured};
 
 /// The most findings that are reported for one VM.

@@ -4,72 +4,9 @@ use std::sync::LazyLock;
 
 use regex_lite::Regex;
 
+use super::finding::Ailment;
 use crate::base::untrusted::console::{KERNEL_PANIC, UNEXPECTED_RESET};
-use crate::base::words::words;
 use crate::model::upkeep;
-
-words! {
-    /// The kind of problem in a [`Finding`](crate::Finding). `Display` gives a short description.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-    #[non_exhaustive]
-    pub enum Ailment {
-        /// The kernel panicked.
-        Panic = "panic" => "kernel panic",
-        /// The kernel accessed a bad address or ran a bad instruction.
-        Oops = "oops" => "kernel oops",
-        /// A check inside the kernel failed: `BUG`, `WARNING`, lockdep, a sanitizer, kmemleak or a `KUnit` test.
-        Bug = "bug" => "a bug in the kernel",
-        /// A CPU was stuck in the kernel for too long.
-        SoftLockup = "soft-lockup" => "a processor locked up",
-        /// A task was blocked in the kernel for too long.
-        HungTask = "hung-task" => "a task hung in the kernel",
-        /// The kernel killed a process because memory ran out.
-        OomKill = "oom-kill" => "out of memory, a process was killed",
-        /// A process crashed.
-        Segfault = "segfault" => "a process crashed",
-        /// A unit failed.
-        FailedUnit = "failed-unit" => "a unit failed",
-        /// systemd skipped a unit to break an ordering cycle.
-        OrderingCycle = "ordering-cycle" => "an ordering cycle of units",
-        /// A disk failed to read or write.
-        IoError = "io-error" => "an I/O error",
-        /// A file system became read-only because of an error.
-        ReadOnly = "read-only" => "a file system went read-only",
-        /// The guest's logs could not be read in full, so it is not known to be healthy.
-        Unreadable = "unreadable" => "its health is unknown",
-        /// The VM's [container](crate::VmBuilder::container) has exited.
-        ContainerExit = "container-exit" => "its container died",
-        /// The kernel logged a stack trace or a critical message of no known kind. Only a strict test fails for it.
-        KernelReport = "kernel-report" => "a kernel report",
-        /// The guest runs another build in place of the VM's [kernel](crate::VmBuilder::kernel) or one of its
-        /// [modules](crate::VmBuilder::modules). [`Vm::health`](crate::Vm::health) does not check this; a test does.
-        WrongBuild = "wrong-build" => "the wrong build runs",
-        /// The VM was reset, although neither its kernel nor fleetbox asked for that. Only a strict test fails for it.
-        UnexpectedReset = "unexpected-reset" => "an unexpected reset",
-    }
-
-    /// The stable name of this kind, in kebab-case.
-    ///
-    /// ```
-    /// assert_eq!(fleetbox::Ailment::OomKill.as_str(), "oom-kill");
-    /// ```
-    pub fn as_str;
-}
-
-impl Ailment {
-    /// Whether the kernel follows this problem with a call trace.
-    pub(super) fn has_trace(self) -> bool {
-        matches!(
-            self,
-            Self::Panic
-                | Self::Oops
-                | Self::Bug
-                | Self::SoftLockup
-                | Self::HungTask
-                | Self::KernelReport
-        )
-    }
-}
 
 /// kmemleak only logs a count, and keeps the leaks in debugfs.
 pub(super) const MEMORY_LEAKS: &str = " new suspected memory leaks";
@@ -204,6 +141,13 @@ pub(super) fn recognize(line: &str) -> Option<(Ailment, &str)> {
     // The container's exit has a line of its own, with its status.
     let is_repeat = essence.starts_with("fleetbox-container.service: Failed with result");
     (!is_repeat && !MAINTENANCE_UNIT_FAILED.is_match(essence)).then_some((*ailment, essence))
+}
+
+/// Whether the health check knows this kernel message by its wording.
+#[cfg(feature = "unstable-bench")]
+#[must_use]
+pub fn is_known_heading(message: &str) -> bool {
+    recognize(message).is_some()
 }
 
 /// Whether the message is a sign only because of a common word in its middle, as in `testing BUG: 1234`.
