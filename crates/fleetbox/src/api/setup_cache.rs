@@ -1,12 +1,19 @@
-//! Finds, names and replaces the snapshot of a setup. It must not run a setup.
+//! The cache of setup snapshots: finds a setup's current snapshot, or stores a new one. The callers run the setup.
+//!
+//! A snapshot's name has two parts:
 //!
 //! ```text
 //! setup-install-1a2b3c4d-0123456789abcdef
-//! └────── family ──────┘ from the manifest
+//! └────── family ──────┘ random suffix
 //! ```
 //!
-//! A family is one function of one package, with the same values, on VMs with the same options. It has one manifest, and
-//! keeps only the snapshot that this manifest describes.
+//! A *family* is one setup in one working directory, with the same values, on VMs with the same options. Each family
+//! has one *manifest*, which contains the suffix of its current snapshot, and the digests of the code, files and
+//! variables that went into it (see `inputs`). When any of those changes, a new snapshot replaces the old one.
+//! Different families are kept side by side.
+//!
+//! A caller first tries [`SetupKey::look_up`]. If that finds no current snapshot, it takes the family's lock with
+//! [`SetupKey::turn`], looks again, runs the setup under [`SetupKey::record`], and calls [`SetupKey::store`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +23,7 @@ use std::time::SystemTime;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::inputs::digests::digest;
+use super::inputs::digests::{digest, first_difference};
 use super::inputs::doubts::PROJECTS_MAX;
 use super::inputs::exclusions::InputExclusions;
 use super::inputs::manifest::{INPUTS_MAX, SetupManifest};
@@ -24,7 +31,6 @@ use super::inputs::memo::InputMemo;
 use super::inputs::recorder::{InputRecorder, RecordedInputs};
 use super::inputs::rules::InputRules;
 use super::inputs::run_id::current_run_id;
-use super::inputs::scan::first_difference;
 use super::inputs::{ProjectView, SetupEnvironment, SetupInput};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
@@ -41,30 +47,38 @@ use crate::model::request::{Forking, Origin, SetupFile, SnapshotId};
 use crate::model::spec::Name;
 use crate::sys::random;
 
-/// What is done to the VMs before they are saved: a test's setup, or the start of containers.
+/// How much of a setup's name goes into the name of its family.
+const NAME_CHARS_MAX: usize = 16;
+const REASON_CHARS_MAX: usize = 600;
+
+/// Describes what is done to VMs before they are saved: a test's setup, or the start of containers.
 #[derive(Default, Clone)]
 pub(crate) struct SetupIdentity {
     pub name: String,
-    /// Snapshots of different variants are kept side by side.
+    /// The setup's values (`setup_value`). Each variant is a family of its own.
     pub variant: String,
-    /// If one of these texts changes, the snapshot is replaced. Their keys are shown before the word "changed".
+    /// What the setup is known to depend on before it runs, such as its code. If a value changes, the snapshot is
+    /// replaced, and the user is told that "KEY changed".
     pub parts: BTreeMap<String, String>,
-    /// The paths that the user has declared. The targets of their links count too.
+    /// The paths that the user has declared. The targets of symlinks in them count too.
     pub inputs: Vec<PathBuf>,
     /// The paths that are going to be copied into the VMs.
     pub copies: Vec<PathBuf>,
+    /// Patterns for the paths and variables that do not count as inputs.
     pub exclusions: Vec<String>,
-    /// Snapshots from earlier test runs are not used.
+    /// Whether snapshots from earlier test runs are ignored.
     pub is_forced: bool,
-    /// It may read more than is tracked or declared.
+    /// Whether the setup may read more than is declared or reported. `setup_inputs_complete` turns this off.
     pub may_read_unseen: bool,
     pub is_strict: bool,
     pub environment: SetupEnvironment,
     pub projects: ProjectView,
 }
 
+/// A setup's place in the cache: its family, and the digests of everything that is known before it runs.
 pub(crate) struct SetupKey {
     engine: Engine,
+    /// The common prefix of the family's snapshot names, including the last hyphen.
     family: String,
     setup: SetupIdentity,
     part_digests: BTreeMap<String, String>,
@@ -72,13 +86,16 @@ pub(crate) struct SetupKey {
 }
 
 pub(crate) enum SetupLookup {
+    /// This snapshot can be used.
     Current(Box<Snapshot>),
+    /// The family has no usable manifest yet.
     New,
-    /// The setup must run again. The text reads on after "because".
+    /// The setup must run again. The text completes "the setup runs again because ...".
     Stale(String),
 }
 
 impl SetupKey {
+    /// Computes the key for a setup on these VMs. This prepares their images and kernels, but boots nothing.
     pub(crate) async fn of(
         setup: &SetupIdentity,
         members: &[VmBuilder],
@@ -92,56 +109,60 @@ impl SetupKey {
             are_inputs_complete: !setup.may_read_unseen,
             is_strict: setup.is_strict,
         };
+
+        // Each VM contributes two things. Its options select the family. The key of its golden snapshot covers what
+        // those options resolve to at present, such as the image's content, and a change there replaces the snapshot.
         let mut options = Vec::new();
-        let mut machines = Vec::new();
+        let mut golden_keys = Vec::new();
         for member in members {
             let request = member.request()?;
             let spec = &request.spec;
-            if let Some(what) = spec.unsavable(spec.disks.iter()) {
+            if let Some(feature) = spec.unsavable(spec.disks.iter()) {
                 let message = format!(
-                    "a VM with {what} cannot be saved in a snapshot, so it cannot use a setup"
+                    "a VM with {feature} cannot be saved in a snapshot, so it cannot use a setup"
                 );
                 return Err(Error::refused(message, "call the function in each test"));
             }
-            machines.push(member.make_ready(Some(Origin::Golden)).await?);
+            golden_keys.push(member.make_ready(Some(Origin::Golden)).await?);
+
             let network = env::text(env::NETWORK)?.map_or(json!(request.network), Value::from);
             options.push(json!([spec, request.label, request.backend, network]));
-            // Such a setup may lock SSH out, so tests that use SSH must not share it.
+            // A setup that runs through the agent may lock SSH out, so tests that use SSH must not share it.
             if request.via == Via::Agent {
                 options.push(json!(request.via));
             }
             setup.copies.extend(spec.fixtures.iter().map(|fixture| fixture.host.clone()));
         }
-        let paths = [setup.inputs.as_slice(), &setup.copies].concat();
-        let places = format!("{:?} {paths:?}{}", std::env::current_dir()?, setup.variant);
-        let family =
-            digest(json!([setup.name, places, options, env::text(env::BACKEND)?]).to_string());
-        let family = format!("setup-{}-{family:.8}-", name_part(&setup.name, 16));
-        setup.parts.extend([
-            (
-                "its image, kernel, VMM, host CPU or login key".to_owned(),
-                json!(machines).to_string(),
-            ),
-            ("its list of exclusions".to_owned(), json!(setup.exclusions).to_string()),
-        ]);
+        let family = family_name(&setup, &options)?;
+
+        setup.parts.insert(
+            "its image, kernel, VMM, host CPU or login key".to_owned(),
+            json!(golden_keys).to_string(),
+        );
+        let exclusions = json!(setup.exclusions).to_string();
+        setup.parts.insert("its list of exclusions".to_owned(), exclusions);
         let part_digests =
             setup.parts.iter().map(|(name, text)| (name.clone(), digest(text))).collect();
         Ok(Self { engine: engine.clone(), family, setup, part_digests, rules })
     }
 
-    /// Names something that was known beforehand and differs in the other key.
+    /// Names something that differs between two keys for the same setup, which were computed at different times.
     pub(crate) fn changed_part(&self, other: &Self) -> Option<String> {
-        let has_other_options = self.family != other.family;
-        first_difference(&self.part_digests, &other.part_digests)
-            .or_else(|| has_other_options.then(|| "its VM configuration".to_owned()))
+        if let Some(part) = first_difference(&self.part_digests, &other.part_digests) {
+            return Some(part);
+        }
+        (self.family != other.family).then(|| "its VM configuration".to_owned())
     }
 
-    /// Compares the family's manifest with the present. `damaged` is a snapshot that could not be restored.
+    /// Finds the family's snapshot, and checks that none of its inputs has changed. `damaged` is a snapshot that the
+    /// caller has failed to restore, and that must not be returned again.
     pub(crate) fn look_up(&self, damaged: Option<&Snapshot>) -> Result<SetupLookup> {
-        let stale = |why: &str| Ok(SetupLookup::Stale(format!("{why:.600}")));
+        let stale = |reason: &str| Ok(SetupLookup::Stale(format!("{reason:.REASON_CHARS_MAX$}")));
         let Some(manifest) = self.load_manifest()? else {
             return Ok(SetupLookup::New);
         };
+
+        // A forced setup runs once in each test run, not once for each test.
         let is_forced = self.setup.is_forced || env::is_on(env::RERUN_SETUPS);
         if is_forced && manifest.run != current_run_id() {
             return stale("a rerun was requested");
@@ -150,14 +171,16 @@ impl SetupKey {
             return stale(&format!("{part} changed"));
         }
         let mut memo = InputMemo::load(&self.family);
-        if let Some(why) = manifest.stale_reason(&self.rules, &mut memo)? {
-            return stale(&why);
+        if let Some(reason) = manifest.stale_reason(&self.rules, &mut memo)? {
+            return stale(&reason);
         }
         memo.save();
+
         let name = self.snapshot_name(&manifest);
+        let is_known_damaged = damaged.is_some_and(|damaged| damaged.name() == name);
         match now(Snapshot::on(&HostPool::of(&self.engine), &name)) {
-            Ok(found) if damaged.is_none_or(|damaged| damaged.name() != name) => {
-                Ok(SetupLookup::Current(Box::new(require_memory(found))))
+            Ok(snapshot) if !is_known_damaged => {
+                Ok(SetupLookup::Current(Box::new(require_memory(snapshot))))
             }
             Err(e) if e.kind() == ErrorKind::NotFound => stale("its snapshot was removed"),
             Err(e) if e.kind() != ErrorKind::SnapshotUnusable => Err(e),
@@ -165,29 +188,44 @@ impl SetupKey {
         }
     }
 
+    /// Reads the family's manifest. It may come from a remote host, so one that exceeds the recorder's limits or gives
+    /// an invalid snapshot name counts as missing.
     fn load_manifest(&self) -> Result<Option<SetupManifest>> {
-        let manifest = self.read_note::<SetupManifest>(SetupFile::Inputs)?;
-        Ok(manifest.filter(|it| {
-            let projects = it.doubts.as_ref().map_or(0, |doubts| doubts.projects.len());
-            it.paths.len() <= INPUTS_MAX
-                && projects <= PROJECTS_MAX
-                && Name::new(&self.snapshot_name(it)).is_ok()
-        }))
+        let Some(manifest) = self.read_note::<SetupManifest>(SetupFile::Inputs)? else {
+            return Ok(None);
+        };
+        let project_count = manifest.doubts.as_ref().map_or(0, |doubts| doubts.projects.len());
+        let is_valid = manifest.paths.len() <= INPUTS_MAX
+            && project_count <= PROJECTS_MAX
+            && Name::new(&self.snapshot_name(&manifest)).is_ok();
+        Ok(is_valid.then_some(manifest))
     }
 
     fn snapshot_name(&self, manifest: &SetupManifest) -> String {
         format!("{}{}", self.family, manifest.suffix)
     }
 
-    /// Begins a run of the setup. Fails if an input that is known beforehand cannot be read.
+    /// Takes the family's lock, so that only one test at a time runs the setup. `waiting` is notified if another test
+    /// holds the lock.
+    pub(crate) async fn turn(&self, waiting: ProgressSink) -> Result<Leased<()>> {
+        self.engine.telling([waiting]).setup_turn(FileWord(self.family.clone())).await
+    }
+
+    /// Starts recording what the setup reads. Fails if a declared input or a path to be copied cannot be read.
     pub(crate) fn record(&self) -> Result<Arc<InputRecorder>> {
         let recorder = InputRecorder::new(self.rules.clone());
-        self.setup.inputs.iter().try_for_each(|path| recorder.declare(path, true))?;
-        self.setup.copies.iter().try_for_each(|path| recorder.declare(path, false))?;
+        for path in &self.setup.inputs {
+            recorder.declare(path, true)?;
+        }
+        // A copy transfers symlinks as they are, so their targets do not count.
+        for path in &self.setup.copies {
+            recorder.declare(path, false)?;
+        }
         Ok(recorder)
     }
 
-    /// Stores the manifest, and the snapshot that `save` makes under the given name. The caller must have the turn.
+    /// Stores a new manifest, and calls `save` to make the snapshot under the name that goes with it. The caller must
+    /// hold the family's lock.
     pub(crate) async fn store<F: Future<Output = Result<Snapshot>>>(
         &self,
         recorded: RecordedInputs,
@@ -199,17 +237,21 @@ impl SetupKey {
             suffix: random::hex::<8>()?,
             ..recorded.manifest
         };
+
+        // With the inputs' metadata in the local memo, the next lookup need not read them again.
         let mut memo = InputMemo::reset(&self.family, &recorded.contents);
         for (stamp, content) in recorded.stamps.into_iter().zip(&recorded.contents) {
             memo.remember_stamp(stamp, &content.digest);
         }
         memo.save();
-        // The manifest comes first, because only a snapshot whose family has one is removed when it gets old.
+
+        // The manifest is written before the snapshot, because an old snapshot only expires if its family has one.
         self.write_note(SetupFile::Inputs, json!(manifest))?;
-        Ok(require_memory(save(self.snapshot_name(&manifest)).await?))
+        let snapshot = save(self.snapshot_name(&manifest)).await?;
+        Ok(require_memory(snapshot))
     }
 
-    /// A note that an earlier test has left for the family.
+    /// Reads a *note*: a JSON file that the snapshot's host keeps for the family. An invalid one counts as missing.
     fn read_note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
         let note = now(self.engine.setup_note(FileWord(self.family.clone()), file))?;
         Ok(note.and_then(|note| json::from_value(&note).ok()))
@@ -219,32 +261,26 @@ impl SetupKey {
         now(self.engine.write_setup_note(FileWord(self.family.clone()), file, note))
     }
 
-    /// Tells those who are waiting for their turn that they need not try.
+    /// Records that the setup has failed, so that the tests waiting for the lock need not each repeat it.
     pub(crate) fn note_failure(&self, failure: &str) -> Result<()> {
-        self.write_note(
-            SetupFile::Failure,
-            json!([self.version_digest(), SystemTime::now(), failure]),
-        )
+        let note = json!([self.version_digest(), SystemTime::now(), failure]);
+        self.write_note(SetupFile::Failure, note)
     }
 
-    /// Why another attempt at this version of the setup has failed since that time, if one has.
+    /// Returns the failure message if this version of the setup has failed in another test since that time.
     pub(crate) fn failure_since(&self, since: SystemTime) -> Result<Option<String>> {
         let note = self.read_note::<(String, SystemTime, String)>(SetupFile::Failure)?;
-        Ok(note
-            .filter(|(of, at, _)| *of == self.version_digest() && *at >= since)
-            .map(|(.., failure)| failure))
+        let Some((version, failed_at, failure)) = note else { return Ok(None) };
+        let applies = version == self.version_digest() && failed_at >= since;
+        Ok(applies.then_some(failure))
     }
 
-    /// Waits until no other test makes a snapshot of the family. `waiting` hears if one does.
-    pub(crate) async fn turn(&self, waiting: ProgressSink) -> Result<Leased<()>> {
-        self.engine.telling([waiting]).setup_turn(FileWord(self.family.clone())).await
-    }
-
+    /// Identifies a version of the setup. Strict mode is part of it, because that can make the same setup fail.
     fn version_digest(&self) -> String {
         digest(json!([self.part_digests, self.rules.is_strict]).to_string())
     }
 
-    /// Removes the family's other snapshots, and all of the families that no test uses any more.
+    /// Removes the family's other snapshots, and the families that no test has used for a long time.
     pub(crate) fn remove_others(&self, kept: &Snapshot) -> Result<()> {
         for name in now(self.engine.snapshot_names())? {
             if name.starts_with(&self.family) && name != kept.name() {
@@ -254,24 +290,36 @@ impl SetupKey {
         now(self.engine.remove_old_setups())
     }
 
-    /// A snapshot that VMs run on stays until the next one is made.
     fn remove(&self, name: &str) -> Result<()> {
         match now(self.engine.remove_snapshot(SnapshotId::named(name))) {
+            // VMs still run from this snapshot. It stays until the family's next snapshot is made.
             Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
-            removed => removed,
+            result => result,
         }
     }
 }
 
-/// What the snapshot depends on, or `None` if it is not the current snapshot of a setup.
+/// Names a family: the setup's name for people, and a short digest of everything that distinguishes families.
+fn family_name(setup: &SetupIdentity, vm_options: &[Value]) -> Result<String> {
+    let paths = [setup.inputs.as_slice(), &setup.copies].concat();
+    let context = format!("{:?} {paths:?}{}", std::env::current_dir()?, setup.variant);
+    let backend = env::text(env::BACKEND)?;
+    let family_digest = digest(json!([setup.name, context, vm_options, backend]).to_string());
+    Ok(format!("setup-{}-{family_digest:.8}-", name_part(&setup.name, NAME_CHARS_MAX)))
+}
+
+/// Lists what the snapshot depends on. Returns `None` if it is not the current snapshot of a setup.
 pub fn setup_inputs(snapshot: &Snapshot) -> Result<Option<Vec<SetupInput>>> {
     let Some((family, suffix)) = snapshot.name().rsplit_once('-') else { return Ok(None) };
     let note = now(snapshot.engine.setup_note(FileWord(format!("{family}-")), SetupFile::Inputs))?;
-    let manifest = note.and_then(|note| json::from_value::<SetupManifest>(&note).ok());
-    Ok(manifest.filter(|it| it.suffix == suffix).map(SetupManifest::summary))
+    match note.and_then(|note| json::from_value::<SetupManifest>(&note).ok()) {
+        Some(manifest) if manifest.suffix == suffix => Ok(Some(manifest.summary())),
+        _ => Ok(None),
+    }
 }
 
-/// Tests count on the setup's processes, so it must run again if their memory cannot be restored.
+/// Makes forks of the snapshot fail if its memory cannot be restored, instead of booting from its disk. Tests rely on
+/// the processes that the setup has started, so the setup must run again in that case.
 fn require_memory(mut snapshot: Snapshot) -> Snapshot {
     snapshot.forking = Forking::Restore;
     snapshot

@@ -1,15 +1,25 @@
-//! Turns host paths into the names that messages use.
+//! Turns the paths of a setup's inputs into the names that messages use, as in "src/main.c changed".
 
 use std::path::Path;
 
-/// A path for a message: relative if it is inside the working directory.
+const NAME_CHARS_MAX: usize = 500;
+
+/// Formats a path for a message. It is made relative if it is inside the working directory, and cut off if it is long.
 pub(super) fn display_name(path: &Path) -> String {
-    format!("{:.500}", display_name_from(&std::env::current_dir().unwrap_or_default(), path))
+    let working_directory = std::env::current_dir().unwrap_or_default();
+    let name = display_name_from(&working_directory, path);
+    format!("{name:.NAME_CHARS_MAX$}")
 }
 
-/// Like [`display_name`], but different paths always get different names.
+/// Like [`display_name`], but relative to `directory` and never cut off, so different paths always get different names.
 pub(super) fn display_name_from(directory: &Path, path: &Path) -> String {
-    let relative = path.strip_prefix(directory).ok().filter(|it| !it.as_os_str().is_empty());
-    let path = relative.unwrap_or(path);
-    path.to_str().map_or_else(|| format!("{path:?}"), str::to_owned)
+    let path = match path.strip_prefix(directory) {
+        Ok(relative) if !relative.as_os_str().is_empty() => relative,
+        _ => path,
+    };
+    match path.to_str() {
+        Some(text) => text.to_owned(),
+        // `Debug` escapes invalid UTF-8, whereas a lossy conversion could give two paths the same name.
+        None => format!("{path:?}"),
+    }
 }

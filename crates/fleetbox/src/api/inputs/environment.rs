@@ -1,16 +1,23 @@
-//! The environment variables that a setup sees.
+//! The environment variables that a setup runs with, and which of them count as its inputs.
+//!
+//! A program such as `make` may read any variable, so a setup that runs one depends on the whole environment. But some
+//! variables differ in every terminal or CI job, and would make each run miss the cache. The two lists here leave them
+//! out. If such a variable is missing from the lists, that only costs a rerun of the setup.
+//!
+//! Each list consists of names separated by spaces. A trailing `*` matches any suffix.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::digests::digest;
+use super::digests::{InputContent, digest};
 use super::exclusions::InputExclusions;
-use super::scan::InputContent;
 use crate::base::env;
 
-/// These differ between terminals or test runs, and almost every program reads them. They only count if declared.
+/// Variables that differ between terminals or test runs, and that almost every program reads. They only count if the
+/// user declares them.
 const INCIDENTAL_VARIABLES: &str = "_ COLORTERM COLUMNS DISPLAY LINES OLDPWD PATH PYTHONPATH SHLVL TEMP TERM TMP TMPDIR FLEETBOX_* PYTEST_* SSH_AUTH_*";
-/// These identify a login, a terminal, a test runner or a CI job. They only count if a setup reads them by name.
+/// Variables that identify a login, a terminal, a test runner and a CI job, in that order. They only count if a setup
+/// reads them by name.
 const SESSION_VARIABLES: [&str; 4] = [
     "DBUS_* GNOME_* GPG_* HOME HOSTNAME INVOCATION_ID JOURNAL_STREAM KDE_* LaunchInstanceID PWD SECURITYSESSIONID \
      SESSION_MANAGER SSH_* SUDO_* SYSTEMD_* WAYLAND_* WSL_* XAUTHORITY XDG_* XPC_* _*",
@@ -27,10 +34,13 @@ const SESSION_VARIABLES: [&str; 4] = [
 ];
 
 fn is_listed(name: &str, list: &str) -> bool {
-    list.split(' ')
-        .any(|it| it.strip_suffix('*').map_or(it == name, |prefix| name.starts_with(prefix)))
+    list.split(' ').any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    })
 }
 
+/// Whether the variable is ignored even if a setup reads it by name.
 pub(super) fn is_incidental(name: &str) -> bool {
     is_listed(name, INCIDENTAL_VARIABLES)
 }
@@ -40,7 +50,7 @@ pub(super) fn is_incidental(name: &str) -> bool {
 pub struct SetupEnvironment(pub BTreeMap<String, Option<String>>);
 
 impl SetupEnvironment {
-    /// The value of a variable.
+    /// The value that the setup sees for a variable.
     pub fn get(&self, name: &str) -> Option<OsString> {
         match self.0.get(name) {
             Some(changed) => changed.as_ref().map(OsString::from),
@@ -48,18 +58,20 @@ impl SetupEnvironment {
         }
     }
 
+    /// The digest of a variable's value, or an empty string if the variable is not set.
     pub(super) fn digest_of(&self, name: &str) -> String {
         self.get(name).map_or_default(|value| digest(value.as_encoded_bytes()))
     }
 
-    /// The digests of all variables that an unknown program may depend on.
+    /// The digests of all variables that count for a program whose reads fleetbox cannot see.
     pub(super) fn content(&self, exclusions: &InputExclusions) -> InputContent {
         let mut variables = BTreeMap::new();
         for name in env::names().chain(self.0.keys().cloned()) {
-            let is_left_out = is_incidental(&name)
+            let is_ignored = is_incidental(&name)
                 || SESSION_VARIABLES.iter().any(|list| is_listed(&name, list))
                 || exclusions.excludes_variable(&name);
-            if !is_left_out && self.get(&name).is_some() {
+            if !is_ignored && self.get(&name).is_some() {
+                // The key appears in messages, as in "the variable CC changed".
                 variables.insert(format!("the variable {name}"), self.digest_of(&name));
             }
         }

@@ -1,4 +1,10 @@
-//! The host paths that a setup does not depend on, even if it reads them.
+//! Decides which host paths and variables are not inputs of a setup, even if it reads them.
+//!
+//! Some caches and system directories are always excluded. Users add glob patterns with `setup_exclude`:
+//!
+//! - A pattern without a slash, such as `*.log`, matches a file name in any directory.
+//! - A pattern with a slash, such as `build/cache`, matches a path that starts at the working directory.
+//! - A pattern that begins with `$`, such as `$AWS_*`, matches variables.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -11,9 +17,9 @@ use crate::engine::Engine;
 pub(super) const EXCLUDE_HINT: &str =
     "exclude what the VMs do not depend on with `setup_exclude` (--setup-exclude)";
 
-/// Running the tests rewrites these.
+/// Directories that are rewritten whenever the tests run.
 const CACHE_NAMES: [&str; 2] = ["__pycache__", ".pytest_cache"];
-/// These files change by themselves, and reading some of them never ends.
+/// Paths whose content changes by itself. Reading some of them would never end.
 const VOLATILE_PATHS: [&str; 7] =
     ["/proc", "/sys", "/var/log", "/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr"];
 
@@ -21,16 +27,20 @@ const VOLATILE_PATHS: [&str; 7] =
 pub(in crate::api) struct InputExclusions {
     working_directory: PathBuf,
     volatile: Vec<PathBuf>,
+    /// The user's patterns for file names and variables.
     names: Vec<Pattern>,
+    /// The user's patterns for whole paths, made absolute.
     paths: Vec<Pattern>,
 }
 
 impl InputExclusions {
+    /// Compiles the user's patterns.
     pub(in crate::api) fn new(patterns: &[String]) -> Result<Self> {
         let working_directory = std::env::current_dir()?;
         let mut volatile = VOLATILE_PATHS.map(PathBuf::from).to_vec();
-        // An SSH client reads a VM's host key from there, and that file disappears with the VM.
+        // An SSH client reads a VM's host key from the cluster's directory, and that file disappears with the VM.
         volatile.extend(Engine::own_clusters_dir());
+
         let mut names = Vec::new();
         let mut paths = Vec::new();
         for given in patterns {
@@ -42,6 +52,7 @@ impl InputExclusions {
             };
             let pattern = given.trim_end_matches('/');
             if pattern.contains('/') {
+                // The working directory becomes part of the pattern, so wildcard characters in it must be escaped.
                 let base = Pattern::escape(&working_directory.to_string_lossy());
                 let absolute = std::path::absolute(Path::new(&base).join(pattern))?;
                 paths.push(compile(&absolute.to_string_lossy())?);
@@ -52,7 +63,7 @@ impl InputExclusions {
         Ok(Self { working_directory, volatile, names, paths })
     }
 
-    /// Whether this entry of a directory is excluded.
+    /// Whether a directory entry is excluded by its own path or name. The directories above it are not checked.
     pub(in crate::api) fn excludes_entry(&self, path: &Path, name: &OsStr) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         CACHE_NAMES.iter().any(|cache| name == *cache)
@@ -60,8 +71,22 @@ impl InputExclusions {
             || self.paths.iter().any(|pattern| pattern.matches_path_with(path, options))
     }
 
-    pub(in crate::api) fn has_patterns(&self) -> bool {
-        !self.names.is_empty() || !self.paths.is_empty()
+    /// Whether the path or a directory above it is excluded.
+    pub(in crate::api) fn excludes_path(&self, path: &Path) -> bool {
+        if self.is_volatile(path) {
+            return true;
+        }
+        for ancestor in path.ancestors() {
+            // The working directory and the directories above it are never matched. Otherwise the pattern `build` would
+            // exclude every file of a project that is checked out in /build.
+            if self.working_directory.starts_with(ancestor) {
+                break;
+            }
+            if self.excludes_entry(ancestor, ancestor.file_name().unwrap_or_default()) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether a pattern such as `$AWS_*` matches the variable.
@@ -70,17 +95,13 @@ impl InputExclusions {
         patterns.any(|pattern| pattern.matches(&format!("${name}")))
     }
 
+    /// Whether the path is at or below a place that changes by itself, such as `/proc`.
     pub(in crate::api) fn is_volatile(&self, path: &Path) -> bool {
         self.volatile.iter().any(|directory| path.starts_with(directory))
     }
 
-    /// Whether the path or a directory above it is excluded.
-    pub(in crate::api) fn excludes_path(&self, path: &Path) -> bool {
-        // Otherwise `build` would exclude every file of a project that is checked out in /build.
-        let mut ancestors =
-            path.ancestors().take_while(|above| !self.working_directory.starts_with(above));
-        self.is_volatile(path)
-            || ancestors
-                .any(|above| self.excludes_entry(above, above.file_name().unwrap_or_default()))
+    /// Whether the user has given any pattern.
+    pub(in crate::api) fn has_patterns(&self) -> bool {
+        !self.names.is_empty() || !self.paths.is_empty()
     }
 }

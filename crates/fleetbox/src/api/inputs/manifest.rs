@@ -1,4 +1,7 @@
-//! The list of what a setup has read, which is stored on the host that has its snapshot.
+//! A setup's *manifest*: the digests of everything that the setup depended on when its snapshot was made.
+//!
+//! The manifest is stored on the host that keeps the snapshot. Before a test reuses the snapshot,
+//! [`SetupManifest::stale_reason`] compares the manifest with the caller's present files and variables.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -15,25 +18,28 @@ use super::run_id::current_run_id;
 use super::scan::{InputPath, InputScan};
 use crate::base::error::Result;
 
-/// A manifest must fit into one message to a remote host.
+/// The most paths in a manifest, which must fit into one message to a remote host.
 pub(in crate::api) const INPUTS_MAX: usize = 50_000;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(in crate::api) struct SetupManifest {
-    /// The digests of what was known beforehand, by the name that messages use.
+    /// The digests of what is known before the setup runs, such as its code, by their names in messages.
     pub parts: BTreeMap<String, String>,
-    /// The digests of environment variables.
+    /// The digests of the environment variables that the setup read by name.
     pub variables: BTreeMap<String, String>,
+    /// The files and directories that were declared or read.
     pub paths: Vec<ManifestPath>,
-    /// A file that changed while the setup ran. Nobody knows which content the snapshot has, so it is never reused.
+    /// A file that changed while the setup ran. The snapshot may contain either version, so it is never reused.
     pub unsettled: Option<String>,
-    /// A source file that changed after the test run had loaded it. Only that run may reuse the snapshot.
+    /// A source file that changed after the test run had loaded it. The setup ran the old code, so only that test run
+    /// may reuse the snapshot.
     pub outdated: Option<String>,
-    /// The test run that made the snapshot.
+    /// The ID of the test run that made the snapshot.
     pub run: String,
     /// The end of the snapshot's name. It is random, so a manifest can never describe another snapshot.
     pub suffix: String,
-    /// Release e3c95275 did not record them.
+    /// What the setup depends on because fleetbox may have missed some of its reads. `None` in manifests of release
+    /// e3c95275, which did not record that.
     pub doubts: Option<SetupDoubts>,
 }
 
@@ -41,20 +47,20 @@ pub(in crate::api) struct SetupManifest {
 pub(in crate::api) struct ManifestPath {
     pub input: InputPath,
     pub digest: String,
-    /// For a file that git ignores: the checkout that had it. It may be left over from an earlier build, so its absence
-    /// only counts as a change in that checkout.
+    /// Only set for a file that git ignores: the ID of the checkout in which the setup read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkout: Option<String>,
 }
 
-/// Tells the working directory from another one with the same path, as in the next CI job.
+/// Identifies the working directory by its inode and creation time. This distinguishes it from a fresh checkout at the
+/// same path, as in the next CI job.
 pub(super) fn current_checkout_id() -> Option<String> {
     let directory = Path::new(".").metadata().ok()?;
     Some(digest(format!("{} {:?}", directory.ino(), directory.created().ok())))
 }
 
 impl SetupManifest {
-    /// Why the snapshot cannot be reused. The text reads on after "because".
+    /// Returns `None` if the snapshot can be reused. Otherwise, the text completes "the setup runs again because ...".
     pub(in crate::api) fn stale_reason(
         &self,
         rules: &InputRules,
@@ -63,50 +69,85 @@ impl SetupManifest {
         if let Some(input) = self.changed_input(rules, memo)? {
             return Ok(Some(format!("{input} changed")));
         }
-        let Some(doubts) = &self.doubts else {
-            let is_enough = rules.are_inputs_complete && !rules.is_strict;
-            return Ok((!is_enough).then(|| "an older fleetbox has recorded its inputs".to_owned()));
-        };
-        Ok(if doubts.single_run.is_some() && self.run != current_run_id() {
-            doubts.single_run.clone()
-        } else if rules.is_strict && doubts.may_fail_if_strict {
-            Some("it has not passed in strict mode yet".to_owned())
-        } else if rules.are_inputs_complete {
-            None
-        } else if doubts.were_ignored {
-            Some("its inputs are no longer declared complete".to_owned())
-        } else {
-            doubts.find_change(rules, memo)
-        })
+        Ok(self.stale_reason_from_doubts(rules, memo))
     }
 
-    /// Names a variable or file that differs from what the setup read.
+    /// Names a variable or file that differs from what the setup was seen to read.
     fn changed_input(&self, rules: &InputRules, memo: &mut InputMemo) -> Result<Option<String>> {
-        let outdated = self.outdated.as_ref().filter(|_| self.run != current_run_id());
-        if let Some(file) = self.unsettled.as_ref().or(outdated) {
+        if let Some(file) = &self.unsettled {
             return Ok(Some(file.clone()));
         }
-        for (name, recorded) in &self.variables {
-            if rules.environment.digest_of(name) != *recorded {
+        if let Some(file) = &self.outdated
+            && self.run != current_run_id()
+        {
+            return Ok(Some(file.clone()));
+        }
+
+        for (name, recorded_digest) in &self.variables {
+            if rules.environment.digest_of(name) != *recorded_digest {
                 return Ok(Some(format!("the variable {name}")));
             }
         }
-        for ManifestPath { input, digest, checkout } in &self.paths {
-            if checkout.is_some() && !input.path.exists() && *checkout != current_checkout_id() {
-                continue;
-            }
-            let scan = InputScan::new(input, &rules.exclusions)?;
-            let stamp = scan.stamp();
-            if !memo.is_unchanged(stamp.as_deref(), digest) {
-                let content = scan.content();
-                if content.digest != *digest {
-                    let file = memo.changed_file(digest, &content);
-                    return Ok(Some(file.unwrap_or_else(|| display_name(&input.path))));
-                }
-                memo.remember_stamp(stamp, digest);
+        for path in &self.paths {
+            if let Some(file) = path.changed_file(rules, memo)? {
+                return Ok(Some(file));
             }
         }
         Ok(None)
+    }
+
+    /// Checks the rest: what the setup may have read without fleetbox seeing it, and whether it ran under looser rules
+    /// than the present ones.
+    fn stale_reason_from_doubts(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {
+        let Some(doubts) = &self.doubts else {
+            // An old manifest says nothing about unseen reads or strict mode, so it only suffices if neither matters.
+            if rules.are_inputs_complete && !rules.is_strict {
+                return None;
+            }
+            return Some("an older fleetbox has recorded its inputs".to_owned());
+        };
+
+        if doubts.single_run.is_some() && self.run != current_run_id() {
+            return doubts.single_run.clone();
+        }
+        if rules.is_strict && doubts.may_fail_if_strict {
+            return Some("it has not passed in strict mode yet".to_owned());
+        }
+        if rules.are_inputs_complete {
+            return None;
+        }
+        if doubts.were_ignored {
+            // The project and the environment were not recorded, so there is nothing to compare them with.
+            return Some("its inputs are no longer declared complete".to_owned());
+        }
+        doubts.find_change(rules, memo)
+    }
+}
+
+impl ManifestPath {
+    /// Names a file at or below this path that has changed since the setup ran.
+    fn changed_file(&self, rules: &InputRules, memo: &mut InputMemo) -> Result<Option<String>> {
+        // An ignored file may be left over from an earlier build, like an object file. A fresh checkout lacks such
+        // files, so a missing one only counts as a change in the checkout that ran the setup.
+        let is_missing_ignored_file = self.checkout.is_some() && !self.input.path.exists();
+        if is_missing_ignored_file && self.checkout != current_checkout_id() {
+            return Ok(None);
+        }
+
+        // Comparing the metadata first usually saves reading the files.
+        let scan = InputScan::new(&self.input, &rules.exclusions)?;
+        let stamp = scan.stamp();
+        if memo.is_unchanged(stamp.as_deref(), &self.digest) {
+            return Ok(None);
+        }
+
+        let content = scan.content();
+        if content.digest == self.digest {
+            memo.remember_stamp(stamp, &self.digest);
+            return Ok(None);
+        }
+        let file = memo.changed_file(&self.digest, &content);
+        Ok(Some(file.unwrap_or_else(|| display_name(&self.input.path))))
     }
 }
 

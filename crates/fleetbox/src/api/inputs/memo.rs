@@ -1,22 +1,29 @@
-//! What the caller remembers about its own files, so that it need not read unchanged inputs and can name a changed file.
+//! A local cache, the *memo*, that speeds up the comparison of a setup's inputs and lets it name the file that changed.
 //!
-//! This stays in the caller's state directory. Inodes and file times mean nothing to other callers, and a remote host must
-//! not learn about files by naming them in a manifest. Losing it only costs time and detail.
+//! A setup's manifest contains only one digest for each input. The memo adds two records:
+//!
+//! - `stamps`: each input's *stamp*, a digest of its metadata. An input with the same stamp need not be read again.
+//! - `files`: the digest of each file within an input. If the input has changed, these show which file differs.
+//!
+//! The manifest is stored with the snapshot, which may be on a remote host, but the memo stays in the caller's state
+//! directory. Inodes and timestamps mean nothing to other callers, and a remote host must not be able to learn about
+//! the caller's files by naming them in a manifest. Losing the memo only costs time and detail, so errors are ignored.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::scan::{InputContent, first_difference};
+use super::digests::{InputContent, first_difference};
 use crate::base::erased::json;
 use crate::engine::Engine;
 
-/// A longer list would be too large for a record.
+/// The most files in the `files` record. A longer list would be too large to store.
 const FILE_NAMES_MAX: usize = 120_000;
 
 pub(in crate::api) struct InputMemo {
+    /// The name prefix of the setup's snapshots (see `setup_cache`), which also prefixes the memo's records.
     family: String,
-    /// The stamp that an input had when it was read, by the digest of its content.
+    /// Maps the digest of an input's content to the stamp that the input had when it was read.
     stamps: BTreeMap<String, String>,
     needs_saving: bool,
 }
@@ -28,13 +35,14 @@ impl InputMemo {
         Self { family: family.to_owned(), stamps, needs_saving: false }
     }
 
-    /// Starts again for a new snapshot.
+    /// Starts the memo of a new snapshot: stores the file digests of its inputs, and forgets all stamps.
     pub(in crate::api) fn reset(family: &str, contents: &[InputContent]) -> Self {
         let mut files = serde_json::Map::new();
-        let mut room = FILE_NAMES_MAX;
+        let mut names_left = FILE_NAMES_MAX;
         for content in contents {
-            if let Some(left) = room.checked_sub(content.files.len()) {
-                room = left;
+            // An input that does not fit is skipped. A change to it is still noticed, but without the file's name.
+            if content.files.len() <= names_left {
+                names_left -= content.files.len();
                 files.insert(content.digest.clone(), json!(content.files));
             }
         }
@@ -42,11 +50,14 @@ impl InputMemo {
         Self { family: family.to_owned(), stamps: BTreeMap::new(), needs_saving: true }
     }
 
-    /// Whether an input with this stamp is known to have that content.
+    /// Whether the input's current stamp shows that its content still has this digest.
     pub(in crate::api) fn is_unchanged(&self, stamp: Option<&str>, content_digest: &str) -> bool {
-        stamp.is_some() && stamp == self.stamps.get(content_digest).map(String::as_str)
+        let remembered = self.stamps.get(content_digest).map(String::as_str);
+        stamp.is_some() && stamp == remembered
     }
 
+    /// Remembers the stamp of an input that was just found to have this digest. An input that has changed very recently
+    /// has no stamp.
     pub(in crate::api) fn remember_stamp(&mut self, stamp: Option<String>, content_digest: &str) {
         if let Some(stamp) = stamp {
             self.stamps.insert(content_digest.to_owned(), stamp);
@@ -54,13 +65,16 @@ impl InputMemo {
         }
     }
 
+    /// Names a file that differs between the recorded and the current content of an input, if the memo can tell.
     pub(in crate::api) fn changed_file(
         &self,
-        old_digest: &str,
-        now: &InputContent,
+        recorded_digest: &str,
+        current: &InputContent,
     ) -> Option<String> {
         let stored = Engine::own_setup_memo(&format!("{}files", self.family))?;
-        first_difference(&json::from_value(stored.get(old_digest)?).ok()?, &now.files)
+        let recorded_files: BTreeMap<String, String> =
+            json::from_value(stored.get(recorded_digest)?).ok()?;
+        first_difference(&recorded_files, &current.files)
     }
 
     pub(in crate::api) fn save(&self) {
@@ -70,6 +84,7 @@ impl InputMemo {
     }
 }
 
+/// Stores a record in the caller's state directory. A failure is only logged.
 pub(super) fn write(name: &str, memo: &Value) {
     if let Err(e) = Engine::write_own_setup_memo(name, memo) {
         log::info!("cannot remember the state of a setup's inputs: {}", e.report());

@@ -1,10 +1,18 @@
-//! The host files and variables that a setup depends on.
+//! Tracks a setup's *inputs*: the host files and environment variables that it depends on.
 //!
-//! While the setup runs, `recorder` notes what it reads, much as a compiler writes a dependency file. `setup_cache` stores
-//! that `manifest` beside the snapshot, and compares it with the host's files (`scan`) before each reuse.
+//! A setup's snapshot may only be reused while its inputs are unchanged, because a stale snapshot can make a broken
+//! test pass. Users do not declare every input, so fleetbox records them, much as a compiler writes a dependency file:
 //!
-//! If anything may have been read unseen, `doubts` adds the whole `project` and `environment`. The CLI uses `shell` to
-//! find out what a setup command reads.
+//! 1. While the setup runs, each read is reported to the `recorder`. The `rules` and their `exclusions` say which reads
+//!    count. The CLI uses `shell` to find out what a shell command is going to read.
+//! 2. `scan` reads each input from disk, and reduces its content to `digests`.
+//! 3. If the setup may have read something without a report, `doubts` adds the whole `project` and `environment`.
+//! 4. `setup_cache` stores the result, a `manifest`, beside the snapshot. `summary` describes it for the user.
+//! 5. Before each reuse, the manifest is compared with the present inputs. An input is not read again if its `stamp`, a
+//!    digest of its metadata, is the one in the `memo`.
+//!
+//! Some snapshots are only valid within one test run, which `run_id` identifies. `display_names` formats paths for
+//! messages.
 
 pub(super) mod digests;
 mod display_names;
@@ -19,6 +27,7 @@ pub(super) mod rules;
 pub(super) mod run_id;
 pub(super) mod scan;
 pub(crate) mod shell;
+mod stamp;
 mod summary;
 
 pub use self::environment::SetupEnvironment;

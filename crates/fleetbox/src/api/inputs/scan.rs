@@ -1,30 +1,31 @@
-//! Reads the current state of one input of a setup from the host's file system.
+//! Reads the current state of a host file or directory that a setup depends on.
+//!
+//! This takes two steps, because reading files is slow. [`InputScan::new`] only collects the metadata of every file
+//! that counts. From that, [`InputScan::stamp`] computes a cheap digest that shows whether anything can have changed.
+//! Only if it can does a caller need [`InputScan::content`], which reads the files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{File, Metadata};
-use std::io::{self, Read};
+use std::fs::Metadata;
+use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
-use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::digests::digest;
+use super::digests::{BLOCK_BYTES, InputContent, digest, hash_file, open_nonblocking};
 use super::display_names::display_name;
 use super::exclusions::{EXCLUDE_HINT, InputExclusions};
-use crate::base::digest::Sha256;
+use super::stamp::{append_stamp, changed_at, is_stamp_reliable};
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 
 const ENTRIES_MAX: usize = 1_000_000;
-pub(super) const BLOCK_BYTES: usize = 64 << 10;
+/// `S_IFMT`: the part of a file's mode that gives its type.
 const FILE_TYPE_BITS: u32 = 0o170_000;
-/// The coarsest resolution of file times. A file that is younger than this can change again without getting a new time.
-const TIME_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// How much of a path a setup depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,32 +35,35 @@ pub enum InputExtent {
     Existence,
     /// A file's content, or the names in a directory.
     Content,
-    /// Everything that a copy transfers. Links below the path count as links.
+    /// Everything that a copy to a guest transfers. Symlinks below the path are not followed.
     Copy,
-    /// Everything that can be reached through it, including the targets of links, but not `.git`.
+    /// Everything that can be reached through it, including the targets of symlinks, but not `.git`.
     Reachable,
 }
 
 /// A host file or directory that a setup depends on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InputPath {
-    /// Links in it are not resolved, so that a link that gets a new target is noticed.
+    /// Symlinks in the path are not resolved, so that pointing one at a new target counts as a change.
     #[serde(serialize_with = "serialize_path", deserialize_with = "deserialize_path")]
     pub path: PathBuf,
     /// How much of it counts.
     pub extent: InputExtent,
 }
 
-/// A path that is not UTF-8 becomes an array of bytes.
-pub(super) fn serialize_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+/// Serializes a path as a string or, if it is not valid UTF-8, as an array of bytes.
+pub(super) fn serialize_path<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
     match path.to_str() {
-        Some(text) => to.serialize_str(text),
-        None => to.serialize_bytes(path.as_os_str().as_bytes()),
+        Some(text) => serializer.serialize_str(text),
+        None => serializer.serialize_bytes(path.as_os_str().as_bytes()),
     }
 }
 
-pub(super) fn deserialize_path<'a, D: Deserializer<'a>>(from: D) -> Result<PathBuf, D::Error> {
-    match Value::deserialize(from)? {
+/// Accepts both forms that [`serialize_path`] writes.
+pub(super) fn deserialize_path<'a, D: Deserializer<'a>>(
+    deserializer: D,
+) -> Result<PathBuf, D::Error> {
+    match Value::deserialize(deserializer)? {
         Value::String(text) => Ok(text.into()),
         bytes => {
             let bytes = Vec::deserialize(&bytes).map_err(serde::de::Error::custom)?;
@@ -68,39 +72,31 @@ pub(super) fn deserialize_path<'a, D: Deserializer<'a>>(from: D) -> Result<PathB
     }
 }
 
-struct ScanEntry {
-    path: PathBuf,
-    /// A missing or unreadable file is a state like any other.
-    metadata: io::Result<Metadata>,
-    only_type_counts: bool,
+/// A digest of everything that copying this path to a guest transfers.
+pub(crate) fn copy_digest(path: &Path) -> Result<String> {
+    let input = InputPath { path: path.to_owned(), extent: InputExtent::Copy };
+    let scan = InputScan::new(&input, &InputExclusions::new(&[])?)?;
+    Ok(scan.content().digest)
 }
 
-/// The metadata of all files of an input.
+/// The metadata of all files of one input.
 pub(in crate::api) struct InputScan {
     began: SystemTime,
-    /// The first one is the input itself.
+    /// The first entry is the input's own path.
     entries: Vec<ScanEntry>,
 }
 
-/// The digests of an input's content, modes and owners.
-#[derive(Clone)]
-pub(in crate::api) struct InputContent {
-    pub digest: String,
-    /// The digest of each file, by the name that messages use.
-    pub files: BTreeMap<String, String>,
-}
-
-impl InputContent {
-    pub(super) fn from_files(files: BTreeMap<String, String>) -> Self {
-        let mut text = String::new();
-        for (name, digest) in &files {
-            text.extend([name, "\0", digest, "\0"]);
-        }
-        Self { digest: digest(text), files }
-    }
+struct ScanEntry {
+    path: PathBuf,
+    /// An error does not fail the scan. A setup can depend on a file being missing or unreadable, so the error is
+    /// hashed in place of the metadata.
+    metadata: io::Result<Metadata>,
+    /// The setup depends on the entry's name and file type, but not on its permissions, owner or content.
+    only_type_counts: bool,
 }
 
 impl InputScan {
+    /// Collects the metadata of the input's files. Fails only if there are too many of them.
     pub(in crate::api) fn new(input: &InputPath, exclusions: &InputExclusions) -> Result<Self> {
         let mut scan = Self { began: SystemTime::now(), entries: Vec::new() };
         scan.walk(&input.path, input.extent, exclusions)?;
@@ -110,6 +106,7 @@ impl InputScan {
         Ok(scan)
     }
 
+    /// Adds `top` and the entries below it, breadth first. Follows `top` if it is a symlink, but no symlink below it.
     fn walk(
         &mut self,
         top: &Path,
@@ -122,14 +119,19 @@ impl InputScan {
             metadata: top.metadata(),
             only_type_counts: extent == InputExtent::Existence,
         });
+
+        // `entries` doubles as the queue: listing a directory appends its children, which this loop reaches later.
         while let Some(entry) = self.entries.get(next) {
-            if entry.is(Metadata::is_dir)
+            let needs_listing = entry.is(Metadata::is_dir)
                 && !entry.only_type_counts
-                && !exclusions.is_volatile(&entry.path)
-                && let Err(e) = self.list(&entry.path.clone(), extent, exclusions)
-            {
-                self.entries[next].metadata = Err(e);
+                && !exclusions.is_volatile(&entry.path);
+            if needs_listing {
+                let directory = entry.path.clone();
+                if let Err(error) = self.list(&directory, extent, exclusions) {
+                    self.entries[next].metadata = Err(error);
+                }
             }
+
             if self.entries.len() > ENTRIES_MAX {
                 let input = display_name(&self.entries[0].path);
                 return Err(Error::refused(
@@ -142,41 +144,52 @@ impl InputScan {
         Ok(())
     }
 
+    /// Adds the direct children of a directory.
     fn list(
         &mut self,
         directory: &Path,
         extent: InputExtent,
         exclusions: &InputExclusions,
     ) -> io::Result<()> {
+        // A directory's own content is just its listing. This also keeps `walk` out of its subdirectories.
         let only_type_counts = extent == InputExtent::Content;
-        let skips_git = extent == InputExtent::Reachable;
         for entry in directory.read_dir()? {
             let entry = entry?;
             let path = entry.path();
             let name = entry.file_name();
-            if !(exclusions.excludes_entry(&path, &name) || skips_git && name == ".git") {
-                self.entries.push(ScanEntry { path, metadata: entry.metadata(), only_type_counts });
+            let is_skipped_git = extent == InputExtent::Reachable && name == ".git";
+            if is_skipped_git || exclusions.excludes_entry(&path, &name) {
+                continue;
             }
+            self.entries.push(ScanEntry { path, metadata: entry.metadata(), only_type_counts });
         }
         Ok(())
     }
 
-    /// Walks each target that is outside of all trees so far, so a cycle of links ends by itself.
+    /// Walks the targets of all symlinks among the entries, then the targets of the symlinks found there, and so on.
     fn follow_links(&mut self, top: &Path, exclusions: &InputExclusions) -> Result<()> {
-        let mut trees: Vec<_> = top.canonicalize().into_iter().collect();
-        let mut followed = 0;
-        while followed < self.entries.len() {
-            let links = self.entries[followed..].iter().filter(|it| it.is(Metadata::is_symlink));
+        let mut walked_trees = Vec::new();
+        if let Ok(real_top) = top.canonicalize() {
+            walked_trees.push(real_top);
+        }
+
+        let mut checked_count = 0;
+        while checked_count < self.entries.len() {
+            let unchecked = &self.entries[checked_count..];
+            let links = unchecked.iter().filter(|entry| entry.is(Metadata::is_symlink));
             let mut targets: Vec<_> = links.flat_map(|link| link.path.canonicalize()).collect();
+            // Sorting puts a directory before the targets inside it, whatever order the links were listed in.
             targets.order_by(Ord::cmp);
-            followed = self.entries.len();
+            checked_count = self.entries.len();
+
             for target in targets {
-                if !trees.iter().any(|tree| target.starts_with(tree))
-                    && !exclusions.excludes_path(&target)
-                {
-                    self.walk(&target, InputExtent::Reachable, exclusions)?;
-                    trees.push(target);
+                // Skipping what has been walked already also ends any cycle of symlinks.
+                let was_walked = walked_trees.iter().any(|tree| target.starts_with(tree));
+                if was_walked || exclusions.excludes_path(&target) {
+                    continue;
                 }
+                self.walk(&target, InputExtent::Reachable, exclusions)?;
+                walked_trees.push(target);
             }
         }
         Ok(())
@@ -186,12 +199,12 @@ impl InputScan {
         self.entries.iter().any(|entry| entry.is(Metadata::is_symlink))
     }
 
-    /// When the input itself was created or last changed, or `None` if it does not exist.
+    /// When the input's own path was created or last changed, or `None` if it does not exist.
     pub(in crate::api) fn changed_at(&self) -> Option<SystemTime> {
         self.entries[0].metadata.as_ref().ok().map(changed_at)
     }
 
-    /// Fails if the content of some file cannot be compared.
+    /// Fails if a file is missing, unreadable or special, so that its content cannot be compared.
     pub(in crate::api) fn check_readable(&self) -> Result<()> {
         for ScanEntry { path, metadata, .. } in &self.entries {
             let problem = match metadata {
@@ -213,12 +226,14 @@ impl InputScan {
         Ok(())
     }
 
-    /// A digest that changes whenever a file is written, and that needs no file to be read. Returns `None` if a file is
-    /// too young for its times to prove anything.
+    /// A digest of the metadata, which changes whenever a file is written. No file is read for it.
+    ///
+    /// Returns `None` if a file has changed so recently that another write might not update its timestamps.
     pub(in crate::api) fn stamp(&self) -> Option<String> {
         let mut bytes = Vec::new();
         for entry in &self.entries {
-            if let Some(file) = entry.append_attributes(&mut bytes) {
+            entry.append_attributes(&mut bytes);
+            if let Some(file) = entry.metadata_if_data_counts() {
                 if !is_stamp_reliable(file, self.began) {
                     return None;
                 }
@@ -228,36 +243,38 @@ impl InputScan {
         Some(digest(bytes))
     }
 
-    /// Reads all files.
+    /// Reads all files, and returns the digests of their paths, modes, owners and data.
     pub(in crate::api) fn content(&self) -> InputContent {
         let mut files = BTreeMap::new();
         let mut digests = Vec::new();
         let mut block = vec![0; BLOCK_BYTES];
         for entry in &self.entries {
             let mut bytes = Vec::new();
-            let data = match entry.append_attributes(&mut bytes) {
-                Some(file) if file.is_file() => hash_file(&entry.path, file.len(), &mut block),
-                Some(_) => entry.path.read_link().map(|target| target.into_os_string().into_vec()),
-                None => Ok(Vec::new()),
-            };
-            bytes.extend(data.unwrap_or_else(|e| e.kind().to_string().into_bytes()));
-            let of_file = digest(bytes);
-            digests.push(of_file.clone());
-            files.insert(display_name(&entry.path), of_file);
+            entry.append_attributes(&mut bytes);
+            match entry.read_data(&mut block) {
+                Ok(data) => bytes.extend(data),
+                Err(error) => bytes.extend(error.kind().to_string().into_bytes()),
+            }
+
+            let file_digest = digest(bytes);
+            digests.push(file_digest.clone());
+            files.insert(display_name(&entry.path), file_digest);
         }
-        // A directory lists its entries in no particular order.
+
+        // A directory lists its entries in no particular order, which must not affect the result.
         digests.sort_unstable();
         InputContent { digest: digest(digests.concat()), files }
     }
 }
 
 impl ScanEntry {
-    fn is(&self, test: fn(&Metadata) -> bool) -> bool {
-        self.metadata.as_ref().is_ok_and(test)
+    /// Whether the entry exists and has the file type that `is_type` tests for.
+    fn is(&self, is_type: fn(&Metadata) -> bool) -> bool {
+        self.metadata.as_ref().is_ok_and(is_type)
     }
 
-    /// Appends the name and the attributes that count. Returns the metadata if the entry's data counts too.
-    fn append_attributes(&self, bytes: &mut Vec<u8>) -> Option<&Metadata> {
+    /// Appends the entry's path, followed by its mode and owner, by only its file type, or by its error number.
+    fn append_attributes(&self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(self.path.as_os_str().as_bytes());
         bytes.push(0);
         let attributes = match &self.metadata {
@@ -268,59 +285,21 @@ impl ScanEntry {
         for attribute in &attributes {
             bytes.extend_from_slice(&attribute.to_le_bytes());
         }
+    }
+
+    /// Returns the metadata if this is a file or symlink, and the setup depends on its content or target.
+    fn metadata_if_data_counts(&self) -> Option<&Metadata> {
         let file = self.metadata.as_ref().ok()?;
-        (!self.only_type_counts && (file.is_file() || file.is_symlink())).then_some(file)
+        let has_data = file.is_file() || file.is_symlink();
+        (has_data && !self.only_type_counts).then_some(file)
     }
-}
 
-/// A digest of everything that a copy of the path transfers.
-pub(crate) fn copy_digest(path: &Path) -> Result<String> {
-    let input = InputPath { path: path.to_owned(), extent: InputExtent::Copy };
-    Ok(InputScan::new(&input, &InputExclusions::new(&[])?)?.content().digest)
-}
-
-/// The first file that is different, new or gone.
-pub(in crate::api) fn first_difference(
-    old: &BTreeMap<String, String>,
-    new: &BTreeMap<String, String>,
-) -> Option<String> {
-    new.keys().chain(old.keys()).find(|name| old.get(*name) != new.get(*name)).cloned()
-}
-
-/// Whether any later write must change the metadata, which was read after `looked_at`.
-pub(super) fn is_stamp_reliable(file: &Metadata, looked_at: SystemTime) -> bool {
-    changed_at(file) <= looked_at - TIME_RESOLUTION
-}
-
-/// Appends the metadata that a write changes.
-pub(super) fn append_stamp(file: &Metadata, bytes: &mut Vec<u8>) {
-    bytes.extend_from_slice(&file.ino().to_le_bytes());
-    bytes.extend_from_slice(&file.len().to_le_bytes());
-    for time in &[file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()] {
-        bytes.extend_from_slice(&time.to_le_bytes());
-    }
-}
-
-/// Unlike the modification time, no program can set this one back.
-pub(super) fn changed_at(file: &Metadata) -> SystemTime {
-    let seconds = file.ctime().try_into().unwrap_or_default();
-    UNIX_EPOCH + Duration::new(seconds, file.ctime_nsec().try_into().unwrap_or_default())
-}
-
-/// Does not block if a FIFO has just replaced the file.
-pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
-}
-
-/// Stops after `length` bytes, because a file may grow for ever.
-pub(super) fn hash_file(path: &Path, length: u64, block: &mut [u8]) -> io::Result<Vec<u8>> {
-    let mut file = open_nonblocking(path)?.take(length);
-    let mut hash = Sha256::new();
-    loop {
-        match file.read(block)? {
-            0 => return Ok(hash.finalize()),
-            count => hash.update(&block[..count]),
+    /// Returns a file's hash or a symlink's target, or nothing if the entry's data does not count.
+    fn read_data(&self, block: &mut [u8]) -> io::Result<Vec<u8>> {
+        match self.metadata_if_data_counts() {
+            Some(file) if file.is_file() => hash_file(&self.path, file.len(), block),
+            Some(_) => Ok(self.path.read_link()?.into_os_string().into_vec()),
+            None => Ok(Vec::new()),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Describes what a cached setup depends on, for `fleetbox snapshot inputs`.
+//! Turns a cached setup's manifest into the rows that `fleetbox snapshot inputs` prints: one for each thing that the
+//! setup depends on.
 
 use serde::Serialize;
 
@@ -12,36 +13,43 @@ pub struct SetupInput {
     pub kind: &'static str,
     /// A path, or the name of a variable or value.
     pub name: String,
-    /// How much of it counts, or why.
+    /// How much of the input counts, or why it counts.
     pub detail: String,
 }
 
 impl SetupManifest {
+    /// Lists the inputs, the broadest first.
     pub(in crate::api) fn summary(self) -> Vec<SetupInput> {
         let mut inputs = Vec::new();
         let mut add = |kind, name: &str, detail: &str| {
             inputs.push(SetupInput { kind, name: name.to_owned(), detail: detail.to_owned() });
         };
         let doubts = self.doubts.unwrap_or_default();
-        let changed = self.unsettled.or(self.outdated).map(|file| format!("{file} changed"));
-        if let Some(why) = doubts.single_run.or(changed) {
-            add("run", "the test run", &why);
+
+        // If no later test run can reuse the snapshot, that is shown as a dependency on the test run itself.
+        if let Some(reason) = &doubts.single_run {
+            add("run", "the test run", reason);
+        } else if let Some(file) = self.unsettled.or(self.outdated) {
+            add("run", "the test run", &format!("{file} changed"));
         }
-        let unseen = doubts.unseen.unwrap_or_default();
+
+        // What the setup may have read without fleetbox seeing it.
+        let unseen_reason = doubts.unseen.unwrap_or_default();
         for project in &doubts.projects {
-            let detail = format!("{} files, since {unseen}", project.file_count);
+            let detail = format!("{} files, since {unseen_reason}", project.file_count);
             add("project", &project.root.to_string_lossy(), &detail);
         }
         if doubts.environment.is_some() {
-            add(
-                "environment",
-                "all variables",
-                "except those of a terminal, test runner or CI job",
-            );
+            let detail = "except those of a terminal, test runner or CI job";
+            add("environment", "all variables", detail);
         }
-        if doubts.repository.is_some() || doubts.projects.iter().any(|it| it.repository.is_some()) {
+        let reads_git = doubts.repository.is_some()
+            || doubts.projects.iter().any(|project| project.repository.is_some());
+        if reads_git {
             add("value", "the commit, branch and index", "");
         }
+
+        // What was declared, or what the setup was seen to read.
         for path in self.paths {
             let detail = match path.input.extent {
                 InputExtent::Existence => "whether it exists",
@@ -51,8 +59,12 @@ impl SetupManifest {
             };
             add("path", &path.input.path.to_string_lossy(), detail);
         }
-        self.variables.keys().for_each(|name| add("variable", name, ""));
-        self.parts.keys().for_each(|name| add("value", name, ""));
+        for name in self.variables.keys() {
+            add("variable", name, "");
+        }
+        for name in self.parts.keys() {
+            add("value", name, "");
+        }
         inputs
     }
 }

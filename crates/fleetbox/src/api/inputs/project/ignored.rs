@@ -1,8 +1,12 @@
-//! Observes which of a project's ignored files a setup opens, and whether it reads the repository's history.
+//! Observes which git-ignored files a setup opens, and whether it reads the repository's history.
 //!
-//! The other files count whether they are opened or not, because a build tool only looks at the times of a source that it
-//! has already compiled. The watch cannot tell the setup from other processes. Their reads add inputs, which only costs a
-//! rerun. Their writes look like the setup's own, unless the file was read before and not read again.
+//! If a setup runs a program such as `make`, it depends on all of its project's *sources*: the files that git does not
+//! ignore. These count whether they are opened or not, because a build tool only checks the timestamp of a source that
+//! it has already compiled. But the program may also read ignored files, such as a prebuilt package. Those only count
+//! if they are opened, which an inotify watch on the project's directories shows.
+//!
+//! inotify does not say which process opened a file. Reads by other processes therefore add inputs, which only costs a
+//! rerun. Their writes look like the setup's own outputs, unless the file was read before the write and not after it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::ffi::OsStrExt;
@@ -14,31 +18,37 @@ use super::searched::SearchedDirectory;
 use super::test_code::TestSources;
 use super::view::ProjectScan;
 use crate::api::inputs::exclusions::InputExclusions;
-use crate::api::inputs::scan::changed_at;
+use crate::api::inputs::stamp::changed_at;
 use crate::sys::opened::{FileUse, OpenedFiles};
 use crate::sys::system::opens::OpenWatch;
 
-/// Before Linux 5.11, a user has only 8,192 watches.
+/// Each directory needs an inotify watch, and before Linux 5.11 a user has only 8,192 of them.
 const DIRECTORIES_MAX: usize = 4_000;
+/// The most directory entries that are read to find those directories.
 const ENTRIES_MAX: usize = 200_000;
 
+/// Watches one project while a setup runs.
 pub(in crate::api) struct IgnoredWatch {
+    /// An error does not fail the setup. The user is asked to declare the ignored files instead.
     watch: std::io::Result<OpenWatch>,
     began: SystemTime,
     git_directory: Option<PathBuf>,
+    /// Whether the project is too large for all its directories to be watched.
     is_partial: bool,
 }
 
+/// What an [`IgnoredWatch`] has observed.
 #[derive(Default)]
 pub(in crate::api) struct IgnoredReads {
-    /// The files that the setup has read, without its own outputs.
+    /// The ignored files that the setup has read, without its own outputs.
     pub paths: BTreeSet<PathBuf>,
-    /// The files that changed after they were read, so the snapshot may have their old content.
+    /// The ignored files that changed after they were read, so the snapshot may have their old content.
     pub changed: Vec<PathBuf>,
-    /// The directories in which the setup has looked for those files.
+    /// The directories that the setup has listed to find the files in `paths`.
     pub searched: Vec<SearchedDirectory>,
+    /// Whether any of git's objects or references were opened.
     pub reads_history: bool,
-    /// Whether a commit or checkout happened meanwhile.
+    /// Whether a commit or checkout happened while the setup ran.
     pub has_head_moved: bool,
     /// Why some reads may be missing.
     pub incomplete_reason: Option<String>,
@@ -48,19 +58,29 @@ impl IgnoredWatch {
     pub(in crate::api) fn start(project: &ProjectScan, exclusions: &InputExclusions) -> Self {
         let git_directory = git_directory(&project.root);
         let mut directories = vec![project.root.clone()];
-        directories.extend(git_directory.iter().flat_map(|it| history_directories(it)));
-        // The Rust tests that run beside a setup keep opening files in cargo's target directory.
-        let is_rust = matches!(project.tests, TestSources::Rust);
-        let test_executable = std::env::current_exe().ok().filter(|_| is_rust).unwrap_or_default();
-        let is_partial = !add_subdirectories(&mut directories, |path| {
+        if let Some(git) = &git_directory {
+            directories.extend(history_directories(git));
+        }
+
+        // Other Rust tests run beside the setup, and keep opening files in cargo's target directory. So no subdirectory
+        // that contains the test executable is watched.
+        let test_executable = if matches!(project.tests, TestSources::Rust) {
+            std::env::current_exe().unwrap_or_default()
+        } else {
+            PathBuf::new()
+        };
+        let is_complete = add_subdirectories(&mut directories, |path| {
             !test_executable.starts_with(path) && project.is_worth_watching(path, exclusions)
         });
+
+        // git's own directory is watched for files such as `packed-refs`. It comes last, because its other
+        // subdirectories are not needed.
         directories.extend(git_directory.clone());
         let watch = OpenWatch::start(directories);
-        Self { watch, began: SystemTime::now(), git_directory, is_partial }
+        Self { watch, began: SystemTime::now(), git_directory, is_partial: !is_complete }
     }
 
-    /// Fails if the setup has opened more files than could be noted.
+    /// Stops the watch, and sorts the opened files into inputs and outputs. Fails if too many files were opened.
     pub(in crate::api) fn finish(
         self,
         project: &ProjectScan,
@@ -69,133 +89,188 @@ impl IgnoredWatch {
         let mut reads = IgnoredReads::default();
         let opened = match self.watch {
             Ok(watch) => watch.finish()?,
-            Err(e) => return Ok(IgnoredReads { incomplete_reason: Some(e.to_string()), ..reads }),
+            Err(error) => {
+                reads.incomplete_reason = Some(error.to_string());
+                return Ok(reads);
+            }
         };
-        reads.incomplete_reason =
-            self.is_partial.then(|| "the project is too large to watch".to_owned());
+        if self.is_partial {
+            reads.incomplete_reason = Some("the project is too large to watch".to_owned());
+        }
         if let Some(git) = &self.git_directory {
             reads.note_history(git, &opened);
         }
 
-        let sources: HashSet<_> = project.files.iter().map(|it| it.path.as_path()).collect();
+        let sources: HashSet<&Path> =
+            project.files.iter().map(|file| file.path.as_path()).collect();
+        // The range has an upper end, so that an input whose timestamp is in the future is not taken for an output.
         let during_setup = self.began..=SystemTime::now();
         for (path, file_use) in &opened {
             let is_in_git = self.git_directory.as_ref().is_some_and(|git| path.starts_with(git));
-            if is_in_git || sources.contains(&**path) || !project.may_be_input(path, exclusions) {
+            let is_source = sources.contains(path.as_path());
+            if is_in_git || is_source || !project.may_be_input(path, exclusions) {
                 continue;
             }
-            let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
+            let Ok(file) = path.metadata() else { continue };
+            if !file.is_file() {
                 continue;
-            };
-            // The change time would not do here, because a setup may well use `chmod` or `ln` on an input.
-            let is_unwritten = file.modified().is_ok_and(|at| !during_setup.contains(&at));
+            }
+
             if *file_use == FileUse::ReadThenWritten && changed_at(&file) >= self.began {
-                reads.changed.extend((!is_build_record(path)).then(|| path.clone()));
-            } else if *file_use == FileUse::Read || is_unwritten {
+                if !is_build_record(path) {
+                    reads.changed.push(path.clone());
+                }
+                continue;
+            }
+
+            // A file that was read first is an input, and so is any file that the setup has not modified. The others
+            // are outputs. The status change time would not do here, because a setup may well use `chmod` or `ln` on an
+            // input.
+            let is_unmodified = file.modified().is_ok_and(|time| !during_setup.contains(&time));
+            if *file_use == FileUse::Read || is_unmodified {
                 reads.paths.insert(path.clone());
             }
         }
+
         reads.note_searches(&opened, project, exclusions);
         Ok(reads)
     }
 }
 
 impl IgnoredReads {
+    /// Infers from the files that were opened in git's directory whether the history was read, and whether it changed.
     fn note_history(&mut self, git_directory: &Path, opened: &OpenedFiles) {
         let history = history_directories(git_directory);
         let branches = git_directory.join("refs/heads");
         for path in opened.keys().filter(|path| path.starts_with(git_directory)) {
-            let is_history = history.iter().any(|it| path.starts_with(it));
-            self.reads_history |= is_history && path.is_file() || path.ends_with("packed-refs");
-            let is_lock = path.extension().is_some_and(|it| it == "lock");
-            self.has_head_moved |=
-                path.ends_with("HEAD.lock") || is_lock && path.starts_with(&branches);
+            let is_in_history = history.iter().any(|directory| path.starts_with(directory));
+            if (is_in_history && path.is_file()) || path.ends_with("packed-refs") {
+                self.reads_history = true;
+            }
+
+            // git updates `HEAD` or a branch by writing a lock file beside it.
+            let is_lock = path.extension().is_some_and(|extension| extension == "lock");
+            if path.ends_with("HEAD.lock") || (is_lock && path.starts_with(&branches)) {
+                self.has_head_moved = true;
+            }
         }
     }
 
+    /// Finds the directories in which a new file could change the setup's result, because the setup has listed them and
+    /// has read ignored files there. That is what a wildcard such as `dist/*.deb` looks like to the watch.
     fn note_searches(
         &mut self,
         opened: &OpenedFiles,
         project: &ProjectScan,
         exclusions: &InputExclusions,
     ) {
-        // A hidden file such as `.gitkeep` only keeps a directory of build products in git.
-        let is_hidden =
-            |path: &Path| path.file_name().unwrap_or_default().as_bytes().starts_with(b".");
-        let visible_sources = project.files.iter().filter(|it| !is_hidden(&it.path));
-        let mut with_sources: HashSet<_> =
-            visible_sources.flat_map(|it| it.path.ancestors()).collect();
-        with_sources.insert(&project.root);
+        let source_directories = source_directories(project);
 
-        let mut read_beside_sources: BTreeMap<&Path, Vec<&Path>> = BTreeMap::new();
-        // `dist/*/*.deb` also searches the directories in which it finds nothing, so all of `dist` counts.
+        // Each file that was read is either directly in a directory with sources, or in an *ignored tree*: a directory
+        // with no source anywhere below it. `dist/*/*.deb` also searches the subdirectories in which it finds nothing,
+        // so the outermost such directory counts as a whole.
         let mut ignored_trees = HashSet::new();
+        let mut read_beside_sources: BTreeMap<&Path, Vec<&Path>> = BTreeMap::new();
         for path in &self.paths {
             let parents = path.ancestors().skip(1);
-            if let Some(top) = parents.take_while(|it| !with_sources.contains(it)).last() {
-                ignored_trees.insert(top);
+            let without_sources = parents.take_while(|parent| !source_directories.contains(parent));
+            if let Some(outermost) = without_sources.last() {
+                ignored_trees.insert(outermost);
             } else if let Some(directory) = path.parent() {
                 read_beside_sources.entry(directory).or_default().push(path);
             }
         }
-        // Listing a directory opens it, which counts as a read.
-        let listed = opened.iter().filter(|(_, file_use)| **file_use == FileUse::Read);
-        for (path, _) in listed.filter(|(path, _)| project.is_worth_watching(path, exclusions)) {
-            if path.ancestors().any(|it| ignored_trees.contains(it)) {
+
+        for (path, file_use) in opened {
+            // Listing a directory opens it, which the watch reports as a read.
+            let is_listed_directory =
+                *file_use == FileUse::Read && project.is_worth_watching(path, exclusions);
+            if !is_listed_directory {
+                continue;
+            }
+            if path.ancestors().any(|ancestor| ignored_trees.contains(ancestor)) {
                 self.searched.push(SearchedDirectory::for_any_file(path));
-            } else if let Some(read) = read_beside_sources.get(path.as_path()) {
-                self.searched.push(SearchedDirectory::for_files_like(path, read));
+            } else if let Some(read_files) = read_beside_sources.get(path.as_path()) {
+                self.searched.push(SearchedDirectory::for_files_like(path, read_files));
             }
         }
     }
 }
 
-/// Whether a build tool reads this file to see what is up to date, and rewrites it whenever it compiles something.
-fn is_build_record(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    name.ends_with(b".d") || name.starts_with(b".ninja_") || name == b".rustc_info.json"
-}
-
 impl ProjectScan {
+    /// Whether the path is neither a well-known cache or report, nor one of fleetbox's own, nor excluded by the user.
     fn may_be_input(&self, path: &Path, exclusions: &InputExclusions) -> bool {
         !is_never_a_source(path.file_name().unwrap_or_default().as_bytes())
             && !self.skipped.iter().any(|skipped| path.starts_with(skipped))
             && !exclusions.excludes_path(path)
     }
 
+    /// Whether the path is a directory that may contain inputs.
     fn is_worth_watching(&self, path: &Path, exclusions: &InputExclusions) -> bool {
         if !path.is_dir() || !self.may_be_input(path, exclusions) {
             return false;
         }
-        let root = &self.root;
-        // A directory beside `.cargo-lock` has only intermediate files and the tests' own executables, except `examples`.
-        let is_cargo_intermediate =
-            path.with_file_name(".cargo-lock").exists() && !path.ends_with("examples");
-        // A directory has only one watch, which should have its real name.
-        let links_into_project = path.is_symlink()
-            && path
-                .canonicalize()
-                .is_ok_and(|real| real.starts_with(root) || root.starts_with(real));
-        !is_cargo_intermediate && !links_into_project && !path.join("pyvenv.cfg").exists()
+
+        // `.cargo-lock` marks a directory such as `target/debug`. Apart from `examples`, its subdirectories contain
+        // only intermediate files and the tests' own executables.
+        if path.with_file_name(".cargo-lock").exists() && !path.ends_with("examples") {
+            return false;
+        }
+
+        // inotify has only one watch for each directory, however it is reached. A directory of the project must be
+        // watched under its real name, so a symlink that leads back into the project is skipped.
+        if path.is_symlink()
+            && let Ok(target) = path.canonicalize()
+            && (target.starts_with(&self.root) || self.root.starts_with(&target))
+        {
+            return false;
+        }
+
+        let is_virtual_environment = path.join("pyvenv.cfg").exists();
+        !is_virtual_environment
     }
+}
+
+/// The project's root, its sources, and every directory above one of them.
+fn source_directories(project: &ProjectScan) -> HashSet<&Path> {
+    let mut directories = HashSet::from([project.root.as_path()]);
+    for file in &project.files {
+        // A hidden file does not count, because one such as `.gitkeep` only keeps a directory of build products in git.
+        let is_hidden = file.path.file_name().unwrap_or_default().as_bytes().starts_with(b".");
+        if !is_hidden {
+            directories.extend(file.path.ancestors());
+        }
+    }
+    directories
+}
+
+/// Whether a build tool reads this file to see what is up to date, and rewrites it whenever it compiles something. Such
+/// a file is expected to change after it was read.
+fn is_build_record(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    name.ends_with(b".d") || name.starts_with(b".ninja_") || name == b".rustc_info.json"
 }
 
 fn history_directories(git_directory: &Path) -> [PathBuf; 2] {
     ["objects", "refs"].map(|name| git_directory.join(name))
 }
 
-/// Goes breadth first, so that a limit leaves out the deepest ones. Returns whether it has found all.
+/// Appends the wanted directories below those in the list. Returns `false` if it has stopped at a limit. The search is
+/// breadth first, so a limit only leaves out the deepest directories.
 fn add_subdirectories(directories: &mut Vec<PathBuf>, is_wanted: impl Fn(&Path) -> bool) -> bool {
     let mut entry_count = 0;
     let mut next = 0;
-    while let Some(directory) = directories.get(next).cloned() {
+    while let Some(directory) = directories.get(next) {
         next += 1;
-        for entry in directory.read_dir().into_iter().flatten().flatten() {
+        let Ok(entries) = directory.read_dir() else { continue };
+        for entry in entries.flatten() {
             entry_count += 1;
             if entry_count > ENTRIES_MAX || directories.len() == DIRECTORIES_MAX {
                 return false;
             }
-            if entry.file_type().is_ok_and(|it| !it.is_file()) && is_wanted(&entry.path()) {
+            // A symlink may lead to a directory too.
+            let may_be_directory = entry.file_type().is_ok_and(|file_type| !file_type.is_file());
+            if may_be_directory && is_wanted(&entry.path()) {
                 directories.push(entry.path());
             }
         }

@@ -1,4 +1,8 @@
-//! Lists the files of a project: those that git does not ignore, or all of them where git cannot tell.
+//! Lists the files of a project, for a setup that may read any of them. All calls of git for that purpose are here.
+//!
+//! git decides which files belong to the project: those that it tracks, and those that it does not ignore. Where git
+//! cannot tell, because it is not installed or there is no repository, every file counts. The listing also follows
+//! submodules and symlinks to directories, which git only shows as single entries.
 
 use std::ffi::OsStr;
 use std::fs::Metadata;
@@ -14,21 +18,21 @@ use crate::api::inputs::digests::digest;
 pub(super) const FILES_MAX: usize = 100_000;
 const GIT_TIMEOUT: Duration = Duration::from_secs(20);
 const GIT_OUTPUT_BYTES_MAX: u64 = 64 << 20;
-/// A directory with one of these is a build cache or a virtual environment.
+/// A directory that contains one of these files is a build cache or a virtual environment.
 const GENERATED_MARKERS: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
 
 pub(super) struct ListedFile {
     pub path: PathBuf,
-    /// Whether it is in git's index.
+    /// Whether the file is in git's index.
     pub is_tracked: bool,
-    /// Of the target, if this is a link to a file.
+    /// For a symlink to a regular file, this is the target's metadata.
     pub metadata: Metadata,
 }
 
 /// The project has more than [`FILES_MAX`] files and directories.
 pub(super) struct TooManyFiles;
 
-/// Whatever is at or below one of the `skipped` paths only counts if git tracks it.
+/// Lists the files below `root`. A file at or below one of the `skipped` paths is only listed if git tracks it.
 pub(super) fn list(root: &Path, skipped: &[PathBuf]) -> Result<Vec<ListedFile>, TooManyFiles> {
     let mut listing = ProjectListing {
         skipped,
@@ -43,53 +47,66 @@ pub(super) fn list(root: &Path, skipped: &[PathBuf]) -> Result<Vec<ListedFile>, 
 struct ProjectListing<'a> {
     skipped: &'a [PathBuf],
     files: Vec<ListedFile>,
-    /// The real paths of the root and of the linked directories so far.
+    /// The real paths of the root, and of the symlinked directories that have been listed so far.
     trees: Vec<PathBuf>,
     entries_left: usize,
 }
 
 impl ProjectListing<'_> {
+    /// Adds the files that git lists below a directory, or all files if git lists none.
     fn add_tree(&mut self, directory: &Path) -> Result<(), TooManyFiles> {
-        let arguments = ["ls-files", "-zt", "--cached", "--others", "--exclude-standard"];
-        // Nearly every project ignores its `.env`, and many tools read that by themselves.
-        let arguments = [&arguments[..], &["-x!.env", "-x!.env.*", "-x.env/"]].concat();
-        // git lists nothing in a directory that is ignored as a whole.
-        let Some(output) = git(directory, &arguments).filter(|it| !it.is_empty()) else {
+        let mut arguments = vec!["ls-files", "-zt", "--cached", "--others", "--exclude-standard"];
+        // Nearly every project ignores its `.env` files, but many tools read them without being asked to. So they are
+        // listed anyway. A directory of that name stays ignored.
+        arguments.extend(["-x!.env", "-x!.env.*", "-x.env/"]);
+
+        // git succeeds but lists nothing in a directory that is ignored as a whole.
+        let output = git(directory, &arguments).unwrap_or_default();
+        if output.is_empty() {
             return self.add_directory(directory);
-        };
+        }
+
+        // Each record consists of a status letter, a space, a path and a NUL. The status of an untracked file is `?`.
         let mut start = 0;
         for end in memchr::memchr_iter(0, &output) {
-            // A submodule that is not checked out lists itself, as `./`.
+            // A submodule that is not checked out lists itself as `./`, which would cause endless recursion.
             if let [status, b' ', name @ ..] = &output[start..end]
                 && name != b"./"
             {
-                self.add(directory, name, *status != b'?')?;
+                let is_tracked = *status != b'?';
+                self.add(directory, name, is_tracked)?;
             }
             start = end + 1;
         }
         Ok(())
     }
 
+    /// Adds a directory's entries without asking git, so they all count as untracked.
     fn add_directory(&mut self, directory: &Path) -> Result<(), TooManyFiles> {
-        // The setup cannot list an unreadable directory either.
-        for entry in directory.read_dir().into_iter().flatten().flatten() {
+        // An unreadable directory is skipped, because the setup cannot list it either.
+        let Ok(entries) = directory.read_dir() else { return Ok(()) };
+        for entry in entries.flatten() {
             self.add(directory, entry.file_name().as_bytes(), false)?;
         }
         Ok(())
     }
 
+    /// Adds a file, a symlink or a directory. `name` is its path relative to `directory`.
     fn add(&mut self, directory: &Path, name: &[u8], is_tracked: bool) -> Result<(), TooManyFiles> {
         self.entries_left = self.entries_left.checked_sub(1).ok_or(TooManyFiles)?;
         let path = directory.join(OsStr::from_bytes(name));
         if !is_tracked && (is_never_a_source(name) || self.is_skipped(&path)) {
             return Ok(());
         }
-        // git also lists a tracked file that was deleted.
+
+        // This fails for a tracked file that was deleted, which git still lists.
         let Ok(mut metadata) = path.symlink_metadata() else { return Ok(()) };
         if metadata.is_dir() {
             return self.add_subdirectory(&path);
         }
         if metadata.is_symlink() {
+            // A symlink to a file counts as that file. Any other symlink is listed as a link, so that a new target is
+            // noticed.
             match path.metadata() {
                 Ok(target) if target.is_dir() => self.add_linked_tree(&path)?,
                 Ok(target) if target.is_file() => metadata = target,
@@ -103,15 +120,16 @@ impl ProjectListing<'_> {
     }
 
     fn is_skipped(&self, path: &Path) -> bool {
-        // Comparing the bytes first is much faster in a debug build.
+        // `Path::starts_with` is slow in a debug build, so a comparison of the bytes rules out most paths first.
         let bytes = path.as_os_str().as_bytes();
-        self.skipped
-            .iter()
-            .any(|it| bytes.starts_with(it.as_os_str().as_bytes()) && path.starts_with(it))
+        self.skipped.iter().any(|skipped| {
+            bytes.starts_with(skipped.as_os_str().as_bytes()) && path.starts_with(skipped)
+        })
     }
 
     fn add_subdirectory(&mut self, path: &Path) -> Result<(), TooManyFiles> {
         if path.join(".git").exists() {
+            // A submodule or nested repository has its own index and ignore rules.
             self.add_tree(path)
         } else if GENERATED_MARKERS.iter().any(|marker| path.join(marker).exists()) {
             Ok(())
@@ -120,7 +138,7 @@ impl ProjectListing<'_> {
         }
     }
 
-    /// Each target is listed once, so a cycle of links ends by itself.
+    /// Adds the directory that a symlink points to. Each target is only listed once, which ends any cycle of symlinks.
     fn add_linked_tree(&mut self, link: &Path) -> Result<(), TooManyFiles> {
         let Ok(target) = link.canonicalize() else { return Ok(()) };
         if self.trees.iter().any(|tree| target.starts_with(tree)) {
@@ -131,7 +149,7 @@ impl ProjectListing<'_> {
     }
 }
 
-/// Whether this is a cache, log or report of a common tool, which projects often forget to ignore.
+/// Whether the path is, or is inside, a cache, log or report of a common tool. Projects often forget to ignore these.
 pub(super) fn is_never_a_source(relative_path: &[u8]) -> bool {
     relative_path.split(|byte| *byte == b'/').any(|name| {
         let is_cache = matches!(
@@ -162,12 +180,15 @@ pub(in crate::api) fn repository_digest(directory: &Path) -> String {
         "describe --tags",
         "diff --cached --raw --no-abbrev",
     ];
-    let answers = queries
-        .map(|query| git(directory, &query.split(' ').collect::<Vec<_>>()).unwrap_or_default());
+    let answers = queries.map(|query| {
+        let arguments: Vec<_> = query.split(' ').collect();
+        // A query that fails, as with a detached `HEAD` or without tags, has an empty answer.
+        git(directory, &arguments).unwrap_or_default()
+    });
     digest(answers.join(&0))
 }
 
-/// The directory with the repository's objects and branches, which a linked work tree shares with the main one.
+/// The directory that contains the repository's objects and branches. A linked work tree shares it with the main one.
 pub(super) fn git_directory(root: &Path) -> Option<PathBuf> {
     let output = git(root, &["rev-parse", "--git-common-dir"])?;
     root.join(OsStr::from_bytes(output.trim_ascii_end())).canonicalize().ok()
@@ -178,16 +199,18 @@ pub(super) fn is_ignored(directory: &Path) -> bool {
     git(directory, &["check-ignore", "--quiet", "."]).is_some()
 }
 
-/// Returns git's output, or `None` if it is missing, fails, hangs or prints too much.
+/// Runs git and returns its output, or `None` if git is missing, fails, hangs or prints too much.
 fn git(directory: &Path, arguments: &[&str]) -> Option<Vec<u8>> {
     #[expect(clippy::disallowed_methods, reason = "only git knows all of its ignore rules")]
     let mut command = Command::new("git");
-    // A file system monitor is a program that the repository's configuration names.
+    // Otherwise git would run whatever program the repository's configuration names as its file system monitor.
     command.args(["-c", "core.fsmonitor="]).args(arguments).current_dir(directory);
-    // In a git hook, these would point every submodule at the outer repository.
+    // If the tests run in a git hook, these variables would point every submodule at the outer repository.
     command.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().ok()?;
+
+    // A read from a pipe has no timeout, so a thread does the reading. It sends nothing if the output is too long.
     let mut pipe = child.stdout.take()?.take(GIT_OUTPUT_BYTES_MAX);
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
@@ -200,6 +223,7 @@ fn git(directory: &Path, arguments: &[&str]) -> Option<Vec<u8>> {
     if output.is_none() {
         drop(child.kill());
     }
+
     let status = child.wait().ok()?;
-    output.filter(|_| status.success())
+    if status.success() { output } else { None }
 }

@@ -1,8 +1,18 @@
-//! The whole project as an input, for a setup that may have read files without fleetbox seeing it.
+//! Treats a whole project as one input of a setup. This is needed if the setup runs a program, such as `make`, whose
+//! reads fleetbox cannot see.
 //!
-//! `listing` finds the files. If their metadata is as before, that is all. Otherwise `index` reads the changed ones, and
-//! uses `runs` to leave out what the tests wrote. `test_code` leaves out the tests themselves. `ignored` adds the files that git
-//! ignores, if the setup opens them, and `searched` the new files that appear beside those.
+//! A *project* is every file in a repository that git does not ignore. A change to any of these *sources* makes the
+//! setup run again. Test code and the files that tests write are left out, or the cache would hardly ever be used.
+//!
+//! `view` drives the comparison:
+//!
+//! 1. `root` finds the project's root directory, and `listing` lists its files. If their metadata is unchanged, the
+//!    comparison ends here.
+//! 2. `index` reads the files that have changed. It uses the times in `runs` to recognize what the tests have written.
+//! 3. `test_code` removes the tests from the sources.
+//!
+//! Files that git ignores only count if the setup opens them, which `ignored` observes. `searched` notices new files in
+//! the directories where the setup has looked for them.
 
 mod ignored;
 mod index;

@@ -1,37 +1,42 @@
-//! Leaves the tests out of a project's sources, so that editing a test does not run its setup again.
+//! Leaves the tests out of a project's source files, so that editing a test does not make its setup run again.
+//!
+//! A Python test module is left out as a whole. Rust tests often share a file with other code, so a small lexer removes
+//! just the test functions, and the rest of the file is hashed. If the lexer cannot follow a file, all of it counts.
 
 use std::io::Read;
 use std::path::Path;
 
 use super::listing::ListedFile;
-use crate::api::inputs::digests::digest;
-use crate::api::inputs::scan::open_nonblocking;
+use crate::api::inputs::digests::{digest, open_nonblocking};
 
 const SOURCE_BYTES_MAX: u64 = 4 << 20;
-/// The digest of a file that is left out as a whole.
+/// Takes the place of the digest of a file that is left out as a whole.
 pub(super) const ONLY_TESTS: &str = "tests";
 
-/// Which sources are the tests that use a setup.
+/// Where a project has the code of the tests that use a setup.
 #[derive(Debug, Clone, Default)]
 pub enum TestSources {
-    /// None are known.
+    /// That is not known, so nothing is left out.
     #[default]
     Unknown,
     /// The test functions in Rust files.
     Rust,
-    /// The Python files that contain tests and match one of these patterns from `python_files`.
+    /// The Python files that contain tests and match one of these patterns from pytest's `python_files` setting.
     Pytest(Vec<String>),
 }
 
 impl TestSources {
+    /// Whether a file with this name may contain such tests.
     pub(super) fn may_be_in(&self, path: &Path) -> bool {
         match self {
             Self::Unknown => false,
             Self::Rust => is_rust(path),
-            Self::Pytest(patterns) => patterns.iter().any(|pattern| {
+            Self::Pytest(patterns) => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
-                glob::Pattern::new(pattern).is_ok_and(|it| it.matches(&name))
-            }),
+                patterns.iter().any(|pattern| {
+                    glob::Pattern::new(pattern).is_ok_and(|pattern| pattern.matches(&name))
+                })
+            }
         }
     }
 }
@@ -40,30 +45,34 @@ pub(super) fn is_rust(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "rs")
 }
 
-/// Returns `None` if the file has no tests, or if they cannot be told from the rest.
+/// The digest of a file without its tests. Returns `None` if it has none, or they cannot be separated from the rest.
 pub(super) fn digest_without_tests(file: &ListedFile) -> Option<String> {
     let is_python = file.path.extension()? == "py";
-    if !is_python && !is_rust(&file.path) || file.metadata.len() > SOURCE_BYTES_MAX {
+    let is_known_language = is_python || is_rust(&file.path);
+    if !is_known_language || file.metadata.len() > SOURCE_BYTES_MAX {
         return None;
     }
     let mut text = String::new();
     open_nonblocking(&file.path).ok()?.take(SOURCE_BYTES_MAX).read_to_string(&mut text).ok()?;
+
     if is_python {
-        // The plugin itself tracks what a setup function uses from such a module.
+        // The whole module can go, because the pytest plugin itself tracks what a setup function uses from it.
         return text.contains("def test").then(|| ONLY_TESTS.to_owned());
     }
+    // Every test attribute contains one of these, so most files need no lexing.
     if !text.contains("test]") && !text.contains("test(") {
         return None;
     }
     without_rust_tests(&text).map(digest)
 }
 
-/// Removes everything from a test's attribute to the end of its function. Returns `None` for invalid Rust.
+/// Removes everything from a test attribute to the end of its function. Returns `None` if the text is not valid Rust.
 fn without_rust_tests(text: &str) -> Option<String> {
     let mut kept = String::new();
     let mut rest = text;
     while !rest.is_empty() {
         if starts_with_test_attribute(rest) {
+            // The white space before a test goes too, so that adding or removing a test leaves the result unchanged.
             kept.truncate(kept.trim_end().len());
             rest = after_function(rest)?;
         } else {
@@ -76,11 +85,15 @@ fn without_rust_tests(text: &str) -> Option<String> {
 }
 
 fn starts_with_test_attribute(text: &str) -> bool {
-    let path = text.strip_prefix("#[").and_then(|rest| rest.split(['(', ']']).next());
-    matches!(path, Some("test" | "fleetbox::test" | "tokio::test" | "rstest"))
+    let Some(attribute) = text.strip_prefix("#[") else { return false };
+    let name = attribute.split(['(', ']']).next();
+    matches!(name, Some("test" | "fleetbox::test" | "tokio::test" | "rstest"))
 }
 
+/// Skips a function and its attributes, and returns the text after its closing brace.
 fn after_function(mut rest: &str) -> Option<&str> {
+    // All kinds of brackets are counted, because an attribute can contain braces too, as in `with = |vm| { vm }`. Only
+    // the function's body is in braces at the outermost level.
     let mut depth = 0_usize;
     loop {
         let (token, after) = rest.split_at_checked(token_length(rest)?)?;
@@ -94,44 +107,67 @@ fn after_function(mut rest: &str) -> Option<&str> {
     }
 }
 
-/// The length of the comment or literal that the text starts with, or else of its first character.
+/// The length in bytes of the next token. A comment or a quoted literal is one token, so that a brace or attribute
+/// inside it is not taken for code. Any other character is a token by itself.
+///
+/// Returns `None` at the end of the text, or if the comment or literal is not closed.
 fn token_length(text: &str) -> Option<usize> {
     match text.as_bytes() {
         [b'/', b'/', ..] => Some(text.find('\n').unwrap_or(text.len())),
         [b'/', b'*', ..] => block_comment_length(text.as_bytes()),
+        // The guard rules out a raw identifier such as `r#type`.
         [b'r', b'#' | b'"', ..] if text[1..].trim_start_matches('#').starts_with('"') => {
-            let quote = text.find('"')?;
-            let end = format!("\"{}", &text[1..quote]);
-            Some(quote + 1 + text[quote + 1..].find(&end)? + end.len())
+            raw_string_length(text)
         }
+        // A string, or a character literal with an escape.
         [b'"', ..] | [b'\'', b'\\', ..] => quoted_length(text.as_bytes()),
-        // Any other single quote begins a lifetime.
+        // A plain character literal. Any other single quote begins a lifetime or a label.
         [b'\'', ..] if text.chars().nth(2) == Some('\'') => quoted_length(text.as_bytes()),
         _ => text.chars().next().map(char::len_utf8),
     }
 }
 
-fn quoted_length(text: &[u8]) -> Option<usize> {
-    let mut at = 1;
-    while *text.get(at)? != text[0] {
-        at += if text[at] == b'\\' { 2 } else { 1 };
-    }
-    Some(at + 1)
+/// The length of a raw string, which ends with a quote and as many `#` as it began with.
+fn raw_string_length(text: &str) -> Option<usize> {
+    let quote_offset = text.find('"')?;
+    let hashes = &text[1..quote_offset];
+    let terminator = format!("\"{hashes}");
+    let content_start = quote_offset + 1;
+    let content_length = text[content_start..].find(&terminator)?;
+    Some(content_start + content_length + terminator.len())
 }
 
+/// The length of a literal that begins and ends with the same quote, and may contain backslash escapes.
+fn quoted_length(text: &[u8]) -> Option<usize> {
+    let quote = text[0];
+    let mut offset = 1;
+    loop {
+        match *text.get(offset)? {
+            byte if byte == quote => return Some(offset + 1),
+            b'\\' => offset += 2,
+            _ => offset += 1,
+        }
+    }
+}
+
+/// The length of a block comment, including the comments that are nested in it.
 fn block_comment_length(text: &[u8]) -> Option<usize> {
     let mut depth = 1;
-    let mut at = 2;
+    let mut offset = 2;
     while depth > 0 {
-        let change = match text.get(at..at + 2)? {
-            b"/*" => 1,
-            b"*/" => -1,
-            _ => 0,
-        };
-        depth += change;
-        at += if change == 0 { 1 } else { 2 };
+        match text.get(offset..offset + 2)? {
+            b"/*" => {
+                depth += 1;
+                offset += 2;
+            }
+            b"*/" => {
+                depth -= 1;
+                offset += 2;
+            }
+            _ => offset += 1,
+        }
     }
-    Some(at)
+    Some(offset)
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Scans a project, and computes the digests of its source files.
+//! Scans a whole project and computes the digests of its source files, for a setup that may read any of them.
+//!
+//! This takes two steps, because reading files is slow. [`ProjectView::scan`] only lists the files with their metadata,
+//! which is enough for [`ProjectScan::stamp`] to show that nothing has changed. Otherwise [`ProjectScan::content`]
+//! computes the digests, without the test code and without the files that test runs have written.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -11,23 +15,28 @@ use super::listing::{self, FILES_MAX, ListedFile, TooManyFiles};
 use super::root::{is_shared_directory, project_id};
 use super::runs::{ProjectRuns, RunMembership};
 use super::test_code::{self, TestSources};
-use crate::api::inputs::digests::digest;
+use crate::api::inputs::digests::{InputContent, digest};
 use crate::api::inputs::display_names::{display_name, display_name_from};
 use crate::api::inputs::exclusions::InputExclusions;
-use crate::api::inputs::scan::{InputContent, append_stamp, changed_at, is_stamp_reliable};
+use crate::api::inputs::stamp::{append_stamp, changed_at, is_stamp_reliable};
 use crate::base::env;
 use crate::base::mutex::unpoisoned;
 use crate::engine::Engine;
 
-/// How one test sees projects. What is written there until the last clone is dropped counts as written during its run.
+/// Scans projects on behalf of one test.
+///
+/// From its first scan of a project until the last clone of this is dropped, the test counts as running there. A file
+/// that is created in that time may be an output of the test rather than a source.
 #[derive(Clone, Default)]
 pub(crate) struct ProjectView {
+    /// Which of the project's code consists of tests, and is left out.
     pub tests: TestSources,
+    /// By project ID.
     memberships: Arc<Mutex<BTreeMap<String, RunMembership>>>,
 }
 
 impl ProjectView {
-    /// The error says why the project's files cannot be compared.
+    /// Lists a project's files. The error says why they cannot be compared.
     pub(in crate::api) fn scan(&self, root: &Path) -> Result<ProjectScan, String> {
         if is_shared_directory(root) {
             return Err(format!("{} is not a project directory", display_name(root)));
@@ -37,26 +46,29 @@ impl ProjectView {
             .entry(id.clone())
             .or_insert_with(|| RunMembership::begin(&id));
 
-        let runs = ProjectRuns::load(&id);
-        let own = [Engine::own_state_dir(), env::path(env::BUNDLE_DIR)].into_iter().flatten();
-        let mut skipped: Vec<_> =
-            own.chain(runs.reports()).flat_map(std::fs::canonicalize).collect();
-        skipped.retain(|path| path.starts_with(root) && path != root);
-        skipped.dedup();
-
+        let skipped = skipped_paths(root, &ProjectRuns::load(&id));
         let listed_at = SystemTime::now();
         let files = listing::list(root, &skipped).map_err(|TooManyFiles| {
-            format!(
-                "{} has more than {FILES_MAX} files that git does not ignore",
-                display_name(root)
-            )
+            let root = display_name(root);
+            format!("{root} has more than {FILES_MAX} files that git does not ignore")
         })?;
         let tests = self.tests.clone();
         Ok(ProjectScan { root: root.to_owned(), tests, skipped, listed_at, files })
     }
 }
 
-/// The metadata of a project's files.
+/// The paths inside the project that fleetbox or the test runner write to: the state directory, the failure bundles and
+/// the test reports.
+fn skipped_paths(root: &Path, runs: &ProjectRuns) -> Vec<PathBuf> {
+    let own_directories = [Engine::own_state_dir(), env::path(env::BUNDLE_DIR)];
+    let paths = own_directories.into_iter().flatten().chain(runs.reports());
+    let mut skipped: Vec<_> = paths.flat_map(std::fs::canonicalize).collect();
+    skipped.retain(|path| path.starts_with(root) && path != root);
+    skipped.dedup();
+    skipped
+}
+
+/// A project's files with their metadata.
 pub(in crate::api) struct ProjectScan {
     pub(super) root: PathBuf,
     pub(super) tests: TestSources,
@@ -67,8 +79,11 @@ pub(in crate::api) struct ProjectScan {
 }
 
 impl ProjectScan {
-    /// Like [`crate::api::inputs::scan::InputScan::stamp`].
+    /// A digest of the metadata, which changes whenever a file is written. No file is read for it.
+    ///
+    /// Returns `None` if a file has changed so recently that another write might not update its timestamps.
     pub(in crate::api) fn stamp(&self) -> Option<String> {
+        // The result of `content` also depends on the kind of tests, and on whether git tracks each file.
         let mut bytes = format!("{:?}", self.tests).into_bytes();
         for file in &self.files {
             if !is_stamp_reliable(&file.metadata, self.listed_at) {
@@ -81,7 +96,7 @@ impl ProjectScan {
         Some(digest(bytes))
     }
 
-    /// The digests of the project's sources.
+    /// The digests of the project's sources. `outputs` are the files that the running setup is known to have written.
     pub(in crate::api) fn content(
         &self,
         exclusions: &InputExclusions,
@@ -98,29 +113,35 @@ impl ProjectScan {
             outputs,
         };
 
-        let directory = std::env::current_dir().unwrap_or_default();
+        let working_directory = std::env::current_dir().unwrap_or_default();
         let mut files = BTreeMap::new();
         for (file, entry) in self.files.iter().zip(update.run(&id)) {
+            // The index has a digest with the tests and one without them. The second only applies if they are the kind
+            // of tests that use this setup.
             let has_tests =
                 !entry.source_without_tests.is_empty() && self.tests.may_be_in(&file.path);
-            let source = if has_tests { entry.source_without_tests } else { entry.source };
+            let source_digest = if has_tests { entry.source_without_tests } else { entry.source };
+
+            let is_output = source_digest.is_empty();
+            let is_test_module = source_digest == test_code::ONLY_TESTS;
             let is_excluded = exclusions.has_patterns() && exclusions.excludes_path(&file.path);
-            if !source.is_empty() && source != test_code::ONLY_TESTS && !is_excluded {
-                files.insert(display_name_from(&directory, &file.path), source);
+            if is_output || is_test_module || is_excluded {
+                continue;
             }
+            files.insert(display_name_from(&working_directory, &file.path), source_digest);
         }
         InputContent::from_files(files)
     }
 
-    /// Whether git does not track the file with this name, and a test run may have written it.
+    /// Whether the file with this display name is untracked, and was last changed during a test run.
     pub(in crate::api) fn may_be_output(&self, name: &str) -> bool {
         let path = std::path::absolute(name).unwrap_or_default();
-        let file = self.files.iter().find(|file| !file.is_tracked && file.path == path);
+        let untracked = self.files.iter().find(|file| !file.is_tracked && file.path == path);
         let runs = ProjectRuns::load(&project_id(&self.root));
-        file.is_some_and(|file| runs.were_active_at(changed_at(&file.metadata)))
+        untracked.is_some_and(|file| runs.were_active_at(changed_at(&file.metadata)))
     }
 
-    /// The Rust files that have changed since that time.
+    /// The display names of the Rust files that have changed since `time`.
     pub(in crate::api) fn rust_changed_since(
         &self,
         time: SystemTime,
