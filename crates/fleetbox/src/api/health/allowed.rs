@@ -1,4 +1,5 @@
-//! Decides which findings the user expects, and which only deserve a warning.
+//! Decides which findings of a health check do not fail a test: those that match one of the user's `allow_health`
+//! patterns, and those that are only a warning outside strict mode.
 
 use std::sync::Arc;
 
@@ -12,12 +13,12 @@ use crate::base::error::{Error, ErrorKind, Result};
 #[derive(Debug, Clone, Default)]
 pub struct AllowedHealth {
     patterns: Arc<[Regex]>,
-    /// Whether a kernel report of an unknown kind or an unexpected reset is a problem, and not just a warning.
+    /// Whether a kernel report of an unknown kind or an unexpected reset is a failure, and not just a warning.
     pub(crate) is_strict: bool,
 }
 
 impl AllowedHealth {
-    /// Compiles the regular expressions.
+    /// Compiles the regular expressions. `FLEETBOX_STRICT` decides whether the check is strict.
     pub fn new(patterns: &[String]) -> Result<Self> {
         let compile = |pattern: &String| {
             Regex::new(pattern).map_err(|e| {
@@ -31,12 +32,13 @@ impl AllowedHealth {
         Ok(Self { patterns, is_strict: env::is_strict() })
     }
 
-    /// Makes it strict even without `FLEETBOX_STRICT`.
+    /// If `is_strict` is set, makes the check strict even without `FLEETBOX_STRICT`.
     #[must_use]
     pub fn strict_if(self, is_strict: bool) -> Self {
         Self { is_strict: self.is_strict || is_strict, ..self }
     }
 
+    /// Whether a pattern matches the finding's one-line form, which does not include its trace.
     pub(crate) fn allows(&self, finding: &Finding) -> bool {
         self.matches(&finding.to_string())
     }
@@ -45,7 +47,7 @@ impl AllowedHealth {
         self.patterns.iter().any(|pattern| pattern.is_match(text))
     }
 
-    /// Whether the finding gets a warning where other problems fail.
+    /// Whether the finding is only a warning, even where other problems fail a test.
     #[must_use]
     pub fn only_warns_of(&self, finding: &Finding) -> bool {
         matches!(finding.ailment, Ailment::KernelReport | Ailment::UnexpectedReset)

@@ -1,128 +1,167 @@
-//! Compares the kernel and the modules that a guest runs with those that its caller gave. Nothing here does I/O.
+//! Verifies that a guest runs the kernel and modules that the user has given it, and not other builds of them.
+//! Otherwise a test could pass without ever running the code under test. Nothing here does I/O.
 //!
-//! A test may load another build on purpose, for example to test an upgrade. So another build is only wrong if the boot had
-//! loaded it before the caller's modules were mounted, or if it is the caller's own from before a rebuild.
+//! A build is identified by its *build ID*, a hash that the linker stores in an ELF note. [`BuildEvidence`] collects
+//! the IDs that the guest shows, and [`BuildEvidence::compare`] checks them against the user's files.
+//!
+//! A test may load another build on purpose, for example to test an upgrade. So another build is only a failure in two
+//! cases: the boot loaded it before the user's modules were mounted (it is *wrong*), or it is the user's own build from
+//! before a rebuild (it is *outdated*).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::sections::{self, Section};
 use crate::model::given_code::{GivenCode, GivenKernel, GivenModule, build_ids};
 
+/// The file in which the boot has saved the same sections as they were then. It is the last one in the guest's answer.
 const AT_BOOT_SECTION: &str = "/run/fleetbox-modules/at-boot";
 /// `TAINT_OOT_MODULE`.
 const TAINT_OUT_OF_TREE: u64 = 1 << 12;
+/// The most module names that are taken from any one list of the guest.
 const NAMES_MAX: usize = 10_000;
-/// The end of each finding about an outdated build.
+/// Every finding about an outdated build ends with this, and is recognized by it.
 pub(super) const RESTART_HINT: &str = "stop the VM and start it again to load the new build";
 
-/// What a guest's logs and files reveal about the code that it runs.
+/// What a guest's logs and files reveal about the code that it runs, and the code that it has run.
 #[derive(Default)]
 pub(super) struct BuildEvidence {
-    /// `None` if the guest was not asked.
+    /// `None` if the guest has not answered.
     now: Option<RunningCode>,
+    /// What was loaded when the boot mounted the user's modules.
     at_boot: RunningCode,
-    /// Whether each added module's file was read in this boot, by its name. Empty if the guest keeps no access times.
+    /// By file name: whether each added module's file was read in this boot. Empty if the guest keeps no access times.
     was_read: BTreeMap<String, bool>,
-    /// The modules that the kernel has accepted in this boot. `None` if it cannot trace that.
+    /// The modules for which the kernel has traced a `module_load` event in this boot. `None` if it cannot trace that.
     accepted: Option<BTreeSet<String>>,
+    /// Whether the guest has rebooted since the health check began.
     has_rebooted: bool,
     taint: u64,
-    /// The kernel names the first out-of-tree module of each boot.
+    /// The out-of-tree modules that the log names. The kernel only logs the first one of each boot.
     logged_modules: BTreeSet<String>,
-    /// The modules with unknown symbols. They can be among the `logged_modules`, although they never ran.
+    /// The modules that were refused for unknown symbols. They never ran, but can still be in `logged_modules`.
     refused_modules: BTreeSet<String>,
-    /// Whether the guest may have started another kernel by itself.
+    /// Whether the guest may have started another kernel by itself, with kexec.
     has_kexec: bool,
 }
 
+/// The kernel and the loaded modules at one point in time.
 #[derive(Default)]
 struct RunningCode {
     release: String,
     kernel_id: Option<String>,
+    /// The build ID of each loaded module, by name.
     modules: BTreeMap<String, Option<String>>,
     is_loading_module: bool,
 }
 
+/// The result of [`BuildEvidence::compare`].
 #[derive(Default)]
 pub(super) struct BuildVerdict {
+    /// A message for each build that the boot has loaded instead of the user's.
     pub wrong: Vec<String>,
-    /// The running builds whose files were rebuilt.
+    /// A message for each build that has run although its file has been rebuilt since.
     pub outdated: Vec<String>,
     pub warnings: Vec<String>,
+    /// Whether the user has added any modules to those that come with the kernel.
     pub has_added_modules: bool,
+    /// Whether at least one of the added modules has been loaded.
     pub has_loaded_one: bool,
 }
 
 impl RunningCode {
     fn parse(sections: &[Section<'_>]) -> Self {
-        let ids: BTreeMap<_, _> = sections
-            .iter()
-            .filter_map(|section| Some((section.name, build_ids(section.content).next()?)))
-            .collect();
-        let list = sections::text(sections, "/proc/modules");
-        let names = list.lines().filter_map(|line| line.split(' ').next()).take(NAMES_MAX);
-        let id_of =
-            |name| ids.get(&*format!("/sys/module/{name}/notes/.note.gnu.build-id")).cloned();
+        let mut ids_by_file = BTreeMap::new();
+        for section in sections {
+            if let Some(id) = build_ids(section.content).next() {
+                ids_by_file.insert(section.name, id);
+            }
+        }
+
+        let module_list = sections::text(sections, "/proc/modules");
+        let mut modules = BTreeMap::new();
+        for name in module_list.lines().map(first_word).take(NAMES_MAX) {
+            let note_file = format!("/sys/module/{name}/notes/.note.gnu.build-id");
+            modules.insert(name.to_owned(), ids_by_file.get(note_file.as_str()).cloned());
+        }
+
         Self {
             release: sections::text(sections, "/proc/sys/kernel/osrelease").trim().to_owned(),
-            kernel_id: ids.get("/sys/kernel/notes").cloned(),
-            modules: names.map(|name| (name.to_owned(), id_of(name))).collect(),
-            is_loading_module: list.contains(" Loading "),
+            kernel_id: ids_by_file.get("/sys/kernel/notes").cloned(),
+            modules,
+            is_loading_module: module_list.contains(" Loading "),
         }
     }
 
-    /// Whether a module of that name is loaded, and nothing shows that it is another build.
+    /// Whether a module of that name is loaded, and nothing shows that it is a different build.
     fn has_build(&self, name: &str, id: Option<&String>) -> bool {
-        // Without `CONFIG_KALLSYMS`, no module shows its ID.
+        // Without `CONFIG_KALLSYMS`, no module shows its build ID, so the name has to suffice.
         let hides_ids = self.modules.values().all(Option::is_none);
-        self.modules.get(name).is_some_and(|loaded| hides_ids || loaded.as_ref() == id)
+        self.modules.get(name).is_some_and(|loaded_id| hides_ids || loaded_id.as_ref() == id)
     }
 
     fn has_given(&self, module: &GivenModule) -> bool {
         self.has_build(&module.build.name, module.build.id.as_ref())
     }
 
-    /// Describes the loaded module of the same name, if it is none of the caller's builds.
+    /// If a module of the same name is loaded, but is none of the user's builds, describes it for a message.
     fn other_build(&self, module: &GivenModule, given: &GivenCode) -> Option<String> {
         let name = &module.build.name;
-        let id = self.modules.get(name)?;
-        if given.modules.iter().any(|it| it.build.name == *name && self.has_given(it)) {
+        let loaded_id = self.modules.get(name)?;
+        let mut same_name = given.modules.iter().filter(|other| other.build.name == *name);
+        if same_name.any(|other| self.has_given(other)) {
             return None;
         }
-        let stock = module.stock.as_ref().filter(|stock| stock.build_id == *id);
-        let place = stock.map_or_else(|| format!("another build of {name}"), |it| it.place.clone());
-        Some(format!("{place} ({})", describe_id(id.as_ref())))
+
+        let origin = match &module.stock {
+            Some(stock) if stock.build_id == *loaded_id => stock.place.clone(),
+            _ => format!("another build of {name}"),
+        };
+        Some(format!("{origin} ({})", describe_id(loaded_id.as_ref())))
     }
 }
 
-/// Each line of the section has a file's access time, its modification time and its name.
+fn first_word(line: &str) -> &str {
+    line.split(' ').next().unwrap_or_default()
+}
+
+/// Returns whether each added module's file has been read, by file name.
 fn files_read(sections: &[Section<'_>]) -> BTreeMap<String, bool> {
     let mounts = sections::text(sections, "/proc/mounts");
     if mounts.lines().any(|line| line.contains("/lib/modules/") && line.contains("noatime")) {
         return BTreeMap::new();
     }
-    let parse = |line: &str| {
-        let mut words = line.splitn(3, ' ');
-        let accessed: f64 = words.next()?.parse().ok()?;
-        let modified: f64 = words.next()?.parse().ok()?;
-        Some((words.next()?.to_owned(), accessed > modified))
-    };
-    sections::text(sections, "files").lines().take(NAMES_MAX).filter_map(parse).collect()
+    sections::text(sections, "files").lines().take(NAMES_MAX).filter_map(parse_file_times).collect()
 }
 
-/// Each line of the section has a module's name and its taints.
+/// Parses a line with a file's access time, modification time and name. Returns the name, and whether the file has been
+/// read since it was written.
+fn parse_file_times(line: &str) -> Option<(String, bool)> {
+    let mut words = line.splitn(3, ' ');
+    let accessed: f64 = words.next()?.parse().ok()?;
+    let modified: f64 = words.next()?.parse().ok()?;
+    Some((words.next()?.to_owned(), accessed > modified))
+}
+
+/// Returns the modules in the kernel's trace of `module_load` events, or `None` if the guest has no such trace.
 fn accepted_modules(sections: &[Section<'_>]) -> Option<BTreeSet<String>> {
-    sections.iter().find(|section| section.name == "accepted")?;
-    let list = sections::text(sections, "accepted");
-    let names: BTreeSet<_> = list.lines().filter_map(|line| line.split(' ').next()).collect();
+    if !sections.iter().any(|section| section.name == "accepted") {
+        return None;
+    }
+    // Each line has a module's name and its taint flags.
+    let events = sections::text(sections, "accepted");
+    let names: BTreeSet<_> = events.lines().map(first_word).collect();
     Some(names.into_iter().take(NAMES_MAX).map(str::to_owned).collect())
 }
 
 fn describe_id(id: Option<&String>) -> String {
-    id.map_or_else(|| "no build ID".to_owned(), |id| format!("build ID {id:.12}"))
+    match id {
+        Some(id) => format!("build ID {id:.12}"),
+        None => "no build ID".to_owned(),
+    }
 }
 
 impl BuildEvidence {
+    /// Takes the evidence from one log message.
     pub(super) fn note_message(&mut self, message: &str) {
         if let Some(name) = message.strip_suffix(": loading out-of-tree module taints kernel.")
             && self.logged_modules.len() < NAMES_MAX
@@ -134,11 +173,14 @@ impl BuildEvidence {
         {
             self.refused_modules.insert(format!("{name:.100}"));
         }
-        // kdump starts its kernel without a word, but with this argument.
-        self.has_kexec |= message.ends_with("Starting new kernel")
-            || message.starts_with("Kernel command line:") && message.contains("elfcorehdr=");
+
+        // kdump does not announce its kexec, but it passes `elfcorehdr=` to the new kernel.
+        let is_kdump =
+            message.starts_with("Kernel command line:") && message.contains("elfcorehdr=");
+        self.has_kexec |= is_kdump || message.ends_with("Starting new kernel");
     }
 
+    /// Takes the evidence from the files that the guest has sent.
     pub(super) fn note_answer(&mut self, sections: &[Section<'_>], taint: u64, has_rebooted: bool) {
         let boot_start = sections.iter().position(|section| section.name == AT_BOOT_SECTION);
         let (now, at_boot) = sections.split_at(boot_start.unwrap_or(sections.len()));
@@ -150,18 +192,27 @@ impl BuildEvidence {
         self.taint = taint;
     }
 
+    /// The names of the modules that are loaded now, or were loaded at boot.
     pub(super) fn loaded_names(&self) -> BTreeSet<String> {
-        self.now.iter().chain([&self.at_boot]).flat_map(|it| it.modules.keys()).cloned().collect()
+        let mut names: BTreeSet<String> = self.at_boot.modules.keys().cloned().collect();
+        if let Some(now) = &self.now {
+            names.extend(now.modules.keys().cloned());
+        }
+        names
     }
 
-    /// A module that has crashed in its init function stays in this state.
+    /// Whether a module is still in the state `Loading`. One that has crashed in its init function stays in that state.
     pub(super) fn is_loading_module(&self) -> bool {
         self.now.as_ref().is_some_and(|now| now.is_loading_module)
     }
 
+    /// Compares the evidence with the builds that the VM was given when it started.
     pub(super) fn compare(&self, given: &GivenCode) -> BuildVerdict {
         let mut verdict = BuildVerdict::default();
-        if let Some(kernel) = given.kernel.as_ref().filter(|_| !self.has_kexec) {
+        // After a kexec, the test itself has chosen the kernel.
+        if let Some(kernel) = &given.kernel
+            && !self.has_kexec
+        {
             self.compare_kernel(kernel, &mut verdict);
         }
         for module in &given.modules {
@@ -172,72 +223,110 @@ impl BuildEvidence {
 
     fn compare_kernel(&self, kernel: &GivenKernel, verdict: &mut BuildVerdict) {
         let Some(now) = &self.now else { return };
+        let is_given_kernel = match &now.kernel_id {
+            Some(id) if !kernel.build_ids.is_empty() => kernel.build_ids.contains(id),
+            // Without a build ID on both sides, only the releases can be compared.
+            _ => kernel.release.is_empty() || kernel.release == now.release,
+        };
+
         let path = kernel.path.display();
         let running =
             format!("Linux {:.100} ({})", now.release, describe_id(now.kernel_id.as_ref()));
-        let is_given = match &now.kernel_id {
-            Some(id) if !kernel.build_ids.is_empty() => kernel.build_ids.contains(id),
-            _ => kernel.release.is_empty() || kernel.release == now.release,
-        };
-        if !is_given {
+        if !is_given_kernel {
             verdict.wrong.push(format!("{running} runs instead of {path} ({})", kernel.release));
         } else if kernel.is_rebuilt {
             verdict.outdated.push(format!("{running} is older than {path}; {RESTART_HINT}"));
         }
     }
 
+    /// Decides whether the given build of a module has run. If it has not, reports any build that ran in its place.
     fn compare_module(&self, module: &GivenModule, given: &GivenCode, verdict: &mut BuildVerdict) {
-        let GivenModule { build, path, .. } = module;
-        let nothing = RunningCode::default();
-        let now = self.now.as_ref().unwrap_or(&nothing);
+        let nothing_loaded = RunningCode::default();
+        let now = self.now.as_ref().unwrap_or(&nothing_loaded);
         let other_at_boot = self.at_boot.other_build(module, given);
         let other_now = now.other_build(module, given);
 
-        let is_refused = self.refused_modules.contains(&build.name);
-        let was_accepted = match &self.accepted {
-            Some(names) => names.contains(&build.name),
-            // modinfo and depmod read a file too, but do not taint the kernel.
-            None => !is_refused && (build.is_in_tree || self.taint & TAINT_OUT_OF_TREE != 0),
-        };
-        // The kernel only gives a name. The file's access time shows that it was this build.
-        let file_name = path.file_name().unwrap_or_default().to_string_lossy();
-        let was_read = self.was_read.get(&*file_name) == Some(&true) && was_accepted;
-        // A reboot empties the trace.
-        let is_trace_complete = self.accepted.is_some() && !self.has_rebooted;
-        let may_be_accepted = was_accepted || !is_trace_complete && !is_refused;
-        // The log does not say which build it was, so it only counts where the access time cannot tell.
-        let is_logged = self.logged_modules.contains(&build.name)
-            && may_be_accepted
-            && (self.has_rebooted || !self.was_read.contains_key(&*file_name));
-        // Neither the access time nor the log counts if another build may have caused it.
-        let was_unloaded = match &other_at_boot {
-            Some(_) => was_read && other_now.is_none(),
-            None => was_read || other_now.is_none() && is_logged,
+        // A module that was unloaded again no longer shows its build ID, so only indirect evidence is left. That does
+        // not count if another build of the module may have caused it.
+        let was_unloaded = if other_at_boot.is_some() {
+            other_now.is_none() && self.access_time_shows_load(module)
+        } else {
+            self.access_time_shows_load(module)
+                || (other_now.is_none() && self.log_shows_load(module))
         };
         let has_run = now.has_given(module) || self.at_boot.has_given(module) || was_unloaded;
+
+        // If the user has rebuilt the module and the test has loaded that new build, nothing is out of date.
         let rebuilt = module.rebuilt.as_ref();
         let runs_rebuilt = other_now.is_some()
-            && rebuilt.is_some_and(|it| now.has_build(&it.name, it.id.as_ref()));
-        verdict.has_added_modules |= module.is_added;
-        verdict.has_loaded_one |= module.is_added && (has_run || runs_rebuilt);
+            && rebuilt.is_some_and(|build| now.has_build(&build.name, build.id.as_ref()));
+        if module.is_added {
+            verdict.has_added_modules = true;
+            verdict.has_loaded_one |= has_run || runs_rebuilt;
+        }
         if runs_rebuilt {
             return;
         }
 
-        let ours =
-            format!("{} ({})", path.display(), describe_id(rebuilt.unwrap_or(build).id.as_ref()));
+        let newest_id = describe_id(rebuilt.unwrap_or(&module.build).id.as_ref());
+        let expected = format!("{} ({newest_id})", module.path.display());
         if has_run {
             if rebuilt.is_some() {
-                let old = describe_id(build.id.as_ref());
-                verdict
-                    .outdated
-                    .push(format!("{} ({old}) is older than {ours}; {RESTART_HINT}", build.name));
+                let name = &module.build.name;
+                let old_id = describe_id(module.build.id.as_ref());
+                let message = format!("{name} ({old_id}) is older than {expected}; {RESTART_HINT}");
+                verdict.outdated.push(message);
             }
         } else if let Some(other) = other_at_boot {
-            verdict.wrong.push(format!("the boot loaded {other} instead of {ours}"));
-        } else if let Some(other) = other_now.filter(|_| module.is_added) {
-            verdict.warnings.push(format!("{other} was loaded instead of {ours}"));
+            verdict.wrong.push(format!("the boot loaded {other} instead of {expected}"));
+        } else if let Some(other) = other_now
+            && module.is_added
+        {
+            // The test has loaded this build itself, perhaps on purpose.
+            verdict.warnings.push(format!("{other} was loaded instead of {expected}"));
         }
+    }
+
+    /// Whether the kernel has accepted a module of this name in the current boot. This does not show which build it
+    /// was.
+    fn was_accepted(&self, module: &GivenModule) -> bool {
+        let build = &module.build;
+        if let Some(accepted) = &self.accepted {
+            return accepted.contains(&build.name);
+        }
+        // Without the trace, this is a guess. modinfo and depmod read a module's file too, but only loading an
+        // out-of-tree module taints the kernel.
+        let is_tainted = self.taint & TAINT_OUT_OF_TREE != 0;
+        !self.refused_modules.contains(&build.name) && (build.is_in_tree || is_tainted)
+    }
+
+    /// Whether the kernel has accepted a module of this name, and the file's access time shows that it was this build.
+    fn access_time_shows_load(&self, module: &GivenModule) -> bool {
+        self.file_was_read(module) == Some(true) && self.was_accepted(module)
+    }
+
+    /// Whether the kernel's log shows that the module was loaded, and no better evidence contradicts that.
+    fn log_shows_load(&self, module: &GivenModule) -> bool {
+        let name = &module.build.name;
+        if !self.logged_modules.contains(name) {
+            return false;
+        }
+
+        // The log does not say which build was loaded, so it only counts where the access time cannot tell: if the
+        // guest keeps none, or if the load may have been in an earlier boot.
+        if self.file_was_read(module).is_some() && !self.has_rebooted {
+            return false;
+        }
+
+        // The kernel also logs a module that it then refuses. The trace settles that, unless a reboot has emptied it.
+        let is_trace_complete = self.accepted.is_some() && !self.has_rebooted;
+        self.was_accepted(module) || (!is_trace_complete && !self.refused_modules.contains(name))
+    }
+
+    /// Whether the module's file was read in the current boot, or `None` if that is not known.
+    fn file_was_read(&self, module: &GivenModule) -> Option<bool> {
+        let file_name = module.path.file_name().unwrap_or_default().to_string_lossy();
+        self.was_read.get(&*file_name).copied()
     }
 }
 

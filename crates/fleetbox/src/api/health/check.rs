@@ -1,4 +1,11 @@
-//! Owns the health check that tests, crash tests, fault searches, `run` and `runner` share, and the text of its report.
+//! The health check that tests, crash tests, fault searches, `run` and `runner` share, and the text of its report.
+//!
+//! A [`HealthCheck`] begins at a *mark*, a position in the VM's logs, and each request for findings scans the logs from
+//! there. It adds two things to a plain [`Vm::health`]:
+//!
+//! - A reboot, stop or revert loses the guest's logs, so the check can save its findings before one of those.
+//! - If the VM runs the user's own kernel or modules, problems during the boot count too, and the check verifies that
+//!   the guest really runs those builds.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
@@ -22,32 +29,36 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::console::harmless;
 
-/// How long a guest may take to answer when its silence would not be a failure.
+/// How long to wait for a guest in cases where its silence would not be a failure.
 const BRIEF_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const FINDINGS_SHOWN: usize = 20;
 const TRACES_SHOWN: usize = 3;
 
-/// Watches one VM from a moment on.
+/// Finds the problems that one VM has had since the check began.
 pub struct HealthCheck {
     vm: Vm,
     mark: HealthMark,
     allowed: AllowedHealth,
-    /// Findings from logs that are gone by now, or that precede the mark.
+    /// The findings that a new scan would miss, because their logs are gone or they precede the mark.
     saved: Mutex<Vec<Finding>>,
     own_code: Mutex<OwnCodeState>,
 }
 
-/// What the scans so far have shown of the caller's kernel and modules.
+/// What the scans so far have shown about the user's own kernel and modules.
 #[derive(Default)]
 struct OwnCodeState {
+    /// Whether the user has added any modules.
     has_added: bool,
-    /// This outlasts a reboot.
+    /// Whether any scan has seen one of them loaded. This stays set after a reboot.
     has_loaded_one: bool,
+    /// Whether the last scan found a module that had not finished loading.
     is_loading: bool,
-    /// The ID of the last boot that was seen, if its console is quiet and its log has not been saved.
+    /// The ID of the last boot that was seen, if its console hides warnings and its findings have not been saved.
     quiet_boot: Option<String>,
-    /// The outdated builds that ran when the test last ended a boot. They count unless the guest is seen again.
+    /// The messages about the outdated builds that were running when the findings were last saved. They only count if
+    /// the guest does not answer again, because a restart may have loaded the new builds.
     outdated: Vec<String>,
+    /// The last scan's warnings about builds.
     warnings: Vec<String>,
 }
 
@@ -62,17 +73,19 @@ impl HealthCheck {
         }
     }
 
-    /// Watches for every kind of problem from now on.
+    /// Begins a check for every kind of problem from now on. This runs a command in the guest.
     pub async fn begin(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
         Ok(Self::new(vm, vm.health_mark().await?, allowed))
     }
 
-    /// The same for a VM that has only just started, which is quicker if it is a fork.
+    /// Like [`HealthCheck::begin`], for a VM that has only just started. This is faster for a fork, which can use the
+    /// mark that was saved in its snapshot.
     pub(crate) async fn of_new_vm(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
         Ok(Self::new(vm, vm.take_health_mark(true).await?, allowed))
     }
 
-    /// Watches only the kernel, including the oopses and bugs of its boot. This runs no command in the guest yet.
+    /// Begins a check of only the kernel, including the oopses and bugs during its boot. It never reads the journal,
+    /// and runs no command in the guest until the findings are requested.
     pub async fn of_kernel(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
         let mut check = Self::of_whole_console(vm, allowed);
         check.mark.console = console::position(vm).await?;
@@ -80,28 +93,35 @@ impl HealthCheck {
         Ok(check)
     }
 
-    /// The same for a VM that nobody watched when it started.
+    /// Like [`HealthCheck::of_kernel`], but reads the console from its beginning. This is for a VM whose check did not
+    /// begin when it started.
     pub(crate) fn of_whole_console(vm: &Vm, allowed: &AllowedHealth) -> Self {
         let guest = GuestPosition::default();
         let mark = HealthMark { at: SystemTime::now(), console: ConsolePosition::default(), guest };
         Self::new(vm, mark, allowed)
     }
 
-    /// Also counts the kernel reports before the mark, if the kernel or its modules are the user's own.
+    /// If the kernel or its modules are the user's own, scans the boot now, so that its kernel reports count too.
     pub async fn including_boot(mut self) -> Result<Self> {
         if self.vm.record().spec.has_own_kernel_code() {
             let boot = Self::of_whole_console(&self.vm, &self.allowed);
             let mut findings = boot.findings().await?;
             self.own_code = boot.own_code;
-            findings.retain(|it| it.ailment == Ailment::Panic || it.counts_during_boot());
+            findings.retain(|finding| {
+                finding.ailment == Ailment::Panic || finding.counts_during_boot()
+            });
             *unpoisoned(&self.saved) = findings;
         }
         Ok(self)
     }
 
-    /// The same for [`HealthCheck::of_kernel`], which reads the boot at the end anyway. It asks the guest now only if the boot
-    /// can survive a module's crash. In a plain lean boot, only init loads the caller's modules.
+    /// Like [`HealthCheck::including_boot`], for a check from [`HealthCheck::of_kernel`].
+    ///
+    /// Such a check scans the boot at the end anyway, so an early scan only serves [`HealthCheck::crash_at_boot`]. It
+    /// is skipped if the boot could not have survived a module's crash.
     pub async fn including_risky_boot(self) -> Result<Self> {
+        // In a plain lean boot, only init loads the user's modules, and the boot does not survive a crash of init. With
+        // the kernel argument `modules_load=`, another program loads modules too.
         let kernel = &self.vm.record().spec.kernel;
         if kernel.lean && !kernel.args.contains("load=") {
             Ok(self)
@@ -110,25 +130,26 @@ impl HealthCheck {
         }
     }
 
-    /// After [`HealthCheck::including_boot`], the report of a module that has crashed while the boot loaded it. No test can
-    /// run then, because `modprobe` would wait for that module for ever.
+    /// Returns a report if a module has crashed while the boot loaded it. No test can run then, because `modprobe`
+    /// would wait for that module forever. This requires [`HealthCheck::including_boot`].
     pub fn crash_at_boot(&self) -> Option<String> {
         let findings = self.allowed.unexpected(&unpoisoned(&self.saved));
-        let has_crashed = unpoisoned(&self.own_code).is_loading
-            && findings.iter().any(Finding::is_kernel_failure);
+        let is_still_loading = unpoisoned(&self.own_code).is_loading;
+        let has_crashed = is_still_loading && findings.iter().any(Finding::is_kernel_failure);
         has_crashed
             .then(|| format!("a module crashed during the boot:\n{}", health_report(&findings)))
     }
 
-    /// The warnings of the last scan about the builds that run.
+    /// The last scan's warnings about the kernel and module builds, except those that the user has allowed.
     pub fn build_warnings(&self) -> Vec<String> {
-        let modules = unpoisoned(&self.own_code);
-        let lines = modules.warnings.iter().map(|it| format!("{}: {it}", self.vm.label()));
+        let own_code = unpoisoned(&self.own_code);
+        let label = self.vm.label();
+        let lines = own_code.warnings.iter().map(|warning| format!("{label}: {warning}"));
         let unexpected = lines.filter(|line| !self.allowed.matches(line));
         unexpected.take(FINDINGS_SHOWN).map(|line| harmless(line.as_bytes())).collect()
     }
 
-    /// Says so if the scans have seen none of these VMs load a module that the caller has added.
+    /// Returns a warning if the user has added modules, but no scan has seen any of these VMs load one.
     pub fn unused_modules<'a>(checks: impl Iterator<Item = &'a Self> + Clone) -> Option<String> {
         if checks.clone().any(|check| unpoisoned(&check.own_code).has_loaded_one) {
             return None;
@@ -136,10 +157,11 @@ impl HealthCheck {
         let check = checks.into_iter().find(|check| unpoisoned(&check.own_code).has_added)?;
         let source = check.vm.record().spec.modules()?.display();
         let message = format!("no module from {source} was ever loaded; load one with modprobe");
-        (!check.allowed.matches(&message)).then_some(message)
+        if check.allowed.matches(&message) { None } else { Some(message) }
     }
 
-    /// Makes the VM's handle save the findings before it reboots, stops, reverts or destroys the VM, which loses its logs.
+    /// Registers the check with the VM's handle. The handle then has it save its findings before a reboot, stop, revert
+    /// or destruction loses the guest's logs.
     pub(crate) fn attached(self) -> Arc<Self> {
         let check = Arc::new(self);
         check.vm.set_watcher(Arc::downgrade(&check));
@@ -151,17 +173,18 @@ impl HealthCheck {
         self.findings_within(ANSWER_TIMEOUT).await
     }
 
-    /// The same without a long wait, for when the verdict does not depend on the guest's answer.
+    /// Like [`HealthCheck::findings`], but waits only briefly for the guest. Use it if the verdict does not depend on
+    /// the guest's answer.
     pub async fn findings_at_hand(&self) -> Result<Vec<Finding>> {
         self.findings_within(BRIEF_ANSWER_TIMEOUT).await
     }
 
-    async fn findings_within(&self, patience: Duration) -> Result<Vec<Finding>> {
+    async fn findings_within(&self, timeout: Duration) -> Result<Vec<Finding>> {
         let mut scan = HealthScan::new(self.vm.label(), self.allowed.clone());
         for finding in unpoisoned(&self.saved).iter() {
             scan.add(finding.clone());
         }
-        self.vm.scan_health(&self.mark, patience, &mut scan).await?;
+        self.vm.scan_health(&self.mark, timeout, &mut scan).await?;
         if self.vm.record().spec.has_own_kernel_code() && self.vm.is_able(|can| can.guest) {
             self.notice_lost_log(&mut scan).await?;
             self.compare_builds(&mut scan).await?;
@@ -169,59 +192,97 @@ impl HealthCheck {
         Ok(scan.findings())
     }
 
-    /// Once a boot has ended, only its console is left, and a quiet one does not show a WARNING.
+    /// Adds a finding if a boot with a quiet console has ended before its findings were saved.
+    ///
+    /// Once a boot has ended, only its console output is left, and a quiet console does not show kernel warnings. So
+    /// there is no way to know that the boot was healthy.
     async fn notice_lost_log(&self, scan: &mut HealthScan) -> Result<()> {
-        let quiet_boot = unpoisoned(&self.own_code).quiet_boot.clone();
-        let has_ended = match (quiet_boot, &scan.boot) {
+        let quiet_boot_id = unpoisoned(&self.own_code).quiet_boot.clone();
+        let has_quiet_boot_ended = match (quiet_boot_id, &scan.boot) {
             (None, _) => false,
-            (Some(id), Some(now)) => id != now.id,
+            (Some(id), Some(current)) => id != current.id,
+            // The guest has not answered.
             (Some(_), None) => self.vm.state().await? == State::Stopped,
         };
-        let mut modules = unpoisoned(&self.own_code);
-        if has_ended {
+
+        let mut own_code = unpoisoned(&self.own_code);
+        if has_quiet_boot_ended {
             let text = "a boot with a quiet console has ended, so its reports are lost; raise the console's log level to 5";
             scan.report(Ailment::KernelReport, text);
-            // Nor can anyone say that it loaded no module.
-            modules.has_loaded_one = true;
-        } else if let Some(now) = &scan.boot {
-            modules.quiet_boot = now.is_quiet.then(|| now.id.clone());
+            // That boot may also have loaded a module, so the warning about unused modules would be unfounded.
+            own_code.has_loaded_one = true;
+        } else if let Some(current) = &scan.boot {
+            own_code.quiet_boot = current.is_quiet.then(|| current.id.clone());
         }
         Ok(())
     }
 
+    /// Adds a finding for each kernel or module build that runs in place of the user's current one.
     async fn compare_builds(&self, scan: &mut HealthScan) -> Result<()> {
-        if scan.boot.is_none() {
+        // If the guest has not answered, for example because the test has stopped it, its last known state counts.
+        let has_answered = scan.boot.is_some();
+        if !has_answered {
             for problem in &unpoisoned(&self.own_code).outdated {
                 scan.report(Ailment::WrongBuild, problem);
             }
         }
-        let asked = self.vm.engine().given_code(self.vm.id(), Some(scan.builds.loaded_names()));
+
+        // The engine has recorded which builds the VM was given when it started.
+        let request = self.vm.engine().given_code(self.vm.id(), Some(scan.builds.loaded_names()));
         let spec = &self.vm.record().spec;
-        let given = match asked.await {
+        let given = match request.await {
             Ok(Some(given)) => given,
             Err(e) if e.kind() != ErrorKind::ProtocolMismatch => return Err(e),
-            // The VM was destroyed, or only its initrd is the caller's.
-            _ if scan.boot.is_none() || spec.kernel.file.is_none() => return Ok(()),
+            // There is no such record. That is normal if the VM was destroyed, or if only its initrd is the user's.
+            _ if !has_answered || spec.kernel.file.is_none() => return Ok(()),
             _ => {
                 let warning = "its kernel and modules are not verified, because an earlier release has read them";
                 unpoisoned(&self.own_code).warnings = vec![warning.to_owned()];
                 return Ok(());
             }
         };
+
         let mut verdict = scan.builds.compare(&given);
-        // A snapshot is meant to keep its builds.
-        if given.host_key != self.vm.record().host_key {
+        // A fork has another host key than the VM that was given the builds. A snapshot is meant to keep its builds, so
+        // an outdated one is only a warning there.
+        let is_fork = given.host_key != self.vm.record().host_key;
+        if is_fork {
             verdict.warnings.append(&mut verdict.outdated);
         }
         for problem in verdict.wrong.iter().chain(&verdict.outdated) {
             scan.report(Ailment::WrongBuild, problem);
         }
-        let mut modules = unpoisoned(&self.own_code);
-        modules.has_added = verdict.has_added_modules;
-        modules.has_loaded_one |= verdict.has_loaded_one;
-        modules.is_loading = scan.builds.is_loading_module();
-        modules.warnings = verdict.warnings;
+
+        let mut own_code = unpoisoned(&self.own_code);
+        own_code.has_added = verdict.has_added_modules;
+        own_code.has_loaded_one |= verdict.has_loaded_one;
+        own_code.is_loading = scan.builds.is_loading_module();
+        own_code.warnings = verdict.warnings;
         Ok(())
+    }
+
+    /// Keeps the findings of a boot that is about to end, so that later scans include them.
+    fn save(&self, findings: Vec<Finding>) {
+        let mut saved = Vec::new();
+        let mut outdated = Vec::new();
+        for finding in findings {
+            // Tests stop and revert guests that they have broken on purpose, so a missing answer is no problem here.
+            if finding.ailment == Ailment::Unreadable {
+                continue;
+            }
+            // A test may have rebuilt its kernel, and now be restarting the VM to load it. So outdated builds are kept
+            // apart, and the next scan decides whether they count.
+            if finding.line.ends_with(RESTART_HINT) {
+                outdated.push(finding.line);
+            } else {
+                saved.push(finding);
+            }
+        }
+
+        *unpoisoned(&self.saved) = saved;
+        let mut own_code = unpoisoned(&self.own_code);
+        own_code.outdated = outdated;
+        own_code.quiet_boot = None;
     }
 }
 
@@ -229,18 +290,8 @@ impl LogWatcher for HealthCheck {
     fn save_findings(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             match self.findings_at_hand().await {
-                Ok(mut findings) => {
-                    // Tests stop and revert guests that they have broken on purpose.
-                    findings.retain(|finding| finding.ailment != Ailment::Unreadable);
-                    // A test may rebuild its kernel, and then restart the VM for that very reason.
-                    let outdated = findings.extract_if(.., |it| it.line.ends_with(RESTART_HINT));
-                    let outdated: Vec<_> = outdated.map(|finding| finding.line).collect();
-                    *unpoisoned(&self.saved) = findings;
-                    let mut modules = unpoisoned(&self.own_code);
-                    modules.outdated = outdated;
-                    modules.quiet_boot = None;
-                }
-                // The host has failed, which the caller's next step reports.
+                Ok(findings) => self.save(findings),
+                // This is a failure of the host. The reboot or stop that comes next reports it to the caller.
                 Err(e) => {
                     log::warn!("cannot check the health of {}: {}", self.vm.name(), e.report());
                 }
@@ -249,55 +300,79 @@ impl LogWatcher for HealthCheck {
     }
 }
 
-/// The answer of [`health_problems`].
+/// The result of [`health_problems`].
 pub struct HealthProblems {
-    /// These would fail a test.
+    /// The problems that would fail a test.
     pub findings: Vec<Finding>,
-    /// These would not.
+    /// The problems that a test would only warn about.
     pub warnings: Vec<String>,
 }
 
-/// The problems that would fail the VM's test now. Outside a test, all problems since the VM booted.
+/// Implements `fleetbox health`. In a test, returns the problems that would fail that test now. Outside a test, returns
+/// all problems since the VM booted.
 pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<HealthProblems> {
-    let of_test =
-        vm.watcher().and_then(|watcher| (watcher as Arc<dyn Any + Send + Sync>).downcast().ok());
-    let check = of_test.unwrap_or_else(|| {
+    let check = attached_check(vm).unwrap_or_else(|| {
         let mut check = HealthCheck::of_whole_console(vm, allowed);
         check.mark.guest = GuestPosition::at_journal_start(vm);
         Arc::new(check)
     });
-    let mut findings = allowed.unexpected(&check.allowed.unexpected(&check.findings().await?));
-    let doubts = findings.extract_if(.., |it| check.allowed.only_warns_of(it));
-    let warnings = doubts.map(|it| it.to_string()).chain(check.build_warnings()).collect();
-    // Only the console of a stopped or paused VM was read, which does not prove that it is healthy.
+    let all_findings = check.findings().await?;
+
+    // Both the test's patterns and those of this call apply.
+    let unexpected = allowed.unexpected(&check.allowed.unexpected(&all_findings));
+    let mut findings = Vec::new();
+    let mut warnings = Vec::new();
+    for finding in unexpected {
+        if check.allowed.only_warns_of(&finding) {
+            warnings.push(finding.to_string());
+        } else {
+            findings.push(finding);
+        }
+    }
+    warnings.extend(check.build_warnings());
+
+    // For a stopped or paused VM, only the console was read. That can show a problem, but cannot prove there is none.
     if findings.is_empty() && vm.state().await? != State::Running {
         return Err(vm.mine(Error::not_running(vm.name())));
     }
     Ok(HealthProblems { findings, warnings })
 }
 
-/// Whether the finding fails a check that only insists on a sound kernel.
+/// The check that a running test has [attached](HealthCheck::attached) to this VM, if any.
+fn attached_check(vm: &Vm) -> Option<Arc<HealthCheck>> {
+    let watcher = vm.watcher()?;
+    (watcher as Arc<dyn Any + Send + Sync>).downcast().ok()
+}
+
+/// Whether the finding is a failure for a command that only requires a working kernel, such as `fleetbox runner`.
 pub fn fails_kernel_check(finding: &Finding) -> bool {
     finding.is_kernel_failure() || finding.ailment == Ailment::Unreadable
 }
 
-/// An indented list of the findings with their traces, kernel failures first. Its length is bounded.
+/// Formats the findings as an indented list of bounded length. Kernel failures come first, and the first few findings
+/// with a trace show it.
 pub fn health_report(findings: &[Finding]) -> String {
     let mut sorted: Vec<_> = findings.iter().collect();
     sorted.order_by_key(|finding| !finding.is_kernel_failure());
+
     let mut lines = Vec::new();
-    let mut traces = 0;
+    let mut trace_count = 0;
     let mut trace_bytes = 0;
     for finding in sorted.into_iter().take(FINDINGS_SHOWN) {
         lines.push(format!("  {:.500}", finding.to_string()));
+
         let trace = finding.trace.trim_end();
-        let has_room = traces == 0 || trace_bytes + trace.len() <= TRACE_BYTES_MAX;
-        if traces < TRACES_SHOWN && has_room && trace.contains('\n') {
-            traces += 1;
+        // A trace of one line would only repeat the finding.
+        let has_details = trace.contains('\n');
+        // The first trace is shown whatever its length.
+        let has_room = trace_count == 0 || trace_bytes + trace.len() <= TRACE_BYTES_MAX;
+        if has_details && has_room && trace_count < TRACES_SHOWN {
+            trace_count += 1;
             trace_bytes += trace.len();
             lines.extend(trace.lines().map(|line| format!("    {line}")));
         }
     }
+
     if findings.len() > FINDINGS_SHOWN {
         lines.push(format!("  and at least {} more", findings.len() - FINDINGS_SHOWN));
     }

@@ -1,4 +1,5 @@
-//! The result of a health check: a [`Finding`] for each problem, and its kind, an [`Ailment`].
+//! The result of a health check: a [`Finding`] for each problem in a guest's logs, and the kinds of problem
+//! ([`Ailment`]). The methods here rate how serious a finding is.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -109,7 +110,7 @@ impl Finding {
     pub fn is_kernel_failure(&self) -> bool {
         match self.ailment {
             Ailment::Panic | Ailment::Oops | Ailment::WrongBuild => true,
-            // A stalled work queue is called a BUG, but a busy host is enough to cause one.
+            // The kernel reports a stalled work queue as a BUG, but a busy host is enough to cause one.
             Ailment::Bug => {
                 !self.line.contains("WARNING") && !self.line.contains("workqueue lockup")
             }
@@ -117,20 +118,21 @@ impl Finding {
         }
     }
 
-    /// A boot on a busy host often stalls, and its units are not the test's. Other kernel reports count, and
-    /// so do resets.
+    /// Whether the finding counts even if it occurred while the guest was booting. Lockups and stalls do not, because a
+    /// busy host often causes them in a boot. Nor do failed units, which the test has not started.
     pub(crate) fn counts_during_boot(&self) -> bool {
-        matches!(
+        let is_kernel_report_or_reset = matches!(
             self.ailment,
             Ailment::Oops | Ailment::Bug | Ailment::KernelReport | Ailment::UnexpectedReset
-        ) && !self.line.contains("workqueue lockup")
+        );
+        is_kernel_report_or_reset && !self.line.contains("workqueue lockup")
     }
 }
 
 /// Ignores the trace and the timestamp, which is only an estimate.
 impl PartialEq for Finding {
     fn eq(&self, other: &Self) -> bool {
-        (&self.vm, self.ailment, &self.line) == (&other.vm, other.ailment, &other.line)
+        self.vm == other.vm && self.ailment == other.ailment && self.line == other.line
     }
 }
 

@@ -1,4 +1,5 @@
-//! Finds out why a command hangs, or why a guest does not answer.
+//! Collects evidence about a hang. For a command that hangs in a live guest, that is the kernel stacks of its tasks.
+//! For a guest that does not answer at all, it is whether its agent or its kernel still responds.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ const STACKS_TIMEOUT: Duration = Duration::from_secs(30);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const STACKS_BYTES_MAX: u64 = 8 << 20;
 
-/// The kernel stacks of the guest's blocked tasks, and of the commands that a test has ended.
+/// The kernel stacks of the guest's blocked tasks, and of the commands that fleetbox had to end.
 pub async fn blocked_tasks(vm: &Vm) -> Result<String> {
     stacks(vm, vm.script(guest::health::BLOCKED_TASKS)).await
 }
@@ -27,36 +28,45 @@ pub async fn program_stacks(vm: &Vm, pid_file: &str) -> Result<String> {
     stacks(vm, command).await
 }
 
+/// Runs a script that prints stacks, and makes its output safe to show.
 async fn stacks(vm: &Vm, mut command: Command) -> Result<String> {
-    // A fake guest would list the host's tasks.
+    // The fake backend runs commands on the host, so the script would list the host's tasks.
     if !vm.is_able(|can| can.guest) {
         return Ok(String::new());
     }
     command.sudo().prefer_agent().for_fleetbox().output_limit_bytes(STACKS_BYTES_MAX);
-    // The command's own timeout would wait once more for a silent guest, to end the command.
+    // When a command's own timeout expires, it asks the guest to end the command. That would mean a second wait for a
+    // guest that does not answer, so the timeout is applied from outside.
     match tokio::time::timeout(STACKS_TIMEOUT, command.output()).await {
         Ok(output) => Ok(harmless(output?.stdout.trim_ascii())),
         Err(_) => Err(Error::new(ErrorKind::TimedOut, "the guest did not list its blocked tasks")),
     }
 }
 
-/// What a new connection shows about a guest that does not answer. The holder diagnoses one that fails.
+/// Describes the state of a guest that has not answered a command, by probing its agent and its SSH port.
 pub(super) async fn explain_silence(vm: &Vm) -> String {
     let has_agent = vm.record().agent == AgentState::Running;
     let mut ping = vm.command("true");
     ping.via(Via::Agent).sudo().for_fleetbox();
     let (agent_answer, connection) =
         tokio::join!(answer_within(AGENT_TIMEOUT, ping.run()), vm.dial(SSH_PORT));
-    match connection {
-        _ if agent_answer.is_ok() => "its agent answers, so it is overloaded or reading its log is blocked".to_owned(),
-        Ok(_) => "its kernel is alive and accepts connections, so it is overloaded or its processes are blocked".to_owned(),
-        Err(e) => {
-            let cause = e.hint_text().unwrap_or(e.message());
-            if has_agent {
-                format!("its agent is silent too, as after a hang of the kernel or `rmmod virtio_net`; {cause}")
-            } else {
-                cause.to_owned()
-            }
-        }
+
+    if agent_answer.is_ok() {
+        return "its agent answers, so it is overloaded or reading its log is blocked".to_owned();
+    }
+    // The kernel completes a TCP handshake by itself, even if no process can run.
+    let Err(error) = connection else {
+        return "its kernel is alive and accepts connections, so it is overloaded or its processes are blocked"
+            .to_owned();
+    };
+
+    // The holder has diagnosed the failed connection, and its result is in the error.
+    let cause = error.hint_text().unwrap_or(error.message());
+    if has_agent {
+        format!(
+            "its agent is silent too, as after a hang of the kernel or `rmmod virtio_net`; {cause}"
+        )
+    } else {
+        cause.to_owned()
     }
 }

@@ -1,4 +1,7 @@
-//! Marks the current end of a VM's logs, and scans the logs from such a mark on.
+//! Takes a *mark*, which records where a VM's logs end, and later scans everything that was logged after it.
+//!
+//! There are two sources. The serial console is a file on the host, so it survives a panic or a reboot. The journal and
+//! the kernel log show more, but only a running guest can read them, and only for its current boot.
 
 use std::time::{Duration, SystemTime};
 
@@ -47,6 +50,7 @@ impl Vm {
         self.take_health_mark(false).await
     }
 
+    /// With `is_new`, for a VM that has only just started, a fork may use the mark that was saved in its snapshot.
     pub(super) async fn take_health_mark(&self, is_new: bool) -> Result<HealthMark> {
         let at = SystemTime::now();
         let console = console::position(self).await?;
@@ -74,27 +78,35 @@ impl Vm {
         Ok(scan.findings())
     }
 
-    /// `patience` limits the wait for the guest.
+    /// Adds the problems since the mark to `scan`. `timeout` limits the wait for the guest's answer.
     pub(super) async fn scan_health(
         &self,
         mark: &HealthMark,
-        patience: Duration,
+        timeout: Duration,
         scan: &mut HealthScan,
     ) -> Result<()> {
         scan.since = Some(mark.at);
-        let read_bytes = console::read(self, mark.console, mark.guest.booted, scan).await?;
+        let console_end = console::read(self, mark.console, mark.guest.booted, scan).await?;
+        // A kernel that has panicked cannot answer.
         if scan.is_dead {
             return Ok(());
         }
-        let Some(why) = Box::pin(guest::read(self, &mark.guest, patience, scan)).await? else {
-            // If the guest has reset meanwhile, the answer came from its next boot, whose logs show nothing of that.
-            return console::find_reset(self, read_bytes, scan).await;
+
+        let failure = Box::pin(guest::read(self, &mark.guest, timeout, scan)).await?;
+        let Some(reason) = failure else {
+            // The guest may have been reset after the console was read. The answer then came from its next boot, whose
+            // logs show nothing of the reset.
+            return console::find_reset(self, console_end, scan).await;
         };
-        // The kernel may have died while the guest was asked.
+
+        // The guest's logs could not be read. Its kernel may have died in the meantime, so read the console again.
         console::read(self, mark.console, mark.guest.booted, scan).await?;
-        // Both of these explain the failure, and are findings that a test has to allow.
-        if !scan.is_dead && !scan.any_finding(|finding| finding.ailment == Ailment::IoError) {
-            scan.report(Ailment::Unreadable, &why);
+        // A panic or an I/O error explains the failure, and is a finding already. A test that expects it need not allow
+        // a second one.
+        let is_explained =
+            scan.is_dead || scan.any_finding(|finding| finding.ailment == Ailment::IoError);
+        if !is_explained {
+            scan.report(Ailment::Unreadable, &reason);
         }
         Ok(())
     }

@@ -1,8 +1,17 @@
-//! Owns the health of a VM: the problems that its console and its logs show since a given moment.
+//! The health check: searches a guest's logs for problems that a command's exit code does not show, such as a kernel
+//! oops, an out-of-memory kill or a failed unit. Each problem becomes a `finding`.
 //!
-//! `console` and `guest` read the two sources, and `scan` collects findings from their lines: `signs` knows their wording,
-//! and `reports` their structure. `check` is the health check that tests, crash tests, `run` and `runner` share. It also
-//! lets `builds` verify that the guest runs the caller's kernel and modules.
+//! `check` is the entry point for tests, crash tests, `run` and `runner`. A check goes through these files:
+//!
+//! 1. `mark` notes where the logs end when the check begins, and later reads them from there.
+//! 2. `console` reads the serial console on the host. `guest` runs a script in the guest for its journal, kernel log
+//!    and taint flags, and `sections` and `kmsg` decode the answer.
+//! 3. Each line goes to `scan`, which collects the findings. It asks `signs` whether it knows the line's wording, and
+//!    `reports` which multi-line kernel report the line belongs to.
+//! 4. `builds` verifies that the guest runs the kernel and modules that the user has given it.
+//! 5. `allowed` filters out the findings that the user expects.
+//!
+//! `hang` explains why a guest or a command does not respond.
 
 mod allowed;
 mod builds;

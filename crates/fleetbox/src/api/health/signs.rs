@@ -1,4 +1,7 @@
-//! Owns the recognition of problems in single lines of a console or journal. It must not read either.
+//! Recognizes a problem, such as an oops or a failed unit, by the wording of a single log line. Nothing here does I/O.
+//!
+//! A *signature* is a list of texts that a line must all contain. The health check applies the same table of signatures
+//! to the console, the kernel log and the journal.
 
 use std::sync::LazyLock;
 
@@ -8,10 +11,11 @@ use super::finding::Ailment;
 use crate::base::untrusted::console::{KERNEL_PANIC, UNEXPECTED_RESET};
 use crate::model::upkeep;
 
-/// kmemleak only logs a count, and keeps the leaks in debugfs.
+/// kmemleak's message. It only gives the number of leaks, and the list is in debugfs.
 pub(super) const MEMORY_LEAKS: &str = " new suspected memory leaks";
 
-/// The texts that show a problem. A line must contain all parts of an entry, and the first entry that matches counts.
+/// The first signature that matches a line decides its kind, so specific signatures come before general ones.
+///
 /// The texts are from the kernel (`kernel/panic.c`, `kernel/watchdog.c`, `kernel/hung_task.c`, `mm/oom_kill.c`,
 /// `arch/*/mm/fault.c`, `block/blk-core.c`, `fs/ext4/super.c`, `fs/xfs`, `fs/btrfs`) and systemd (`src/core/unit.c`,
 /// `transaction.c`). `cargo xtask kernel-reports` lists the headings of a kernel source tree that are missing.
@@ -94,7 +98,7 @@ const SIGNATURES: &[(Ailment, &[&str])] = &[
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];
 
-/// What follows `BUG: ` in those of the kernel's own reports that have more lines before their call trace.
+/// The texts after `BUG: ` that identify a kernel report with further lines between its heading and its call trace.
 const MULTI_LINE_BUGS: [&str; 17] = [
     "Bad page",
     "Dentry ",
@@ -115,32 +119,44 @@ const MULTI_LINE_BUGS: [&str; 17] = [
     "workqueue ",
 ];
 
-/// The failure of a unit of the distribution's upkeep, which runs at times of its own and often needs the internet.
+/// Matches the failure of a maintenance unit such as `apt-daily`. These run on their own schedule and often need the
+/// internet, so their failures are ignored.
 static MAINTENANCE_UNIT_FAILED: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!("^{}[.](service|timer): Failed with result '", upkeep::UNITS))
         .expect("a test uses the pattern")
 });
 
-/// The extended regular expression by which `grep` selects the journal's lines in the guest.
+/// Words that a program's own message can easily contain.
+const COMMON_WORDS: [&str; 2] = ["BUG: ", "Oops: "];
+/// A tag such as `kernel: ` is only a prefix if it begins within this many bytes.
+const TAG_OFFSET_LIMIT: usize = 40;
+
+/// An extended regular expression with which `grep` filters the journal in the guest. It matches the longest part of
+/// each signature, so it selects every line that [`recognize`] accepts, and some others.
 pub(super) fn journal_pattern() -> String {
-    let needles =
-        SIGNATURES.iter().filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()));
-    let pattern = |needle: &&str| {
-        let before = if needle.starts_with(is_word_char) { "(^|[^[:alnum:]_])" } else { "" };
-        format!("{before}{}", needle.replace('(', "[(]").replace(')', "[)]"))
-    };
-    needles.map(pattern).collect::<Vec<_>>().join("|")
+    let mut alternatives = Vec::new();
+    for (_, parts) in SIGNATURES {
+        let Some(longest) = parts.iter().max_by_key(|part| part.len()) else { continue };
+        let word_start = if longest.starts_with(is_word_char) { "(^|[^[:alnum:]_])" } else { "" };
+        let escaped = longest.replace('(', "[(]").replace(')', "[)]");
+        alternatives.push(format!("{word_start}{escaped}"));
+    }
+    alternatives.join("|")
 }
 
-/// The problem that the line shows, and the part of the line that is the same in the console and the journal.
+/// Returns the kind of problem that a line shows, and its message without prefixes. That message is the same in the
+/// console and the journal, so a problem that appears in both is only reported once.
 pub(super) fn recognize(line: &str) -> Option<(Ailment, &str)> {
-    let (ailment, _) = SIGNATURES
-        .iter()
-        .find(|(_, parts)| parts.iter().all(|part| contains_at_word_start(line, part)))?;
-    let essence = strip_prefixes(line);
-    // The container's exit has a line of its own, with its status.
-    let is_repeat = essence.starts_with("fleetbox-container.service: Failed with result");
-    (!is_repeat && !MAINTENANCE_UNIT_FAILED.is_match(essence)).then_some((*ailment, essence))
+    let (ailment, _) = SIGNATURES.iter().find(|(_, parts)| contains_all(line, parts))?;
+    let message = strip_prefixes(line);
+
+    // A container's exit has a signature of its own, for a line that includes its exit status.
+    let repeats_container_exit =
+        message.starts_with("fleetbox-container.service: Failed with result");
+    if repeats_container_exit || MAINTENANCE_UNIT_FAILED.is_match(message) {
+        return None;
+    }
+    Some((*ailment, message))
 }
 
 /// Whether the health check knows this kernel message by its wording.
@@ -150,77 +166,102 @@ pub fn is_known_heading(message: &str) -> bool {
     recognize(message).is_some()
 }
 
-/// Whether the message is a sign only because of a common word in its middle, as in `testing BUG: 1234`.
+/// Whether a recognized message only matches because of a common word in its middle, as in `testing BUG: 1234`. Such a
+/// message is a problem if the kernel has written it, but not if a program has.
 pub(super) fn is_ambiguous(message: &str) -> bool {
-    const WORDS: [&str; 2] = ["BUG: ", "Oops: "];
+    // lockdep has headings such as `[ BUG: Invalid wait context ]`.
     let start = message.trim_start_matches("[ ");
-    let mut matching = SIGNATURES
-        .iter()
-        .filter(|(_, parts)| parts.iter().all(|part| contains_at_word_start(message, part)));
-    matching.all(|(_, parts)| WORDS.contains(&parts[0]) && !start.starts_with(parts[0]))
+    let mut matching = SIGNATURES.iter().filter(|(_, parts)| contains_all(message, parts));
+    matching.all(|(_, parts)| COMMON_WORDS.contains(&parts[0]) && !start.starts_with(parts[0]))
 }
 
-/// Whether the problem may be a single line. That is so for a driver's own `BUG: `, and for a report of an unknown kind.
+/// Whether a problem may consist of only this line, without a call trace. That is possible for a report of an unknown
+/// kind, and for a message in which a driver uses the word `BUG: ` itself.
 pub(super) fn may_be_one_line(ailment: Ailment, message: &str) -> bool {
-    let mut matching = SIGNATURES
-        .iter()
-        .filter(|(_, parts)| parts.iter().all(|part| contains_at_word_start(message, part)));
-    let has_only_common_word = matching.all(|(_, parts)| *parts == ["BUG: "]);
-    let is_explained =
-        |(_, rest): (&str, &str)| MULTI_LINE_BUGS.iter().any(|it| rest.starts_with(it));
-    let is_driver_message = message.split_once("BUG: ").is_some_and(|parts| !is_explained(parts));
-    ailment == Ailment::KernelReport || has_only_common_word && is_driver_message
+    if ailment == Ailment::KernelReport {
+        return true;
+    }
+    let Some((_, after_bug)) = message.split_once("BUG: ") else { return false };
+
+    // The message is a driver's own if nothing else identifies it as one of the kernel's standard reports.
+    let mut matching = SIGNATURES.iter().filter(|(_, parts)| contains_all(message, parts));
+    let matches_only_bug = matching.all(|(_, parts)| *parts == ["BUG: "]);
+    let is_multi_line = MULTI_LINE_BUGS.iter().any(|text| after_bug.starts_with(text));
+    matches_only_bug && !is_multi_line
 }
 
-/// Whether the message is the result of a failed `KUnit` test (`Documentation/dev-tools/ktap.rst`).
+/// Whether the message is the result of a failed `KUnit` test, such as `not ok 2 adds`. A directive can say that the
+/// result is not a failure (`Documentation/dev-tools/ktap.rst`).
 pub(super) fn is_failed_test(message: &str) -> bool {
-    let is_result = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit());
-    message.strip_prefix("not ok ").is_some_and(is_result)
-        && !["# SKIP", "# TODO", "# XFAIL"].iter().any(|directive| message.contains(directive))
+    let Some(result) = message.strip_prefix("not ok ") else { return false };
+    let has_number = result.starts_with(|c: char| c.is_ascii_digit());
+    let has_directive =
+        ["# SKIP", "# TODO", "# XFAIL"].iter().any(|directive| message.contains(directive));
+    has_number && !has_directive
 }
 
 pub(super) fn is_panic(line: &str) -> bool {
     line.contains(KERNEL_PANIC)
 }
 
-/// Whether the line has the text, and not as the end of a longer word: `DEBUG: ` is no `BUG: `.
+fn contains_all(line: &str, parts: &[&str]) -> bool {
+    parts.iter().all(|part| contains_at_word_start(line, part))
+}
+
+/// Whether the line contains the text, other than as the end of a longer word: `DEBUG: ` does not contain `BUG: `.
 fn contains_at_word_start(line: &str, text: &str) -> bool {
-    line.match_indices(text)
-        .any(|(at, _)| !(text.starts_with(is_word_char) && line[..at].ends_with(is_word_char)))
+    line.match_indices(text).any(|(offset, _)| {
+        let continues_word =
+            text.starts_with(is_word_char) && line[..offset].ends_with(is_word_char);
+        !continues_word
+    })
 }
 
 fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// The line without the prefixes that a console or journal adds: times, `kernel:`, `systemd[1]:`.
+/// Removes what a console or journal puts before a message: a timestamp, and a tag such as `kernel: `.
 pub(super) fn strip_prefixes(line: &str) -> &str {
     let mut rest = line.trim();
-    // A kernel message may follow a login prompt on the same line of the console.
-    if let Some((prompt, _)) = rest.split_once(" login: [") {
-        rest = &rest[prompt.len() + " login: ".len()..];
+    // On the console, a kernel message may follow a login prompt on the same line.
+    if let Some((host_name, _)) = rest.split_once(" login: [") {
+        rest = &rest[host_name.len() + " login: ".len()..];
     }
-    if let Some(inner) = rest.strip_prefix('[')
-        && let Some((time, after)) = inner.split_once(']')
-        && time.trim().bytes().all(|b| b.is_ascii_digit() || b == b'.')
-    {
-        // `CONFIG_PRINTK_CALLER` adds the task or the CPU.
-        let after_caller = after.strip_prefix('[').and_then(|caller| caller.split_once(']'));
-        rest = after_caller.map_or(after, |(_, message)| message).trim_start();
-    } else if let Some((time, after)) = rest.split_once(' ')
-        && time.contains('.')
-        && time.parse::<f64>().is_ok()
-    {
-        rest = after;
-    }
+    rest = strip_timestamp(rest);
     for tag in ["kernel: ", "systemd[1]: "] {
         if let Some((before, after)) = rest.split_once(tag)
-            && before.len() < 40
+            && before.len() < TAG_OFFSET_LIMIT
         {
             rest = after;
         }
     }
     rest
+}
+
+fn strip_timestamp(line: &str) -> &str {
+    // The kernel's form, `[   12.345678] message`.
+    if let Some(bracketed) = line.strip_prefix('[')
+        && let Some((time, after)) = bracketed.split_once(']')
+        && time.trim().bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+    {
+        // With `CONFIG_PRINTK_CALLER`, the task or CPU follows in a second pair of brackets.
+        if let Some(caller) = after.strip_prefix('[')
+            && let Some((_, message)) = caller.split_once(']')
+        {
+            return message.trim_start();
+        }
+        return after.trim_start();
+    }
+
+    // The journal's form, `1700000000.123456 message`.
+    if let Some((time, after)) = line.split_once(' ')
+        && time.contains('.')
+        && time.parse::<f64>().is_ok()
+    {
+        return after;
+    }
+    line
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Tests the scan and the guest's journal script without a guest.
+//! Tests the health check without a VM: the scan of sample logs, and the guest's journal script with a fake
+//! `journalctl`.
 
 use super::check::{AllowedHealth, health_report};
 use super::guest::{self, GuestPosition};
