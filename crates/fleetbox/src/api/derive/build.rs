@@ -1,5 +1,8 @@
-//! Owns building a derived image: the VM that runs its steps, and when the engine takes a layer. It must not know how
-//! anything is done in the guest.
+//! Builds a derived image: runs the recipe's steps in a temporary *build VM*, and has the engine save the disk after
+//! each step as a *layer*.
+//!
+//! Each layer is cached under a key that covers its step and all earlier ones. The build starts its VM from the last
+//! layer that is in the cache, and runs all remaining steps in that one VM. `guest` does the work inside it.
 
 use std::time::Duration;
 
@@ -18,11 +21,16 @@ use crate::model::request::LayerPlan;
 use crate::model::spec::DEFAULT_DISK_GIB;
 use crate::sys::random;
 
-/// How long a guest may take to shut down if its layer cannot be taken while it runs.
+/// How long the build VM may take to shut down, on a backend that cannot save a layer while the VM runs.
 const STOP_GRACE: Duration = Duration::from_mins(2);
+const BYTES_PER_GIB: u64 = 1 << 30;
 
+/// Chooses a host, and builds the image there.
 pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
-    let hosts = image.hosts.clone().map_or_else(HostPool::from_env, Ok)?;
+    let hosts = match &image.hosts {
+        Some(hosts) => hosts.clone(),
+        None => HostPool::from_env()?,
+    };
     let hosts = hosts.telling(image.progress.clone());
     let info =
         hosts.make_image(image.name.as_deref(), |engine| build_on(engine, image.clone())).await?;
@@ -36,24 +44,38 @@ async fn build_on(engine: Engine, image: ImageRecipe) -> Result<ImageInfo> {
     }
     image.validate()?;
     let plan = BuildPlan::new(&engine, image).await?;
+
+    // This locks the layers that are missing. Another process that builds the same steps waits, and then finds them.
     let keys: Vec<_> = plan.steps.iter().map(|step| FileWord(step.key.clone())).collect();
     let claimed = engine.claim_layers(keys.clone()).await?;
-    let last = claimed.value.filter(|(at, _)| *at < keys.len());
-    let first = last.as_ref().map_or(0, |(at, _)| at + 1);
-    (0..first).for_each(|at| plan.report_step(at, true));
-    if first < keys.len() {
-        plan.build_layers(plan.start_vm(last).await?, first).await?;
+    let last_cached = match claimed.value {
+        // The engine may be remote, so its index is checked before it is used.
+        Some((index, digest)) if index < keys.len() => Some(CachedLayer { index, digest }),
+        _ => None,
+    };
+
+    let cached_count = last_cached.as_ref().map_or(0, |layer| layer.index + 1);
+    for index in 0..cached_count {
+        plan.report_step(index, true);
+    }
+    if cached_count < keys.len() {
+        let build_vm = plan.start_vm(last_cached).await?;
+        plan.build_layers(build_vm, cached_count).await?;
     }
     drop(claimed.lease);
-    let finished = engine.finish_image(keys[keys.len() - 1].clone(), plan.image.name.clone());
-    let info = finished.await?.ok_or_else(|| plan.changed_error("a layer"))?;
+
+    // The last layer is the image. It can be missing if it was removed from the cache in the meantime.
+    let last_key = keys[keys.len() - 1].clone();
+    let info = engine.finish_image(last_key, plan.image.name.clone()).await?;
+    let info = info.ok_or_else(|| plan.changed_error("a layer"))?;
     engine.checked_image(info, plan.image.name.as_deref().unwrap_or_default())
 }
 
-/// The steps to build, and the image below them.
+/// A recipe whose base image has been resolved, and whose steps have their cache keys.
 struct BuildPlan<'a> {
     engine: &'a Engine,
     image: ImageRecipe,
+    /// The image's name in messages.
     label: String,
     /// The image that the first step runs on.
     base: Leased<BaseImage>,
@@ -65,89 +87,97 @@ struct BuildPlan<'a> {
 
 struct KeyedStep {
     step: DeriveStep,
-    /// The key of the step before, or that of the image below the first one.
+    /// The previous step's key or, for the first step, the base image's key.
     parent: String,
     key: String,
 }
 
-/// A VM that runs the steps, and the facts that all its layers share.
+/// A layer that is in the cache already.
+struct CachedLayer {
+    /// The index of its step.
+    index: usize,
+    /// The digest of its content. Unlike the key, this is new each time the layer is built.
+    digest: String,
+}
+
+/// The VM that runs the steps, and the state in which it started.
 struct BuildVm {
     vm: Vm,
-    /// The state of /boot before the first step.
+    /// The checksum of /boot before the VM ran its first step.
     boot_checksum: String,
-    /// The digest of the image that the VM was made from.
+    /// The digest of the base image or layer that the VM started from.
     image_digest: String,
 }
 
 impl<'a> BuildPlan<'a> {
     async fn new(engine: &'a Engine, image: ImageRecipe) -> Result<Self> {
-        let named = FromCaller::argument(image.spec.image.as_str());
-        let base_reference = engine.send_image(named, image.spec.arch).await?;
+        let base_name = FromCaller::argument(image.spec.image.as_str());
+        let base_reference = engine.send_image(base_name, image.spec.arch).await?;
         let base = engine.base_image(base_reference.for_request(), image.spec.arch, image.backend);
         let base = base.await.map_err(|e| image.locate_error(0, e))?;
         let disk_gib = disk_gib(&image, &base.value)?;
-        let (root, described) =
-            (key::root_key(&base.value.digest, image.spec.arch, disk_gib), image.clone());
+
+        // The key of a copy step covers the content of its files. Reading them blocks, so it gets a thread of its own.
+        let root_key = key::root_key(&base.value.digest, image.spec.arch, disk_gib);
+        let recipe = image.clone();
         let steps = work::run("read the files to copy into the image", move |cancel| {
-            let mut parent = root;
-            let keyed = described.steps.iter().cloned().zip(1..).map(|(step, number)| {
+            let mut steps = Vec::new();
+            let mut parent = root_key;
+            for (step, number) in recipe.steps.iter().zip(1..) {
                 cancel.check()?;
                 let key =
-                    key::step_key(&parent, &step).map_err(|e| described.locate_error(number, e))?;
-                Ok(KeyedStep { step, parent: std::mem::replace(&mut parent, key.clone()), key })
-            });
-            keyed.collect()
+                    key::step_key(&parent, step).map_err(|e| recipe.locate_error(number, e))?;
+                steps.push(KeyedStep { step: step.clone(), parent, key: key.clone() });
+                parent = key;
+            }
+            Ok(steps)
         })
         .await?;
-        let (label, progress) = (image.label(), image.progress.clone());
+
+        let label = image.label();
+        let progress = image.progress.clone();
         Ok(Self { engine, image, label, base, base_reference, disk_gib, steps, progress })
     }
 
-    fn report_step(&self, at: usize, cached: bool) {
+    fn report_step(&self, index: usize, cached: bool) {
         self.progress.send(Progress::Step {
-            number: at + 1,
+            number: index + 1,
             total: self.steps.len(),
-            text: self.steps[at].step.to_string(),
+            text: self.steps[index].step.to_string(),
             cached,
         });
     }
 
-    /// Makes the layers of the step `first` and of all steps after it.
-    async fn build_layers(&self, mut builder: BuildVm, first: usize) -> Result<()> {
-        for at in first..self.steps.len() {
-            self.report_step(at, false);
-            if let Err(e) = self.run_step(&builder.vm, at).await {
-                builder.vm.destroy().await?;
-                return Err(self.step_error(at, e));
-            }
-            self.save_layer(&mut builder, at).await.map_err(|e| self.step_error(at, e))?;
-        }
-        builder.vm.destroy().await
-    }
-
-    /// Starts the VM on the last layer that exists, given by its index and its digest.
-    async fn start_vm(&self, last: Option<(usize, String)>) -> Result<BuildVm> {
-        let (reference, digest) = match &last {
-            None => (self.base_reference.clone(), self.base.value.digest.clone()),
-            Some((at, digest)) => {
-                (EngineImage::new(format!("{PREFIX}{}", self.steps[*at].key)), digest.clone())
-            }
+    /// Starts the build VM from the last cached layer or, if there is none, from the base image.
+    async fn start_vm(&self, last_cached: Option<CachedLayer>) -> Result<BuildVm> {
+        let reference = match &last_cached {
+            Some(layer) => EngineImage::new(format!("{PREFIX}{}", self.steps[layer.index].key)),
+            None => self.base_reference.clone(),
         };
-        let name = format!("build-{}x", random::hex::<4>()?);
         // A golden snapshot of the base image is useful to other starts; a golden snapshot of an intermediate layer
         // hardly ever is.
-        let vm =
-            self.vm_builder(&name).engine_image(reference).warm(last.is_none()).start().await?;
-        if vm.record().image_digest != digest {
+        let is_warm = last_cached.is_none();
+        let image_digest = match last_cached {
+            Some(layer) => layer.digest,
+            None => self.base.value.digest.clone(),
+        };
+
+        let name = format!("build-{}x", random::hex::<4>()?);
+        let vm = self.vm_builder(&name).engine_image(reference).warm(is_warm).start().await?;
+        // The start resolves the reference again. If it has found other content, the keys would be wrong.
+        if vm.record().image_digest != image_digest {
             return Err(self.changed_error("the base image"));
         }
+
         guest::wait_for_boot(&vm).await?;
-        Ok(BuildVm { boot_checksum: guest::boot_checksum(&vm).await?, image_digest: digest, vm })
+        let boot_checksum = guest::boot_checksum(&vm).await?;
+        Ok(BuildVm { vm, boot_checksum, image_digest })
     }
 
+    /// The options of the build VM, except for its image.
     fn vm_builder(&self, name: &str) -> VmBuilder {
         let spec = &self.image.spec;
-        let outer = self.progress.clone();
+        let progress = self.progress.clone();
         let mut builder = Vm::builder(name)
             .on(self.engine)
             .arch(spec.arch)
@@ -156,101 +186,128 @@ impl<'a> BuildPlan<'a> {
             .disk_gib(self.disk_gib)
             .ephemeral(true)
             .on_progress(move |event| {
-                // The VM is ready, but the build goes on.
+                // The caller would take the VM's `Ready` for the end of the whole build.
                 if !matches!(event, Progress::Ready) {
-                    outer.send(event);
+                    progress.send(event);
                 }
             });
         if let Some(backend) = self.image.backend {
             builder = builder.backend(backend);
         }
-        self.image.egress.clone().into_iter().fold(builder, VmBuilder::egress)
+        if let Some(egress) = &self.image.egress {
+            builder = builder.egress(egress.clone());
+        }
+        builder
     }
 
-    async fn run_step(&self, vm: &Vm, at: usize) -> Result<()> {
-        match &self.steps[at].step {
+    /// Runs the steps from `first_index` on, saves a layer after each, and destroys the VM.
+    async fn build_layers(&self, mut build_vm: BuildVm, first_index: usize) -> Result<()> {
+        for index in first_index..self.steps.len() {
+            self.report_step(index, false);
+            if let Err(e) = self.run_step(&build_vm.vm, index).await {
+                build_vm.vm.destroy().await?;
+                return Err(self.step_error(index, e));
+            }
+            self.save_layer(&mut build_vm, index).await.map_err(|e| self.step_error(index, e))?;
+        }
+        build_vm.vm.destroy().await
+    }
+
+    async fn run_step(&self, vm: &Vm, index: usize) -> Result<()> {
+        match &self.steps[index].step {
             DeriveStep::Run { line, env, exports } => {
+                // The wrapper for apt only exists during the step, so it does not end up in the layer.
                 guest::tolerate_dead_sources(vm, true).await?;
                 guest::run(vm, &format!("{exports}{line}"), env, &self.progress).await?;
                 guest::tolerate_dead_sources(vm, false).await
             }
             DeriveStep::Copy { host, guest } => {
                 guest::copy(vm, host, guest).await?;
-                self.check_unchanged(at).await
+                self.check_unchanged(index).await
             }
         }
     }
 
-    /// Checks that the copied files are those that the key was computed from.
-    async fn check_unchanged(&self, at: usize) -> Result<()> {
-        let (step, parent) = (self.steps[at].step.clone(), self.steps[at].parent.clone());
-        let now = work::run("read the files to copy into the image", move |_| {
+    /// Fails if a copy step's files have changed since its key was computed. The layer would otherwise be cached under
+    /// the key of different content.
+    async fn check_unchanged(&self, index: usize) -> Result<()> {
+        let step = self.steps[index].step.clone();
+        let parent = self.steps[index].parent.clone();
+        let current_key = work::run("read the files to copy into the image", move |_| {
             key::step_key(&parent, &step)
         });
-        if now.await? == self.steps[at].key {
+        if current_key.await? == self.steps[index].key {
             return Ok(());
         }
         Err(Error::new(ErrorKind::Conflict, "the files to copy changed while they were being read")
             .hint("build again when nothing is writing to them"))
     }
 
-    /// Saves the layer of the step that just ran.
-    async fn save_layer(&self, builder: &mut BuildVm, at: usize) -> Result<()> {
-        let (vm, KeyedStep { step, parent, key }) = (&builder.vm, &self.steps[at]);
-        let is_same = guest::boot_checksum(vm).await? == builder.boot_checksum;
+    /// Saves the disk as the layer of the step that has just run, and leaves the VM ready for the next step.
+    async fn save_layer(&self, build_vm: &mut BuildVm, index: usize) -> Result<()> {
+        let vm = &build_vm.vm;
+        let KeyedStep { step, parent, key } = &self.steps[index];
+
+        // If no step has touched /boot, the layer can share the kernel that was extracted from the VM's image.
+        let has_same_kernel = guest::boot_checksum(vm).await? == build_vm.boot_checksum;
         let layer = LayerPlan {
             key: FileWord(key.clone()),
-            parent: (at > 0).then(|| FileWord(parent.clone())),
+            parent: (index > 0).then(|| FileWord(parent.clone())),
             from: self.base_reference.for_request(),
             step: step.to_string(),
             label: self.label.clone(),
-            kernel_of: is_same.then(|| FileWord(builder.image_digest.clone())),
+            kernel_of: has_same_kernel.then(|| FileWord(build_vm.image_digest.clone())),
         };
+
+        // Every VM that is made from the layer must get its own machine-id and host name.
         guest::remove_identity(vm).await?;
         if !vm.backend().capabilities().holds_back_writes {
             self.engine.take_layer(vm.id(), layer).await?;
             return guest::restore_identity(vm).await;
         }
-        // This disk cannot be copied while its VM runs.
+
+        // With cloud-hypervisor, a disk cannot be copied while its VM runs. So the VM is stopped, and started again if
+        // there is another step. The hold keeps the holder process alive while it has no running VM.
         let _holder = self.engine.client(&vm.record().cluster).hold(None).await?;
         vm.stop_within(STOP_GRACE).await?;
         self.engine.take_layer(vm.id(), layer).await?;
-        if at + 1 < self.steps.len() {
+        if index + 1 < self.steps.len() {
             let image = EngineImage::new(vm.record().spec.image.clone());
-            builder.vm = self.vm_builder(vm.name()).engine_image(image).start().await?;
-            guest::wait_for_boot(&builder.vm).await?;
+            build_vm.vm = self.vm_builder(vm.name()).engine_image(image).start().await?;
+            guest::wait_for_boot(&build_vm.vm).await?;
         }
         Ok(())
     }
 
-    fn changed_error(&self, what: &str) -> Error {
-        Error::new(
-            ErrorKind::Conflict,
-            format!("{what} of the image {} changed during the build", self.label),
-        )
-        .hint("build it again")
+    /// The error for a `part` of the image that was replaced or removed during the build.
+    fn changed_error(&self, part: &str) -> Error {
+        let message = format!("{part} of the image {} changed during the build", self.label);
+        Error::new(ErrorKind::Conflict, message).hint("build it again")
     }
 
-    /// The error, with the step at which it happened.
-    fn step_error(&self, at: usize, error: Error) -> Error {
-        let (number, total, step) = (at + 1, self.steps.len(), &self.steps[at].step);
-        let what =
+    /// Adds to an error which step has failed.
+    fn step_error(&self, index: usize, error: Error) -> Error {
+        let number = index + 1;
+        let total = self.steps.len();
+        let step = &self.steps[index].step;
+        let context =
             format!("step {number} of {total} of the image {}, `{step}`, failed", self.label);
-        self.image.locate_error(number, error.within(what))
+        self.image.locate_error(number, error.within(context))
     }
 }
 
-/// The disk size of the building VM. A derived base image sets its own size, because its file systems fill the disk;
-/// otherwise the size is a VM's default, or larger if the image needs it.
+/// The disk size of the build VM: the recipe's if it has one, which must be large enough for the base image.
 fn disk_gib(image: &ImageRecipe, base: &BaseImage) -> Result<u32> {
-    let needed_gib = u32::try_from(base.size_bytes.div_ceil(1 << 30)).unwrap_or(u32::MAX);
-    let usual_gib = if base.is_derived { needed_gib } else { DEFAULT_DISK_GIB.max(needed_gib) };
-    let disk_gib = image.disk_gib.unwrap_or(usual_gib);
+    let needed_gib = u32::try_from(base.size_bytes.div_ceil(BYTES_PER_GIB)).unwrap_or(u32::MAX);
+    // A derived base image keeps its size, because its file systems have already grown to fill its disk.
+    let default_gib = if base.is_derived { needed_gib } else { DEFAULT_DISK_GIB.max(needed_gib) };
+    let disk_gib = image.disk_gib.unwrap_or(default_gib);
     if disk_gib >= needed_gib {
         return Ok(disk_gib);
     }
+
     let from = &image.spec.image;
-    let what =
+    let message =
         format!("a disk of {disk_gib} GiB is too small for {from}, which needs {needed_gib} GiB");
-    Err(Error::new(ErrorKind::InvalidSpec, what).hint(format!("use {needed_gib} GiB or more")))
+    Err(Error::new(ErrorKind::InvalidSpec, message).hint(format!("use {needed_gib} GiB or more")))
 }

@@ -1,5 +1,8 @@
-//! Owns the work in the building VM's guest: running a step and reporting its output, copying as root, and removing
-//! the VM's identity from its disk while a layer is saved. It must not know of keys and layers.
+//! The work inside the VM that builds a derived image: running a step and streaming its output, copying files as root,
+//! and removing the VM's identity from its disk while that disk is saved as a layer.
+//!
+//! The fake backend has no guest, and runs commands on the host. So the steps that change system files are skipped
+//! there.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -18,29 +21,31 @@ use crate::guest::recipe::{BOOT_FILES, FORGET, REMEMBER};
 use crate::guest::{Script, packages};
 use crate::ssh::copy::{self, GuestUser};
 
-/// How long the VM that an image is built in may take from its first login to the end of its boot. A system that
-/// has not finished by then is used as it is.
+/// How long the build VM may take from its first login to the end of its boot. If it has not finished by then, it is
+/// used as it is.
 const BOOT_END_TIMEOUT: Duration = Duration::from_mins(5);
-/// Lines of both streams shown with a failure.
+/// How many lines of output the error for a failed step shows.
 const TAIL_LINES: usize = 20;
-/// Bytes of each stream that an error carries.
+/// How much of each output stream that error carries.
 const TAIL_BYTES: usize = 64 * 1024;
 /// A longer line is reported in parts.
 const LINE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Waits for the end of the boot.
+/// Waits until systemd has finished booting.
 pub(super) async fn wait_for_boot(vm: &Vm) -> Result<()> {
     let script = "systemctl is-system-running --wait";
     crate::ssh::settle(vm.session(), script, BOOT_END_TIMEOUT).await
 }
 
-/// The state of /boot, as text. If two texts are equal, /boot has not changed in between.
+/// A checksum of the metadata of /boot and the other files that the boot depends on. It changes whenever one of them
+/// does.
 pub(super) async fn boot_checksum(vm: &Vm) -> Result<String> {
     as_root(vm, BOOT_FILES).await
 }
 
-/// Removes the VM's identity from its disk and flushes all writes.
+/// Removes the VM's machine-id, host name and random seed from its disk, so that VMs made from the image do not share
+/// them. Also flushes all writes.
 pub(super) async fn remove_identity(vm: &Vm) -> Result<()> {
     as_root(vm, FORGET).await.map(drop)
 }
@@ -50,7 +55,8 @@ pub(super) async fn restore_identity(vm: &Vm) -> Result<()> {
     as_root(vm, REMEMBER).await.map(drop)
 }
 
-/// Makes `apt-get update` tolerate a source that is gone, or restores the image's own apt.
+/// With `is_on`, wraps apt so that `apt-get update` tolerates a package source that is gone. Otherwise removes the
+/// wrapper.
 pub(super) async fn tolerate_dead_sources(vm: &Vm, is_on: bool) -> Result<()> {
     if vm.backend().capabilities().guest {
         let mode = if is_on { "on" } else { "off" };
@@ -59,7 +65,7 @@ pub(super) async fn tolerate_dead_sources(vm: &Vm, is_on: bool) -> Result<()> {
     Ok(())
 }
 
-/// Runs a script as root. Without a guest it does nothing, because the commands of such a VM run on the host.
+/// Runs a script as root and returns its output. Does nothing on the fake backend, where it would run on the host.
 async fn as_root(vm: &Vm, script: Script) -> Result<String> {
     if !vm.backend().capabilities().guest {
         return Ok(String::new());
@@ -68,12 +74,12 @@ async fn as_root(vm: &Vm, script: Script) -> Result<String> {
     Ok(output.stdout_text())
 }
 
-/// Copies a file or directory of the host, owned by root.
+/// Copies a host file or directory into the guest, where root owns the copy.
 pub(super) async fn copy(vm: &Vm, host: &Path, guest: &str) -> Result<()> {
     copy::copy_to(vm.session(), host, guest, GuestUser::Root, copy::CopyPlacement::LikeCp).await
 }
 
-/// Runs a line of shell as root and reports its output line by line.
+/// Runs a shell command as root, and reports each line of its output as progress.
 pub(super) async fn run(
     vm: &Vm,
     line: &str,
@@ -86,68 +92,75 @@ pub(super) async fn run(
         command.current_dir("/");
     }
     let mut child = command.spawn().await?;
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let last = OutputTail { lines: Mutex::default(), progress };
+
+    let stdout_stream = child.stdout.take();
+    let stderr_stream = child.stderr.take();
+    let tail = OutputTail { lines: Mutex::default(), progress };
     let (status, stdout, stderr) =
-        tokio::join!(child.wait(), last.follow(stdout), last.follow(stderr));
-    let (status, stdout, stderr) = (status?, stdout?, stderr?);
-    if status.success() {
+        tokio::join!(child.wait(), tail.follow(stdout_stream), tail.follow(stderr_stream));
+    let output = Output { status: status?, stdout: stdout?, stderr: stderr? };
+    if output.status.success() {
         return Ok(());
     }
-    let lines = recovered(last.lines.into_inner());
-    let message = format!("the command failed with {status}");
-    let error = Error::new(ErrorKind::CommandFailed, message).with_output(Output {
-        status,
-        stdout,
-        stderr,
-    });
+
+    let message = format!("the command failed with {}", output.status);
+    let error = Error::new(ErrorKind::CommandFailed, message).with_output(output);
+    let lines = recovered(tail.lines.into_inner());
     if lines.is_empty() {
         return Err(error);
     }
     Err(error.detail(Vec::from(lines).join("\n")))
 }
 
-/// The last lines of both streams, in the order of their arrival.
+/// Reports a step's output as progress, and keeps its end for the error in case the step fails. The output comes from
+/// the guest and can have any length, so everything that is kept is bounded.
 struct OutputTail<'a> {
+    /// The last lines of standard output and standard error, in the order in which they arrived.
     lines: Mutex<VecDeque<String>>,
     progress: &'a ProgressSink,
 }
 
 impl OutputTail<'_> {
-    /// Reports each line of a stream. Returns the last `TAIL_BYTES` of the stream.
+    /// Reports each line of a stream until the stream ends. Returns its last [`TAIL_BYTES`].
     async fn follow(&self, stream: Option<impl AsyncRead + Unpin>) -> Result<Vec<u8>> {
-        let (mut end, mut line) = (Vec::new(), Vec::new());
-        let Some(mut stream) = stream else { return Ok(end) };
+        let Some(mut stream) = stream else { return Ok(Vec::new()) };
+        let mut last_bytes: Vec<u8> = Vec::new();
+        let mut line: Vec<u8> = Vec::new();
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
             let length = stream.read(&mut chunk).await.map_err(|e| {
                 Error::new(ErrorKind::ConnectionLost, "cannot read the step's output").source(e)
             })?;
-            let bytes = &chunk[..length];
-            end.extend_from_slice(bytes);
-            end.drain(..end.len().saturating_sub(TAIL_BYTES));
-            for byte in bytes {
-                if *byte == b'\n' || line.len() >= LINE_BYTES {
-                    self.report_line(&std::mem::take(&mut line));
-                }
-                if *byte != b'\n' {
-                    line.push(*byte);
-                }
-            }
             if length == 0 {
-                if !line.is_empty() {
+                break;
+            }
+            let bytes = &chunk[..length];
+            last_bytes.extend_from_slice(bytes);
+            last_bytes.drain(..last_bytes.len().saturating_sub(TAIL_BYTES));
+
+            for &byte in bytes {
+                if byte == b'\n' || line.len() >= LINE_BYTES {
                     self.report_line(&line);
+                    line.clear();
                 }
-                return Ok(end);
+                if byte != b'\n' {
+                    line.push(byte);
+                }
             }
         }
+
+        if !line.is_empty() {
+            self.report_line(&line);
+        }
+        Ok(last_bytes)
     }
 
     fn report_line(&self, line: &[u8]) {
-        // If a line was redrawn by carriage returns, only its last state counts.
+        // A progress bar redraws its line with carriage returns. Only the last state is reported.
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         let line = line.rsplit(|byte| *byte == b'\r').next().unwrap_or_default();
         let text = harmless(line);
+
         let mut lines = unpoisoned(&self.lines);
         if lines.len() == TAIL_LINES {
             lines.pop_front();
@@ -172,8 +185,8 @@ mod tests {
                 sink.lock().unwrap().push(line);
             }
         });
-        let last = OutputTail { lines: Mutex::default(), progress: &progress };
-        let end = last.follow(Some(stream)).await.unwrap();
+        let tail = OutputTail { lines: Mutex::default(), progress: &progress };
+        let end = tail.follow(Some(stream)).await.unwrap();
         let told = told.lock().unwrap().clone();
         (told, end)
     }

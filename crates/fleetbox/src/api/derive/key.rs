@@ -1,5 +1,9 @@
-//! Owns the keys of layers: a hash of a step, of all steps before it, and of the files they copy. It must not know
-//! which layers exist.
+//! Computes the cache key of each step of a derived image. The disk after a step, its *layer*, is stored under that
+//! key.
+//!
+//! A key is a hash of the step, of the files that it copies, and of the previous step's key. A change to one step
+//! therefore also invalidates all later ones, and all keys are known before anything is built. Users' stored layers
+//! depend on the exact bytes that are hashed here.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,11 +18,13 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
 use crate::model::spec::Arch;
 
-/// Is part of every key. Change it if layers are made in another way, so that all are made again.
+/// Part of every key. Change it when layers are built in a different way, to invalidate all existing ones.
 const GENERATION: &[u8] = b"1";
 const BLOCK_BYTES: usize = 1 << 20;
+/// A file's mode without its type.
+const PERMISSION_BITS: u32 = 0o7777;
 
-/// The key below all steps, for an image's content on a disk of the given size.
+/// The parent key of the first step. It covers the base image's content, the architecture and the disk size.
 pub(super) fn root_key(image_digest: &str, arch: Arch, disk_gib: u32) -> String {
     let mut hash = Sha256::new();
     for part in [GENERATION, image_digest.as_bytes(), arch.as_str().as_bytes()] {
@@ -28,7 +34,7 @@ pub(super) fn root_key(image_digest: &str, arch: Arch, disk_gib: u32) -> String 
     hex(&hash.finalize())
 }
 
-/// The key of a step that comes after the step with the key `parent`. Reads the files that the step copies.
+/// The key of a step whose predecessor has the key `parent`. This reads the files that the step copies.
 pub(super) fn step_key(parent: &str, step: &DeriveStep) -> Result<String> {
     let mut hash = Sha256::new();
     add(&mut hash, parent.as_bytes());
@@ -44,7 +50,7 @@ pub(super) fn step_key(parent: &str, step: &DeriveStep) -> Result<String> {
         DeriveStep::Copy { host, guest } => {
             add(&mut hash, b"copy");
             add(&mut hash, guest.as_bytes());
-            // If the destination is an existing directory, the copy gets its own name below it.
+            // The source's location does not count, but its name does: a copy into an existing directory keeps it.
             add(&mut hash, host.file_name().unwrap_or_default().as_bytes());
             add_source(&mut hash, host)?;
         }
@@ -52,13 +58,14 @@ pub(super) fn step_key(parent: &str, step: &DeriveStep) -> Result<String> {
     Ok(hex(&hash.finalize()))
 }
 
-/// Adds a part with its length, so that no two lists of parts give the same bytes.
+/// Hashes a part with its length in front, so that the parts `A`, `bc` differ from `Ab`, `c`.
 fn add(hash: &mut Sha256, part: &[u8]) {
     hash.update((part.len() as u64).to_le_bytes());
     hash.update(part);
 }
 
-/// Adds the copied files. A link given as the path itself is followed; links below it count as links.
+/// Hashes the names, modes and content of the copied files, but not their timestamps. If `path` itself is a symlink, it
+/// is followed. Symlinks below it are not.
 fn add_source(hash: &mut Sha256, path: &Path) -> Result<()> {
     let metadata = path.metadata().map_err(|e| {
         Error::new(ErrorKind::InvalidPath, format!("cannot find {}", path.display()))
@@ -77,10 +84,12 @@ fn add_source(hash: &mut Sha256, path: &Path) -> Result<()> {
 
 fn add_tree(hash: &mut Sha256, dir: &Path) -> Result<()> {
     add(hash, b"directory");
-    let read = std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))?;
+    let listing = std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))?;
     let mut entries =
-        read.collect::<std::io::Result<Vec<_>>>().map_err(|e| Error::io("list", dir, e))?;
+        listing.collect::<std::io::Result<Vec<_>>>().map_err(|e| Error::io("list", dir, e))?;
+    // The key must not depend on the order in which the file system lists the entries.
     entries.order_by_key(std::fs::DirEntry::file_name);
+
     for entry in entries {
         let path = entry.path();
         let metadata = path.symlink_metadata().map_err(|e| Error::io("read", &path, e))?;
@@ -100,20 +109,23 @@ fn add_tree(hash: &mut Sha256, dir: &Path) -> Result<()> {
             return Err(special_file_error(&path));
         }
     }
+
+    // Without this, the directory's last entry could not be told from the entry that follows the directory.
     add(hash, b"end");
     Ok(())
 }
 
 fn add_mode(hash: &mut Sha256, metadata: &std::fs::Metadata) {
-    add(hash, &(metadata.permissions().mode() & 0o7777).to_le_bytes());
+    add(hash, &(metadata.permissions().mode() & PERMISSION_BITS).to_le_bytes());
 }
 
 fn add_file(hash: &mut Sha256, path: &Path) -> Result<()> {
-    let io = |e| Error::io("read", path, e);
-    let (mut file, mut content) = (File::open(path).map_err(io)?, Sha256::new());
+    let read_error = |e| Error::io("read", path, e);
+    let mut file = File::open(path).map_err(read_error)?;
+    let mut content = Sha256::new();
     let mut block = vec![0; BLOCK_BYTES];
     loop {
-        match file.read(&mut block).map_err(io)? {
+        match file.read(&mut block).map_err(read_error)? {
             0 => break,
             length => content.update(&block[..length]),
         }
@@ -186,7 +198,8 @@ mod tests {
         let of = |host: &Path| {
             key("p", &DeriveStep::Copy { host: host.to_owned(), guest: "/srv".to_owned() })
         };
-        let (one, two) = (tree("one"), tree("two"));
+        let one = tree("one");
+        let two = tree("two");
         File::open(one.join("index")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         let same = of(&one);
         assert_eq!(same, of(&two));

@@ -1,5 +1,12 @@
-//! Owns [`ImageRecipe`], the description of a derived image. It must not build one: `build` does, with the work in the
-//! guest in `guest`. `key` owns the keys of the steps, `recipe` the text form, `images::layer` the cache of layers.
+//! Derived images: an [`ImageRecipe`] lists steps that run on top of a base image, like a Dockerfile. The disk after
+//! each step is cached as a *layer*, so a later build can skip the steps that have not changed.
+//!
+//! This file defines and validates the recipe. A build then goes through these files:
+//!
+//! 1. `recipe` parses a recipe file, if there is one, with `variables` for its `env` lines.
+//! 2. `key` computes a cache key for each step.
+//! 3. `build` asks the engine for the last cached layer, starts a VM from it, and runs the remaining steps.
+//! 4. `guest` does the work inside that VM. The engine stores the layers (`engine/images/layer`).
 
 mod build;
 mod guest;
@@ -18,6 +25,7 @@ use crate::engine::HostPool;
 use crate::model::egress::Egress;
 use crate::model::image::ImageInfo;
 use crate::model::machine::Backend;
+use crate::model::policy::CheckedEgress;
 use crate::model::spec::{Arch, VmSpec};
 
 #[cfg(feature = "unstable-fuzz")]
@@ -52,15 +60,17 @@ pub(crate) use self::recipe::parse_text as recipe_of_text;
 #[derive(Debug, Clone)]
 #[must_use = "nothing happens until `build`"]
 pub struct ImageRecipe {
-    /// The spec of the building VM, but for the size of its disk.
+    /// The spec of the build VM. Its disk size is not used, because the default depends on the base image.
     spec: VmSpec,
     /// The disk's size, if the caller asked for one.
     disk_gib: Option<u32>,
     steps: Vec<DeriveStep>,
-    /// The environment of the steps that are added from now on.
+    /// The environment variables for the steps that are added from now on.
     env: Vec<(String, String)>,
-    /// Shell commands that change that environment, for values that only the guest can expand.
+    /// `export` commands that run before each of those steps. They set the variables whose values only the guest can
+    /// expand, such as `PATH=$PATH:/opt/bin`.
     exports: String,
+    /// If the recipe was read from a file, the line of each step, for error messages.
     recipe: Option<recipe::RecipeLines>,
     egress: Option<Egress>,
     name: Option<String>,
@@ -80,7 +90,7 @@ enum DeriveStep {
 const LABEL_CHARS: usize = 100;
 
 impl fmt::Display for DeriveStep {
-    /// Writes the step as a recipe file has it, on one line.
+    /// Writes the step in the syntax of a recipe file, shortened to one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
             DeriveStep::Run { line, .. } => format!("run {}", line.trim()),
@@ -154,7 +164,10 @@ impl ImageRecipe {
 
     /// Sets an environment variable for subsequent shell commands. The variable is not saved in the image.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        let (name, value) = (name.into(), value.into());
+        let name = name.into();
+        let value = value.into();
+        // The `exports` run after `env` has been applied. Once there are any, a new value must come after them to take
+        // precedence. An invalid name must not reach the shell, so it goes into `env`, where `validate` rejects it.
         if !self.exports.is_empty() && is_variable(name.as_bytes()) {
             self.exports.extend(["export ", &name, "=", &crate::ssh::shell_word(&value), "; "]);
             return self;
@@ -245,65 +258,63 @@ impl ImageRecipe {
         self.name.clone().unwrap_or_else(|| format!("from {}", self.spec.image))
     }
 
-    /// Adds to an error where the step with that number is written. 0 is `from`.
-    fn locate_error(&self, number: usize, error: Error) -> Error {
-        match self
-            .recipe
-            .as_ref()
-            .and_then(|recipe| Some((recipe.lines.get(number)?, recipe.path.display())))
+    /// If the recipe came from a file, adds the step's line to the error. Steps count from 1, and 0 is the `from` line.
+    fn locate_error(&self, step_number: usize, error: Error) -> Error {
+        if let Some(recipe) = &self.recipe
+            && let Some(line) = recipe.lines.get(step_number)
         {
-            Some((line, path)) => {
-                error.within(format!("cannot build line {line} of the image file {path}"))
-            }
-            None => error,
+            let path = recipe.path.display();
+            return error.within(format!("cannot build line {line} of the image file {path}"));
         }
+        error
     }
 
-    /// Refuses a wrong description before any work.
+    /// Rejects an invalid recipe before any work is done.
     fn validate(&self) -> Result<()> {
-        let bad =
-            |what: String, hint: &str| Err(Error::new(ErrorKind::InvalidSpec, what).hint(hint));
+        // The default disk size is not known yet, so any valid size stands in for it.
         VmSpec { disk_gib: self.disk_gib.unwrap_or(1), ..self.spec.clone() }.check()?;
+        if let Some(egress) = &self.egress {
+            CheckedEgress::try_from(egress)?;
+        }
 
-        self.egress.as_ref().map(crate::model::policy::CheckedEgress::try_from).transpose()?;
         if self.steps.is_empty() {
-            return Err(self.locate_error(
-                0,
-                Error::refused("the image has no steps", "add one with `run` or `copy`"),
-            ));
+            let error = Error::refused("the image has no steps", "add one with `run` or `copy`");
+            return Err(self.locate_error(0, error));
         }
         for (step, number) in self.steps.iter().zip(1..) {
             match step {
-                DeriveStep::Run { line, .. } if line.trim().is_empty() || line.contains('\0') => {
-                    let what = format!("step {number} of the image is not a valid shell command");
-                    return bad(what, "use a shell command, such as `apt-get update`");
-                }
-                DeriveStep::Run { env, .. } => {
-                    let is_bad = |(name, value): &&(String, String)| {
-                        !is_variable(name.as_bytes()) || value.contains('\0')
-                    };
-                    if let Some((name, _)) = env.iter().find(is_bad) {
-                        let name = name.escape_debug();
-                        let what = format!("\"{name}\" is not a valid environment variable");
-                        return bad(
-                            what,
-                            "use letters, digits and underscores, and do not start with a digit",
-                        );
-                    }
-                }
-                DeriveStep::Copy { guest, .. }
-                    if !guest.starts_with('/') || guest.contains('\0') =>
-                {
-                    let guest = guest.escape_debug();
-                    let what = format!(
-                        "the guest path {guest} in step {number} of the image is not absolute"
-                    );
-                    return Err(Error::new(ErrorKind::InvalidPath, what)
-                        .hint("use an absolute guest path, such as /opt/data"));
-                }
-                DeriveStep::Copy { .. } => {}
+                DeriveStep::Run { line, env, .. } => validate_run(number, line, env)?,
+                DeriveStep::Copy { guest, .. } => validate_copy(number, guest)?,
             }
         }
         Ok(())
     }
+}
+
+fn validate_run(step_number: usize, line: &str, env: &[(String, String)]) -> Result<()> {
+    if line.trim().is_empty() || line.contains('\0') {
+        let message = format!("step {step_number} of the image is not a valid shell command");
+        return Err(Error::new(ErrorKind::InvalidSpec, message)
+            .hint("use a shell command, such as `apt-get update`"));
+    }
+    for (name, value) in env {
+        if !is_variable(name.as_bytes()) || value.contains('\0') {
+            let name = name.escape_debug();
+            let message = format!("\"{name}\" is not a valid environment variable");
+            return Err(Error::new(ErrorKind::InvalidSpec, message)
+                .hint("use letters, digits and underscores, and do not start with a digit"));
+        }
+    }
+    Ok(())
+}
+
+fn validate_copy(step_number: usize, guest_path: &str) -> Result<()> {
+    if guest_path.starts_with('/') && !guest_path.contains('\0') {
+        return Ok(());
+    }
+    let path = guest_path.escape_debug();
+    let message =
+        format!("the guest path {path} in step {step_number} of the image is not absolute");
+    Err(Error::new(ErrorKind::InvalidPath, message)
+        .hint("use an absolute guest path, such as /opt/data"))
 }

@@ -1,212 +1,247 @@
-//! Owns the file that describes a derived image: its grammar and the line numbers of its errors. It must not look at
-//! the files and images that the file names.
+//! Parses a recipe file, which describes a derived image much as a Dockerfile does, into an [`ImageRecipe`]. Each line
+//! is a `from`, `run`, `copy` or `env` instruction, and each error names its line.
+//!
+//! Only the syntax is checked here. The files and images that a recipe names are not looked at until the build.
 
 use std::path::{Path, PathBuf};
 
-use super::{ImageRecipe, variables};
+use super::ImageRecipe;
+use super::variables::{self, EnvLine};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::user_file::UserFile;
 
 const BYTES_MAX: usize = 1 << 20;
-/// Each step has a copy of all variables, so these two bound a recipe's memory.
+// Each step has its own copy of all variables, so the product of these two limits bounds a recipe's memory.
 const LINES_MAX: usize = 1000;
 const VARIABLES_BYTES_MAX: usize = 64 << 10;
+/// The memory that a variable is assumed to need besides its name and value.
+const VARIABLE_OVERHEAD_BYTES: usize = 64;
+const EXCERPT_CHARS: usize = 60;
 
-/// Where the steps of an image are written.
+const SYNTAX_HINT: &str = "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
+const FROM_HINT: &str = "begin with `from debian-12`";
+
+/// Where a recipe's instructions are in its file, so that an error during the build can name the line.
 #[derive(Debug, Clone)]
 pub(super) struct RecipeLines {
     pub path: PathBuf,
-    /// The line of `from`, then that of each step.
+    /// The line number of `from`, followed by the line number of each step.
     pub lines: Vec<usize>,
 }
 
-pub(super) fn read(path: &Path) -> Result<ImageRecipe> {
-    parse_text(&UserFile { path, what: "image file", bytes_max: BYTES_MAX }.text()?, path)
-}
-
-/// The image that the text of the file at `path` describes.
-pub(crate) fn parse_text(text: &str, path: &Path) -> Result<ImageRecipe> {
-    parse(&crate::base::text::unix(text), path).map_err(|RecipeError { line, what, hint }| {
-        Error::new(
-            ErrorKind::InvalidSpec,
-            format!("cannot read line {line} of the image file {}", path.display()),
-        )
-        .because(&what)
-        .hint(hint)
-    })
-}
-
-/// A mistake in a recipe, and its fix.
+/// A mistake in a recipe file, and how to fix it.
 #[derive(Debug)]
 struct RecipeError {
     line: usize,
-    what: String,
+    problem: String,
     hint: &'static str,
 }
 
-const SYNTAX_HINT: &str = "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
+impl RecipeError {
+    fn new(line: usize, problem: impl Into<String>, hint: &'static str) -> Self {
+        Self { line, problem: problem.into(), hint }
+    }
+}
+
+/// One instruction, with its continuation lines joined.
+struct RecipeInstruction {
+    /// The number of its first line.
+    line: usize,
+    text: String,
+}
+
+pub(super) fn read(path: &Path) -> Result<ImageRecipe> {
+    let text = UserFile { path, what: "image file", bytes_max: BYTES_MAX }.text()?;
+    parse_text(&text, path)
+}
+
+/// Parses the text of a recipe file. `path` is used for messages, and as the base of relative host paths.
+pub(crate) fn parse_text(text: &str, path: &Path) -> Result<ImageRecipe> {
+    let text = crate::base::text::unix(text);
+    parse(&text, path).map_err(|RecipeError { line, problem, hint }| {
+        let message = format!("cannot read line {line} of the image file {}", path.display());
+        Error::new(ErrorKind::InvalidSpec, message).because(&problem).hint(hint)
+    })
+}
 
 fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeError> {
-    let dir = path.parent().unwrap_or(Path::new(""));
-    let (mut image, mut lines) = (None, Vec::new());
-    for (line, text) in logical_lines(text)? {
-        let wrong = |(what, hint): (String, &'static str)| RecipeError { line, what, hint };
-        let text = text.trim();
-        let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    let directory = path.parent().unwrap_or(Path::new(""));
+    let mut image = None;
+    let mut lines = Vec::new();
+    for instruction in split_instructions(text)? {
+        let line = instruction.line;
+        let trimmed = instruction.text.trim();
+        let (keyword, rest) = trimmed.split_once(char::is_whitespace).unwrap_or((trimmed, ""));
         let rest = rest.trim();
-        lines.extend((word != "env").then_some(line));
-        image = Some(match (word, image.take()) {
-            ("from", None) => parse_from(rest).map_err(wrong)?,
+        // `env` only affects later steps, and is not a step itself.
+        if keyword != "env" {
+            lines.push(line);
+        }
+
+        image = Some(match (keyword, image.take()) {
+            ("from", None) => parse_from(rest, line)?,
             ("from", Some(_)) => {
-                return Err(wrong((
-                    "a second `from`".to_owned(),
-                    "remove one: an image can only have one base image",
-                )));
+                let hint = "remove one: an image can only have one base image";
+                return Err(RecipeError::new(line, "a second `from`", hint));
             }
             ("run" | "copy" | "env", None) => {
-                return Err(wrong((
-                    format!("`{word}` before `from`"),
-                    "begin with `from debian-12`",
-                )));
+                let problem = format!("`{keyword}` before `from`");
+                return Err(RecipeError::new(line, problem, FROM_HINT));
             }
-            ("run", Some(image)) => parse_run(image, rest).map_err(wrong)?,
-            ("copy", Some(image)) => parse_copy(image, rest, dir).map_err(wrong)?,
-            ("env", Some(image)) => parse_env(image, rest).map_err(wrong)?,
-            _ => return Err(wrong(unknown_keyword(word))),
+            ("run", Some(image)) => parse_run(image, rest, line)?,
+            ("copy", Some(image)) => parse_copy(image, rest, directory, line)?,
+            ("env", Some(image)) => parse_env(image, rest, line)?,
+            _ => return Err(unknown_keyword(keyword, line)),
         });
     }
-    let line = text.lines().count().max(1);
-    let what = "there is no `from`".to_owned();
-    let image = image.ok_or(RecipeError { line, what, hint: "begin with `from debian-12`" })?;
+
+    let Some(image) = image else {
+        let last_line = text.lines().count().max(1);
+        return Err(RecipeError::new(last_line, "there is no `from`", FROM_HINT));
+    };
     Ok(ImageRecipe { recipe: Some(RecipeLines { path: path.to_owned(), lines }), ..image })
 }
 
-/// An image, or the mistake in a line and its fix.
-type ParsedLine = Result<ImageRecipe, (String, &'static str)>;
-
-fn parse_from(rest: &str) -> ParsedLine {
-    if rest.is_empty() || rest.contains(char::is_whitespace) {
-        return Err(("`from` takes one image".to_owned(), "write `from debian-12`"));
+fn parse_from(reference: &str, line: usize) -> Result<ImageRecipe, RecipeError> {
+    if reference.is_empty() || reference.contains(char::is_whitespace) {
+        return Err(RecipeError::new(line, "`from` takes one image", "write `from debian-12`"));
     }
-    Ok(ImageRecipe::from(rest))
+    Ok(ImageRecipe::from(reference))
 }
 
-fn parse_run(image: ImageRecipe, rest: &str) -> ParsedLine {
-    if rest.is_empty() {
-        return Err(("`run` requires a shell command".to_owned(), SYNTAX_HINT));
+fn parse_run(image: ImageRecipe, command: &str, line: usize) -> Result<ImageRecipe, RecipeError> {
+    if command.is_empty() {
+        return Err(RecipeError::new(line, "`run` requires a shell command", SYNTAX_HINT));
     }
-    Ok(image.run(rest))
+    Ok(image.run(command))
 }
 
-fn parse_env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
-    // A pair also costs memory besides its text.
-    let size = |image: &ImageRecipe| {
-        image.exports.len()
-            + image.env.iter().map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
+fn parse_env(
+    mut image: ImageRecipe,
+    assignments: &str,
+    line: usize,
+) -> Result<ImageRecipe, RecipeError> {
+    let mut total_bytes = image.exports.len() + assignments.len();
+    for (name, value) in &image.env {
+        total_bytes += name.len() + value.len() + VARIABLE_OVERHEAD_BYTES;
+    }
+    if total_bytes > VARIABLES_BYTES_MAX {
+        let problem = "`env` is too large: the limit is 64 KiB for all variables";
+        return Err(RecipeError::new(line, problem, "copy a file instead"));
+    }
+
+    match variables::parse(assignments) {
+        Ok(EnvLine::Plain(name, value)) => Ok(image.env(name, value)),
+        Ok(EnvLine::Export(command)) => {
+            image.exports.push_str(&command);
+            Ok(image)
+        }
+        Err(problem) => Err(RecipeError::new(line, format!("`env` {problem}"), variables::HINT)),
+    }
+}
+
+/// A relative host path starts at `directory`, which contains the recipe file.
+fn parse_copy(
+    image: ImageRecipe,
+    paths: &str,
+    directory: &Path,
+    line: usize,
+) -> Result<ImageRecipe, RecipeError> {
+    let Some(words) = split_words(paths) else {
+        let problem = "`copy` has a quote that is not closed";
+        return Err(RecipeError::new(line, problem, "add the closing quote"));
     };
-    if size(&image) + rest.len() > VARIABLES_BYTES_MAX {
-        return Err((
-            "`env` is too large: the limit is 64 KiB for all variables".to_owned(),
-            "copy a file instead",
-        ));
+    let [host, guest] = words.as_slice() else {
+        let hint = "write `copy site /var/www/html`; put paths with spaces in quotes";
+        return Err(RecipeError::new(line, "`copy` takes a host path and a guest path", hint));
+    };
+    if !guest.starts_with('/') {
+        let problem = format!("the guest path {} is not absolute", excerpt(guest));
+        let hint = "use an absolute guest path, such as /opt/data";
+        return Err(RecipeError::new(line, problem, hint));
     }
-    match variables::parse(rest).map_err(|what| (format!("`env` {what}"), variables::HINT))? {
-        variables::EnvLine::Plain(name, value) => return Ok(image.env(name, value)),
-        variables::EnvLine::Export(command) => image.exports.push_str(&command),
-    }
-    Ok(image)
+    Ok(image.copy(directory.join(host), guest))
 }
 
-fn parse_copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
-    match &split_words(rest)
-        .ok_or(("`copy` has a quote that is not closed".to_owned(), "add the closing quote"))?[..]
-    {
-        [host, guest] if guest.starts_with('/') => Ok(image.copy(dir.join(host), guest)),
-        [_, guest] => Err((
-            format!("the guest path {} is not absolute", excerpt(guest)),
-            "use an absolute guest path, such as /opt/data",
-        )),
-        _ => Err((
-            "`copy` takes a host path and a guest path".to_owned(),
-            "write `copy site /var/www/html`; put paths with spaces in quotes",
-        )),
-    }
-}
-
-fn unknown_keyword(word: &str) -> (String, &'static str) {
-    let hint = match &*word.to_ascii_lowercase() {
+fn unknown_keyword(word: &str, line: usize) -> RecipeError {
+    // Dockerfiles spell these in capitals.
+    let hint = match word.to_ascii_lowercase().as_str() {
         "from" | "run" | "copy" | "env" => "write it in lowercase letters",
         _ => SYNTAX_HINT,
     };
-    (format!("\"{}\" is not a keyword in image files", excerpt(word)), hint)
+    RecipeError::new(line, format!("\"{}\" is not a keyword in image files", excerpt(word)), hint)
 }
 
-/// The logical lines, each with the number of its first line: a line that ends in `\` continues on the next one.
-/// Comments and empty lines are skipped, also inside a continued line.
-fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeError> {
-    let mut lines = Vec::new();
-    let mut open: Option<(usize, String)> = None;
-    for (text, number) in text.lines().zip(1..) {
-        let trimmed = text.trim();
-        // A comment would hide the line after a lone CR.
-        if trimmed.contains('\0') || trimmed.starts_with('#') && trimmed.contains('\r') {
-            let what = format!("\"{}\" has a control character", excerpt(trimmed));
-            return Err(RecipeError {
-                line: number,
-                what,
-                hint: "save the file as UTF-8 with consistent line endings",
-            });
+/// Splits the file into instructions. A line that ends in `\` continues on the next one. Comments and empty lines are
+/// skipped, even in the middle of a continued instruction.
+fn split_instructions(text: &str) -> Result<Vec<RecipeInstruction>, RecipeError> {
+    let mut instructions = Vec::new();
+    let mut unfinished: Option<RecipeInstruction> = None;
+    for (line_text, line) in text.lines().zip(1..) {
+        let trimmed = line_text.trim();
+        let is_comment = trimmed.starts_with('#');
+        // A lone carriage return does not end a line here. In a comment, it would hide the instruction that follows it.
+        if trimmed.contains('\0') || (is_comment && trimmed.contains('\r')) {
+            let problem = format!("\"{}\" has a control character", excerpt(trimmed));
+            let hint = "save the file as UTF-8 with consistent line endings";
+            return Err(RecipeError::new(line, problem, hint));
         }
-        if trimmed.starts_with('#') || trimmed.is_empty() {
+        if is_comment || trimmed.is_empty() {
             continue;
         }
-        if lines.len() == LINES_MAX {
-            let what = format!(
+        if instructions.len() == LINES_MAX {
+            let problem = format!(
                 "the file is too large at \"{}\": the limit is {LINES_MAX} instructions",
                 excerpt(trimmed)
             );
-            return Err(RecipeError { line: number, what, hint: "join commands with &&" });
+            return Err(RecipeError::new(line, problem, "join commands with &&"));
         }
-        let (begun, mut whole) = open.take().unwrap_or((number, String::new()));
-        if let Some(more) = text.trim_end().strip_suffix('\\') {
-            whole.push_str(more);
-            open = Some((begun, whole));
+
+        let mut instruction =
+            unfinished.take().unwrap_or(RecipeInstruction { line, text: String::new() });
+        if let Some(before_backslash) = line_text.trim_end().strip_suffix('\\') {
+            instruction.text.push_str(before_backslash);
+            unfinished = Some(instruction);
         } else {
-            whole.push_str(text);
-            lines.push((begun, whole));
+            instruction.text.push_str(line_text);
+            instructions.push(instruction);
         }
     }
-    match open {
-        None => Ok(lines),
-        Some((line, _)) => Err(RecipeError {
-            line,
-            what: "the line ends in `\\` and no line follows".to_owned(),
-            hint: "complete the line, or remove the `\\`",
-        }),
+
+    if let Some(instruction) = unfinished {
+        let problem = "the line ends in `\\` and no line follows";
+        let hint = "complete the line, or remove the `\\`";
+        return Err(RecipeError::new(instruction.line, problem, hint));
     }
+    Ok(instructions)
 }
 
-/// The words, separated by white space or in quotes; `None` if a quote is not closed.
+/// Splits the text at white space outside quotes, and removes the quotes. Returns `None` if a quote is not closed.
 fn split_words(text: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    // This is `None` between words, which differs from the empty word `""`.
+    let mut word: Option<String> = None;
+    let mut open_quote = None;
     for c in text.chars() {
-        if quote == Some(c) {
-            quote = None;
-        } else if quote.is_none() && matches!(c, '"' | '\'') {
-            quote = Some(c);
+        if open_quote == Some(c) {
+            open_quote = None;
+        } else if open_quote.is_none() && matches!(c, '"' | '\'') {
+            open_quote = Some(c);
             word.get_or_insert_default();
-        } else if quote.is_none() && c.is_whitespace() {
+        } else if open_quote.is_none() && c.is_whitespace() {
             words.extend(word.take());
         } else {
             word.get_or_insert_default().push(c);
         }
     }
     words.extend(word);
-    quote.is_none().then_some(words)
+    open_quote.is_none().then_some(words)
 }
 
-fn excerpt(word: &str) -> String {
-    word.chars().take(60).collect::<String>().escape_debug().to_string()
+/// The beginning of a text, escaped for an error message.
+fn excerpt(text: &str) -> String {
+    let beginning: String = text.chars().take(EXCERPT_CHARS).collect();
+    beginning.escape_debug().to_string()
 }
 
 #[cfg(test)]
@@ -263,8 +298,8 @@ mod tests {
         ] {
             let wrong = parse(text, Path::new("")).unwrap_err();
             assert_eq!(wrong.line, line, "{text:?}: {wrong:?}");
-            assert!(wrong.what.contains(word), "{text:?}: {wrong:?}");
-            assert!(!wrong.what.contains('\u{1b}') && !wrong.hint.is_empty());
+            assert!(wrong.problem.contains(word), "{text:?}: {wrong:?}");
+            assert!(!wrong.problem.contains('\u{1b}') && !wrong.hint.is_empty());
         }
     }
 
