@@ -1,7 +1,11 @@
-//! The process that cleans up after a host command, even if `fleetbox` itself is killed.
+//! The *guard*: a small process that cleans up after a test's command, even if `fleetbox` itself is killed.
 //!
-//! The guard leads the command's process group. When its standard input closes, it removes the test directory and kills
-//! the group, itself included. Only the foreground group may read from a terminal, so that group borrows it meanwhile.
+//! The guard leads a new process group, which the command joins. It then waits on its standard input, a pipe from
+//! `fleetbox`. A byte there means that the command has finished, and the end of the pipe means that `fleetbox` has
+//! given up or died. Either way, the guard removes the test directory and kills the whole group, itself included.
+//!
+//! Only a terminal's foreground process group may read from it. So if `fleetbox` runs in the foreground, the new group
+//! *borrows* the terminal, and the guard passes on Ctrl-C and gives the terminal back at the end.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -20,31 +24,38 @@ use tokio::signal::unix::{SignalKind, signal};
 /// How long a command that is still running gets between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Dropping this ends the group too, but with the grace period and without waiting.
+/// The parent's handle to a guard. Dropping it closes the pipe, so the guard ends the group after the grace period. The
+/// drop does not wait for that.
 pub(super) struct GroupGuard {
     process: Child,
     pub group: Pid,
 }
 
 impl GroupGuard {
+    /// Starts a guard that removes `directory` at the end.
     pub(super) async fn start(directory: &Path) -> io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("guard").arg(directory).process_group(0);
-        // With a remote host, a watchdog would end the guard on the signals that it must survive.
+        // If a remote host is configured, a `fleetbox` process starts a watchdog thread that exits on SIGINT and
+        // SIGTERM. The guard must survive those.
         command.env_remove(fleetbox::__private::HOST);
         let mut process =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-        // This byte says that its signal handlers are installed.
+
+        // The guard writes one byte once its signal handlers are installed.
         process.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?.read_u8().await?;
+
         let group = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
         let group = group.ok_or(io::ErrorKind::NotFound)?;
-        if tcgetpgrp(io::stdin()).is_ok_and(|foreground| foreground == getpgrp()) {
+        let is_in_foreground =
+            tcgetpgrp(io::stdin()).is_ok_and(|foreground| foreground == getpgrp());
+        if is_in_foreground {
             tcsetpgrp(io::stdin(), group)?;
         }
         Ok(Self { process, group })
     }
 
-    /// Kills whatever a finished command has left behind.
+    /// Tells the guard that the command has finished, and waits until it has killed whatever was left behind.
     pub(super) async fn finish(mut self) -> io::Result<()> {
         if let Some(mut stdin) = self.process.stdin.take() {
             // This fails if the command has killed its own group.
@@ -54,37 +65,44 @@ impl GroupGuard {
     }
 }
 
-/// The guard's own side.
+/// The guard process itself, which is the hidden command `fleetbox guard`.
 pub(crate) async fn run(directory: &Path) -> io::Result<()> {
-    if getpgrp() != getpid() || !directory.join(super::protocol::SOCKET).exists() {
+    // This ends by removing a directory and killing its process group, so it must not run by accident.
+    let is_group_leader = getpgrp() == getpid();
+    if !is_group_leader || !directory.join(super::protocol::SOCKET).exists() {
         return Err(io::Error::other("only `fleetbox test` starts this command"));
     }
-    // A group that was made outside this PID namespace has no number here, and rustix cannot return that. Such a group
-    // never lends its terminal either, because the terminal's foreground group is just as invisible.
+
+    // The parent's group is only needed to give the terminal back, and asking for it is not always safe. If that group
+    // was created outside this PID namespace, its ID here is 0, which rustix cannot return. But in that case
+    // `tcgetpgrp` fails for the same reason, and the terminal is never borrowed.
     let may_borrow = File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal).is_ok());
     let parent_group = if may_borrow { getpgid(getppid())? } else { getpgrp() };
+
+    // Signals for the command go to its whole group, so the guard receives them too and must survive them.
     let listen = |which: Signal| signal(SignalKind::from_raw(which.as_raw()));
     let mut interrupt = listen(Signal::INT)?;
     let mut suspend = listen(Signal::TSTP)?;
     for ignored in [Signal::TERM, Signal::HUP, Signal::QUIT, Signal::TTIN, Signal::TTOU] {
-        // tokio never uninstalls a handler.
+        // tokio never uninstalls a handler, so the signal stays harmless after the listener is dropped.
         drop(listen(ignored)?);
     }
-    // If the parent is already dead, the cleanup below still has to happen.
+    // Tell the parent that the guard is ready. If the parent is already dead, the cleanup below must still happen.
     drop(io::stdout().write_all(b"\n"));
 
     let mut stdin = tokio::io::stdin();
     let has_finished = loop {
         tokio::select! {
             byte = stdin.read_u8() => break byte.is_ok(),
-            // Ctrl-C would have reached the parent's group if it had kept the terminal.
+            // Ctrl-C only reaches the group that has the terminal, so pass it on to the parent's group.
             _ = interrupt.recv() => if borrowed_terminal().is_some() {
                 _ = kill_process_group(parent_group, Signal::INT);
             },
-            // The shell would not notice a Ctrl-Z, and the terminal would hang.
+            // Ctrl-Z would stop this group, but the user's shell would not notice, and the terminal would hang.
             _ = suspend.recv() => kill_current_process_group(Signal::CONT)?,
         }
     };
+
     // Each of these steps is worth trying even if the one before has failed.
     if let Some(terminal) = borrowed_terminal() {
         _ = tcsetpgrp(terminal, parent_group);
@@ -97,6 +115,7 @@ pub(crate) async fn run(directory: &Path) -> io::Result<()> {
     Ok(kill_current_process_group(Signal::KILL)?)
 }
 
+/// The controlling terminal, if the guard's group is its foreground group.
 fn borrowed_terminal() -> Option<File> {
     File::open("/dev/tty").ok().filter(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }

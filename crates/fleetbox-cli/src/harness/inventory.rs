@@ -1,4 +1,5 @@
-//! The Ansible inventory of a test's VMs.
+//! Builds the Ansible inventory of a test's VMs, so that a playbook in the test's command can address each VM by its
+//! label, or by a group that the user has defined.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::args::test::InventoryGroup;
 
-/// Refuses a group with a member that is not one of the test's VMs.
+/// Fails if a group has a member that is not one of the test's VMs.
 pub(crate) fn check_groups(groups: &[InventoryGroup], labels: &[String]) -> Result<()> {
     for InventoryGroup { name, members } in groups {
         let is_known =
@@ -23,6 +24,7 @@ pub(crate) fn check_groups(groups: &[InventoryGroup], labels: &[String]) -> Resu
     Ok(())
 }
 
+/// The inventory in Ansible's JSON format. Ansible reaches the VMs with the SSH configuration in the file `ssh_config`.
 pub(super) fn inventory(
     cluster: &Cluster,
     groups: &[InventoryGroup],
@@ -30,18 +32,24 @@ pub(super) fn inventory(
 ) -> Result<Value> {
     let labels: Vec<_> = cluster.vms().iter().map(|vm| vm.label().to_owned()).collect();
     check_groups(groups, &labels)?;
+
     let ssh_args = format!("-F {}", crate::render::shell_word(ssh_config.as_os_str()));
     let mut inventory = json!({ "all": { "vars": { "ansible_ssh_common_args": ssh_args } } });
     for vm in cluster {
         inventory["all"]["hosts"][vm.label()] = json!({
-            // Ansible shares connections by host name, so a label could lead it to the VM of another test.
+            // Ansible shares SSH connections by host name. Other tests use the same labels, so with the label as the
+            // host name it could reach another test's VM. The VM's name is unique.
             "ansible_host": vm.name(),
-            // A project's `group_vars` outrank the variables of `all`, but not those of a host.
+            // This is repeated for each host, because a project's `group_vars` override the variables of `all`, but not
+            // the variables of a host.
             "ansible_ssh_common_args": ssh_args,
         });
     }
+
     for InventoryGroup { name, members } in groups {
-        for member in if members.is_empty() { &labels } else { members } {
+        // A group that lists no members contains all VMs.
+        let members = if members.is_empty() { &labels } else { members };
+        for member in members {
             inventory["all"]["children"][name]["hosts"][label_of(member)] = json!({});
         }
     }

@@ -1,4 +1,4 @@
-//! Lets a host command use the VMs of `fleetbox test` or `fleetbox fault search`.
+//! Lets a command on the host use the VMs of `fleetbox test` or of a fault test or search.
 //!
 //! ```text
 //! fleetbox test ─┬─► guard                     one process group, which the guard kills
@@ -7,10 +7,15 @@
 //!       └──────── Unix socket ───────┘
 //! ```
 //!
-//! A nested call reaches the guest by itself, and only reports to the server for the timeline. But it leaves power
-//! changes to the server, because that process holds the VMs and must read their logs before a reboot discards them.
+//! 1. `scope` describes the VMs in environment variables, an SSH configuration and an Ansible `inventory`. It then runs
+//!    the command in a process group, which `guard` cleans up afterwards.
+//! 2. The command usually runs `fleetbox` again. Such a *nested call* (`nested`) finds its VMs through those variables,
+//!    and reaches their guests by itself.
+//! 3. The call sends a request (`protocol`) to the `server` in the test's process, so that it appears in the test's
+//!    timeline. It also leaves power changes to the server, because that process holds the VMs and must read their logs
+//!    before a reboot discards them.
 //!
-//! During a setup, the server also learns what the command reads (`reads`).
+//! If the command is a setup, `reads` works out which host files it depends on.
 
 pub(crate) mod guard;
 pub(crate) mod inventory;

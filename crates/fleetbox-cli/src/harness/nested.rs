@@ -1,4 +1,13 @@
-//! What changes for a `fleetbox` call inside a test: labels name VMs, and the call appears in the test's timeline.
+//! The client side of a *nested call*: a `fleetbox` command that runs inside the command of `fleetbox test`. Outside a
+//! test, the functions here do nothing special.
+//!
+//! A nested call differs from an ordinary one in these ways:
+//!
+//! - It can name a VM by its label, such as `db`. The test's environment variables map labels to the real names.
+//! - It appears in the test's timeline. Its row begins when it first names one of the test's VMs, and is completed with
+//!   its output and exit code by [`record_exit`].
+//! - It asks the test's process to make power changes, so that the guest's logs are read first.
+//! - In a setup, it reports the host files that it reads and writes.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,14 +24,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::protocol::{NestedAction, NestedRequest, PowerChange, SOCKET};
 use super::variables;
 
-/// The timeline keeps no more than this of each stream.
+/// How much of the end of each output stream the timeline keeps.
 const TAIL_BYTES: usize = 16 << 10;
+const COMMAND_LINE_CHARS_MAX: usize = 4000;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This call's row in the timeline, from when it first names a VM of the test.
+/// This call's row in the timeline. `None` until the call first names one of the test's VMs.
 static RECORDED_CALL: Mutex<Option<RecordedCall>> = Mutex::new(None);
 
 struct RecordedCall {
+    /// Stays open for the second line of the request, which carries the output.
     connection: UnixStream,
     output: CallOutput,
 }
@@ -44,25 +55,31 @@ pub(crate) fn is_test_vm(name: &str) -> bool {
     test_vm_name(name).is_some()
 }
 
-/// Replaces a label with its VM's name, and a forked cluster with its fork. Any other name is returned as it is.
+/// Replaces a label with its VM's name. In a fault search, also replaces the name of the original cluster with the name
+/// of the fork under test. Any other name is returned as it is.
 pub(crate) fn resolve(given: &str) -> String {
     resolve_for(given, false)
 }
 
-/// `is_work` says that this call is a command or copy.
+/// Like [`resolve`]. `is_work` says that this call runs a command in a guest, or copies files.
 pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
-    let name = test_vm_name(given);
-    // Otherwise the workload of a search could reach the original cluster, which has no faults.
-    let is_original = !given.is_empty()
-        && std::env::var(variables::ORIGINAL).is_ok_and(|original| original == given);
-    let cluster =
-        std::env::var(variables::CLUSTER).ok().filter(|cluster| is_original || cluster == given);
-    if (name.is_some() || cluster.is_some())
-        && let Err(error) = begin_recording(name.as_deref(), is_work)
-    {
+    let vm_name = test_vm_name(given);
+    let cluster_name = test_cluster_name(given);
+    let belongs_to_test = vm_name.is_some() || cluster_name.is_some();
+    if belongs_to_test && let Err(error) = begin_recording(vm_name.as_deref(), is_work) {
         log::info!("cannot add this call to the test's timeline: {error}");
     }
-    name.or(cluster).unwrap_or_else(|| given.to_owned())
+    vm_name.or(cluster_name).unwrap_or_else(|| given.to_owned())
+}
+
+/// The name of the test's cluster, if `given` refers to it.
+fn test_cluster_name(given: &str) -> Option<String> {
+    let cluster = std::env::var(variables::CLUSTER).ok()?;
+    // A fault search runs on forks of a cluster. If its workload names the original cluster, that must mean the fork.
+    // Otherwise the workload would reach VMs that have no faults, and always pass.
+    let is_original = !given.is_empty()
+        && std::env::var(variables::ORIGINAL).is_ok_and(|original| original == given);
+    (is_original || cluster == given).then_some(cluster)
 }
 
 /// If this call is part of a setup, makes the setup depend on a path that the call is about to send to a guest.
@@ -82,14 +99,15 @@ pub(crate) fn record_input(path: &Path) -> Result<()> {
     })
 }
 
-/// If this call is part of a setup, tells it that the call writes this host file.
+/// If this call is part of a setup, reports that the call writes this host file.
 pub(crate) fn record_output(path: &Path) {
     if let Ok(path) = std::path::absolute(path) {
         report_to_setup(SetupRead::Written(InputPath { path, extent: InputExtent::Content }));
     }
 }
 
-/// If this call is part of a setup, keeps strict tests from using its snapshot.
+/// If this call is part of a setup, reports that it has printed a warning. That would be an error in strict mode, so
+/// strict tests must not reuse the setup's snapshot.
 pub(crate) fn record_warning() {
     report_to_setup(SetupRead::Strictness);
 }
@@ -102,7 +120,8 @@ fn report_to_setup(read: SetupRead) {
     }
 }
 
-/// Lets the test know that this call was refused. A script may take its exit code for a guest's, as in `! fleetbox exec`.
+/// Tells the test that fleetbox has refused this call. A script could mistake the exit code for that of a guest
+/// command, so that `! fleetbox exec ...` would succeed without having run anything.
 pub(crate) fn record_refusal(message: String) {
     if std::env::var_os(variables::TEST_DIR).is_some()
         && let Err(error) = send_action(&socket_path(), NestedAction::Refused(message))
@@ -111,7 +130,8 @@ pub(crate) fn record_refusal(message: String) {
     }
 }
 
-/// Returns once the server has handled the action.
+/// Sends an action whose reply is not needed. It still waits for that reply, so that, for example, an input is hashed
+/// before this call reads it.
 fn send_action(socket: &Path, action: NestedAction) -> io::Result<()> {
     let mut connection = UnixStream::connect(socket)?;
     connection.write_all(request_line(None, action).as_bytes())?;
@@ -123,7 +143,7 @@ pub(crate) fn find_vm(name: &str) -> Result<Vm> {
     Vm::find(&resolve(name))
 }
 
-/// Makes the change, or has the test make it if the VM belongs to one.
+/// Makes a power change. If the VM belongs to a test, the test's process makes it, after saving the guest's logs.
 pub(crate) async fn change_power(vm: Vm, change: PowerChange) -> Result<()> {
     if is_test_vm(vm.name()) {
         ask(&vm, NestedAction::Change(change)).await
@@ -132,6 +152,7 @@ pub(crate) async fn change_power(vm: Vm, change: PowerChange) -> Result<()> {
     }
 }
 
+/// Has the test's process perform an action on one of its VMs, and returns the result.
 pub(crate) async fn ask<T: DeserializeOwned>(vm: &Vm, action: NestedAction) -> Result<T> {
     let exchange = async {
         let mut connection = tokio::net::UnixStream::connect(socket_path()).await?;
@@ -140,6 +161,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(vm: &Vm, action: NestedAction) -> R
         connection.read_to_end(&mut reply).await?;
         io::Result::Ok(serde_json::from_slice(&reply)?)
     };
+    // The outer error is a failure of the connection. The reply is itself a `Result`, with the action's own error.
     exchange.await.map_err(|error| {
         let message = format!("cannot reach the test that owns {}: {error}", vm.label());
         let hint = "make this call before the test's command exits";
@@ -155,13 +177,14 @@ fn request_line(vm: Option<&str>, action: NestedAction) -> String {
     format!("{}\n", json!(NestedRequest { vm: vm.map(str::to_owned), action }))
 }
 
+/// Begins this call's row in the timeline, unless it has one already.
 fn begin_recording(vm: Option<&str>, is_work: bool) -> io::Result<()> {
     let mut call = recorded_call();
     if call.is_none() {
         let mut connection = UnixStream::connect(socket_path())?;
         connection.set_read_timeout(Some(RECORD_TIMEOUT))?;
         connection.set_write_timeout(Some(RECORD_TIMEOUT))?;
-        let text = format!("{:.4000}", crate::render::own_command_line());
+        let text = format!("{:.COMMAND_LINE_CHARS_MAX$}", crate::render::own_command_line());
         connection
             .write_all(request_line(vm, NestedAction::Record { text, is_work }).as_bytes())?;
         *call = Some(RecordedCall { connection, output: CallOutput::default() });
@@ -186,7 +209,7 @@ fn keep_tail(tail: &mut Vec<u8>, bytes: &[u8]) {
     tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
 }
 
-/// Completes this call's row, if it has one.
+/// Completes this call's row in the timeline, if it has one.
 pub(crate) fn record_exit(code: u8) {
     let Some(RecordedCall { mut connection, output }) = recorded_call().take() else { return };
     let line = format!("{}\n", json!(CallOutput { code, ..output }));
@@ -197,6 +220,6 @@ pub(crate) fn record_exit(code: u8) {
     if let Err(error) = sent {
         log::info!("cannot complete this call in the test's timeline: {error}");
     }
-    // The connection closes with this process, which tells the test that the exit handlers have run.
+    // Leave the connection open until this process ends. The test then knows that the exit handlers have run too.
     std::mem::forget(connection);
 }

@@ -1,10 +1,14 @@
-//! What a nested call asks of its test: one JSON line on a new connection, answered by a JSON `Result`.
+//! The requests that a test's command can send to the `fleetbox test` process that holds its VMs.
+//!
+//! They come from *nested calls* (`fleetbox` commands that run inside the test), from the pytest plugin, and from the
+//! tracker in a setup's Python programs. Each request is one line of JSON on a new connection to a Unix socket, and the
+//! reply is a `Result` in JSON. The operations that also work outside a test are implemented here, for both cases.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use fleetbox::__private::{AllowedHealth, PartRequest, SetupRead, health_problems};
-use fleetbox::{Cluster, FlushCut, Result, Via, Vm};
+use fleetbox::{Cluster, Result, Via, Vm};
 use serde::{Deserialize, Serialize};
 
 /// The socket's name in the test directory.
@@ -19,50 +23,55 @@ pub(super) struct NestedRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum NestedAction {
-    /// Adds a row to the timeline. When the call ends, it sends a second line with its `CallOutput`.
+    /// Adds a row for a nested call to the test's timeline. When the call ends, it sends a second line with its
+    /// `CallOutput`.
     Record {
+        /// The call's command line.
         text: String,
-        /// Whether the call is a command or copy.
+        /// Whether the call runs a command in a guest, or copies files.
         is_work: bool,
     },
     /// A setup is about to read something.
     Read(SetupRead),
     /// A program of a setup is about to run this shell command. Both fields may contain any bytes.
-    Run {
-        command: Vec<u8>,
-        directory: Vec<u8>,
-    },
+    Run { command: Vec<u8>, directory: Vec<u8> },
     /// A Python program of a setup has started, and will report its reads.
     Tracking {
+        /// The path of its script, or an option such as `-c`.
         script: Vec<u8>,
     },
-    /// A call was refused with this message, so its exit code says nothing about a guest.
+    /// fleetbox has refused a nested call with this message, so that call's exit code did not come from a guest.
     Refused(String),
-    /// From the pytest plugin.
+    /// From the pytest plugin: asks for the verdict on one of the tests that share these VMs, or for a temporary
+    /// snapshot.
     Part(PartRequest),
     /// Asks how many calls have used the VMs.
     CountContacts,
+    /// Cuts the power of these VMs at the same time.
     Blackout(Vec<String>),
+    /// Cuts the power of VMs at a certain flush of their disks.
     CutAtFlush(AimedCut),
+    /// Restarts, stops, resets, reverts or destroys the VM.
     Change(PowerChange),
-    Forward {
-        port: u16,
-        listen: SocketAddr,
-    },
-    Health {
-        allowed: Vec<String>,
-    },
-    RunPlan {
-        plan: String,
-    },
+    /// Forwards a host address to a guest port. The test's process does so, because it outlives the call.
+    Forward { port: u16, listen: SocketAddr },
+    /// Asks for the VM's health problems, except those that match one of the patterns.
+    Health { allowed: Vec<String> },
+    /// Runs the fault plan with this text.
+    RunPlan { plan: String },
 }
 
 /// An operation that ends a guest's current boot.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum PowerChange {
     Restart(Via),
-    Stop { grace: Option<Duration> },
-    PowerCut { torn: Option<u64> },
+    Stop {
+        grace: Option<Duration>,
+    },
+    /// `torn` is the seed for keeping some of the unflushed writes. Without it, all of them are lost.
+    PowerCut {
+        torn: Option<u64>,
+    },
     Reset,
     Revert,
     Destroy,
@@ -89,21 +98,28 @@ impl PowerChange {
 /// The options of `fault cut-at-flush`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AimedCut {
+    /// The VMs that lose power.
     pub names: Vec<String>,
+    /// The number of the flush at which that happens.
     pub nth: u64,
+    /// The count begins with the first flush that stores at least this much.
     pub from_kib: u64,
+    /// The seed for keeping some of the unflushed writes.
     pub torn: Option<u64>,
+    /// A shell command that runs in the first VM while the cut waits for its flush.
     pub during: Option<String>,
     pub timeout: Duration,
 }
 
 impl AimedCut {
     pub(crate) async fn apply(&self, cluster: &Cluster) -> Result<()> {
-        let cut = cluster
+        let mut cut = cluster
             .cut_at_flush(&self.names, self.nth)
             .count_from_kib(self.from_kib)
             .timeout(self.timeout);
-        let cut = self.torn.into_iter().fold(cut, FlushCut::torn);
+        if let Some(seed) = self.torn {
+            cut = cut.torn(seed);
+        }
         match (&self.during, self.names.first()) {
             (Some(line), Some(first)) => cut.during(Box::pin(cluster.vm(first)?.ssh(line))).await,
             _ => cut.apply().await,
@@ -120,6 +136,7 @@ pub(crate) struct HealthProblem {
     pub trace: String,
 }
 
+/// The reply to [`NestedAction::Health`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HealthAnswer {
     pub problems: Vec<HealthProblem>,
@@ -127,6 +144,7 @@ pub(crate) struct HealthAnswer {
 }
 
 impl HealthProblem {
+    /// Checks the VM's health, and leaves out the problems that match one of the `allowed` patterns.
     pub(crate) async fn all_of(vm: &Vm, allowed: &[String]) -> Result<HealthAnswer> {
         let found = health_problems(vm, &AllowedHealth::new(allowed)?).await?;
         let rows = found.findings.into_iter().map(|finding| Self {

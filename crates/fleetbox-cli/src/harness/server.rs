@@ -1,4 +1,7 @@
-//! Answers the nested `fleetbox` calls of a host command.
+//! The server in the `fleetbox test` process. While the test's command runs, it answers the requests of *nested calls*:
+//! `fleetbox` commands that run inside the test.
+//!
+//! Each connection carries one request (see `protocol`) and gets its own task, so calls can run in parallel.
 
 use std::ffi::OsStr;
 use std::io;
@@ -18,25 +21,26 @@ use tokio::task::JoinSet;
 use super::protocol::{HealthProblem, NestedAction, NestedRequest};
 use super::reads::CommandReads;
 
-/// A fault plan is the longest request.
+/// The limit for one request. The longest ones contain a fault plan.
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
-/// What the calls of one command share.
+/// The state that all requests of one command share.
 pub(super) struct ServedTest {
     pub cluster: Cluster,
-    /// Only a setup has one.
+    /// Records what the command reads. `None` unless the command is a setup.
     pub reads: Option<CommandReads>,
+    /// Passes on the requests of a test framework that runs several tests on these VMs. Only set for the pytest plugin.
     pub parts: Option<PartSender>,
-    /// How many calls have used the VMs.
+    /// How many calls have used the VMs. A command that never does has probably tested nothing.
     pub contact_count: AtomicU64,
-    /// The error of the first call that was refused.
+    /// The error message of the first call that fleetbox has refused.
     pub refusal: OnceLock<String>,
-    /// Each open connection has a receiver.
+    /// Each open connection holds a receiver, so `closed` on this waits until all of them have ended.
     pub connections: watch::Sender<()>,
 }
 
 impl ServedTest {
-    /// Does nothing outside of a setup.
+    /// Calls `record` if the command is a setup, and does nothing otherwise.
     pub(super) fn with_reads(&self, record: impl FnOnce(&CommandReads)) {
         if let Some(reads) = &self.reads {
             record(reads);
@@ -44,15 +48,18 @@ impl ServedTest {
     }
 }
 
-/// Serves calls until it is dropped. It returns only if the socket fails.
+/// Serves requests until the future is dropped, which also cancels those in progress. Only returns if the socket fails.
 pub(super) async fn serve(listener: &UnixListener, test: &Arc<ServedTest>) -> io::Error {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => drop(calls.spawn(handle_connection(BufReader::new(stream), test.clone()))),
+                Ok((stream, _)) => {
+                    calls.spawn(handle_connection(BufReader::new(stream), test.clone()));
+                }
                 Err(error) => return error,
             },
+            // This frees the tasks that have finished.
             Some(_) = calls.join_next() => {}
         }
     }
@@ -64,14 +71,19 @@ async fn handle_connection(mut stream: BufReader<UnixStream>, test: Arc<ServedTe
     // This fails if the caller was killed, and then nobody needs the reply.
     drop(stream.write_all(json!(reply).to_string().as_bytes()).await);
     drop(stream.shutdown().await);
-    // This returns when the caller has closed its end.
+    // Wait until the caller has closed its end. A call with a row in the timeline only does so by exiting, so the open
+    // connections show which calls are still running.
     drop(stream.read_u8().await);
 }
 
 async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Result<Value> {
     let request: NestedRequest = read_line(stream).await?;
     let cluster = &test.cluster;
-    let vm = request.vm.map_or_else(|| Ok(cluster[0].clone()), |name| cluster.vm(&name))?;
+    let vm = match &request.vm {
+        Some(name) => cluster.vm(name)?,
+        None => cluster[0].clone(),
+    };
+
     match request.action {
         NestedAction::Read(read) => {
             test.with_reads(|reads| reads.add(read));
@@ -109,6 +121,7 @@ async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -
         NestedAction::Record { text, is_work } => {
             test.contact_count.fetch_add(1, Ordering::Relaxed);
             let row = CallRow::begin(&vm, &text, is_work);
+            // The second line arrives when the call ends. There is none if the call is killed.
             let output = read_line(stream).await.ok();
             if let Some(row) = row {
                 row.end(output);
@@ -122,13 +135,15 @@ async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -
             let plan = plan.parse()?;
             tokio::select! {
                 done = crate::plan_progress::run_plan(cluster, &plan) => done.map(|()| Value::Null),
-                // The caller is gone. Dropping the plan heals its faults.
+                // The caller sends nothing more, so this read only ends if it has gone. Dropping the plan heals its
+                // faults.
                 _ = stream.read_u8() => Ok(Value::Null),
             }
         }
     }
 }
 
+/// Reads and parses one line of JSON.
 async fn read_line<T: DeserializeOwned>(stream: &mut BufReader<UnixStream>) -> io::Result<T> {
     let mut line = String::new();
     stream.take(LINE_BYTES_MAX).read_line(&mut line).await?;

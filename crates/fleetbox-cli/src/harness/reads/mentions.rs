@@ -1,7 +1,11 @@
-//! Finds the files and variables that a setup's shell command mentions, directly or in the shell scripts that it names.
+//! Finds the files and variables that a setup's shell command *mentions*, so that they become inputs of the setup.
 //!
-//! A wrong guess only costs a rerun of the setup, so it guesses generously. Where the whole project counts anyway, this
-//! still adds the files that git ignores, or that lie outside of it.
+//! The command has not run yet, so this is a guess. Each word is tried as a path in every way that it could be meant,
+//! and counts if such a file exists. Shell scripts that are found this way are searched too. A wrong guess only costs a
+//! rerun of the setup, whereas a missed file could leave a stale snapshot, so the search errs on the side of too many.
+//!
+//! The search matters even if the whole project counts as an input, because it also finds files that git ignores or
+//! that are outside the project. `visibility` decides whether it can have found everything.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,21 +19,22 @@ use fleetbox::__private::{
 pub(super) const SCRIPT_BYTES_MAX: u64 = 1 << 20;
 /// How deeply scripts and quoted commands may be nested.
 pub(super) const DEPTH_MAX: usize = 16;
-/// These do not read the files that their arguments name.
+/// Programs that do not read the files that their arguments name.
 const NON_READERS: [&str; 6] = ["echo", "printf", "mkdir", "rm", "tee", "touch"];
-/// These `fleetbox` commands report what they read, and their other arguments belong to the guest.
+/// `fleetbox` commands that report the host files they read. Their other arguments are meant for the guest.
 const SELF_REPORTING: [&str; 5] = ["cp", "exec", "ssh", "wait", "container"];
-/// Scripts use these on optional files, which may appear later.
+/// Commands that scripts use on optional files. If such a file is missing, the setup depends on its absence.
 const FILE_PROBES: [&str; 6] = ["test", "[", "[[", "cat", ".", "source"];
+/// Commands that run a file as shell code.
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", ".", "source"];
 
 pub(super) struct Mentions {
     pub reads: Vec<SetupRead>,
-    /// Where its programs may look for further files.
+    /// The directories that the command names or works in. Its programs may read further files there.
     pub directories: BTreeSet<PathBuf>,
 }
 
-/// What the command mentions, if it runs in `directory`.
+/// Searches a command that is going to run in `directory`.
 pub(super) fn find_mentions(
     command: &str,
     directory: &Path,
@@ -41,25 +46,27 @@ pub(super) fn find_mentions(
         ..MentionSearch::default()
     };
     search.search_text(command, 0);
-    search.directories.extend(search.base_directories);
-    let repository = search.uses_git.then_some(SetupRead::Repository);
-    let variables = search.variables.into_iter().map(SetupRead::Variable);
-    let reads = search
-        .paths
-        .into_iter()
-        .map(SetupRead::Mentioned)
-        .chain(variables)
-        .chain(repository)
-        .collect();
-    Mentions { reads, directories: search.directories }
+
+    let mut reads = Vec::new();
+    reads.extend(search.paths.into_iter().map(SetupRead::Mentioned));
+    reads.extend(search.variables.into_iter().map(SetupRead::Variable));
+    if search.uses_git {
+        reads.push(SetupRead::Repository);
+    }
+    let mut directories = search.directories;
+    directories.extend(search.base_directories);
+    Mentions { reads, directories }
 }
 
 #[derive(Default)]
 struct MentionSearch {
     environment: SetupEnvironment,
+    /// The real paths of the directories that words have named.
     directories: BTreeSet<PathBuf>,
-    /// Where a relative path may start: the working directory, the targets of `cd`, and the directories of scripts.
+    /// Where a relative path may start: the working directory, the targets of `cd`, and the directories of scripts. The
+    /// search does not follow the control flow, so it tries all of them.
     base_directories: BTreeSet<PathBuf>,
+    /// The real paths of the scripts that have been searched, so that each is searched only once.
     scripts: BTreeSet<PathBuf>,
     uses_git: bool,
     paths: BTreeSet<InputPath>,
@@ -67,16 +74,24 @@ struct MentionSearch {
 }
 
 impl MentionSearch {
+    /// Searches shell code. `depth` counts the scripts and quoted commands around it.
     fn search_text(&mut self, text: &str, depth: usize) {
         if depth > DEPTH_MAX {
             return;
         }
-        let names = text.split('$').skip(1).map(|rest| split_variable(rest).0);
-        self.variables.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
+        // Any name after a dollar sign counts as a variable, even in single quotes or a comment.
+        for after_dollar in text.split('$').skip(1) {
+            let (name, _) = split_variable(after_dollar);
+            if !name.is_empty() {
+                self.variables.insert(name.to_owned());
+            }
+        }
+
         let script = parse_shell(text);
         for command in &script.commands {
             self.search_command(command, depth);
         }
+        // A here-document may be the input of another shell.
         for document in &script.here_documents {
             self.search_text(document, depth + 1);
         }
@@ -89,40 +104,58 @@ impl MentionSearch {
         let first_argument = words.get(1).copied().unwrap_or_default();
         if matches!(program, "cd" | "pushd") {
             let targets = self.candidates(first_argument);
-            return self
-                .base_directories
-                .extend(targets.iter().flat_map(|path| path.canonicalize()));
+            self.base_directories.extend(targets.iter().flat_map(|path| path.canonicalize()));
+            return;
         }
-        let reads_nothing = NON_READERS.contains(&program)
-            || program == "fleetbox" && SELF_REPORTING.contains(&first_argument);
-        let is_shell = SHELLS.contains(&program) || words.iter().any(|word| SHELLS.contains(word));
+
+        // The shell opens the file after a `<`, whatever the program is.
         for word in &command.inputs {
             self.search_word(&word.text, false, depth);
         }
-        // A relative path may be the project's own wrapper of that name.
-        if reads_nothing && (program == first_word || first_word.starts_with('/')) {
+
+        // The name only identifies the usual program if it comes from PATH or an absolute path. `./echo` may be the
+        // project's own wrapper.
+        let is_usual_program = program == first_word || first_word.starts_with('/');
+        let ignores_arguments = NON_READERS.contains(&program)
+            || (program == "fleetbox" && SELF_REPORTING.contains(&first_argument));
+        if is_usual_program && ignores_arguments {
             return;
         }
+
+        // These look at every word, because the real program may follow a prefix such as `sudo` or `env`.
         self.uses_git |= words.contains(&"git");
-        for word in words.into_iter().skip(usize::from(program == ".")) {
+        let is_shell = SHELLS.contains(&program) || words.iter().any(|word| SHELLS.contains(word));
+
+        // The program itself may be a script, so it is searched too. But the command `.` is not the current directory.
+        let searched_words = if program == "." { &words[1..] } else { &words[..] };
+        for &word in searched_words {
             self.search_word(word, is_shell, depth);
-            // A variable's value may be a secret, and the manifest stores each path.
-            if FILE_PROBES.contains(&program)
-                && word != program
-                && !word.starts_with(['-', ']'])
-                && (!word.contains('$') || word.contains('/'))
-            {
-                let missing = self.candidates(word).into_iter().filter(|path| !path.exists());
-                self.paths
-                    .extend(missing.map(|path| InputPath { path, extent: InputExtent::Existence }));
+            if FILE_PROBES.contains(&program) && word != program {
+                self.add_missing_file(word);
             }
+            // A word that looks like a command line may be the argument of `sh -c`.
             if word.contains([' ', '\t', '\n', '<', ';', '|', '&']) {
-                // This may be the argument of `sh -c`.
                 self.search_text(word, depth + 1);
             }
         }
     }
 
+    /// Makes the setup depend on the absence of a file that it tests for, as in `[ -f local.conf ]`.
+    fn add_missing_file(&mut self, word: &str) {
+        let is_operator = word.starts_with(['-', ']']);
+        // The setup's manifest stores each path. In `[ -n "$TOKEN" ]`, that path would contain a secret.
+        let may_be_secret = word.contains('$') && !word.contains('/');
+        if is_operator || may_be_secret {
+            return;
+        }
+        for path in self.candidates(word) {
+            if !path.exists() {
+                self.paths.insert(InputPath { path, extent: InputExtent::Existence });
+            }
+        }
+    }
+
+    /// Adds each existing file that the word may name. `is_for_shell` says that the command may run it as shell code.
     fn search_word(&mut self, word: &str, is_for_shell: bool, depth: usize) {
         for path in self.candidates(word) {
             if path.exists() {
@@ -135,80 +168,90 @@ impl MentionSearch {
 
     /// The paths that a word such as `--config=$DIR/app.conf` or `@vars.yml` may stand for.
     fn candidates(&self, word: &str) -> Vec<PathBuf> {
-        let expand = |word: &str| expand(word, &self.environment);
+        let expanded = |text: &str| expand(text, &self.environment);
+        // The path may be the whole word, or what follows the last `=` or `@`.
         let value = word.rsplit(['=', '@']).next().unwrap_or_default();
-        let mut texts = BTreeSet::from([word.to_owned(), expand(word), expand(value)]);
-        // Both meanings of `${NAME:-default}`.
+        let mut spellings = BTreeSet::from([word.to_owned(), expanded(word), expanded(value)]);
+
+        // For `${NAME:-default}/file`, try both `${NAME}/file` and `default/file`.
         if let Some((variable, rest)) = value.split_once(":-")
             && let Some((default, tail)) = rest.split_once('}')
         {
-            texts.extend([
-                expand(&format!("{variable}}}{tail}")),
-                expand(&format!("{default}{tail}")),
-            ]);
+            spellings.insert(expanded(&format!("{variable}}}{tail}")));
+            spellings.insert(expanded(&format!("{default}{tail}")));
         }
-        let texts = texts.iter().filter(|text| !text.is_empty());
-        texts
-            .flat_map(|text| self.base_directories.iter().map(move |base| base.join(text)))
-            .collect()
+
+        let mut paths = Vec::new();
+        for spelling in spellings.iter().filter(|spelling| !spelling.is_empty()) {
+            paths.extend(self.base_directories.iter().map(|base| base.join(spelling)));
+        }
+        paths
     }
 
+    /// Adds the files that match a wildcard pattern.
     fn search_pattern(&mut self, pattern: &Path, is_for_shell: bool, depth: usize) {
-        // A lone star is more often a `case` label or part of a query, and an absolute pattern is usually the guest's.
-        if self.base_directories.iter().any(|base| pattern == base.join("*"))
-            || !is_in_project(pattern)
-        {
+        // A lone `*` is more often a `case` label or part of a query, and an absolute pattern is usually for the guest.
+        let is_lone_star = self.base_directories.iter().any(|base| pattern == base.join("*"));
+        if is_lone_star || !is_in_project(pattern) {
             return;
         }
-        for path in glob::glob(&pattern.to_string_lossy()).into_iter().flatten().flatten() {
-            // The listing shows when another file begins to match.
+        let Ok(matching_paths) = glob::glob(&pattern.to_string_lossy()) else { return };
+        for path in matching_paths.flatten() {
+            // The directory's listing is an input too, so that a new matching file is noticed.
             let directory = path.parent().unwrap_or(&path).to_owned();
             self.paths.insert(InputPath { path: directory, extent: InputExtent::Content });
             self.search_path(path, is_for_shell, depth);
         }
     }
 
+    /// Adds an existing file or directory. If it is a shell script, also searches its code.
     fn search_path(&mut self, path: PathBuf, is_for_shell: bool, depth: usize) {
-        let Ok(real) = path.canonicalize() else { return };
-        if real.is_dir() {
-            self.directories.insert(real.clone());
-            // Words such as `.` and `/tmp` rarely mean that everything in the directory is read.
-            if !is_in_project(&path)
-                || std::env::current_dir().is_ok_and(|own| own.starts_with(&real))
-            {
+        let Ok(real_path) = path.canonicalize() else { return };
+        if real_path.is_dir() {
+            self.directories.insert(real_path.clone());
+            // A word such as `/tmp`, `.` or `..` rarely means that everything in that directory is read.
+            let contains_working_directory =
+                std::env::current_dir().is_ok_and(|working| working.starts_with(&real_path));
+            if contains_working_directory || !is_in_project(&path) {
                 return;
             }
-        } else if !real.is_file() {
+        } else if !real_path.is_file() {
             return;
-        } else if let Some(script) = read_script(&real, is_for_shell)
-            && self.scripts.insert(real.clone())
+        } else if let Some(script) = read_script(&real_path, is_for_shell)
+            && self.scripts.insert(real_path.clone())
         {
-            self.base_directories.extend(real.parent().map(Path::to_owned));
+            // A script often names files relative to itself.
+            self.base_directories.extend(real_path.parent().map(Path::to_owned));
             self.search_text(&script, depth + 1);
         }
         self.paths.insert(InputPath { path, extent: InputExtent::Reachable });
     }
 }
 
-/// Whether a path was written as a relative one, or lies below the working directory anyway.
+/// Whether a path begins with the working directory. `..` is not resolved, so this includes any path that was written
+/// as relative to it.
 fn is_in_project(path: &Path) -> bool {
     std::env::current_dir().is_ok_and(|directory| path.starts_with(directory))
 }
 
+/// Returns a file's text if it is a shell script. Its `#!` line decides that. Without such a line, it is one if its
+/// name ends in `.sh`, or if `is_for_shell` says that a shell is asked to run it.
 pub(super) fn read_script(path: &Path, is_for_shell: bool) -> Option<String> {
-    // The files in /proc report a length of zero, and reading one may block.
+    // Reading a file in /proc may block. Those files report a length of zero, so nothing is read from them.
     let length = path.metadata().ok()?.len().min(SCRIPT_BYTES_MAX);
     let mut bytes = Vec::new();
     File::open(path).ok()?.take(length).read_to_end(&mut bytes).ok()?;
+
     let text = String::from_utf8_lossy(&bytes);
     let is_script = match text.lines().next()?.strip_prefix("#!") {
         Some(interpreter) => interpreter.split([' ', '/']).any(|word| SHELLS.contains(&word)),
         None => is_for_shell || path.extension().is_some_and(|extension| extension == "sh"),
     };
-    (is_script && !text.contains('\0')).then(|| text.into_owned())
+    let is_binary = text.contains('\0');
+    (is_script && !is_binary).then(|| text.into_owned())
 }
 
-/// Splits the text after a dollar sign into the variable's name and the rest.
+/// Splits the text after a dollar sign into the variable's name and the rest. The name is empty if none follows.
 fn split_variable(text: &str) -> (&str, &str) {
     let inner = text.strip_prefix('{').unwrap_or(text);
     let end = inner.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(inner.len());
@@ -216,23 +259,30 @@ fn split_variable(text: &str) -> (&str, &str) {
     (name, rest.strip_prefix('}').unwrap_or(rest))
 }
 
-/// Replaces environment variables. Anything else, as in `$(dirname "$0")/lib.sh`, is assumed to be one of the bases.
+/// Guesses the path that a word expands to, by replacing `~/` and environment variables.
 fn expand(word: &str, environment: &SetupEnvironment) -> String {
-    let word =
-        word.strip_prefix("~/").map_or_else(|| word.to_owned(), |rest| format!("$HOME/{rest}"));
+    let word = match word.strip_prefix("~/") {
+        Some(rest) => format!("$HOME/{rest}"),
+        None => word.to_owned(),
+    };
+
     let mut pieces = word.split('$');
     let mut expanded = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
         let (name, rest) = split_variable(piece);
-        // The shell sets PWD by itself.
-        expanded = if let Some(value) = environment.get(name)
+        // The shell sets PWD by itself, so its value in the environment says nothing.
+        if let Some(value) = environment.get(name)
             && name != "PWD"
         {
-            expanded + &value.to_string_lossy() + rest
+            expanded.push_str(&value.to_string_lossy());
+            expanded.push_str(rest);
         } else {
-            let after = rest.rsplit([')', '}']).next().unwrap_or_default();
-            after.strip_prefix('/').unwrap_or_default().to_owned()
-        };
+            // The value is unknown, as in `$(dirname "$0")/lib.sh` or `$HERE/lib.sh`. It is probably one of the base
+            // directories, so only the relative path after it is kept.
+            let after_expansion = rest.rsplit([')', '}']).next().unwrap_or_default();
+            expanded.clear();
+            expanded.push_str(after_expansion.strip_prefix('/').unwrap_or_default());
+        }
     }
     expanded
 }

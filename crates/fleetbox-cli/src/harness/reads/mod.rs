@@ -1,7 +1,14 @@
-//! Learns what a setup's command reads, or that it cannot know.
+//! Works out which host files and variables a setup's command reads, so that its cached snapshot is only reused while
+//! they are unchanged. If that cannot be known, it tells the recorder, which makes the whole project an input.
 //!
-//! Nested `fleetbox` calls and Python programs (`sitecustomize.py`) report their own reads. For shell code, `parse_shell` finds
-//! the commands, `mentions` the files and variables that they name, and `visibility` whether that can be all.
+//! Two kinds of program report their own reads: nested `fleetbox` calls, and Python programs, into which
+//! `sitecustomize.py` installs a *tracker*. The shell does not, so its code is analyzed before it runs:
+//!
+//! 1. `mentions` finds the files and variables that the code names.
+//! 2. `visibility` decides whether those can be all of its reads. It also lists the programs that may be Python.
+//! 3. After the command, [`CommandReads::finish`] checks that a tracker has started in each of those programs.
+//!
+//! A Python program reports the commands that it starts, and they go through the same analysis.
 
 mod mentions;
 mod visibility;
@@ -16,19 +23,21 @@ use self::mentions::find_mentions;
 use self::visibility::{PythonCandidate, check_visibility, unseen_program_reason};
 
 pub(super) const PYTHON_TRACKER: &str = include_str!("sitecustomize.py");
-/// By default, Ansible skips a play whose hosts do not exist, and succeeds. Strict mode sets this.
+/// By default, Ansible skips a play whose hosts do not exist, and succeeds. Strict mode sets this variable to prevent
+/// that.
 pub(super) const ANSIBLE_MISMATCH: &str = "ANSIBLE_HOST_PATTERN_MISMATCH";
 
-/// The reads of one run of a setup command.
+/// Collects the reads of one run of a setup's command, and passes them to the setup's recorder.
 pub(super) struct CommandReads {
     recorder: Arc<InputRecorder>,
     programs: Mutex<SetupPrograms>,
 }
 
+/// The programs that are expected to report their reads, and those that have done so.
 #[derive(Default)]
 struct SetupPrograms {
     python_candidates: Vec<PythonCandidate>,
-    /// How often a tracker has started in each script.
+    /// How often a tracker has started, by the real path of the script.
     tracker_starts: HashMap<PathBuf, usize>,
 }
 
@@ -41,11 +50,15 @@ impl CommandReads {
         self.programs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Records one read.
     pub(super) fn add(&self, read: SetupRead) {
         match &read {
+            // Strict mode sets these variables, so a program that reads one may behave differently in that mode.
             SetupRead::Variable(name) if name == STRICT || name == ANSIBLE_MISMATCH => {
                 self.recorder.add(SetupRead::Strictness);
             }
+            // CI jobs often create a new virtual environment, which must not make the setup run again. Its programs
+            // only count if they are copied to a guest.
             SetupRead::Path(input) | SetupRead::Mentioned(input)
                 if input.extent != InputExtent::Copy && is_installed_program(&input.path) =>
             {
@@ -56,44 +69,63 @@ impl CommandReads {
         self.recorder.add(read);
     }
 
-    /// Must be called before the command runs.
+    /// Analyzes a shell command that is about to run in `directory`. This must happen before it runs, so that its
+    /// inputs are hashed before it can change them.
     pub(super) fn add_command(&self, command: &str, directory: &Path) {
         let environment = self.recorder.environment();
-        let mentioned = find_mentions(command, directory, environment);
+        let mentions = find_mentions(command, directory, environment);
         let visibility = check_visibility(command, directory, environment);
-        let whole = |path| InputPath { path, extent: InputExtent::Content };
-        if visibility.unseen_reason.is_some() || !visibility.python_candidates.is_empty() {
-            mentioned.directories.into_iter().for_each(|it| self.add(SetupRead::Near(whole(it))));
+        let content_of = |path| InputPath { path, extent: InputExtent::Content };
+
+        // If some reads are unseen, the projects around these directories become inputs. For a program that may be
+        // Python, that is only known afterwards, but the projects must be hashed now.
+        let may_be_unseen =
+            visibility.unseen_reason.is_some() || !visibility.python_candidates.is_empty();
+        if may_be_unseen {
+            for mentioned in mentions.directories {
+                self.add(SetupRead::Near(content_of(mentioned)));
+            }
         }
-        mentioned.reads.into_iter().for_each(|read| self.add(read));
-        visibility.written.into_iter().for_each(|it| self.add(SetupRead::Written(whole(it))));
-        if let Some(why) = visibility.unseen_reason {
-            self.add(SetupRead::Unseen(why));
+
+        for read in mentions.reads {
+            self.add(read);
+        }
+        for path in visibility.written {
+            self.add(SetupRead::Written(content_of(path)));
+        }
+        if let Some(reason) = visibility.unseen_reason {
+            self.add(SetupRead::Unseen(reason));
         }
         self.programs().python_candidates.extend(visibility.python_candidates);
     }
 
+    /// Records that the tracker has started in a Python program that runs this script.
     pub(super) fn note_tracker(&self, script: &Path) {
         let script = script.canonicalize().unwrap_or_else(|_| script.to_owned());
         *self.programs().tracker_starts.entry(script).or_default() += 1;
     }
 
-    /// Doubts each program that has not reported back, whether it is no Python, ignores `PYTHONPATH` or never ran.
+    /// Checks that a tracker has started in every program that was expected to have one.
+    ///
+    /// A program that sent no report may have read any file, so the whole project becomes an input. It may not be
+    /// Python at all, it may ignore `PYTHONPATH`, or it may never have run. These cases look the same from here.
     pub(super) fn finish(&self) {
         let SetupPrograms { python_candidates, mut tracker_starts } =
             std::mem::take(&mut *self.programs());
         for program in python_candidates {
-            match tracker_starts.get_mut(&program.script) {
-                Some(count @ 1..) => *count -= 1,
-                _ => return self.add(SetupRead::Unseen(unseen_program_reason(&program.name))),
+            // The same script may appear several times, and each appearance needs a start of its own.
+            let unmatched_starts = tracker_starts.entry(program.script).or_default();
+            if *unmatched_starts == 0 {
+                self.add(SetupRead::Unseen(unseen_program_reason(&program.name)));
+                return;
             }
+            *unmatched_starts -= 1;
         }
     }
 }
 
-/// Whether this is the `bin` of a virtual environment, or in there. CI jobs often make a new one.
+/// Whether the path is the `bin` directory of a Python virtual environment, or a file directly in it.
 fn is_installed_program(path: &Path) -> bool {
-    path.ancestors()
-        .take(2)
-        .any(|it| it.ends_with("bin") && it.with_file_name("pyvenv.cfg").exists())
+    let mut path_and_parent = path.ancestors().take(2);
+    path_and_parent.any(|bin| bin.ends_with("bin") && bin.with_file_name("pyvenv.cfg").exists())
 }
