@@ -22,7 +22,7 @@ use crate::guest;
 use crate::ssh::Command;
 use crate::ssh::channel::{MessageReader, ProgramChannel, invalid_message, program_ended};
 
-const NAME: &str = "the fault test's agent";
+const AGENT_NAME: &str = "the fault test's agent";
 /// JSON takes up to six bytes for each byte of a command's 4 MiB of output.
 const LINE_BYTES_MAX: usize = 25 << 20;
 /// For the answers of the agent itself.
@@ -182,7 +182,7 @@ impl MemberAgent {
             // The server and the clients inherit its login, so it takes the same way as the user's commands.
             vm.python(&guest::cluster::AGENT)
         };
-        let mut channel = ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await?;
+        let mut channel = ProgramChannel::open(&mut command, AGENT_NAME, LINE_BYTES_MAX).await?;
         channel.messages.receive::<MemberEvent>().await.map_err(|e| {
             e.hint("the guest needs sudo, and Python 3.6 or later with its standard library")
         })?;
@@ -201,7 +201,7 @@ impl MemberAgent {
             };
             tokio::select! {
                 () = send_all => {}
-                error = dispatch(&mut channel.messages, &requests, &on_event) => on_event(MemberEvent::Broken(error.line())),
+                error = receive_messages(&mut channel.messages, &requests, &on_event) => on_event(MemberEvent::Broken(error.line())),
             }
             *unpoisoned(&requests) = OpenRequests { is_closed: true, ..OpenRequests::default() };
         });
@@ -209,7 +209,7 @@ impl MemberAgent {
     }
 
     /// Dropping the future cancels the request.
-    pub(super) async fn ask(&self, request: MemberRequest) -> Result<MemberAnswer> {
+    pub(super) async fn request(&self, request: MemberRequest) -> Result<MemberAnswer> {
         let pending = self.open_request(true);
         self.send(pending.id, &request);
         pending.answer().await
@@ -223,23 +223,23 @@ impl MemberAgent {
             .zip(requests)
             .map(|(it, request)| format!("{} {request}\n", it.id))
             .collect();
-        self.tell(&MemberRequest::SendLines { client, lines: lines.concat() });
+        self.notify(&MemberRequest::SendLines { client, lines: lines.concat() });
         pending
     }
 
-    fn open_request(&self, cancels: bool) -> PendingAnswer<'_> {
+    fn open_request(&self, cancels_on_drop: bool) -> PendingAnswer<'_> {
         let (sender, receiver) = oneshot::channel();
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let mut open = unpoisoned(&self.open);
         if !open.is_closed {
             open.answers.insert(id, sender);
         }
-        PendingAnswer { agent: self, id, receiver, cancels }
+        PendingAnswer { agent: self, id, receiver, cancels_on_drop }
     }
 
-    /// Like [`MemberAgent::ask`], for all requests that the agent carries out itself.
+    /// Like [`MemberAgent::request`], for all requests that the agent carries out itself.
     pub(super) async fn call<T: DeserializeOwned>(&self, request: MemberRequest) -> Result<T> {
-        let answer = self.ask(request).await?;
+        let answer = self.request(request).await?;
         if answer.code != Some(0) {
             return Err(Error::new(
                 ErrorKind::CommandFailed,
@@ -249,11 +249,11 @@ impl MemberAgent {
         let result = Some(answer.output).filter(|text| text.len() <= RESULT_BYTES_MAX);
         result
             .and_then(|text| json::from_slice(text.as_bytes()).ok())
-            .ok_or_else(|| invalid_message(NAME))
+            .ok_or_else(|| invalid_message(AGENT_NAME))
     }
 
     /// Does not wait for the answer. No request has the ID 0.
-    pub(super) fn tell(&self, request: &MemberRequest) {
+    pub(super) fn notify(&self, request: &MemberRequest) {
         self.send(0, request);
     }
 
@@ -282,24 +282,24 @@ pub(super) struct PendingAnswer<'a> {
     id: u64,
     receiver: oneshot::Receiver<MemberAnswer>,
     /// Whether dropping it ends the command.
-    cancels: bool,
+    cancels_on_drop: bool,
 }
 
 impl PendingAnswer<'_> {
     pub(super) async fn answer(mut self) -> Result<MemberAnswer> {
-        (&mut self.receiver).await.map_err(|_| program_ended(NAME))
+        (&mut self.receiver).await.map_err(|_| program_ended(AGENT_NAME))
     }
 }
 
 impl Drop for PendingAnswer<'_> {
     fn drop(&mut self) {
-        if unpoisoned(&self.agent.open).answers.remove(&self.id).is_some() && self.cancels {
+        if unpoisoned(&self.agent.open).answers.remove(&self.id).is_some() && self.cancels_on_drop {
             self.agent.send(self.id, &MemberRequest::Cancel);
         }
     }
 }
 
-async fn dispatch(
+async fn receive_messages(
     messages: &mut MessageReader,
     open: &Mutex<OpenRequests>,
     on_event: &(dyn Fn(MemberEvent) + Sync),

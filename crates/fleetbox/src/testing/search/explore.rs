@@ -12,9 +12,9 @@ use serde_json::Value;
 use super::forks::MemberLog;
 use super::history::{History, OperationOutcome};
 use super::page::{StoredFinding, TestDescription};
-use super::parallel::{PlanProgress, SLOW_ANOMALIES, SLOW_DOUBTS};
+use super::parallel::{OVERLOAD_ANOMALIES, OVERLOAD_WARNINGS, PlanProgress};
 use super::report::{FailingPlan, RunFailure, SearchReport, SearchWarning, SearchWarningKind};
-use super::smaller::smaller;
+use super::smaller::smaller_plans;
 use crate::api::cluster::FaultPlan;
 use crate::base::env;
 use crate::base::erased::sort::Sort;
@@ -23,7 +23,7 @@ use crate::base::mutex::unpoisoned;
 use crate::testing::shrink::{ShrinkAttempt, shrink};
 use crate::testing::trial::{self, ProgressReporter};
 
-const WARNINGS_OF_A_KIND_MAX: usize = 3;
+const WARNINGS_PER_KIND_MAX: usize = 3;
 
 pub(super) type LatestReport = Arc<Mutex<Option<SearchReport>>>;
 /// Runs a plan on a new fork. The number is that of the job, which decides on the host.
@@ -52,7 +52,7 @@ pub(super) struct SearchSettings {
 
 impl SearchSettings {
     /// Adds the command to the page, and returns it.
-    pub(super) fn show_command(&mut self, name: &str, line: String) -> String {
+    pub(super) fn record_command(&mut self, name: &str, line: String) -> String {
         self.commands.insert(name.to_owned(), line.clone());
         line
     }
@@ -117,7 +117,7 @@ impl RunResult {
         self.failure.is_none() && self.inconclusive.is_none()
     }
 
-    pub(super) fn of(history: History) -> Self {
+    pub(super) fn new(history: History) -> Self {
         Self {
             history,
             failure: None,
@@ -188,7 +188,7 @@ impl<'a> Exploration<'a> {
             suspects.order_by_key(|run| !run.result.as_ref().is_ok_and(|it| it.failure.is_some()));
             for FinishedRun { named, result, .. } in suspects {
                 let result = self.confirm(&named, result).await?;
-                self.count(&named, &result);
+                self.add_to_report(&named, &result);
                 if result.failure.is_some() {
                     return self.investigate(named, result).await;
                 }
@@ -224,7 +224,7 @@ impl<'a> Exploration<'a> {
             idle.push(run.job);
             progress.finish(run.time);
             match &run.result {
-                Ok(result) if result.has_passed() => self.count(&run.named, result),
+                Ok(result) if result.has_passed() => self.add_to_report(&run.named, result),
                 _ => suspects.push(run),
             }
         }
@@ -266,12 +266,12 @@ impl<'a> Exploration<'a> {
             }
             first => first?,
         };
-        let doubt = first.inconclusive.as_ref().filter(|why| SLOW_DOUBTS.contains(&why.kind));
+        let doubt = first.inconclusive.as_ref().filter(|why| OVERLOAD_WARNINGS.contains(&why.kind));
         // A busy host is enough to delay a fault once.
         if doubt.is_some_and(|why| why.kind == SearchWarningKind::LateFault) {
             return again("a fault was late").await;
         }
-        let failure = first.failure.as_ref().filter(|it| SLOW_ANOMALIES.contains(&it.kind));
+        let failure = first.failure.as_ref().filter(|it| OVERLOAD_ANOMALIES.contains(&it.kind));
         let message = failure.map(|it| &it.message).or(doubt.map(|it| &it.message));
         let Some(message) = message.filter(|_| self.jobs > 1) else { return Ok(first) };
         let mut second = again("the parallel runs may have overloaded the host").await?;
@@ -286,7 +286,7 @@ impl<'a> Exploration<'a> {
         Ok(second)
     }
 
-    pub(super) fn count(&mut self, named: &NamedPlan, result: &RunResult) {
+    pub(super) fn add_to_report(&mut self, named: &NamedPlan, result: &RunResult) {
         let SearchReport { plans, coverage, warnings, inconclusive, .. } = &mut self.report;
         let log = result.history.log();
         *plans += 1;
@@ -323,7 +323,7 @@ impl<'a> Exploration<'a> {
         }
         for warning in &result.warnings {
             if warnings.iter().filter(|known| known.kind == warning.kind).count()
-                < WARNINGS_OF_A_KIND_MAX
+                < WARNINGS_PER_KIND_MAX
             {
                 warnings.push(placed(warning));
             }
@@ -359,7 +359,7 @@ impl<'a> Exploration<'a> {
             measurements: self.measurements.clone(),
         };
         let mut stored = StoredFinding::new(test, trial::unique("finding")?, finding);
-        stored.show_run(failure, result.history, result.logs);
+        stored.set_failing_run(failure, result.history, result.logs);
         let mut written = stored.write();
         self.settings.publish(&SearchReport {
             finding: Some(stored.finding.clone()),
@@ -410,10 +410,10 @@ impl<'a> Exploration<'a> {
                 return Ok(ShrinkAttempt::Passes);
             };
             stored.finding.plan = plan.clone();
-            stored.show_run(failure, result.history, result.logs);
+            stored.set_failing_run(failure, result.history, result.logs);
             Ok(ShrinkAttempt::Fails)
         };
-        shrink(drawn, smaller, attempt).await?;
+        shrink(drawn, smaller_plans, attempt).await?;
         let finding = &mut stored.finding;
         for run in 1..=*repeats {
             progress.say(&format!("measuring the failure rate, run {run} of {repeats}"));

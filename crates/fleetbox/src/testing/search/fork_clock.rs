@@ -16,7 +16,7 @@ const GOOD_ROUND_TRIP: Duration = Duration::from_millis(50);
 const READINGS_MAX: usize = 8;
 
 /// With systemd, a time service would end the stay, and a booting member's units would start before its clock is set back.
-pub(super) fn stays_in_past(cluster: &Cluster) -> bool {
+pub(super) fn keeps_snapshot_time(cluster: &Cluster) -> bool {
     cluster.iter().all(|vm| vm.record().is_lean())
 }
 

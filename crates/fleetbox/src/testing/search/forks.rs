@@ -28,7 +28,7 @@ const JOURNAL_BYTES_MAX: u64 = 4 << 20;
 pub(super) const SERVER_OUTPUT: &str = "server output";
 
 /// The user's workload or check.
-pub(super) type SearchPart<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
+pub(super) type SearchCallback<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
 
 /// Saves the cluster for as long as `work` runs.
 pub(super) async fn with_snapshot<T>(
@@ -45,24 +45,27 @@ pub(super) async fn with_snapshot<T>(
 pub(super) struct ForkSource {
     pub start: TestStart,
     /// A cluster that is already running, for the first run.
-    pub unused: Cell<Option<Cluster>>,
+    pub already_running: Cell<Option<Cluster>>,
 }
 
 impl ForkSource {
-    pub(super) fn of(start: TestStart) -> Self {
-        Self { start, unused: Cell::default() }
+    pub(super) fn new(start: TestStart) -> Self {
+        Self { start, already_running: Cell::default() }
     }
 
-    pub(super) fn of_snapshot(snapshot: &Snapshot) -> Self {
+    pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let every = Vm::builder("fork").on(&snapshot.engine).ephemeral(true);
         let saved = snapshot.record().members.iter();
         let members =
             saved.map(|saved| every.clone().labelled(saved.record.label().clone())).collect();
-        Self::of(TestStart { every: Some(every), members, from: Some(snapshot.clone()) })
+        Self::new(TestStart { every: Some(every), members, from: Some(snapshot.clone()) })
     }
 
-    pub(super) async fn with<T>(&self, work: impl AsyncFnOnce(&Cluster) -> Result<T>) -> Result<T> {
-        let fork = match self.unused.take() {
+    pub(super) async fn with_fork<T>(
+        &self,
+        work: impl AsyncFnOnce(&Cluster) -> Result<T>,
+    ) -> Result<T> {
+        let fork = match self.already_running.take() {
             Some(fork) => fork,
             None => Cluster::take(Box::pin(self.start.fleet("search")).await?),
         };
@@ -78,7 +81,7 @@ impl ForkSource {
 }
 
 pub(super) async fn run_check(
-    check: SearchPart<'_>,
+    check: SearchCallback<'_>,
     fork: &Cluster,
     history: &History,
     timeout: Duration,

@@ -22,13 +22,13 @@ pub(crate) fn cluster_agent(data: &[u8]) {
             | ServerTrouble::CannotRun(message)
             | ServerTrouble::AgentLost(message)
             | ServerTrouble::BadClient(message),
-        ) = state.handle("db", event, &AllowedHealth::default())
+        ) = state.handle_event("db", event, &AllowedHealth::default())
         {
             assert_harmless(&message);
             assert!(message.chars().count() <= MESSAGE_CHARS_MAX);
         }
     }
     assert_harmless(&state.output);
-    assert!(state.last_words().chars().count() <= MESSAGE_CHARS_MAX);
+    assert!(state.output_tail().chars().count() <= MESSAGE_CHARS_MAX);
     fuzz_observations(&lines);
 }

@@ -51,7 +51,12 @@ impl StoredFinding {
         Self { test, name, finding, evidence: BTreeSet::new(), logs: Vec::new() }
     }
 
-    pub(super) fn show_run(&mut self, failure: RunFailure, history: History, logs: Vec<MemberLog>) {
+    pub(super) fn set_failing_run(
+        &mut self,
+        failure: RunFailure,
+        history: History,
+        logs: Vec<MemberLog>,
+    ) {
         self.finding.operations = failure
             .evidence
             .iter()
@@ -182,7 +187,7 @@ impl LatencyPlot {
             }
             let is_here = |operation: &&OperationRecord| operation.member.as_deref() == member;
             for operation in log.own_operations().iter().filter(is_here).step_by(stride) {
-                plot.point(operation, class_of(operation), 2);
+                plot.point(operation, css_class(operation), 2);
             }
             for operation in evidence.iter().map(|index| &log.operations[*index]).filter(is_here) {
                 plot.point(operation, "evidence", 7);
@@ -279,7 +284,7 @@ impl LatencyPlot {
     }
 }
 
-fn class_of(operation: &OperationRecord) -> &'static str {
+fn css_class(operation: &OperationRecord) -> &'static str {
     match operation.outcome {
         OperationOutcome::Ok if operation.function == READ => "read",
         OperationOutcome::Ok => "passed",

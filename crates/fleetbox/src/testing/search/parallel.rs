@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use super::report::{Anomaly, SearchWarningKind};
 
 /// An overloaded host can cause these. It cannot make a system lose data or crash.
-pub(super) const SLOW_ANOMALIES: [Anomaly; 3] =
+pub(super) const OVERLOAD_ANOMALIES: [Anomaly; 3] =
     [Anomaly::NoRecovery, Anomaly::Unavailable, Anomaly::Diverged];
-pub(super) const SLOW_DOUBTS: [SearchWarningKind; 7] = [
+pub(super) const OVERLOAD_WARNINGS: [SearchWarningKind; 7] = [
     SearchWarningKind::FewOperations,
     SearchWarningKind::LateFault,
     SearchWarningKind::FaultNotApplied,
@@ -19,7 +19,7 @@ pub(super) const SLOW_DOUBTS: [SearchWarningKind; 7] = [
 
 /// The host of each job. The hosts take turns, each until it has as many jobs as its capacity. More `jobs` than that are
 /// shared out in the same proportion.
-pub(super) fn hosts_of_jobs(capacities: &[usize], jobs: Option<usize>) -> Vec<usize> {
+pub(super) fn assign_jobs_to_hosts(capacities: &[usize], jobs: Option<usize>) -> Vec<usize> {
     let mut hosts = Vec::new();
     for round in 0..capacities.iter().copied().max().unwrap_or(0) {
         hosts.extend((0..capacities.len()).filter(|host| round < capacities[*host]));
@@ -95,9 +95,9 @@ mod tests {
 
     #[test]
     fn a_larger_host_gets_more_jobs() {
-        assert_eq!(hosts_of_jobs(&[1, 3], None), [0, 1, 1, 1]);
-        assert_eq!(hosts_of_jobs(&[3, 1], Some(2)), [0, 1]);
-        assert_eq!(hosts_of_jobs(&[1, 2], Some(5)), [0, 1, 1, 0, 1]);
+        assert_eq!(assign_jobs_to_hosts(&[1, 3], None), [0, 1, 1, 1]);
+        assert_eq!(assign_jobs_to_hosts(&[3, 1], Some(2)), [0, 1]);
+        assert_eq!(assign_jobs_to_hosts(&[1, 2], Some(5)), [0, 1, 1, 0, 1]);
     }
 
     #[test]

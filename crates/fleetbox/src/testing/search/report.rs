@@ -252,13 +252,13 @@ impl RunFailure {
         Self { kind, message, evidence: BTreeSet::new() }
     }
 
-    pub(super) fn shown_by(self, operations: impl IntoIterator<Item = usize>) -> Self {
+    pub(super) fn with_evidence(self, operations: impl IntoIterator<Item = usize>) -> Self {
         Self { evidence: operations.into_iter().collect(), ..self }
     }
 
     pub(super) fn never_written(value: impl fmt::Display, read: usize) -> Self {
         Self::new(Anomaly::Unexpected, format!("a read returned {value}, which was never written"))
-            .shown_by([read])
+            .with_evidence([read])
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn start_error(why: &str) -> Error {
 
 /// What the start command leaves running in a member.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(super) enum ServerShape {
+pub(super) enum ServerKind {
     #[default]
     Unknown,
     Nothing,
@@ -42,7 +42,7 @@ pub(super) enum ServerShape {
 /// What the run without faults has learned about a server.
 #[derive(Clone, Default)]
 pub(super) struct ServerProfile {
-    pub shape: ServerShape,
+    pub kind: ServerKind,
     /// Only `guest/cluster/family.py` looks into these.
     pub programs: Vec<Value>,
 }
@@ -78,7 +78,7 @@ impl ServerState {
         }
     }
 
-    pub(super) fn handle(
+    pub(super) fn handle_event(
         &mut self,
         label: &str,
         event: MemberEvent,
@@ -94,10 +94,9 @@ impl ServerState {
                 self.add_output(&harmless(tail(&text, OUTPUT_BYTES_KEPT).as_bytes()));
             }
             MemberEvent::Units(units) => {
-                self.profile.shape =
-                    ServerShape::Units(units.into_iter().take(UNITS_MAX).collect());
+                self.profile.kind = ServerKind::Units(units.into_iter().take(UNITS_MAX).collect());
             }
-            MemberEvent::Exited(exit) => return self.explain(label, &exit, allowed),
+            MemberEvent::Exited(exit) => return self.classify_exit(label, &exit, allowed),
             MemberEvent::Broken(why) => {
                 let why = harmless(why.as_bytes());
                 return Some(ServerTrouble::AgentLost(format!(
@@ -108,16 +107,15 @@ impl ServerState {
         None
     }
 
-    fn explain(
+    fn classify_exit(
         &mut self,
         label: &str,
         exit: &ServerExit,
         allowed: &AllowedHealth,
     ) -> Option<ServerTrouble> {
-        let has_no_server =
-            matches!(self.profile.shape, ServerShape::Unknown | ServerShape::Nothing);
+        let has_no_server = matches!(self.profile.kind, ServerKind::Unknown | ServerKind::Nothing);
         if exit.code == Some(0) && exit.cause == ExitCause::Crash && has_no_server {
-            self.profile.shape = ServerShape::Nothing;
+            self.profile.kind = ServerKind::Nothing;
             return None;
         }
         let how = match exit.code {
@@ -142,7 +140,7 @@ impl ServerState {
                 "the test allows that"
             }
             ExitCause::OneOfWorkers => {
-                self.note(&format!("a worker of {what}"));
+                self.add_note(&format!("a worker of {what}"));
                 self.log_exit(RunEvent::NotTested(format!("why a worker of {what}")));
                 return None;
             }
@@ -152,12 +150,12 @@ impl ServerState {
                 "that is no error"
             }
             ExitCause::Orderly => {
-                self.note(&what);
+                self.add_note(&what);
                 self.log_exit(RunEvent::UnexplainedExit(what));
                 return None;
             }
             ExitCause::Crash | ExitCause::Worker => {
-                self.note(&what);
+                self.add_note(&what);
                 let is_fatal_signal = |code| code > 128 && !STOP_REQUEST_CODES.contains(&code);
                 let has_crashed = exit.code.is_some_and(is_fatal_signal);
                 return Some(if has_crashed {
@@ -168,33 +166,35 @@ impl ServerState {
             }
         };
         self.log_exit(RunEvent::ExplainedExit);
-        self.note(&format!("{what}; {explanation}"));
+        self.add_note(&format!("{what}; {explanation}"));
         None
     }
 
     fn log_exit(&mut self, event: RunEvent) {
         self.exits_logged += 1;
         if self.exits_logged <= EVENTS_LOGGED_MAX {
-            self.history.note(event);
+            self.history.log_event(event);
         }
     }
 
     pub(super) fn log_trouble(&mut self, label: &str, trouble: ServerTrouble) {
         self.troubles_logged += 1;
         if self.troubles_logged <= EVENTS_LOGGED_MAX {
-            self.history.note(RunEvent::Trouble { member: label.to_owned(), trouble });
+            self.history.log_event(RunEvent::Trouble { member: label.to_owned(), trouble });
         }
     }
 
-    pub(super) fn log_last_words(&self, label: &str) {
+    pub(super) fn log_output_tail(&self, label: &str) {
         if self.troubles_logged > 0 {
-            self.history
-                .note(RunEvent::LastWords { member: label.to_owned(), text: self.last_words() });
+            self.history.log_event(RunEvent::LastWords {
+                member: label.to_owned(),
+                text: self.output_tail(),
+            });
         }
     }
 
     /// Adds a line of fleetbox's own to the output.
-    pub(super) fn note(&mut self, what: &str) {
+    pub(super) fn add_note(&mut self, what: &str) {
         let line_break = if self.is_at_line_start() { "" } else { "\n" };
         self.add_output(&format!("{line_break}[fleetbox: {what}]\n"));
     }
@@ -216,7 +216,7 @@ impl ServerState {
     }
 
     /// Continues a sentence about the server.
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn output_tail(&self) -> String {
         match tail(&self.output, OUTPUT_BYTES_IN_MESSAGE).trim_end() {
             "" => String::new(),
             words => format!("; its output ends with:\n{words}"),

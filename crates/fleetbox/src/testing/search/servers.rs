@@ -8,9 +8,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::agent::{MemberAgent, MemberEvent, MemberRequest, ServerCall, ServerSettings};
-use super::fork_clock::{ForkClock, stays_in_past};
+use super::fork_clock::{ForkClock, keeps_snapshot_time};
 use super::history::{History, ServerTrouble};
-use super::server_state::{ServerProfile, ServerShape, ServerState};
+use super::server_state::{ServerKind, ServerProfile, ServerState};
 use crate::api::cluster::{Cluster, PlanServers, ServerAction};
 use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
@@ -22,7 +22,7 @@ use crate::guest;
 use crate::ssh::channel::answer_within;
 
 const AGENT_TIMEOUT: Duration = Duration::from_mins(2);
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 const START_POLL: Duration = Duration::from_millis(100);
 
 /// How the servers of a run are started and judged.
@@ -52,7 +52,7 @@ pub(super) struct ServerMember {
 pub(super) struct Servers {
     pub members: Vec<ServerMember>,
     /// The other VMs. Their agents only observe the faults.
-    bystanders: Vec<ServerMember>,
+    non_members: Vec<ServerMember>,
     /// In the order of [`Servers::all`].
     addresses: Vec<String>,
     rules: Arc<ServerRules>,
@@ -75,29 +75,29 @@ impl ServerMember {
     }
 
     /// Returns when the member has booted again. Its old agent may never answer.
-    pub(super) async fn until_new_agent(&self) {
+    pub(super) async fn wait_for_new_agent(&self) {
         drop(self.agent.subscribe().changed().await);
     }
 
     /// Returns as soon as the server's programs run, which may be long before they have recovered.
-    pub(super) async fn until_started(&self) {
+    pub(super) async fn wait_until_started(&self) {
         let Some(agent) = self.agent() else { return };
         while let Ok(false) = agent.call(MemberRequest::HasStarted).await {
             tokio::time::sleep(START_POLL).await;
         }
     }
 
-    pub(super) async fn awaits_container(&self) -> bool {
+    pub(super) async fn is_container_starting(&self) -> bool {
         let Some(agent) = self.agent() else { return false };
-        matches!(self.shape(), ServerShape::Units(_))
+        matches!(self.kind(), ServerKind::Units(_))
             && agent.call(MemberRequest::AwaitsContainer).await.unwrap_or(false)
     }
 
     /// Only reliable once the cluster has worked for a while.
-    pub(super) fn shape(&self) -> ServerShape {
-        match &self.state().profile.shape {
-            ServerShape::Unknown => ServerShape::Processes,
-            shape => shape.clone(),
+    pub(super) fn kind(&self) -> ServerKind {
+        match &self.state().profile.kind {
+            ServerKind::Unknown => ServerKind::Processes,
+            kind => kind.clone(),
         }
     }
 
@@ -105,7 +105,7 @@ impl ServerMember {
         self.state().is_damaged
     }
 
-    fn no_server(&self) -> Error {
+    fn no_server_error(&self) -> Error {
         Error::new(ErrorKind::NotRunning, format!("no server runs on {}", self.label))
     }
 }
@@ -123,7 +123,7 @@ impl Servers {
                 state: Arc::new(Mutex::new(ServerState::new(profile, history.clone()))),
             });
         }
-        let bystanders = members.split_off(vms.len());
+        let non_members = members.split_off(vms.len());
 
         let address = |vm: &Vm| vm.address().to_string();
         let addresses: Vec<_> = vms.iter().chain(&others).map(address).collect();
@@ -136,7 +136,7 @@ impl Servers {
         variables.insert(env::GUEST_ADDRESSES.to_owned(), addresses[..vms.len()].join(" "));
         Self {
             members,
-            bystanders,
+            non_members,
             addresses,
             rules: Arc::new(rules),
             variables,
@@ -147,7 +147,7 @@ impl Servers {
 
     /// The members, and then the other VMs.
     pub(super) fn all(&self) -> impl Iterator<Item = &ServerMember> {
-        self.members.iter().chain(&self.bystanders)
+        self.members.iter().chain(&self.non_members)
     }
 
     /// Makes a command known to `client.sh`.
@@ -159,25 +159,26 @@ impl Servers {
         *self.has_trouble.borrow()
     }
 
-    pub(super) fn log_last_words(&self) {
-        self.all().for_each(|member| member.state().log_last_words(&member.label));
+    pub(super) fn log_output_tail(&self) {
+        self.all().for_each(|member| member.state().log_output_tail(&member.label));
     }
 
-    pub(super) async fn until_trouble(&self) {
+    pub(super) async fn wait_for_trouble(&self) {
         drop(self.has_trouble.subscribe().wait_for(|has_trouble| *has_trouble).await);
     }
 
     /// Makes the call in each member that is on. The health check reports a guest that does not answer.
     pub(super) async fn call_all(&self, action: ServerCall) {
         let agents = self.members.iter().filter_map(ServerMember::agent);
-        let called =
-            join_all(agents.map(async |agent| agent.ask(MemberRequest::ToServer { action }).await));
-        drop(tokio::time::timeout(FLUSH_TIMEOUT, called).await);
+        let called = join_all(
+            agents.map(async |agent| agent.request(MemberRequest::ToServer { action }).await),
+        );
+        drop(tokio::time::timeout(CALL_ALL_TIMEOUT, called).await);
     }
 
     /// Has each member report the programs that its server has lost. Without an answer, that is unknown.
-    pub(super) async fn require_whole(&self) {
-        let ask = async |member: &ServerMember| {
+    pub(super) async fn check_programs_running(&self) {
+        let request = async |member: &ServerMember| {
             let Some(agent) = member.agent() else { return };
             let request = MemberRequest::ToServer { action: ServerCall::RequireWhole };
             if let Err(error) = answer_within(AGENT_TIMEOUT, agent.call::<()>(request)).await {
@@ -186,14 +187,14 @@ impl Servers {
                 self.has_trouble.send_replace(true);
             }
         };
-        join_all(self.members.iter().map(ask)).await;
+        join_all(self.members.iter().map(request)).await;
     }
 
     pub(super) async fn profiles(&self) -> Result<Vec<ServerProfile>> {
         let profile = async |member: &ServerMember| {
-            let agent = member.agent().ok_or_else(|| member.no_server())?;
+            let agent = member.agent().ok_or_else(|| member.no_server_error())?;
             Ok(ServerProfile {
-                shape: member.shape(),
+                kind: member.kind(),
                 programs: agent.call(MemberRequest::ListPrograms).await?,
             })
         };
@@ -211,7 +212,7 @@ impl Servers {
     /// Prepares the agents for a snapshot.
     pub(super) async fn park(&self) -> Result<Vec<ParkedServer>> {
         let park = async |member: &ServerMember| {
-            let agent = member.agent().ok_or_else(|| member.no_server())?;
+            let agent = member.agent().ok_or_else(|| member.no_server_error())?;
             let machine_id = agent.call(MemberRequest::Park).await?;
             Ok(ParkedServer { machine_id, output: member.state().output.clone() })
         };
@@ -227,7 +228,7 @@ impl Servers {
         };
         answer_within(AGENT_TIMEOUT, try_join_all(self.all().enumerate().map(resume))).await?;
         let agents: Vec<_> = self.all().filter_map(ServerMember::agent).collect();
-        if stays_in_past(fork)
+        if keeps_snapshot_time(fork)
             && let Some(clock) = answer_within(AGENT_TIMEOUT, ForkClock::align(&agents)).await?
         {
             self.clock.get_or_init(|| clock);
@@ -252,7 +253,7 @@ impl Servers {
             let is_expected =
                 state.power_cuts != power_cuts && matches!(event, MemberEvent::Broken(_));
             if let Some(trouble) =
-                state.handle(&label, event, &rules.allowed_health).filter(|_| !is_expected)
+                state.handle_event(&label, event, &rules.allowed_health).filter(|_| !is_expected)
             {
                 state.log_trouble(&label, trouble);
                 has_trouble.send_replace(true);
@@ -262,7 +263,7 @@ impl Servers {
         if let Some(clock) = self.clock.get() {
             clock.apply_to(&agent).await?;
         }
-        member.state().note(if is_parked { "forked" } else { "started" });
+        member.state().add_note(if is_parked { "forked" } else { "started" });
         agent.call::<()>(self.configuration(member, place, vm, is_parked)).await?;
         member.state().is_on = true;
         member.agent.send_replace(Some(Arc::new(agent)));
@@ -285,7 +286,7 @@ impl Servers {
         let state = member.state();
         let server = (place < self.members.len()).then(|| ServerSettings {
             start: self.rules.start.clone(),
-            units: if let ServerShape::Units(units) = &state.profile.shape {
+            units: if let ServerKind::Units(units) = &state.profile.kind {
                 units.clone()
             } else {
                 Vec::new()
@@ -315,7 +316,7 @@ impl Servers {
         }
     }
 
-    async fn carry_out(&self, vm: &Vm, action: ServerAction) -> Result<()> {
+    async fn apply_action(&self, vm: &Vm, action: ServerAction) -> Result<()> {
         let found = self.all().enumerate().find(|(_, member)| *member.label == *vm.label());
         // A workload has added this VM.
         let Some((place, member)) = found else { return Ok(()) };
@@ -330,14 +331,15 @@ impl Servers {
                 let mut state = member.state();
                 state.power_cuts += 1;
                 state.is_on = false;
-                state.note("power cut");
+                state.add_note("power cut");
                 return Ok(());
             }
         };
-        let has_server = place < self.members.len() && member.shape() != ServerShape::Nothing;
-        let agent = member.agent().filter(|_| has_server).ok_or_else(|| member.no_server())?;
+        let has_server = place < self.members.len() && member.kind() != ServerKind::Nothing;
+        let agent =
+            member.agent().filter(|_| has_server).ok_or_else(|| member.no_server_error())?;
         agent.call::<()>(MemberRequest::ToServer { action }).await?;
-        member.state().note(note);
+        member.state().add_note(note);
         Ok(())
     }
 }
@@ -345,7 +347,9 @@ impl Servers {
 impl PlanServers for Servers {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            answer_within(AGENT_TIMEOUT, self.carry_out(&vm, action)).await.map_err(|e| vm.mine(e))
+            answer_within(AGENT_TIMEOUT, self.apply_action(&vm, action))
+                .await
+                .map_err(|e| vm.mine(e))
         })
     }
 }

@@ -9,7 +9,7 @@ use crate::testing::shrink::without_runs;
 const TIME_MIN: Duration = Duration::from_millis(500);
 
 /// First those with fewer steps, then with simpler cuts, then with fewer members, then with shorter times.
-pub(super) fn smaller(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + '_> {
+pub(super) fn smaller_plans(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + '_> {
     let steps = plan.steps();
     let changed = move |change: fn(&PlanStep) -> Vec<PlanStep>| {
         (0..steps.len()).flat_map(move |at| {
@@ -19,14 +19,14 @@ pub(super) fn smaller(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + 
         })
     };
     let all = without_runs(steps.to_vec())
-        .chain(changed(simpler))
-        .chain(changed(narrower))
-        .chain(changed(shorter));
+        .chain(changed(with_simpler_cut))
+        .chain(changed(with_fewer_members))
+        .chain(changed(with_shorter_times));
     Box::new(all.filter(|steps| !steps.is_empty()).filter_map(|steps| FaultPlan::of(steps).ok()))
 }
 
 /// An aimed cut without torn writes, or at an earlier flush.
-fn simpler(step: &PlanStep) -> Vec<PlanStep> {
+fn with_simpler_cut(step: &PlanStep) -> Vec<PlanStep> {
     let mut untorn = step.clone();
     if let PlannedFault::CutAtFlush { torn, .. } | PlannedFault::CutAfterAck { torn, .. } =
         &mut untorn.fault
@@ -40,7 +40,7 @@ fn simpler(step: &PlanStep) -> Vec<PlanStep> {
     [untorn, earlier].into_iter().filter(|changed| changed != step).collect()
 }
 
-fn narrower(step: &PlanStep) -> Vec<PlanStep> {
+fn with_fewer_members(step: &PlanStep) -> Vec<PlanStep> {
     let without = |member: &str| {
         let mut step = step.clone();
         match &mut step.fault {
@@ -58,7 +58,7 @@ fn narrower(step: &PlanStep) -> Vec<PlanStep> {
     step.fault.members().into_iter().filter_map(without).collect()
 }
 
-fn shorter(step: &PlanStep) -> Vec<PlanStep> {
+fn with_shorter_times(step: &PlanStep) -> Vec<PlanStep> {
     let half = |time: Duration| {
         (time >= TIME_MIN).then(|| Duration::from_millis(time.as_millis() as u64 / 2))
     };
@@ -87,7 +87,7 @@ mod tests {
     fn an_aimed_cut_shrinks_but_keeps_its_anchor() {
         let mut plan: FaultPlan =
             "0s +0.1s cut-at-flush a b --nth 7 --from-kib 16 --torn 3".parse().unwrap();
-        while let Some(next) = { smaller(&plan).next() } {
+        while let Some(next) = { smaller_plans(&plan).next() } {
             plan = next;
         }
         assert_eq!(plan, "0s +0.1s cut-at-flush b --nth 1 --from-kib 16".parse().unwrap());
@@ -101,7 +101,8 @@ mod tests {
             step.length.as_secs() >= 3
                 && ["a", "c"].iter().all(|vm| step.fault.members().contains(vm))
         };
-        while let Some(next) = { smaller(&plan).find(|plan| plan.steps().iter().any(harms)) } {
+        while let Some(next) = { smaller_plans(&plan).find(|plan| plan.steps().iter().any(harms)) }
+        {
             plan = next;
         }
         assert_eq!(plan.to_string(), "# fleetbox fault plan\n0.000s +4.000s blackout a c\n");

@@ -6,9 +6,9 @@ use super::report::{Anomaly, FailingPlan, SearchCoverage, SearchReport};
 use crate::base::untrusted::secrets;
 use crate::ssh::shell_word;
 
-const STORY_LINES_MAX: usize = 30;
+const TIMELINE_LINES_MAX: usize = 30;
 /// A test with fewer successful operations is called thin.
-const OPERATIONS_EXPECTED: usize = 1000;
+const THIN_EVIDENCE_OPERATIONS: usize = 1000;
 
 impl SearchReport {
     /// Returns the full report: the outcome, the finding, what was covered, and the warnings.
@@ -51,11 +51,11 @@ impl FailingPlan {
         lines.extend(
             option.map(|option| format!("  hint: if your system permits this, use {option}")),
         );
-        let story = self.history.log().story();
-        if !story.is_empty() {
+        let timeline = self.history.log().timeline();
+        if !timeline.is_empty() {
             lines.push("what happened, on the same clock:".to_owned());
-            lines.extend(story.iter().take(STORY_LINES_MAX).map(|line| format!("  {line}")));
-            lines.extend((story.len() > STORY_LINES_MAX).then(|| "  ...".to_owned()));
+            lines.extend(timeline.iter().take(TIMELINE_LINES_MAX).map(|line| format!("  {line}")));
+            lines.extend((timeline.len() > TIMELINE_LINES_MAX).then(|| "  ...".to_owned()));
         }
         if self.repeats > 0 {
             lines.push(format!(
@@ -126,7 +126,7 @@ impl SearchCoverage {
             "not tested: full disks and failed disk writes, which `crash test` can inject"
                 .to_owned(),
         );
-        if *ok < OPERATIONS_EXPECTED {
+        if *ok < THIN_EVIDENCE_OPERATIONS {
             lines.push(format!("not tested: rare races, as {ok} operations are thin evidence; use --client or more plans"));
         }
         lines.extend(self.not_tested.iter().map(|what| format!("not tested: {what}")));

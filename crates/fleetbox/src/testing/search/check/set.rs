@@ -21,10 +21,10 @@ pub(in crate::testing::search) struct SetRules {
 
 /// The numbers are indexes of operations.
 #[derive(Clone, Copy)]
-struct ValueTrace {
+struct ValueHistory {
     write: usize,
     /// The first operation that made the value certain.
-    witness: Option<usize>,
+    confirmed_by: Option<usize>,
     latest_read: Option<usize>,
 }
 
@@ -38,7 +38,7 @@ struct SetCheck<'a> {
     operations: &'a [OperationRecord],
     rules: SetRules,
     /// By value. Clients count up from a small number, so there are no large gaps.
-    traces: Vec<Option<ValueTrace>>,
+    traces: Vec<Option<ValueHistory>>,
 }
 
 /// What one round of final reads shows.
@@ -52,7 +52,7 @@ pub(in crate::testing::search) enum SetState {
     Unsettled,
 }
 
-pub(in crate::testing::search) fn state_after(
+pub(in crate::testing::search) fn classify_round(
     log: &HistoryLog,
     round: Range<usize>,
     rules: SetRules,
@@ -108,9 +108,9 @@ impl SetCheck<'_> {
         let write = &self.operations[index];
         let value = write.argument.as_u64().unwrap_or_default() as usize;
         self.traces.resize(self.traces.len().max(value + 1), None);
-        self.traces[value] = Some(ValueTrace {
+        self.traces[value] = Some(ValueHistory {
             write: index,
-            witness: write.is_ok().then_some(index),
+            confirmed_by: write.is_ok().then_some(index),
             latest_read: None,
         });
     }
@@ -124,7 +124,7 @@ impl SetCheck<'_> {
             let write = &self.operations[trace.write];
             let failure = |kind, what: &str| {
                 Err(RunFailure::new(kind, format!("a read returned {value} {what}"))
-                    .shown_by([trace.write, index]))
+                    .with_evidence([trace.write, index]))
             };
             if write.outcome == OperationOutcome::Failed {
                 return failure(Anomaly::Unexpected, "although its write had definitely failed");
@@ -136,25 +136,25 @@ impl SetCheck<'_> {
             trace.latest_read = Some(index);
             // A system that allows stale reads makes no promise about what one replica happens to show.
             let is_first =
-                trace.witness.is_none_or(|witness| end < self.operations[witness].end_index());
+                trace.confirmed_by.is_none_or(|witness| end < self.operations[witness].end_index());
             if is_first && !self.rules.allows_stale {
-                trace.witness = Some(index);
+                trace.confirmed_by = Some(index);
             }
         }
         Ok(())
     }
 
     /// The event that made the value certain.
-    fn certain_since(&self, value: usize) -> Option<usize> {
-        Some(self.operations[self.traces[value]?.witness?].end_index())
+    fn known_since(&self, value: usize) -> Option<usize> {
+        Some(self.operations[self.traces[value]?.confirmed_by?].end_index())
     }
 
     fn must_return(&self, read: SetRead<'_>, value: usize) -> bool {
-        self.certain_since(value)
+        self.known_since(value)
             .is_some_and(|event| event < self.operations[read.index].invoked.index)
     }
 
-    fn missing(&self, read: SetRead<'_>) -> BTreeSet<usize> {
+    fn missing_values(&self, read: SetRead<'_>) -> BTreeSet<usize> {
         let mut is_present = vec![false; self.traces.len()];
         for value in read.values {
             is_present[*value as usize] = true;
@@ -166,8 +166,9 @@ impl SetCheck<'_> {
 
     fn find_lost(&self, final_reads: &[SetRead<'_>]) -> Result<(), RunFailure> {
         for read in final_reads {
-            let lost = self.missing(*read);
-            let Some(mut failure) = self.lack(&lost, *read, Anomaly::Lost, "the final read lacks")
+            let lost = self.missing_values(*read);
+            let Some(mut failure) =
+                self.missing_values_failure(&lost, *read, Anomaly::Lost, "the final read lacks")
             else {
                 continue;
             };
@@ -190,7 +191,7 @@ impl SetCheck<'_> {
                 let write = self.traces[**value as usize].map(|trace| trace.write);
                 let message = format!("the members still disagree on whether {value} was written");
                 return Err(RunFailure::new(Anomaly::Diverged, message)
-                    .shown_by(write.into_iter().chain([one.index, next.index])));
+                    .with_evidence(write.into_iter().chain([one.index, next.index])));
             }
         }
         Ok(())
@@ -199,7 +200,7 @@ impl SetCheck<'_> {
     fn find_stale(&self, reads: &[SetRead<'_>], events: usize) -> Result<(), RunFailure> {
         // Comparing counts avoids a pass over all values for each read.
         let mut certain_after = vec![0_usize; events];
-        for event in (0..self.traces.len()).filter_map(|value| self.certain_since(value)) {
+        for event in (0..self.traces.len()).filter_map(|value| self.known_since(value)) {
             certain_after[event] += 1;
         }
         for event in 1..events {
@@ -214,8 +215,12 @@ impl SetCheck<'_> {
                 counted_by[value] = read.index;
             }
             if returned < certain_after[self.operations[read.index].invoked.index] {
-                let failure =
-                    self.lack(&self.missing(*read), *read, Anomaly::Stale, "a read lacks");
+                let failure = self.missing_values_failure(
+                    &self.missing_values(*read),
+                    *read,
+                    Anomaly::Stale,
+                    "a read lacks",
+                );
                 return failure.map_or(Ok(()), Err);
             }
         }
@@ -223,7 +228,7 @@ impl SetCheck<'_> {
     }
 
     /// The failure of a read that lacks these certain values, unless there are none.
-    fn lack(
+    fn missing_values_failure(
         &self,
         values: &BTreeSet<usize>,
         read: SetRead<'_>,
@@ -244,14 +249,14 @@ impl SetCheck<'_> {
         );
         let write = &self.operations[example.write];
         if !write.is_ok() {
-            let witness = &self.operations[example.witness?];
+            let witness = &self.operations[example.confirmed_by?];
             message = format!(
                 "{message}\n{} was never acknowledged, but this read returned it: {witness}",
                 write.argument
             );
         }
-        let evidence = [example.write, read.index].into_iter().chain(example.witness);
-        Some(RunFailure::new(kind, message).shown_by(evidence))
+        let evidence = [example.write, read.index].into_iter().chain(example.confirmed_by);
+        Some(RunFailure::new(kind, message).with_evidence(evidence))
     }
 }
 
@@ -314,7 +319,7 @@ mod tests {
             ("+1 +2 | r1 r1", SetState::Wrong),
         ] {
             let (history, final_round) = run(script);
-            assert_eq!(state_after(&history.log(), final_round, STRICT), expected, "{script}");
+            assert_eq!(classify_round(&history.log(), final_round, STRICT), expected, "{script}");
         }
     }
 

@@ -194,7 +194,7 @@ impl FaultSearch {
         let runs = SearchRuns {
             search: &self,
             allowed: AllowedHealth::new(&self.settings.allowed)?,
-            forks: ForkSource::of_snapshot(snapshot),
+            forks: ForkSource::from_snapshot(snapshot),
             labels: snapshot
                 .record()
                 .members
@@ -206,6 +206,6 @@ impl FaultSearch {
             },
             check: &|cluster, history| Box::pin(async move { check(&cluster, &history).await }),
         };
-        Box::pin(runs.all()).await
+        Box::pin(runs.run_all()).await
     }
 }

@@ -11,7 +11,7 @@ use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, Result};
 use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
 use crate::testing::search::forks::{
-    ForkSource, SearchPart, guest_health, kernel_report_warning, member_logs, run_check,
+    ForkSource, SearchCallback, guest_health, kernel_report_warning, member_logs, run_check,
     unhealthy_guest_warning,
 };
 use crate::testing::search::history::{History, OperationOutcome, OperationRecord, ServerTrouble};
@@ -33,12 +33,12 @@ pub(super) struct SearchRuns<'a> {
     pub allowed: AllowedHealth,
     pub forks: ForkSource,
     pub labels: Vec<String>,
-    pub workload: SearchPart<'a>,
-    pub check: SearchPart<'a>,
+    pub workload: SearchCallback<'a>,
+    pub check: SearchCallback<'a>,
 }
 
 impl SearchRuns<'_> {
-    pub(super) async fn all(&self) -> Result<SearchReport> {
+    pub(super) async fn run_all(&self) -> Result<SearchReport> {
         let began = Instant::now();
         let FaultSearch { plans, settings, .. } = self.search;
         let drawn = (0..settings.plans_max as u64).map(|number| plans.nth(number, &self.labels));
@@ -52,13 +52,15 @@ impl SearchRuns<'_> {
             })??;
         let mut report = SearchReport::new(settings.is_strict);
         settings.progress.say("running once without faults");
-        report
-            .warnings
-            .extend(self.forks.with(async |fork| self.baseline(fork, first.span()).await).await?);
+        report.warnings.extend(
+            self.forks.with_fork(async |fork| self.baseline(fork, first.span()).await).await?,
+        );
 
         let run = async |plan: FaultPlan| {
             plan.refuse_fault_test_steps()?;
-            self.forks.with(async |fork| self.judge(fork, &plan, Duration::ZERO).await).await
+            self.forks
+                .with_fork(async |fork| self.run_plan(fork, &plan, Duration::ZERO).await)
+                .await
         };
         let mut named = drawn.zip(1..).map(|(plan, number)| {
             plan.map(|plan| NamedPlan::random(number, plan.seed().unwrap_or_default(), plan))
@@ -69,7 +71,7 @@ impl SearchRuns<'_> {
     }
 
     async fn baseline(&self, fork: &Cluster, length: Duration) -> Result<Option<SearchWarning>> {
-        let result = self.judge(fork, &FaultPlan::of([])?, length).await?;
+        let result = self.run_plan(fork, &FaultPlan::of([])?, length).await?;
         if let Some(failure) = result.failure {
             let hint = "make sure that the workload and the check pass on a healthy cluster";
             return Err(
@@ -99,7 +101,12 @@ impl SearchRuns<'_> {
     }
 
     /// Runs the plan, and lets the workload go on for the `calm` time after it.
-    async fn judge(&self, fork: &Cluster, plan: &FaultPlan, calm: Duration) -> Result<RunResult> {
+    async fn run_plan(
+        &self,
+        fork: &Cluster,
+        plan: &FaultPlan,
+        calm: Duration,
+    ) -> Result<RunResult> {
         if let Some(line) = &self.search.ready {
             let ready =
                 fork.iter().map(async |vm| vm.shell(line).timeout(self.search.timeout).run().await);
@@ -109,7 +116,7 @@ impl SearchRuns<'_> {
         }
         let vms = fork.vms();
         let ports = join_all(vms.iter().map(listening_ports)).await;
-        let mut result = RunResult::of(History::new());
+        let mut result = RunResult::new(History::new());
         let servers = self.search.start.clone().map(|start| {
             let rules = ServerRules {
                 start,
@@ -126,7 +133,7 @@ impl SearchRuns<'_> {
             result.failure =
                 run_check(self.check, fork, &result.history, self.search.timeout).await?;
         }
-        servers.iter().for_each(Servers::log_last_words);
+        servers.iter().for_each(Servers::log_output_tail);
         let trouble = result.history.log().troubles().next();
         match trouble {
             Some(ServerTrouble::Crashed(why) | ServerTrouble::Exited(why)) => {
@@ -151,11 +158,11 @@ impl SearchRuns<'_> {
             result.logs = member_logs(fork, servers.as_ref()).await;
             return Ok(result);
         }
-        result.warnings.extend(doubt_progress(&result.history));
+        result.warnings.extend(progress_warnings(&result.history));
         for (vm, before) in vms.iter().zip(ports) {
             // A restarted member has a new handle, and the workload may have removed one.
             if let (Ok(vm), Some(before)) = (fork.vm(vm.label()), before) {
-                result.warnings.extend(doubt_ports(&vm, &before).await);
+                result.warnings.extend(closed_port_warning(&vm, &before).await);
             }
         }
         Ok(result)
@@ -209,7 +216,7 @@ impl SearchRuns<'_> {
     }
 }
 
-fn doubt_progress(history: &History) -> Vec<SearchWarning> {
+fn progress_warnings(history: &History) -> Vec<SearchWarning> {
     let log = history.log();
     let acknowledged = log.count(OperationOutcome::Ok);
     let mut warnings = Vec::new();
@@ -231,7 +238,7 @@ fn doubt_progress(history: &History) -> Vec<SearchWarning> {
 }
 
 /// A search does not know the user's servers, but a port that has closed gives a dead one away.
-async fn doubt_ports(vm: &Vm, before: &BTreeSet<u16>) -> Option<SearchWarning> {
+async fn closed_port_warning(vm: &Vm, before: &BTreeSet<u16>) -> Option<SearchWarning> {
     let port = *before.difference(&listening_ports(vm).await?).next()?;
     Some(SearchWarning::new(
         SearchWarningKind::NoServer,

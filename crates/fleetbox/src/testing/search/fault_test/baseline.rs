@@ -17,30 +17,30 @@ use crate::control::message::Outage;
 use crate::ssh::channel::answer_within;
 use crate::testing::search::agent::ServerCall;
 use crate::testing::search::explore::RunResult;
-use crate::testing::search::forks::SearchPart;
+use crate::testing::search::forks::SearchCallback;
 use crate::testing::search::report::{SearchReport, SearchWarning, SearchWarningKind};
-use crate::testing::search::server_state::{ServerProfile, ServerShape, client_error};
+use crate::testing::search::server_state::{ServerKind, ServerProfile, client_error};
 
 /// How long the clients work without faults.
 const LOAD_TIME: Duration = Duration::from_secs(3);
 const OPERATION_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-const ALONE_TIME: Duration = Duration::from_secs(1);
-const PAUSE_MEASURED: Duration = Duration::from_secs(2);
+const ISOLATED_WRITE_TIME: Duration = Duration::from_secs(1);
+const TRIAL_PAUSE: Duration = Duration::from_secs(2);
 const CLOCK_TIMEOUT: Duration = Duration::from_mins(1);
 /// How often an operation is tried without load before it counts as refused.
-const ATTEMPTS: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 
 pub(super) struct BaselineResult {
     pub without_faults: RunResult,
     /// Of the measurements that follow, which isolate the leader.
-    pub of_failover: Option<RunResult>,
+    pub failover_run: Option<RunResult>,
 }
 
 impl FaultTest {
     pub(super) async fn baseline(
         &self,
         site: &TestSite<'_>,
-        check: SearchPart<'_>,
+        check: SearchCallback<'_>,
         profile: &mut SystemProfile,
         report: &mut SearchReport,
     ) -> Result<BaselineResult> {
@@ -48,15 +48,15 @@ impl FaultTest {
         profile.all_answer_reads = self.requires_all_reads;
         let no_faults = FaultPlan::of([])?;
         let assumed = profile.clone();
-        let mut of_failover = None;
-        let first = site.forks.with(async |fork| {
+        let mut failover_run = None;
+        let first = site.forks.with_fork(async |fork| {
             let run = TestRun::new(self, fork, &assumed, &no_faults, None)?;
             let mut result = self.run_without_faults(&run, check, profile, report).await?;
             if profile.can_be_saved {
                 site.save(&run, profile).await;
             } else if result.has_passed() {
                 result.inconclusive =
-                    self.measure_faults(&run, profile, report, &mut of_failover).await?;
+                    self.measure_under_faults(&run, profile, report, &mut failover_run).await?;
             }
             Ok(result)
         });
@@ -68,34 +68,35 @@ impl FaultTest {
                     return Ok(stopped);
                 }
                 let inconclusive =
-                    self.measure_faults(run, profile, report, &mut of_failover).await?;
-                Ok(RunResult { inconclusive, ..RunResult::of(run.clients.history.clone()) })
+                    self.measure_under_faults(run, profile, report, &mut failover_run).await?;
+                Ok(RunResult { inconclusive, ..RunResult::new(run.clients.history.clone()) })
             });
             let mut second = second.await?;
             second.warnings.append(&mut without_faults.warnings);
             without_faults = second;
         }
-        Ok(BaselineResult { without_faults, of_failover })
+        Ok(BaselineResult { without_faults, failover_run })
     }
 
     /// The profile is only complete if this run passes.
     async fn run_without_faults(
         &self,
         run: &TestRun<'_>,
-        check: SearchPart<'_>,
+        check: SearchCallback<'_>,
         profile: &mut SystemProfile,
         report: &mut SearchReport,
     ) -> Result<RunResult> {
         run.start_servers().await?;
         let started = Instant::now();
-        let outcome = run.watched(self.measure(run, profile, report)).await;
-        let mut result = run.end(outcome, Some(check)).await?;
-        self.suspect_loader(&mut result);
-        self.refuse_mistakes(run, &result, !profile.start_time.is_zero())?;
+        let outcome =
+            run.run_until_stopped(self.measure_healthy_system(run, profile, report)).await;
+        let mut result = run.finish(outcome, Some(check)).await?;
+        self.add_preload_hint(&mut result);
+        self.reject_wrong_commands(run, &result, !profile.start_time.is_zero())?;
         if result.has_passed() {
             profile.members = run.labels();
             profile.servers = run.clients.servers.profiles().await?;
-            profile.kinds = possible_faults(run.fork, &run.vms, &profile.servers).await?;
+            profile.kinds = supported_fault_kinds(run.fork, &run.vms, &profile.servers).await?;
             profile.formation_time = started.elapsed();
             profile.can_be_saved = run.can_be_saved();
         }
@@ -103,30 +104,30 @@ impl FaultTest {
     }
 
     /// Returns why the control makes the test inconclusive, if it does.
-    async fn measure_faults(
+    async fn measure_under_faults(
         &self,
         run: &TestRun<'_>,
         profile: &mut SystemProfile,
         report: &mut SearchReport,
-        of_failover: &mut Option<RunResult>,
+        failover_run: &mut Option<RunResult>,
     ) -> Result<Option<SearchWarning>> {
         let fork = run.fork;
         if run.vms.len() > 1 && self.needs_failover_time() {
             self.settings.progress.say("measuring a failover");
             profile.failover =
-                run.clients.during(self.measure_failover(fork, run, profile)).await?;
+                run.clients.with_load(self.measure_failover(fork, run, profile)).await?;
         }
         profile.apply_availability(self.availability);
         // This takes long, so before the failover it would give the cluster more time to form than any scenario does.
         if self.needs_storage_profile(profile.has_durable_disks()) {
             // A cluster that does not recover is for the scenarios to find.
-            drop(run.clients.during(run.recover()).await);
+            drop(run.clients.with_load(run.await_recovery()).await);
             let leader = &run.vms[possible_leaders(run, profile).await[0]];
             profile.storage =
                 Box::pin(self.measure_storage(fork, run, leader, &mut report.warnings)).await?;
         }
 
-        *of_failover = Some(run.end(Ok(()), None).await?);
+        *failover_run = Some(run.finish(Ok(()), None).await?);
         if run.clients.servers.has_trouble() {
             let message =
                 "a server or its VM failed during the measurements, so the control did not run";
@@ -138,7 +139,7 @@ impl FaultTest {
             ));
             return Ok(None);
         }
-        let doubt = self.control(run, profile, report).await?;
+        let doubt = self.run_paused_control(run, profile, report).await?;
         if self.pauses_an_isolated_vm()
             && run.vms.len() > 1
             && profile.kinds.contains(&PlanKind::Pause)
@@ -163,7 +164,7 @@ impl FaultTest {
         !all_hit_all || self.settings.plans_max > 0 || self.settings.plan.is_some()
     }
 
-    async fn measure(
+    async fn measure_healthy_system(
         &self,
         run: &TestRun<'_>,
         profile: &mut SystemProfile,
@@ -173,39 +174,43 @@ impl FaultTest {
         let began = Instant::now();
         run.await_ready().await?;
         if run.needs_preload() {
-            clients.during(run.form()).await?;
+            clients.with_load(run.await_formation()).await?;
             profile.start_time = began.elapsed();
             report.coverage.not_tested.extend(run.preload().await?);
             report.coverage.preloaded = clients.progress.borrow().acknowledged;
         }
         let load = async {
-            run.form().await?;
+            run.await_formation().await?;
             let formed = Instant::now();
             if !run.needs_preload() {
                 profile.start_time = formed - began;
             }
             clients.servers.call_all(ServerCall::MarkProcesses).await;
             // The first operations had to wait for the cluster.
-            clients.progress.send_modify(|progress| progress.slowest = Duration::ZERO);
+            clients.progress.send_modify(|progress| progress.slowest_success = Duration::ZERO);
             let before = clients.progress.borrow().operations;
             sleep(LOAD_TIME).await;
             report.coverage.operations_per_s =
                 (clients.progress.borrow().operations - before) / LOAD_TIME.as_secs() as usize;
             clients.drain().await;
-            if let Some(lost) =
-                clients.progress.borrow().lost_client.as_ref().filter(|lost| lost.began > formed)
+            if let Some(lost) = clients
+                .progress
+                .borrow()
+                .unanswered_request
+                .as_ref()
+                .filter(|lost| lost.began > formed)
             {
                 return Err(client_error(&format!(
                     "a request got no reply, without any fault: {}",
-                    lost.why
+                    lost.reason
                 ))
                 .into());
             }
             Ok::<_, RunStop>(())
         };
-        clients.during(load).await?;
+        clients.with_load(load).await?;
         let writers = clients.probe(ClientCommand::Write).await;
-        let readers = most_readers(run).await;
+        let readers = find_reading_members(run).await;
         profile.all_accept_writes = writers.len() == run.vms.len();
         profile.all_answer_reads |= readers.len() == run.vms.len();
         profile.leader = profile.leader.or(match (readers.len(), writers.len()) {
@@ -215,7 +220,7 @@ impl FaultTest {
         });
         let timeout = self
             .operation_timeout
-            .unwrap_or((clients.progress.borrow().slowest * 3).max(OPERATION_TIMEOUT_MIN));
+            .unwrap_or((clients.progress.borrow().slowest_success * 3).max(OPERATION_TIMEOUT_MIN));
         profile.operation_timeout = Some(timeout);
         clients.timeout.send_replace(timeout);
         run.quiet_round(None).await;
@@ -224,7 +229,7 @@ impl FaultTest {
             Error::refused("the run without faults fails", hint).detail(why)
         })?;
         clients.history.end_faults();
-        run.read_finally().await.map(drop)
+        run.run_final_reads().await.map(drop)
     }
 
     /// How long the other members need to accept a write without the leader. If the leader is unknown, each member is
@@ -243,26 +248,27 @@ impl FaultTest {
             let fault = PlannedFault::Isolate { vm };
             run.clients.history.fault_began(&fault, None);
             let has_failed_over = |progress: &ClientProgress| {
-                progress
-                    .members
-                    .iter()
-                    .enumerate()
-                    .any(|(place, member)| place != suspect && member.written >= Some(began))
+                progress.members.iter().enumerate().any(|(place, member)| {
+                    place != suspect && member.last_write_began >= Some(began)
+                })
             };
             let is_in_time = run.clients.wait_for(self.recovery_timeout, has_failed_over).await;
             longest = longest.max(began.elapsed());
             // Followers that acknowledge writes by themselves would make the failover look instant.
             if let Some(command) = profile.leader.filter(|_| is_in_time) {
-                let election = new_leader(run, suspect, command);
+                let election = wait_for_new_leader(run, suspect, command);
                 if let Ok(elected) = timeout_at(began + self.recovery_timeout, election).await {
                     longest = longest.max(elected - began);
                 }
             }
             // In a system without a failover to wait for, the isolated member may only be a little slower than the others.
-            let has_written =
-                |progress: &ClientProgress| progress.members[suspect].written >= Some(began);
-            profile.writes_alone |=
-                run.clients.wait_for(ALONE_TIME.saturating_sub(began.elapsed()), has_written).await;
+            let has_written = |progress: &ClientProgress| {
+                progress.members[suspect].last_write_began >= Some(began)
+            };
+            profile.writes_alone |= run
+                .clients
+                .wait_for(ISOLATED_WRITE_TIME.saturating_sub(began.elapsed()), has_written)
+                .await;
             isolation.heal().await?;
             run.clients.history.fault_healed(&fault);
             if !is_in_time {
@@ -273,7 +279,7 @@ impl FaultTest {
     }
 
     /// With all servers paused, no write may succeed. Otherwise, faults would not reach what the clients talk to.
-    async fn control(
+    async fn run_paused_control(
         &self,
         run: &TestRun<'_>,
         profile: &SystemProfile,
@@ -282,7 +288,7 @@ impl FaultTest {
         let mut with_server = Vec::new();
         let mut without = Vec::new();
         for (vm, server) in run.vms.iter().zip(&profile.servers) {
-            if server.shape == ServerShape::Nothing {
+            if server.kind == ServerKind::Nothing {
                 without.push(vm.label());
             } else {
                 with_server.push(vm.clone());
@@ -316,9 +322,9 @@ impl FaultTest {
 }
 
 /// The members that answer reads. One failed read must not excuse a member from answering after the faults.
-async fn most_readers(run: &TestRun<'_>) -> Vec<usize> {
+async fn find_reading_members(run: &TestRun<'_>) -> Vec<usize> {
     let mut most = Vec::new();
-    for _ in 0..ATTEMPTS {
+    for _ in 0..READ_ATTEMPTS {
         let readers = run.clients.probe(ClientCommand::Read).await;
         if readers.len() > most.len() {
             most = readers;
@@ -343,10 +349,10 @@ async fn pause_stops_clocks(fork: &Cluster, run: &TestRun<'_>) -> Result<Option<
     let guest_before_s = read_clock().await?;
     let began = Instant::now();
     let pause = fork.client().outage(&vm.id().name, Outage::Paused).await?;
-    sleep(PAUSE_MEASURED).await;
+    sleep(TRIAL_PAUSE).await;
     pause.end().await?;
     read_clock().await?;
-    let host_s = began.elapsed().saturating_sub(PAUSE_MEASURED / 2).as_secs_f64();
+    let host_s = began.elapsed().saturating_sub(TRIAL_PAUSE / 2).as_secs_f64();
     Ok(Some(read_clock().await? - guest_before_s < host_s))
 }
 
@@ -360,7 +366,7 @@ async fn possible_leaders(run: &TestRun<'_>, profile: &SystemProfile) -> Vec<usi
 }
 
 /// Returns the time by which another member had become the leader.
-async fn new_leader(run: &TestRun<'_>, old: usize, command: ClientCommand) -> Instant {
+async fn wait_for_new_leader(run: &TestRun<'_>, old: usize, command: ClientCommand) -> Instant {
     loop {
         let asked = Instant::now();
         let others = (0..run.vms.len()).filter(|member| *member != old);
@@ -374,14 +380,14 @@ async fn new_leader(run: &TestRun<'_>, old: usize, command: ClientCommand) -> In
     }
 }
 
-async fn possible_faults(
+async fn supported_fault_kinds(
     fork: &Cluster,
     vms: &[Vm],
     servers: &[ServerProfile],
 ) -> Result<Vec<PlanKind>> {
     let mut kinds = fork.plan_kinds();
     kinds.push(PlanKind::Blackout);
-    if servers.iter().all(|server| server.shape != ServerShape::Nothing) {
+    if servers.iter().all(|server| server.kind != ServerKind::Nothing) {
         kinds.extend(PlanKind::OF_SERVER);
         kinds.push(PlanKind::Damage);
     }

@@ -37,7 +37,7 @@ impl FaultTest {
     pub fn with_client(line: impl Into<String>) -> Self {
         let mut test = Self::new("", "");
         test.settings.commands.clear();
-        test.load.client = Some(test.settings.show_command("client", line.into()));
+        test.load.client = Some(test.settings.record_command("client", line.into()));
         test
     }
 
@@ -58,7 +58,7 @@ impl FaultTest {
     /// that reads do not show, and numbers up to 100,000, which every run then checks. With [`FaultTest::damage`], they must be
     /// below 96,000. A value that is lost while the command runs is only noticed if it has printed the line `stored VALUE`.
     pub fn preload_command(mut self, line: impl Into<String>) -> Self {
-        self.load.preload_command = Some(self.settings.show_command("preload", line.into()));
+        self.load.preload_command = Some(self.settings.record_command("preload", line.into()));
         self
     }
 
@@ -68,7 +68,7 @@ impl FaultTest {
     /// If the command fails during a fault, it is repeated after the healing. Any other failure makes the test inconclusive.
     pub fn step(mut self, name: impl Into<String>, line: impl Into<String>) -> Self {
         let name = name.into();
-        let command = self.settings.show_command(&format!("step {name}"), line.into());
+        let command = self.settings.record_command(&format!("step {name}"), line.into());
         self.load.steps.push(UserStep { name, command });
         self
     }

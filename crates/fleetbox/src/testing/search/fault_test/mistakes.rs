@@ -6,11 +6,11 @@ use crate::base::error::{Error, Result};
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::history::OperationRecord;
 use crate::testing::search::report::Anomaly;
-use crate::testing::search::server_state::{ServerShape, client_error, start_error};
+use crate::testing::search::server_state::{ServerKind, client_error, start_error};
 
 impl FaultTest {
     /// These remain findings, because a bulk load may well trigger a bug.
-    pub(super) fn suspect_loader(&self, result: &mut RunResult) {
+    pub(super) fn add_preload_hint(&self, result: &mut RunResult) {
         if let Some(failure) = &mut result.failure
             && self.load.preload_command.is_some()
             && matches!(failure.kind, Anomaly::Lost | Anomaly::Duplicated)
@@ -24,7 +24,7 @@ impl FaultTest {
     }
 
     /// Without faults, most failures mean that a command is wrong. Lost, stale and duplicated values remain findings.
-    pub(super) fn refuse_mistakes(
+    pub(super) fn reject_wrong_commands(
         &self,
         run: &TestRun<'_>,
         result: &RunResult,
@@ -64,24 +64,21 @@ impl FaultTest {
             }
         }
         if let Some(why) = result.inconclusive.as_ref().filter(|_| !has_formed) {
-            let has_lost_client = run.clients.progress.borrow().lost_client.is_some();
+            let has_lost_client = run.clients.progress.borrow().unanswered_request.is_some();
             let hint = if has_lost_client {
                 "the client must print and flush a reply to each request; try it in a VM"
             } else {
                 &why.hint
             };
             let member = &run.clients.servers.members[0];
-            let state = if member.shape() == ServerShape::Nothing {
-                "is not running"
-            } else {
-                "is running"
-            };
+            let state =
+                if member.kind() == ServerKind::Nothing { "is not running" } else { "is running" };
             return refuse(
                 &format!(
                     "{}\nthe server on {} {state}{}",
                     why.message,
                     member.label,
-                    member.state().last_words()
+                    member.state().output_tail()
                 ),
                 hint,
             );

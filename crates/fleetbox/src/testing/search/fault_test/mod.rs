@@ -88,7 +88,7 @@ pub struct FaultTest {
     operation_timeout: Option<Duration>,
     check_timeout: Duration,
     /// The user's check need not be safe to run twice at once.
-    check_turn: tokio::sync::Mutex<()>,
+    check_lock: tokio::sync::Mutex<()>,
     settings: SearchSettings,
 }
 
@@ -118,8 +118,8 @@ impl FaultTest {
         let mut settings = SearchSettings::new("fault-test");
         Self {
             start: format!("[ ! -e {CONTROL_SCRIPT} ] || sudo -n sh {CONTROL_SCRIPT} start"),
-            write: settings.show_command("write", write.into()),
-            read: settings.show_command("read", read.into()),
+            write: settings.record_command("write", write.into()),
+            read: settings.record_command("read", read.into()),
             leader: None,
             cas: None,
             ready: None,
@@ -139,7 +139,7 @@ impl FaultTest {
             recovery_timeout: Duration::from_mins(1),
             operation_timeout: None,
             check_timeout: Duration::from_mins(5),
-            check_turn: tokio::sync::Mutex::default(),
+            check_lock: tokio::sync::Mutex::default(),
             settings,
         }
     }
@@ -147,21 +147,21 @@ impl FaultTest {
     /// Sets the command that starts a member's server, at first and after each kill or power cut. The server may
     /// stay in the foreground, become a daemon, or be a systemd service. Default: start the VM's container.
     pub fn start(mut self, line: impl Into<String>) -> Self {
-        self.start = self.settings.show_command("start", line.into());
+        self.start = self.settings.record_command("start", line.into());
         self
     }
 
     /// Sets a command that exits with 0 only on the leader. By default, the leader is the only member that answers reads
     /// or writes. If there is no such member, the scenarios hit every member in turn.
     pub fn leader(mut self, line: impl Into<String>) -> Self {
-        self.leader = Some(self.settings.show_command("leader", line.into()));
+        self.leader = Some(self.settings.record_command("leader", line.into()));
         self
     }
 
     /// Sets a command that exits with 0 once the cluster has formed. Clients and faults wait until it has succeeded on each
     /// member. By default, faults wait as long as they did in the first run.
     pub fn ready(mut self, line: impl Into<String>) -> Self {
-        self.ready = Some(self.settings.show_command("ready", line.into()));
+        self.ready = Some(self.settings.record_command("ready", line.into()));
         self
     }
 
@@ -209,7 +209,7 @@ impl FaultTest {
     /// Adds compare-and-set to a [register](FaultTest::register), which it implies. The command stores `$FLEETBOX_VALUE`
     /// if the register holds `$FLEETBOX_EXPECTED`, and exits like a write.
     pub fn cas(mut self, line: impl Into<String>) -> Self {
-        self.cas = Some(self.settings.show_command("cas", line.into()));
+        self.cas = Some(self.settings.record_command("cas", line.into()));
         self
     }
 
@@ -373,9 +373,9 @@ impl FaultTest {
     ) -> Result<SearchReport> {
         let began = Instant::now();
         self.validate()?;
-        self.members_of(cluster)?;
+        self.member_vms(cluster)?;
         with_snapshot(cluster, async |snapshot| {
-            self.run_on(vec![ForkSource::of_snapshot(snapshot)], began, &check).await
+            self.run_on(vec![ForkSource::from_snapshot(snapshot)], began, &check).await
         })
         .await
     }

@@ -44,11 +44,11 @@ impl PlanPhase {
     }
 
     /// The followers keep the order of `members`.
-    pub(super) fn resolved(mut self, members: &[String], leader: usize) -> Result<FaultPlan> {
-        let mut cast = members.to_vec();
-        cast[..=leader].rotate_right(1);
+    pub(super) fn resolve_roles(mut self, members: &[String], leader: usize) -> Result<FaultPlan> {
+        let mut roles = members.to_vec();
+        roles[..=leader].rotate_right(1);
         for name in self.steps.iter_mut().flat_map(|step| step.fault.members_mut()) {
-            if let Some(member) = MemberRole::of(name).and_then(|role| cast.get(role.0)) {
+            if let Some(member) = MemberRole::of(name).and_then(|role| roles.get(role.0)) {
                 name.clone_from(member);
             }
         }
@@ -57,7 +57,7 @@ impl PlanPhase {
 }
 
 /// Whether a majority is healthy and fully connected, even with all of these faults at once. In doubt, it is not.
-pub(super) fn spares_a_majority(phase: &FaultPlan, members: &[String]) -> bool {
+pub(super) fn leaves_healthy_majority(phase: &FaultPlan, members: &[String]) -> bool {
     let mut healthy: BTreeSet<_> = members.iter().map(String::as_str).collect();
     let mut broken_links = Vec::new();
     for step in phase.steps() {
@@ -120,7 +120,7 @@ fn links_broken_by(fault: &PlannedFault) -> Vec<[&str; 2]> {
 }
 
 /// A late fault still lasts its full time. It only spoils a run if it has missed a fault that it should have overlapped.
-pub(super) fn missed_overlap(report: &PlanReport) -> Option<String> {
+pub(super) fn find_missed_overlap(report: &PlanReport) -> Option<String> {
     let has_missed = |late: &PlanOutcome, other: &PlanOutcome| {
         let planned =
             late.step.end().min(other.step.end()).saturating_sub(late.step.at.max(other.step.at));
@@ -156,10 +156,10 @@ mod tests {
         let [first, second] = phases(&plan).try_into().ok().unwrap();
         assert_eq!([first.gap, second.gap], [1, 3].map(Duration::from_secs));
         assert_eq!(
-            first.resolved(&members(), 2).unwrap(),
+            first.resolve_roles(&members(), 2).unwrap(),
             "0s +4s isolate c\n1s +1s kill b".parse().unwrap()
         );
-        assert_eq!(second.resolved(&members(), 1).unwrap(), "0s +1s cut b a".parse().unwrap());
+        assert_eq!(second.resolve_roles(&members(), 1).unwrap(), "0s +1s cut b a".parse().unwrap());
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
             ("isolate proxy", false),
         ] {
             let plan = format!("0s +1s {}", faults.replace(';', "\n0s +1s")).parse().unwrap();
-            assert_eq!(spares_a_majority(&plan, &members()), expected, "{faults}");
+            assert_eq!(leaves_healthy_majority(&plan, &members()), expected, "{faults}");
         }
     }
 
@@ -210,7 +210,7 @@ mod tests {
             let outcomes =
                 vec![outcome("0s +8s clock a --by=-1h", delay), outcome("0s +8s isolate a", 0)];
             assert_eq!(
-                missed_overlap(&PlanReport { outcomes, took: Duration::ZERO }).is_some(),
+                find_missed_overlap(&PlanReport { outcomes, took: Duration::ZERO }).is_some(),
                 is_missed
             );
         }

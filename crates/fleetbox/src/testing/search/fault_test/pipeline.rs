@@ -22,9 +22,9 @@ use crate::testing::Test;
 use crate::testing::external::{HostSpread, with_started};
 use crate::testing::machines::sealed::Take;
 use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
-use crate::testing::search::forks::{ForkSource, SearchPart};
+use crate::testing::search::forks::{ForkSource, SearchCallback};
 use crate::testing::search::history::AwaitedState;
-use crate::testing::search::parallel::hosts_of_jobs;
+use crate::testing::search::parallel::assign_jobs_to_hosts;
 use crate::testing::search::{Anomaly, History, SearchReport, SearchWarning, SearchWarningKind};
 
 /// Runs a fault test on this thread. Each run gets the VMs that the body of `vms` would get.
@@ -41,8 +41,8 @@ pub fn run_fault_test(
         adds_pods: test.load.jobs.is_some(),
     };
     with_started(vms, command_line, spread, |running, starts| {
-        let sources: Vec<_> = starts.into_iter().map(ForkSource::of).collect();
-        sources[0].unused.set(Some(Cluster::take(running.fleet)));
+        let sources: Vec<_> = starts.into_iter().map(ForkSource::new).collect();
+        sources[0].already_running.set(Some(Cluster::take(running.fleet)));
         running.runtime.block_on(test.run_on(sources, began, check))
     })
 }
@@ -65,7 +65,7 @@ impl FaultTest {
         check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
         let sites: Vec<_> = sources.into_iter().map(|forks| TestSite::new(self, forks)).collect();
-        let check: SearchPart<'_> =
+        let check: SearchCallback<'_> =
             &|fork, history| Box::pin(async move { check(&fork, &history).await });
         let mut report = SearchReport::new(self.settings.is_strict);
         self.settings.publish(&report);
@@ -82,12 +82,12 @@ impl FaultTest {
         &self,
         site: &TestSite<'_>,
         began: Instant,
-        check: SearchPart<'_>,
+        check: SearchCallback<'_>,
         report: &mut SearchReport,
     ) -> Result<Option<SearchReport>> {
         let settings = &self.settings;
         let Some(plan) = &settings.plan else { return Ok(None) };
-        let Some(stored) = StoredMeasurements::of(plan, self) else { return Ok(None) };
+        let Some(stored) = StoredMeasurements::from_plan(plan, self) else { return Ok(None) };
         let origin = "the given plan, with the finding's measurements".to_owned();
         settings.progress.say(&format!("running {origin}"));
         let run = |plan, _| self.run_plan(plan, site, &stored.system, check).boxed_local();
@@ -104,7 +104,7 @@ impl FaultTest {
         let mut exploration = Exploration::new(settings, &run, began, report.clone());
         exploration.measurements = Some(json!(stored.system));
         let named = NamedPlan { origin, scenario: None, plan: plan.clone() };
-        exploration.count(&named, &result);
+        exploration.add_to_report(&named, &result);
         exploration.investigate(named, result).await.map(Some)
     }
 
@@ -112,13 +112,13 @@ impl FaultTest {
         &self,
         sites: &[TestSite<'_>],
         began: Instant,
-        check: SearchPart<'_>,
+        check: SearchCallback<'_>,
         mut report: SearchReport,
     ) -> Result<SearchReport> {
         let settings = &self.settings;
         let mut profile = SystemProfile::default();
         settings.progress.say("running once without faults");
-        let BaselineResult { mut without_faults, of_failover } =
+        let BaselineResult { mut without_faults, failover_run } =
             Box::pin(self.baseline(&sites[0], check, &mut profile, &mut report)).await?;
         report.coverage.has_durable_disks = profile.has_durable_disks();
         report.coverage.failover = profile.failover;
@@ -126,9 +126,9 @@ impl FaultTest {
         report.warnings.append(&mut without_faults.warnings);
 
         let profile = &profile;
-        let cpus = sites[0].cpus_of_fork();
+        let cpus = sites[0].cpus_per_fork();
         let capacities = join_all(sites.iter().map(|site| site.capacity(cpus))).await;
-        let hosts = hosts_of_jobs(&capacities, self.load.jobs);
+        let hosts = assign_jobs_to_hosts(&capacities, self.load.jobs);
         let run = |plan, job: usize| {
             self.run_plan(plan, &sites[hosts[job]], profile, check).boxed_local()
         };
@@ -167,7 +167,7 @@ impl FaultTest {
         let mut report = explore(report).run_all(&mut plans).await?;
         report.coverage.not_tested.extend(profile.not_tested(self.availability));
         report.coverage.not_tested.extend(sites.iter().flat_map(|site| site.discarded.take()));
-        match of_failover.filter(|_| report.finding.is_none()) {
+        match failover_run.filter(|_| report.finding.is_none()) {
             Some(result) => self.report_measurements(result, &maker, explore(report)).await,
             None => Ok(report),
         }
@@ -179,7 +179,7 @@ impl FaultTest {
         plan: FaultPlan,
         site: &TestSite<'_>,
         profile: &SystemProfile,
-        check: SearchPart<'_>,
+        check: SearchCallback<'_>,
     ) -> Result<RunResult> {
         let can_lag = self.is_unthrottled() && profile.members.len() > 1;
         let plan = if can_lag { with_implied_lag(&plan)? } else { plan };
@@ -255,7 +255,7 @@ impl FaultTest {
     }
 
     /// The VMs that run servers. Refuses scenarios and plans that do not fit them.
-    pub(super) fn members_of(&self, cluster: &Cluster) -> Result<Vec<Vm>> {
+    pub(super) fn member_vms(&self, cluster: &Cluster) -> Result<Vec<Vm>> {
         let named = self.members.iter().map(|name| cluster.vm(name)).collect::<Result<Vec<_>>>()?;
         let mut vms = cluster.vms();
         vms.retain(|vm| named.is_empty() || named.iter().any(|member| member.name() == vm.name()));

@@ -61,7 +61,7 @@ impl SystemProfile {
     }
 
     /// Why a member cannot be made necessary for a write.
-    pub(super) fn why_no_proof(&self) -> Option<&'static str> {
+    pub(super) fn rejoin_proof_obstacle(&self) -> Option<&'static str> {
         if !self.needs_majority_progress {
             Some("that needs --availability majority")
         } else if self.writes_alone {
@@ -85,7 +85,7 @@ impl SystemProfile {
         if !self.all_answer_reads {
             gaps.push("reads on every member, as some refuse them without faults, so their data was only checked while they led; --require-all-reads requires them".to_owned());
         }
-        if let Some(why) = self.why_no_proof() {
+        if let Some(why) = self.rejoin_proof_obstacle() {
             gaps.push(format!("whether each member takes part in writes again, as {why}"));
         }
         if self.pause_stops_clocks == Some(false) {

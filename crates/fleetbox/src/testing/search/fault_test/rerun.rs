@@ -12,7 +12,7 @@ use super::clients::ClientCommand;
 use super::profile::SystemProfile;
 use crate::api::cluster::FaultPlan;
 use crate::base::erased::json;
-use crate::testing::search::parallel::SLOW_ANOMALIES;
+use crate::testing::search::parallel::OVERLOAD_ANOMALIES;
 use crate::testing::search::report::RunFailure;
 
 const STORED_TIME_MAX: Duration = Duration::from_hours(1);
@@ -27,7 +27,7 @@ pub(super) struct StoredMeasurements {
 
 impl StoredMeasurements {
     /// Returns the plan's measurements, with this test's options applied. `None` if it has none, or if they do not fit.
-    pub(super) fn of(plan: &FaultPlan, test: &FaultTest) -> Option<Self> {
+    pub(super) fn from_plan(plan: &FaultPlan, test: &FaultTest) -> Option<Self> {
         let mut stored: Self = json::from_slice(plan.measurements.as_ref()?.as_bytes()).ok()?;
         let system = &mut stored.system;
         let times = [system.start_time, system.formation_time, system.operation_timeout?];
@@ -43,6 +43,6 @@ impl StoredMeasurements {
 
     /// Outdated timeouts can make a system look unavailable, so an outage only counts if the stored finding was one too.
     pub(super) fn is_conclusive(&self, failure: &RunFailure) -> bool {
-        failure.kind.as_str() == self.finding || !SLOW_ANOMALIES.contains(&failure.kind)
+        failure.kind.as_str() == self.finding || !OVERLOAD_ANOMALIES.contains(&failure.kind)
     }
 }

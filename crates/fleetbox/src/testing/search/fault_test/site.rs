@@ -15,7 +15,7 @@ use crate::base::error::Result;
 use crate::engine::answer::Leased;
 use crate::model::request::Forking;
 use crate::testing::search::explore::RunResult;
-use crate::testing::search::fork_clock::stays_in_past;
+use crate::testing::search::fork_clock::keeps_snapshot_time;
 use crate::testing::search::forks::ForkSource;
 use crate::testing::search::{SearchWarning, SearchWarningKind};
 use crate::testing::trial;
@@ -37,7 +37,7 @@ pub(super) struct TestSite<'a> {
 struct SavedCluster {
     snapshot: Snapshot,
     run: SavedRun,
-    is_given_up: Cell<bool>,
+    is_abandoned: Cell<bool>,
     _claim: Leased<()>,
 }
 
@@ -61,7 +61,7 @@ impl<'a> TestSite<'a> {
     /// Makes this run the origin of all later ones. It cannot go on afterwards.
     pub(super) async fn save(&self, run: &TestRun<'_>, profile: &SystemProfile) {
         self.saved
-            .get_or_init(async || self.noting_failure(self.save_run(run, profile).await))
+            .get_or_init(async || self.report_save_error(self.save_run(run, profile).await))
             .await;
     }
 
@@ -79,16 +79,16 @@ impl<'a> TestSite<'a> {
         let parked = run.park(leader).await?;
         let mut snapshot = run.fork.snapshot(name.as_str()).await?;
         snapshot.forking =
-            if stays_in_past(run.fork) { Forking::RestoreInPast } else { Forking::Restore };
+            if keeps_snapshot_time(run.fork) { Forking::RestoreInPast } else { Forking::Restore };
         Ok(Some(SavedCluster {
             snapshot,
             run: parked,
-            is_given_up: Cell::new(false),
+            is_abandoned: Cell::new(false),
             _claim: claim,
         }))
     }
 
-    fn noting_failure(&self, saved: Result<Option<SavedCluster>>) -> Option<SavedCluster> {
+    fn report_save_error(&self, saved: Result<Option<SavedCluster>>) -> Option<SavedCluster> {
         saved.unwrap_or_else(|e| {
             let why = e.line();
             self.test.settings.progress.say(&format!(
@@ -102,7 +102,7 @@ impl<'a> TestSite<'a> {
     async fn start_and_save(&self, profile: &SystemProfile) -> Result<Option<SavedCluster>> {
         let no_faults = FaultPlan::of([])?;
         self.forks
-            .with(async |fork| {
+            .with_fork(async |fork| {
                 let run = TestRun::new(self.test, fork, profile, &no_faults, None)?;
                 run.start_servers().await?;
                 let Some(stopped) = run.warm_up().await? else {
@@ -123,7 +123,8 @@ impl<'a> TestSite<'a> {
         mut work: impl AsyncFnMut(&TestRun<'_>) -> Result<RunResult>,
     ) -> Result<RunResult> {
         if profile.can_be_saved {
-            let save = async || self.noting_failure(Box::pin(self.start_and_save(profile)).await);
+            let save =
+                async || self.report_save_error(Box::pin(self.start_and_save(profile)).await);
             self.saved.get_or_init(save).await;
         }
         if let Some(result) = self.early_finding.take() {
@@ -132,11 +133,11 @@ impl<'a> TestSite<'a> {
         // An exit in an earlier fork of this call.
         let mut exit: Option<SearchWarning> = None;
         for attempt in 1.. {
-            let saved = self.saved_cluster().filter(|saved| !saved.is_given_up.get());
+            let saved = self.saved_cluster().filter(|saved| !saved.is_abandoned.get());
             let of_saved =
-                saved.map(|saved| ForkSource::of(self.forks.start.forked(saved.snapshot.clone())));
+                saved.map(|saved| ForkSource::new(self.forks.start.forked(saved.snapshot.clone())));
             let mut has_settled = false;
-            let try_run = of_saved.as_ref().unwrap_or(&self.forks).with(async |fork| {
+            let try_run = of_saved.as_ref().unwrap_or(&self.forks).with_fork(async |fork| {
                 let run = TestRun::new(self.test, fork, profile, plan, saved.map(|it| &it.run))?;
                 run.start_servers().await?;
                 let result = work(&run).await;
@@ -147,7 +148,7 @@ impl<'a> TestSite<'a> {
             let has_finding = result.as_ref().is_ok_and(|result| result.failure.is_some());
             let Some(saved) = saved.filter(|_| !has_settled && !has_finding) else {
                 if let (Ok(result), Some(exit)) = (&mut result, exit) {
-                    self.saved_cluster().inspect(|saved| saved.is_given_up.set(true));
+                    self.saved_cluster().inspect(|saved| saved.is_abandoned.set(true));
                     result.warnings.push(exit);
                 }
                 return result;
@@ -168,9 +169,9 @@ impl<'a> TestSite<'a> {
             if result.is_ok_and(|result| result.has_exited_in_fork) {
                 let is_repeated = exit.take().is_some();
                 gives_up |= is_repeated;
-                exit = (!is_repeated).then(|| unrepeated_exit(&why));
+                exit = (!is_repeated).then(|| unrepeated_exit_warning(&why));
             }
-            saved.is_given_up.update(|is_given_up| is_given_up || gives_up);
+            saved.is_abandoned.update(|is_abandoned| is_abandoned || gives_up);
             let next = if gives_up { "each run starts its own servers" } else { "trying again" };
             let line = format!("{next}, because forking has disturbed the cluster: {why}");
             self.test.settings.progress.say(&line);
@@ -183,15 +184,15 @@ impl<'a> TestSite<'a> {
     }
 
     /// The vCPUs of one fork, if the cluster has been saved.
-    pub(super) fn cpus_of_fork(&self) -> Option<usize> {
+    pub(super) fn cpus_per_fork(&self) -> Option<usize> {
         let members = &self.saved_cluster()?.snapshot.record().members;
         Some(members.iter().map(|member| member.record.spec.cpus as usize).sum())
     }
 
     /// How many forks have idle cores on this host. A start waits for its memory by itself.
-    pub(super) async fn capacity(&self, cpus_of_fork: Option<usize>) -> usize {
+    pub(super) async fn capacity(&self, cpus_per_fork: Option<usize>) -> usize {
         // VMs that cannot be saved may share something, such as a live mount.
-        let Some(cpus) = cpus_of_fork else { return 1 };
+        let Some(cpus) = cpus_per_fork else { return 1 };
         let Ok(engine) = self.forks.start.engine() else { return 1 };
         // A pod sees all cores of its node, although it has only requested those of one cluster.
         if engine.is_pod() {
@@ -201,7 +202,7 @@ impl<'a> TestSite<'a> {
     }
 }
 
-fn unrepeated_exit(why: &str) -> SearchWarning {
+fn unrepeated_exit_warning(why: &str) -> SearchWarning {
     let message = format!("this happened before the first fault, but not in the next fork: {why}");
     let hint = "with --fresh-servers, such an exit is a finding; if forking causes it, that also avoids it";
     SearchWarning::new(SearchWarningKind::NoServer, message, hint)

@@ -103,17 +103,18 @@ impl FaultTest {
             storage.targets.push(DamageTarget { pattern: pattern.clone(), files });
         }
         if !self.damage.is_empty() {
-            storage.damage_kinds = self.possible_damage(leader, read_errors.err(), warnings)?;
+            storage.damage_kinds =
+                self.supported_damage_kinds(leader, read_errors.err(), warnings)?;
         }
         if self.includes(FaultScenario::CutAtFlush) && leader.durable_disks(None).await.is_ok() {
             self.settings.progress.say("watching the disk's flushes");
-            storage.flush_sizes_kib = run.clients.during(watch_flushes(fork, leader)).await?;
+            storage.flush_sizes_kib = run.clients.with_load(watch_flushes(fork, leader)).await?;
         }
         Ok(storage)
     }
 
     /// `unmappable` says why the files' file system allows no read errors.
-    fn possible_damage(
+    fn supported_damage_kinds(
         &self,
         vm: &Vm,
         mut unmappable: Option<Error>,

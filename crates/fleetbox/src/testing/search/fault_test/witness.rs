@@ -26,7 +26,7 @@ const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Witness {
     history: History,
     evidence: watch::Sender<PhaseEvidence>,
-    hurry: Notify,
+    sample_now: Notify,
 }
 
 impl Witness {
@@ -42,28 +42,34 @@ impl Witness {
             .collect();
         let evidence =
             PhaseEvidence { vms, are_guests_real, pause_stops_clocks, ..PhaseEvidence::default() };
-        Self { history, evidence: watch::Sender::new(evidence), hurry: Notify::new() }
+        Self { history, evidence: watch::Sender::new(evidence), sample_now: Notify::new() }
     }
 
     /// Takes samples during `work`.
-    pub(super) async fn during<T>(&self, servers: &Servers, work: impl Future<Output = T>) -> T {
-        let samplers = servers.all().enumerate().map(|(place, vm)| self.keep_sampling(place, vm));
+    pub(super) async fn with_sampling<T>(
+        &self,
+        servers: &Servers,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let samplers = servers.all().enumerate().map(|(place, vm)| self.sample_loop(place, vm));
         tokio::select! {
             result = work => result,
             _ = join_all(samplers) => unreachable!("samplers never finish"),
         }
     }
 
-    async fn keep_sampling(&self, place: usize, vm: &ServerMember) {
+    async fn sample_loop(&self, place: usize, vm: &ServerMember) {
         let vm_count = self.evidence.borrow().vms.len();
         // The remainder of a beacon's number names its sender.
         for beacon in (place..).step_by(vm_count) {
             tokio::select! {
                 () = self.take_sample(place, vm, beacon) => {}
-                () = vm.until_new_agent() => continue,
+                () = vm.wait_for_new_agent() => continue,
             }
             let slowdown = self.evidence.borrow().vms[place].samples.len() / SAMPLES_PER_SLOWDOWN;
-            drop(timeout(SAMPLE_INTERVAL * (1 + slowdown as u32), self.hurry.notified()).await);
+            drop(
+                timeout(SAMPLE_INTERVAL * (1 + slowdown as u32), self.sample_now.notified()).await,
+            );
         }
     }
 
@@ -92,7 +98,7 @@ impl Witness {
             loop {
                 // The witness of a lossy link counts on the usual time between its beacons.
                 if !self.has_link_fault() {
-                    self.hurry.notify_waiters();
+                    self.sample_now.notify_waiters();
                 }
                 sleep(HURRIED_INTERVAL).await;
             }
@@ -201,7 +207,8 @@ impl Witness {
         let evidence = self.evidence.borrow();
         for fault in &evidence.faults {
             let effect = evidence.effect(fault);
-            self.history.note(RunEvent::Effect { fault: fault.step.fault.to_string(), effect });
+            self.history
+                .log_event(RunEvent::Effect { fault: fault.step.fault.to_string(), effect });
         }
     }
 }

@@ -135,13 +135,13 @@ impl HistoryLog {
             | ServerTrouble::Exited(why)
             | ServerTrouble::CannotRun(why) = &mut trouble
             {
-                why.extend(self.last_words_of(member));
+                why.extend(self.output_tail_of(member));
             }
             Some(trouble)
         })
     }
 
-    fn last_words_of(&self, server: &str) -> Option<&str> {
+    fn output_tail_of(&self, server: &str) -> Option<&str> {
         self.events.iter().rev().find_map(|event| match event {
             RunEvent::LastWords { member, text } if member == server => Some(text.as_str()),
             _ => None,

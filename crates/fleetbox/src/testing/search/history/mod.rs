@@ -219,7 +219,7 @@ impl History {
         let process = log.idle.remove(&client).unwrap_or(log.processes);
         log.processes = log.processes.max(process + 1);
         let outcome = OperationOutcome::Unknown;
-        let invoked = log.next_event();
+        let invoked = log.next_event_time();
         let index = log.operations.len();
         log.operations.push(OperationRecord {
             process,
@@ -234,13 +234,13 @@ impl History {
         Operation { history: self.clone(), client, index, result: None, outcome }
     }
 
-    pub(super) fn note(&self, event: RunEvent) {
+    pub(super) fn log_event(&self, event: RunEvent) {
         self.log().events.push(event);
     }
 
     pub(super) fn fault_began(&self, fault: &PlannedFault, purpose: Option<&str>) {
         let mut log = self.log();
-        let began = log.next_event();
+        let began = log.next_event_time();
         let purpose = purpose.map(str::to_owned);
         log.faults.push(FaultSpan { text: fault.to_string(), began, healed: None, purpose });
     }
@@ -248,7 +248,7 @@ impl History {
     pub(super) fn fault_healed(&self, fault: &PlannedFault) {
         let text = fault.to_string();
         let mut log = self.log();
-        let now = log.next_event();
+        let now = log.next_event_time();
         if let Some(span) = log.faults.iter_mut().find(|it| it.healed.is_none() && it.text == text)
         {
             span.healed = Some(now);
@@ -300,7 +300,7 @@ impl HistoryLog {
         self.began.elapsed()
     }
 
-    fn next_event(&mut self) -> EventTime {
+    fn next_event_time(&mut self) -> EventTime {
         self.indexes += 1;
         EventTime { index: self.indexes - 1, time: self.elapsed() }
     }
@@ -319,7 +319,7 @@ impl HistoryLog {
     }
 
     /// A line for each fault and each new leader, with the times and members of this run.
-    pub(super) fn story(&self) -> Vec<String> {
+    pub(super) fn timeline(&self) -> Vec<String> {
         let seconds = |time: Duration| format!("{:.1}s", time.as_secs_f64());
         let mut lines = BTreeSet::new();
         for span in self.new_leaders() {
@@ -417,7 +417,7 @@ impl Operation {
 impl Drop for Operation {
     fn drop(&mut self) {
         let log = &mut *self.history.log();
-        let now = log.next_event();
+        let now = log.next_event_time();
         let record = &mut log.operations[self.index];
         record.completed = Some(now);
         record.outcome = self.outcome;

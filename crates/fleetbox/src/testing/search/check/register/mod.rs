@@ -39,13 +39,13 @@ pub(in crate::testing::search) fn check(
     operations: &[OperationRecord],
     deadline: Instant,
 ) -> RegisterVerdict {
-    match calls(operations) {
+    match collect_calls(operations) {
         Ok(calls) => search(&calls, deadline),
         Err(failure) => RegisterVerdict::Violation(failure),
     }
 }
 
-fn calls(operations: &[OperationRecord]) -> Result<Vec<RegisterCall>, RunFailure> {
+fn collect_calls(operations: &[OperationRecord]) -> Result<Vec<RegisterCall>, RunFailure> {
     let mut calls = Vec::new();
     for (index, operation) in operations.iter().enumerate() {
         let end = match operation.outcome {
@@ -82,7 +82,7 @@ fn calls(operations: &[OperationRecord]) -> Result<Vec<RegisterCall>, RunFailure
 
 /// The state after some of the calls have been put in order.
 #[derive(Clone, Default)]
-struct PartialOrder {
+struct LinearizedPrefix {
     value: u64,
     /// Stands for the set of these calls. With 128 bits, a collision is less likely than a hardware error.
     digest: u128,
@@ -94,9 +94,9 @@ struct PartialOrder {
     tried: usize,
 }
 
-impl PartialOrder {
+impl LinearizedPrefix {
     /// The candidate that ends first. No call that begins later can come before it.
-    fn most_urgent(&self, calls: &[RegisterCall]) -> Option<RegisterCall> {
+    fn earliest_ending(&self, calls: &[RegisterCall]) -> Option<RegisterCall> {
         self.candidates
             .iter()
             .map(|call| calls[*call])
@@ -105,7 +105,7 @@ impl PartialOrder {
     }
 
     fn with_new_candidates(mut self, calls: &[RegisterCall]) -> Self {
-        let mut limit = self.most_urgent(calls).map_or(usize::MAX, |call| call.end);
+        let mut limit = self.earliest_ending(calls).map_or(usize::MAX, |call| call.end);
         while let Some(call) = calls.get(self.next).filter(|call| call.begin < limit) {
             limit = limit.min(call.end);
             self.candidates.push(self.next);
@@ -115,14 +115,17 @@ impl PartialOrder {
     }
 }
 
-fn digest_of(domain: u64, number: u64) -> u128 {
+fn hash_128(domain: u64, number: u64) -> u128 {
     let half = |salt| u128::from(splitmix::after(splitmix::after(domain, salt), number));
     half(0) << 64 | half(1)
 }
 
 fn search(calls: &[RegisterCall], deadline: Instant) -> RegisterVerdict {
-    let first = PartialOrder { value: EMPTY, ..PartialOrder::default() }.with_new_candidates(calls);
-    let Some(mut obstacle) = first.most_urgent(calls) else { return RegisterVerdict::Linearizable };
+    let first =
+        LinearizedPrefix { value: EMPTY, ..LinearizedPrefix::default() }.with_new_candidates(calls);
+    let Some(mut obstacle) = first.earliest_ending(calls) else {
+        return RegisterVerdict::Linearizable;
+    };
     let mut visited = HashSet::new();
     let mut path = vec![first];
     while let Some(order) = path.last_mut() {
@@ -140,28 +143,28 @@ fn search(calls: &[RegisterCall], deadline: Instant) -> RegisterVerdict {
             order.tried = order.candidates.len();
         }
         let value = call.stores.unwrap_or(order.value);
-        let digest = order.digest ^ digest_of(0, chosen as u64);
-        if !visited.insert(digest ^ digest_of(1, value)) {
+        let digest = order.digest ^ hash_128(0, chosen as u64);
+        if !visited.insert(digest ^ hash_128(1, value)) {
             continue;
         }
         if visited.len() > STATES_MAX || Instant::now() > deadline {
             return RegisterVerdict::Undecided;
         }
-        let mut longer = PartialOrder { value, digest, tried: 0, ..order.clone() };
+        let mut longer = LinearizedPrefix { value, digest, tried: 0, ..order.clone() };
         longer.candidates.retain(|candidate| *candidate != chosen);
         let longer = longer.with_new_candidates(calls);
-        match longer.most_urgent(calls) {
+        match longer.earliest_ending(calls) {
             None => return RegisterVerdict::Linearizable,
             Some(urgent) if urgent.end > obstacle.end => obstacle = urgent,
             Some(_) => {}
         }
         path.push(longer);
     }
-    RegisterVerdict::Violation(explain(calls, obstacle))
+    RegisterVerdict::Violation(explain_violation(calls, obstacle))
 }
 
 /// `obstacle` is the first call that no order gets past.
-fn explain(calls: &[RegisterCall], obstacle: RegisterCall) -> RunFailure {
+fn explain_violation(calls: &[RegisterCall], obstacle: RegisterCall) -> RunFailure {
     let wanted = obstacle.requires.unwrap_or(EMPTY);
     let source =
         calls.iter().rfind(|call| call.stores == Some(wanted) && call.begin < obstacle.end);
@@ -178,7 +181,8 @@ fn explain(calls: &[RegisterCall], obstacle: RegisterCall) -> RunFailure {
         "an operation found {found} in the register, which no order of the operations explains"
     );
     let shown = [source, rival, newer, Some(&obstacle)].into_iter().flatten();
-    RunFailure::new(Anomaly::NotLinearizable, message).shown_by(shown.map(|call| call.operation))
+    RunFailure::new(Anomaly::NotLinearizable, message)
+        .with_evidence(shown.map(|call| call.operation))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::operations::{output_of, parse_read_reply, reply_word};
+use super::operations::{answer_to_output, describe_reply_code, parse_read_reply};
 use crate::base::untrusted::console::assert_harmless;
 use crate::testing::search::History;
 use crate::testing::search::check::register::{self, RegisterVerdict};
@@ -18,7 +18,7 @@ pub(crate) fn replies(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let line = text.lines().next().unwrap_or_default();
     let Some(answer) = parse_reply(line) else { return };
-    let output = match output_of(Ok(answer), reply_word) {
+    let output = match answer_to_output(Ok(answer), describe_reply_code) {
         Ok(output) => output,
         Err(error) => return assert_harmless(&error.text),
     };

@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::operations::{ClientError, exit_code, output_of};
+use self::operations::{ClientError, answer_to_output, describe_exit_code};
 use self::pace::{OPERATIONS_MAX, SetGrowth};
 use super::FaultTest;
 use crate::base::erased::join::join_all;
@@ -61,29 +61,29 @@ pub(super) struct ClientProgress {
     pub operations: usize,
     pub acknowledged: usize,
     pub set: SetGrowth,
-    pub lost_client: Option<LostClient>,
+    pub unanswered_request: Option<UnansweredRequest>,
     /// The writers make no pauses.
     pub is_preloading: bool,
     /// The plan has slowed the clients down.
     pub is_slowed: bool,
     /// Of the operations that succeeded.
-    pub slowest: Duration,
-    pub has_swapped: bool,
+    pub slowest_success: Duration,
+    pub has_cas_succeeded: bool,
     /// When the latest successful read began.
-    read: Option<Instant>,
+    last_read_began: Option<Instant>,
     /// How many writes of the writers are under way.
-    pub writing: usize,
-    reading: usize,
+    pub writes_in_flight: usize,
+    reads_in_flight: usize,
     pub members: Vec<MemberProgress>,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct MemberProgress {
     /// When the latest acknowledged write began.
-    pub written: Option<Instant>,
+    pub last_write_began: Option<Instant>,
     pub has_read: bool,
     /// When its server last went down, or any server was started.
-    pub interrupted: Option<Instant>,
+    pub interrupted_at: Option<Instant>,
     /// How many [`ClientHold`]s keep its writers, and its readers, from starting an operation.
     writer_holds: usize,
     reader_holds: usize,
@@ -105,7 +105,7 @@ impl MemberProgress {
 
 impl ClientProgress {
     pub(super) fn has_write_since(&self, since: Instant) -> bool {
-        self.members.iter().any(|member| member.written >= Some(since))
+        self.members.iter().any(|member| member.last_write_began >= Some(since))
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -150,9 +150,9 @@ impl Drop for ClientHold {
 }
 
 /// A request to which a long-lived client has not replied.
-pub(super) struct LostClient {
+pub(super) struct UnansweredRequest {
     pub began: Instant,
-    pub why: String,
+    pub reason: String,
 }
 
 pub(super) struct Clients<'a> {
@@ -210,25 +210,25 @@ impl<'a> Clients<'a> {
     }
 
     /// Keeps all writers and readers busy during `work`. The operations that are then under way end as unknown.
-    pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn with_load<T>(&self, work: impl Future<Output = T>) -> T {
         let numbers = PROBE + 1..=2 * self.test.clients;
         let clients = (0..self.servers.members.len())
             .flat_map(|member| numbers.clone().map(move |number| ClientId { member, number }));
-        let probes = (0..self.servers.members.len()).map(|member| self.keep_probing(member));
+        let probes = (0..self.servers.members.len()).map(|member| self.probe_loop(member));
         let result = tokio::select! {
             result = work => result,
-            _ = join_all(clients.map(|client| self.keep_busy(client))) => unreachable!("clients never finish"),
+            _ = join_all(clients.map(|client| self.run_client(client))) => unreachable!("clients never finish"),
             _ = join_all(probes) => unreachable!("probes never finish"),
         };
         self.progress.send_modify(|progress| {
-            progress.writing = 0;
-            progress.reading = 0;
+            progress.writes_in_flight = 0;
+            progress.reads_in_flight = 0;
         });
         result
     }
 
     /// Makes the extra reads. If only the user's command shows who leads, it also runs that now and then.
-    async fn keep_probing(&self, member: usize) {
+    async fn probe_loop(&self, member: usize) {
         let extra_reads = async {
             loop {
                 self.extra_reads[member].notified().await;
@@ -255,16 +255,16 @@ impl<'a> Clients<'a> {
         tokio::join!(extra_reads, leader);
     }
 
-    async fn keep_busy(&self, client: ClientId) {
+    async fn run_client(&self, client: ClientId) {
         if client.number <= self.test.clients {
-            self.keep_writing(client).await;
+            self.write_loop(client).await;
         } else {
-            self.keep_reading(client).await;
+            self.read_loop(client).await;
         }
         std::future::pending::<()>().await;
     }
 
-    async fn keep_writing(&self, client: ClientId) {
+    async fn write_loop(&self, client: ClientId) {
         let mut has_succeeded = true;
         let mut batch = 1;
         let is_free = |progress: &ClientProgress| progress.members[client.member].writer_holds == 0;
@@ -281,9 +281,9 @@ impl<'a> Clients<'a> {
                 sleep_until(began + self.retry_interval()).await;
                 continue;
             }
-            self.progress.send_modify(|progress| progress.writing += 1);
+            self.progress.send_modify(|progress| progress.writes_in_flight += 1);
             has_succeeded = self.run_batch(client, ClientCommand::Write, batch).await;
-            self.progress.send_modify(|progress| progress.writing -= 1);
+            self.progress.send_modify(|progress| progress.writes_in_flight -= 1);
 
             let for_growth = self.progress.borrow().set.write_pause(batch * self.writers());
             let pause = self.pause_after(batch, has_succeeded).max(for_growth);
@@ -304,29 +304,30 @@ impl<'a> Clients<'a> {
     /// between a failed read and the write. The wait is limited, as some systems cannot read until they have written.
     fn must_read_first(&self, member: usize) -> bool {
         let progress = self.progress.borrow();
-        let (Some(read), Some(interrupted)) = (progress.read, progress.members[member].interrupted)
+        let (Some(read), Some(interrupted_at)) =
+            (progress.last_read_began, progress.members[member].interrupted_at)
         else {
             return false;
         };
         self.test.has_register()
-            && read < interrupted
-            && interrupted.elapsed() < self.test.recovery_timeout / 2
+            && read < interrupted_at
+            && interrupted_at.elapsed() < self.test.recovery_timeout / 2
     }
 
     /// This concerns all members, since any of them may forward its writes to that server.
     pub(super) fn note_server_start(&self) {
         self.progress.send_modify(|progress| {
-            progress.members.iter_mut().for_each(|it| it.interrupted = Some(Instant::now()));
+            progress.members.iter_mut().for_each(|it| it.interrupted_at = Some(Instant::now()));
         });
     }
 
-    async fn keep_reading(&self, client: ClientId) {
+    async fn read_loop(&self, client: ClientId) {
         while !self.progress.borrow().is_full() {
             self.wait_for(Duration::MAX, |it| it.members[client.member].reader_holds == 0).await;
             let began = Instant::now();
-            self.progress.send_modify(|progress| progress.reading += 1);
+            self.progress.send_modify(|progress| progress.reads_in_flight += 1);
             let has_succeeded = self.run(client, ClientCommand::Read).await;
-            self.progress.send_modify(|progress| progress.reading -= 1);
+            self.progress.send_modify(|progress| progress.reads_in_flight -= 1);
             let for_size = if has_succeeded {
                 self.progress.borrow().set.read_pause()
             } else {
@@ -381,7 +382,7 @@ impl<'a> Clients<'a> {
         self.run(ClientId { member, number: PROBE }, command).await
     }
 
-    pub(super) async fn until_probe_is_idle(&self, member: usize) {
+    pub(super) async fn wait_for_idle_probe(&self, member: usize) {
         drop(self.probes[member].lock().await);
     }
 
@@ -401,7 +402,7 @@ impl<'a> Clients<'a> {
     }
 
     /// A line for each member on which the command's latest run failed, and a hint if all of these runs timed out.
-    pub(super) fn errors(&self, command: ClientCommand) -> String {
+    pub(super) fn describe_errors(&self, command: ClientCommand) -> String {
         let progress = self.progress.borrow();
         let mut lines = String::new();
         let mut all_timed_out = true;
@@ -428,17 +429,19 @@ impl<'a> Clients<'a> {
         let agent = member.agent().ok_or("the VM is off")?;
         let client = self.next_shell.fetch_add(1, Ordering::Relaxed);
         tokio::select! {
-            answer = agent.ask(MemberRequest::Run { client, line: name.to_owned() }) => {
-                output_of(answer, exit_code).map_err(|error| error.text)
+            answer = agent.request(MemberRequest::Run { client, line: name.to_owned() }) => {
+                answer_to_output(answer, describe_exit_code).map_err(|error| error.text)
             }
-            () = member.until_new_agent() => Err("the VM has lost power".to_owned()),
+            () = member.wait_for_new_agent() => Err("the VM has lost power".to_owned()),
             () = sleep(limit) => Err(format!("it did not end within {} s", limit.as_secs())),
         }
     }
 
     /// The values that any member returns, unless none answers. The checkers do not see these reads.
     pub(super) async fn visible_values(&self) -> Option<BTreeSet<u32>> {
-        let reads = join_all((0..self.servers.members.len()).map(|member| self.peek(member))).await;
+        let reads =
+            join_all((0..self.servers.members.len()).map(|member| self.read_unrecorded(member)))
+                .await;
         let mut values = BTreeSet::new();
         for read in reads.iter().flatten() {
             match read {
@@ -452,7 +455,7 @@ impl<'a> Clients<'a> {
     }
 
     /// Records a value that the preload command has stored as an acknowledged write.
-    pub(super) fn note_preloaded(&self, value: u32) {
+    pub(super) fn record_preloaded(&self, value: u32) {
         self.invoke(
             ClientId { member: 0, number: PROBE },
             self.test.write_function(),
@@ -469,7 +472,8 @@ impl<'a> Clients<'a> {
         let limit =
             if self.test.load.client.is_some() { Duration::MAX } else { COMMAND_DRAIN_TIME };
         let _load = self.hold(HeldClients::All, |_| true);
-        self.wait_for(limit, |progress| progress.writing + progress.reading == 0).await;
+        self.wait_for(limit, |progress| progress.writes_in_flight + progress.reads_in_flight == 0)
+            .await;
     }
 
     pub(super) fn hold(&self, held: HeldClients, is_held: impl Fn(usize) -> bool) -> ClientHold {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{ClientCommand, ClientId, Clients, LostClient, PROBE};
+use super::{ClientCommand, ClientId, Clients, PROBE, UnansweredRequest};
 use crate::base::error::Result;
 use crate::base::untrusted::console::harmless;
 use crate::testing::search::agent::{MemberAgent, MemberRequest};
@@ -46,14 +46,14 @@ impl ClientRequest {
         Self { function, value: 0, expected: 0, operation: None }
     }
 
-    fn for_shell(&self) -> String {
+    fn shell_line(&self) -> String {
         match self {
             Self { function, value: 0, .. } => (*function).to_owned(),
             Self { function, value, expected, .. } => format!("{function} {value} {expected}"),
         }
     }
 
-    fn for_long_lived(&self) -> String {
+    fn long_lived_line(&self) -> String {
         match self.function {
             READ => "read".to_owned(),
             CAS => format!("cas {} {}", self.expected, self.value),
@@ -81,19 +81,19 @@ impl Clients<'_> {
             return false;
         };
         let began = Instant::now();
-        let requests = (0..count).map(|_| self.begin(client, command)).collect();
+        let requests = (0..count).map(|_| self.begin_request(client, command)).collect();
         let mut all_succeeded = true;
         let mut on_output = |request, output: ClientOutput| {
             all_succeeded &= output.is_ok();
             self.record(request, &output, began);
-            self.count(client, command, output.err(), began);
+            self.update_progress(client, command, output.err(), began);
         };
         self.execute(&agent, client, requests, &mut on_output).await;
         all_succeeded
     }
 
     /// A read that the checkers do not see.
-    pub(super) async fn peek(&self, member: usize) -> Option<ReadResult> {
+    pub(super) async fn read_unrecorded(&self, member: usize) -> Option<ReadResult> {
         let agent = self.servers.members[member].agent()?;
         let mut result = None;
         let mut on_output =
@@ -109,7 +109,7 @@ impl Clients<'_> {
         self.history.invoke_on(Some(label), number as u32, function, argument)
     }
 
-    fn begin(&self, client: ClientId, command: ClientCommand) -> ClientRequest {
+    fn begin_request(&self, client: ClientId, command: ClientCommand) -> ClientRequest {
         match command {
             ClientCommand::Leader => ClientRequest::unrecorded("leader"),
             ClientCommand::Ready => ClientRequest::unrecorded("ready"),
@@ -136,7 +136,7 @@ impl Clients<'_> {
         }
     }
 
-    fn is_long_lived(&self, request: &ClientRequest) -> bool {
+    fn uses_long_lived_client(&self, request: &ClientRequest) -> bool {
         match request.function {
             CAS => self.test.load.has_client_cas,
             function => {
@@ -154,21 +154,22 @@ impl Clients<'_> {
         mut requests: Vec<ClientRequest>,
         on_output: &mut (dyn FnMut(ClientRequest, ClientOutput) + Send),
     ) {
-        let mut time_out = pin!(self.time_out(client.member, self.time_for_size(&requests[0])));
-        if !self.is_long_lived(&requests[0]) {
+        let mut time_out =
+            pin!(self.wait_for_timeout(client.member, self.read_time_allowance(&requests[0])));
+        if !self.uses_long_lived_client(&requests[0]) {
             let request = requests.remove(0);
             let output = tokio::select! {
-                answer = agent.ask(MemberRequest::Run { client: client.number, line: request.for_shell() }) => output_of(answer, exit_code),
+                answer = agent.request(MemberRequest::Run { client: client.number, line: request.shell_line() }) => answer_to_output(answer, describe_exit_code),
                 timeout = time_out => Err(ClientError::timeout(timeout)),
             };
             return on_output(request, output);
         }
-        let lines: Vec<_> = requests.iter().map(ClientRequest::for_long_lived).collect();
+        let lines: Vec<_> = requests.iter().map(ClientRequest::long_lived_line).collect();
         for (request, pending) in requests.into_iter().zip(agent.send_lines(client.number, &lines))
         {
             tokio::select! {
                 biased;
-                answer = pending.answer() => on_output(request, output_of(answer, reply_word)),
+                answer = pending.answer() => on_output(request, answer_to_output(answer, describe_reply_code)),
                 // Dropping the other requests records their outcomes as unknown.
                 timeout = &mut time_out => return on_output(request, Err(ClientError::timeout(timeout))),
             }
@@ -177,10 +178,11 @@ impl Clients<'_> {
 
     fn record(&self, request: ClientRequest, output: &ClientOutput, began: Instant) {
         if let Err(ClientError { code: None, text, .. }) = output
-            && self.is_long_lived(&request)
+            && self.uses_long_lived_client(&request)
         {
             self.progress.send_modify(|progress| {
-                progress.lost_client = Some(LostClient { began, why: text.clone() });
+                progress.unanswered_request =
+                    Some(UnansweredRequest { began, reason: text.clone() });
             });
         }
         let Some(operation) = request.operation else { return };
@@ -200,7 +202,7 @@ impl Clients<'_> {
             Ok(_) => {
                 self.latest_value.store(request.value, Ordering::Relaxed);
                 if request.function == CAS {
-                    self.progress.send_modify(|progress| progress.has_swapped = true);
+                    self.progress.send_modify(|progress| progress.has_cas_succeeded = true);
                 }
                 operation.ok();
             }
@@ -219,7 +221,7 @@ impl Clients<'_> {
         }
     }
 
-    fn count(
+    fn update_progress(
         &self,
         client: ClientId,
         command: ClientCommand,
@@ -238,40 +240,40 @@ impl Clients<'_> {
             member.errors[command as usize] = error;
             if has_succeeded && command == ClientCommand::Read {
                 member.has_read = true;
-                progress.read = progress.read.max(Some(began));
+                progress.last_read_began = progress.last_read_began.max(Some(began));
             }
             progress.operations += 1;
             if may_have_added {
                 progress.set.note_write(progress.is_preloading);
             }
             if has_succeeded {
-                progress.slowest = progress.slowest.max(began.elapsed());
+                progress.slowest_success = progress.slowest_success.max(began.elapsed());
             }
             if has_succeeded && command == ClientCommand::Write {
                 progress.acknowledged += 1;
-                member.written = member.written.max(Some(began));
+                member.last_write_began = member.last_write_began.max(Some(began));
             }
         });
     }
 
     /// The operation timeout was measured on a small set, so a read of a larger one gets more time.
-    fn time_for_size(&self, request: &ClientRequest) -> Duration {
+    fn read_time_allowance(&self, request: &ClientRequest) -> Duration {
         let grows = request.function == READ && self.test.operation_timeout.is_none();
         if grows { self.progress.borrow().set.time_for_read() } else { Duration::ZERO }
     }
 
     /// The time starts again after a pause. What a server answers right after waking up is the point of pausing it.
-    async fn time_out(&self, member: usize, at_least: Duration) -> Duration {
+    async fn wait_for_timeout(&self, member: usize, at_least: Duration) -> Duration {
         loop {
             self.wait_for(Duration::MAX, |progress| !progress.members[member].is_paused).await;
             tokio::select! {
-                timeout = self.time_out_from_now(at_least) => return timeout,
+                timeout = self.wait_for_timeout_from_now(at_least) => return timeout,
                 _ = self.wait_for(Duration::MAX, |progress| progress.members[member].is_paused) => {}
             }
         }
     }
 
-    async fn time_out_from_now(&self, at_least: Duration) -> Duration {
+    async fn wait_for_timeout_from_now(&self, at_least: Duration) -> Duration {
         let began = Instant::now();
         let mut timeouts = self.timeout.subscribe();
         loop {
@@ -283,15 +285,15 @@ impl Clients<'_> {
     }
 }
 
-pub(super) fn exit_code(code: i32) -> String {
+pub(super) fn describe_exit_code(code: i32) -> String {
     format!("exit code {code}")
 }
 
-pub(super) fn reply_word(code: i32) -> String {
+pub(super) fn describe_reply_code(code: i32) -> String {
     if code == NO_EFFECT { "fail" } else { "unknown" }.to_owned()
 }
 
-pub(super) fn output_of(
+pub(super) fn answer_to_output(
     answer: Result<MemberAnswer>,
     name_code: fn(i32) -> String,
 ) -> ClientOutput {

@@ -38,10 +38,10 @@ pub(crate) async fn await_first_read(
     }
     // A correct server may let the read hang, so the others only rest until it has probably arrived.
     let usual_arrival = Instant::now() + clients.progress.borrow().set.read_time;
-    drop(timeout_at(deadline.min(usual_arrival), clients.until_probe_is_idle(woken)).await);
+    drop(timeout_at(deadline.min(usual_arrival), clients.wait_for_idle_probe(woken)).await);
     drop(others);
 
-    let has_ended = timeout_at(deadline, clients.until_probe_is_idle(woken)).await.is_ok();
+    let has_ended = timeout_at(deadline, clients.wait_for_idle_probe(woken)).await.is_ok();
     let has_timed_out = clients.progress.borrow().members[woken].has_timed_out(ClientCommand::Read);
     if has_ended && !has_timed_out {
         untested_leases(began.elapsed(), "took up to that long")

@@ -27,7 +27,7 @@ use crate::testing::search::server_state::{client_error, start_error};
 const SLOW_CHECK_HINT: &str = "use fewer clients, or raise --check-timeout";
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct RunPromises {
+pub(super) struct JudgeSettings {
     pub is_register: bool,
     pub rules: SetRules,
     /// The time for the linearizability checker.
@@ -38,7 +38,7 @@ pub(super) struct RunPromises {
 
 /// When a run has several problems, each of these may have caused the ones after it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Suspect {
+enum ProblemSource {
     Kernel,
     Server,
     OtherProcess,
@@ -49,42 +49,42 @@ enum Suspect {
     Other,
 }
 
-struct Ranked<T> {
-    suspect: Suspect,
+struct RankedProblem<T> {
+    source: ProblemSource,
     problem: T,
 }
 
-struct Judgement<'a> {
+struct RunJudge<'a> {
     log: &'a HistoryLog,
     result: RunResult,
-    failures: Vec<Ranked<RunFailure>>,
-    doubts: Vec<Ranked<SearchWarning>>,
+    failures: Vec<RankedProblem<RunFailure>>,
+    inconclusive_reasons: Vec<RankedProblem<SearchWarning>>,
     /// A line for each fault whose effect was not seen, although it should have been.
     missed_faults: Vec<String>,
     /// The lines that a finding's message ends with.
-    circumstances: Vec<&'a str>,
+    context_lines: Vec<&'a str>,
     final_reads: Vec<Range<usize>>,
     /// A command of the test is wrong.
-    mistake: Option<Error>,
+    command_error: Option<Error>,
 }
 
 /// An error is a mistake in the test's commands.
-pub(super) fn judge(history: &History, promises: RunPromises) -> Result<RunResult> {
+pub(super) fn judge(history: &History, promises: JudgeSettings) -> Result<RunResult> {
     // This check can take minutes, in which the agents must still be able to log an exit.
     let of_register = promises.is_register.then(|| {
         let operations = history.log().operations.clone();
         register::check(&operations, Instant::now() + promises.check_timeout)
     });
     let log = history.log();
-    let mut judgement = Judgement {
+    let mut judgement = RunJudge {
         log: &log,
-        result: RunResult::of(history.clone()),
+        result: RunResult::new(history.clone()),
         failures: Vec::new(),
-        doubts: Vec::new(),
+        inconclusive_reasons: Vec::new(),
         missed_faults: Vec::new(),
-        circumstances: Vec::new(),
+        context_lines: Vec::new(),
         final_reads: Vec::new(),
-        mistake: None,
+        command_error: None,
     };
     for event in &log.events {
         judgement.add_event(event);
@@ -93,18 +93,31 @@ pub(super) fn judge(history: &History, promises: RunPromises) -> Result<RunResul
     judgement.check_operations(of_register, promises.rules);
     if let Some(what) = promises.faults.and_then(|faults| judgement.missing_evidence(faults)) {
         let message = format!("the log of the run lacks {what}");
-        judgement.doubt(Suspect::Other, Unfinished, &message, "run the test again");
+        judgement.add_inconclusive(
+            ProblemSource::Other,
+            Unfinished,
+            &message,
+            "run the test again",
+        );
     }
     judgement.into_result()
 }
 
-impl<'a> Judgement<'a> {
-    fn fail(&mut self, suspect: Suspect, kind: Anomaly, message: &str) {
-        self.failures.push(Ranked { suspect, problem: RunFailure::new(kind, message.to_owned()) });
+impl<'a> RunJudge<'a> {
+    fn add_failure(&mut self, source: ProblemSource, kind: Anomaly, message: &str) {
+        self.failures
+            .push(RankedProblem { source, problem: RunFailure::new(kind, message.to_owned()) });
     }
 
-    fn doubt(&mut self, suspect: Suspect, kind: SearchWarningKind, message: &str, hint: &str) {
-        self.doubts.push(Ranked { suspect, problem: SearchWarning::new(kind, message, hint) });
+    fn add_inconclusive(
+        &mut self,
+        source: ProblemSource,
+        kind: SearchWarningKind,
+        message: &str,
+        hint: &str,
+    ) {
+        self.inconclusive_reasons
+            .push(RankedProblem { source, problem: SearchWarning::new(kind, message, hint) });
     }
 
     fn add_event(&mut self, event: &'a RunEvent) {
@@ -115,11 +128,16 @@ impl<'a> Judgement<'a> {
             | RunEvent::Settled
             | RunEvent::End => {}
             RunEvent::Disturbed(why) => {
-                self.doubt(Suspect::Progress, UnhealthyGuest, why, "use --fresh-servers");
+                self.add_inconclusive(
+                    ProblemSource::Progress,
+                    UnhealthyGuest,
+                    why,
+                    "use --fresh-servers",
+                );
             }
             RunEvent::Stalled { awaited, why } => self.add_stall(*awaited, why),
-            RunEvent::HistoryFull => self.doubt(
-                Suspect::Progress,
+            RunEvent::HistoryFull => self.add_inconclusive(
+                ProblemSource::Progress,
                 Unfinished,
                 "the history reached its limit of a million operations or 30 million values read",
                 "use a shorter plan, fewer clients or a longer --interval",
@@ -128,11 +146,11 @@ impl<'a> Judgement<'a> {
             RunEvent::NotInjected(why) => {
                 let message = format!("a fault could not be injected or healed: {why}");
                 let hint = "fix the cause, or leave out this plan";
-                self.doubt(Suspect::Progress, FaultNotApplied, &message, hint);
+                self.add_inconclusive(ProblemSource::Progress, FaultNotApplied, &message, hint);
             }
             RunEvent::Late(why) => {
                 let hint = "use longer faults, or a host that is less busy";
-                self.doubt(Suspect::Progress, LateFault, why, hint);
+                self.add_inconclusive(ProblemSource::Progress, LateFault, why, hint);
             }
             RunEvent::Lag(writes) => {
                 self.result.largest_lag = self.result.largest_lag.max(Some(*writes));
@@ -142,12 +160,12 @@ impl<'a> Judgement<'a> {
             }
             RunEvent::Damaged { path, description } => {
                 self.result.damaged_files.push(path.clone());
-                self.circumstances.push(description);
+                self.context_lines.push(description);
             }
             RunEvent::StepFailed(why) => {
                 let hint = "a step must work on any member of a healthy cluster, within twice --recovery-timeout";
-                self.doubt(Suspect::Availability, StepFailed, why, hint);
-                self.circumstances.push(why);
+                self.add_inconclusive(ProblemSource::Availability, StepFailed, why, hint);
+                self.context_lines.push(why);
             }
             RunEvent::Restarted(members) => self.result.restarts += members,
             RunEvent::NotTested(what) => self.result.not_tested.push(what.clone()),
@@ -159,21 +177,24 @@ impl<'a> Judgement<'a> {
             RunEvent::FinalReads(operations) => self.final_reads.push(operations.clone()),
             RunEvent::Health(health) => {
                 if let Some(why) = &health.kernel_failures {
-                    self.fail(Suspect::Kernel, Anomaly::Kernel, why);
+                    self.add_failure(ProblemSource::Kernel, Anomaly::Kernel, why);
                 }
                 if let Some(why) = &health.crashes {
-                    self.fail(Suspect::OtherProcess, Anomaly::Crash, why);
+                    self.add_failure(ProblemSource::OtherProcess, Anomaly::Crash, why);
                 }
                 if let Some(problem) = health.unreadable.clone().map(unhealthy_guest_warning) {
-                    self.doubts.push(Ranked { suspect: Suspect::Other, problem });
+                    self.inconclusive_reasons
+                        .push(RankedProblem { source: ProblemSource::Other, problem });
                 }
                 self.result
                     .warnings
                     .extend(health.kernel_reports.clone().map(kernel_report_warning));
             }
-            RunEvent::CheckFailed(why) => self.fail(Suspect::Other, Anomaly::Check, why),
+            RunEvent::CheckFailed(why) => {
+                self.add_failure(ProblemSource::Other, Anomaly::Check, why)
+            }
             RunEvent::CheckTimedOut(why) => {
-                self.doubt(Suspect::Other, Unfinished, why, SLOW_CHECK_HINT);
+                self.add_inconclusive(ProblemSource::Other, Unfinished, why, SLOW_CHECK_HINT);
             }
         }
     }
@@ -181,24 +202,24 @@ impl<'a> Judgement<'a> {
     fn add_stall(&mut self, awaited: AwaitedState, why: &str) {
         match awaited {
             AwaitedState::Recovery | AwaitedState::BareMajorityWrite => {
-                self.fail(Suspect::Progress, Anomaly::NoRecovery, why);
+                self.add_failure(ProblemSource::Progress, Anomaly::NoRecovery, why);
             }
             AwaitedState::MajorityWrite => {
-                self.fail(Suspect::Availability, Anomaly::Unavailable, why);
+                self.add_failure(ProblemSource::Availability, Anomaly::Unavailable, why);
             }
             AwaitedState::Formation => {
                 let hint = "try the commands in a VM; if the system is only slow, raise --recovery-timeout";
-                self.doubt(Suspect::Progress, FewOperations, why, hint);
+                self.add_inconclusive(ProblemSource::Progress, FewOperations, why, hint);
             }
             AwaitedState::SingleLeader => {
                 let hint = "--leader must exit with 0 on exactly one member of a healthy cluster; a timeout may mean that the VM needs more CPUs";
-                self.doubt(Suspect::Progress, NoSingleLeader, why, hint);
+                self.add_inconclusive(ProblemSource::Progress, NoSingleLeader, why, hint);
             }
             AwaitedState::ReadsAfterDamage => {
                 let message =
                     format!("the data cannot be checked without the damaged members: {why}");
                 let hint = "let --read work on a follower, or damage only followers with --plan";
-                self.doubt(Suspect::Progress, NoRecovery, &message, hint);
+                self.add_inconclusive(ProblemSource::Progress, NoRecovery, &message, hint);
             }
         }
     }
@@ -222,7 +243,7 @@ impl<'a> Judgement<'a> {
                 format!("`{fault}` ended after {writes} of the {wanted} writes that it waits for");
             let hint =
                 "wait for fewer writes, add --at-most to that step, or raise --recovery-timeout";
-            self.doubt(Suspect::Progress, Unfinished, &message, hint);
+            self.add_inconclusive(ProblemSource::Progress, Unfinished, &message, hint);
         } else {
             self.result.not_tested.push(format!(
                 "a follower that falls more than {writes} writes behind; --client without --interval writes fastest"
@@ -236,17 +257,20 @@ impl<'a> Judgement<'a> {
             ServerTrouble::Exited(why) if self.log.inherited > 0 && !self.log.has_settled() => {
                 self.result.has_exited_in_fork = true;
                 let hint = "use --fresh-servers";
-                self.doubt(Suspect::Server, NoServer, why, hint);
+                self.add_inconclusive(ProblemSource::Server, NoServer, why, hint);
             }
             ServerTrouble::Crashed(why) | ServerTrouble::Exited(why) => {
-                self.fail(Suspect::Server, Anomaly::Crash, why);
+                self.add_failure(ProblemSource::Server, Anomaly::Crash, why);
             }
             ServerTrouble::AgentLost(why) => {
                 let problem = unhealthy_guest_warning(why.clone());
-                self.doubts.push(Ranked { suspect: Suspect::Server, problem });
+                self.inconclusive_reasons
+                    .push(RankedProblem { source: ProblemSource::Server, problem });
             }
-            ServerTrouble::CannotRun(why) => self.mistake = Some(start_error(why)),
-            ServerTrouble::BadClient(why) => _ = self.mistake.get_or_insert(client_error(why)),
+            ServerTrouble::CannotRun(why) => self.command_error = Some(start_error(why)),
+            ServerTrouble::BadClient(why) => {
+                _ = self.command_error.get_or_insert(client_error(why))
+            }
         }
     }
 
@@ -257,10 +281,16 @@ impl<'a> Judgement<'a> {
             Some(RegisterVerdict::Violation(failure)) => Some(failure),
             Some(RegisterVerdict::Undecided) => {
                 let message = "the linearizability checker ran out of time or memory";
-                return self.doubt(Suspect::Data, Unfinished, message, SLOW_CHECK_HINT);
+                return self.add_inconclusive(
+                    ProblemSource::Data,
+                    Unfinished,
+                    message,
+                    SLOW_CHECK_HINT,
+                );
             }
         };
-        self.failures.extend(failure.map(|problem| Ranked { suspect: Suspect::Data, problem }));
+        self.failures
+            .extend(failure.map(|problem| RankedProblem { source: ProblemSource::Data, problem }));
     }
 
     fn missing_evidence(&self, planned_faults: usize) -> Option<&'static str> {
@@ -290,26 +320,31 @@ impl<'a> Judgement<'a> {
 
     fn into_result(mut self) -> Result<RunResult> {
         // A failed kernel or server can make a command look wrong, and a wrong command can cause anything else.
-        let has_crashed = self.failures.iter().any(|it| it.suspect <= Suspect::Server);
-        if let Some(mistake) = self.mistake.take().filter(|_| !has_crashed) {
-            return Err(mistake);
+        let has_crashed = self.failures.iter().any(|it| it.source <= ProblemSource::Server);
+        if let Some(command_error) = self.command_error.take().filter(|_| !has_crashed) {
+            return Err(command_error);
         }
         if !self.missed_faults.is_empty() {
             let hint = "stop whatever undoes the fault, such as a time daemon or a cron job, and let guests send to UDP port 1009";
-            self.doubt(Suspect::Fault, FaultNotApplied, &self.missed_faults.join("\n"), hint);
+            self.add_inconclusive(
+                ProblemSource::Fault,
+                FaultNotApplied,
+                &self.missed_faults.join("\n"),
+                hint,
+            );
         }
         let mut result = self.result;
         result.failure = likely_cause(self.failures);
         match &mut result.failure {
             Some(failure) => {
-                failure.message.extend(self.circumstances.iter().flat_map(|line| ["\n", line]));
+                failure.message.extend(self.context_lines.iter().flat_map(|line| ["\n", line]));
             }
-            None => result.inconclusive = likely_cause(self.doubts),
+            None => result.inconclusive = likely_cause(self.inconclusive_reasons),
         }
         Ok(result)
     }
 }
 
-fn likely_cause<T>(problems: Vec<Ranked<T>>) -> Option<T> {
-    problems.into_iter().min_by_key(|it| it.suspect).map(|it| it.problem)
+fn likely_cause<T>(problems: Vec<RankedProblem<T>>) -> Option<T> {
+    problems.into_iter().min_by_key(|it| it.source).map(|it| it.problem)
 }

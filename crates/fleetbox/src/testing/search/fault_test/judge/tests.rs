@@ -11,7 +11,7 @@ fn verdict(change: impl FnOnce(&mut HistoryLog)) -> &'static str {
     let history = History::new();
     *history.log() = serde_json::from_str(PASSED).unwrap();
     change(&mut history.log());
-    match judge(&history, RunPromises { faults: Some(1), ..RunPromises::default() }) {
+    match judge(&history, JudgeSettings { faults: Some(1), ..JudgeSettings::default() }) {
         Ok(RunResult { failure: Some(failure), .. }) => failure.kind.as_str(),
         Ok(RunResult { inconclusive: Some(why), .. }) => why.kind.as_str(),
         Ok(_) => "passed",

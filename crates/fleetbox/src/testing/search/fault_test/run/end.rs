@@ -7,18 +7,18 @@ use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::agent::ServerCall;
 use crate::testing::search::explore::RunResult;
-use crate::testing::search::fault_test::judge::{RunPromises, judge};
-use crate::testing::search::forks::{SearchPart, guest_health, member_logs, run_check};
+use crate::testing::search::fault_test::judge::{JudgeSettings, judge};
+use crate::testing::search::forks::{SearchCallback, guest_health, member_logs, run_check};
 use crate::testing::search::history::RunEvent;
 use crate::testing::search::report::Anomaly;
 
 impl TestRun<'_> {
     /// `outcome` is the error that has ended the run early, if any. A run without a `check` only prepares or measures, and so
     /// needs no final reads.
-    pub(crate) async fn end(
+    pub(crate) async fn finish(
         &self,
         outcome: Result<()>,
-        check: Option<SearchPart<'_>>,
+        check: Option<SearchCallback<'_>>,
     ) -> Result<RunResult> {
         log::debug!("judging the run");
         let servers = &self.clients.servers;
@@ -28,13 +28,13 @@ impl TestRun<'_> {
         // In a run that was cut short, a server may not have been restarted yet.
         let has_healed = outcome.is_ok() && !unpoisoned(&self.state).is_cut_short;
         if has_healed && !servers.has_trouble() && health.kernel_failures.is_none() {
-            servers.require_whole().await;
+            servers.check_programs_running().await;
         } else {
             servers.call_all(ServerCall::Tick).await;
         }
-        self.note(RunEvent::Health(health));
-        servers.log_last_words();
-        self.note(RunEvent::End);
+        self.log_event(RunEvent::Health(health));
+        servers.log_output_tail();
+        self.log_event(RunEvent::End);
         log::trace!("the log of the run: {}", serde_json::json!(*history.log()));
 
         let mut result = self.judge(check.is_some()).await?;
@@ -42,11 +42,11 @@ impl TestRun<'_> {
             outcome?;
         }
         if let Some(check) = check.filter(|_| result.has_passed()) {
-            let _turn = self.test.check_turn.lock().await;
+            let _turn = self.test.check_lock.lock().await;
             if let Some(failure) =
                 run_check(check, self.fork, history, self.test.check_timeout).await?
             {
-                self.note(match failure.kind {
+                self.log_event(match failure.kind {
                     Anomaly::Timeout => RunEvent::CheckTimedOut(failure.message),
                     _ => RunEvent::CheckFailed(failure.message),
                 });
@@ -62,7 +62,7 @@ impl TestRun<'_> {
     /// Judges the log as it is now.
     pub(crate) async fn judge(&self, needs_evidence: bool) -> Result<RunResult> {
         let history = self.clients.history.clone();
-        let promises = RunPromises {
+        let promises = JudgeSettings {
             is_register: self.test.has_register(),
             rules: self.test.rules,
             check_timeout: self.test.check_timeout,

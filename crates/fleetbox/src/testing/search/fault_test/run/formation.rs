@@ -13,7 +13,7 @@ use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL}
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::search::report::ACKNOWLEDGEMENTS_MIN;
 
-fn not_working(why: String) -> RunStop {
+fn formation_stalled(why: String) -> RunStop {
     RunStop::stalled(AwaitedState::Formation, why)
 }
 
@@ -22,7 +22,7 @@ impl TestRun<'_> {
     pub(crate) async fn prepare(&self) -> Result<(), RunStop> {
         self.await_ready().await?;
         if self.needs_preload() {
-            self.clients.during(self.form()).await?;
+            self.clients.with_load(self.await_formation()).await?;
             self.preload().await?;
         }
         Ok(())
@@ -37,18 +37,18 @@ impl TestRun<'_> {
         };
         let stages = async {
             self.prepare().await?;
-            self.clients.during(under_load).await
+            self.clients.with_load(under_load).await
         };
-        let outcome = self.watched(stages).await;
+        let outcome = self.run_until_stopped(stages).await;
         if outcome.is_ok() && self.judge(false).await?.has_passed() {
             return Ok(None);
         }
-        self.end(outcome, None).await.map(Some)
+        self.finish(outcome, None).await.map(Some)
     }
 
     /// Waits, under load, until the cluster is ready for faults.
     pub(crate) async fn settle(&self) -> Result<(), RunStop> {
-        self.form().await?;
+        self.await_formation().await?;
         let formed_at = unpoisoned(&self.state).started.map(|at| at + self.profile.formation_time);
         if let Some(saved) = self.saved {
             self.require_undisturbed(saved).await?;
@@ -59,7 +59,7 @@ impl TestRun<'_> {
             sleep_until(at).await;
             self.find_leader().await?;
         }
-        self.note(RunEvent::Settled);
+        self.log_event(RunEvent::Settled);
         Ok(())
     }
 
@@ -72,29 +72,29 @@ impl TestRun<'_> {
                 sleep(RETRY_INTERVAL * 3).await;
             }
         };
-        let limit = self.patience * 2;
+        let limit = self.recovery_limit * 2;
         timeout(limit, join_all((0..self.vms.len()).map(on_member))).await.map(drop).map_err(|_| {
-            let errors = self.clients.errors(ClientCommand::Ready);
-            not_working(format!("--ready still fails after {} s{errors}", limit.as_secs()))
+            let errors = self.clients.describe_errors(ClientCommand::Ready);
+            formation_stalled(format!("--ready still fails after {} s{errors}", limit.as_secs()))
         })
     }
 
     /// Waits until the new cluster works.
-    pub(crate) async fn form(&self) -> Result<(), RunStop> {
-        let limit = self.patience * 2;
+    pub(crate) async fn await_formation(&self) -> Result<(), RunStop> {
+        let limit = self.recovery_limit * 2;
         if !self
             .clients
             .wait_for(limit, |progress| progress.acknowledged >= ACKNOWLEDGEMENTS_MIN)
             .await
         {
             let count = self.clients.progress.borrow().acknowledged;
-            let errors = self.clients.errors(ClientCommand::Write);
-            return Err(not_working(format!(
+            let errors = self.clients.describe_errors(ClientCommand::Write);
+            return Err(formation_stalled(format!(
                 "{count} writes were acknowledged in the first {} s{errors}",
                 limit.as_secs()
             )));
         }
-        self.read_round(Instant::now() + self.patience).await.map_err(not_working)?;
+        self.read_round(Instant::now() + self.recovery_limit).await.map_err(formation_stalled)?;
         if let Some(timeout) = self.profile.operation_timeout {
             self.clients.timeout.send_replace(timeout);
         }
@@ -118,18 +118,18 @@ impl TestRun<'_> {
             if Instant::now() >= deadline {
                 return Err(format!(
                     "reads still fail after {} s{}",
-                    self.patience.as_secs(),
-                    self.clients.errors(ClientCommand::Read)
+                    self.recovery_limit.as_secs(),
+                    self.clients.describe_errors(ClientCommand::Read)
                 ));
             }
             let pause = self.clients.progress.borrow().set.read_pause() / 4;
-            sleep(pause.min(self.patience / 4).max(RETRY_INTERVAL)).await;
+            sleep(pause.min(self.recovery_limit / 4).max(RETRY_INTERVAL)).await;
         }
     }
 
     pub(crate) async fn find_leader(&self) -> Result<Option<usize>, RunStop> {
         let Some(command) = self.profile.leader else { return Ok(None) };
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.recovery_limit;
         loop {
             let leaders = self.clients.probe(command).await;
             if let [leader] = leaders[..] {
@@ -140,7 +140,7 @@ impl TestRun<'_> {
                 let labels: Vec<_> =
                     leaders.iter().map(|leader| self.vms[*leader].label()).collect();
                 let message = if labels.is_empty() {
-                    format!("no member is the leader{}", self.clients.errors(command))
+                    format!("no member is the leader{}", self.clients.describe_errors(command))
                 } else {
                     format!("several members claim to be the leader: {}", labels.join(", "))
                 };

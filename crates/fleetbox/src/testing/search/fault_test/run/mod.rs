@@ -34,7 +34,7 @@ use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::explore::RunResult;
-use crate::testing::search::forks::SearchPart;
+use crate::testing::search::forks::SearchCallback;
 use crate::testing::search::history::{AwaitedState, History, RunEvent};
 use crate::testing::search::servers::{ServerRules, Servers};
 
@@ -42,7 +42,7 @@ const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Why a run cannot go on.
 pub(super) enum RunStop {
-    /// [`TestRun::watched`] adds this to the log.
+    /// [`TestRun::run_until_stopped`] adds this to the log.
     Event(RunEvent),
     Error(Error),
 }
@@ -80,9 +80,9 @@ pub(super) struct TestRun<'a> {
     pub clients: Clients<'a>,
     witness: Witness,
     /// How long a failover or a recovery may take.
-    patience: Duration,
+    recovery_limit: Duration,
     /// Two faults may end at once, but only one quiet round can run.
-    quiet_turn: tokio::sync::Mutex<()>,
+    quiet_round_lock: tokio::sync::Mutex<()>,
     state: Mutex<RunState>,
 }
 
@@ -94,7 +94,7 @@ impl<'a> TestRun<'a> {
         plan: &'a FaultPlan,
         saved: Option<&'a SavedRun>,
     ) -> Result<Self> {
-        let vms = test.members_of(fork)?;
+        let vms = test.member_vms(fork)?;
         let history = saved.map_or_else(History::new, |saved| saved.history.fork());
         let has_step = |kind| plan.steps().iter().any(|step| step.fault.kind() == kind);
         let rules = ServerRules {
@@ -122,31 +122,33 @@ impl<'a> TestRun<'a> {
             vms,
             clients: Clients::new(test, servers, history, profile.leader),
             witness,
-            patience: test.recovery_timeout.max(profile.start_time * 3),
-            quiet_turn: tokio::sync::Mutex::default(),
+            recovery_limit: test.recovery_timeout.max(profile.start_time * 3),
+            quiet_round_lock: tokio::sync::Mutex::default(),
             state: Mutex::default(),
         })
     }
 
     /// With an empty plan, this is the control of the proof: it shows whether a healthy cluster passes that.
-    pub(super) async fn run_plan(&self, check: SearchPart<'_>) -> Result<RunResult> {
+    pub(super) async fn run_plan(&self, check: SearchCallback<'_>) -> Result<RunResult> {
         let stages = async {
             log::debug!("waiting until the cluster works");
             self.prepare().await?;
-            self.witness.during(&self.clients.servers, Box::pin(self.inject_and_check())).await
+            self.witness
+                .with_sampling(&self.clients.servers, Box::pin(self.inject_and_check()))
+                .await
         };
-        let outcome = self.watched(stages).await;
-        self.end(outcome, Some(check)).await
+        let outcome = self.run_until_stopped(stages).await;
+        self.finish(outcome, Some(check)).await
     }
 
     async fn inject_and_check(&self) -> Result<(), RunStop> {
-        let healed = self.clients.during(Box::pin(self.inject_and_recover())).await?;
+        let healed = self.clients.with_load(Box::pin(self.inject_and_recover())).await?;
         // The final reads may show why one of these fails, so they run in any case.
         let writers = self.require_all_writers(healed).await;
         let swaps = self.require_cas().await;
         // Finding the leader may write, and Jepsen's checkers expect the final reads to come last.
         let leader = if self.may_stay_down() { Ok(None) } else { self.find_leader().await };
-        let is_data_correct = self.read_finally().await?;
+        let is_data_correct = self.run_final_reads().await?;
         writers.and(swaps).and(leader)?;
         if is_data_correct {
             self.restart_and_read_again().await?;
@@ -165,18 +167,19 @@ impl<'a> TestRun<'a> {
         let healed = Instant::now();
         log::debug!("waiting for the recovery");
         let faults = unpoisoned(&self.state).faults.clone();
-        self.await_return(faults.iter().any(|fault| fault.kind().restarts_server())).await?;
+        self.await_members_back(faults.iter().any(|fault| fault.kind().restarts_server())).await?;
         // The majority may never have stopped, and many bugs only strike when the other members return. So the clients keep
         // working until that has had time to happen.
         tokio::time::sleep(self.profile.fault_length() / 2).await;
-        self.recover().await?;
-        self.clients.progress.send_modify(|progress| progress.has_swapped = false);
+        self.await_recovery().await?;
+        self.clients.progress.send_modify(|progress| progress.has_cas_succeeded = false);
         self.quiet_round(None).await;
-        let mut affected: BTreeSet<_> = faults.iter().flat_map(|it| self.members_of(it)).collect();
+        let mut affected: BTreeSet<_> =
+            faults.iter().flat_map(|it| self.member_indexes(it)).collect();
         if faults.is_empty() {
             affected.extend(0..self.vms.len());
         }
-        self.prove_members(&affected).await?;
+        self.prove_rejoined(&affected).await?;
         Ok(healed)
     }
 
@@ -185,13 +188,13 @@ impl<'a> TestRun<'a> {
     }
 
     /// The places of the fault's VMs among the members.
-    fn members_of(&self, fault: &PlannedFault) -> BTreeSet<usize> {
+    fn member_indexes(&self, fault: &PlannedFault) -> BTreeSet<usize> {
         let labels = fault.members();
         (0..self.vms.len()).filter(|member| labels.contains(&self.vms[*member].label())).collect()
     }
 
-    fn note(&self, event: RunEvent) {
-        self.clients.history.note(event);
+    fn log_event(&self, event: RunEvent) {
+        self.clients.history.log_event(event);
     }
 
     pub(super) async fn act(&self, vm: Vm, action: ServerAction) -> Result<()> {
@@ -219,13 +222,13 @@ impl<'a> TestRun<'a> {
     }
 
     /// Logs why the stages have stopped. They also end if the history is full, or if a server has trouble.
-    pub(super) async fn watched(
+    pub(super) async fn run_until_stopped(
         &self,
         stages: impl Future<Output = Result<(), RunStop>>,
     ) -> Result<()> {
         let outcome = tokio::select! {
             outcome = Box::pin(stages) => outcome,
-            () = self.clients.servers.until_trouble() => Ok(()),
+            () = self.clients.servers.wait_for_trouble() => Ok(()),
             true = self.clients.wait_for(Duration::MAX, ClientProgress::is_full) => Err(RunStop::Event(RunEvent::HistoryFull)),
         };
         let event = match outcome {
@@ -241,7 +244,7 @@ impl<'a> TestRun<'a> {
             }
         );
         unpoisoned(&self.state).is_cut_short = !has_waited;
-        self.note(event);
+        self.log_event(event);
         Ok(())
     }
 }

@@ -23,13 +23,13 @@ use crate::testing::search::fault_test::clients::{
     ClientHold, ClientProgress, RETRY_INTERVAL, wake,
 };
 use crate::testing::search::fault_test::phases::{
-    PlanPhase, is_cut_off, missed_overlap, spares_a_majority,
+    PlanPhase, find_missed_overlap, is_cut_off, leaves_healthy_majority,
 };
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::trial::failure_of;
 
 /// An end condition without a limit of its own may take this many times as long as a recovery.
-const CONDITION_PATIENCE: u32 = 5;
+const END_CONDITION_LIMIT_FACTOR: u32 = 5;
 
 struct PhaseRun<'a> {
     run: &'a TestRun<'a>,
@@ -69,7 +69,7 @@ impl TestRun<'_> {
         }
         sleep(phase.gap).await;
         if phase.steps.iter().any(PlanStep::has_roles) && (has_had_faults || !phase.gap.is_zero()) {
-            self.recover().await?;
+            self.await_recovery().await?;
             self.find_leader().await?;
         }
         // A kill may be aimed at a recovery, and its evidence needs no earlier sample.
@@ -81,11 +81,12 @@ impl TestRun<'_> {
             let plan = self.resolve(phase)?;
             let needs_progress = self.profile.needs_majority_progress
                 && self.damaged_members().is_empty()
-                && spares_a_majority(&plan, &self.labels());
+                && leaves_healthy_majority(&plan, &self.labels());
             let phase = PhaseRun { run: self, needs_progress, state: Mutex::default() };
             self.fork.prepare_cuts(&plan).await?;
             let on_event = |event: &PlanEvent| phase.on_event(event);
-            late = missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(&phase)).await?);
+            late =
+                find_missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(&phase)).await?);
             failed_steps.append(&mut unpoisoned(&phase.state).failed_steps);
             Ok(())
         };
@@ -96,7 +97,7 @@ impl TestRun<'_> {
         self.await_containers().await;
         self.repeat_failed_steps(failed_steps, has_real_fault).await?;
         if has_user_step {
-            self.work_after_step().await?;
+            self.require_progress_after_step().await?;
         }
         late.map_or(Ok(()), |why| Err(RunStop::Event(RunEvent::Late(why))))
     }
@@ -108,7 +109,7 @@ impl TestRun<'_> {
                 vm.label().clone_into(name);
             }
         }
-        phase.resolved(&self.labels(), unpoisoned(&self.state).leader.unwrap_or(0))
+        phase.resolve_roles(&self.labels(), unpoisoned(&self.state).leader.unwrap_or(0))
     }
 }
 
@@ -131,18 +132,18 @@ impl PhaseRun<'_> {
                 self.log_lag(fault);
             }
         }
-        for member in run.members_of(&step.fault) {
-            self.announce(member, step.fault.kind(), has_begun);
+        for member in run.member_indexes(&step.fault) {
+            self.notify_member(member, step.fault.kind(), has_begun);
         }
     }
 
     /// Tells a member's clients and its agent that a fault of this kind has begun or ended there.
-    fn announce(&self, member: usize, kind: PlanKind, is_active: bool) {
+    fn notify_member(&self, member: usize, kind: PlanKind, is_active: bool) {
         let clients = &self.run.clients;
         clients.progress.send_modify(|progress| {
             let member = &mut progress.members[member];
             if is_active && kind.restarts_server() {
-                member.interrupted = Some(Instant::now());
+                member.interrupted_at = Some(Instant::now());
             }
             if kind == PlanKind::Pause {
                 member.is_paused = is_active;
@@ -151,12 +152,12 @@ impl PhaseRun<'_> {
         if matches!(kind, PlanKind::Pause | PlanKind::PauseProcess | PlanKind::SlowFlush)
             && let Some(agent) = clients.servers.members[member].agent()
         {
-            agent.tell(&MemberRequest::NoteStall { is_stalled: is_active });
+            agent.notify(&MemberRequest::NoteStall { is_stalled: is_active });
         }
     }
 
     /// Returns when the fault may be healed.
-    async fn prolong(&self, step: &PlanStep) {
+    async fn prolong_fault(&self, step: &PlanStep) {
         let run = self.run;
         let begun = unpoisoned(&self.state).begun.iter().find(|it| it.step == *step).cloned();
         let begun = begun.expect("a fault begins before it ends");
@@ -169,7 +170,7 @@ impl PhaseRun<'_> {
         let kind = step.fault.kind();
         if matches!(kind, PlanKind::Pause | PlanKind::PauseProcess) {
             // The operations that are already waiting began before the failover, so they may return old values.
-            for member in run.members_of(&step.fault) {
+            for member in run.member_indexes(&step.fault) {
                 if kind == PlanKind::Pause {
                     let others = wake::prepare_wake(&run.clients, member).await;
                     unpoisoned(&self.state).wake_holds.insert(member, others);
@@ -187,7 +188,7 @@ impl PhaseRun<'_> {
     /// One failover can take much longer than the measured one, so the planned length alone would neither test it nor
     /// justify a finding.
     async fn await_majority_write(&self, length: Duration) {
-        let TestRun { clients, patience, .. } = self.run;
+        let TestRun { clients, recovery_limit, .. } = self.run;
         if !self.needs_progress || clients.history.log().has_stalled(AwaitedState::MajorityWrite) {
             return;
         }
@@ -198,9 +199,9 @@ impl PhaseRun<'_> {
         // What a member acknowledges by itself shows nothing about the majority, and would end the fault before a failover.
         let connected = self.connected_members();
         let has_majority_write = |progress: &ClientProgress| {
-            connected.iter().any(|member| progress.members[*member].written >= Some(since))
+            connected.iter().any(|member| progress.members[*member].last_write_began >= Some(since))
         };
-        if clients.wait_for(*patience, has_majority_write).await {
+        if clients.wait_for(*recovery_limit, has_majority_write).await {
             // The old leader needs a chance to contradict a new one that has only just appeared.
             sleep(planned_end.elapsed().min(length / 2)).await;
         } else {
@@ -208,8 +209,8 @@ impl PhaseRun<'_> {
             if clients.progress.borrow().has_write_since(since) {
                 when += ", except by a member outside it";
             }
-            let why = self.run.no_writes(&when);
-            self.run.note(RunEvent::Stalled { awaited: AwaitedState::MajorityWrite, why });
+            let why = self.run.no_writes_message(&when);
+            self.run.log_event(RunEvent::Stalled { awaited: AwaitedState::MajorityWrite, why });
         }
     }
 
@@ -236,10 +237,11 @@ impl PhaseRun<'_> {
     /// Waits for the writes of the fault's end condition. It gives up early if there are no writes at all.
     async fn await_writes(&self, fault: &BegunFault) {
         let Some(EndCondition::Writes { count, at_most, .. }) = fault.step.until else { return };
-        let TestRun { clients, patience, .. } = self.run;
-        let limit = at_most.unwrap_or(fault.step.length + *patience * CONDITION_PATIENCE);
+        let TestRun { clients, recovery_limit, .. } = self.run;
+        let limit =
+            at_most.unwrap_or(fault.step.length + *recovery_limit * END_CONDITION_LIMIT_FACTOR);
         while self.writes_during(fault) < count {
-            let wait = limit.saturating_sub(fault.at.elapsed()).min(*patience);
+            let wait = limit.saturating_sub(fault.at.elapsed()).min(*recovery_limit);
             if wait.is_zero() || !clients.await_write(wait).await {
                 return;
             }
@@ -253,8 +255,8 @@ impl PhaseRun<'_> {
         let fault = &begun.step.fault;
         let keeps_away =
             matches!(fault.kind(), PlanKind::Kill | PlanKind::PowerCut | PlanKind::Isolate);
-        if keeps_away && run.vms.len() > 1 && !run.members_of(fault).is_empty() {
-            run.note(RunEvent::Lag(self.writes_during(begun)));
+        if keeps_away && run.vms.len() > 1 && !run.member_indexes(fault).is_empty() {
+            run.log_event(RunEvent::Lag(self.writes_during(begun)));
         }
     }
 
@@ -266,7 +268,7 @@ impl PhaseRun<'_> {
             && writes < wanted
         {
             let is_required = at_most.is_none();
-            run.note(RunEvent::TooFewWrites {
+            run.log_event(RunEvent::TooFewWrites {
                 fault: fault.to_string(),
                 writes,
                 wanted,
@@ -312,11 +314,11 @@ impl PlanServers for PhaseRun<'_> {
         if let Some(member) = self.run.clients.servers.member(vm.label()) {
             let mut state = member.state();
             state.is_damaged = true;
-            state.note(&file.to_string());
+            state.add_note(&file.to_string());
         }
         self.run.witness.saw_damage(vm.label());
         let description = format!("on {}, the test had {file}", vm.label());
-        self.run.note(RunEvent::Damaged { path: file.path.clone(), description });
+        self.run.log_event(RunEvent::Damaged { path: file.path.clone(), description });
         self.act(vm, ServerAction::Restart)
     }
 
@@ -344,17 +346,17 @@ impl PlanServers for PhaseRun<'_> {
     /// Setting the clock is quicker than starting a client, and would end a lease before any read has tested it.
     fn after_pause<'a>(&'a self, step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(async {
-            for member in self.run.members_of(&step.fault) {
+            for member in self.run.member_indexes(&step.fault) {
                 let others = unpoisoned(&self.state).wake_holds.remove(&member);
                 let leases = wake::await_first_read(&self.run.clients, member, others).await;
                 if self.run.profile.pause_stops_clocks == Some(true) {
-                    self.run.note(RunEvent::NotTested(leases));
+                    self.run.log_event(RunEvent::NotTested(leases));
                 }
             }
         })
     }
 
     fn before_heal<'a>(&'a self, step: &'a PlanStep) -> BoxFuture<'a, ()> {
-        Box::pin(self.prolong(step))
+        Box::pin(self.prolong_fault(step))
     }
 }

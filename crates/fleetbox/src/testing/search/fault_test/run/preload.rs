@@ -25,7 +25,7 @@ impl TestRun<'_> {
         let clients = &self.clients;
         clients.progress.send_modify(|progress| progress.is_preloading = true);
         let readers = clients.hold(HeldClients::Readers, |_| true);
-        clients.during(self.await_writes()).await?;
+        clients.with_load(self.await_writes()).await?;
         drop(readers);
         clients.progress.send_modify(|progress| progress.is_preloading = false);
         if self.test.load.preload_command.is_none() {
@@ -48,8 +48,11 @@ impl TestRun<'_> {
                 self.test.settings.progress.say(&format!("preloading: {count} of {wanted} writes"));
                 announce_at += PROGRESS_INTERVAL;
             }
-            if !clients.wait_for(self.patience, |progress| progress.acknowledged > count).await {
-                return Err(self.no_recovery(&format!("after {count} writes of the preload")));
+            if !clients
+                .wait_for(self.recovery_limit, |progress| progress.acknowledged > count)
+                .await
+            {
+                return Err(self.no_recovery_stop(&format!("after {count} writes of the preload")));
             }
         }
     }
@@ -82,7 +85,7 @@ impl TestRun<'_> {
             .ok_or_else(|| refuse("no member answers a read after it".to_owned()))?;
         values.retain(|value| *value < limit);
         for value in values.union(&stored) {
-            clients.note_preloaded(*value);
+            clients.record_preloaded(*value);
         }
         let gap = format!(
             "losses during the preload command, as it printed no line `stored VALUE`; reads showed {} of its values",
@@ -96,7 +99,7 @@ impl TestRun<'_> {
         let clients = &self.clients;
         let allows_stale = self.test.rules.allows_stale;
         let first_later = clients.next_value.load(Ordering::Relaxed);
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.recovery_limit;
         loop {
             if allows_stale {
                 clients.probe(ClientCommand::Write).await;

@@ -45,14 +45,14 @@ fn bare_majorities(
 }
 
 impl TestRun<'_> {
-    pub(super) fn can_prove_members(&self) -> bool {
+    pub(super) fn can_prove_rejoin(&self) -> bool {
         self.vms.len() > 2
-            && self.profile.why_no_proof().is_none()
+            && self.profile.rejoin_proof_obstacle().is_none()
             && self.damaged_members().is_empty()
     }
 
-    pub(super) async fn prove_members(&self, affected: &BTreeSet<usize>) -> Result<(), RunStop> {
-        if !self.can_prove_members() {
+    pub(super) async fn prove_rejoined(&self, affected: &BTreeSet<usize>) -> Result<(), RunStop> {
+        if !self.can_prove_rejoin() {
             return Ok(());
         }
         log::debug!("proving that the members are back");
@@ -68,10 +68,10 @@ impl TestRun<'_> {
                 );
                 return Err(RunStop::stalled(
                     AwaitedState::BareMajorityWrite,
-                    self.no_writes(&when),
+                    self.no_writes_message(&when),
                 ));
             }
-            self.recover().await?;
+            self.await_recovery().await?;
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl TestRun<'_> {
         let isolate = |vm: &str| PlannedFault::Isolate { vm: vm.to_owned() };
         let steps: Vec<_> = labels
             .clone()
-            .map(|vm| PlanStep::new(Duration::ZERO, self.patience, isolate(vm)))
+            .map(|vm| PlanStep::new(Duration::ZERO, self.recovery_limit, isolate(vm)))
             .collect();
 
         self.witness.begin_phase(true).await;
@@ -95,9 +95,9 @@ impl TestRun<'_> {
             self.witness.began(step, Some(&format!("so that writes need {needed}")));
         }
         let has_written = |progress: &ClientProgress| {
-            group.iter().any(|it| progress.members[*it].written >= Some(began))
+            group.iter().any(|it| progress.members[*it].last_write_began >= Some(began))
         };
-        let can_write = clients.wait_for(self.patience, has_written).await;
+        let can_write = clients.wait_for(self.recovery_limit, has_written).await;
         for (step, isolation) in steps.into_iter().zip(isolations) {
             self.witness.await_evidence(&step).await;
             self.witness.ending(&step);

@@ -16,16 +16,16 @@ const CAS_ROUNDS_MIN: usize = 3;
 
 impl TestRun<'_> {
     /// Under load, every compare-and-set may have lost its race. Alone, one must succeed.
-    pub(crate) async fn try_cas(&self, patience: Duration) -> Result<(), String> {
+    pub(crate) async fn try_cas(&self, recovery_limit: Duration) -> Result<(), String> {
         let clients = &self.clients;
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + recovery_limit;
         let mut attempts = 0;
-        while self.test.has_cas() && !clients.progress.borrow().has_swapped {
+        while self.test.has_cas() && !clients.progress.borrow().has_cas_succeeded {
             if attempts >= CAS_ROUNDS_MIN * self.vms.len() {
                 if Instant::now() >= deadline {
                     return Err(format!(
                         "no compare-and-set succeeded{}",
-                        clients.errors(ClientCommand::Cas)
+                        clients.describe_errors(ClientCommand::Cas)
                     ));
                 }
                 sleep(RETRY_INTERVAL).await;
@@ -43,10 +43,10 @@ impl TestRun<'_> {
             return;
         }
         let clients = &self.clients;
-        let _turn = self.quiet_turn.lock().await;
+        let _turn = self.quiet_round_lock.lock().await;
         let skewed = fault
             .filter(|it| it.kind() == PlanKind::ClockJump)
-            .map_or_default(|it| self.members_of(it));
+            .map_or_default(|it| self.member_indexes(it));
         // A member that is cut off would only make the others wait for its timeout.
         let may_write = |progress: &ClientProgress, member: usize| {
             let state = &progress.members[member];
@@ -58,7 +58,7 @@ impl TestRun<'_> {
         let limit: Duration = *clients.timeout.borrow();
         let _writers = clients.hold(HeldClients::Writers, |_| true);
         // The timeout is at least three times the slowest healthy operation.
-        clients.wait_for(limit / 3, |progress| progress.writing == 0).await;
+        clients.wait_for(limit / 3, |progress| progress.writes_in_flight == 0).await;
         for member in 0..self.vms.len() {
             let turn = async {
                 if clients.probe_one(member, ClientCommand::Write).await

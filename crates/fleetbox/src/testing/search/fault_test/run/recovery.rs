@@ -23,8 +23,8 @@ impl TestRun<'_> {
 
     /// A server that has just been restarted may not exist yet.
     pub(super) async fn await_processes(&self) {
-        let started = self.clients.servers.members.iter().map(ServerMember::until_started);
-        drop(timeout(self.patience, join_all(started)).await);
+        let started = self.clients.servers.members.iter().map(ServerMember::wait_until_started);
+        drop(timeout(self.recovery_limit, join_all(started)).await);
     }
 
     /// podman can take a minute in an emulated guest. That is no part of the server's recovery, nor of its measured start
@@ -32,7 +32,7 @@ impl TestRun<'_> {
     pub(super) async fn await_containers(&self) {
         let all_started = async {
             for member in &self.clients.servers.members {
-                while member.awaits_container().await {
+                while member.is_container_starting().await {
                     // A register must still be read first, however late its server starts.
                     self.clients.note_server_start();
                     sleep(RETRY_INTERVAL * 5).await;
@@ -42,22 +42,22 @@ impl TestRun<'_> {
         drop(timeout(PREPARATION_TIMEOUT, all_started).await);
     }
 
-    pub(crate) async fn recover(&self) -> Result<(), RunStop> {
+    pub(crate) async fn await_recovery(&self) -> Result<(), RunStop> {
         if self.may_stay_down() {
             self.clients.await_write(self.profile.fault_length()).await;
-        } else if !self.clients.await_write(self.patience).await {
-            return Err(self.no_recovery("after the faults were healed"));
+        } else if !self.clients.await_write(self.recovery_limit).await {
+            return Err(self.no_recovery_stop("after the faults were healed"));
         }
         Ok(())
     }
 
     /// Waits for a write, and then for the members that the cluster has worked without.
-    pub(super) async fn await_return(&self, has_restarted: bool) -> Result<(), RunStop> {
-        self.recover().await?;
+    pub(super) async fn await_members_back(&self, has_restarted: bool) -> Result<(), RunStop> {
+        self.await_recovery().await?;
         if self.profile.all_answer_reads {
             // On a busy host, the load alone can make a member's reads time out. The final reads decide, without load.
-            drop(self.read_round(Instant::now() + self.patience).await);
-        } else if has_restarted && !self.can_prove_members() {
+            drop(self.read_round(Instant::now() + self.recovery_limit).await);
+        } else if has_restarted && !self.can_prove_rejoin() {
             // Nothing shows when a follower that refuses reads is back.
             sleep(self.profile.start_time).await;
         }
@@ -69,15 +69,15 @@ impl TestRun<'_> {
         if !self.profile.all_accept_writes || !self.damaged_members().is_empty() {
             return Ok(());
         }
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.recovery_limit;
         for (member, vm) in self.vms.iter().enumerate() {
             let has_written =
-                self.clients.progress.borrow().members[member].written >= Some(healed);
+                self.clients.progress.borrow().members[member].last_write_began >= Some(healed);
             while !has_written && !self.clients.probe_one(member, ClientCommand::Write).await {
                 if Instant::now() >= deadline {
                     let place =
                         format!("on {}, which accepted writes before the faults", vm.label());
-                    return Err(self.no_recovery(&place));
+                    return Err(self.no_recovery_stop(&place));
                 }
                 sleep(RETRY_INTERVAL).await;
             }
@@ -90,27 +90,27 @@ impl TestRun<'_> {
         if self.may_stay_down() {
             return Ok(());
         }
-        let result = self.try_cas(self.patience).await;
+        let result = self.try_cas(self.recovery_limit).await;
         result.map_err(|why| RunStop::stalled(AwaitedState::Recovery, why))
     }
 
-    pub(super) fn no_recovery(&self, when: &str) -> RunStop {
-        RunStop::stalled(AwaitedState::Recovery, self.no_writes(when))
+    pub(super) fn no_recovery_stop(&self, when: &str) -> RunStop {
+        RunStop::stalled(AwaitedState::Recovery, self.no_writes_message(when))
     }
 
-    pub(super) fn no_writes(&self, when: &str) -> String {
-        let mut errors = self.clients.errors(ClientCommand::Write);
+    pub(super) fn no_writes_message(&self, when: &str) -> String {
+        let mut errors = self.clients.describe_errors(ClientCommand::Write);
         if self.test.load.client.is_some() {
             errors +=
                 "\nif the servers look healthy, check that the client reconnects after an error";
         }
-        format!("no write was acknowledged for {} s {when}{errors}", self.patience.as_secs())
+        format!("no write was acknowledged for {} s {when}{errors}", self.recovery_limit.as_secs())
     }
 
     /// Reads on all members, until they agree or have had their time to. Returns `false` if a set is known to be wrong.
-    pub(crate) async fn read_finally(&self) -> Result<bool, RunStop> {
+    pub(crate) async fn run_final_reads(&self) -> Result<bool, RunStop> {
         let history = &self.clients.history;
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.recovery_limit;
         let awaited = if self.may_stay_down() {
             AwaitedState::ReadsAfterDamage
         } else {
@@ -123,26 +123,26 @@ impl TestRun<'_> {
         }
         loop {
             let began = Instant::now();
-            let first = self.read_round(began + self.patience).await;
+            let first = self.read_round(began + self.recovery_limit).await;
             let round = first.map_err(|why| RunStop::stalled(awaited, why))?
                 ..history.log().operations.len();
             let state = if self.test.has_register() {
                 SetState::Correct
             } else {
-                set::state_after(&history.log(), round.clone(), self.test.rules)
+                set::classify_round(&history.log(), round.clone(), self.test.rules)
             };
             if matches!(state, SetState::Correct | SetState::Wrong) || began >= deadline {
-                self.note(RunEvent::FinalReads(round));
+                self.log_event(RunEvent::FinalReads(round));
                 return Ok(state == SetState::Correct);
             }
             if state == SetState::CatchingUp && !std::mem::replace(&mut is_announced, true) {
                 self.test.settings.progress.say(&format!(
                     "values are missing; the members have {} s to catch up",
-                    self.patience.as_secs()
+                    self.recovery_limit.as_secs()
                 ));
             }
             let pause = self.clients.progress.borrow().set.read_pause() / 4;
-            sleep(pause.min(self.patience).max(RETRY_INTERVAL)).await;
+            sleep(pause.min(self.recovery_limit).max(RETRY_INTERVAL)).await;
         }
     }
 }

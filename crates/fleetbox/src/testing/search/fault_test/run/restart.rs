@@ -12,7 +12,7 @@ use crate::base::erased::sort::Sort;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::history::RunEvent;
-use crate::testing::search::server_state::ServerShape;
+use crate::testing::search::server_state::ServerKind;
 use crate::testing::trial::failure_of;
 
 /// Members only restart together if one fault has hit them together. A store that keeps its data in the memory of a majority
@@ -33,27 +33,27 @@ impl TestRun<'_> {
         let servers = &self.clients.servers;
         let faults = unpoisoned(&self.state).faults.clone();
         let restarting = faults.iter().filter(|fault| fault.kind().restarts_server());
-        let groups = restart_groups(restarting.map(|fault| self.members_of(fault)).collect());
+        let groups = restart_groups(restarting.map(|fault| self.member_indexes(fault)).collect());
         if groups.is_empty() {
             return Ok(());
         }
-        let has_no_server = |it: &usize| servers.members[*it].shape() == ServerShape::Nothing;
+        let has_no_server = |it: &usize| servers.members[*it].kind() == ServerKind::Nothing;
         if !self.damaged_members().is_empty() || groups.iter().flatten().any(has_no_server) {
             let gap = "another restart after the recovery, as a member is damaged or has no server";
-            self.note(RunEvent::NotTested(gap.to_owned()));
+            self.log_event(RunEvent::NotTested(gap.to_owned()));
             return Ok(());
         }
         // The restart would bring back a program that has gone missing.
-        servers.require_whole().await;
+        servers.check_programs_running().await;
         log::debug!("restarting the members that have caught up");
         for (number, group) in (1..).zip(&groups) {
             if let Some(why) = failure_of(self.restart(group)).await? {
                 return Err(RunStop::Event(RunEvent::NotInjected(why)));
             }
-            self.note(RunEvent::Restarted(group.len()));
+            self.log_event(RunEvent::Restarted(group.len()));
             let is_last = number == groups.len();
-            self.clients.during(Box::pin(self.await_restarted(group, is_last))).await?;
-            if !self.read_finally().await? {
+            self.clients.with_load(Box::pin(self.await_restarted(group, is_last))).await?;
+            if !self.run_final_reads().await? {
                 break;
             }
         }
@@ -86,12 +86,12 @@ impl TestRun<'_> {
     async fn await_restarted(&self, group: &BTreeSet<usize>, is_last: bool) -> Result<(), RunStop> {
         self.await_containers().await;
         self.await_processes().await;
-        self.await_return(true).await?;
+        self.await_members_back(true).await?;
         // A member may only forward its reads, so the next one must not go down before this one takes part in writes.
         if !self.profile.all_answer_reads || !is_last {
-            self.prove_members(group).await?;
+            self.prove_rejoined(group).await?;
         }
-        if !is_last && !self.can_prove_members() {
+        if !is_last && !self.can_prove_rejoin() {
             tokio::time::sleep(self.profile.fault_length() / 2).await;
         }
         Ok(())

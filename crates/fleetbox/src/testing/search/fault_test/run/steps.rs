@@ -20,8 +20,9 @@ impl TestRun<'_> {
         let member = self.clients.servers.member(vm).ok_or("the VM has no agent")?;
         let number = self.test.load.steps.iter().position(|step| step.name == name);
         let command = format!("step_{}", number.ok_or("it has no command")?);
-        let result = self.clients.run_command(member, &command, self.patience * 2).await.map(drop);
-        member.state().note(&match &result {
+        let result =
+            self.clients.run_command(member, &command, self.recovery_limit * 2).await.map(drop);
+        member.state().add_note(&match &result {
             Ok(()) => format!("step {name} has succeeded"),
             Err(why) => format!("step {name} has failed: {why}"),
         });
@@ -29,18 +30,18 @@ impl TestRun<'_> {
     }
 
     /// A restart often comes next. It would cure a server that the step has wedged, and have no new write to lose.
-    pub(super) async fn work_after_step(&self) -> Result<(), RunStop> {
+    pub(super) async fn require_progress_after_step(&self) -> Result<(), RunStop> {
         if self.may_stay_down() {
             return Ok(());
         }
         for _ in 0..ACKNOWLEDGEMENTS_MIN {
-            if !self.clients.await_write(self.patience).await {
-                return Err(self.no_recovery("after the step"));
+            if !self.clients.await_write(self.recovery_limit).await {
+                return Err(self.no_recovery_stop("after the step"));
             }
         }
         // On a busy host, the load alone can make the reads of a large set time out.
         let _load = self.clients.hold(HeldClients::All, |_| true);
-        let reads = self.read_round(Instant::now() + self.patience).await;
+        let reads = self.read_round(Instant::now() + self.recovery_limit).await;
         reads.map(drop).map_err(|why| RunStop::stalled(AwaitedState::Recovery, why))
     }
 
@@ -54,20 +55,22 @@ impl TestRun<'_> {
         for FailedStep { vm, name, why } in failed {
             let mut result = Err(why.clone());
             if had_faults {
-                self.recover().await?;
-                let deadline = Instant::now() + self.patience;
+                self.await_recovery().await?;
+                let deadline = Instant::now() + self.recovery_limit;
                 while result.is_err() && Instant::now() < deadline {
                     sleep(RETRY_INTERVAL * 5).await;
                     result = self.try_step(&vm, &name).await;
                 }
             }
             match result {
-                Ok(()) if were_during_faults => self.note(RunEvent::NotTested(format!(
+                Ok(()) if were_during_faults => self.log_event(RunEvent::NotTested(format!(
                     "step {name} during the faults, as it failed until they were healed: {why}"
                 ))),
                 Ok(()) => {}
                 Err(why) => {
-                    self.note(RunEvent::StepFailed(format!("step {name} failed on {vm}: {why}")));
+                    self.log_event(RunEvent::StepFailed(format!(
+                        "step {name} failed on {vm}: {why}"
+                    )));
                 }
             }
         }

@@ -58,14 +58,14 @@ impl FaultTest {
             let message = format!("the member {name:?} is listed twice");
             return Err(Error::refused(message, "give each member its own name"));
         }
-        if let Some(lack) = self.lack_of_test(scenario, profile.members.len()) {
-            return Err(lack.refusal(scenario));
+        if let Some(lack) = self.obstacle_in_settings(scenario, profile.members.len()) {
+            return Err(lack.to_error(scenario));
         }
         let target = |pattern: &String| DamageTarget { pattern: pattern.clone(), files: 1 };
         profile.storage.targets = self.damage.iter().map(target).collect();
         profile.storage.damage_kinds = self.chosen_damage_kinds();
         profile.storage.flush_sizes_kib = vec![0; 100];
-        scenario.plans(&PlanMaker { length: fault_length, ..PlanMaker::new(self, &profile) })
+        scenario.plans(&PlanMaker { fault_length, ..PlanMaker::new(self, &profile) })
     }
 
     pub(in crate::testing::search::fault_test) fn chosen_damage_kinds(&self) -> Vec<DamageKind> {
@@ -97,8 +97,8 @@ impl FaultTest {
     ) -> Result<()> {
         let chosen = self.scenarios.iter().flatten().filter(|_| self.settings.plan.is_none());
         for scenario in chosen.copied().filter(|it| !self.is_optional(*it)) {
-            if let Some(lack) = self.lack_of_test(scenario, members) {
-                return Err(lack.refusal(scenario));
+            if let Some(lack) = self.obstacle_in_settings(scenario, members) {
+                return Err(lack.to_error(scenario));
             }
         }
         Ok(())
@@ -114,8 +114,8 @@ impl FaultTest {
         let mut named = Vec::new();
         let chosen = self.scenarios.clone().unwrap_or_else(|| FaultScenario::all().collect());
         for scenario in chosen {
-            let lack = self.lack_of_test(scenario, maker.members.len());
-            if let Some(lack) = lack.or_else(|| lack_of_vms(scenario, profile)) {
+            let lack = self.obstacle_in_settings(scenario, maker.members.len());
+            if let Some(lack) = lack.or_else(|| obstacle_in_vms(scenario, profile)) {
                 // The default is only the scenarios that fit.
                 if self.scenarios.is_some() {
                     self.report_left_out(scenario, &lack, report);
@@ -123,7 +123,7 @@ impl FaultTest {
                 continue;
             }
             let plans = scenario.plans(maker)?;
-            if let Some(lack) = lack_for_plans(&plans, profile) {
+            if let Some(lack) = obstacle_in_plans(&plans, profile) {
                 self.report_left_out(scenario, &lack, report);
                 continue;
             }
@@ -143,10 +143,10 @@ impl FaultTest {
     fn report_left_out(
         &self,
         scenario: FaultScenario,
-        lack: &ScenarioLack,
+        lack: &ScenarioObstacle,
         report: &mut SearchReport,
     ) {
-        let message = format!("scenario {scenario} did not run, because {}", lack.why);
+        let message = format!("scenario {scenario} did not run, because {}", lack.reason);
         if self.is_optional(scenario) {
             report.coverage.not_tested.insert(format!("{message}; {}", lack.hint));
             return;
@@ -156,7 +156,11 @@ impl FaultTest {
         list.push(SearchWarning::new(SearchWarningKind::NotCovered, message, lack.hint));
     }
 
-    fn lack_of_test(&self, scenario: FaultScenario, members: usize) -> Option<ScenarioLack> {
+    fn obstacle_in_settings(
+        &self,
+        scenario: FaultScenario,
+        members: usize,
+    ) -> Option<ScenarioObstacle> {
         let row = scenario.row();
         match row.need {
             Some(ScenarioNeed::Steps) if self.load.steps.is_empty() => {
@@ -176,23 +180,26 @@ impl FaultTest {
 }
 
 /// Why a scenario cannot run.
-struct ScenarioLack {
-    why: String,
+struct ScenarioObstacle {
+    reason: String,
     hint: &'static str,
 }
 
-impl ScenarioLack {
-    fn refusal(&self, scenario: FaultScenario) -> Error {
-        Error::refused(format!("scenario {scenario} cannot run, because {}", self.why), self.hint)
+impl ScenarioObstacle {
+    fn to_error(&self, scenario: FaultScenario) -> Error {
+        Error::refused(
+            format!("scenario {scenario} cannot run, because {}", self.reason),
+            self.hint,
+        )
     }
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "every caller returns an option")]
-fn lack(why: &str, hint: &'static str) -> Option<ScenarioLack> {
-    Some(ScenarioLack { why: why.to_owned(), hint })
+fn lack(why: &str, hint: &'static str) -> Option<ScenarioObstacle> {
+    Some(ScenarioObstacle { reason: why.to_owned(), hint })
 }
 
-fn lack_of_vms(scenario: FaultScenario, profile: &SystemProfile) -> Option<ScenarioLack> {
+fn obstacle_in_vms(scenario: FaultScenario, profile: &SystemProfile) -> Option<ScenarioObstacle> {
     match scenario.row().need? {
         ScenarioNeed::DurableDisks if !profile.has_durable_disks() => {
             lack("the disks are not durable", "add --durable")
@@ -204,7 +211,7 @@ fn lack_of_vms(scenario: FaultScenario, profile: &SystemProfile) -> Option<Scena
     }
 }
 
-fn lack_for_plans(plans: &[FaultPlan], profile: &SystemProfile) -> Option<ScenarioLack> {
+fn obstacle_in_plans(plans: &[FaultPlan], profile: &SystemProfile) -> Option<ScenarioObstacle> {
     if plans.is_empty() {
         return lack(
             "the server hardly ever flushes a durable disk",

@@ -10,20 +10,20 @@ use crate::testing::search::fault_test::FaultTest;
 use crate::testing::search::fault_test::profile::SystemProfile;
 use crate::testing::search::fault_test::storage::StorageProfile;
 
-pub(super) const NOW: Duration = Duration::ZERO;
+pub(super) const AT_ONCE: Duration = Duration::ZERO;
 /// The length of a fault that is over as soon as its own work is: a restart, a boot, damage or a step.
-pub(super) const MOMENT: Duration = Duration::from_secs(1);
+pub(super) const BRIEF: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]
 pub(in crate::testing::search::fault_test) struct PlanMaker {
     pub members: Vec<String>,
     /// The roles if the leader is known, and otherwise the members. The leader comes first.
-    pub cast: Vec<String>,
+    pub roles: Vec<String>,
     /// Only the leader answers reads, but another member can take its place.
-    pub hides_followers: bool,
+    pub followers_refuse_reads: bool,
     pub is_unthrottled: bool,
     /// How long a fault lasts, which is long enough for a failover.
-    pub length: Duration,
+    pub fault_length: Duration,
     /// In whole seconds, which keeps the plans readable.
     pub start_time: Duration,
     pub storage: StorageProfile,
@@ -44,7 +44,7 @@ struct DraftLine {
 
 impl PlanDraft {
     pub(super) fn starting_with(length: Duration, fault: String) -> Self {
-        Self::default().add(NOW, length, fault)
+        Self::default().add(AT_ONCE, length, fault)
     }
 
     pub(super) fn add(mut self, at: Duration, length: Duration, fault: String) -> Self {
@@ -65,11 +65,11 @@ impl PlanDraft {
 
     /// Adds a fault that begins `gap` after all others have ended, or at once if it is the first.
     pub(super) fn then(self, gap: Duration, length: Duration, fault: String) -> Self {
-        let at = self.after(gap);
+        let at = self.next_start(gap);
         self.add(at, length, fault)
     }
 
-    pub(super) fn after(&self, gap: Duration) -> Duration {
+    pub(super) fn next_start(&self, gap: Duration) -> Duration {
         self.0.iter().map(|line| line.at + line.length + gap).max().unwrap_or_default()
     }
 
@@ -90,11 +90,11 @@ impl PlanMaker {
         let members = profile.members.clone();
         let roles = (0..members.len()).map(|place| MemberRole(place).to_string());
         Self {
-            cast: if profile.leader.is_some() { roles.collect() } else { members.clone() },
+            roles: if profile.leader.is_some() { roles.collect() } else { members.clone() },
             members,
-            hides_followers: !profile.all_answer_reads && profile.failover.is_some(),
+            followers_refuse_reads: !profile.all_answer_reads && profile.failover.is_some(),
             is_unthrottled: test.is_unthrottled(),
-            length: profile.fault_length(),
+            fault_length: profile.fault_length(),
             start_time: Duration::from_secs(profile.start_time.as_secs()),
             storage: profile.storage.clone(),
             steps: test.load.steps.iter().map(|step| step.name.clone()).collect(),
@@ -102,36 +102,36 @@ impl PlanMaker {
     }
 
     pub(super) fn leader(&self) -> &str {
-        &self.cast[0]
+        &self.roles[0]
     }
 
     pub(super) fn followers(&self) -> &[String] {
-        &self.cast[1..]
+        &self.roles[1..]
     }
 
     /// The size of the largest minority.
-    pub(super) fn minority(&self) -> usize {
-        (self.cast.len() - 1) / 2
+    pub(super) fn minority_size(&self) -> usize {
+        (self.roles.len() - 1) / 2
     }
 
     /// Long enough for a server to start, and for a failover after that.
     pub(super) fn recovery_time(&self) -> Duration {
-        self.length + self.start_time
+        self.fault_length + self.start_time
     }
 
     /// If the leader is unknown, each member has its turn. A leader stays one until its turn comes.
     pub(super) fn aimed_at_leader(&self, write: fn(&Self) -> PlanDraft) -> PlanDraft {
-        if self.cast != self.members {
+        if self.roles != self.members {
             return write(self);
         }
         let mut plan = PlanDraft::default();
         let mut turn = self.clone();
         for _ in &self.members {
-            let offset = plan.after(self.length / 2);
+            let offset = plan.next_start(self.fault_length / 2);
             for line in write(&turn).0 {
                 plan = plan.add(offset + line.at, line.length, line.fault);
             }
-            turn.cast.rotate_left(1);
+            turn.roles.rotate_left(1);
         }
         plan
     }
@@ -145,9 +145,9 @@ impl PlanMaker {
         let kinds = kinds.iter().copied().filter(|kind| !PlanKind::NOT_GENERATED.contains(kind));
         let builder = FaultPlan::builder(seed).members(&self.members).kinds(kinds);
         let plan = builder
-            .over(self.length * 7 / 2)
-            .mean_gap(self.length / 2)
-            .mean_length(self.length)
+            .over(self.fault_length * 7 / 2)
+            .mean_gap(self.fault_length / 2)
+            .mean_length(self.fault_length)
             .build()?;
         // Nobody knows how long a boot takes, so a later fault of that member would come late.
         let mut booting = BTreeSet::new();
@@ -174,7 +174,8 @@ impl PlanMaker {
             kind: *pick(&self.storage.damage_kinds, seed, 2)?,
             seed,
         };
-        (self.minority() > 0).then(|| PlanStep::new(self.length, self.recovery_time(), fault))
+        (self.minority_size() > 0)
+            .then(|| PlanStep::new(self.fault_length, self.recovery_time(), fault))
     }
 
     /// One of the user's steps, somewhere among these faults. It comes before its member loses power or is paused.
@@ -189,7 +190,7 @@ impl PlanMaker {
         let latest = faults.iter().find(stops_vm).map_or(span, |it| it.at);
         let at_ms = splitmix::after(seed, 5).checked_rem(latest.as_millis() as u64);
         let at = at_ms.map_or(span, Duration::from_millis);
-        Some(PlanStep::new(at, MOMENT, PlannedFault::Run { vm, name }))
+        Some(PlanStep::new(at, BRIEF, PlannedFault::Run { vm, name }))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::maker::{MOMENT, NOW, PlanDraft, PlanMaker};
+use super::maker::{AT_ONCE, BRIEF, PlanDraft, PlanMaker};
 use crate::api::cluster::{EndCondition, FaultPlan, MemberRole, PlanKind, PlanStep};
 use crate::base::error::Result;
 use crate::testing::search::fault_test::phases::phases;
@@ -23,20 +23,24 @@ fn isolate(vm: &str) -> String {
 }
 
 /// A restarted member gets this long before another one goes down.
-fn rest(maker: &PlanMaker) -> Duration {
-    maker.start_time.max(maker.length / 2)
+fn restart_gap(maker: &PlanMaker) -> Duration {
+    maker.start_time.max(maker.fault_length / 2)
 }
 
 /// Has plans for each step, any of which may be the compaction. Without steps, the load has to cause it.
 pub(super) fn lagging_follower(maker: &PlanMaker) -> Vec<PlanDraft> {
-    let length = LAGGING_KILL_MIN.max(maker.length * 3);
+    let length = LAGGING_KILL_MIN.max(maker.fault_length * 3);
     // Commands and throttled clients would only use up the extra time.
     let at_most = Some(if maker.is_unthrottled { length + LAG_WAIT_MAX } else { length });
     let outages = |slows_clients| {
         let until = EndCondition::Writes { count: LAG_WRITES, at_most, slows_clients };
-        let kill = PlanDraft::starting_with(length, format!("kill {} {until}", maker.cast[1]));
+        let kill = PlanDraft::starting_with(length, format!("kill {} {until}", maker.roles[1]));
         let with_step = |step| {
-            kill.clone().add(maker.length * 2, MOMENT, format!("run {} {step}", maker.leader()))
+            kill.clone().add(
+                maker.fault_length * 2,
+                BRIEF,
+                format!("run {} {step}", maker.leader()),
+            )
         };
         if maker.steps.is_empty() {
             vec![kill]
@@ -45,7 +49,7 @@ pub(super) fn lagging_follower(maker: &PlanMaker) -> Vec<PlanDraft> {
         }
     };
     let mut plans: Vec<_> =
-        outages(false).into_iter().map(|it| favour_first_follower(maker, it)).collect();
+        outages(false).into_iter().map(|it| hand_over_to_first_follower(maker, it)).collect();
     // Under full load, the follower would compact before its second restart, and so store what it had only received.
     if maker.is_unthrottled {
         plans.extend(outages(true));
@@ -84,44 +88,44 @@ fn is_long_kill_of_follower(step: &PlanStep) -> bool {
 }
 
 /// Many systems only show a follower's data once it leads. So others fall behind it, and then the leader is cut off.
-fn favour_first_follower(maker: &PlanMaker, plan: PlanDraft) -> PlanDraft {
-    let at = plan.after(rest(maker));
-    let half = maker.length / 2;
-    let behind = &maker.cast[maker.cast.len() / 2 + 1..];
+fn hand_over_to_first_follower(maker: &PlanMaker, plan: PlanDraft) -> PlanDraft {
+    let at = plan.next_start(restart_gap(maker));
+    let half = maker.fault_length / 2;
+    let behind = &maker.roles[maker.roles.len() / 2 + 1..];
     let plan = plan.add_each(at, half + OVERLAP, behind, isolate);
-    plan.add(at + half, maker.length, isolate(maker.leader()))
+    plan.add(at + half, maker.fault_length, isolate(maker.leader()))
 }
 
 fn needs_handover(maker: &PlanMaker) -> bool {
-    maker.hides_followers && maker.minority() > 0
+    maker.followers_refuse_reads && maker.minority_size() > 0
 }
 
-fn then_read_a_follower(maker: &PlanMaker, plan: PlanDraft) -> PlanDraft {
-    if needs_handover(maker) { favour_first_follower(maker, plan) } else { plan }
+fn with_handover_if_needed(maker: &PlanMaker, plan: PlanDraft) -> PlanDraft {
+    if needs_handover(maker) { hand_over_to_first_follower(maker, plan) } else { plan }
 }
 
 pub(super) fn repeated_kills(maker: &PlanMaker) -> PlanDraft {
     let mut plan = PlanDraft::default();
-    for vm in maker.cast.iter().cycle().take(KILLS) {
-        plan = plan.then(rest(maker), MOMENT, format!("kill {vm}"));
+    for vm in maker.roles.iter().cycle().take(KILLS) {
+        plan = plan.then(restart_gap(maker), BRIEF, format!("kill {vm}"));
     }
-    then_read_a_follower(maker, plan)
+    with_handover_if_needed(maker, plan)
 }
 
 /// This names a member, because a role would only be resolved after the recovery.
 pub(super) fn kill_in_recovery(maker: &PlanMaker) -> PlanDraft {
     let kill = format!("kill {}", maker.members[maker.members.len() - 1]);
-    let mut plan = PlanDraft::starting_with(maker.length, kill.clone());
+    let mut plan = PlanDraft::starting_with(maker.fault_length, kill.clone());
     for sixteenths in [0, 1, 3, 8] {
-        let gap = Duration::from_millis(rest(maker).as_millis() as u64 * sixteenths / 16);
-        plan = plan.then(gap, MOMENT, kill.clone());
+        let gap = Duration::from_millis(restart_gap(maker).as_millis() as u64 * sixteenths / 16);
+        plan = plan.then(gap, BRIEF, kill.clone());
     }
     if needs_handover(maker) {
         // That member must lead, whichever leads now. Half of the others fall behind, and then the other half is cut off.
-        let mut at = plan.after(rest(maker));
-        for group in maker.members.chunks(maker.minority()).take(2) {
-            plan = plan.add_each(at, maker.length + OVERLAP, group, isolate);
-            at += maker.length;
+        let mut at = plan.next_start(restart_gap(maker));
+        for group in maker.members.chunks(maker.minority_size()).take(2) {
+            plan = plan.add_each(at, maker.fault_length + OVERLAP, group, isolate);
+            at += maker.fault_length;
         }
     }
     plan
@@ -130,32 +134,32 @@ pub(super) fn kill_in_recovery(maker: &PlanMaker) -> PlanDraft {
 /// The delays are below, near and above the time after which the system gives up on a leader.
 pub(super) fn slow_disk(maker: &PlanMaker) -> PlanDraft {
     let mut plan = PlanDraft::default();
-    for delay in [maker.length / 20, maker.length / 4, maker.length] {
+    for delay in [maker.fault_length / 20, maker.fault_length / 4, maker.fault_length] {
         let delay_ms = delay.min(FLUSH_DELAY_MAX).as_millis();
         let fault = format!("slow-flush {} --by={delay_ms}ms", maker.leader());
-        plan = plan.then(MOMENT, maker.length, fault);
+        plan = plan.then(BRIEF, maker.fault_length, fault);
     }
-    then_read_a_follower(maker, plan)
+    with_handover_if_needed(maker, plan)
 }
 
 pub(super) fn packet_loss(maker: &PlanMaker) -> PlanDraft {
     let lose = |share| format!("link {} --loss {share}", maker.leader());
-    let plan = PlanDraft::starting_with(maker.length, lose("20%"));
-    then_read_a_follower(maker, plan.then(MOMENT, maker.length, lose("50%")))
+    let plan = PlanDraft::starting_with(maker.fault_length, lose("20%"));
+    with_handover_if_needed(maker, plan.then(BRIEF, maker.fault_length, lose("50%")))
 }
 
 /// The leader runs each step once without a follower, and once without all of them.
 pub(super) fn step_partition(maker: &PlanMaker) -> Vec<PlanDraft> {
-    let length = maker.length * 2;
-    let delay = MOMENT / 2;
+    let length = maker.fault_length * 2;
+    let delay = BRIEF / 2;
     let mut plans = Vec::new();
     for step in &maker.steps {
-        for vm in [&maker.cast[1], maker.leader()] {
+        for vm in [&maker.roles[1], maker.leader()] {
             let run = format!("run {} {step}", maker.leader());
             let plan = PlanDraft::starting_with(length, isolate(vm));
             // Both end together, so that a command which waits for the healing gets it.
             let plan = plan.add(delay, length.saturating_sub(delay), run);
-            plans.push(favour_first_follower(maker, plan));
+            plans.push(hand_over_to_first_follower(maker, plan));
         }
     }
     plans
@@ -165,8 +169,8 @@ pub(super) fn step_rolling(maker: &PlanMaker) -> Vec<PlanDraft> {
     let plan_with = |step| {
         let mut plan = PlanDraft::default();
         for vm in maker.members.iter().rev() {
-            plan = plan.then(rest(maker), MOMENT, format!("run {vm} {step}"));
-            plan = plan.then(NOW, MOMENT, format!("kill {vm}"));
+            plan = plan.then(restart_gap(maker), BRIEF, format!("run {vm} {step}"));
+            plan = plan.then(AT_ONCE, BRIEF, format!("kill {vm}"));
         }
         plan
     };

@@ -13,11 +13,11 @@ fn maker(size: usize, has_leader: bool) -> PlanMaker {
     let members: Vec<_> = (1..=size).map(|number| format!("n{number}")).collect();
     let roles = (0..size).map(|place| MemberRole(place).to_string());
     PlanMaker {
-        cast: if has_leader { roles.collect() } else { members.clone() },
+        roles: if has_leader { roles.collect() } else { members.clone() },
         members,
-        hides_followers: size == 5,
+        followers_refuse_reads: size == 5,
         is_unthrottled: true,
-        length: Duration::from_secs(7),
+        fault_length: Duration::from_secs(7),
         start_time: Duration::from_secs(4),
         storage: StorageProfile {
             targets: vec![DamageTarget { pattern: "data/*".to_owned(), files: 1 }],
@@ -68,7 +68,7 @@ fn every_plan_is_valid_for_every_size_and_survives_its_file() {
     for size in 1..=7 {
         for has_leader in [true, false] {
             let length = Duration::from_secs(if has_leader { 7 } else { 121 });
-            let maker = PlanMaker { length, ..maker(size, has_leader) };
+            let maker = PlanMaker { fault_length: length, ..maker(size, has_leader) };
             let named = fitting(size).flat_map(|it| it.plans(&maker).unwrap());
             for plan in named.chain((0..30).map(|seed| random(&maker, seed))) {
                 assert_eq!(plan.to_string().parse::<FaultPlan>().unwrap(), plan);
