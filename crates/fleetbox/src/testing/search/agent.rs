@@ -1,4 +1,10 @@
-//! The connection to `guest/cluster/agent.py` in one member. All of its clients share one channel.
+//! The connection to the *cluster agent* (`guest/cluster/agent.py`) in one VM, which runs that VM's server and clients.
+//!
+//! Both directions carry one JSON message on each line. All clients of the VM share the connection, so each request has
+//! an ID that its answer repeats. A background task sends the requests, hands each answer to the caller that waits for
+//! it, and passes all other events, such as the server's output and exits, to a callback.
+//!
+//! The agent survives a snapshot. It is *parked* first, which makes it wait for a new connection in each fork.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,43 +28,53 @@ use crate::guest;
 use crate::ssh::Command;
 use crate::ssh::channel::{MessageReader, ProgramChannel, invalid_message, program_ended};
 
+/// How error messages refer to the agent.
 const AGENT_NAME: &str = "the fault test's agent";
-/// JSON takes up to six bytes for each byte of a command's 4 MiB of output.
+/// A command may print 4 MiB, and JSON escapes take up to six bytes for each byte.
 const LINE_BYTES_MAX: usize = 25 << 20;
-/// For the answers of the agent itself.
+/// The size limit for the result of a request that the agent handles itself, without running a command.
 const RESULT_BYTES_MAX: usize = 256 << 10;
-/// Where `guest/cluster/parking.py` waits.
+/// The guest directory in which a parked agent waits for its next connection (`guest/cluster/parking.py`).
 const RUN_DIR: &str = "/run/fleetbox-cluster";
+/// The ID of every request whose answer is ignored. [`NEXT_ID`] starts above it.
+const UNAWAITED_ID: u64 = 0;
 
-/// All connections share this, because a client in a snapshot may still owe a reply to an earlier connection.
+/// The next request ID. All connections share the counter, because a client that was saved in a snapshot may still send
+/// a reply to an earlier connection's request, which must not match a new request.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
+/// A request to the agent. Each variant calls the method of the same name in `agent.py`.
 #[derive(Serialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub(super) enum MemberRequest {
-    /// Also starts the server, if there is one.
+    /// The first request to a new agent. It also starts the server, if there is one.
     Configure {
+        /// The environment of the server and the clients.
         variables: BTreeMap<String, String>,
+        /// The shell scripts that the clients need, by name.
         scripts: BTreeMap<&'static str, String>,
-        /// The ID that the server has known before its VM was forked, or nothing.
+        /// The machine ID from before the VM was forked, or an empty string. A server may identify itself by it, so the
+        /// agent restores it.
         machine_id: String,
-        /// Of all VMs, for their beacons.
+        /// The addresses of all VMs, to which the agent sends beacons (see `Observe`).
         addresses: Vec<String>,
-        /// The script that stops the time service, if clocks will jump.
+        /// The script that stops the time service, if the plan will make clocks jump.
         before_jump: Option<String>,
+        /// `None` in a VM that runs no server.
         server: Option<ServerSettings>,
     },
-    /// Prepares the agent for a snapshot, and returns the machine ID. It keeps later events for the next connection.
+    /// Prepares the agent for a snapshot, and returns the machine ID. Later events are kept for the next connection.
     Park,
-    /// Takes the place of `Configure` in a fork of that snapshot.
+    /// The first request to a parked agent in a fork, instead of `Configure`.
     Resume {
         before_jump: Option<String>,
         server: Option<ServerSettings>,
     },
-    /// Whether the server's programs are running.
+    /// Returns whether the server's programs are running.
     HasStarted,
-    /// Whether the server is a container that podman has yet to start.
+    /// Returns whether the server is a container that podman has yet to start.
     AwaitsContainer,
+    /// Writes request lines to the long-lived client with this number, and starts that client if necessary.
     SendLines {
         client: usize,
         lines: String,
@@ -66,30 +82,35 @@ pub(super) enum MemberRequest {
     ToServer {
         action: ServerCall,
     },
-    /// A fault begins or ends that may make the server miss its watchdog's deadline.
+    /// Announces the start or end of a fault that may make the server miss the deadline of its systemd watchdog.
     NoteStall {
         is_stalled: bool,
     },
-    /// Lists the programs that have been running since [`ServerCall::MarkProcesses`].
+    /// Lists the server's programs that have been running since [`ServerCall::MarkProcesses`].
     ListPrograms,
+    /// Returns what the VM notices of the faults, and sends each peer a *beacon*: a UDP packet with this number.
     Observe {
         beacon: usize,
+        /// Asks the peers to send the beacon back, which measures the round trip.
         wants_echo: bool,
     },
     /// Returns the wall clock, in seconds since 1970.
     ReadClock,
+    /// Moves the wall clock, and returns the monotonic clock in seconds.
     MoveClock {
         seconds: f64,
     },
-    /// `line` is the input of `client.sh`.
+    /// Runs one of the user's commands in the shell of the client with this number. `line` is the input for
+    /// `client.sh`: the command's name, optionally followed by the value to write and the expected value.
     Run {
         client: usize,
         line: String,
     },
+    /// Kills the command of the `Run` request that has the same ID.
     Cancel,
 }
 
-/// The methods of `guest/cluster/server.py`.
+/// An action on the server. Each variant calls the method of the same name in `guest/cluster/server.py`.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ServerCall {
@@ -97,58 +118,74 @@ pub(super) enum ServerCall {
     Kill,
     Pause,
     Resume,
-    /// Sends the pending events.
+    /// Checks the server's processes now, and sends any pending output and exits.
     Tick,
+    /// Remembers which processes are running, for [`MemberRequest::ListPrograms`].
     MarkProcesses,
-    /// Reports a program that should be running, but is not.
+    /// Reports an exit if one of the server's programs should be running, but is not.
     RequireWhole,
 }
 
+/// Tells the agent how to start and watch the server.
 #[derive(Serialize)]
 pub(super) struct ServerSettings {
+    /// The user's start command.
     pub start: String,
+    /// The systemd services that the server consists of, if they are already known.
     pub units: Vec<String>,
     /// The answer to [`MemberRequest::ListPrograms`] in the run without faults.
     pub programs: Vec<Value>,
+    /// The exit codes after which the agent restarts the server, instead of reporting a crash.
     pub allowed_exits: Vec<u8>,
+    /// A step of the plan may replace the programs with different executables.
     pub may_be_upgraded: bool,
+    /// The VM has booted after a power cut, so systemd may have started the server before the agent.
     pub has_booted: bool,
+    /// False on the fake backend, whose guests are processes on the host.
     pub is_real_guest: bool,
 }
 
+/// The agent's report that one of the server's processes has ended.
 #[derive(Deserialize)]
 pub(super) struct ServerExit {
-    /// As a shell reports it, if it is known.
+    /// The exit code, if it is known. As in a shell, a signal is reported as 128 plus its number.
     pub code: Option<i32>,
-    /// Empty for the start command as a whole.
+    /// The name of the process. It is empty if the report is about the start command as a whole.
     pub process: String,
     pub cause: ExitCause,
 }
 
+/// How the agent classifies an exit. A *program* is a process that ran throughout the run without faults, and a
+/// *worker* is a process that a program has forked.
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ExitCause {
+    /// The server has ended, and none of the other causes applies.
     Crash,
-    /// A fatal signal has ended some other process of the server.
+    /// A fatal signal, such as SIGSEGV, has ended a process of the server that is not one of its programs.
     Worker,
-    /// One of several workers has ended with an error, as those of PostgreSQL do when they lose a connection.
+    /// One of several workers has ended with an error, as a PostgreSQL worker does when it loses its connection.
     OneOfWorkers,
-    /// One of several programs has ended without an error.
+    /// One of several programs has ended without an error, or with an unknown exit code.
     Orderly,
+    /// The user has allowed this exit code.
     Allowed,
-    /// A fault has made a watchdog end it.
+    /// A watchdog has ended the server because a fault had stalled it.
     Fault,
 }
 
+/// A message from the agent.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum MemberEvent {
+    /// The first message on each connection. The agent now accepts requests.
     Ready(()),
     Answer(MemberAnswer),
-    /// Whole lines from a long-lived client.
+    /// Complete reply lines from a long-lived client.
     Replies(String),
-    /// What such a client has done against its protocol.
+    /// Describes how a long-lived client has violated its protocol.
     BadClient(String),
+    /// Output from the server.
     Log(String),
     /// The server consists of these systemd services.
     Units(Vec<String>),
@@ -157,20 +194,25 @@ pub(super) enum MemberEvent {
     Broken(String),
 }
 
+/// The requests that are waiting for an answer.
 #[derive(Default)]
 struct OpenRequests {
-    answers: BTreeMap<u64, oneshot::Sender<MemberAnswer>>,
+    senders_by_id: BTreeMap<u64, oneshot::Sender<MemberAnswer>>,
+    /// The connection has ended, so a new request must fail instead of waiting forever.
     is_closed: bool,
 }
 
+/// The host's handle to one agent. Dropping it closes the connection.
 pub(super) struct MemberAgent {
-    lines: mpsc::UnboundedSender<String>,
-    open: Arc<Mutex<OpenRequests>>,
+    outgoing_lines: mpsc::UnboundedSender<String>,
+    open_requests: Arc<Mutex<OpenRequests>>,
     task: JoinHandle<()>,
 }
 
 impl MemberAgent {
-    /// The caller sets the timeout.
+    /// Starts an agent in the VM, or reconnects to a parked one. It has no timeout, so the caller must set one.
+    ///
+    /// `on_event` receives every message that is not an answer, and a `Broken` event if the connection fails.
     pub(super) async fn start(
         vm: &Vm,
         is_parked: bool,
@@ -179,89 +221,98 @@ impl MemberAgent {
         let mut command = if is_parked {
             Command::handover(vm.session(), RUN_DIR)
         } else {
-            // The server and the clients inherit its login, so it takes the same way as the user's commands.
+            // The server and the clients inherit the agent's login, so it is started like a user's command, without
+            // preferring the guest agent.
             vm.python(&guest::cluster::AGENT)
         };
         let mut channel = ProgramChannel::open(&mut command, AGENT_NAME, LINE_BYTES_MAX).await?;
+        // Wait for `Ready`. The Python loader could swallow any input that arrives earlier.
         channel.messages.receive::<MemberEvent>().await.map_err(|e| {
             e.hint("the guest needs sudo, and Python 3.6 or later with its standard library")
         })?;
 
-        let (lines, mut unsent) = mpsc::unbounded_channel::<String>();
-        let open = Arc::<Mutex<OpenRequests>>::default();
-        let requests = Arc::clone(&open);
+        let (outgoing_lines, mut unsent_lines) = mpsc::unbounded_channel::<String>();
+        let open_requests = Arc::<Mutex<OpenRequests>>::default();
+        let task_requests = Arc::clone(&open_requests);
         let task = task::spawn(async move {
-            // Otherwise the task would only capture the two directions, and the program would end at once.
+            // An async block only captures the fields that it uses. Move the whole channel, because dropping the rest
+            // of it would end the agent at once.
             let mut channel = channel;
             let send_all = async {
-                while let Some(line) = unsent.recv().await {
-                    // The other direction reports a lost connection, after the agent's last words.
+                while let Some(line) = unsent_lines.recv().await {
+                    // A lost connection is left to the receiving side, which first reads the agent's final messages.
                     drop(channel.requests.send(&line).await);
                 }
             };
             tokio::select! {
                 () = send_all => {}
-                error = receive_messages(&mut channel.messages, &requests, &on_event) => on_event(MemberEvent::Broken(error.line())),
+                error = receive_messages(&mut channel.messages, &task_requests, &on_event) => {
+                    on_event(MemberEvent::Broken(error.line()));
+                }
             }
-            *unpoisoned(&requests) = OpenRequests { is_closed: true, ..OpenRequests::default() };
+            // Dropping the senders fails every request that is still waiting.
+            *unpoisoned(&task_requests) =
+                OpenRequests { is_closed: true, ..OpenRequests::default() };
         });
-        Ok(Self { lines, open, task })
+        Ok(Self { outgoing_lines, open_requests, task })
     }
 
-    /// Dropping the future cancels the request.
+    /// Sends a request and waits for its answer. Dropping the future cancels the request.
     pub(super) async fn request(&self, request: MemberRequest) -> Result<MemberAnswer> {
-        let pending = self.open_request(true);
+        let mut pending = self.open_request();
+        pending.cancels_on_drop = true;
         self.send(pending.id, &request);
         pending.answer().await
     }
 
-    /// Gives a long-lived client these requests in one message. It answers them in order.
-    pub(super) fn send_lines(&self, client: usize, requests: &[String]) -> Vec<PendingAnswer<'_>> {
-        let pending: Vec<_> = requests.iter().map(|_| self.open_request(false)).collect();
-        let lines: Vec<_> = pending
-            .iter()
-            .zip(requests)
-            .map(|(it, request)| format!("{} {request}\n", it.id))
-            .collect();
-        self.notify(&MemberRequest::SendLines { client, lines: lines.concat() });
-        pending
-    }
-
-    fn open_request(&self, cancels_on_drop: bool) -> PendingAnswer<'_> {
-        let (sender, receiver) = oneshot::channel();
-        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let mut open = unpoisoned(&self.open);
-        if !open.is_closed {
-            open.answers.insert(id, sender);
-        }
-        PendingAnswer { agent: self, id, receiver, cancels_on_drop }
-    }
-
-    /// Like [`MemberAgent::request`], for all requests that the agent carries out itself.
+    /// Like [`MemberAgent::request`], but for a request that the agent handles itself. Returns the parsed result.
     pub(super) async fn call<T: DeserializeOwned>(&self, request: MemberRequest) -> Result<T> {
         let answer = self.request(request).await?;
         if answer.code != Some(0) {
-            return Err(Error::new(
-                ErrorKind::CommandFailed,
-                harmless(format!("{:.500}", answer.errors).as_bytes()),
-            ));
+            let message = harmless(format!("{:.500}", answer.errors).as_bytes());
+            return Err(Error::new(ErrorKind::CommandFailed, message));
         }
-        let result = Some(answer.output).filter(|text| text.len() <= RESULT_BYTES_MAX);
-        result
-            .and_then(|text| json::from_slice(text.as_bytes()).ok())
-            .ok_or_else(|| invalid_message(AGENT_NAME))
+        if answer.output.len() > RESULT_BYTES_MAX {
+            return Err(invalid_message(AGENT_NAME));
+        }
+        json::from_slice(answer.output.as_bytes()).map_err(|_| invalid_message(AGENT_NAME))
     }
 
-    /// Does not wait for the answer. No request has the ID 0.
+    /// Sends a request without waiting for its answer.
     pub(super) fn notify(&self, request: &MemberRequest) {
-        self.send(0, request);
+        self.send(UNAWAITED_ID, request);
+    }
+
+    /// Sends several requests to a long-lived client in one message. The client replies to them in order.
+    pub(super) fn send_lines(&self, client: usize, requests: &[String]) -> Vec<PendingAnswer<'_>> {
+        let mut answers = Vec::new();
+        let mut lines = Vec::new();
+        for request in requests {
+            let pending = self.open_request();
+            lines.push(format!("{} {request}\n", pending.id));
+            answers.push(pending);
+        }
+        self.notify(&MemberRequest::SendLines { client, lines: lines.concat() });
+        answers
+    }
+
+    /// Allocates a request ID, and registers for the answer with that ID.
+    fn open_request(&self) -> PendingAnswer<'_> {
+        let (sender, receiver) = oneshot::channel();
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let mut open_requests = unpoisoned(&self.open_requests);
+        // On a closed connection the sender is dropped here, so waiting for the answer fails at once.
+        if !open_requests.is_closed {
+            open_requests.senders_by_id.insert(id, sender);
+        }
+        PendingAnswer { agent: self, id, receiver, cancels_on_drop: false }
     }
 
     fn send(&self, id: u64, request: &MemberRequest) {
-        let mut line = json!(request);
-        line["id"] = id.into();
-        // If the task has ended, it has also dropped the senders of the answers.
-        drop(self.lines.send(line.to_string()));
+        let mut message = json!(request);
+        message["id"] = id.into();
+        // This only fails if the task has ended. The caller then gets an error when it waits for the answer.
+        drop(self.outgoing_lines.send(message.to_string()));
     }
 }
 
@@ -277,11 +328,12 @@ impl Drop for MemberAgent {
     }
 }
 
+/// The answer to a request that has been given an ID. If this is dropped, the answer is ignored.
 pub(super) struct PendingAnswer<'a> {
     agent: &'a MemberAgent,
     id: u64,
     receiver: oneshot::Receiver<MemberAnswer>,
-    /// Whether dropping it ends the command.
+    /// Whether dropping it before the answer arrives also kills the command in the guest.
     cancels_on_drop: bool,
 }
 
@@ -293,32 +345,39 @@ impl PendingAnswer<'_> {
 
 impl Drop for PendingAnswer<'_> {
     fn drop(&mut self) {
-        if unpoisoned(&self.agent.open).answers.remove(&self.id).is_some() && self.cancels_on_drop {
+        let is_unanswered =
+            unpoisoned(&self.agent.open_requests).senders_by_id.remove(&self.id).is_some();
+        if is_unanswered && self.cancels_on_drop {
             self.agent.send(self.id, &MemberRequest::Cancel);
         }
     }
 }
 
+/// Delivers the agent's answers and events until the connection fails, and returns that error.
 async fn receive_messages(
     messages: &mut MessageReader,
-    open: &Mutex<OpenRequests>,
+    open_requests: &Mutex<OpenRequests>,
     on_event: &(dyn Fn(MemberEvent) + Sync),
 ) -> Error {
     let deliver = |answer: MemberAnswer| {
-        // Nobody waits for the answer to a cancelled request.
-        if let Some(sender) = unpoisoned(open).answers.remove(&answer.id) {
+        // There is no sender if the request was cancelled, or was sent with `notify`.
+        if let Some(sender) = unpoisoned(open_requests).senders_by_id.remove(&answer.id) {
             drop(sender.send(answer));
         }
     };
     loop {
-        match messages.receive().await {
-            Ok(event) => deliver_answers(event, &deliver).into_iter().for_each(on_event),
+        let message: MemberEvent = match messages.receive().await {
+            Ok(message) => message,
             Err(error) => return error,
+        };
+        if let Some(event) = deliver_answers(message, &deliver) {
+            on_event(event);
         }
     }
 }
 
-/// Returns the event that remains for the server's state, if any.
+/// Passes the answers that `event` contains to `deliver`. Any other event is returned, and so is a `BadClient` event
+/// for a malformed reply.
 pub(super) fn deliver_answers(
     event: MemberEvent,
     deliver: &dyn Fn(MemberAnswer),
@@ -328,8 +387,8 @@ pub(super) fn deliver_answers(
         MemberEvent::Replies(lines) => {
             for line in lines.lines() {
                 let Some(answer) = parse_reply(line) else {
-                    let what = format!("printed '{line:.100}', which is no reply");
-                    return Some(MemberEvent::BadClient(what));
+                    let violation = format!("printed '{line:.100}', which is no reply");
+                    return Some(MemberEvent::BadClient(violation));
                 };
                 deliver(answer);
             }

@@ -1,7 +1,14 @@
-//! Runs plans until one fails, and then stores, shrinks and repeats that plan.
+//! The main loop of fault searches and fault tests. It runs plans until one fails, and turns that run into a finding.
+//!
+//! 1. Plans run in parallel for as long as they pass. Each result is added to the report.
+//! 2. When a run does not pass, no new run starts. If the load of the other runs could explain the result, the plan is
+//!    run again by itself.
+//! 3. After an inconclusive run, the search continues. A failed run ends it: the run is stored at once, its plan is
+//!    *shrunk* to a smaller plan that fails in the same way, and that plan is repeated to measure how often it fails.
+//!
+//! The caller supplies the plans and a function that runs one, so nothing here deals with VMs.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
@@ -9,81 +16,30 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use serde_json::Value;
 
-use super::forks::MemberLog;
-use super::history::{History, OperationOutcome};
+use super::history::OperationOutcome;
 use super::page::{StoredFinding, TestDescription};
 use super::parallel::{OVERLOAD_ANOMALIES, OVERLOAD_WARNINGS, PlanProgress};
-use super::report::{FailingPlan, RunFailure, SearchReport, SearchWarning, SearchWarningKind};
+use super::report::{FailingPlan, SearchCoverage, SearchReport, SearchWarning, SearchWarningKind};
+use super::run_result::RunResult;
+use super::settings::SearchSettings;
 use super::smaller::smaller_plans;
 use crate::api::cluster::FaultPlan;
-use crate::base::env;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::mutex::unpoisoned;
 use crate::testing::shrink::{ShrinkAttempt, shrink};
-use crate::testing::trial::{self, ProgressReporter};
+use crate::testing::trial;
 
 const WARNINGS_PER_KIND_MAX: usize = 3;
+/// The job for a run that has the hosts to itself.
+const SOLO_JOB: usize = 0;
 
-pub(super) type LatestReport = Arc<Mutex<Option<SearchReport>>>;
-/// Runs a plan on a new fork. The number is that of the job, which decides on the host.
+/// Runs a plan on a new fork. The second argument is the number of the job, which determines the host.
 type RunPlan<'a> = &'a dyn Fn(FaultPlan, usize) -> LocalBoxFuture<'a, Result<RunResult>>;
 
-#[derive(Debug)]
-pub(super) struct SearchSettings {
-    /// Names the directory of the findings.
-    pub title: String,
-    /// The number of random plans.
-    pub plans_max: usize,
-    pub time_max: Duration,
-    pub shrink_runs: usize,
-    pub repeats: usize,
-    /// Replaces all other plans.
-    pub plan: Option<FaultPlan>,
-    pub is_strict: bool,
-    pub allowed: Vec<String>,
-    pub progress: ProgressReporter,
-    /// The user's commands by their names, for the page.
-    pub commands: BTreeMap<String, String>,
-    /// A shell command that runs the test again.
-    pub command_line: Option<String>,
-    pub latest_report: LatestReport,
-}
-
-impl SearchSettings {
-    /// Adds the command to the page, and returns it.
-    pub(super) fn record_command(&mut self, name: &str, line: String) -> String {
-        self.commands.insert(name.to_owned(), line.clone());
-        line
-    }
-
-    pub(super) fn publish(&self, report: &SearchReport) {
-        *unpoisoned(&self.latest_report) = Some(report.clone());
-    }
-
-    pub(super) fn new(kind: &str) -> Self {
-        Self {
-            title: match std::thread::current().name() {
-                None | Some("main") => kind.to_owned(),
-                Some(test) => format!("{kind}::{test}"),
-            },
-            plans_max: 3,
-            time_max: Duration::MAX,
-            shrink_runs: 5,
-            repeats: 3,
-            plan: None,
-            is_strict: env::is_strict(),
-            allowed: Vec::new(),
-            progress: ProgressReporter::of_test(),
-            commands: BTreeMap::new(),
-            command_line: None,
-            latest_report: Arc::default(),
-        }
-    }
-}
-
 pub(super) struct NamedPlan {
+    /// Names the plan in messages, for example `scenario isolate-leader`.
     pub origin: String,
+    /// The name of the scenario that the plan belongs to, if any.
     pub scenario: Option<&'static str>,
     pub plan: FaultPlan,
 }
@@ -94,63 +50,31 @@ impl NamedPlan {
     }
 }
 
-pub(super) struct RunResult {
-    pub history: History,
-    pub failure: Option<RunFailure>,
-    /// Why the run does not count as a pass.
-    pub inconclusive: Option<SearchWarning>,
-    pub warnings: Vec<SearchWarning>,
-    pub unobserved_faults: usize,
-    pub server_exits: usize,
-    /// A server has ended itself in a fork before the first fault, without a known reason.
-    pub has_exited_in_fork: bool,
-    pub restarts: usize,
-    pub largest_lag: Option<usize>,
-    pub damaged_files: Vec<String>,
-    pub not_tested: Vec<String>,
-    /// Only collected after a failure.
-    pub logs: Vec<MemberLog>,
-}
-
-impl RunResult {
-    pub(super) fn has_passed(&self) -> bool {
-        self.failure.is_none() && self.inconclusive.is_none()
-    }
-
-    pub(super) fn new(history: History) -> Self {
-        Self {
-            history,
-            failure: None,
-            inconclusive: None,
-            warnings: Vec::new(),
-            unobserved_faults: 0,
-            server_exits: 0,
-            has_exited_in_fork: false,
-            restarts: 0,
-            largest_lag: None,
-            damaged_files: Vec::new(),
-            not_tested: Vec::new(),
-            logs: Vec::new(),
-        }
-    }
-}
-
 struct FinishedRun {
     named: NamedPlan,
     job: usize,
-    time: Duration,
+    duration: Duration,
     result: Result<RunResult>,
 }
 
+impl FinishedRun {
+    /// Whether the run has shown a bug, as opposed to being inconclusive or ending with an error.
+    fn has_failure(&self) -> bool {
+        self.result.as_ref().is_ok_and(|result| result.failure.is_some())
+    }
+}
+
+/// A search in progress.
 pub(super) struct Exploration<'a> {
     pub settings: &'a SearchSettings,
     pub run: RunPlan<'a>,
     /// How many plans may run at once.
     pub jobs: usize,
-    /// When the whole search began.
+    /// When the whole search began. The time limit counts from here.
     pub began: Instant,
-    /// What a fault test has measured, to be stored with a finding.
+    /// What a fault test has measured about the system. It is stored with a finding.
     pub measurements: Option<Value>,
+    /// The report so far.
     pub report: SearchReport,
 }
 
@@ -164,29 +88,36 @@ impl<'a> Exploration<'a> {
         Self { settings, run, jobs: 1, began, measurements: None, report }
     }
 
+    /// Runs the plans until one fails or none is left, and returns the report. If the user has given a plan, that plan
+    /// is run instead of `plans`.
     pub(super) async fn run_all(
         mut self,
         plans: &mut dyn Iterator<Item = Result<NamedPlan>>,
     ) -> Result<SearchReport> {
         let settings = self.settings;
-        // Runs are not deterministic, so one pass does not prove a fix.
-        let runs = settings.repeats.max(1);
-        let mut given = (1..=runs).filter_map(|run| {
-            let origin = format!("the given plan, run {run} of {runs}");
-            Some(Ok(NamedPlan { origin, scenario: None, plan: settings.plan.clone()? }))
+
+        // Runs are not deterministic, so one pass does not prove a fix, and the user's plan runs several times.
+        let repeats = settings.repeats.max(1);
+        let mut given_plans = (1..=repeats).filter_map(|number| {
+            let plan = settings.plan.clone()?;
+            let origin = format!("the given plan, run {number} of {repeats}");
+            Some(Ok(NamedPlan { origin, scenario: None, plan }))
         });
         let plans: &mut dyn Iterator<Item = _> =
-            if settings.plan.is_some() { &mut given } else { plans };
-        let mut progress =
-            PlanProgress::new(plans.size_hint().1, self.jobs, self.began, settings.time_max);
+            if settings.plan.is_some() { &mut given_plans } else { plans };
+
+        let (_, plan_count) = plans.size_hint();
+        let mut progress = PlanProgress::new(plan_count, self.jobs, self.began, settings.time_max);
         loop {
-            let mut suspects = self.run_while_passing(plans, &mut progress).await?;
-            if suspects.is_empty() {
+            let mut not_passed = self.run_while_passing(plans, &mut progress).await?;
+            if not_passed.is_empty() {
                 return Ok(self.report);
             }
-            // An error on one host must not cost the finding of another.
-            suspects.order_by_key(|run| !run.result.as_ref().is_ok_and(|it| it.failure.is_some()));
-            for FinishedRun { named, result, .. } in suspects {
+
+            // An error ends the search, so failures are handled first. Otherwise an error on one host could discard a
+            // finding from another.
+            not_passed.order_by_key(|run| !run.has_failure());
+            for FinishedRun { named, result, .. } in not_passed {
                 let result = self.confirm(&named, result).await?;
                 self.add_to_report(&named, &result);
                 if result.failure.is_some() {
@@ -196,18 +127,20 @@ impl<'a> Exploration<'a> {
         }
     }
 
-    /// Keeps all jobs busy until a run does not pass. Returns such runs once no other is under way.
+    /// Keeps all jobs busy until a run does not pass, and then waits for the remaining runs to finish. Returns the runs
+    /// that did not pass. An empty list means that the plans or the time have run out.
     async fn run_while_passing(
         &mut self,
         plans: &mut dyn Iterator<Item = Result<NamedPlan>>,
         progress: &mut PlanProgress,
     ) -> Result<Vec<FinishedRun>> {
-        let mut idle: Vec<_> = (0..self.jobs).rev().collect();
+        // This is a stack with job 0 on top.
+        let mut idle_jobs: Vec<_> = (0..self.jobs).rev().collect();
         let mut running = FuturesUnordered::new();
-        let mut suspects = Vec::new();
+        let mut not_passed = Vec::new();
         loop {
-            while suspects.is_empty()
-                && let Some(job) = idle.pop()
+            while not_passed.is_empty()
+                && let Some(job) = idle_jobs.pop()
                 && let Some(named) = self.next_plan(plans, progress)?
             {
                 self.settings.progress.say(&progress.start(&named.origin));
@@ -216,20 +149,22 @@ impl<'a> Exploration<'a> {
                 running.push(run.map(move |result| FinishedRun {
                     named,
                     job,
-                    time: began.elapsed(),
+                    duration: began.elapsed(),
                     result,
                 }));
             }
-            let Some(run) = running.next().await else { return Ok(suspects) };
-            idle.push(run.job);
-            progress.finish(run.time);
+
+            let Some(run) = running.next().await else { return Ok(not_passed) };
+            idle_jobs.push(run.job);
+            progress.finish(run.duration);
             match &run.result {
                 Ok(result) if result.has_passed() => self.add_to_report(&run.named, result),
-                _ => suspects.push(run),
+                _ => not_passed.push(run),
             }
         }
     }
 
+    /// Returns the next plan, unless the plans or the time have run out.
     fn next_plan(
         &mut self,
         plans: &mut dyn Iterator<Item = Result<NamedPlan>>,
@@ -242,96 +177,109 @@ impl<'a> Exploration<'a> {
         if !progress.is_out_of_time() {
             return Ok(Some(named));
         }
+
+        // Skipping a scenario or the user's own plan causes a warning. Skipping random plans does not.
         progress.has_stopped = true;
         if named.scenario.is_some() || self.settings.plan.is_some() {
             let message = format!("the time ran out before {}", named.origin);
-            self.report.warnings.push(SearchWarning::new(
-                SearchWarningKind::Unfinished,
-                message,
-                "raise --max-time",
-            ));
+            let warning =
+                SearchWarning::new(SearchWarningKind::Unfinished, message, "raise --max-time");
+            self.report.warnings.push(warning);
         }
         Ok(None)
     }
 
-    /// Runs the plan again, alone, if load may have caused its result. That could also be a rare bug, so it is never forgotten.
+    /// Returns the result that counts for a run that did not pass.
+    ///
+    /// Parallel runs can overload a host until a correct system times out. If that could explain the `first` result,
+    /// the plan runs again while nothing else is running.
     async fn confirm(&self, named: &NamedPlan, first: Result<RunResult>) -> Result<RunResult> {
-        let again = async |why: &str| {
-            self.settings.progress.say(&format!("{why}; running {} again", named.origin));
-            (self.run)(named.plan.clone(), 0).await
-        };
+        let was_parallel = self.jobs > 1;
         let first = match first {
-            Err(e) if self.jobs > 1 && e.kind() != ErrorKind::HostUnreachable => {
-                return again(&e.line()).await;
+            Ok(result) => result,
+            Err(error) if was_parallel && error.kind() != ErrorKind::HostUnreachable => {
+                return self.run_again(named, &error.line()).await;
             }
-            first => first?,
+            Err(error) => return Err(error),
         };
-        let doubt = first.inconclusive.as_ref().filter(|why| OVERLOAD_WARNINGS.contains(&why.kind));
-        // A busy host is enough to delay a fault once.
-        if doubt.is_some_and(|why| why.kind == SearchWarningKind::LateFault) {
-            return again("a fault was late").await;
+
+        // Even without parallel runs, a busy host is enough to delay a fault once.
+        let overload_warning =
+            first.inconclusive.as_ref().filter(|warning| OVERLOAD_WARNINGS.contains(&warning.kind));
+        if overload_warning.is_some_and(|warning| warning.kind == SearchWarningKind::LateFault) {
+            return self.run_again(named, "a fault was late").await;
         }
-        let failure = first.failure.as_ref().filter(|it| OVERLOAD_ANOMALIES.contains(&it.kind));
-        let message = failure.map(|it| &it.message).or(doubt.map(|it| &it.message));
-        let Some(message) = message.filter(|_| self.jobs > 1) else { return Ok(first) };
-        let mut second = again("the parallel runs may have overloaded the host").await?;
-        let message =
-            format!("{message}\nthis happened beside other runs, and not in a run by itself");
-        let overload = SearchWarning::new(SearchWarningKind::Overload, message, "lower --jobs");
-        if second.has_passed() && failure.is_some() {
-            second.inconclusive = Some(overload);
-        } else if second.has_passed() {
-            second.warnings.push(overload);
+        if !was_parallel {
+            return Ok(first);
+        }
+
+        let overload_failure =
+            first.failure.as_ref().filter(|failure| OVERLOAD_ANOMALIES.contains(&failure.kind));
+        let first_message = match (overload_failure, overload_warning) {
+            (Some(failure), _) => &failure.message,
+            (None, Some(warning)) => &warning.message,
+            (None, None) => return Ok(first),
+        };
+        let mut second =
+            self.run_again(named, "the parallel runs may have overloaded the host").await?;
+
+        // The first result could also have been a rare bug, so it stays in the report. An unrepeated failure makes the
+        // test inconclusive, and an unrepeated inconclusive run becomes a warning.
+        if second.has_passed() {
+            let message = format!(
+                "{first_message}\nthis happened beside other runs, and not in a run by itself"
+            );
+            let overload = SearchWarning::new(SearchWarningKind::Overload, message, "lower --jobs");
+            if overload_failure.is_some() {
+                second.inconclusive = Some(overload);
+            } else {
+                second.warnings.push(overload);
+            }
         }
         Ok(second)
     }
 
+    async fn run_again(&self, named: &NamedPlan, reason: &str) -> Result<RunResult> {
+        self.settings.progress.say(&format!("{reason}; running {} again", named.origin));
+        (self.run)(named.plan.clone(), SOLO_JOB).await
+    }
+
+    /// Adds a run's totals and warnings to the report. A failure is left to [`Exploration::investigate`].
     pub(super) fn add_to_report(&mut self, named: &NamedPlan, result: &RunResult) {
         let SearchReport { plans, coverage, warnings, inconclusive, .. } = &mut self.report;
-        let log = result.history.log();
         *plans += 1;
-        coverage.ok += log.count(OperationOutcome::Ok);
-        coverage.failed += log.count(OperationOutcome::Failed);
-        coverage.unknown += log.count(OperationOutcome::Unknown);
-        coverage.faults += log.faults.iter().filter(|fault| fault.purpose.is_none()).count();
-        coverage.leader_changes += log.new_leaders().skip(1).count();
-        coverage.unobserved_faults += result.unobserved_faults;
-        coverage.server_exits += result.server_exits;
-        coverage.restarts += result.restarts;
-        coverage.largest_lag = coverage.largest_lag.max(result.largest_lag);
-        coverage.forked_runs += usize::from(log.inherited > 0);
-        for what in BTreeSet::from_iter(&result.not_tested) {
-            // Some systems lose a worker in every run.
-            let ending = format!(", {what}");
-            let before = coverage.not_tested.len();
-            coverage.not_tested.retain(|known| !known.ends_with(&ending));
-            let others = if coverage.not_tested.len() < before { " and earlier runs" } else { "" };
-            coverage.not_tested.insert(format!("in {}{others}{ending}", named.origin));
+        add_totals(coverage, result);
+        for gap in BTreeSet::from_iter(&result.not_tested) {
+            add_not_tested(coverage, &named.origin, gap);
         }
-        let placed = |warning: &SearchWarning| SearchWarning {
+
+        let with_origin = |warning: &SearchWarning| SearchWarning {
             message: format!("in {}, {}", named.origin, warning.message),
             ..warning.clone()
         };
-        if let Some(why) = &result.inconclusive {
-            inconclusive.push(placed(why));
+        if let Some(reason) = &result.inconclusive {
+            inconclusive.push(with_origin(reason));
         } else {
-            // Some scenarios consist of several plans.
-            let new =
-                named.scenario.map(str::to_owned).filter(|it| !coverage.scenarios.contains(it));
-            coverage.scenarios.extend(new);
+            // Some scenarios consist of several plans, but each scenario is listed once.
+            if let Some(scenario) = named.scenario
+                && !coverage.scenarios.iter().any(|listed| listed == scenario)
+            {
+                coverage.scenarios.push(scenario.to_owned());
+            }
             coverage.damaged_files.extend(result.damaged_files.iter().cloned());
         }
+
         for warning in &result.warnings {
-            if warnings.iter().filter(|known| known.kind == warning.kind).count()
-                < WARNINGS_PER_KIND_MAX
-            {
-                warnings.push(placed(warning));
+            let same_kind_count =
+                warnings.iter().filter(|listed| listed.kind == warning.kind).count();
+            if same_kind_count < WARNINGS_PER_KIND_MAX {
+                warnings.push(with_origin(warning));
             }
         }
         self.settings.publish(&self.report);
     }
 
-    /// Turns a failed run into the report's finding. No later error loses it.
+    /// Turns a failed run into the report's finding, and returns the final report.
     pub(super) async fn investigate(
         mut self,
         named: NamedPlan,
@@ -355,39 +303,43 @@ impl<'a> Exploration<'a> {
             title: self.settings.title.clone(),
             commands: self.settings.commands.clone(),
             command_line: self.settings.command_line.clone(),
-            has_plan: self.settings.plan.is_some(),
+            was_given_plan: self.settings.plan.is_some(),
             measurements: self.measurements.clone(),
         };
+
+        // Shrinking takes many more runs, which may fail or be interrupted. So the finding is stored and published
+        // first, and every later error only becomes a warning.
         let mut stored = StoredFinding::new(test, trial::unique("finding")?, finding);
         stored.set_failing_run(failure, result.history, result.logs);
-        let mut written = stored.write();
+        let mut write_result = stored.write();
         self.settings.publish(&SearchReport {
             finding: Some(stored.finding.clone()),
             ..self.report.clone()
         });
+
         let has_budget = self.settings.shrink_runs > 0 || self.settings.repeats > 0;
-        if has_budget && self.settings.plan.is_none() && !stored.finding.plan.steps().is_empty() {
+        let has_faults = !stored.finding.plan.steps().is_empty();
+        if has_budget && has_faults && self.settings.plan.is_none() {
             if let Some(page) = &stored.finding.page {
-                self.settings.progress.say(&format!(
-                    "found {}; it is saved in {}",
-                    stored.finding.kind,
-                    page.display()
-                ));
+                let message =
+                    format!("found {}; it is saved in {}", stored.finding.kind, page.display());
+                self.settings.progress.say(&message);
             }
             if let Err(e) = self.shrink_and_repeat(&mut stored).await {
                 self.warn_unfinished("cannot shrink and repeat the finding", &e);
             }
-            written = stored.write();
+            write_result = stored.write();
         }
-        if let Err(e) = written {
+
+        if let Err(e) = write_result {
             self.warn_unfinished("cannot store the finding", &e);
         }
         self.report.finding = Some(stored.finding);
         Ok(self.report)
     }
 
-    fn warn_unfinished(&mut self, what: &str, error: &Error) {
-        let message = format!("{what}: {}", error.report());
+    fn warn_unfinished(&mut self, context: &str, error: &Error) {
+        let message = format!("{context}: {}", error.report());
         self.report.warnings.push(SearchWarning::new(
             SearchWarningKind::Unfinished,
             message,
@@ -395,32 +347,68 @@ impl<'a> Exploration<'a> {
         ));
     }
 
+    /// Replaces the finding's plan with the smallest one that fails in the same way, and measures its failure rate.
+    /// `stored` is updated after each run, so an error loses no progress.
     async fn shrink_and_repeat(&self, stored: &mut StoredFinding) -> Result<()> {
         let SearchSettings { progress, shrink_runs, repeats, .. } = self.settings;
-        let drawn = stored.finding.drawn.clone();
-        let mut runs = 1..=*shrink_runs;
-        let attempt = async |plan: &FaultPlan| {
-            let Some(run) = runs.next() else { return Ok(ShrinkAttempt::OutOfBudget) };
-            progress
-                .say(&format!("a plan failed; shrinking it, run {run} of at most {shrink_runs}"));
-            let result = (self.run)(plan.clone(), 0).await?;
-            let Some(failure) =
-                result.failure.filter(|failure| failure.kind == stored.finding.kind)
-            else {
-                return Ok(ShrinkAttempt::Passes);
-            };
+
+        let original_plan = stored.finding.drawn.clone();
+        let mut run_numbers = 1..=*shrink_runs;
+        let try_plan = async |plan: &FaultPlan| {
+            let Some(number) = run_numbers.next() else { return Ok(ShrinkAttempt::OutOfBudget) };
+            progress.say(&format!(
+                "a plan failed; shrinking it, run {number} of at most {shrink_runs}"
+            ));
+            let result = (self.run)(plan.clone(), SOLO_JOB).await?;
+
+            // A failure of another kind does not reproduce this finding.
+            let same_failure = result.failure.filter(|failure| failure.kind == stored.finding.kind);
+            let Some(failure) = same_failure else { return Ok(ShrinkAttempt::Passes) };
             stored.finding.plan = plan.clone();
             stored.set_failing_run(failure, result.history, result.logs);
             Ok(ShrinkAttempt::Fails)
         };
-        shrink(drawn, smaller_plans, attempt).await?;
+        shrink(original_plan, smaller_plans, try_plan).await?;
+
         let finding = &mut stored.finding;
-        for run in 1..=*repeats {
-            progress.say(&format!("measuring the failure rate, run {run} of {repeats}"));
-            let failure = (self.run)(finding.plan.clone(), 0).await?.failure;
-            finding.failures += usize::from(failure.is_some_and(|it| it.kind == finding.kind));
+        for number in 1..=*repeats {
+            progress.say(&format!("measuring the failure rate, run {number} of {repeats}"));
+            let result = (self.run)(finding.plan.clone(), SOLO_JOB).await?;
+            if result.failure.is_some_and(|failure| failure.kind == finding.kind) {
+                finding.failures += 1;
+            }
             finding.repeats += 1;
         }
         Ok(())
     }
+}
+
+fn add_totals(coverage: &mut SearchCoverage, result: &RunResult) {
+    let log = result.history.log();
+    coverage.ok += log.count(OperationOutcome::Ok);
+    coverage.failed += log.count(OperationOutcome::Failed);
+    coverage.unknown += log.count(OperationOutcome::Unknown);
+    // Only the plan's own faults count, and the first leader is not a change.
+    coverage.faults += log.faults.iter().filter(|fault| fault.purpose.is_none()).count();
+    coverage.leader_changes += log.new_leaders().skip(1).count();
+    coverage.unobserved_faults += result.unobserved_faults;
+    coverage.server_exits += result.server_exits;
+    coverage.restarts += result.restarts;
+    coverage.largest_lag = coverage.largest_lag.max(result.largest_lag);
+    if log.inherited > 0 {
+        coverage.forked_runs += 1;
+    }
+}
+
+/// Adds the line `in ORIGIN, GAP` to the list of what was not tested.
+///
+/// The same gap can occur in every run, for example in a system that routinely loses a worker. An earlier run's line
+/// for that gap is therefore merged into the new one.
+fn add_not_tested(coverage: &mut SearchCoverage, origin: &str, gap: &str) {
+    let suffix = format!(", {gap}");
+    let count_before = coverage.not_tested.len();
+    coverage.not_tested.retain(|line| !line.ends_with(&suffix));
+    let earlier_runs =
+        if coverage.not_tested.len() < count_before { " and earlier runs" } else { "" };
+    coverage.not_tested.insert(format!("in {origin}{earlier_runs}{suffix}"));
 }

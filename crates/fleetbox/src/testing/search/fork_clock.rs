@@ -1,7 +1,8 @@
-//! Keeps the wall clocks of a forked cluster at the time of its snapshot.
+//! Keeps the wall clocks of a forked cluster in agreement while they continue from the time of its snapshot.
 //!
-//! A jump to the present would be a fault of its own: PostgreSQL, for example, drops its replication connections. But the
-//! members are restored one by one, and a boot takes its time from the host, so the clocks must be brought into line.
+//! Letting the clocks jump to the present would be an unplanned fault: PostgreSQL, for example, drops its replication
+//! connections. But clocks that stay in the past disagree, because the members are restored one after another, and a
+//! member that boots again takes its time from the host. [`ForkClock`] corrects both cases.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,61 +12,77 @@ use crate::api::cluster::{ClockMover, Cluster};
 use crate::base::erased::join::try_join_all;
 use crate::base::error::Result;
 
-/// A reading is off by at most half of its round trip.
+/// A reading is off by at most half of its round trip. One that is this fast needs no further attempt.
 const GOOD_ROUND_TRIP: Duration = Duration::from_millis(50);
 const READINGS_MAX: usize = 8;
 
-/// With systemd, a time service would end the stay, and a booting member's units would start before its clock is set back.
+/// Whether forks of this cluster continue from the snapshot's time instead of jumping to the present.
+///
+/// That only works for lean guests. With systemd, a time service would correct the clock, and after a boot the units
+/// would start before the clock could be set back.
 pub(super) fn keeps_snapshot_time(cluster: &Cluster) -> bool {
     cluster.iter().all(|vm| vm.record().is_lean())
 }
 
-/// A guest's wall clock, as it runs without faults.
+/// A reading of a guest's wall clock, from which the host can compute what that clock should show at any later time.
 #[derive(Clone, Copy)]
 pub(super) struct ForkClock {
+    /// The host's time of the reading, estimated as the middle of the round trip.
     read_at: Instant,
+    /// The guest's time, in seconds since 1970.
     wall_s: f64,
     round_trip: Duration,
 }
 
 impl ForkClock {
-    /// Moves each clock up to the one that is furthest ahead, so that none goes back.
+    /// Moves every guest's clock forward to the one that is furthest ahead, so that no clock goes back. Returns that
+    /// common clock, or `None` if there are no agents.
     pub(super) async fn align(agents: &[Arc<MemberAgent>]) -> Result<Option<Self>> {
         let clocks = try_join_all(agents.iter().map(|agent| Self::read(agent))).await?;
+
+        // The readings were taken at different times, so compare what each clock shows at the same instant.
         let now = Instant::now();
-        let ahead =
+        let furthest_ahead =
             clocks.iter().copied().max_by(|a, b| a.seconds_at(now).total_cmp(&b.seconds_at(now)));
-        let Some(ahead) = ahead else { return Ok(None) };
-        let gaps = clocks.iter().map(|clock| ahead.seconds_at(now) - clock.seconds_at(now));
-        try_join_all(agents.iter().zip(gaps).map(|(agent, gap)| agent.move_by(gap))).await?;
-        Ok(Some(ahead))
+        let Some(target) = furthest_ahead else { return Ok(None) };
+
+        let lags_s = clocks.iter().map(|clock| target.seconds_at(now) - clock.seconds_at(now));
+        try_join_all(agents.iter().zip(lags_s).map(|(agent, lag_s)| agent.move_by(lag_s))).await?;
+        Ok(Some(target))
     }
 
-    /// Sets the clock of a member that has booted again.
+    /// Sets the clock of a member that has booted again to this clock.
     pub(super) async fn apply_to(self, agent: &MemberAgent) -> Result<()> {
-        let own = Self::read(agent).await?;
-        agent.move_by(self.seconds_at(own.read_at) - own.wall_s).await.map(drop)
+        let member_clock = Self::read(agent).await?;
+        let correction_s = self.seconds_at(member_clock.read_at) - member_clock.wall_s;
+        agent.move_by(correction_s).await?;
+        Ok(())
     }
 
+    /// Returns what the guest's clock shows at this host time, unless a fault has moved or stopped it.
     fn seconds_at(self, time: Instant) -> f64 {
         self.wall_s + (time - self.read_at).as_secs_f64()
     }
 
+    /// Reads the clock until a round trip is fast enough, and returns the most accurate reading.
     async fn read(agent: &MemberAgent) -> Result<Self> {
         let mut best = Self::read_once(agent).await?;
         for _ in 1..READINGS_MAX {
             if best.round_trip <= GOOD_ROUND_TRIP {
                 break;
             }
-            best = std::cmp::min_by_key(best, Self::read_once(agent).await?, |it| it.round_trip);
+            let reading = Self::read_once(agent).await?;
+            if reading.round_trip < best.round_trip {
+                best = reading;
+            }
         }
         Ok(best)
     }
 
     async fn read_once(agent: &MemberAgent) -> Result<Self> {
-        let asked = Instant::now();
+        let asked_at = Instant::now();
         let wall_s = agent.call(MemberRequest::ReadClock).await?;
-        let round_trip = asked.elapsed();
-        Ok(Self { read_at: asked + round_trip / 2, wall_s, round_trip })
+        let round_trip = asked_at.elapsed();
+        Ok(Self { read_at: asked_at + round_trip / 2, wall_s, round_trip })
     }
 }

@@ -1,4 +1,8 @@
-//! Gives each run a new cluster, and reads its health and logs before it is destroyed.
+//! Starts a new fork of the cluster for each run, and destroys it afterwards.
+//!
+//! Every run therefore begins in the same state, whatever earlier faults have done. This file also contains the
+//! inspections that must happen while the fork still exists: the user's check, the guests' health check, and collecting
+//! the logs for a finding.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -20,17 +24,19 @@ use crate::testing::machines::sealed::Take;
 use crate::testing::start::TestStart;
 use crate::testing::trial::{self, failure_of, overdue};
 
-/// Clients may call sudo for each operation, which logs three lines.
+/// Prints the end of a guest's systemd journal, if it has one. Lines from sudo are left out, because clients may call
+/// sudo for each operation, which logs three lines.
 const JOURNAL: &str = r"[ ! -d /run/systemd/system ] || journalctl -q -o short-precise -n 5000 | grep -v ' sudo\[' | tail -n 500";
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(30);
 const JOURNAL_BYTES_MAX: u64 = 4 << 20;
 
+/// The end of the title of a [`MemberLog`] that contains a server's output.
 pub(super) const SERVER_OUTPUT: &str = "server output";
 
-/// The user's workload or check.
+/// The user's workload or check, which is called with a run's fork and history.
 pub(super) type SearchCallback<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
 
-/// Saves the cluster for as long as `work` runs.
+/// Calls `work` with a temporary snapshot of the cluster.
 pub(super) async fn with_snapshot<T>(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Snapshot) -> Result<T>,
@@ -42,9 +48,11 @@ pub(super) async fn with_snapshot<T>(
     result
 }
 
+/// Starts identical clusters on one host.
 pub(super) struct ForkSource {
+    /// Describes the VMs to start, and the snapshot to fork them from, if any.
     pub start: TestStart,
-    /// A cluster that is already running, for the first run.
+    /// A cluster that the caller has already started. The first run uses it instead of starting another.
     pub already_running: Cell<Option<Cluster>>,
 }
 
@@ -53,14 +61,17 @@ impl ForkSource {
         Self { start, already_running: Cell::default() }
     }
 
+    /// Returns a source of ephemeral forks of the snapshot, whose VMs keep their labels.
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
-        let every = Vm::builder("fork").on(&snapshot.engine).ephemeral(true);
-        let saved = snapshot.record().members.iter();
-        let members =
-            saved.map(|saved| every.clone().labelled(saved.record.label().clone())).collect();
-        Self::new(TestStart { every: Some(every), members, from: Some(snapshot.clone()) })
+        let template = Vm::builder("fork").on(&snapshot.engine).ephemeral(true);
+        let saved_members = snapshot.record().members.iter();
+        let members = saved_members
+            .map(|saved| template.clone().labelled(saved.record.label().clone()))
+            .collect();
+        Self::new(TestStart { every: Some(template), members, from: Some(snapshot.clone()) })
     }
 
+    /// Calls `work` with a new cluster, and destroys that cluster afterwards.
     pub(super) async fn with_fork<T>(
         &self,
         work: impl AsyncFnOnce(&Cluster) -> Result<T>,
@@ -71,8 +82,10 @@ impl ForkSource {
         };
         log::debug!("{} is running", fork.name());
         let result = Box::pin(work(&fork)).await;
+
+        // Returning this error would discard the run's result, which may be a finding. The VMs are ephemeral, so they
+        // end anyway when their handles are dropped.
         log::debug!("destroying {}", fork.name());
-        // This must not cost a finding. The VMs are ephemeral, so they also end with their handles.
         if let Err(e) = fork.destroy().await {
             log::warn!("cannot destroy {}: {}", fork.name(), e.report());
         }
@@ -80,40 +93,51 @@ impl ForkSource {
     }
 }
 
+/// Runs the user's check. Returns a failure if it returns an error, panics or times out.
 pub(super) async fn run_check(
     check: SearchCallback<'_>,
     fork: &Cluster,
     history: &History,
     timeout: Duration,
 ) -> Result<Option<RunFailure>> {
-    match tokio::time::timeout(timeout, failure_of(check(fork.clone(), history.clone()))).await {
-        Ok(why) => Ok(why?.map(|why| RunFailure::new(Anomaly::Check, why))),
-        Err(_) => Ok(Some(RunFailure::new(Anomaly::Timeout, overdue("the check", timeout)))),
-    }
+    let checked =
+        tokio::time::timeout(timeout, failure_of(check(fork.clone(), history.clone()))).await;
+    let Ok(result) = checked else {
+        return Ok(Some(RunFailure::new(Anomaly::Timeout, overdue("the check", timeout))));
+    };
+    Ok(result?.map(|message| RunFailure::new(Anomaly::Check, message)))
 }
 
-/// Processes may crash on the members with `damaged` files.
+/// Runs the health check on every VM of the fork, and groups the problems by what they mean for the verdict.
+///
+/// Crashes on the members in `damaged_labels` are ignored, because the test has damaged their files.
 pub(super) async fn guest_health(
     fork: &Cluster,
     allowed: &AllowedHealth,
-    damaged: &[&str],
+    damaged_labels: &[&str],
 ) -> Result<GuestHealth> {
-    let look = async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await;
-    let findings = allowed.unexpected(&try_join_all(fork.iter().map(look)).await?.concat());
-    let report = |title: &str, is_meant: &dyn Fn(&Finding) -> bool| {
-        let meant: Vec<_> = findings.iter().filter(|finding| is_meant(finding)).cloned().collect();
-        (!meant.is_empty()).then(|| format!("{title}:\n{}", health_report(&meant)))
+    let check_vm = async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await;
+    let all_problems = try_join_all(fork.iter().map(check_vm)).await?.concat();
+    let problems = allowed.unexpected(&all_problems);
+
+    let report = |title: &str, is_in_group: &dyn Fn(&Finding) -> bool| {
+        let group: Vec<_> =
+            problems.iter().filter(|problem| is_in_group(problem)).cloned().collect();
+        if group.is_empty() { None } else { Some(format!("{title}:\n{}", health_report(&group))) }
     };
+    let is_kernel_report =
+        |problem: &Finding| problem.counts_during_boot() && !problem.is_kernel_failure();
+    let is_crash = |problem: &Finding| {
+        matches!(problem.ailment, Ailment::Segfault | Ailment::OomKill)
+            && !damaged_labels.contains(&problem.vm.as_str())
+    };
+    let is_unreadable = |problem: &Finding| problem.ailment == Ailment::Unreadable;
+
     Ok(GuestHealth {
         kernel_failures: report("a guest kernel failed", &Finding::is_kernel_failure),
-        kernel_reports: report("a guest kernel has logged a report", &|it| {
-            it.counts_during_boot() && !it.is_kernel_failure()
-        }),
-        crashes: report("a process crashed", &|it| {
-            matches!(it.ailment, Ailment::Segfault | Ailment::OomKill)
-                && !damaged.contains(&it.vm.as_str())
-        }),
-        unreadable: report("a guest does not answer", &|it| it.ailment == Ailment::Unreadable),
+        kernel_reports: report("a guest kernel has logged a report", &is_kernel_report),
+        crashes: report("a process crashed", &is_crash),
+        unreadable: report("a guest does not answer", &is_unreadable),
     })
 }
 
@@ -127,35 +151,42 @@ pub(super) fn unhealthy_guest_warning(message: String) -> SearchWarning {
     SearchWarning::new(SearchWarningKind::UnhealthyGuest, message, hint)
 }
 
+/// One log of one VM, for a finding's page.
 pub(super) struct MemberLog {
     pub title: String,
     pub text: String,
 }
 
+/// Collects each VM's server output, journal and console. Empty logs are left out.
 pub(super) async fn member_logs(fork: &Cluster, servers: Option<&Servers>) -> Vec<MemberLog> {
-    let of_member = async |vm: Vm| {
-        let log =
-            |what: &str, text: String| MemberLog { title: format!("{}: {what}", vm.label()), text };
-        let mut journal = vm.shell(JOURNAL);
-        let journal = match journal
-            .sudo()
-            .prefer_agent()
-            .for_fleetbox()
-            .timeout(JOURNAL_TIMEOUT)
-            .output_limit_bytes(JOURNAL_BYTES_MAX)
-            .output()
-            .await
-        {
-            Ok(output) => harmless(&output.stdout),
-            Err(e) => format!("cannot read it: {}", e.line()),
-        };
+    let logs_of_vm = async |vm: Vm| {
+        let titled_log =
+            |name: &str, text: String| MemberLog { title: format!("{}: {name}", vm.label()), text };
+        let journal = read_journal(&vm).await;
         let output = servers.map_or_default(|servers| servers.output_of(vm.label()));
         [
-            log(SERVER_OUTPUT, output),
-            log("journal, on the guest's clock", journal),
-            log("console, on the guest's clock", vm.console_tail().await),
+            titled_log(SERVER_OUTPUT, output),
+            titled_log("journal, on the guest's clock", journal),
+            titled_log("console, on the guest's clock", vm.console_tail().await),
         ]
     };
-    let logs = join_all(fork.iter().map(of_member)).await;
+    let logs = join_all(fork.iter().map(logs_of_vm)).await;
     logs.into_iter().flatten().filter(|log| !log.text.trim().is_empty()).collect()
+}
+
+/// Returns the end of the guest's journal, or the reason why it cannot be read.
+async fn read_journal(vm: &Vm) -> String {
+    let mut command = vm.shell(JOURNAL);
+    let output = command
+        .sudo()
+        .prefer_agent()
+        .for_fleetbox()
+        .timeout(JOURNAL_TIMEOUT)
+        .output_limit_bytes(JOURNAL_BYTES_MAX)
+        .output()
+        .await;
+    match output {
+        Ok(output) => harmless(&output.stdout),
+        Err(e) => format!("cannot read it: {}", e.line()),
+    }
 }

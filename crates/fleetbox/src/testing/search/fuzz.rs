@@ -1,4 +1,4 @@
-//! Fuzzes what a fault test does with the messages of a member's agent.
+//! Fuzzes the handling of messages from the cluster agent, which runs in a guest and is therefore untrusted.
 
 use super::agent::deliver_answers;
 use super::history::{History, ServerTrouble};
@@ -10,12 +10,14 @@ use crate::base::untrusted::console::assert_harmless;
 
 const MESSAGE_CHARS_MAX: usize = 5000;
 
-/// Each line is an event or an observation. The messages that a user gets must be short, and safe to print.
+/// Treats each line of `data` as an event from the agent, and then as an observation of a fault's effect. Any text that
+/// would reach the user must be short and safe to print.
 pub(crate) fn cluster_agent(data: &[u8]) {
     let lines: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
     let mut state = ServerState::new(ServerProfile::default(), History::new());
-    let events = lines.iter().filter_map(|line| json::from_slice(line).ok());
-    for event in events.filter_map(|event| deliver_answers(event, &drop)) {
+    for line in &lines {
+        let Ok(event) = json::from_slice(line) else { continue };
+        let Some(event) = deliver_answers(event, &drop) else { continue };
         if let Some(
             ServerTrouble::Crashed(message)
             | ServerTrouble::Exited(message)

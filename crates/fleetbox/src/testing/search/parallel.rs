@@ -1,12 +1,17 @@
-//! What parallel runs need: where each runs, which results their load may have caused, and how much time is left.
+//! Supports running several plans at once: assigns jobs to hosts, lists the results that the extra load may cause, and
+//! estimates the remaining time.
+//!
+//! A *job* is a slot that runs one plan after another, always on the same host. `explore` does the scheduling.
 
 use std::time::{Duration, Instant};
 
 use super::report::{Anomaly, SearchWarningKind};
 
-/// An overloaded host can cause these. It cannot make a system lose data or crash.
+/// The failures that depend on a timeout, so that an overloaded host can cause them in a correct system. Overload cannot
+/// make a system lose data or crash.
 pub(super) const OVERLOAD_ANOMALIES: [Anomaly; 3] =
     [Anomaly::NoRecovery, Anomaly::Unavailable, Anomaly::Diverged];
+/// The reasons for an inconclusive run that an overloaded host can cause.
 pub(super) const OVERLOAD_WARNINGS: [SearchWarningKind; 7] = [
     SearchWarningKind::FewOperations,
     SearchWarningKind::LateFault,
@@ -17,29 +22,39 @@ pub(super) const OVERLOAD_WARNINGS: [SearchWarningKind; 7] = [
     SearchWarningKind::StepFailed,
 ];
 
-/// The host of each job. The hosts take turns, each until it has as many jobs as its capacity. More `jobs` than that are
-/// shared out in the same proportion.
+/// Returns the index of each job's host. `capacities` says how many jobs each host can run at once, and `jobs` is the
+/// total that the user has asked for, which defaults to the sum of the capacities.
 pub(super) fn assign_jobs_to_hosts(capacities: &[usize], jobs: Option<usize>) -> Vec<usize> {
+    // Each round gives one job to every host that still has room, so that even a few jobs are spread over the hosts.
+    let largest_capacity = capacities.iter().copied().max().unwrap_or(0);
     let mut hosts = Vec::new();
-    for round in 0..capacities.iter().copied().max().unwrap_or(0) {
-        hosts.extend((0..capacities.len()).filter(|host| round < capacities[*host]));
+    for round in 0..largest_capacity {
+        for (host, capacity) in capacities.iter().enumerate() {
+            if round < *capacity {
+                hosts.push(host);
+            }
+        }
     }
-    let count = jobs.unwrap_or(hosts.len());
-    hosts.into_iter().cycle().take(count).collect()
+
+    // Jobs beyond the total capacity repeat the pattern, which keeps the proportions.
+    let job_count = jobs.unwrap_or(hosts.len());
+    hosts.into_iter().cycle().take(job_count).collect()
 }
 
+/// Counts the runs of a search, for its progress messages and its time limit.
 pub(super) struct PlanProgress {
-    /// A plan has been left out for lack of time.
+    /// The time limit has prevented a plan from starting, so no further plan starts.
     pub has_stopped: bool,
+    /// When the whole search began.
     began: Instant,
     time_max: Duration,
     jobs: usize,
-    /// Unknown if the plans never end.
+    /// The number of plans, or `None` if it is unknown or practically unlimited.
     total: Option<u32>,
     started: u32,
     finished: u32,
-    /// Of the finished runs together.
-    run_time: Duration,
+    /// The sum of the durations of the finished runs.
+    total_run_time: Duration,
 }
 
 impl PlanProgress {
@@ -58,34 +73,38 @@ impl PlanProgress {
             total,
             started: 0,
             finished: 0,
-            run_time: Duration::ZERO,
+            total_run_time: Duration::ZERO,
         }
     }
 
-    /// A search without a single plan would pass without having tried anything.
+    /// Whether it is too late to start another plan. The first plan always runs, because the search would otherwise
+    /// pass without having tried any fault.
     pub(super) fn is_out_of_time(&self) -> bool {
         self.started > 0 && self.began.elapsed() >= self.time_max
     }
 
-    /// Returns the line that announces the run.
+    /// Counts a run as started, and returns its progress message. `origin` names its plan.
     pub(super) fn start(&mut self, origin: &str) -> String {
         self.started += 1;
-        let Some(total) = self.total.filter(|total| *total > 1) else {
-            return format!("running {origin}");
-        };
+        let Some(total @ 2..) = self.total else { return format!("running {origin}") };
         let line = format!("running {origin} [{}/{total}]", self.started);
-        let Some(mean) = self.run_time.checked_div(self.finished) else { return line };
-        let rounds = total.saturating_sub(self.finished).div_ceil(self.jobs as u32);
-        let allowed = self.time_max.saturating_sub(self.began.elapsed()).saturating_add(mean);
-        format!(
-            "{line}, about {} min left",
-            (mean * rounds).min(allowed).as_secs().div_ceil(60).max(1)
-        )
+        if self.finished == 0 {
+            return line;
+        }
+
+        let mean_run_time = self.total_run_time / self.finished;
+        let rounds_left = total.saturating_sub(self.finished).div_ceil(self.jobs as u32);
+        let time_for_all_plans = mean_run_time * rounds_left;
+        // A run that starts just before the time limit is allowed to finish.
+        let time_allowed =
+            self.time_max.saturating_sub(self.began.elapsed()).saturating_add(mean_run_time);
+        let minutes_left = time_for_all_plans.min(time_allowed).as_secs().div_ceil(60).max(1);
+        format!("{line}, about {minutes_left} min left")
     }
 
     pub(super) fn finish(&mut self, run_time: Duration) {
         self.finished += 1;
-        self.run_time += run_time;
+        self.total_run_time += run_time;
     }
 }
 

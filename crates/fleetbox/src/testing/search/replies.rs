@@ -1,21 +1,28 @@
-//! Reads the replies of a long-lived client: `ID ok [VALUE...]`, `ID fail [WHY]` or `ID unknown [WHY]`.
+//! Parses the replies of a long-lived client: `ID ok [VALUE...]`, `ID fail [REASON]` or `ID unknown [REASON]`.
+//!
+//! A fault test either runs a shell command for each operation, or sends each operation as a line to a *long-lived
+//! client*, a program of the user's that keeps running. A reply is converted to the exit code and output that a command
+//! would have produced, so that the rest of the test can treat both alike.
 
 use serde::Deserialize;
 
 /// The exit code of a write that definitely had no effect. Few programs use it by accident.
 pub(super) const NO_EFFECT: i32 = 99;
+/// The exit code that stands for the reply `unknown`. Any code other than 0 and [`NO_EFFECT`] has that meaning.
+const UNKNOWN_OUTCOME: i32 = 1;
 
-/// The end of a request to a member's agent.
+/// The result of a request to the cluster agent, in the form of a command's result.
 #[derive(Deserialize)]
 pub(super) struct MemberAnswer {
+    /// The ID of the request.
     pub id: u64,
-    /// `None` if the agent had to end the command. `errors` then says why.
+    /// The exit code, or `None` if the agent had to abort the command. `errors` then says why.
     pub code: Option<i32>,
     pub output: String,
     pub errors: String,
 }
 
-/// Returns what a command with the same outcome would have answered.
+/// Returns the answer that a command with the same outcome would have given, or `None` if the line is not a reply.
 pub(super) fn parse_reply(line: &str) -> Option<MemberAnswer> {
     let (id, reply) = line.trim().split_once([' ', '\t'])?;
     let reply = reply.trim_start();
@@ -23,7 +30,7 @@ pub(super) fn parse_reply(line: &str) -> Option<MemberAnswer> {
     let code = match outcome {
         "ok" => 0,
         "fail" => NO_EFFECT,
-        "unknown" => 1,
+        "unknown" => UNKNOWN_OUTCOME,
         _ => return None,
     };
     Some(MemberAnswer {

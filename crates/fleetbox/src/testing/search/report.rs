@@ -1,4 +1,8 @@
-//! The result of a fault search or a fault test.
+//! The public report of a fault search or a fault test: its verdict, its finding, its warnings and what it has covered.
+//!
+//! A search *fails* if it has a finding, which is a plan that showed a bug. Without a finding it is *inconclusive* if
+//! it has tested too little to count as a pass, and otherwise it *passes*. `explore` fills in the report, and `text`
+//! formats it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +14,7 @@ use crate::api::cluster::FaultPlan;
 use crate::base::words::words;
 use crate::testing::verdict::{ReportOutcome, ReportVerdict, WarningText};
 
-/// A run with fewer acknowledgements proves too little.
+/// The number of acknowledged operations that shows that a cluster works. A run with fewer proves too little.
 pub(super) const ACKNOWLEDGEMENTS_MIN: usize = 5;
 
 /// The result of a [`FaultSearch`](super::FaultSearch) or a [`FaultTest`](super::FaultTest). If a plan failed,
@@ -68,11 +72,11 @@ pub struct FailingPlan {
     pub operations: Vec<String>,
     /// The finding's page. Its directory also contains the history and the servers' logs.
     pub page: Option<PathBuf>,
-    /// The stored copy of the smallest plan. There is none if the run without faults has failed.
+    /// The file that contains the smallest plan. It is `None` if the run without faults failed.
     pub plan_file: Option<PathBuf>,
 }
 
-/// The totals of the runs with faults, without those for shrinking and repeating a finding.
+/// Totals over the runs with faults. The runs that shrink and repeat a finding are not counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SearchCoverage {
@@ -98,11 +102,11 @@ pub struct SearchCoverage {
     pub operations_per_s: usize,
     /// The guest paths of the files that a fault test has damaged.
     pub damaged_files: BTreeSet<String>,
-    /// Whether the members of a fault test have durable disks. Aimed power cuts need them.
+    /// Whether the members of a fault test have durable disks. Power cuts at a flush or an acknowledgement need them.
     pub has_durable_disks: bool,
     /// How many of a fault test's faults were too short or too slight to have a measurable effect.
     pub unobserved_faults: usize,
-    /// How often a server exited for a known reason: it was allowed to, or a fault made it.
+    /// How often a server exited for a known reason: the exit was allowed, or a fault caused it.
     pub server_exits: usize,
     /// What a fault test did not check, each with its reason and the option that requires it.
     pub not_tested: BTreeSet<String>,
@@ -110,9 +114,11 @@ pub struct SearchCoverage {
     pub forked_runs: usize,
     /// How many writes had been acknowledged at the end of a fault test's preload.
     pub preloaded: usize,
-    /// How often a fault test restarted a member that had caught up after a kill or a power cut, and read again.
+    /// How often a fault test checked a member's stored data by restarting it once more, after it had recovered from a
+    /// kill or a power cut.
     pub restarts: usize,
-    /// The most writes that a member of a fault test has missed in one fault, if any fault kept a member away.
+    /// The most writes that a member of a fault test missed while it was killed, isolated or powered off. It is `None`
+    /// if there was no such fault.
     pub largest_lag: Option<usize>,
 }
 
@@ -207,13 +213,13 @@ words! {
         UnhealthyGuest = "unhealthy_guest",
         /// The host or the cluster does not support a scenario.
         NotCovered = "not_covered",
-        /// Time or memory ran out, or an error ended the work on a finding.
+        /// Time or memory ran out, or a finding could not be shrunk or stored.
         Unfinished = "unfinished",
-        /// Something went wrong while a failover was being measured, but the test has no such scenario.
+        /// Isolating the leader to measure a failover caused a failure, but the test leaves out that scenario.
         FailoverAnomaly = "failover_anomaly",
         /// The command of a `run` step failed, or did not end.
         StepFailed = "step_failed",
-        /// A run was too slow beside other runs, but passed by itself.
+        /// A plan timed out while other plans were running in parallel, but passed when it ran alone.
         Overload = "overload",
     }
 
@@ -222,7 +228,7 @@ words! {
 }
 
 impl SearchWarning {
-    /// Creates a warning, for a control of your own that adds to [`SearchReport::warnings`].
+    /// Creates a warning. Use it to add the result of your own sanity check to [`SearchReport::warnings`].
     pub fn new(kind: SearchWarningKind, message: impl Into<String>, hint: &str) -> Self {
         Self { kind, message: message.into(), hint: hint.to_owned() }
     }
@@ -252,13 +258,15 @@ impl RunFailure {
         Self { kind, message, evidence: BTreeSet::new() }
     }
 
+    /// Sets the indexes of the operations that show the failure.
     pub(super) fn with_evidence(self, operations: impl IntoIterator<Item = usize>) -> Self {
         Self { evidence: operations.into_iter().collect(), ..self }
     }
 
-    pub(super) fn never_written(value: impl fmt::Display, read: usize) -> Self {
-        Self::new(Anomaly::Unexpected, format!("a read returned {value}, which was never written"))
-            .with_evidence([read])
+    /// The failure of a read that returned a value which no client has tried to write.
+    pub(super) fn never_written(value: impl fmt::Display, read_index: usize) -> Self {
+        let message = format!("a read returned {value}, which was never written");
+        Self::new(Anomaly::Unexpected, message).with_evidence([read_index])
     }
 }
 
@@ -274,6 +282,7 @@ impl SearchReport {
         }
     }
 
+    /// Converts the report for the rule that decides the outcome, which crash tests use too.
     fn verdict(&self) -> ReportVerdict<'_> {
         ReportVerdict {
             has_finding: self.finding.is_some(),

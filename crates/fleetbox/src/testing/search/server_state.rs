@@ -1,4 +1,9 @@
-//! What is known about one member's server: its shape, its output, and what each of its exits means for the test.
+//! Tracks one member's server from the events of its cluster agent: what the server consists of, what it has printed,
+//! and whether each of its exits is a problem.
+//!
+//! An exit is not always a bug. The user may allow its exit code, a fault may have caused it, or only a worker may have
+//! ended. Such exits are just logged. Any other exit is a [`ServerTrouble`], which ends the run. Everything in an event
+//! comes from the guest, so its size is limited and its text is made safe to print.
 
 use std::fmt::Write;
 
@@ -13,54 +18,65 @@ use crate::base::untrusted::console::harmless;
 const OUTPUT_BYTES_KEPT: usize = 256 << 10;
 const OUTPUT_BYTES_IN_MESSAGE: usize = 1000;
 const UNITS_MAX: usize = 64;
-/// A guest can report any number of exits.
+/// A guest can report any number of exits, so only this many harmless exits and this many troubles are logged.
 const EVENTS_LOGGED_MAX: usize = 1000;
-/// SIGHUP, SIGINT and SIGTERM, as a shell reports them.
+/// A shell reports a signal as this plus the signal's number.
+const SIGNAL_CODE_BASE: i32 = 128;
+/// The exit codes for SIGHUP, SIGINT and SIGTERM, the signals that ask a program to stop.
 const STOP_REQUEST_CODES: [i32; 3] = [129, 130, 143];
+/// A shell's exit codes for a command that is not executable, and for one that does not exist.
+const CANNOT_RUN_CODES: [i32; 2] = [126, 127];
 
-pub(super) fn client_error(why: &str) -> Error {
+/// The error for a long-lived client that violates its protocol.
+pub(super) fn client_error(detail: &str) -> Error {
     let hint = "answer each request with one line, `ID ok [VALUE...]`, `ID fail` or `ID unknown`, and flush it; \
         catch errors, and log to standard error";
-    Error::refused("the long-lived client does not follow its protocol", hint).detail(why)
+    Error::refused("the long-lived client does not follow its protocol", hint).detail(detail)
 }
 
-pub(super) fn start_error(why: &str) -> Error {
+/// The error for a start command that does not work.
+pub(super) fn start_error(detail: &str) -> Error {
     let hint = "the command runs in each VM, also after a power cut, when /tmp and /run are empty";
-    Error::refused("the start command does not start a server", hint).detail(why)
+    Error::refused("the start command does not start a server", hint).detail(detail)
 }
 
-/// What the start command leaves running in a member.
+/// What the user's start command leaves running in a member.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) enum ServerKind {
+    /// The agent has reported nothing about it yet.
     #[default]
     Unknown,
+    /// The command succeeded and left nothing running.
     Nothing,
+    /// Ordinary processes, in the foreground or as a daemon.
     Processes,
+    /// These systemd services.
     Units(Vec<String>),
 }
 
-/// What the run without faults has learned about a server.
+/// What the run without faults has learned about a server. Later runs use it to recognize the server's processes.
 #[derive(Clone, Default)]
 pub(super) struct ServerProfile {
     pub kind: ServerKind,
-    /// Only `guest/cluster/family.py` looks into these.
+    /// Descriptions of the server's programs. The host only stores them; `guest/cluster/family.py` interprets them.
     pub programs: Vec<Value>,
 }
 
 pub(super) struct ServerState {
     pub profile: ServerProfile,
-    /// Each line begins with the time at which it arrived, on the clock of `history`.
+    /// The end of the server's output. Each line begins with its time of arrival on the clock of `history`.
     pub output: String,
     history: History,
-    /// That of the saved VM, if this is a fork of a running server.
+    /// The machine ID of the saved VM if this is a fork of a running server, and otherwise empty.
     pub machine_id: String,
+    /// How often the VM has lost power in this run.
     pub power_cuts: usize,
+    /// Whether the VM is on and its agent has been configured.
     pub is_on: bool,
-    /// A server with damaged files may exit, or refuse to start.
+    /// The test has damaged the server's files, so the server is allowed to exit or to refuse to start.
     pub is_damaged: bool,
-    /// How many exits that were no trouble, and how many troubles, it has added to the log.
-    exits_logged: usize,
-    troubles_logged: usize,
+    harmless_exit_count: usize,
+    trouble_count: usize,
 }
 
 impl ServerState {
@@ -73,11 +89,13 @@ impl ServerState {
             power_cuts: 0,
             is_on: false,
             is_damaged: false,
-            exits_logged: 0,
-            troubles_logged: 0,
+            harmless_exit_count: 0,
+            trouble_count: 0,
         }
     }
 
+    /// Updates the state from an event of the agent on the member `label`. If the event should end the run, this
+    /// returns the trouble for the caller to log.
     pub(super) fn handle_event(
         &mut self,
         label: &str,
@@ -85,145 +103,166 @@ impl ServerState {
         allowed: &AllowedHealth,
     ) -> Option<ServerTrouble> {
         match event {
-            MemberEvent::Ready(()) | MemberEvent::Answer(_) | MemberEvent::Replies(_) => {}
-            MemberEvent::BadClient(what) => {
-                let what = harmless(format!("{what:.500}").as_bytes());
-                return Some(ServerTrouble::BadClient(format!("on {label}, it {what}")));
+            // `MemberAgent` handles these.
+            MemberEvent::Ready(()) | MemberEvent::Answer(_) | MemberEvent::Replies(_) => None,
+            MemberEvent::BadClient(violation) => {
+                let violation = harmless(format!("{violation:.500}").as_bytes());
+                Some(ServerTrouble::BadClient(format!("on {label}, it {violation}")))
             }
             MemberEvent::Log(text) => {
                 self.add_output(&harmless(tail(&text, OUTPUT_BYTES_KEPT).as_bytes()));
+                None
             }
             MemberEvent::Units(units) => {
                 self.profile.kind = ServerKind::Units(units.into_iter().take(UNITS_MAX).collect());
+                None
             }
-            MemberEvent::Exited(exit) => return self.classify_exit(label, &exit, allowed),
-            MemberEvent::Broken(why) => {
-                let why = harmless(why.as_bytes());
-                return Some(ServerTrouble::AgentLost(format!(
-                    "contact with {label} was lost: {why:.2000}"
-                )));
+            MemberEvent::Exited(exit) => self.classify_exit(label, &exit, allowed),
+            MemberEvent::Broken(reason) => {
+                let reason = harmless(reason.as_bytes());
+                let message = format!("contact with {label} was lost: {reason:.2000}");
+                Some(ServerTrouble::AgentLost(message))
             }
         }
-        None
     }
 
+    /// Returns the trouble if the exit is a problem, and otherwise logs why it is not.
     fn classify_exit(
         &mut self,
         label: &str,
         exit: &ServerExit,
         allowed: &AllowedHealth,
     ) -> Option<ServerTrouble> {
-        let has_no_server = matches!(self.profile.kind, ServerKind::Unknown | ServerKind::Nothing);
-        if exit.code == Some(0) && exit.cause == ExitCause::Crash && has_no_server {
+        // The agent reports a start command that succeeds and leaves nothing running as a crash with code 0. Unless the
+        // member is known to have a server, that only means that it has none.
+        let has_no_known_server =
+            matches!(self.profile.kind, ServerKind::Unknown | ServerKind::Nothing);
+        if exit.code == Some(0) && exit.cause == ExitCause::Crash && has_no_known_server {
             self.profile.kind = ServerKind::Nothing;
             return None;
         }
-        let how = match exit.code {
-            Some(code @ 129..) => format!("died of signal {}", code - 128),
-            Some(code) => format!("exited with code {code}"),
-            None => "has exited".to_owned(),
-        };
-        let mut what = format!("the server on {label} {how}");
-        if !exit.process.is_empty() {
-            _ = write!(what, " (process `{:.200}`)", harmless(exit.process.as_bytes()));
-        }
+
+        let description = describe_exit(label, exit);
+        // The user's `allow_health` patterns are written for the kernel's log line about a segfault, so the text that
+        // they are matched against imitates that line.
+        let is_allowed_segfault =
+            || allowed.matches(&format!("{description}: {}[0]: segfault", exit.process));
+
         let explanation = match exit.cause {
-            ExitCause::Crash if matches!(exit.code, Some(126 | 127)) => {
-                return Some(ServerTrouble::CannotRun(what));
+            ExitCause::Crash if exit.code.is_some_and(|code| CANNOT_RUN_CODES.contains(&code)) => {
+                return Some(ServerTrouble::CannotRun(description));
             }
             _ if self.is_damaged => "its files are damaged",
             ExitCause::Allowed => "the test allows that",
-            // The kernel's line for this, which a pattern may be written for, has the same words.
-            ExitCause::Worker
-                if allowed.matches(&format!("{what}: {}[0]: segfault", exit.process)) =>
-            {
-                "the test allows that"
-            }
+            ExitCause::Worker if is_allowed_segfault() => "the test allows that",
+            ExitCause::Fault => "a fault made its watchdog end it",
+            // The next two exits are routine in some systems, so the report only mentions them.
             ExitCause::OneOfWorkers => {
-                self.add_note(&format!("a worker of {what}"));
-                self.log_exit(RunEvent::NotTested(format!("why a worker of {what}")));
+                self.add_note(&format!("a worker of {description}"));
+                self.log_harmless_exit(RunEvent::NotTested(format!(
+                    "why a worker of {description}"
+                )));
                 return None;
             }
-            ExitCause::Fault => "a fault made its watchdog end it",
             ExitCause::Orderly if exit.code.is_some() => {
-                self.log_exit(RunEvent::NotTested(format!("why {what}")));
+                self.log_harmless_exit(RunEvent::NotTested(format!("why {description}")));
                 "that is no error"
             }
+            // Without an exit code, an orderly exit cannot be told from a crash.
             ExitCause::Orderly => {
-                self.add_note(&what);
-                self.log_exit(RunEvent::UnexplainedExit(what));
+                self.add_note(&description);
+                self.log_harmless_exit(RunEvent::UnexplainedExit(description));
                 return None;
             }
             ExitCause::Crash | ExitCause::Worker => {
-                self.add_note(&what);
-                let is_fatal_signal = |code| code > 128 && !STOP_REQUEST_CODES.contains(&code);
-                let has_crashed = exit.code.is_some_and(is_fatal_signal);
-                return Some(if has_crashed {
-                    ServerTrouble::Crashed(what)
-                } else {
-                    ServerTrouble::Exited(what)
-                });
+                self.add_note(&description);
+                if exit.code.is_some_and(is_crash_signal) {
+                    return Some(ServerTrouble::Crashed(description));
+                }
+                return Some(ServerTrouble::Exited(description));
             }
         };
-        self.log_exit(RunEvent::ExplainedExit);
-        self.add_note(&format!("{what}; {explanation}"));
+        self.log_harmless_exit(RunEvent::ExplainedExit);
+        self.add_note(&format!("{description}; {explanation}"));
         None
     }
 
-    fn log_exit(&mut self, event: RunEvent) {
-        self.exits_logged += 1;
-        if self.exits_logged <= EVENTS_LOGGED_MAX {
+    fn log_harmless_exit(&mut self, event: RunEvent) {
+        self.harmless_exit_count += 1;
+        if self.harmless_exit_count <= EVENTS_LOGGED_MAX {
             self.history.log_event(event);
         }
     }
 
     pub(super) fn log_trouble(&mut self, label: &str, trouble: ServerTrouble) {
-        self.troubles_logged += 1;
-        if self.troubles_logged <= EVENTS_LOGGED_MAX {
+        self.trouble_count += 1;
+        if self.trouble_count <= EVENTS_LOGGED_MAX {
             self.history.log_event(RunEvent::Trouble { member: label.to_owned(), trouble });
         }
     }
 
+    /// Adds the end of the server's output to the history, if the server has had any trouble.
     pub(super) fn log_output_tail(&self, label: &str) {
-        if self.troubles_logged > 0 {
-            self.history.log_event(RunEvent::LastWords {
-                member: label.to_owned(),
-                text: self.output_tail(),
-            });
+        if self.trouble_count > 0 {
+            let event = RunEvent::LastWords { member: label.to_owned(), text: self.output_tail() };
+            self.history.log_event(event);
         }
     }
 
-    /// Adds a line of fleetbox's own to the output.
-    pub(super) fn add_note(&mut self, what: &str) {
+    /// Inserts a line such as `[fleetbox: killed]` into the server's output.
+    pub(super) fn add_note(&mut self, note: &str) {
         let line_break = if self.is_at_line_start() { "" } else { "\n" };
-        self.add_output(&format!("{line_break}[fleetbox: {what}]\n"));
+        self.add_output(&format!("{line_break}[fleetbox: {note}]\n"));
     }
 
     fn is_at_line_start(&self) -> bool {
         self.output.is_empty() || self.output.ends_with('\n')
     }
 
+    /// Appends text with a timestamp on each new line, and drops the oldest output beyond the size limit.
     fn add_output(&mut self, text: &str) {
-        let stamp = format!("{:7.1}s  ", self.history.elapsed().as_secs_f64());
+        let timestamp = format!("{:7.1}s  ", self.history.elapsed().as_secs_f64());
         for line in text.split_inclusive('\n') {
             if self.is_at_line_start() {
-                self.output.push_str(&stamp);
+                self.output.push_str(&timestamp);
             }
             self.output.push_str(line);
         }
-        let excess = self.output.len() - tail(&self.output, OUTPUT_BYTES_KEPT).len();
-        self.output.drain(..excess);
+
+        let excess_bytes = self.output.len() - tail(&self.output, OUTPUT_BYTES_KEPT).len();
+        self.output.drain(..excess_bytes);
     }
 
-    /// Continues a sentence about the server.
+    /// Returns the end of the output as a clause to append to a message about the server, or an empty string.
     pub(super) fn output_tail(&self) -> String {
         match tail(&self.output, OUTPUT_BYTES_IN_MESSAGE).trim_end() {
             "" => String::new(),
-            words => format!("; its output ends with:\n{words}"),
+            text => format!("; its output ends with:\n{text}"),
         }
     }
 }
 
-fn tail(text: &str, bytes: usize) -> &str {
-    &text[text.ceil_char_boundary(text.len().saturating_sub(bytes))..]
+fn describe_exit(label: &str, exit: &ServerExit) -> String {
+    let ending = match exit.code {
+        Some(code) if code > SIGNAL_CODE_BASE => {
+            format!("died of signal {}", code - SIGNAL_CODE_BASE)
+        }
+        Some(code) => format!("exited with code {code}"),
+        None => "has exited".to_owned(),
+    };
+    let mut description = format!("the server on {label} {ending}");
+    if !exit.process.is_empty() {
+        _ = write!(description, " (process `{:.200}`)", harmless(exit.process.as_bytes()));
+    }
+    description
+}
+
+/// Whether the exit code stands for a signal that is not a request to stop.
+fn is_crash_signal(code: i32) -> bool {
+    code > SIGNAL_CODE_BASE && !STOP_REQUEST_CODES.contains(&code)
+}
+
+/// Returns at most the last `bytes_max` bytes, without splitting a character.
+fn tail(text: &str, bytes_max: usize) -> &str {
+    &text[text.ceil_char_boundary(text.len().saturating_sub(bytes_max))..]
 }

@@ -1,4 +1,10 @@
-//! The servers of one run: starts an agent in each VM, has it kill and restart the server, and logs its troubles.
+//! Controls the servers of one run through a cluster agent in each VM.
+//!
+//! A fault plan can only act on VMs. [`Servers`] lets it also kill, pause and restart the server inside a VM, and start
+//! the server again after a power cut. In the other direction, it passes each agent's events to that member's
+//! [`ServerState`], and signals the run when there is *trouble*: an unexpected exit, a lost agent or a broken client.
+//!
+//! Here a *member* is a VM that runs a server. The cluster's other VMs only get an agent to observe the faults.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -25,41 +31,46 @@ const AGENT_TIMEOUT: Duration = Duration::from_mins(2);
 const CALL_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 const START_POLL: Duration = Duration::from_millis(100);
 
-/// How the servers of a run are started and judged.
+/// How the servers of a run are started, and which of their exits are acceptable.
 pub(super) struct ServerRules {
+    /// The user's start command.
     pub start: String,
     pub allowed_exits: Vec<u8>,
     pub allowed_health: AllowedHealth,
-    /// One for each member, unless this is the first run.
+    /// What the first run has learned about each member's server. It is empty in the first run itself.
     pub profiles: Vec<ServerProfile>,
+    /// The plan contains a clock jump, which the guests' time services must not undo.
     pub will_move_clocks: bool,
-    /// A step of the plan may replace the programs.
+    /// A step of the plan may replace the server's programs.
     pub may_be_upgraded: bool,
 }
 
+/// The part of a [`ServerState`] that is carried over from a saved cluster into its forks.
 pub(super) struct ParkedServer {
     machine_id: String,
     output: String,
 }
 
-/// A VM and its agent.
+/// One VM's agent, and the state of its server.
 pub(super) struct ServerMember {
     pub label: Arc<str>,
+    /// The most recently connected agent. Each boot replaces it.
     agent: watch::Sender<Option<Arc<MemberAgent>>>,
     state: Arc<Mutex<ServerState>>,
 }
 
 pub(super) struct Servers {
     pub members: Vec<ServerMember>,
-    /// The other VMs. Their agents only observe the faults.
+    /// The VMs without a server.
     non_members: Vec<ServerMember>,
-    /// In the order of [`Servers::all`].
+    /// The addresses of all VMs, in the order of [`Servers::all`].
     addresses: Vec<String>,
     rules: Arc<ServerRules>,
+    /// The environment variables that are the same in every VM.
     variables: BTreeMap<String, String>,
-    /// Only a fork that stays in the past has a time of its own.
+    /// The cluster's wall clock. It is only set in a fork whose clocks continue from the snapshot's time.
     clock: OnceLock<ForkClock>,
-    /// The run's log says which.
+    /// Becomes true at the first trouble. The details are in the run's history.
     has_trouble: watch::Sender<bool>,
 }
 
@@ -68,18 +79,20 @@ impl ServerMember {
         unpoisoned(&self.state)
     }
 
-    /// `None` while the member is powered off.
+    /// Returns the current agent, or `None` while the VM is powered off or still booting.
     pub(super) fn agent(&self) -> Option<Arc<MemberAgent>> {
-        let agent = self.agent.borrow().clone();
-        agent.filter(|_| self.state().is_on)
+        let agent = self.agent.borrow().clone()?;
+        let is_on = self.state().is_on;
+        is_on.then_some(agent)
     }
 
-    /// Returns when the member has booted again. Its old agent may never answer.
+    /// Waits until the VM has booted again. An agent that has lost power may never answer, so callers race their
+    /// requests against this.
     pub(super) async fn wait_for_new_agent(&self) {
         drop(self.agent.subscribe().changed().await);
     }
 
-    /// Returns as soon as the server's programs run, which may be long before they have recovered.
+    /// Waits until the server's programs are running, which may be long before they have recovered their data.
     pub(super) async fn wait_until_started(&self) {
         let Some(agent) = self.agent() else { return };
         while let Ok(false) = agent.call(MemberRequest::HasStarted).await {
@@ -87,13 +100,16 @@ impl ServerMember {
         }
     }
 
+    /// Whether the server is a container that podman has yet to start.
     pub(super) async fn is_container_starting(&self) -> bool {
         let Some(agent) = self.agent() else { return false };
+        // A container runs as a systemd service, so there is no need to ask about any other server.
         matches!(self.kind(), ServerKind::Units(_))
             && agent.call(MemberRequest::AwaitsContainer).await.unwrap_or(false)
     }
 
-    /// Only reliable once the cluster has worked for a while.
+    /// Returns what the server consists of. The agent only sends an event for services or for a missing server, so
+    /// silence means ordinary processes. The answer is therefore only reliable once the cluster has worked for a while.
     pub(super) fn kind(&self) -> ServerKind {
         match &self.state().profile.kind {
             ServerKind::Unknown => ServerKind::Processes,
@@ -111,29 +127,41 @@ impl ServerMember {
 }
 
 impl Servers {
-    pub(super) fn new(fork: &Cluster, vms: &[Vm], rules: ServerRules, history: &History) -> Self {
-        let others: Vec<_> =
-            fork.iter().filter(|other| vms.iter().all(|vm| vm.name() != other.name())).collect();
+    /// Prepares to run a server on each of the `member_vms`. No agent starts until [`Servers::resume`] or the action
+    /// `StartAfterBoot`.
+    pub(super) fn new(
+        fork: &Cluster,
+        member_vms: &[Vm],
+        rules: ServerRules,
+        history: &History,
+    ) -> Self {
+        let other_vms: Vec<_> = fork
+            .iter()
+            .filter(|other| member_vms.iter().all(|vm| vm.name() != other.name()))
+            .collect();
+
         let mut members = Vec::new();
-        for (place, vm) in vms.iter().chain(&others).enumerate() {
-            let profile = rules.profiles.get(place).cloned().unwrap_or_default();
+        let mut addresses = Vec::new();
+        for (index, vm) in member_vms.iter().chain(&other_vms).enumerate() {
+            let profile = rules.profiles.get(index).cloned().unwrap_or_default();
             members.push(ServerMember {
                 label: vm.label().into(),
                 agent: watch::Sender::new(None),
                 state: Arc::new(Mutex::new(ServerState::new(profile, history.clone()))),
             });
+            addresses.push(vm.address().to_string());
         }
-        let non_members = members.split_off(vms.len());
+        let non_members = members.split_off(member_vms.len());
 
-        let address = |vm: &Vm| vm.address().to_string();
-        let addresses: Vec<_> = vms.iter().chain(&others).map(address).collect();
-        let mut variables: BTreeMap<_, _> =
-            fork.iter().map(|vm| (variables::of_vm(vm.label(), "ADDRESS"), address(&vm))).collect();
-        variables.insert(
-            variables::VMS.to_owned(),
-            vms.iter().map(Vm::label).collect::<Vec<_>>().join(" "),
-        );
-        variables.insert(env::GUEST_ADDRESSES.to_owned(), addresses[..vms.len()].join(" "));
+        // Every VM gets a variable for its address, but the two lists only contain the members.
+        let mut variables = BTreeMap::new();
+        for vm in fork.vms() {
+            variables.insert(variables::of_vm(vm.label(), "ADDRESS"), vm.address().to_string());
+        }
+        let member_labels: Vec<_> = member_vms.iter().map(Vm::label).collect();
+        variables.insert(variables::VMS.to_owned(), member_labels.join(" "));
+        variables.insert(env::GUEST_ADDRESSES.to_owned(), addresses[..member_vms.len()].join(" "));
+
         Self {
             members,
             non_members,
@@ -145,51 +173,59 @@ impl Servers {
         }
     }
 
-    /// The members, and then the other VMs.
+    /// Returns the members, followed by the other VMs. A VM's *index* is its position in this sequence.
     pub(super) fn all(&self) -> impl Iterator<Item = &ServerMember> {
         self.members.iter().chain(&self.non_members)
     }
 
-    /// Makes a command known to `client.sh`.
-    pub(super) fn define(&mut self, name: &str, line: &str) {
-        self.variables.insert(format!("_fleetbox_{name}"), line.to_owned());
+    /// Defines a shell command that `client.sh` can run by name. It is passed in a variable, because a user's
+    /// `pgrep -f` would match it among a process's arguments.
+    pub(super) fn define(&mut self, name: &str, command: &str) {
+        self.variables.insert(format!("_fleetbox_{name}"), command.to_owned());
     }
 
     pub(super) fn has_trouble(&self) -> bool {
         *self.has_trouble.borrow()
     }
 
+    /// Adds the end of the output of each server that has had trouble to the history.
     pub(super) fn log_output_tail(&self) {
-        self.all().for_each(|member| member.state().log_output_tail(&member.label));
+        for member in self.all() {
+            member.state().log_output_tail(&member.label);
+        }
     }
 
     pub(super) async fn wait_for_trouble(&self) {
         drop(self.has_trouble.subscribe().wait_for(|has_trouble| *has_trouble).await);
     }
 
-    /// Makes the call in each member that is on. The health check reports a guest that does not answer.
+    /// Sends the action to each member that is on. Errors are ignored, because the health check reports a guest that
+    /// does not answer.
     pub(super) async fn call_all(&self, action: ServerCall) {
         let agents = self.members.iter().filter_map(ServerMember::agent);
-        let called = join_all(
+        let answers = join_all(
             agents.map(async |agent| agent.request(MemberRequest::ToServer { action }).await),
         );
-        drop(tokio::time::timeout(CALL_ALL_TIMEOUT, called).await);
+        drop(tokio::time::timeout(CALL_ALL_TIMEOUT, answers).await);
     }
 
-    /// Has each member report the programs that its server has lost. Without an answer, that is unknown.
+    /// Asks each member's agent to report an exit if any of its server's programs is missing.
     pub(super) async fn check_programs_running(&self) {
-        let request = async |member: &ServerMember| {
+        let check_member = async |member: &ServerMember| {
             let Some(agent) = member.agent() else { return };
             let request = MemberRequest::ToServer { action: ServerCall::RequireWhole };
+            // Without an answer, a missing program would go unnoticed, so the run must not pass.
             if let Err(error) = answer_within(AGENT_TIMEOUT, agent.call::<()>(request)).await {
-                let why = format!("the server on {} could not be checked: {error}", member.label);
-                member.state().log_trouble(&member.label, ServerTrouble::AgentLost(why));
+                let message =
+                    format!("the server on {} could not be checked: {error}", member.label);
+                member.state().log_trouble(&member.label, ServerTrouble::AgentLost(message));
                 self.has_trouble.send_replace(true);
             }
         };
-        join_all(self.members.iter().map(request)).await;
+        join_all(self.members.iter().map(check_member)).await;
     }
 
+    /// Returns what this run has learned about each member's server.
     pub(super) async fn profiles(&self) -> Result<Vec<ServerProfile>> {
         let profile = async |member: &ServerMember| {
             let agent = member.agent().ok_or_else(|| member.no_server_error())?;
@@ -201,6 +237,7 @@ impl Servers {
         answer_within(AGENT_TIMEOUT, try_join_all(self.members.iter().map(profile))).await
     }
 
+    /// Finds a VM by its label, including a VM without a server.
     pub(super) fn member(&self, label: &str) -> Option<&ServerMember> {
         self.all().find(|member| *member.label == *label)
     }
@@ -209,7 +246,7 @@ impl Servers {
         self.member(label).map_or_default(|member| member.state().output.clone())
     }
 
-    /// Prepares the agents for a snapshot.
+    /// Prepares the agents for a snapshot, after which they wait for a new connection in each fork.
     pub(super) async fn park(&self) -> Result<Vec<ParkedServer>> {
         let park = async |member: &ServerMember| {
             let agent = member.agent().ok_or_else(|| member.no_server_error())?;
@@ -219,14 +256,16 @@ impl Servers {
         answer_within(AGENT_TIMEOUT, try_join_all(self.all().map(park))).await
     }
 
-    /// Connects to the agents in a fork of that snapshot.
+    /// Reconnects to the parked agents in a fork, whose servers are already running.
     pub(super) async fn resume(&self, fork: &Cluster, parked: &[ParkedServer]) -> Result<()> {
-        let resume = async |(place, member): (usize, &ServerMember)| {
-            member.state().output.clone_from(&parked[place].output);
-            member.state().machine_id.clone_from(&parked[place].machine_id);
-            self.connect(member, place, &fork.vm(&member.label)?, true).await
+        let resume = async |(index, member): (usize, &ServerMember)| {
+            member.state().output.clone_from(&parked[index].output);
+            member.state().machine_id.clone_from(&parked[index].machine_id);
+            self.connect(member, index, &fork.vm(&member.label)?, true).await
         };
         answer_within(AGENT_TIMEOUT, try_join_all(self.all().enumerate().map(resume))).await?;
+
+        // The VMs were restored one after another, so clocks that continue from the snapshot's time now differ.
         let agents: Vec<_> = self.all().filter_map(ServerMember::agent).collect();
         if keeps_snapshot_time(fork)
             && let Some(clock) = answer_within(AGENT_TIMEOUT, ForkClock::align(&agents)).await?
@@ -236,10 +275,11 @@ impl Servers {
         Ok(())
     }
 
+    /// Starts an agent and the server in the VM, or reconnects to a parked agent.
     async fn connect(
         &self,
         member: &ServerMember,
-        place: usize,
+        index: usize,
         vm: &Vm,
         is_parked: bool,
     ) -> Result<()> {
@@ -247,65 +287,64 @@ impl Servers {
         let state = Arc::clone(&member.state);
         let rules = Arc::clone(&self.rules);
         let has_trouble = self.has_trouble.clone();
-        let power_cuts = member.state().power_cuts;
+        let power_cuts_at_connect = member.state().power_cuts;
         let on_event = move |event| {
             let mut state = unpoisoned(&state);
-            let is_expected =
-                state.power_cuts != power_cuts && matches!(event, MemberEvent::Broken(_));
-            if let Some(trouble) =
-                state.handle_event(&label, event, &rules.allowed_health).filter(|_| !is_expected)
+            // A power cut breaks the connection, possibly after a new agent has taken over. Comparing the counts shows
+            // whether this agent's VM has lost power since it connected, in which case the break is expected.
+            let has_lost_power = state.power_cuts != power_cuts_at_connect;
+            let is_expected = has_lost_power && matches!(event, MemberEvent::Broken(_));
+            if let Some(trouble) = state.handle_event(&label, event, &rules.allowed_health)
+                && !is_expected
             {
                 state.log_trouble(&label, trouble);
                 has_trouble.send_replace(true);
             }
         };
         let agent = MemberAgent::start(vm, is_parked, on_event).await?;
+
+        // A boot takes its time from the host. Set the clock back to the cluster's time before the server starts.
         if let Some(clock) = self.clock.get() {
             clock.apply_to(&agent).await?;
         }
+
         member.state().add_note(if is_parked { "forked" } else { "started" });
-        agent.call::<()>(self.configuration(member, place, vm, is_parked)).await?;
+        agent.call::<()>(self.first_request(member, index, vm, is_parked)).await?;
         member.state().is_on = true;
         member.agent.send_replace(Some(Arc::new(agent)));
         Ok(())
     }
 
-    fn configuration(
+    /// Builds the request that configures a new agent, or resumes a parked one.
+    fn first_request(
         &self,
         member: &ServerMember,
-        place: usize,
+        index: usize,
         vm: &Vm,
         is_parked: bool,
     ) -> MemberRequest {
-        let mut variables = self.variables.clone();
-        variables.insert(env::GUEST_MEMBER.to_owned(), vm.label().to_owned());
-        variables.insert(env::GUEST_NUMBER.to_owned(), (place + 1).to_string());
-        variables.insert(env::GUEST_ADDRESS.to_owned(), vm.address().to_string());
-        // A fake guest has the host's network, clock and services.
+        // A guest of the fake backend shares the host's network, clock and services, and must leave them alone.
         let is_real_guest = vm.is_able(|can| can.guest);
         let state = member.state();
-        let server = (place < self.members.len()).then(|| ServerSettings {
-            start: self.rules.start.clone(),
-            units: if let ServerKind::Units(units) = &state.profile.kind {
-                units.clone()
-            } else {
-                Vec::new()
-            },
-            programs: state.profile.programs.clone(),
-            allowed_exits: self.rules.allowed_exits.clone(),
-            may_be_upgraded: self.rules.may_be_upgraded,
-            has_booted: state.power_cuts > 0,
-            is_real_guest,
-        });
+
+        let is_member = index < self.members.len();
+        let server = is_member.then(|| self.server_settings(&state, is_real_guest));
         let will_jump = is_real_guest && self.rules.will_move_clocks;
         let before_jump = will_jump.then(|| guest::faults::BEFORE_JUMP.code());
         if is_parked {
             return MemberRequest::Resume { before_jump, server };
         }
+
+        let mut variables = self.variables.clone();
+        variables.insert(env::GUEST_MEMBER.to_owned(), vm.label().to_owned());
+        variables.insert(env::GUEST_NUMBER.to_owned(), (index + 1).to_string());
+        variables.insert(env::GUEST_ADDRESS.to_owned(), vm.address().to_string());
+
         let mut scripts = BTreeMap::from([("client", guest::cluster::CLIENT.code())]);
         if is_real_guest {
             scripts.insert("in_container", guest::cluster::IN_CONTAINER.code());
         }
+
         MemberRequest::Configure {
             variables,
             scripts,
@@ -316,18 +355,35 @@ impl Servers {
         }
     }
 
+    fn server_settings(&self, state: &ServerState, is_real_guest: bool) -> ServerSettings {
+        let units = match &state.profile.kind {
+            ServerKind::Units(units) => units.clone(),
+            _ => Vec::new(),
+        };
+        ServerSettings {
+            start: self.rules.start.clone(),
+            units,
+            programs: state.profile.programs.clone(),
+            allowed_exits: self.rules.allowed_exits.clone(),
+            may_be_upgraded: self.rules.may_be_upgraded,
+            has_booted: state.power_cuts > 0,
+            is_real_guest,
+        }
+    }
+
     async fn apply_action(&self, vm: &Vm, action: ServerAction) -> Result<()> {
         let found = self.all().enumerate().find(|(_, member)| *member.label == *vm.label());
-        // A workload has added this VM.
-        let Some((place, member)) = found else { return Ok(()) };
+        // A VM that the user's workload has added to the cluster has no agent.
+        let Some((index, member)) = found else { return Ok(()) };
+
         let (action, note) = match action {
             ServerAction::Kill => (ServerCall::Kill, "killed"),
             ServerAction::Restart => (ServerCall::Start, "started"),
             ServerAction::Pause => (ServerCall::Pause, "paused"),
             ServerAction::Resume => (ServerCall::Resume, "resumed"),
-            ServerAction::StartAfterBoot => return self.connect(member, place, vm, false).await,
+            ServerAction::StartAfterBoot => return self.connect(member, index, vm, false).await,
             ServerAction::ExpectPowerCut => {
-                // The agent is left running, so that operations are acknowledged right up to the cut.
+                // The connection stays open, so that operations can be acknowledged right up to the cut.
                 let mut state = member.state();
                 state.power_cuts += 1;
                 state.is_on = false;
@@ -335,9 +391,12 @@ impl Servers {
                 return Ok(());
             }
         };
-        let has_server = place < self.members.len() && member.kind() != ServerKind::Nothing;
-        let agent =
-            member.agent().filter(|_| has_server).ok_or_else(|| member.no_server_error())?;
+
+        let has_server = index < self.members.len() && member.kind() != ServerKind::Nothing;
+        if !has_server {
+            return Err(member.no_server_error());
+        }
+        let agent = member.agent().ok_or_else(|| member.no_server_error())?;
         agent.call::<()>(MemberRequest::ToServer { action }).await?;
         member.state().add_note(note);
         Ok(())

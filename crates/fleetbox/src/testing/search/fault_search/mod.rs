@@ -1,12 +1,16 @@
-//! [`FaultSearch`]: random fault plans, with the user's own workload and check.
+//! The public builder [`FaultSearch`], which runs random fault plans against the user's own workload and check.
+//!
+//! The *workload* is a Rust closure that uses the cluster while faults are injected, and the *check* is a closure that
+//! inspects the cluster afterwards. This file collects the settings and takes the snapshot. `run` then runs each plan
+//! on a fork of that snapshot.
 
 mod run;
 
 use std::time::Duration;
 
 use self::run::SearchRuns;
-use super::explore::SearchSettings;
 use super::forks::{ForkSource, with_snapshot};
+use super::settings::SearchSettings;
 use super::{History, SearchReport};
 use crate::api::cluster::{Cluster, FaultPlan, FaultPlanBuilder};
 use crate::api::health::check::AllowedHealth;
@@ -55,6 +59,7 @@ pub struct FaultSearch {
     timeout: Duration,
     ready: Option<String>,
     start: Option<String>,
+    /// Whether to check that the workload acknowledges nothing on a paused fork.
     has_control: bool,
 }
 
@@ -115,8 +120,8 @@ impl FaultSearch {
         self
     }
 
-    /// Runs a shell command in a VM that has booted after a power cut, to start its server again. The command is like
-    /// that of [`FaultTest::start`](super::FaultTest::start). Default: none.
+    /// Runs a shell command in a VM that has booted after a power cut, to start its server again. The same rules apply
+    /// as for [`FaultTest::start`](super::FaultTest::start). Default: none.
     pub fn start(mut self, line: impl Into<String>) -> Self {
         self.start = Some(line.into());
         self
@@ -165,11 +170,16 @@ impl FaultSearch {
         workload: impl AsyncFn(&Cluster, &History) -> Result<()>,
         check: impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
+        // Reject invalid settings before the snapshot is taken.
         let labels: Vec<_> = cluster.iter().map(|vm| vm.label().to_owned()).collect();
         AllowedHealth::new(&self.settings.allowed)?;
-        let first = self.settings.plan.clone().map_or_else(|| self.plans.nth(0, &labels), Ok)?;
-        first.refuse_fault_test_steps()?;
-        cluster.check_plan(&first).await?;
+        let first_plan = match &self.settings.plan {
+            Some(plan) => plan.clone(),
+            None => self.plans.nth(0, &labels)?,
+        };
+        first_plan.refuse_fault_test_steps()?;
+        cluster.check_plan(&first_plan).await?;
+
         with_snapshot(cluster, async |snapshot| self.run_from(snapshot, workload, check).await)
             .await
     }
@@ -190,17 +200,15 @@ impl FaultSearch {
         workload: impl AsyncFn(&Cluster, &History) -> Result<()>,
         check: impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
-        let (workload, check) = (&workload, &check);
+        // Each run's future captures a copy of these references. Boxing the futures keeps `SearchRuns` non-generic.
+        let workload = &workload;
+        let check = &check;
+        let saved_members = &snapshot.record().members;
         let runs = SearchRuns {
             search: &self,
             allowed: AllowedHealth::new(&self.settings.allowed)?,
             forks: ForkSource::from_snapshot(snapshot),
-            labels: snapshot
-                .record()
-                .members
-                .iter()
-                .map(|it| it.record.label().to_string())
-                .collect(),
+            labels: saved_members.iter().map(|member| member.record.label().to_string()).collect(),
             workload: &|cluster, history| {
                 Box::pin(async move { workload(&cluster, &history).await })
             },

@@ -16,9 +16,9 @@ use crate::base::error::{Error, Result};
 use crate::control::message::Outage;
 use crate::ssh::channel::answer_within;
 use crate::testing::search::agent::ServerCall;
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchCallback;
 use crate::testing::search::report::{SearchReport, SearchWarning, SearchWarningKind};
+use crate::testing::search::run_result::RunResult;
 use crate::testing::search::server_state::{ServerKind, ServerProfile, client_error};
 
 /// How long the clients work without faults.

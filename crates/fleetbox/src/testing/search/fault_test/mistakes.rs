@@ -3,9 +3,9 @@
 use super::FaultTest;
 use super::run::TestRun;
 use crate::base::error::{Error, Result};
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::history::OperationRecord;
 use crate::testing::search::report::Anomaly;
+use crate::testing::search::run_result::RunResult;
 use crate::testing::search::server_state::{ServerKind, client_error, start_error};
 
 impl FaultTest {

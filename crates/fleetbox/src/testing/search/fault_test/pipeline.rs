@@ -21,10 +21,11 @@ use crate::sys::random;
 use crate::testing::Test;
 use crate::testing::external::{HostSpread, with_started};
 use crate::testing::machines::sealed::Take;
-use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
+use crate::testing::search::explore::{Exploration, NamedPlan};
 use crate::testing::search::forks::{ForkSource, SearchCallback};
 use crate::testing::search::history::AwaitedState;
 use crate::testing::search::parallel::assign_jobs_to_hosts;
+use crate::testing::search::run_result::RunResult;
 use crate::testing::search::{Anomaly, History, SearchReport, SearchWarning, SearchWarningKind};
 
 /// Runs a fault test on this thread. Each run gets the VMs that the body of `vms` would get.

@@ -14,9 +14,9 @@ use crate::api::snapshot::Snapshot;
 use crate::base::error::Result;
 use crate::engine::answer::Leased;
 use crate::model::request::Forking;
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::fork_clock::keeps_snapshot_time;
 use crate::testing::search::forks::ForkSource;
+use crate::testing::search::run_result::RunResult;
 use crate::testing::search::{SearchWarning, SearchWarningKind};
 use crate::testing::trial;
 

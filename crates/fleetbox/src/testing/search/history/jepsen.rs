@@ -1,4 +1,6 @@
 //! Exports a history for Jepsen's checkers (<https://github.com/jepsen-io/history>).
+//!
+//! Jepsen's format is a flat list in the order of time, with one entry for each invocation and one for each completion.
 
 use serde_json::{Value, json};
 
@@ -11,41 +13,53 @@ impl History {
     #[must_use]
     pub fn to_json(&self) -> String {
         let log = self.log();
+
+        // The event indexes have no gaps, so each entry can be placed directly at its position in the list.
         let mut lines = vec![String::new(); log.indexes];
-        let mut add = |at: EventTime, mut entry: Value| {
-            entry["index"] = at.index.into();
-            entry["time"] = (at.time.as_nanos() as u64).into();
-            lines[at.index] = entry.to_string();
+        let mut add_entry = |event: EventTime, mut entry: Value| {
+            entry["index"] = event.index.into();
+            entry["time"] = (event.time.as_nanos() as u64).into();
+            lines[event.index] = entry.to_string();
         };
-        let writes = log
-            .operations
-            .iter()
-            .filter(|it| it.is_ok() && it.member.is_some() && it.function == WRITE);
-        let first_written = writes.map(OperationRecord::end_index).min().unwrap_or(usize::MAX);
+
+        // Only a fault test sets `member`, and only its register uses the function `write`.
+        let register_writes = log.operations.iter().filter(|operation| {
+            operation.is_ok() && operation.member.is_some() && operation.function == WRITE
+        });
+        let first_write_end =
+            register_writes.map(OperationRecord::end_index).min().unwrap_or(usize::MAX);
+
         for operation in &log.operations {
-            add(operation.invoked, operation.entry("invoke", operation.argument.clone()));
-            if let Some(at) = operation.completed {
-                let mut value = operation.final_value();
-                // Knossos takes `null` for a read of anything, and would accept a register that has lost its value.
-                if operation.is_ok() && value.is_null() && operation.invoked.index > first_written {
-                    value = "empty".into();
-                }
-                add(at, operation.entry(operation.outcome.as_str(), value));
+            add_entry(
+                operation.invoked,
+                operation.jepsen_entry("invoke", operation.argument.clone()),
+            );
+            let Some(completed) = operation.completed else { continue };
+
+            // Knossos, Jepsen's linearizability checker, treats a read of `null` as compatible with any value, so it
+            // would accept a register that has lost its value. Once a write has been acknowledged, an empty read is
+            // therefore exported as a value that was never written.
+            let mut value = operation.final_value();
+            if operation.is_ok() && value.is_null() && operation.invoked.index > first_write_end {
+                value = "empty".into();
             }
+            add_entry(completed, operation.jepsen_entry(operation.outcome.as_str(), value));
         }
+
         for fault in &log.faults {
-            let entry = |function| json!({ "process": "nemesis", "type": "info", "f": function, "value": fault.text });
-            add(fault.began, entry("start"));
-            if let Some(at) = fault.healed {
-                add(at, entry("stop"));
+            let nemesis_entry = |function| json!({ "process": "nemesis", "type": "info", "f": function, "value": fault.text });
+            add_entry(fault.began, nemesis_entry("start"));
+            if let Some(healed) = fault.healed {
+                add_entry(healed, nemesis_entry("stop"));
             }
         }
+
         format!("[\n{}\n]\n", lines.join(",\n"))
     }
 }
 
 impl OperationRecord {
-    fn entry(&self, kind: &str, value: Value) -> Value {
+    fn jepsen_entry(&self, kind: &str, value: Value) -> Value {
         let mut entry = json!({ "process": self.process, "type": kind, "f": self.function });
         entry["value"] = value;
         if let Some(member) = &self.member {

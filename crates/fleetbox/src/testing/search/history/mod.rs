@@ -1,7 +1,15 @@
-//! The log of one run: its operations, faults and leaders in the order of the host's clock, and its other `events`.
+//! Records what happens in one run: the clients' operations, the faults, the leaders and other events.
+//!
+//! The model is Jepsen's. An operation is recorded twice, when it is *invoked* and when it *completes*, and takes
+//! effect somewhere between the two. If its outcome is unknown, it may also take effect later, or never. All times come
+//! from the host, because faults stop and move the guests' clocks.
+//!
+//! A run appends to its [`History`]: operations here, faults and leaders in `timeline`, and everything else in
+//! `events`. The checkers then read the [`HistoryLog`] behind it, and `jepsen` exports it for external checkers.
 
 mod events;
 mod jepsen;
+mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +20,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 pub(super) use self::events::{AwaitedState, GuestHealth, RunEvent, ServerTrouble};
-use crate::api::cluster::PlannedFault;
+use self::timeline::FaultSpan;
+pub(super) use self::timeline::LeaderSpan;
 use crate::base::mutex::unpoisoned;
 use crate::base::words::words;
 
@@ -35,38 +44,43 @@ use crate::base::words::words;
 /// ```
 #[derive(Debug, Clone)]
 pub struct History {
-    /// Also here, because a checker locks the log for a long time.
+    /// A copy of the log's start time, so that the clock can be read while a checker holds the lock for a long time.
     began: Instant,
     log: Arc<Mutex<HistoryLog>>,
 }
 
+/// The contents of a [`History`].
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct HistoryLog {
+    /// The zero point of all times in the log.
     #[serde(skip, default = "Instant::now")]
     began: Instant,
-    /// In the order in which they began.
+    /// The operations, in the order of their invocations.
     pub operations: Vec<OperationRecord>,
-    /// How many of them come from the cluster that this run is a fork of, and when the last one ended.
+    /// How many of the first operations ran on the saved cluster from which this run was forked.
     pub inherited: usize,
+    /// When the last inherited operation completed.
     pub forked_at: Duration,
     pub faults: Vec<FaultSpan>,
-    /// In the order in which they began.
+    /// The leader spans, in the order in which they began.
     pub leaders: Vec<LeaderSpan>,
     pub events: Vec<RunEvent>,
-    /// The number of beginnings and ends, of operations and of faults.
+    /// The number of [`EventTime`] indexes used so far: one for each start and each end of an operation or a fault.
     pub indexes: usize,
-    /// The number of operations that began before the last fault was healed.
+    /// The number of operations that began before the last fault was healed. `None` until then.
     healed_after: Option<usize>,
-    /// Jepsen's process of each client that has no operation under way.
+    /// Maps each client without an operation in flight to the process number for its next operation.
     idle: BTreeMap<u32, usize>,
+    /// The number of process numbers used so far.
     processes: usize,
 }
 
-/// When an event happened. Checkers compare the indexes, since two events can have the same time.
+/// When an operation or a fault began or ended.
 #[derive(Debug, Clone, Copy, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct EventTime {
+    /// The position among all such events. Checkers compare this, because two events can have the same `time`.
     pub index: usize,
     pub time: Duration,
 }
@@ -74,14 +88,18 @@ pub(super) struct EventTime {
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 pub(super) struct OperationRecord {
+    /// Jepsen's number for the client. A *process* runs one operation at a time.
     process: usize,
-    /// Where the client ran, in a fault test.
+    /// The member on which the client ran. Only a fault test sets it.
     pub member: Option<Arc<str>>,
+    /// The kind of operation, such as `add` or `read`.
     pub function: String,
     pub argument: Value,
+    /// What a successful operation returned, if anything.
     pub result: Option<ReadResult>,
     pub outcome: OperationOutcome,
     pub invoked: EventTime,
+    /// `None` while the operation is in flight.
     pub completed: Option<EventTime>,
 }
 
@@ -89,8 +107,9 @@ pub(super) struct OperationRecord {
 #[cfg_attr(test, derive(serde::Deserialize))]
 #[serde(untagged)]
 pub(super) enum ReadResult {
-    /// Takes an eighth of the memory of a JSON array.
+    /// The values of a set. This takes an eighth of the memory of a JSON array.
     Set(Vec<u32>),
+    /// Any other result: a register's value, a read's unparsable output as a string, or a user's own value.
     Json(Value),
 }
 
@@ -103,28 +122,8 @@ words! {
         Unknown = "info" => "unknown",
     }
 
-    /// Jepsen's word.
+    /// Returns Jepsen's name for the outcome.
     fn as_str;
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(serde::Deserialize))]
-pub(super) struct FaultSpan {
-    pub text: String,
-    pub began: EventTime,
-    pub healed: Option<EventTime>,
-    /// Why the test has added it, if it is not part of the plan.
-    pub purpose: Option<String>,
-}
-
-/// A time in which a member kept claiming to be the leader.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(serde::Deserialize))]
-pub(super) struct LeaderSpan {
-    pub member: Arc<str>,
-    pub first_seen: Duration,
-    pub last_seen: Duration,
-    is_over: bool,
 }
 
 /// An operation in progress, returned by [`History::invoke`]. Dropping it records an unknown outcome (`info` in
@@ -134,6 +133,7 @@ pub(super) struct LeaderSpan {
 pub struct Operation {
     history: History,
     client: u32,
+    /// The position of its record in the log's operations.
     index: usize,
     result: Option<ReadResult>,
     outcome: OperationOutcome,
@@ -161,27 +161,39 @@ impl History {
         self.began.elapsed()
     }
 
-    /// A copy for a fork, whose clock goes on from the last operation. There must not have been any faults.
+    /// Returns an independent copy for a fork of the cluster. No fault may have been injected yet.
+    ///
+    /// The fork contains the saved cluster's data, so the checkers need the operations that wrote it.
     pub(super) fn fork(&self) -> Self {
         let saved = self.log();
-        let ends = saved.operations.iter().filter_map(|operation| operation.completed);
-        let forked_at = ends.map(|at| at.time).max().unwrap_or_default();
-        // What has happened since the saved run was judged is left to its forks.
-        let mut unjudged =
-            saved.events.rsplit(|it| matches!(it, RunEvent::Settled | RunEvent::End));
+
+        // The copy's clock continues from the last operation, so the time since then leaves no gap in the history.
+        let completions = saved.operations.iter().filter_map(|operation| operation.completed);
+        let forked_at = completions.map(|completed| completed.time).max().unwrap_or_default();
+        let began = self.began + self.elapsed().saturating_sub(forked_at);
+
+        // The saved run was judged at its last `Settled` or `End`. A later event, such as a server's exit, has not
+        // been judged yet, so the fork inherits it.
+        let last_judged = saved
+            .events
+            .iter()
+            .rposition(|event| matches!(event, RunEvent::Settled | RunEvent::End));
+        let first_unjudged = last_judged.map_or(0, |index| index + 1);
+
         let log = HistoryLog {
-            began: self.began + self.elapsed().saturating_sub(forked_at),
+            began,
             operations: saved.operations.clone(),
             inherited: saved.operations.len(),
             forked_at,
             faults: Vec::new(),
             leaders: Vec::new(),
-            events: unjudged.next().unwrap_or_default().to_vec(),
+            events: saved.events[first_unjudged..].to_vec(),
+            indexes: saved.indexes,
             healed_after: None,
             idle: saved.idle.clone(),
-            ..*saved
+            processes: saved.processes,
         };
-        Self { began: log.began, log: Arc::new(Mutex::new(log)) }
+        Self { began, log: Arc::new(Mutex::new(log)) }
     }
 
     pub(super) fn log(&self) -> MutexGuard<'_, HistoryLog> {
@@ -194,6 +206,7 @@ impl History {
         self.log().healed_after.is_some()
     }
 
+    /// Records that all of the plan's faults have been healed.
     pub(super) fn end_faults(&self) {
         let mut log = self.log();
         log.healed_after = Some(log.operations.len());
@@ -207,6 +220,7 @@ impl History {
         self.invoke_on(None, client, function, json!(value))
     }
 
+    /// Like [`History::invoke`], but also records the member on which the client runs.
     pub(super) fn invoke_on(
         &self,
         member: Option<Arc<str>>,
@@ -215,9 +229,12 @@ impl History {
         argument: Value,
     ) -> Operation {
         let mut log = self.log();
-        // A process whose outcome is unknown never acts again.
+
+        // An operation with an unknown outcome may still take effect, so Jepsen considers its process busy forever.
+        // The client is then missing from `idle`, and continues under a new process number.
         let process = log.idle.remove(&client).unwrap_or(log.processes);
         log.processes = log.processes.max(process + 1);
+
         let outcome = OperationOutcome::Unknown;
         let invoked = log.next_event_time();
         let index = log.operations.len();
@@ -238,42 +255,6 @@ impl History {
         self.log().events.push(event);
     }
 
-    pub(super) fn fault_began(&self, fault: &PlannedFault, purpose: Option<&str>) {
-        let mut log = self.log();
-        let began = log.next_event_time();
-        let purpose = purpose.map(str::to_owned);
-        log.faults.push(FaultSpan { text: fault.to_string(), began, healed: None, purpose });
-    }
-
-    pub(super) fn fault_healed(&self, fault: &PlannedFault) {
-        let text = fault.to_string();
-        let mut log = self.log();
-        let now = log.next_event_time();
-        if let Some(span) = log.faults.iter_mut().find(|it| it.healed.is_none() && it.text == text)
-        {
-            span.healed = Some(now);
-        }
-    }
-
-    /// Notes whether the member claims to be the leader right now.
-    pub(super) fn note_leader(&self, member: &Arc<str>, leads: bool) {
-        let now = self.elapsed();
-        let leaders = &mut self.log().leaders;
-        match leaders.iter_mut().rfind(|span| span.member == *member).filter(|span| !span.is_over) {
-            Some(span) if leads => span.last_seen = now,
-            Some(span) => span.is_over = true,
-            None if leads => {
-                leaders.push(LeaderSpan {
-                    member: member.clone(),
-                    first_seen: now,
-                    last_seen: now,
-                    is_over: false,
-                });
-            }
-            None => {}
-        }
-    }
-
     /// Returns the values, as JSON, that were acknowledged for `function` but are missing from `present`.
     ///
     /// The list is also empty if nothing was acknowledged for that function, so check that the workload made progress.
@@ -284,10 +265,15 @@ impl History {
         let present: BTreeSet<_> =
             present.into_iter().map(|value| json!(value).to_string()).collect();
         let log = self.log();
-        let acknowledged = log.operations.iter().filter(|it| it.is_ok() && it.function == function);
+
         // The values are listed in the order of their acknowledgements.
-        let in_order: BTreeMap<_, _> = acknowledged.map(|it| (it.end_index(), it)).collect();
-        in_order
+        let mut acknowledged = BTreeMap::new();
+        for operation in &log.operations {
+            if operation.is_ok() && operation.function == function {
+                acknowledged.insert(operation.end_index(), operation);
+            }
+        }
+        acknowledged
             .values()
             .map(|operation| operation.final_value().to_string())
             .filter(|value| !present.contains(value))
@@ -300,45 +286,29 @@ impl HistoryLog {
         self.began.elapsed()
     }
 
+    /// Returns the current time, with the next unused index.
     fn next_event_time(&mut self) -> EventTime {
+        let index = self.indexes;
         self.indexes += 1;
-        EventTime { index: self.indexes - 1, time: self.elapsed() }
+        EventTime { index, time: self.elapsed() }
     }
 
+    /// Returns this run's operations, without the inherited ones.
     pub(super) fn own_operations(&self) -> &[OperationRecord] {
         &self.operations[self.inherited..]
     }
 
+    /// Counts this run's own operations with the given outcome.
     pub(super) fn count(&self, outcome: OperationOutcome) -> usize {
         self.own_operations().iter().filter(|operation| operation.outcome == outcome).count()
     }
 
-    /// Each span that names another leader than the one before.
-    pub(super) fn new_leaders(&self) -> impl Iterator<Item = &LeaderSpan> {
-        self.leaders.chunk_by(|one, next| one.member == next.member).map(|spans| &spans[0])
-    }
-
-    /// A line for each fault and each new leader, with the times and members of this run.
-    pub(super) fn timeline(&self) -> Vec<String> {
-        let seconds = |time: Duration| format!("{:.1}s", time.as_secs_f64());
-        let mut lines = BTreeSet::new();
-        for span in self.new_leaders() {
-            lines.insert((
-                span.first_seen,
-                format!("{}  {} leads", seconds(span.first_seen), span.member),
-            ));
-        }
-        for FaultSpan { text, began, healed, purpose } in &self.faults {
-            let end = healed.map_or_else(|| "the end".to_owned(), |at| seconds(at.time));
-            let purpose = purpose.as_ref().map_or_default(|it| format!(", {it}"));
-            lines
-                .insert((began.time, format!("{} to {end}  {text}{purpose}", seconds(began.time))));
-        }
-        lines.into_iter().map(|(_, line)| line).collect()
-    }
-
+    /// Returns the operations that began after the last fault was healed.
     pub(super) fn after_healing(&self) -> &[OperationRecord] {
-        self.healed_after.map_or(&[], |count| &self.operations[count..])
+        match self.healed_after {
+            Some(count) => &self.operations[count..],
+            None => &[],
+        }
     }
 }
 
@@ -347,27 +317,35 @@ impl OperationRecord {
         self.outcome == OperationOutcome::Ok
     }
 
-    /// In a fault test, only reads have a result.
+    /// Only valid in a fault test, where every successful read has a result and no write has one.
     pub(super) fn is_acknowledged_write(&self) -> bool {
         self.is_ok() && self.result.is_none()
     }
 
+    /// Returns the event index of the completion, or `usize::MAX` while the operation is in flight.
     pub(super) fn end_index(&self) -> usize {
-        self.completed.map_or(usize::MAX, |at| at.index)
+        self.completed.map_or(usize::MAX, |completed| completed.index)
     }
 
+    /// Whether this is a read that returned something other than an empty set or an empty register.
     pub(super) fn has_read_a_value(&self) -> bool {
-        self.result.as_ref().is_some_and(|result| match result {
-            ReadResult::Json(value) => !value.is_null(),
-            ReadResult::Set(values) => !values.is_empty(),
-        })
+        match &self.result {
+            Some(ReadResult::Json(value)) => !value.is_null(),
+            Some(ReadResult::Set(values)) => !values.is_empty(),
+            None => false,
+        }
     }
 
+    /// Returns the value that Jepsen records for the completion: the result, or else the argument.
     fn final_value(&self) -> Value {
-        self.result.as_ref().map_or_else(|| self.argument.clone(), |result| json!(result))
+        match &self.result {
+            Some(result) => json!(result),
+            None => self.argument.clone(),
+        }
     }
 }
 
+/// Formats one line of a finding, such as `5.102s to 7.161s  node-1  add 47: ok`.
 impl fmt::Display for OperationRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let end = self.completed.unwrap_or(self.invoked);
@@ -402,6 +380,7 @@ impl Operation {
         self.returns(ReadResult::Json(json!(value)));
     }
 
+    /// Records that the operation was acknowledged and returned `result`.
     pub(super) fn returns(mut self, result: ReadResult) {
         self.result = Some(result);
         self.ok();
@@ -414,6 +393,7 @@ impl Operation {
     }
 }
 
+/// The completion is recorded here, so that a cancelled operation gets one too.
 impl Drop for Operation {
     fn drop(&mut self) {
         let log = &mut *self.history.log();
@@ -422,6 +402,7 @@ impl Drop for Operation {
         record.completed = Some(now);
         record.outcome = self.outcome;
         record.result = self.result.take();
+        // Only a known outcome frees the process number for the client's next operation.
         if self.outcome != OperationOutcome::Unknown {
             log.idle.insert(self.client, record.process);
         }

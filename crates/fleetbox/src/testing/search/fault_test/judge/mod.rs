@@ -14,7 +14,6 @@ use crate::base::error::{Error, Result};
 use crate::testing::search::check::READ;
 use crate::testing::search::check::register::{self, RegisterVerdict};
 use crate::testing::search::check::set::{self, SetRules};
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::{kernel_report_warning, unhealthy_guest_warning};
 use crate::testing::search::history::{AwaitedState, History, HistoryLog, RunEvent, ServerTrouble};
 use crate::testing::search::report::SearchWarningKind::{
@@ -22,6 +21,7 @@ use crate::testing::search::report::SearchWarningKind::{
     Unfinished, UnhealthyGuest,
 };
 use crate::testing::search::report::{Anomaly, RunFailure, SearchWarning, SearchWarningKind};
+use crate::testing::search::run_result::RunResult;
 use crate::testing::search::server_state::{client_error, start_error};
 
 const SLOW_CHECK_HINT: &str = "use fewer clients, or raise --check-timeout";

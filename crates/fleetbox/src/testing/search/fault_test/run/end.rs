@@ -6,11 +6,11 @@ use crate::base::erased::task;
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 use crate::testing::search::agent::ServerCall;
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::fault_test::judge::{JudgeSettings, judge};
 use crate::testing::search::forks::{SearchCallback, guest_health, member_logs, run_check};
 use crate::testing::search::history::RunEvent;
 use crate::testing::search::report::Anomaly;
+use crate::testing::search::run_result::RunResult;
 
 impl TestRun<'_> {
     /// `outcome` is the error that has ended the run early, if any. A run without a `check` only prepares or measures, and so

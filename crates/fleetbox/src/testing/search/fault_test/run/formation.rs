@@ -8,10 +8,10 @@ use super::{RunStop, TestRun};
 use crate::base::erased::join::join_all;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL};
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::search::report::ACKNOWLEDGEMENTS_MIN;
+use crate::testing::search::run_result::RunResult;
 
 fn formation_stalled(why: String) -> RunStop {
     RunStop::stalled(AwaitedState::Formation, why)

@@ -33,9 +33,9 @@ use crate::api::vm::Vm;
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
-use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchCallback;
 use crate::testing::search::history::{AwaitedState, History, RunEvent};
+use crate::testing::search::run_result::RunResult;
 use crate::testing::search::servers::{ServerRules, Servers};
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
