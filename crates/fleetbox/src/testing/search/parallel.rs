@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::report::{Anomaly, SearchWarningKind};
 
-/// The failures that depend on a timeout, so that an overloaded host can cause them in a correct system. Overload cannot
-/// make a system lose data or crash.
+/// The failures that depend on a timeout, so that an overloaded host can cause them in a correct system. Overload
+/// cannot make a system lose data or crash.
 pub(super) const OVERLOAD_ANOMALIES: [Anomaly; 3] =
     [Anomaly::NoRecovery, Anomaly::Unavailable, Anomaly::Diverged];
 /// The reasons for an inconclusive run that an overloaded host can cause.

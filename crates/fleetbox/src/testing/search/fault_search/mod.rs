@@ -146,8 +146,8 @@ impl FaultSearch {
         self
     }
 
-    /// Ignores [kernel failures](crate::Finding::is_kernel_failure) that match this regular expression. Any other kernel
-    /// failure fails the run.
+    /// Ignores [kernel failures](crate::Finding::is_kernel_failure) that match this regular expression. Any other
+    /// kernel failure fails the run.
     pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
         self.settings.allowed.push(pattern.into());
         self

@@ -105,8 +105,8 @@ impl SearchRuns<'_> {
         self.run_paused_control(fork, control_time).await
     }
 
-    /// Runs the workload while all VMs of the fork are paused. If anything is acknowledged, the workload does not depend
-    /// on the fork, so no fault could ever affect it.
+    /// Runs the workload while all VMs of the fork are paused. If anything is acknowledged, the workload does not
+    /// depend on the fork, so no fault could ever affect it.
     async fn run_paused_control(
         &self,
         fork: &Cluster,

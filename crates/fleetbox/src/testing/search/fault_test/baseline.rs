@@ -1,15 +1,24 @@
-//! The start of a fault test. It runs without faults, saves the cluster, measures the system, and proves that the clients depend on it.
+//! The *baseline* of a fault test, which learns how the system behaves before any plan runs.
+//!
+//! Systems and hosts differ too much for fixed timeouts and expectations. A failover, for example, takes from
+//! milliseconds to minutes. The baseline therefore fills in a [`SystemProfile`], in two parts:
+//!
+//! 1. A run without faults checks that the user's commands work, and measures the start time, the operations' latency
+//!    and which members accept reads and writes. The running cluster is then saved for all later runs to fork.
+//! 2. Measurements that disturb the cluster follow: a `failover`, the use of `storage`, and the effect of a pause. A
+//!    *control* pauses all servers and expects writes to fail, which shows that the clients really depend on them.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
-use super::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
+use super::clients::{ClientCommand, Clients};
+use super::failover::possible_leaders;
 use super::profile::SystemProfile;
 use super::run::{RunStop, TestRun};
 use super::site::TestSite;
 use super::{FaultScenario, FaultTest};
-use crate::api::cluster::{ClockMover, Cluster, FaultPlan, PlanKind, PlannedFault, ServerAction};
+use crate::api::cluster::{ClockMover, Cluster, FaultPlan, PlanKind, ServerAction};
 use crate::api::vm::Vm;
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, Result};
@@ -21,22 +30,26 @@ use crate::testing::search::report::{SearchReport, SearchWarning, SearchWarningK
 use crate::testing::search::run_result::RunResult;
 use crate::testing::search::server_state::{ServerKind, ServerProfile, client_error};
 
-/// How long the clients work without faults.
+/// How long the clients work while their throughput and latency are measured.
 const LOAD_TIME: Duration = Duration::from_secs(3);
+/// The default operation timeout is this many times the slowest operation without faults.
+const OPERATION_TIMEOUT_FACTOR: u32 = 3;
 const OPERATION_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-const ISOLATED_WRITE_TIME: Duration = Duration::from_secs(1);
+/// How long a VM is paused to find out whether that stops its clocks.
 const TRIAL_PAUSE: Duration = Duration::from_secs(2);
 const CLOCK_TIMEOUT: Duration = Duration::from_mins(1);
-/// How often an operation is tried without load before it counts as refused.
+/// How often a read is tried without load before a member counts as refusing reads.
 const READ_ATTEMPTS: usize = 3;
 
 pub(super) struct BaselineResult {
+    /// The test only continues if this has passed. It is inconclusive if the control did not behave as expected.
     pub without_faults: RunResult,
-    /// Of the measurements that follow, which isolate the leader.
+    /// The verdict on the history up to the end of the failover and storage measurements, if they took place.
     pub failover_run: Option<RunResult>,
 }
 
 impl FaultTest {
+    /// Runs both parts of the baseline, and fills in `profile`.
     pub(super) async fn baseline(
         &self,
         site: &TestSite<'_>,
@@ -47,38 +60,44 @@ impl FaultTest {
         profile.leader = self.leader.as_ref().map(|_| ClientCommand::Leader);
         profile.all_answer_reads = self.requires_all_reads;
         let no_faults = FaultPlan::of([])?;
-        let assumed = profile.clone();
         let mut failover_run = None;
-        let first = site.forks.with_fork(async |fork| {
-            let run = TestRun::new(self, fork, &assumed, &no_faults, None)?;
+
+        // A run borrows a profile for its whole life, so it gets a copy while the measurements go into the original.
+        let initial_profile = profile.clone();
+        let first_run = site.forks.with_fork(async |fork| {
+            let run = TestRun::new(self, fork, &initial_profile, &no_faults, None)?;
             let mut result = self.run_without_faults(&run, check, profile, report).await?;
             if profile.can_be_saved {
                 site.save(&run, profile).await;
             } else if result.has_passed() {
+                // Nothing is forked from this cluster, so the second part can continue on it.
                 result.inconclusive =
                     self.measure_under_faults(&run, profile, report, &mut failover_run).await?;
             }
             Ok(result)
         });
-        let mut without_faults = first.await?;
+        let mut without_faults = first_run.await?;
+
+        // Saving has ended the first run, so the second part needs a fork.
         if profile.can_be_saved {
-            let assumed = profile.clone();
-            let second = site.with_run(&assumed, &no_faults, async |run| {
-                if let Some(stopped) = run.warm_up().await? {
-                    return Ok(stopped);
+            let profile_so_far = profile.clone();
+            let second_run = site.with_run(&profile_so_far, &no_faults, async |run| {
+                if let Some(early_result) = run.warm_up().await? {
+                    return Ok(early_result);
                 }
                 let inconclusive =
                     self.measure_under_faults(run, profile, report, &mut failover_run).await?;
                 Ok(RunResult { inconclusive, ..RunResult::new(run.clients.history.clone()) })
             });
-            let mut second = second.await?;
-            second.warnings.append(&mut without_faults.warnings);
-            without_faults = second;
+            // The first run has passed, so only its warnings are still of interest.
+            let mut second_result = second_run.await?;
+            second_result.warnings.append(&mut without_faults.warnings);
+            without_faults = second_result;
         }
         Ok(BaselineResult { without_faults, failover_run })
     }
 
-    /// The profile is only complete if this run passes.
+    /// Runs the first part of the baseline. The profile is only usable if this run passes.
     async fn run_without_faults(
         &self,
         run: &TestRun<'_>,
@@ -87,23 +106,82 @@ impl FaultTest {
         report: &mut SearchReport,
     ) -> Result<RunResult> {
         run.start_servers().await?;
-        let started = Instant::now();
+        let servers_started = Instant::now();
         let outcome =
             run.run_until_stopped(self.measure_healthy_system(run, profile, report)).await;
         let mut result = run.finish(outcome, Some(check)).await?;
+
+        // The start time is only recorded once the cluster has worked.
+        let has_formed = !profile.start_time.is_zero();
         self.add_preload_hint(&mut result);
-        self.reject_wrong_commands(run, &result, !profile.start_time.is_zero())?;
+        self.reject_wrong_commands(run, &result, has_formed)?;
+
         if result.has_passed() {
             profile.members = run.labels();
             profile.servers = run.clients.servers.profiles().await?;
             profile.kinds = supported_fault_kinds(run.fork, &run.vms, &profile.servers).await?;
-            profile.formation_time = started.elapsed();
+            profile.formation_time = servers_started.elapsed();
             profile.can_be_saved = run.can_be_saved();
         }
         Ok(result)
     }
 
-    /// Returns why the control makes the test inconclusive, if it does.
+    /// Waits until the new cluster works, measures it under load and without load, and makes the final reads.
+    async fn measure_healthy_system(
+        &self,
+        run: &TestRun<'_>,
+        profile: &mut SystemProfile,
+        report: &mut SearchReport,
+    ) -> Result<(), RunStop> {
+        let clients = &run.clients;
+        let began = Instant::now();
+        run.await_ready().await?;
+
+        // The start time ends when the cluster first works, so it never includes the preload.
+        if run.needs_preload() {
+            clients.with_load(run.await_formation()).await?;
+            profile.start_time = began.elapsed();
+            report.coverage.not_tested.extend(run.preload().await?);
+            report.coverage.preloaded = clients.progress.borrow().acknowledged;
+        }
+        let under_load = async {
+            run.await_formation().await?;
+            let formed_at = Instant::now();
+            if !run.needs_preload() {
+                profile.start_time = formed_at - began;
+            }
+            // The processes that live from here to the end of the run count as the server's programs.
+            clients.servers.call_all(ServerCall::MarkProcesses).await;
+            report.coverage.operations_per_s = measure_throughput(clients).await;
+            clients.drain().await;
+            require_replies_since(clients, formed_at)?;
+            Ok::<_, RunStop>(())
+        };
+        clients.with_load(under_load).await?;
+
+        find_member_abilities(run, profile).await;
+
+        let slowest_success = clients.progress.borrow().slowest_success;
+        let measured_timeout =
+            (slowest_success * OPERATION_TIMEOUT_FACTOR).max(OPERATION_TIMEOUT_MIN);
+        let timeout = self.operation_timeout.unwrap_or(measured_timeout);
+        profile.operation_timeout = Some(timeout);
+        clients.timeout.send_replace(timeout);
+
+        // The next two steps only apply to a register.
+        run.quiet_round(None).await;
+        run.try_cas(Duration::ZERO).await.map_err(|detail| {
+            let hint = "--cas must store $FLEETBOX_VALUE and exit with 0 if the register holds $FLEETBOX_EXPECTED";
+            Error::refused("the run without faults fails", hint).detail(detail)
+        })?;
+
+        clients.history.end_faults();
+        run.run_final_reads().await?;
+        Ok(())
+    }
+
+    /// Runs the second part of the baseline, after which the cluster is unusable. If the control makes the test
+    /// inconclusive, this returns the reason.
     async fn measure_under_faults(
         &self,
         run: &TestRun<'_>,
@@ -112,17 +190,20 @@ impl FaultTest {
         failover_run: &mut Option<RunResult>,
     ) -> Result<Option<SearchWarning>> {
         let fork = run.fork;
-        if run.vms.len() > 1 && self.needs_failover_time() {
+        let has_several_members = run.vms.len() > 1;
+        if has_several_members && self.needs_failover_time() {
             self.settings.progress.say("measuring a failover");
-            profile.failover =
-                run.clients.with_load(self.measure_failover(fork, run, profile)).await?;
+            profile.failover = run.clients.with_load(self.measure_failover(run, profile)).await?;
         }
         profile.apply_availability(self.availability);
-        // This takes long, so before the failover it would give the cluster more time to form than any scenario does.
+
+        // Measuring the storage takes long, so it comes second. Otherwise the cluster would have had more time to form
+        // before the failover than it gets in any scenario.
         if self.needs_storage_profile(profile.has_durable_disks()) {
-            // A cluster that does not recover is for the scenarios to find.
+            // If the cluster does not recover from the failover, a scenario will report that.
             drop(run.clients.with_load(run.await_recovery()).await);
-            let leader = &run.vms[possible_leaders(run, profile).await[0]];
+            let leaders = possible_leaders(run, profile).await;
+            let leader = &run.vms[leaders[0]];
             profile.storage =
                 Box::pin(self.measure_storage(fork, run, leader, &mut report.warnings)).await?;
         }
@@ -139,247 +220,166 @@ impl FaultTest {
             ));
             return Ok(None);
         }
-        let doubt = self.run_paused_control(run, profile, report).await?;
-        if self.pauses_an_isolated_vm()
-            && run.vms.len() > 1
-            && profile.kinds.contains(&PlanKind::Pause)
+
+        let control_problem = self.run_paused_control(run, profile, report).await?;
+        if self.may_pause_a_vm() && has_several_members && profile.kinds.contains(&PlanKind::Pause)
         {
             profile.pause_stops_clocks = pause_stops_clocks(fork, run).await?;
         }
-        Ok(doubt)
+        Ok(control_problem)
     }
 
-    fn pauses_an_isolated_vm(&self) -> bool {
+    /// Whether the user's plan pauses a VM, or the test includes the scenario that does.
+    fn may_pause_a_vm(&self) -> bool {
         match &self.settings.plan {
             Some(plan) => plan.steps().iter().any(|step| step.fault.kind() == PlanKind::Pause),
             None => self.includes(FaultScenario::PauseIsolated),
         }
     }
 
-    /// A power cut of all members does not depend on it, and measuring takes long if there is no failover.
-    fn needs_failover_time(&self) -> bool {
-        use FaultScenario::{Blackout, CutAfterAck, CutAtFlush};
-        let hits_all = |it: &FaultScenario| matches!(it, Blackout | CutAfterAck | CutAtFlush);
-        let all_hit_all = self.scenarios.as_ref().is_some_and(|chosen| chosen.iter().all(hits_all));
-        !all_hit_all || self.settings.plans_max > 0 || self.settings.plan.is_some()
-    }
-
-    async fn measure_healthy_system(
-        &self,
-        run: &TestRun<'_>,
-        profile: &mut SystemProfile,
-        report: &mut SearchReport,
-    ) -> Result<(), RunStop> {
-        let clients = &run.clients;
-        let began = Instant::now();
-        run.await_ready().await?;
-        if run.needs_preload() {
-            clients.with_load(run.await_formation()).await?;
-            profile.start_time = began.elapsed();
-            report.coverage.not_tested.extend(run.preload().await?);
-            report.coverage.preloaded = clients.progress.borrow().acknowledged;
-        }
-        let load = async {
-            run.await_formation().await?;
-            let formed = Instant::now();
-            if !run.needs_preload() {
-                profile.start_time = formed - began;
-            }
-            clients.servers.call_all(ServerCall::MarkProcesses).await;
-            // The first operations had to wait for the cluster.
-            clients.progress.send_modify(|progress| progress.slowest_success = Duration::ZERO);
-            let before = clients.progress.borrow().operations;
-            sleep(LOAD_TIME).await;
-            report.coverage.operations_per_s =
-                (clients.progress.borrow().operations - before) / LOAD_TIME.as_secs() as usize;
-            clients.drain().await;
-            if let Some(lost) = clients
-                .progress
-                .borrow()
-                .unanswered_request
-                .as_ref()
-                .filter(|lost| lost.began > formed)
-            {
-                return Err(client_error(&format!(
-                    "a request got no reply, without any fault: {}",
-                    lost.reason
-                ))
-                .into());
-            }
-            Ok::<_, RunStop>(())
-        };
-        clients.with_load(load).await?;
-        let writers = clients.probe(ClientCommand::Write).await;
-        let readers = find_reading_members(run).await;
-        profile.all_accept_writes = writers.len() == run.vms.len();
-        profile.all_answer_reads |= readers.len() == run.vms.len();
-        profile.leader = profile.leader.or(match (readers.len(), writers.len()) {
-            (1, _) => Some(ClientCommand::Read),
-            (_, 1) => Some(ClientCommand::Write),
-            _ => None,
-        });
-        let timeout = self
-            .operation_timeout
-            .unwrap_or((clients.progress.borrow().slowest_success * 3).max(OPERATION_TIMEOUT_MIN));
-        profile.operation_timeout = Some(timeout);
-        clients.timeout.send_replace(timeout);
-        run.quiet_round(None).await;
-        run.try_cas(Duration::ZERO).await.map_err(|why| {
-            let hint = "--cas must store $FLEETBOX_VALUE and exit with 0 if the register holds $FLEETBOX_EXPECTED";
-            Error::refused("the run without faults fails", hint).detail(why)
-        })?;
-        clients.history.end_faults();
-        run.run_final_reads().await.map(drop)
-    }
-
-    /// How long the other members need to accept a write without the leader. If the leader is unknown, each member is
-    /// isolated in turn, and the longest time counts.
-    async fn measure_failover(
-        &self,
-        fork: &Cluster,
-        run: &TestRun<'_>,
-        profile: &mut SystemProfile,
-    ) -> Result<Option<Duration>> {
-        let mut longest = Duration::ZERO;
-        for suspect in possible_leaders(run, profile).await {
-            let vm = run.vms[suspect].label().to_owned();
-            let isolation = fork.isolate(&vm).await?;
-            let began = Instant::now();
-            let fault = PlannedFault::Isolate { vm };
-            run.clients.history.fault_began(&fault, None);
-            let has_failed_over = |progress: &ClientProgress| {
-                progress.members.iter().enumerate().any(|(place, member)| {
-                    place != suspect && member.last_write_began >= Some(began)
-                })
-            };
-            let is_in_time = run.clients.wait_for(self.recovery_timeout, has_failed_over).await;
-            longest = longest.max(began.elapsed());
-            // Followers that acknowledge writes by themselves would make the failover look instant.
-            if let Some(command) = profile.leader.filter(|_| is_in_time) {
-                let election = wait_for_new_leader(run, suspect, command);
-                if let Ok(elected) = timeout_at(began + self.recovery_timeout, election).await {
-                    longest = longest.max(elected - began);
-                }
-            }
-            // In a system without a failover to wait for, the isolated member may only be a little slower than the others.
-            let has_written = |progress: &ClientProgress| {
-                progress.members[suspect].last_write_began >= Some(began)
-            };
-            profile.writes_alone |= run
-                .clients
-                .wait_for(ISOLATED_WRITE_TIME.saturating_sub(began.elapsed()), has_written)
-                .await;
-            isolation.heal().await?;
-            run.clients.history.fault_healed(&fault);
-            if !is_in_time {
-                return Ok(None);
-            }
-        }
-        Ok(Some(longest))
-    }
-
-    /// With all servers paused, no write may succeed. Otherwise, faults would not reach what the clients talk to.
+    /// Pauses all servers, and returns a warning if a write still succeeds. The clients would then be talking to
+    /// something that the faults do not reach. The servers stay paused.
     async fn run_paused_control(
         &self,
         run: &TestRun<'_>,
         profile: &SystemProfile,
         report: &mut SearchReport,
     ) -> Result<Option<SearchWarning>> {
-        let mut with_server = Vec::new();
-        let mut without = Vec::new();
+        let mut vms_with_server = Vec::new();
+        let mut labels_without_server = Vec::new();
         for (vm, server) in run.vms.iter().zip(&profile.servers) {
             if server.kind == ServerKind::Nothing {
-                without.push(vm.label());
+                labels_without_server.push(vm.label());
             } else {
-                with_server.push(vm.clone());
+                vms_with_server.push(vm.clone());
             }
         }
-        let warning = SearchWarning::new(
+
+        let no_server_warning = SearchWarning::new(
             SearchWarningKind::NoServer,
             format!(
                 "the start command left no server on {}, so none can be paused, killed or watched there",
-                without.join(", ")
+                labels_without_server.join(", ")
             ),
             "start the server with --start instead of the setup, or name its systemd unit there; --members leaves out other VMs",
         );
-        if with_server.is_empty() {
-            report.inconclusive.push(warning);
+        if vms_with_server.is_empty() {
+            report.inconclusive.push(no_server_warning);
             return Ok(None);
-        } else if !without.is_empty() {
-            report.warnings.push(warning);
         }
+        if !labels_without_server.is_empty() {
+            report.warnings.push(no_server_warning);
+        }
+
         self.settings.progress.say("control: paused servers should acknowledge nothing");
-        try_join_all(with_server.into_iter().map(|vm| run.act(vm, ServerAction::Pause))).await?;
+        try_join_all(vms_with_server.into_iter().map(|vm| run.act(vm, ServerAction::Pause)))
+            .await?;
         let writers = run.clients.probe(ClientCommand::Write).await;
-        Ok(writers.first().map(|writer| {
-            SearchWarning::new(
-                SearchWarningKind::WrongCluster,
-                format!("a write succeeded on {} while all servers were paused", run.vms[*writer].label()),
-                "--write must use the servers of --start, wait for their answer, and fail without one",
-            )
-        }))
+        let Some(&writer) = writers.first() else { return Ok(None) };
+        Ok(Some(SearchWarning::new(
+            SearchWarningKind::WrongCluster,
+            format!(
+                "a write succeeded on {} while all servers were paused",
+                run.vms[writer].label()
+            ),
+            "--write must use the servers of --start, wait for their answer, and fail without one",
+        )))
     }
 }
 
-/// The members that answer reads. One failed read must not excuse a member from answering after the faults.
+/// Returns the operations per second over [`LOAD_TIME`], and starts measuring the slowest operation anew. The load must
+/// be running.
+async fn measure_throughput(clients: &Clients<'_>) -> usize {
+    // The first operations had to wait for the cluster to form, so their latency is not typical.
+    clients.progress.send_modify(|progress| progress.slowest_success = Duration::ZERO);
+
+    let operations_before = clients.progress.borrow().operations;
+    sleep(LOAD_TIME).await;
+    let operations_after = clients.progress.borrow().operations;
+    (operations_after - operations_before) / LOAD_TIME.as_secs() as usize
+}
+
+/// Fails if a long-lived client has left a request unanswered that began after `since`. A client may hang or exit
+/// during a fault, but not in a healthy cluster.
+fn require_replies_since(clients: &Clients<'_>, since: Instant) -> Result<()> {
+    let progress = clients.progress.borrow();
+    if let Some(request) = &progress.unanswered_request
+        && request.began > since
+    {
+        let detail = format!("a request got no reply, without any fault: {}", request.reason);
+        return Err(client_error(&detail));
+    }
+    Ok(())
+}
+
+/// Finds out which members accept writes and reads. Without a leader command, that may also identify the leader.
+async fn find_member_abilities(run: &TestRun<'_>, profile: &mut SystemProfile) {
+    let writers = run.clients.probe(ClientCommand::Write).await;
+    let readers = find_reading_members(run).await;
+    profile.all_accept_writes = writers.len() == run.vms.len();
+    profile.all_answer_reads |= readers.len() == run.vms.len();
+
+    // If an operation works on exactly one member, that member is taken to be the leader.
+    if profile.leader.is_none() {
+        if readers.len() == 1 {
+            profile.leader = Some(ClientCommand::Read);
+        } else if writers.len() == 1 {
+            profile.leader = Some(ClientCommand::Write);
+        }
+    }
+}
+
+/// Returns the members that answer reads.
+///
+/// A member that refuses reads now is not required to answer them after the faults, so one unlucky read would weaken
+/// the whole test. This therefore tries again if a member that has answered earlier is missing.
 async fn find_reading_members(run: &TestRun<'_>) -> Vec<usize> {
-    let mut most = Vec::new();
+    let mut most_readers = Vec::new();
     for _ in 0..READ_ATTEMPTS {
         let readers = run.clients.probe(ClientCommand::Read).await;
-        if readers.len() > most.len() {
-            most = readers;
+        if readers.len() > most_readers.len() {
+            most_readers = readers;
         }
-        let ever =
+        let ever_answered =
             run.clients.progress.borrow().members.iter().filter(|member| member.has_read).count();
-        if most.len() == ever {
+        if most_readers.len() == ever_answered {
             break;
         }
     }
-    most
+    most_readers
 }
 
-/// QEMU stops a paused guest's clocks. cloud-hypervisor moves them ahead when it resumes the guest.
+/// Pauses the first member's VM to find out whether that stops its clocks. Returns `None` without a real guest.
+///
+/// QEMU stops a paused guest's clocks, whereas cloud-hypervisor moves them ahead when it resumes the guest.
 async fn pause_stops_clocks(fork: &Cluster, run: &TestRun<'_>) -> Result<Option<bool>> {
     let vm = &run.vms[0];
-    let agent = run.clients.servers.members[0].agent();
-    let Some(clock) = agent.filter(|_| vm.is_able(|can| can.guest)) else { return Ok(None) };
-    let read_clock = || answer_within(CLOCK_TIMEOUT, clock.move_by(0.0));
-    // The agent is still ending the control's clients, which would delay the first reading.
-    read_clock().await?;
-    let guest_before_s = read_clock().await?;
+    let Some(agent) = run.clients.servers.members[0].agent() else { return Ok(None) };
+    if !vm.is_able(|can| can.guest) {
+        return Ok(None);
+    }
+    // Moving the wall clock by nothing just returns the monotonic clock.
+    let read_monotonic_s = || answer_within(CLOCK_TIMEOUT, agent.move_by(0.0));
+
+    // The agent is still killing the control's clients, which would delay a reading. So the first one is discarded.
+    read_monotonic_s().await?;
+    let guest_before_s = read_monotonic_s().await?;
     let began = Instant::now();
+
     let pause = fork.client().outage(&vm.id().name, Outage::Paused).await?;
     sleep(TRIAL_PAUSE).await;
     pause.end().await?;
-    read_clock().await?;
-    let host_s = began.elapsed().saturating_sub(TRIAL_PAUSE / 2).as_secs_f64();
-    Ok(Some(read_clock().await? - guest_before_s < host_s))
+    // Wait until the guest answers again.
+    read_monotonic_s().await?;
+
+    // A clock that ran on has advanced as far as the host's, and a stopped one by a whole pause less. The threshold
+    // lies halfway between the two.
+    let threshold_s = began.elapsed().saturating_sub(TRIAL_PAUSE / 2).as_secs_f64();
+    let guest_elapsed_s = read_monotonic_s().await? - guest_before_s;
+    Ok(Some(guest_elapsed_s < threshold_s))
 }
 
-/// The leader, or all members if it is unknown.
-async fn possible_leaders(run: &TestRun<'_>, profile: &SystemProfile) -> Vec<usize> {
-    let leaders = match profile.leader {
-        Some(command) => run.clients.probe(command).await,
-        None => Vec::new(),
-    };
-    if leaders.is_empty() { (0..run.vms.len()).collect() } else { leaders }
-}
-
-/// Returns the time by which another member had become the leader.
-async fn wait_for_new_leader(run: &TestRun<'_>, old: usize, command: ClientCommand) -> Instant {
-    loop {
-        let asked = Instant::now();
-        let others = (0..run.vms.len()).filter(|member| *member != old);
-        if join_all(others.map(|member| run.clients.probe_one(member, command)))
-            .await
-            .contains(&true)
-        {
-            return asked;
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-}
-
+/// Returns the kinds of fault that work with these VMs and servers on this host.
 async fn supported_fault_kinds(
     fork: &Cluster,
     vms: &[Vm],
@@ -387,11 +387,15 @@ async fn supported_fault_kinds(
 ) -> Result<Vec<PlanKind>> {
     let mut kinds = fork.plan_kinds();
     kinds.push(PlanKind::Blackout);
+
     if servers.iter().all(|server| server.kind != ServerKind::Nothing) {
         kinds.extend(PlanKind::OF_SERVER);
         kinds.push(PlanKind::Damage);
     }
-    if join_all(vms.iter().map(|vm| vm.durable_disks(None))).await.iter().all(Result::is_ok) {
+
+    let all_have_durable_disks =
+        join_all(vms.iter().map(|vm| vm.durable_disks(None))).await.iter().all(Result::is_ok);
+    if all_have_durable_disks {
         kinds.extend([
             PlanKind::SlowFlush,
             PlanKind::TornCut,
@@ -399,7 +403,8 @@ async fn supported_fault_kinds(
             PlanKind::CutAfterAck,
         ]);
     }
-    // The host's kernel may lack netem.
+
+    // Link faults need netem, which the host's kernel may lack, so try one.
     match fork.link(vms[0].label()).latency(Duration::from_millis(1)).apply().await {
         Ok(fault) => fault.heal().await?,
         Err(_) => kinds.retain(|kind| *kind != PlanKind::Link),

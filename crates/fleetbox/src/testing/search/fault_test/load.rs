@@ -1,4 +1,8 @@
-//! The settings of a [`FaultTest`] under real load: a long-lived client, aged data, steps of the user's own, and parallel runs.
+//! The builder methods of [`FaultTest`] that make a test heavier or faster, and the validation of their settings.
+//!
+//! Some bugs only appear after a compaction, a snapshot transfer or a membership change. To provoke those, a user can
+//! replace the write and read commands with a fast *long-lived client*, *preload* data before the first fault, and
+//! define *steps*, which are commands that plans run between or during faults. Parallel runs are also set up here.
 
 use std::time::Duration;
 
@@ -7,21 +11,28 @@ use super::{FaultScenario, FaultTest};
 use crate::api::cluster::{FaultPlan, MemberRole, PlanStep, PlannedFault};
 use crate::base::error::{Error, Result};
 
-/// Each read returns the whole set. The preload command may store the numbers up to this one.
+/// The most writes that a test may preload, which is limited because each read returns the whole set. It is also the
+/// largest value that the preload command may store.
 pub(super) const PRELOAD_MAX: u32 = 100_000;
 const JOBS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct LoadSettings {
+    /// The command that starts a long-lived client.
     pub client: Option<String>,
+    /// Whether that client also handles compare-and-set.
     pub has_client_cas: bool,
+    /// The number of writes to make before the cluster is saved.
     pub preload: usize,
     pub preload_command: Option<String>,
     pub steps: Vec<UserStep>,
+    /// How many plans run at once. `None` derives that from the hosts' idle cores.
     pub jobs: Option<usize>,
+    /// Each run starts its own servers, instead of forking running ones.
     pub has_fresh_servers: bool,
 }
 
+/// A command that a plan can run with the line `run MEMBER NAME`.
 #[derive(Debug)]
 pub(super) struct UserStep {
     pub name: String,
@@ -31,10 +42,11 @@ pub(super) struct UserStep {
 impl FaultTest {
     /// Creates a test whose operations go to a long-lived program, which is much faster than a process for each.
     ///
-    /// The program reads the lines `ID write VALUE` and `ID read`, and answers each in turn with one line: `ID ok`, followed by
-    /// the values for a read, `ID fail` if the request definitely had no effect, or `ID unknown`. Each member runs several
-    /// copies. One that hangs or exits during a fault is started again.
+    /// The program reads the lines `ID write VALUE` and `ID read`, and answers each in turn with one line: `ID ok`,
+    /// followed by the values for a read, `ID fail` if the request definitely had no effect, or `ID unknown`. Each
+    /// member runs several copies. One that hangs or exits during a fault is started again.
     pub fn with_client(line: impl Into<String>) -> Self {
+        // The client replaces the write and read commands. Their empty placeholders must not be validated or shown.
         let mut test = Self::new("", "");
         test.settings.commands.clear();
         test.load.client = Some(test.settings.record_command("client", line.into()));
@@ -54,18 +66,20 @@ impl FaultTest {
         self
     }
 
-    /// Runs this command before the cluster is saved, for up to an hour, on a member that accepts writes. It may store any data
-    /// that reads do not show, and numbers up to 100,000, which every run then checks. With [`FaultTest::damage`], they must be
-    /// below 96,000. A value that is lost while the command runs is only noticed if it has printed the line `stored VALUE`.
+    /// Runs this command before the cluster is saved, for up to an hour, on a member that accepts writes. It may store
+    /// any data that reads do not show, and numbers up to 100,000, which every run then checks. With
+    /// [`FaultTest::damage`], they must be below 96,000. A value that is lost while the command runs is only noticed if
+    /// it has printed the line `stored VALUE`.
     pub fn preload_command(mut self, line: impl Into<String>) -> Self {
         self.load.preload_command = Some(self.settings.record_command("preload", line.into()));
         self
     }
 
-    /// Names a command, such as a compaction, a membership change or an upgrade. Scenarios and random plans run it on any
-    /// member, and your own plan can say `run MEMBER NAME`. Call it again for further commands.
+    /// Names a command, such as a compaction, a membership change or an upgrade. Scenarios and random plans run it on
+    /// any member, and your own plan can say `run MEMBER NAME`. Call it again for further commands.
     ///
-    /// If the command fails during a fault, it is repeated after the healing. Any other failure makes the test inconclusive.
+    /// If the command fails during a fault, it is repeated after the healing. Any other failure makes the test
+    /// inconclusive.
     pub fn step(mut self, name: impl Into<String>, line: impl Into<String>) -> Self {
         let name = name.into();
         let command = self.settings.record_command(&format!("step {name}"), line.into());
@@ -91,7 +105,9 @@ impl FaultTest {
             let hint = "use at most 100,000, and add more data with --preload-command";
             return Err(Error::refused(format!("cannot preload {} writes", load.preload), hint));
         }
-        if let Some(jobs) = load.jobs.filter(|jobs| !(1..=JOBS_MAX).contains(jobs)) {
+        if let Some(jobs) = load.jobs
+            && !(1..=JOBS_MAX).contains(&jobs)
+        {
             return Err(Error::refused(
                 format!("cannot run {jobs} plans at once"),
                 format!("use 1 to {JOBS_MAX}"),
@@ -106,6 +122,8 @@ impl FaultTest {
         self.validate_steps()
     }
 
+    /// Checks that each step has a valid and unique name, that the user's plan only runs defined steps, and that the
+    /// steps will be used at all.
     fn validate_steps(&self) -> Result<()> {
         let hint = "define each step once, with --step NAME=COMMAND";
         let mut names = Vec::new();
@@ -114,9 +132,12 @@ impl FaultTest {
                 return Err(Error::refused(format!("two steps are named {name}"), hint));
             }
             names.push(name);
+
+            // The name will end up in a plan, so building a plan with it shows whether it is valid.
             let fault = PlannedFault::Run { vm: MemberRole(0).to_string(), name: name.clone() };
             FaultPlan::of([PlanStep::new(Duration::ZERO, Duration::from_secs(1), fault)])?;
         }
+
         for step in self.settings.plan.iter().flat_map(FaultPlan::steps) {
             if matches!(&step.fault, PlannedFault::Run { name, .. } if !names.contains(&name)) {
                 return Err(Error::refused(
@@ -125,13 +146,16 @@ impl FaultTest {
                 ));
             }
         }
-        let Some(chosen) = self.scenarios.as_ref().filter(|_| self.settings.plan.is_none()) else {
+
+        // Random plans and the default scenarios run the steps, so only a choice of scenarios can leave them unused.
+        if names.is_empty() || self.settings.plan.is_some() || self.settings.plans_max > 0 {
             return Ok(());
+        }
+        let Some(chosen) = &self.scenarios else { return Ok(()) };
+        let runs_steps = |scenario: &FaultScenario| {
+            scenario.needs(ScenarioNeed::Steps) || *scenario == FaultScenario::LaggingFollower
         };
-        let runs_steps = |it: &FaultScenario| {
-            it.needs(ScenarioNeed::Steps) || *it == FaultScenario::LaggingFollower
-        };
-        if !names.is_empty() && self.settings.plans_max == 0 && !chosen.iter().any(runs_steps) {
+        if !chosen.iter().any(runs_steps) {
             let hint = "add step-partition, step-rolling or lagging-follower, or leave out --step";
             return Err(Error::refused("none of the chosen scenarios runs a step", hint));
         }

@@ -1,15 +1,19 @@
-//! Tells the user's mistakes from the system's bugs, in the run without faults.
+//! Recognizes mistakes in the user's commands from the result of the run without faults.
+//!
+//! If a test goes wrong before any fault, a wrong command is more likely than a bug in the system. Such a result
+//! becomes an error with a hint, instead of a finding. Lost, stale and duplicated values remain findings.
 
 use super::FaultTest;
 use super::run::TestRun;
 use crate::base::error::{Error, Result};
 use crate::testing::search::history::OperationRecord;
-use crate::testing::search::report::Anomaly;
+use crate::testing::search::report::{Anomaly, RunFailure, SearchWarning};
 use crate::testing::search::run_result::RunResult;
 use crate::testing::search::server_state::{ServerKind, client_error, start_error};
 
 impl FaultTest {
-    /// These remain findings, because a bulk load may well trigger a bug.
+    /// Adds a hint to a lost or duplicated value, which the user's preload command may have caused. It remains a
+    /// finding, because a bulk load may just as well have triggered a real bug.
     pub(super) fn add_preload_hint(&self, result: &mut RunResult) {
         if let Some(failure) = &mut result.failure
             && self.load.preload_command.is_some()
@@ -23,75 +27,82 @@ impl FaultTest {
         }
     }
 
-    /// Without faults, most failures mean that a command is wrong. Lost, stale and duplicated values remain findings.
+    /// Returns an error if the result points to a wrong command. `has_formed` says whether the cluster ever accepted
+    /// writes and reads.
     pub(super) fn reject_wrong_commands(
         &self,
         run: &TestRun<'_>,
         result: &RunResult,
         has_formed: bool,
     ) -> Result<()> {
-        let refuse = |why: &str, hint: &str| {
-            Err(Error::refused("the run without faults fails", hint).detail(why))
-        };
-        if let Some(failure) = &result.failure {
-            match failure.kind {
-                Anomaly::Crash if !has_formed => {
-                    return Err(start_error(&failure.message));
-                }
-                Anomaly::Unexpected if self.load.preload_command.is_some() => {
-                    let hint = format!(
-                        "reads must only return written values, and the preload's must be below {}",
-                        self.first_value()
-                    );
-                    return refuse(&failure.message, &hint);
-                }
-                Anomaly::Unexpected if self.load.client.is_some() => {
-                    return Err(client_error(&failure.message));
-                }
-                Anomaly::Unexpected => {
-                    return refuse(
-                        &failure.message,
-                        "--read must print only the values that were written, one on each line",
-                    );
-                }
-                Anomaly::Check => {
-                    return refuse(
-                        &failure.message,
-                        "make sure that the check passes on a healthy cluster",
-                    );
-                }
-                _ => {}
-            }
+        if let Some(failure) = &result.failure
+            && let Some(error) = self.command_error_for(failure, has_formed)
+        {
+            return Err(error);
         }
-        if let Some(why) = result.inconclusive.as_ref().filter(|_| !has_formed) {
-            let has_lost_client = run.clients.progress.borrow().unanswered_request.is_some();
-            let hint = if has_lost_client {
-                "the client must print and flush a reply to each request; try it in a VM"
-            } else {
-                &why.hint
-            };
-            let member = &run.clients.servers.members[0];
-            let state =
-                if member.kind() == ServerKind::Nothing { "is not running" } else { "is running" };
-            return refuse(
-                &format!(
-                    "{}\nthe server on {} {state}{}",
-                    why.message,
-                    member.label,
-                    member.state().output_tail()
-                ),
-                hint,
-            );
+
+        if !has_formed && let Some(reason) = &result.inconclusive {
+            return Err(never_formed_error(run, reason));
         }
+
+        // Writes were acknowledged, but no read ever returned a value. The write command has probably not stored the
+        // value, for example because the user's own shell expanded `$FLEETBOX_VALUE` to nothing. A long-lived client
+        // does not use that variable.
         let has_read_nothing =
             !result.history.log().operations.iter().any(OperationRecord::has_read_a_value);
         if has_formed && result.failure.is_some() && has_read_nothing && self.load.client.is_none()
         {
-            return refuse(
+            return Err(baseline_error(
                 "no read returned any value",
                 "--write must store $FLEETBOX_VALUE; use single quotes, so that your own shell does not expand it",
-            );
+            ));
         }
         Ok(())
     }
+
+    /// Returns the error for the command that has probably caused this failure, or `None` if it looks like a real bug.
+    fn command_error_for(&self, failure: &RunFailure, has_formed: bool) -> Option<Error> {
+        let detail = &failure.message;
+        let error = match failure.kind {
+            Anomaly::Crash if !has_formed => start_error(detail),
+            Anomaly::Unexpected if self.load.preload_command.is_some() => {
+                let hint = format!(
+                    "reads must only return written values, and the preload's must be below {}",
+                    self.first_value()
+                );
+                baseline_error(detail, &hint)
+            }
+            Anomaly::Unexpected if self.load.client.is_some() => client_error(detail),
+            Anomaly::Unexpected => baseline_error(
+                detail,
+                "--read must print only the values that were written, one on each line",
+            ),
+            Anomaly::Check => {
+                baseline_error(detail, "make sure that the check passes on a healthy cluster")
+            }
+            _ => return None,
+        };
+        Some(error)
+    }
+}
+
+/// The error for a cluster that never began to work. It includes the state and the output of the first member's server.
+fn never_formed_error(run: &TestRun<'_>, reason: &SearchWarning) -> Error {
+    let has_unanswered_request = run.clients.progress.borrow().unanswered_request.is_some();
+    let hint = if has_unanswered_request {
+        "the client must print and flush a reply to each request; try it in a VM"
+    } else {
+        &reason.hint
+    };
+
+    let member = &run.clients.servers.members[0];
+    let status = if member.kind() == ServerKind::Nothing { "is not running" } else { "is running" };
+    let output_tail = member.state().output_tail();
+    let detail =
+        format!("{}\nthe server on {} {status}{output_tail}", reason.message, member.label);
+    baseline_error(&detail, hint)
+}
+
+fn baseline_error(detail: &str, hint: &str) -> Error {
+    Error::refused("the run without faults fails", hint).detail(detail)
 }

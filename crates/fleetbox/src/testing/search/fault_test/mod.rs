@@ -1,9 +1,27 @@
-//! [`FaultTest`] and its settings. `pipeline` has the stages of a test: `baseline` measures the system, `scenarios` turns that
-//! into plans, and `site` gives each plan a fork of the running cluster. A `run` logs what its `clients` do and its `witness` sees,
-//! and `judge` decides what the log means.
+//! The public builder [`FaultTest`], which tests a replicated system given only shell commands to start, write and
+//! read.
+//!
+//! The parent module defines the general terms. A fault test adds these:
+//!
+//! - The *baseline* is the first part of a test. It checks the commands without faults, and measures the system, for
+//!   example how long a failover takes. The results are the system's *profile*.
+//! - A *scenario* is a built-in plan, such as `isolate-leader`, whose durations are derived from the profile.
+//! - A *role*, such as `@leader` or `@follower-1`, stands for whichever member has that role when the fault begins.
+//! - The *load* is the stream of writes and reads that the clients send on every member.
+//!
+//! A test passes through these files:
+//!
+//! 1. This file and `load` collect the settings, and `validate` checks them. `pipeline` drives the remaining steps.
+//! 2. If the user gives the plan of an earlier finding, `rerun` tries it at once with that finding's measurements.
+//! 3. `baseline`, `failover` and `storage` fill in the `profile`, while `mistakes` reports wrong commands as errors.
+//! 4. `scenarios` builds the plans, and `site` gives each plan a fork of the running cluster.
+//! 5. A `run` injects the plan's `phases` one after another. It logs what the `clients` do, and what the `witness` sees
+//!    of each fault.
+//! 6. `judge` turns that log into a pass, a failure or an inconclusive result.
 
 mod baseline;
 mod clients;
+mod failover;
 mod judge;
 mod load;
 mod mistakes;
@@ -15,6 +33,7 @@ mod run;
 mod scenarios;
 mod site;
 mod storage;
+mod validate;
 mod witness;
 
 use std::time::{Duration, Instant};
@@ -30,26 +49,22 @@ use super::forks::{ForkSource, with_snapshot};
 use super::settings::{LatestReport, SearchSettings};
 use super::{History, SearchReport};
 use crate::api::cluster::{Cluster, FaultPlan};
-use crate::api::health::check::AllowedHealth;
 use crate::api::vm::container::CONTROL_SCRIPT;
 use crate::api::vm::damage::DamageKind;
-use crate::base::error::{Error, Result};
-use crate::base::timeouts;
+use crate::base::error::Result;
 use crate::base::words::words;
 use crate::testing::Test;
 use crate::testing::trial::ProgressReporter;
 
-const CLIENTS_MAX: usize = 32;
-const COMMAND_BYTES_MAX: usize = 64 << 10;
-
 /// Looks for the bugs of a replicated system, given shell commands that start it, write a value and read the values.
 ///
 /// The test starts the servers once. Each run forks them, and runs clients on every member during a
-/// [scenario](FaultScenario) or a random plan. It fails if a value is lost, duplicated, unexpected or stale, if a server
-/// crashes, or if the cluster does not recover.
+/// [scenario](FaultScenario) or a random plan. It fails if a value is lost, duplicated, unexpected or stale, if a
+/// server crashes, or if the cluster does not recover.
 ///
-/// The commands run in each member as the login user, with `bash -e -o pipefail`. `$FLEETBOX_MEMBER`, `$FLEETBOX_NUMBER`
-/// and `$FLEETBOX_ADDRESS` describe that member, and `$FLEETBOX_VMS` and `$FLEETBOX_ADDRESSES` list all members.
+/// The commands run in each member as the login user, with `bash -e -o pipefail`. `$FLEETBOX_MEMBER`,
+/// `$FLEETBOX_NUMBER` and `$FLEETBOX_ADDRESS` describe that member, and `$FLEETBOX_VMS` and `$FLEETBOX_ADDRESSES` list
+/// all members.
 ///
 /// ```no_run
 /// # use fleetbox::{Cluster, Result, testing::{Availability, FaultTest}};
@@ -65,6 +80,7 @@ const COMMAND_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug)]
 #[must_use = "nothing happens until `run`"]
 pub struct FaultTest {
+    // Most fields are described by the builder method of the same name.
     start: String,
     write: String,
     read: String,
@@ -76,10 +92,13 @@ pub struct FaultTest {
     is_register: bool,
     rules: SetRules,
     availability: Availability,
+    /// Empty if all VMs are members.
     members: Vec<String>,
+    /// The number of writers on each member, which is also the number of readers.
     clients: usize,
     interval: Option<Duration>,
     load: LoadSettings,
+    /// `None` unless the user has chosen the scenarios.
     scenarios: Option<Vec<FaultScenario>>,
     seed: Option<u64>,
     damage: Vec<String>,
@@ -87,7 +106,7 @@ pub struct FaultTest {
     recovery_timeout: Duration,
     operation_timeout: Option<Duration>,
     check_timeout: Duration,
-    /// The user's check need not be safe to run twice at once.
+    /// Makes parallel runs take turns in the user's check, which need not be safe to run twice at once.
     check_lock: tokio::sync::Mutex<()>,
     settings: SearchSettings,
 }
@@ -112,8 +131,9 @@ words! {
 impl FaultTest {
     /// Creates a test of a set of numbers, which must be empty at first.
     ///
-    /// `write` adds `$FLEETBOX_VALUE`. Exit code 0 acknowledges the write, 99 says that it definitely had no effect, and any
-    /// other code leaves the outcome unknown. `read` prints one value on each line, and fails if it has no answer.
+    /// `write` adds `$FLEETBOX_VALUE`. Exit code 0 acknowledges the write, 99 says that it definitely had no effect,
+    /// and any other code leaves the outcome unknown. `read` prints one value on each line, and fails if it has no
+    /// answer.
     pub fn new(write: impl Into<String>, read: impl Into<String>) -> Self {
         let mut settings = SearchSettings::new("fault-test");
         Self {
@@ -151,29 +171,29 @@ impl FaultTest {
         self
     }
 
-    /// Sets a command that exits with 0 only on the leader. By default, the leader is the only member that answers reads
-    /// or writes. If there is no such member, the scenarios hit every member in turn.
+    /// Sets a command that exits with 0 only on the leader. By default, the leader is the only member that answers
+    /// reads or writes. If there is no such member, the scenarios hit every member in turn.
     pub fn leader(mut self, line: impl Into<String>) -> Self {
         self.leader = Some(self.settings.record_command("leader", line.into()));
         self
     }
 
-    /// Sets a command that exits with 0 once the cluster has formed. Clients and faults wait until it has succeeded on each
-    /// member. By default, faults wait as long as they did in the first run.
+    /// Sets a command that exits with 0 once the cluster has formed. Clients and faults wait until it has succeeded on
+    /// each member. By default, faults wait as long as they did in the first run.
     pub fn ready(mut self, line: impl Into<String>) -> Self {
         self.ready = Some(self.settings.record_command("ready", line.into()));
         self
     }
 
-    /// Lets a server exit with one of these codes, for example to fence itself. It is then started again, and the report
-    /// counts it. A signal has the code 128 plus its number.
+    /// Lets a server exit with one of these codes, for example to fence itself. It is then started again, and the
+    /// report counts it. A signal has the code 128 plus its number.
     pub fn allow_exit(mut self, codes: impl IntoIterator<Item = u8>) -> Self {
         self.allowed_exits.extend(codes);
         self
     }
 
-    /// Requires every member to answer reads, before the faults and after them. By default, that is only required if they
-    /// all do in the first run.
+    /// Requires every member to answer reads, before the faults and after them. By default, that is only required if
+    /// they all do in the first run.
     pub fn require_all_reads(mut self, is_required: bool) -> Self {
         self.requires_all_reads = is_required;
         self
@@ -185,14 +205,14 @@ impl FaultTest {
         self
     }
 
-    /// The shell command that a finding's page shows for a rerun.
+    /// Sets the shell command that a finding's page shows for running the test again.
     #[doc(hidden)]
     pub fn command_line(mut self, line: Option<String>) -> Self {
         self.settings.command_line = line;
         self
     }
 
-    /// Holds the report so far, for a caller that is interrupted.
+    /// Returns a handle to the report so far, which the caller can print if it is interrupted.
     #[doc(hidden)]
     #[must_use]
     pub fn latest_report(&self) -> LatestReport {
@@ -206,8 +226,8 @@ impl FaultTest {
         self
     }
 
-    /// Adds compare-and-set to a [register](FaultTest::register), which it implies. The command stores `$FLEETBOX_VALUE`
-    /// if the register holds `$FLEETBOX_EXPECTED`, and exits like a write.
+    /// Adds compare-and-set to a [register](FaultTest::register), which it implies. The command stores
+    /// `$FLEETBOX_VALUE` if the register holds `$FLEETBOX_EXPECTED`, and exits like a write.
     pub fn cas(mut self, line: impl Into<String>) -> Self {
         self.cas = Some(self.settings.record_command("cas", line.into()));
         self
@@ -243,27 +263,30 @@ impl FaultTest {
         self
     }
 
-    /// Sets the shortest time between the starts of one client's operations. Default: 50 ms, or none with a long-lived client.
+    /// Sets the shortest time between the starts of one client's operations. Default: 50 ms, or none with a long-lived
+    /// client.
     pub fn interval(mut self, interval: Duration) -> Self {
         self.interval = Some(interval);
         self
     }
 
-    /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size and
-    /// disks. The damage scenarios also need [`FaultTest::damage`], and the step scenarios [`FaultTest::step`].
+    /// Sets the scenarios and their order. Default: every scenario in [`FaultScenario::all`] that fits the cluster's
+    /// size and disks. The damage scenarios also need [`FaultTest::damage`], and the step scenarios
+    /// [`FaultTest::step`].
     ///
     /// A chosen scenario that cannot run is an error, or makes the test inconclusive. Some are only listed in
     /// [`SearchCoverage::not_tested`](crate::testing::SearchCoverage::not_tested) instead, because `all` returns them:
     /// - `LeaderLast`, unless it is the only scenario.
-    /// - The step scenarios, `LaggingFollower`, `RepeatedKills`, `KillInRecovery`, `SlowDisk` and `PacketLoss`, if a test
-    ///   without steps has all seven.
+    /// - The step scenarios, `LaggingFollower`, `RepeatedKills`, `KillInRecovery`, `SlowDisk` and `PacketLoss`, if a
+    ///   test without steps has all seven.
     pub fn scenarios(mut self, scenarios: impl IntoIterator<Item = FaultScenario>) -> Self {
         self.scenarios = Some(scenarios.into_iter().collect());
         self
     }
 
-    /// Adds scenarios that [damage](crate::Vm::damage) the files of this pattern on a minority of the members. A damaged
-    /// member may refuse to start, but the cluster must not lose or invent data. Call it again for further patterns.
+    /// Adds scenarios that [damage](crate::Vm::damage) the files of this pattern on a minority of the members. A
+    /// damaged member may refuse to start, but the cluster must not lose or invent data. Call it again for further
+    /// patterns.
     pub fn damage(mut self, pattern: impl Into<String>) -> Self {
         self.damage.push(pattern.into());
         self
@@ -287,8 +310,8 @@ impl FaultTest {
         self
     }
 
-    /// Starts no further plan once the test has run for this long, including its preparation. The first plan always runs.
-    /// Scenarios that are left out cause a warning. Default: unlimited.
+    /// Starts no further plan once the test has run for this long, including its preparation. The first plan always
+    /// runs. Scenarios that are left out cause a warning. Default: unlimited.
     pub fn max_time(mut self, time: Duration) -> Self {
         self.settings.time_max = time;
         self
@@ -312,16 +335,16 @@ impl FaultTest {
         self
     }
 
-    /// Sets how long a failover or a recovery may take. The first start may take twice as long, and a system that starts
-    /// slowly gets three times its start time to recover. The time that podman takes to start a container does not
-    /// count, up to five minutes. Default: 1 minute.
+    /// Sets how long a failover or a recovery may take. The first start may take twice as long, and a system that
+    /// starts slowly gets three times its start time to recover. The time that podman takes to start a container does
+    /// not count, up to five minutes. Default: 1 minute.
     pub fn recovery_timeout(mut self, timeout: Duration) -> Self {
         self.recovery_timeout = timeout;
         self
     }
 
-    /// Sets when an operation is abandoned. Default: three times the slowest operation without faults, and at least 5 s.
-    /// The default for a read also grows with the set.
+    /// Sets when an operation is abandoned. Default: three times the slowest operation without faults, and at least 5
+    /// s. The default for a read also grows with the set.
     pub fn operation_timeout(mut self, timeout: Duration) -> Self {
         self.operation_timeout = Some(timeout);
         self
@@ -356,8 +379,8 @@ impl FaultTest {
     ///
     /// # Errors
     /// A finding is returned in the report, not as an error. Returns
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if a setting is invalid, or if the commands do not work
-    /// without faults. Errors from [`Cluster::snapshot`] and from starting a fork are propagated.
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if a setting is invalid, or if the commands do not
+    /// work without faults. Errors from [`Cluster::snapshot`] and from starting a fork are propagated.
     pub async fn run(self, cluster: &Cluster) -> Result<SearchReport> {
         self.run_with_check(cluster, async |_, _| Ok(())).await
     }
@@ -372,6 +395,7 @@ impl FaultTest {
         check: impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
         let began = Instant::now();
+        // Reject invalid settings before the snapshot is taken.
         self.validate()?;
         self.member_vms(cluster)?;
         with_snapshot(cluster, async |snapshot| {
@@ -380,8 +404,8 @@ impl FaultTest {
         .await
     }
 
-    /// Starts the VMs that `vms` describes, and tests forks of them. Unlike [`FaultTest::run`], this spreads the plans over all
-    /// hosts in `FLEETBOX_HOST`, each of which runs the setup. It blocks, so call it from a plain `#[test]`.
+    /// Starts the VMs that `vms` describes, and tests forks of them. Unlike [`FaultTest::run`], this spreads the plans
+    /// over all hosts in `FLEETBOX_HOST`, each of which runs the setup. It blocks, so call it from a plain `#[test]`.
     ///
     /// # Errors
     /// Same as [`FaultTest::run`]. It also fails if the setup fails or the VMs cannot start.
@@ -392,6 +416,7 @@ impl FaultTest {
         run_fault_test(vms, None, &self, &async |_, _| Ok(()))
     }
 
+    /// Whether the test uses a register instead of a set. Compare-and-set implies a register.
     fn has_register(&self) -> bool {
         self.is_register || self.has_cas()
     }
@@ -400,64 +425,13 @@ impl FaultTest {
         self.cas.is_some() || self.load.has_client_cas
     }
 
+    /// Whether the clients write as fast as they can, which requires a long-lived client and no interval.
     fn is_unthrottled(&self) -> bool {
         self.load.client.is_some() && self.interval.is_none_or(|interval| interval.is_zero())
     }
 
+    /// Returns the name of a write operation in the history.
     fn write_function(&self) -> &'static str {
         if self.has_register() { WRITE } else { ADD }
-    }
-
-    fn validate(&self) -> Result<()> {
-        let refuse = |what: &str, hint: &str| Err(Error::refused(what, hint));
-        for line in self.settings.commands.values() {
-            if line.trim().is_empty() || line.contains('\0') || line.len() > COMMAND_BYTES_MAX {
-                return refuse(
-                    "a command of the fault test is empty, contains NUL or exceeds 64 KiB",
-                    "check its quoting, or copy a script into the VMs",
-                );
-            }
-        }
-        if !(1..=CLIENTS_MAX).contains(&self.clients) {
-            return refuse(
-                &format!("cannot run {} writers on each member", self.clients),
-                &format!("use 1 to {CLIENTS_MAX}"),
-            );
-        }
-        let times = [
-            self.recovery_timeout,
-            self.check_timeout,
-            self.interval.unwrap_or_default(),
-            self.operation_timeout.unwrap_or_default(),
-        ];
-        if times.iter().any(|time| *time > timeouts::FAULT_PLAN_SPAN_MAX) {
-            return refuse("a timeout or the interval is longer than a week", "use a shorter time");
-        }
-        if self.has_register()
-            && (self.rules.allows_stale
-                || self.rules.allows_duplicates
-                || self.rules.allows_divergence)
-        {
-            return refuse(
-                "a register cannot allow stale reads, duplicates or divergence",
-                "test a set instead",
-            );
-        }
-        let has_no_faults = match &self.settings.plan {
-            Some(plan) => plan.steps().is_empty(),
-            None => {
-                self.settings.plans_max == 0 && self.scenarios.as_ref().is_some_and(Vec::is_empty)
-            }
-        };
-        if has_no_faults {
-            return refuse(
-                "the fault test has no faults",
-                "choose a scenario, or allow a random plan",
-            );
-        }
-        self.validate_scenarios(usize::MAX)?;
-        self.validate_damage()?;
-        self.validate_load()?;
-        AllowedHealth::new(&self.settings.allowed).map(drop)
     }
 }

@@ -1,4 +1,9 @@
-//! The stages of a fault test: the baseline, then the scenarios, then random plans.
+//! Drives a fault test from start to finish.
+//!
+//! 1. If the user's plan comes from a stored finding, it runs at once, and ends the test if it still fails.
+//! 2. The baseline checks the commands and measures the system.
+//! 3. The scenarios and the random plans, or else the user's plan, run until one fails (`explore`).
+//! 4. If none has failed, any problem that occurred during the baseline's measurements is reported.
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -13,8 +18,7 @@ use super::run::TestRun;
 use super::scenarios::{FaultScenario, PlanMaker, with_implied_lag};
 use super::site::TestSite;
 use super::{Availability, FaultTest};
-use crate::api::cluster::{Cluster, FaultPlan, MemberRole};
-use crate::api::vm::Vm;
+use crate::api::cluster::{Cluster, FaultPlan};
 use crate::base::erased::join::join_all;
 use crate::base::error::{Error, Result};
 use crate::sys::random;
@@ -28,7 +32,7 @@ use crate::testing::search::parallel::assign_jobs_to_hosts;
 use crate::testing::search::run_result::RunResult;
 use crate::testing::search::{Anomaly, History, SearchReport, SearchWarning, SearchWarningKind};
 
-/// Runs a fault test on this thread. Each run gets the VMs that the body of `vms` would get.
+/// Starts the VMs that `vms` describes, on one or more hosts, and runs the fault test on them. It blocks this thread.
 pub fn run_fault_test(
     vms: Test,
     command_line: Option<String>,
@@ -37,8 +41,10 @@ pub fn run_fault_test(
 ) -> Result<SearchReport> {
     let began = Instant::now();
     test.validate()?;
+
+    // Each host has to run the setup, so a host that would get no plan is not worth using.
     let spread = HostSpread {
-        hosts_max: test.load.jobs.unwrap_or(usize::MAX).min(test.plans_at_most()),
+        hosts_max: test.load.jobs.unwrap_or(usize::MAX).min(test.estimated_plan_count()),
         adds_pods: test.load.jobs.is_some(),
     };
     with_started(vms, command_line, spread, |running, starts| {
@@ -49,16 +55,19 @@ pub fn run_fault_test(
 }
 
 impl FaultTest {
-    /// A bound on how many hosts are worth a setup.
-    fn plans_at_most(&self) -> usize {
-        match &self.scenarios {
-            _ if self.settings.plan.is_some() => self.settings.repeats,
-            Some(chosen) => chosen.len().saturating_add(self.settings.plans_max),
-            None => FaultScenario::all().count().saturating_add(self.settings.plans_max),
+    /// Estimates the number of plans before the baseline has run, by counting one for each scenario.
+    fn estimated_plan_count(&self) -> usize {
+        if self.settings.plan.is_some() {
+            return self.settings.repeats;
         }
+        let scenario_count = match &self.scenarios {
+            Some(chosen) => chosen.len(),
+            None => FaultScenario::all().count(),
+        };
+        scenario_count.saturating_add(self.settings.plans_max)
     }
 
-    /// `sources` has one entry for each host. `began` is the start of the whole test.
+    /// Runs the test. `sources` contains one entry for each host, and `began` is the start of the whole test.
     pub(super) async fn run_on(
         &self,
         sources: Vec<ForkSource>,
@@ -70,15 +79,17 @@ impl FaultTest {
             &|fork, history| Box::pin(async move { check(&fork, &history).await });
         let mut report = SearchReport::new(self.settings.is_strict);
         self.settings.publish(&report);
-        if let Some(failed) =
+
+        if let Some(failed_report) =
             Box::pin(self.rerun_finding(&sites[0], began, check, &mut report)).await?
         {
-            return Ok(failed);
+            return Ok(failed_report);
         }
         Box::pin(self.run_stages(&sites, began, check, report)).await
     }
 
-    /// Returns the whole report, if the plan of a stored finding still fails with that finding's measurements.
+    /// If the user's plan contains a finding's measurements, runs it with those measurements instead of a baseline.
+    /// Returns the test's final report if it fails. Otherwise only the run's warnings are added to `report`.
     async fn rerun_finding(
         &self,
         site: &TestSite<'_>,
@@ -89,10 +100,13 @@ impl FaultTest {
         let settings = &self.settings;
         let Some(plan) = &settings.plan else { return Ok(None) };
         let Some(stored) = StoredMeasurements::from_plan(plan, self) else { return Ok(None) };
+
         let origin = "the given plan, with the finding's measurements".to_owned();
         settings.progress.say(&format!("running {origin}"));
-        let run = |plan, _| self.run_plan(plan, site, &stored.system, check).boxed_local();
+        let run = |plan, _job| self.run_plan(plan, site, &stored.system, check).boxed_local();
         let mut result = run(plan.clone(), 0).await?;
+
+        // Outdated timeouts may have caused an outage, in which case it is downgraded to a warning.
         if let Some(outage) = result.failure.take_if(|failure| !stored.is_conclusive(failure)) {
             let message = format!("in {origin}, {}", outage.message);
             let hint = "if those are outdated, delete the line `# measured` from the plan";
@@ -102,6 +116,7 @@ impl FaultTest {
             report.warnings.append(&mut result.warnings);
             return Ok(None);
         }
+
         let mut exploration = Exploration::new(settings, &run, began, report.clone());
         exploration.measurements = Some(json!(stored.system));
         let named = NamedPlan { origin, scenario: None, plan: plan.clone() };
@@ -109,6 +124,7 @@ impl FaultTest {
         exploration.investigate(named, result).await.map(Some)
     }
 
+    /// Runs the baseline on the first host, and then the plans on all hosts.
     async fn run_stages(
         &self,
         sites: &[TestSite<'_>],
@@ -126,25 +142,28 @@ impl FaultTest {
         report.coverage.requires_majority_progress = profile.needs_majority_progress;
         report.warnings.append(&mut without_faults.warnings);
 
+        // Spread the jobs over the hosts' idle cores.
         let profile = &profile;
-        let cpus = sites[0].cpus_per_fork();
-        let capacities = join_all(sites.iter().map(|site| site.capacity(cpus))).await;
-        let hosts = assign_jobs_to_hosts(&capacities, self.load.jobs);
+        let cpus_per_fork = sites[0].cpus_per_fork();
+        let capacities = join_all(sites.iter().map(|site| site.capacity(cpus_per_fork))).await;
+        let host_of_job = assign_jobs_to_hosts(&capacities, self.load.jobs);
         let run = |plan, job: usize| {
-            self.run_plan(plan, &sites[hosts[job]], profile, check).boxed_local()
+            self.run_plan(plan, &sites[host_of_job[job]], profile, check).boxed_local()
         };
-        let explore = |report| Exploration {
-            jobs: hosts.len(),
+        let new_exploration = |report| Exploration {
+            jobs: host_of_job.len(),
             measurements: Some(json!(profile)),
             ..Exploration::new(settings, &run, began, report)
         };
+
+        // No plan runs unless the baseline has passed.
         if without_faults.failure.is_some() {
             let origin = "the run without faults".to_owned();
             let named = NamedPlan { origin, scenario: None, plan: FaultPlan::of([])? };
-            return explore(report).investigate(named, without_faults).await;
+            return new_exploration(report).investigate(named, without_faults).await;
         }
-        if let Some(why) = without_faults.inconclusive {
-            report.inconclusive.push(why);
+        if let Some(reason) = without_faults.inconclusive {
+            report.inconclusive.push(reason);
             return Ok(report);
         }
         if profile.leader.is_none() && settings.plan.as_ref().is_some_and(FaultPlan::has_roles) {
@@ -152,29 +171,38 @@ impl FaultTest {
             return Err(Error::refused(message, "add --leader"));
         }
 
-        // Four bytes make a seed that is easy to copy.
-        let seed = self.seed.unwrap_or(u32::from_ne_bytes(random::bytes()?).into());
-        report.coverage.seed = Some(seed);
+        // A seed of only four bytes is easy to copy from the report.
+        let first_seed = self.seed.unwrap_or(u32::from_ne_bytes(random::bytes()?).into());
+        report.coverage.seed = Some(first_seed);
         let maker = PlanMaker::new(self, profile);
-        let scenarios = match settings.plan {
+        let scenario_plans = match settings.plan {
             None => self.scenario_plans(&maker, profile, &mut report)?,
             Some(_) => Vec::new(),
         };
-        let random = (0..settings.plans_max).map(|number| {
-            let seed = seed.wrapping_add(number as u64);
-            Ok(NamedPlan::random(number + 1, seed, maker.random(seed, &profile.kinds)?))
+        let random_plans = (0..settings.plans_max).map(|index| {
+            let seed = first_seed.wrapping_add(index as u64);
+            Ok(NamedPlan::random(index + 1, seed, maker.random(seed, &profile.kinds)?))
         });
-        let mut plans = scenarios.into_iter().map(Ok).chain(random);
-        let mut report = explore(report).run_all(&mut plans).await?;
+        let mut plans = scenario_plans.into_iter().map(Ok).chain(random_plans);
+        let mut report = new_exploration(report).run_all(&mut plans).await?;
+
         report.coverage.not_tested.extend(profile.not_tested(self.availability));
-        report.coverage.not_tested.extend(sites.iter().flat_map(|site| site.discarded.take()));
-        match failover_run.filter(|_| report.finding.is_none()) {
-            Some(result) => self.report_measurements(result, &maker, explore(report)).await,
-            None => Ok(report),
+        for site in sites {
+            report.coverage.not_tested.extend(site.discarded.take());
+        }
+
+        // A failure during the baseline's measurements is only reported if no plan has failed. A plan's finding is
+        // preferred, because it comes from a complete run.
+        match failover_run {
+            Some(result) if report.finding.is_none() => {
+                self.report_failover_run(result, &maker, new_exploration(report)).await
+            }
+            _ => Ok(report),
         }
     }
 
-    /// Runs the plan on a new fork.
+    /// Runs the plan on a new fork. If that run accuses a member of not having rejoined the cluster, a control run may
+    /// follow to check the accusation.
     async fn run_plan(
         &self,
         plan: FaultPlan,
@@ -184,45 +212,50 @@ impl FaultTest {
     ) -> Result<RunResult> {
         let can_lag = self.is_unthrottled() && profile.members.len() > 1;
         let plan = if can_lag { with_implied_lag(&plan)? } else { plan };
-        let members = Cell::new(0);
+        let member_count = Cell::new(0);
         let run_once = async |plan: &FaultPlan| {
             let work = async |run: &TestRun<'_>| {
-                members.set(run.vms.len());
+                member_count.set(run.vms.len());
                 run.run_plan(check).await
             };
             site.with_run(profile, plan, work).await
         };
-        let blames_a_member = |result: &RunResult| {
-            result.history.log().has_stalled(AwaitedState::BareMajorityWrite)
-                && result.failure.as_ref().is_some_and(|it| it.kind == Anomaly::NoRecovery)
-        };
+
         let result = run_once(&plan).await?;
-        // The user has promised just this: that any one of three members may be missing.
-        let is_promised = self.availability == Availability::Majority && members.get() == 3;
-        if !blames_a_member(&result)
-            || is_promised
-            || profile.works_with_bare_majority.get() == Some(&true)
-        {
+        if !has_failed_rejoin_proof(&result) {
             return Ok(result);
         }
-        // Five members that keep three copies of a value survive the loss of one, but not of any two.
+
+        // The rejoin proof (`run/proof.rs`) isolates members until only the smallest possible majority is left, and
+        // expects a write. Some correct systems cannot do that: five members that keep three copies of each value
+        // survive the loss of any one member, but not of any two. So the failure only stands if a healthy cluster
+        // passes the proof, or if the user has promised that any one of three members may be missing.
+        let is_promised = self.availability == Availability::Majority && member_count.get() == 3;
+        if is_promised || profile.works_with_bare_majority.get() == Some(&true) {
+            return Ok(result);
+        }
+
         let progress = &self.settings.progress;
         progress.say("control: a bare majority of a healthy cluster should accept writes");
         let mut control = run_once(&FaultPlan::of([])?).await?;
-        let works = !blames_a_member(&control);
-        if works && let Some(failure) = &mut control.failure {
+        let control_passes_proof = !has_failed_rejoin_proof(&control);
+        if control_passes_proof && let Some(failure) = &mut control.failure {
             failure.message += "\nthis happened in a control run, without the faults of the plan";
             return Ok(control);
         }
-        if *profile.works_with_bare_majority.get_or_init(|| works) {
-            Ok(result)
-        } else {
-            run_once(&plan).await
+
+        // A parallel run may have finished its own control first, and that answer then counts.
+        let works_with_bare_majority =
+            *profile.works_with_bare_majority.get_or_init(|| control_passes_proof);
+        if works_with_bare_majority {
+            return Ok(result);
         }
+        // The proof ended the first run early. From now on it is skipped, so run the plan again for a full verdict.
+        run_once(&plan).await
     }
 
-    /// Reports what went wrong during the baseline's measurements. A scenario's finding is preferred, as it is complete.
-    async fn report_measurements(
+    /// Reports any problem from the part of the baseline that measured a failover, and returns the final report.
+    async fn report_failover_run(
         &self,
         mut result: RunResult,
         maker: &PlanMaker,
@@ -231,11 +264,13 @@ impl FaultTest {
         let report = &mut exploration.report;
         report.inconclusive.extend(result.inconclusive.take());
         let Some(failure) = &result.failure else { return Ok(exploration.report) };
+
+        // The measurement isolates the leader. A user who has left out that scenario does not claim that the system
+        // survives it, so the failure is only a warning.
         let has_isolated = !result.history.log().faults.is_empty();
-        // A test that leaves out this scenario does not promise to survive it.
-        if has_isolated
-            && (!self.includes(FaultScenario::IsolateLeader) || self.settings.plan.is_some())
-        {
+        let tests_isolation =
+            self.includes(FaultScenario::IsolateLeader) && self.settings.plan.is_none();
+        if has_isolated && !tests_isolation {
             let message =
                 format!("measuring a failover caused {}: {}", failure.kind, failure.message);
             let hint = "scenario isolate-leader repeats that fault";
@@ -246,6 +281,8 @@ impl FaultTest {
             ));
             return Ok(exploration.report);
         }
+
+        // The measurement has no plan of its own, so the finding gets the plan that comes closest.
         let plan = if has_isolated {
             FaultScenario::IsolateLeader.plans(maker)?.remove(0)
         } else {
@@ -254,30 +291,10 @@ impl FaultTest {
         let origin = "the measurements of the first run".to_owned();
         exploration.investigate(NamedPlan { origin, scenario: None, plan }, result).await
     }
+}
 
-    /// The VMs that run servers. Refuses scenarios and plans that do not fit them.
-    pub(super) fn member_vms(&self, cluster: &Cluster) -> Result<Vec<Vm>> {
-        let named = self.members.iter().map(|name| cluster.vm(name)).collect::<Result<Vec<_>>>()?;
-        let mut vms = cluster.vms();
-        vms.retain(|vm| named.is_empty() || named.iter().any(|member| member.name() == vm.name()));
-        let require = |what: String, needed: usize| {
-            let message = format!("{what} needs {needed} members, but the test has {}", vms.len());
-            if needed <= vms.len() { Ok(()) } else { Err(Error::refused(message, "use more VMs")) }
-        };
-        if !self.damage.is_empty() && self.settings.plan.is_none() {
-            require(
-                "damage to a minority".to_owned(),
-                FaultScenario::DamageLeader.row().members_min,
-            )?;
-        }
-        self.validate_scenarios(vms.len())?;
-        let steps = self.settings.plan.iter().flat_map(FaultPlan::steps);
-        for name in steps.flat_map(|step| step.fault.members()) {
-            match MemberRole::of(name) {
-                Some(role) => require(format!("the role {role}"), role.0.saturating_add(1))?,
-                None => drop(cluster.vm(name)?),
-            }
-        }
-        Ok(vms)
-    }
+/// Whether the run failed because no write succeeded while a recovered member was needed for the majority.
+fn has_failed_rejoin_proof(result: &RunResult) -> bool {
+    result.history.log().has_stalled(AwaitedState::BareMajorityWrite)
+        && result.failure.as_ref().is_some_and(|failure| failure.kind == Anomaly::NoRecovery)
 }

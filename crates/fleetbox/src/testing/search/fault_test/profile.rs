@@ -1,4 +1,8 @@
-//! What the baseline has learned about the system, and which checks that turns off.
+//! The *profile* of the system under test: what the baseline has measured about it, and what follows from that.
+//!
+//! Later runs take their timeouts and fault durations from the profile. They also only require what the healthy system
+//! has shown that it can do. If followers refuse reads even without faults, for example, they need not answer reads
+//! after the faults either. The report lists each check that is skipped for such a reason.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,56 +15,71 @@ use super::storage::StorageProfile;
 use crate::api::cluster::PlanKind;
 use crate::testing::search::server_state::ServerProfile;
 
-/// The default assumes nothing. A finding stores the fields that a rerun of its plan needs (`rerun`).
+const FAULT_LENGTH_MIN_S: u64 = 4;
+
+/// The default profile assumes nothing about the system. A finding stores the serialized fields in its plan file, so
+/// that the plan can run again without a baseline (`rerun`).
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct SystemProfile {
+    /// The labels of the VMs that run servers.
     pub members: Vec<String>,
+    /// One entry for each of the `members`.
     #[serde(skip)]
     pub servers: Vec<ServerProfile>,
-    /// The faults that work with these VMs and servers.
+    /// The kinds of fault that work with these VMs and servers.
     #[serde(skip)]
     pub kinds: Vec<PlanKind>,
-    /// Whether runs can be forks of running servers.
+    /// Whether the cluster can be saved while its servers run, so that runs need not start their own servers.
     #[serde(skip)]
     pub can_be_saved: bool,
+    /// The time from starting the servers until the cluster accepted writes and reads.
     pub start_time: Duration,
-    /// How long the servers had been running before their first fault.
+    /// How long the baseline's servers had been running before their first fault. A run that starts its own servers
+    /// waits as long, unless the test has a ready command.
     pub formation_time: Duration,
+    /// `None` until it has been measured.
     pub operation_timeout: Option<Duration>,
-    /// If so, they must all do these again after the faults.
+    /// Every member answers reads, and must therefore do so again after the faults.
     pub all_answer_reads: bool,
+    /// Every member accepts writes, and must therefore do so again after the faults.
     pub all_accept_writes: bool,
-    /// The command that only succeeds on the leader.
+    /// The command that only succeeds on the leader, or `None` if the leader cannot be identified.
     pub leader: Option<ClientCommand>,
+    /// How long the cluster took to replace an isolated leader. `None` if it never did, or if that was not measured.
     pub failover: Option<Duration>,
+    /// Writes must succeed during a fault if a majority of the members can communicate.
     #[serde(skip)]
     pub needs_majority_progress: bool,
-    /// An isolated member has acknowledged a write, so no other member is ever necessary.
+    /// An isolated member has acknowledged a write, so writes do not depend on any other member.
     pub writes_alone: bool,
-    /// Whether any bare majority of a healthy cluster can write. That is only tried once a run has raised the question.
+    /// Whether a healthy cluster can write with any *bare majority*, which is just over half of its members. This is
+    /// only tested once a run has failed to do so (`FaultTest::run_plan`).
     #[serde(skip)]
     pub works_with_bare_majority: OnceLock<bool>,
-    /// Only known if a plan needs it.
+    /// Whether pausing a VM stops its clocks. This is only measured if the test's scenarios or plan depend on it.
     pub pause_stops_clocks: Option<bool>,
     #[serde(skip)]
     pub storage: StorageProfile,
 }
 
 impl SystemProfile {
-    /// The failover must have been measured.
+    /// Decides whether writes must succeed during faults. Call this after the failover has been measured.
     pub(super) fn apply_availability(&mut self, availability: Availability) {
         self.needs_majority_progress = match availability {
             Availability::Auto => self.failover.is_some(),
-            chosen => chosen == Availability::Majority,
+            Availability::Majority => true,
+            Availability::Healed => false,
         };
     }
 
     pub(super) fn has_durable_disks(&self) -> bool {
+        // The baseline only lists torn power cuts if every member has a durable disk.
         self.kinds.contains(&PlanKind::TornCut)
     }
 
-    /// Why a member cannot be made necessary for a write.
+    /// Returns why this system cannot be tested with the *rejoin proof* (`run/proof.rs`), which shows that a member is
+    /// back by making a write depend on it.
     pub(super) fn rejoin_proof_obstacle(&self) -> Option<&'static str> {
         if !self.needs_majority_progress {
             Some("that needs --availability majority")
@@ -73,9 +92,10 @@ impl SystemProfile {
         }
     }
 
-    /// What the system's own behaviour has kept from being checked.
+    /// Describes each check that the test skips because of how the system behaves, for the report.
     pub(super) fn not_tested(&self, availability: Availability) -> Vec<String> {
         let mut gaps = Vec::new();
+        // All of these checks concern replication.
         if self.members.len() < 2 {
             return gaps;
         }
@@ -85,8 +105,8 @@ impl SystemProfile {
         if !self.all_answer_reads {
             gaps.push("reads on every member, as some refuse them without faults, so their data was only checked while they led; --require-all-reads requires them".to_owned());
         }
-        if let Some(why) = self.rejoin_proof_obstacle() {
-            gaps.push(format!("whether each member takes part in writes again, as {why}"));
+        if let Some(reason) = self.rejoin_proof_obstacle() {
+            gaps.push(format!("whether each member takes part in writes again, as {reason}"));
         }
         if self.pause_stops_clocks == Some(false) {
             gaps.push("pause-isolated and leases across a pause, as clocks run on in a paused VM; use --backend qemu".to_owned());
@@ -94,9 +114,11 @@ impl SystemProfile {
         gaps
     }
 
-    /// Long enough for a failover, and for as much work again under the new leader.
+    /// Returns the usual duration of a fault, in whole seconds. It is long enough for a failover, and for the same time
+    /// again under the new leader. Without a failover, the operation timeout takes its place.
     pub(super) fn fault_length(&self) -> Duration {
-        let reaction = self.failover.or(self.operation_timeout).unwrap_or_default();
-        Duration::from_secs(((reaction * 2).as_secs() + 1).max(4))
+        let reaction_time = self.failover.or(self.operation_timeout).unwrap_or_default();
+        let length_s = (reaction_time * 2).as_secs() + 1;
+        Duration::from_secs(length_s.max(FAULT_LENGTH_MIN_S))
     }
 }

@@ -1,7 +1,8 @@
-//! Uses the measurements that a finding has stored with its plan, to try that plan before anything is measured again.
+//! Reads the measurements that a finding stores in its plan file, so that the plan can run again without a baseline.
 //!
-//! The program or the host may have changed since. So this early run can only show that the bug is still there. If it does
-//! not, the test starts from the beginning, and only its later runs count toward a pass.
+//! A user who is testing a fix then learns quickly if the bug is still there. But the program or the host may have
+//! changed since the measurements were taken, so this early run can only fail the test. If it passes, the test starts
+//! from the beginning, and only the later runs count toward a pass.
 
 use std::time::Duration;
 
@@ -15,33 +16,45 @@ use crate::base::erased::json;
 use crate::testing::search::parallel::OVERLOAD_ANOMALIES;
 use crate::testing::search::report::RunFailure;
 
+/// Measurements that contain a longer time are implausible, and are ignored.
 const STORED_TIME_MAX: Duration = Duration::from_hours(1);
 
-/// `page` writes this into the plan's file.
+/// The JSON in a plan file's `# measured:` line, which `search/page.rs` writes.
 #[derive(Deserialize)]
 pub(super) struct StoredMeasurements {
-    /// The kind of the finding.
+    /// The kind of anomaly that was found, such as `lost`.
     finding: String,
     pub system: SystemProfile,
 }
 
 impl StoredMeasurements {
-    /// Returns the plan's measurements, with this test's options applied. `None` if it has none, or if they do not fit.
+    /// Returns the plan's measurements, adjusted to this test's options. Returns `None` if the plan contains none, or
+    /// if they are unusable for this test.
     pub(super) fn from_plan(plan: &FaultPlan, test: &FaultTest) -> Option<Self> {
-        let mut stored: Self = json::from_slice(plan.measurements.as_ref()?.as_bytes()).ok()?;
+        let text = plan.measurements.as_ref()?;
+        let mut stored: Self = json::from_slice(text.as_bytes()).ok()?;
         let system = &mut stored.system;
+
         let times = [system.start_time, system.formation_time, system.operation_timeout?];
-        let is_plausible = times.iter().chain(&system.failover).all(|it| *it <= STORED_TIME_MAX);
-        let finds_leader_alike =
+        let is_plausible =
+            times.iter().chain(&system.failover).all(|time| *time <= STORED_TIME_MAX);
+        // The user may have added or removed `--leader` since the finding.
+        let finds_leader_the_same_way =
             test.leader.is_some() == (system.leader == Some(ClientCommand::Leader));
-        let has_needed_leader = system.leader.is_some() || !plan.has_roles();
+        let can_resolve_roles = system.leader.is_some() || !plan.has_roles();
+        if !(is_plausible && finds_leader_the_same_way && can_resolve_roles) {
+            return None;
+        }
+
+        // Explicit options override what was measured.
         system.operation_timeout = test.operation_timeout.or(system.operation_timeout);
         system.all_answer_reads |= test.requires_all_reads;
         system.apply_availability(test.availability);
-        (is_plausible && finds_leader_alike && has_needed_leader).then_some(stored)
+        Some(stored)
     }
 
-    /// Outdated timeouts can make a system look unavailable, so an outage only counts if the stored finding was one too.
+    /// Whether a failure of the early run counts as a finding. Outdated timeouts can make a correct system look
+    /// unavailable, so a failure that depends on a timeout only counts if the stored finding was of the same kind.
     pub(super) fn is_conclusive(&self, failure: &RunFailure) -> bool {
         failure.kind.as_str() == self.finding || !OVERLOAD_ANOMALIES.contains(&failure.kind)
     }

@@ -1,4 +1,12 @@
-//! Keeps asking every VM's agent what it notices, and logs each fault together with its effect.
+//! Collects evidence that each fault has really taken effect in the guests.
+//!
+//! Requesting a fault proves nothing: systemd may restart a killed server, and a time daemon may undo a clock jump. The
+//! test would then pass without having tested anything. So the [`Witness`] keeps asking each VM's agent for a *sample*
+//! of what it notices: its clocks, its boot ID, whether its server is running, and which peers it hears. To test the
+//! network, each sample also sends a *beacon*, a numbered UDP packet, to every other VM.
+//!
+//! Evidence is kept for one *phase*, a group of overlapping faults. When the phase is over, the rules in
+//! `api/cluster/fault_plan/kinds/` decide from the samples whether each fault had its effect, and the run logs that.
 
 use std::time::Duration;
 
@@ -15,17 +23,24 @@ use crate::testing::search::history::{History, RunEvent};
 use crate::testing::search::servers::{ServerMember, Servers};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval while the run waits for a sample.
+/// The shorter interval while the run is waiting for a sample.
 const HURRIED_INTERVAL: Duration = Duration::from_millis(50);
-/// Samples become rarer by their interval for this many, which bounds the memory of a fault that lasts for days.
+/// After each this many samples, the interval grows by another [`SAMPLE_INTERVAL`]. That limits the memory for a fault
+/// that lasts for days.
 const SAMPLES_PER_SLOWDOWN: usize = 2000;
+/// A sample comes from the guest, so the lengths of its lists are limited.
 const BEACONS_MAX: usize = 256;
-/// How long a fault is prolonged, or its verdict put off, for samples that are still missing.
+/// The longest time that the run waits for missing samples.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The value of a fault's `ending` and `healed` times until those things have happened.
+const NOT_YET: Duration = Duration::MAX;
 
+/// For each fault, the run calls `began`, `await_evidence`, `ending` and `healed`, in that order. It encloses each
+/// phase in `begin_phase` and `log_effects`.
 pub(super) struct Witness {
     history: History,
     evidence: watch::Sender<PhaseEvidence>,
+    /// Wakes the sampling loops before their interval is over.
     sample_now: Notify,
 }
 
@@ -45,58 +60,66 @@ impl Witness {
         Self { history, evidence: watch::Sender::new(evidence), sample_now: Notify::new() }
     }
 
-    /// Takes samples during `work`.
+    /// Samples all VMs for as long as `work` runs.
     pub(super) async fn with_sampling<T>(
         &self,
         servers: &Servers,
         work: impl Future<Output = T>,
     ) -> T {
-        let samplers = servers.all().enumerate().map(|(place, vm)| self.sample_loop(place, vm));
+        let samplers =
+            servers.all().enumerate().map(|(vm_index, vm)| self.sample_loop(vm_index, vm));
         tokio::select! {
             result = work => result,
             _ = join_all(samplers) => unreachable!("samplers never finish"),
         }
     }
 
-    async fn sample_loop(&self, place: usize, vm: &ServerMember) {
+    async fn sample_loop(&self, vm_index: usize, vm: &ServerMember) {
         let vm_count = self.evidence.borrow().vms.len();
-        // The remainder of a beacon's number names its sender.
-        for beacon in (place..).step_by(vm_count) {
+        // A beacon's number modulo the number of VMs is the index of its sender.
+        for beacon in (vm_index..).step_by(vm_count) {
+            // An agent that has lost power never answers, so start again with its successor.
             tokio::select! {
-                () = self.take_sample(place, vm, beacon) => {}
+                () = self.take_sample(vm_index, vm, beacon) => {}
                 () = vm.wait_for_new_agent() => continue,
             }
-            let slowdown = self.evidence.borrow().vms[place].samples.len() / SAMPLES_PER_SLOWDOWN;
-            drop(
-                timeout(SAMPLE_INTERVAL * (1 + slowdown as u32), self.sample_now.notified()).await,
-            );
+
+            let sample_count = self.evidence.borrow().vms[vm_index].samples.len();
+            let slowdown = 1 + (sample_count / SAMPLES_PER_SLOWDOWN) as u32;
+            drop(timeout(SAMPLE_INTERVAL * slowdown, self.sample_now.notified()).await);
         }
     }
 
-    async fn take_sample(&self, place: usize, vm: &ServerMember, beacon: usize) {
+    async fn take_sample(&self, vm_index: usize, vm: &ServerMember, beacon: usize) {
         let Some(agent) = vm.agent() else { return };
+        // The rules for added latency and packet loss need the round trips of beacons.
         let wants_echo = self.has_link_fault();
         let asked = self.history.elapsed();
-        // A lost agent is reported elsewhere, and without samples no fault counts.
-        let Ok(mut seen) =
-            agent.call::<Observation>(MemberRequest::Observe { beacon, wants_echo }).await
-        else {
-            return;
-        };
+        let answer = agent.call::<Observation>(MemberRequest::Observe { beacon, wants_echo }).await;
+        // An error can be ignored: `Servers` reports a lost agent, and a fault without samples cannot pass.
+        let Ok(mut seen) = answer else { return };
+
+        // Collecting into new vectors also frees the memory of an oversized list.
         seen.heard = seen.heard.iter().copied().take(BEACONS_MAX).collect();
         seen.echoes = seen.echoes.iter().copied().take(BEACONS_MAX).collect();
         let sample = GuestSample { asked, answered: self.history.elapsed(), beacon, seen };
-        self.evidence.send_modify(|evidence| evidence.add(place, sample));
+        self.evidence.send_modify(|evidence| evidence.add(vm_index, sample));
     }
 
+    /// Whether the current phase contains a fault that degrades a link, for example with latency or packet loss.
     fn has_link_fault(&self) -> bool {
-        self.evidence.borrow().faults.iter().any(|it| it.step.fault.kind() == PlanKind::Link)
+        self.evidence
+            .borrow()
+            .faults
+            .iter()
+            .any(|observed| observed.step.fault.kind() == PlanKind::Link)
     }
 
+    /// Takes samples more often until the condition holds, or until [`EVIDENCE_TIMEOUT`].
     async fn wait_for(&self, condition: impl Fn(&PhaseEvidence) -> bool) {
         let hurry_samples = async {
             loop {
-                // The witness of a lossy link counts on the usual time between its beacons.
+                // The rule for a lossy link relies on the usual interval between beacons.
                 if !self.has_link_fault() {
                     self.sample_now.notify_waiters();
                 }
@@ -111,99 +134,108 @@ impl Witness {
         }
     }
 
-    /// Forgets the previous phase. Each VM keeps one sample, which shows it without faults unless the phase cannot wait for that.
-    pub(super) async fn begin_phase(&self, needs_calm: bool) {
-        let calm_since = if !needs_calm || self.evidence.borrow().faults.is_empty() {
-            Duration::ZERO
-        } else {
+    /// Discards the previous phase's evidence, except for each VM's latest sample. The new faults are compared with
+    /// that sample. With `needs_fault_free_sample`, this first waits until the sample is newer than the previous phase.
+    pub(super) async fn begin_phase(&self, needs_fault_free_sample: bool) {
+        let had_faults = !self.evidence.borrow().faults.is_empty();
+        let oldest_usable = if needs_fault_free_sample && had_faults {
             self.history.elapsed()
+        } else {
+            Duration::ZERO
         };
-        let is_ready = |vm: &ObservedVm| vm.samples.last().is_some_and(|it| it.asked >= calm_since);
-        self.wait_for(|evidence| evidence.vms.iter().all(is_ready)).await;
+        let has_usable_sample =
+            |vm: &ObservedVm| vm.samples.last().is_some_and(|sample| sample.asked >= oldest_usable);
+        self.wait_for(|evidence| evidence.vms.iter().all(has_usable_sample)).await;
+
         self.evidence.send_modify(|evidence| {
             evidence.faults.clear();
             evidence.damaged.clear();
             for vm in &mut evidence.vms {
-                vm.samples.drain(..vm.samples.len().saturating_sub(1));
+                let older_count = vm.samples.len().saturating_sub(1);
+                vm.samples.drain(..older_count);
             }
         });
     }
 
-    /// `purpose` says why the test has added a fault that is no part of the plan.
+    /// Records that a fault is active, here and in the history. `purpose` explains a fault that is not part of the
+    /// plan.
     pub(super) fn began(&self, step: &PlanStep, purpose: Option<&str>) {
         self.history.fault_began(&step.fault, purpose);
         let fault = ObservedFault {
             step: step.clone(),
             began: self.history.elapsed(),
-            ending: Duration::MAX,
-            healed: Duration::MAX,
+            ending: NOT_YET,
+            healed: NOT_YET,
         };
         self.evidence.send_modify(|evidence| evidence.faults.push(fault));
     }
 
-    /// The guest has read the damage back.
-    pub(super) fn saw_damage(&self, member: &str) {
-        self.evidence.send_modify(|evidence| evidence.damaged.push(member.to_owned()));
+    /// Records that the guest has read back the damage to one of its files, which is the evidence for that fault.
+    pub(super) fn saw_damage(&self, label: &str) {
+        self.evidence.send_modify(|evidence| evidence.damaged.push(label.to_owned()));
     }
 
-    /// Keeps the planned time between the ends of overlapping faults, however much the earlier ones are prolonged. A paused
-    /// leader, for example, must wake up while it is still isolated.
+    /// Waits until `step` may end, given the overlapping faults that the plan ends before it.
+    ///
+    /// Any fault can be prolonged, which could reverse the planned order of the ends. But that order matters: a paused
+    /// leader, for example, must wake up while it is still isolated. So `step` keeps its planned distance from the
+    /// actual end of each of those faults.
     pub(super) async fn outlast_earlier_faults(&self, step: &PlanStep) {
-        let awaits_boots = step.until == Some(EndCondition::OthersBack);
-        let due = |other: &ObservedFault| {
-            let end = if awaits_boots { other.healed } else { other.ending };
-            end.saturating_add(step.end().saturating_sub(other.step.end()))
-        };
-        let latest_due = |evidence: &PhaseEvidence| {
-            let ends_earlier =
-                |it: &&ObservedFault| step.at < it.step.end() && it.step.end() < step.end();
-            evidence.faults.iter().filter(ends_earlier).map(due).max().unwrap_or_default()
-        };
-        drop(self.evidence.subscribe().wait_for(|it| latest_due(it) < Duration::MAX).await);
-        let end = latest_due(&self.evidence.borrow());
-        sleep(end.saturating_sub(self.history.elapsed()).min(step.length)).await;
+        let is_end_known =
+            |evidence: &PhaseEvidence| earliest_allowed_end(step, evidence) < NOT_YET;
+        drop(self.evidence.subscribe().wait_for(is_end_known).await);
+
+        let end = earliest_allowed_end(step, &self.evidence.borrow());
+        let time_left = end.saturating_sub(self.history.elapsed());
+        sleep(time_left.min(step.length)).await;
     }
 
-    /// Prolongs a fault that no sample has covered yet.
+    /// Waits until the samples show whether this fault has an effect, so that a short fault is not healed unobserved.
     pub(super) async fn await_evidence(&self, step: &PlanStep) {
-        let is_awaited = |evidence: &PhaseEvidence, fault: &ObservedFault| {
-            fault.step == *step && evidence.effect(fault) == FaultEffect::Unknown
-        };
-        // The evidence of a power cut is the next boot.
-        if !step.fault.kind().cuts_power() {
-            self.wait_for(|evidence| {
-                !evidence.faults.iter().any(|fault| is_awaited(evidence, fault))
-            })
-            .await;
+        // The evidence of a power cut is the next boot, which only comes after the healing.
+        if step.fault.kind().cuts_power() {
+            return;
         }
+        let has_evidence = |evidence: &PhaseEvidence| {
+            let mut faults = evidence.faults.iter().filter(|fault| fault.step == *step);
+            faults.all(|fault| evidence.effect(fault) != FaultEffect::Unknown)
+        };
+        self.wait_for(has_evidence).await;
     }
 
+    /// Records that the healing of the fault is about to begin. Later samples may no longer show the fault.
     pub(super) fn ending(&self, step: &PlanStep) {
-        self.note_time(step, |fault| &mut fault.ending);
+        self.set_to_now(step, |fault| &mut fault.ending);
     }
 
+    /// Records that the healing is complete, here and in the history.
     pub(super) fn healed(&self, step: &PlanStep) {
         self.history.fault_healed(&step.fault);
-        self.note_time(step, |fault| &mut fault.healed);
+        self.set_to_now(step, |fault| &mut fault.healed);
     }
 
-    fn note_time(&self, step: &PlanStep, field: fn(&mut ObservedFault) -> &mut Duration) {
+    /// Sets one of the times of this step's fault to the current time.
+    fn set_to_now(&self, step: &PlanStep, field: fn(&mut ObservedFault) -> &mut Duration) {
         self.evidence.send_modify(|evidence| {
-            // A plan may contain the same step twice.
-            let mut times =
-                evidence.faults.iter_mut().filter(|fault| fault.step == *step).map(field);
-            if let Some(time) = times.find(|time| **time == Duration::MAX) {
-                *time = self.history.elapsed();
+            // A plan may contain the same step twice, so take the first one whose time is still unset.
+            for fault in &mut evidence.faults {
+                if fault.step == *step && *field(fault) == NOT_YET {
+                    *field(fault) = self.history.elapsed();
+                    break;
+                }
             }
         });
     }
 
-    /// The phase must be over. The run goes on after a fault without an effect, because it may still find something.
+    /// Logs the effect of each fault of the phase, which must be over.
+    ///
+    /// A fault without an effect prevents a pass, but does not stop the run, which may still find a bug.
     pub(super) async fn log_effects(&self) {
         self.wait_for(|evidence| {
-            evidence.faults.iter().all(|it| evidence.effect(it) != FaultEffect::Unknown)
+            evidence.faults.iter().all(|fault| evidence.effect(fault) != FaultEffect::Unknown)
         })
         .await;
+
         let evidence = self.evidence.borrow();
         for fault in &evidence.faults {
             let effect = evidence.effect(fault);
@@ -211,4 +243,21 @@ impl Witness {
                 .log_event(RunEvent::Effect { fault: fault.step.fault.to_string(), effect });
         }
     }
+}
+
+/// Returns the earliest time at which `step` keeps its planned distance from the overlapping faults that end before it.
+/// The result is [`NOT_YET`] while one of those faults has not ended.
+fn earliest_allowed_end(step: &PlanStep, evidence: &PhaseEvidence) -> Duration {
+    // With `--until others-back`, the distance counts from the end of the healing, which includes a boot.
+    let waits_for_boots = step.until == Some(EndCondition::OthersBack);
+    let mut allowed_end = Duration::ZERO;
+    for other in &evidence.faults {
+        let ends_during_step = step.at < other.step.end() && other.step.end() < step.end();
+        if ends_during_step {
+            let actual_end = if waits_for_boots { other.healed } else { other.ending };
+            let planned_distance = step.end().saturating_sub(other.step.end());
+            allowed_end = allowed_end.max(actual_end.saturating_add(planned_distance));
+        }
+    }
+    allowed_end
 }

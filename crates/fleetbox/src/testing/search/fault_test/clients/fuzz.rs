@@ -1,4 +1,5 @@
-//! Fuzzes the way from a long-lived client's reply to the verdict of a checker.
+//! Fuzzes the parsing of a long-lived client's reply together with the checkers, so that no malformed reply can pass a
+//! test, cause a panic, or put unsafe text into a report.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +11,12 @@ use crate::testing::search::check::set::{self, SetRules};
 use crate::testing::search::check::{ADD, READ, WRITE};
 use crate::testing::search::replies::parse_reply;
 
+/// A round of final reads that covers the whole history.
 const EVERY_READ: std::ops::Range<usize> = 0..usize::MAX;
 const WRITTEN: [u32; 3] = [1, 2, 3];
 
-/// The input answers a read that follows three acknowledged writes. Only the right values may pass.
+/// Treats the first line of `data` as the reply to a read that follows three acknowledged writes. The set checker may
+/// only accept a reply with exactly those three values, and the register checker only a reply with the last one.
 pub(crate) fn replies(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let line = text.lines().next().unwrap_or_default();
@@ -22,6 +25,8 @@ pub(crate) fn replies(data: &[u8]) {
         Ok(output) => output,
         Err(error) => return assert_harmless(&error.text),
     };
+
+    // Parse the reply a second time, independently of the code under test.
     let words: Vec<&str> = line.split_whitespace().collect();
     assert_eq!(words[1], "ok");
     let mut values: Vec<Option<u32>> = words[2..].iter().map(|word| word.parse().ok()).collect();
@@ -39,6 +44,7 @@ pub(crate) fn replies(data: &[u8]) {
     }
 }
 
+/// Returns a history of the three writes, followed by a read with this output.
 fn history(write_function: &str, read_output: &str) -> History {
     let history = History::new();
     for value in WRITTEN {

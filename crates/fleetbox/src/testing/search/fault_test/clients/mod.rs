@@ -1,11 +1,22 @@
-//! The clients of one run. The host starts each operation and records its end, so no guest clock affects the history.
+//! The clients of one run, which write to and read from the system under test on every member.
 //!
-//! The loops here decide when a client works, at the speed that `pace` allows. `operations` does the work.
+//! A client is a process in a member's VM: either a shell that runs one of the user's commands for each operation, or a
+//! copy of the user's long-lived client program. The host starts each operation and records its end, so no guest clock
+//! affects the history. Each member has these clients:
+//!
+//! - *Writers* and *readers*, which work continuously and together make up the *load*.
+//! - A *probe*, which runs single commands on request, for example to find the leader or to make a final read.
+//!
+//! `loops` decides when each writer and reader starts an operation, at the speed that `pace` allows. `operations`
+//! carries it out and records it in the history and in `progress`, which the run watches. `wake` times the first read
+//! after a pause. This file contains what a run calls directly.
 
 #[cfg(feature = "unstable-fuzz")]
 pub(super) mod fuzz;
+mod loops;
 mod operations;
 mod pace;
+mod progress;
 pub(super) mod wake;
 
 use std::collections::BTreeSet;
@@ -15,10 +26,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
-use self::operations::{ClientError, answer_to_output, describe_exit_code};
-use self::pace::{OPERATIONS_MAX, SetGrowth};
+use self::operations::{answer_to_output, describe_exit_code};
+use self::progress::MemberProgress;
+pub(super) use self::progress::{ClientHold, ClientProgress, HeldClients};
 use super::FaultTest;
 use crate::base::erased::join::join_all;
 use crate::testing::search::agent::MemberRequest;
@@ -26,133 +38,45 @@ use crate::testing::search::check::{CAS, READ};
 use crate::testing::search::history::{History, ReadResult};
 use crate::testing::search::servers::{ServerMember, Servers};
 
-const COMMAND_INTERVAL: Duration = Duration::from_millis(50);
-const SLOWED_INTERVAL: Duration = Duration::from_millis(500);
-/// The timeout of an operation until the system has been measured, and while its programs are being loaded.
+/// The operation timeout until the baseline has measured one, and while a run's servers are still starting.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a failure, a client leaves the processor to the servers that are recovering.
+/// The pause after a failed operation, which leaves the processor to the servers that are recovering.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The same while servers are starting, which takes more work.
-const RETRY_INTERVAL_AT_START: Duration = Duration::from_secs(1);
+/// How long [`Clients::drain`] waits for shell commands.
 const COMMAND_DRAIN_TIME: Duration = Duration::from_secs(2);
-const LEADER_INTERVAL: Duration = Duration::from_secs(2);
-/// The client that asks for the leader and makes the final reads. `guest/cluster/client.py` knows this number too.
+/// The number of each member's probe. `guest/cluster/client.py` knows it too, and gives the other clients a lower
+/// priority.
 const PROBE: usize = 0;
 
+/// What a client can be asked to do.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ClientCommand {
+    /// If the test has compare-and-set, a writer uses that for most of its writes.
     Write,
     Read,
+    /// The user's command that only succeeds on the leader.
     Leader,
+    /// The user's command that succeeds once the cluster has formed.
     Ready,
-    /// A writer also makes some of its writes like this.
+    /// A write that uses compare-and-set whenever the register's value is known.
     Cas,
 }
 
+/// Identifies a client. With N writers on each member, the numbers are assigned like this:
+///
+/// | Number | Client |
+/// |---|---|
+/// | 0 | the probe |
+/// | 1 to N | the writers |
+/// | N + 1 to 2N | the readers |
+/// | 2N + 1 | the client that polls the leader command |
+/// | from 2N + 2 | a new shell for each call of [`Clients::run_command`] |
 #[derive(Clone, Copy)]
 struct ClientId {
+    /// The index of the member.
     member: usize,
     number: usize,
-}
-
-#[derive(Default)]
-pub(super) struct ClientProgress {
-    pub operations: usize,
-    pub acknowledged: usize,
-    pub set: SetGrowth,
-    pub unanswered_request: Option<UnansweredRequest>,
-    /// The writers make no pauses.
-    pub is_preloading: bool,
-    /// The plan has slowed the clients down.
-    pub is_slowed: bool,
-    /// Of the operations that succeeded.
-    pub slowest_success: Duration,
-    pub has_cas_succeeded: bool,
-    /// When the latest successful read began.
-    last_read_began: Option<Instant>,
-    /// How many writes of the writers are under way.
-    pub writes_in_flight: usize,
-    reads_in_flight: usize,
-    pub members: Vec<MemberProgress>,
-}
-
-#[derive(Clone, Default)]
-pub(super) struct MemberProgress {
-    /// When the latest acknowledged write began.
-    pub last_write_began: Option<Instant>,
-    pub has_read: bool,
-    /// When its server last went down, or any server was started.
-    pub interrupted_at: Option<Instant>,
-    /// How many [`ClientHold`]s keep its writers, and its readers, from starting an operation.
-    writer_holds: usize,
-    reader_holds: usize,
-    /// Its VM is paused, so its operations do not time out.
-    pub is_paused: bool,
-    /// How the latest run of each [`ClientCommand`] failed.
-    errors: [Option<ClientError>; 5],
-}
-
-impl MemberProgress {
-    pub(super) fn has_failed(&self, command: ClientCommand) -> bool {
-        self.errors[command as usize].is_some()
-    }
-
-    pub(super) fn has_timed_out(&self, command: ClientCommand) -> bool {
-        self.errors[command as usize].as_ref().is_some_and(|error| error.is_timeout)
-    }
-}
-
-impl ClientProgress {
-    pub(super) fn has_write_since(&self, since: Instant) -> bool {
-        self.members.iter().any(|member| member.last_write_began >= Some(since))
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.operations >= OPERATIONS_MAX || self.set.is_full()
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum HeldClients {
-    Writers,
-    Readers,
-    All,
-}
-
-/// Keeps some clients from starting an operation, until it is dropped.
-#[must_use]
-pub(super) struct ClientHold {
-    progress: watch::Sender<ClientProgress>,
-    held: HeldClients,
-    members: Vec<usize>,
-}
-
-impl ClientHold {
-    fn change_counts(&self, change: fn(&mut usize)) {
-        self.progress.send_modify(|progress| {
-            for member in &self.members {
-                if self.held != HeldClients::Readers {
-                    change(&mut progress.members[*member].writer_holds);
-                }
-                if self.held != HeldClients::Writers {
-                    change(&mut progress.members[*member].reader_holds);
-                }
-            }
-        });
-    }
-}
-
-impl Drop for ClientHold {
-    fn drop(&mut self) {
-        self.change_counts(|count| *count -= 1);
-    }
-}
-
-/// A request to which a long-lived client has not replied.
-pub(super) struct UnansweredRequest {
-    pub began: Instant,
-    pub reason: String,
 }
 
 pub(super) struct Clients<'a> {
@@ -160,26 +84,29 @@ pub(super) struct Clients<'a> {
     pub servers: Servers,
     pub history: History,
     pub progress: watch::Sender<ClientProgress>,
-    /// A change also applies to the operations that are under way.
+    /// The operation timeout. A change also applies to the operations in flight.
     pub timeout: watch::Sender<Duration>,
-    /// The command that only succeeds on the leader.
-    leader: Option<ClientCommand>,
-    /// Each member's probe runs one command at a time.
-    probes: Vec<Mutex<()>>,
-    /// Asks a member's probe for one more read.
+    /// The command that only succeeds on the leader, if there is one.
+    leader_command: Option<ClientCommand>,
+    /// A lock for each member, because its probe runs one command at a time.
+    probe_locks: Vec<Mutex<()>>,
+    /// Notifying a member's entry makes its probe read once, without waiting for the result. It needs the load to run.
     pub extra_reads: Vec<Notify>,
+    /// The client number for the next call of [`Clients::run_command`].
     next_shell: AtomicUsize,
+    /// The value for the next write. No value is written twice.
     pub next_value: AtomicU32,
-    /// What a compare-and-set expects: the register's latest known value, or 0.
+    /// The register's latest known value, which the next compare-and-set expects. It is 0 if no value is known.
     latest_value: AtomicU32,
 }
 
 impl<'a> Clients<'a> {
+    /// Adds the user's commands to `servers`, whose agents must not have been started yet.
     pub(super) fn new(
         test: &'a FaultTest,
         mut servers: Servers,
         history: History,
-        leader: Option<ClientCommand>,
+        leader_command: Option<ClientCommand>,
     ) -> Self {
         servers.define(test.write_function(), &test.write);
         servers.define(READ, &test.read);
@@ -191,202 +118,53 @@ impl<'a> Clients<'a> {
         for (number, step) in test.load.steps.iter().enumerate() {
             servers.define(&format!("step_{number}"), &step.command);
         }
+
         let members = vec![MemberProgress::default(); servers.members.len()];
+        let timeout = test.operation_timeout.unwrap_or(FIRST_TIMEOUT.min(test.recovery_timeout));
         Self {
             test,
             servers,
             history,
-            leader,
-            probes: members.iter().map(|_| Mutex::default()).collect(),
+            leader_command,
+            probe_locks: members.iter().map(|_| Mutex::default()).collect(),
             extra_reads: members.iter().map(|_| Notify::new()).collect(),
             progress: watch::Sender::new(ClientProgress { members, ..ClientProgress::default() }),
-            timeout: watch::Sender::new(
-                test.operation_timeout.unwrap_or(FIRST_TIMEOUT.min(test.recovery_timeout)),
-            ),
+            timeout: watch::Sender::new(timeout),
             next_shell: AtomicUsize::new(2 * test.clients + 2),
             next_value: AtomicU32::new(test.first_value()),
             latest_value: AtomicU32::new(0),
         }
     }
 
-    /// Keeps all writers and readers busy during `work`. The operations that are then under way end as unknown.
-    pub(super) async fn with_load<T>(&self, work: impl Future<Output = T>) -> T {
-        let numbers = PROBE + 1..=2 * self.test.clients;
-        let clients = (0..self.servers.members.len())
-            .flat_map(|member| numbers.clone().map(move |number| ClientId { member, number }));
-        let probes = (0..self.servers.members.len()).map(|member| self.probe_loop(member));
-        let result = tokio::select! {
-            result = work => result,
-            _ = join_all(clients.map(|client| self.run_client(client))) => unreachable!("clients never finish"),
-            _ = join_all(probes) => unreachable!("probes never finish"),
-        };
-        self.progress.send_modify(|progress| {
-            progress.writes_in_flight = 0;
-            progress.reads_in_flight = 0;
-        });
-        result
-    }
-
-    /// Makes the extra reads. If only the user's command shows who leads, it also runs that now and then.
-    async fn probe_loop(&self, member: usize) {
-        let extra_reads = async {
-            loop {
-                self.extra_reads[member].notified().await;
-                self.probe_one(member, ClientCommand::Read).await;
-            }
-        };
-        let leader = async {
-            let client = ClientId { member, number: 2 * self.test.clients + 1 };
-            let mut pause = LEADER_INTERVAL;
-            while self.leader == Some(ClientCommand::Leader) {
-                // A member that accepts writes again may have just been elected.
-                let was_failing =
-                    self.progress.borrow().members[member].has_failed(ClientCommand::Write);
-                let writes_again = |it: &ClientProgress| {
-                    was_failing && !it.members[member].has_failed(ClientCommand::Write)
-                };
-                self.wait_for(pause, writes_again).await;
-                let began = Instant::now();
-                self.run(client, ClientCommand::Leader).await;
-                // A slow command must not take the processor from the workload.
-                pause = LEADER_INTERVAL.max(began.elapsed() * 4);
-            }
-        };
-        tokio::join!(extra_reads, leader);
-    }
-
-    async fn run_client(&self, client: ClientId) {
-        if client.number <= self.test.clients {
-            self.write_loop(client).await;
-        } else {
-            self.read_loop(client).await;
-        }
-        std::future::pending::<()>().await;
-    }
-
-    async fn write_loop(&self, client: ClientId) {
-        let mut has_succeeded = true;
-        let mut batch = 1;
-        let is_free = |progress: &ClientProgress| progress.members[client.member].writer_holds == 0;
-        while !self.progress.borrow().is_full() {
-            self.wait_for(Duration::MAX, is_free).await;
-            let began = Instant::now();
-            // After an outage, a blind write could overwrite the evidence that a register has lost its value.
-            if self.test.has_register() && !has_succeeded {
-                self.run(client, ClientCommand::Read).await;
-            }
-            self.wait_for(Duration::MAX, is_free).await;
-            if self.must_read_first(client.member) {
-                has_succeeded = false;
-                sleep_until(began + self.retry_interval()).await;
-                continue;
-            }
-            self.progress.send_modify(|progress| progress.writes_in_flight += 1);
-            has_succeeded = self.run_batch(client, ClientCommand::Write, batch).await;
-            self.progress.send_modify(|progress| progress.writes_in_flight -= 1);
-
-            let for_growth = self.progress.borrow().set.write_pause(batch * self.writers());
-            let pause = self.pause_after(batch, has_succeeded).max(for_growth);
-            // The writes of a batch overlap, and any of them could explain a register's value.
-            let may_batch = self.test.load.client.is_some()
-                && !self.test.has_register()
-                && self.interval().is_zero();
-            batch = if may_batch && has_succeeded {
-                pace::next_batch(batch, began.elapsed().max(pause))
-            } else {
-                1
-            };
-            sleep_until(began + pause).await;
-        }
-    }
-
-    /// Whether nobody has read the register since a restart. One attempt is not enough, because the server may come back
-    /// between a failed read and the write. The wait is limited, as some systems cannot read until they have written.
-    fn must_read_first(&self, member: usize) -> bool {
-        let progress = self.progress.borrow();
-        let (Some(read), Some(interrupted_at)) =
-            (progress.last_read_began, progress.members[member].interrupted_at)
-        else {
-            return false;
-        };
-        self.test.has_register()
-            && read < interrupted_at
-            && interrupted_at.elapsed() < self.test.recovery_timeout / 2
-    }
-
-    /// This concerns all members, since any of them may forward its writes to that server.
+    /// Records that a server is starting, so that a register is read before it is written again. This applies to all
+    /// members, since any of them may forward its writes to that server.
     pub(super) fn note_server_start(&self) {
         self.progress.send_modify(|progress| {
-            progress.members.iter_mut().for_each(|it| it.interrupted_at = Some(Instant::now()));
+            for member in &mut progress.members {
+                member.interrupted_at = Some(Instant::now());
+            }
         });
     }
 
-    async fn read_loop(&self, client: ClientId) {
-        while !self.progress.borrow().is_full() {
-            self.wait_for(Duration::MAX, |it| it.members[client.member].reader_holds == 0).await;
-            let began = Instant::now();
-            self.progress.send_modify(|progress| progress.reads_in_flight += 1);
-            let has_succeeded = self.run(client, ClientCommand::Read).await;
-            self.progress.send_modify(|progress| progress.reads_in_flight -= 1);
-            let for_size = if has_succeeded {
-                self.progress.borrow().set.read_pause()
-            } else {
-                Duration::ZERO
-            };
-            sleep_until(began + self.pause_after(1, has_succeeded).max(for_size)).await;
-        }
-    }
-
-    fn writers(&self) -> usize {
-        self.test.clients * self.servers.members.len()
-    }
-
-    fn interval(&self) -> Duration {
-        match self.test.interval {
-            _ if self.progress.borrow().is_preloading => Duration::ZERO,
-            given if self.progress.borrow().is_slowed => {
-                SLOWED_INTERVAL.max(given.unwrap_or_default())
-            }
-            Some(interval) => interval,
-            None if self.test.load.client.is_some() => Duration::ZERO,
-            None => COMMAND_INTERVAL,
-        }
-    }
-
-    /// The time from the start of these operations to the client's next one.
-    fn pause_after(&self, count: usize, has_succeeded: bool) -> Duration {
-        let mut pause = self.interval();
-        if self.test.load.client.is_some() {
-            let operations = self.progress.borrow().operations;
-            pause = pause.max(pace::operation_pause(count * self.writers(), operations));
-        }
-        if has_succeeded { pause } else { pause.max(self.retry_interval()) }
-    }
-
-    fn retry_interval(&self) -> Duration {
-        let is_starting = self.progress.borrow().acknowledged == 0
-            && self.history.log().inherited == 0
-            || self.servers.members.iter().any(|member| member.agent().is_none());
-        if is_starting { RETRY_INTERVAL_AT_START } else { RETRY_INTERVAL }
-    }
-
-    /// Runs the command once on every member, and returns those on which it succeeded.
+    /// Runs the command once on every member's probe, and returns the indexes of the members on which it succeeded.
     pub(super) async fn probe(&self, command: ClientCommand) -> Vec<usize> {
         let members = 0..self.servers.members.len();
-        let results = join_all(members.clone().map(|member| self.probe_one(member, command))).await;
-        members.filter(|member| results[*member]).collect()
+        let succeeded =
+            join_all(members.clone().map(|member| self.probe_one(member, command))).await;
+        members.filter(|member| succeeded[*member]).collect()
     }
 
+    /// Runs the command once on one member's probe, and returns whether it succeeded.
     pub(super) async fn probe_one(&self, member: usize, command: ClientCommand) -> bool {
-        let _turn = self.probes[member].lock().await;
+        let _lock = self.probe_locks[member].lock().await;
         self.run(ClientId { member, number: PROBE }, command).await
     }
 
     pub(super) async fn wait_for_idle_probe(&self, member: usize) {
-        drop(self.probes[member].lock().await);
+        drop(self.probe_locks[member].lock().await);
     }
 
-    /// Returns whether the condition came true in time.
+    /// Waits until the clients' progress meets the condition. Returns `false` if `limit` passes first.
     pub(super) async fn wait_for(
         &self,
         limit: Duration,
@@ -395,13 +173,13 @@ impl<'a> Clients<'a> {
         tokio::time::timeout(limit, self.progress.subscribe().wait_for(condition)).await.is_ok()
     }
 
-    /// Returns whether a write that begins from now on was acknowledged in time.
+    /// Waits until a write that begins from now on is acknowledged. Returns `false` if `limit` passes first.
     pub(super) async fn await_write(&self, limit: Duration) -> bool {
         let since = Instant::now();
         self.wait_for(limit, |progress| progress.has_write_since(since)).await
     }
 
-    /// A line for each member on which the command's latest run failed, and a hint if all of these runs timed out.
+    /// Returns text to append to a message, with a line for each member on which the command failed last time.
     pub(super) fn describe_errors(&self, command: ClientCommand) -> String {
         let progress = self.progress.borrow();
         let mut lines = String::new();
@@ -412,6 +190,7 @@ impl<'a> Clients<'a> {
                 all_timed_out &= error.is_timeout;
             }
         }
+
         // The default timeout is measured once, so a host that becomes busy later looks like a system that hangs.
         if all_timed_out && !lines.is_empty() {
             lines += "\nif the host is busy or the system is only slow, raise --operation-timeout and --recovery-timeout";
@@ -419,7 +198,8 @@ impl<'a> Clients<'a> {
         lines
     }
 
-    /// Runs one of the user's other commands in a shell of its own. Returns its output, or how it failed.
+    /// Runs a step or the preload command in a new shell, without recording it in the history. Returns its output, or a
+    /// description of its failure.
     pub(super) async fn run_command(
         &self,
         member: &ServerMember,
@@ -437,49 +217,57 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// The values that any member returns, unless none answers. The checkers do not see these reads.
+    /// Reads on all members, and returns every value that any of them shows, or `None` if no member answers. These
+    /// reads are not recorded, so the checkers do not see them.
     pub(super) async fn visible_values(&self) -> Option<BTreeSet<u32>> {
-        let reads =
-            join_all((0..self.servers.members.len()).map(|member| self.read_unrecorded(member)))
-                .await;
+        let members = 0..self.servers.members.len();
+        let reads = join_all(members.map(|member| self.read_unrecorded(member))).await;
+        if reads.iter().all(Option::is_none) {
+            return None;
+        }
+
         let mut values = BTreeSet::new();
         for read in reads.iter().flatten() {
             match read {
                 ReadResult::Set(set) => values.extend(set),
                 ReadResult::Json(value) => {
-                    values.extend(value.as_u64().and_then(|it| u32::try_from(it).ok()));
+                    values.extend(value.as_u64().and_then(|number| u32::try_from(number).ok()));
                 }
             }
         }
-        reads.iter().any(Option::is_some).then_some(values)
+        Some(values)
     }
 
-    /// Records a value that the preload command has stored as an acknowledged write.
+    /// Records a value that the preload command has stored as an acknowledged write, so that the checkers expect it.
     pub(super) fn record_preloaded(&self, value: u32) {
-        self.invoke(
-            ClientId { member: 0, number: PROBE },
-            self.test.write_function(),
-            json!(value),
-        )
-        .ok();
+        let client = ClientId { member: 0, number: PROBE };
+        self.invoke(client, self.test.write_function(), json!(value)).ok();
         self.progress.send_modify(|progress| progress.acknowledged += 1);
     }
 
-    /// Lets the operations that are under way end, and starts no others meanwhile. A client that is interrupted instead is
-    /// killed, and every fork would have to start it again.
+    /// Waits for the operations in flight to end, and lets no others start meanwhile.
+    ///
+    /// Call this at the end of the load if the cluster will be saved. An interrupted client is killed, and every fork
+    /// would have to start it again.
     pub(super) async fn drain(&self) {
-        // A long-lived client must show that it answers. A command may hang on a follower, and is not worth a long wait.
+        // A long-lived client must show that it answers each request, so it gets the full operation timeout. A shell
+        // command may hang on a follower, and is not worth a long wait.
         let limit =
             if self.test.load.client.is_some() { Duration::MAX } else { COMMAND_DRAIN_TIME };
-        let _load = self.hold(HeldClients::All, |_| true);
+        let _hold = self.hold(HeldClients::All, |_| true);
         self.wait_for(limit, |progress| progress.writes_in_flight + progress.reads_in_flight == 0)
             .await;
     }
 
-    pub(super) fn hold(&self, held: HeldClients, is_held: impl Fn(usize) -> bool) -> ClientHold {
-        let members = (0..self.servers.members.len()).filter(|member| is_held(*member)).collect();
-        let hold = ClientHold { progress: self.progress.clone(), held, members };
-        hold.change_counts(|count| *count += 1);
-        hold
+    /// Keeps these clients from starting new operations until the result is dropped. `includes_member` selects the
+    /// members by index.
+    pub(super) fn hold(
+        &self,
+        held: HeldClients,
+        includes_member: impl Fn(usize) -> bool,
+    ) -> ClientHold {
+        let members =
+            (0..self.servers.members.len()).filter(|member| includes_member(*member)).collect();
+        ClientHold::new(self.progress.clone(), held, members)
     }
 }

@@ -1,7 +1,12 @@
-//! Reads on a member as soon as its paused VM wakes up.
+//! Gets a read to a member as soon as possible after its paused VM resumes, to catch a stale read.
 //!
-//! The server may still trust a lease that ran out during the pause. But its clocks run again from the moment it wakes up,
-//! so the read races with the rest of that lease.
+//! Many leaders answer reads locally while they hold a *lease*, a time during which they assume that no other leader is
+//! elected. Pausing a VM can stop its clocks, so the server may wake up trusting a lease that has really expired. Its
+//! clocks run again from that moment, so a read only reveals the bug if it arrives within the rest of the lease.
+//!
+//! To win that race, the run sends an extra read while the VM is still paused, and stops the other members' clients so
+//! that they do not compete for the host's processors. The report says how long the read took anyway, since a shorter
+//! lease would have gone unnoticed.
 
 use std::time::Duration;
 
@@ -10,50 +15,61 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{ClientCommand, ClientHold, Clients, HeldClients};
 use crate::testing::search::agent::MemberRequest;
 
-/// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
+/// The longest wait for the read. The resumed VM's wall clock is only corrected afterwards, because that would end a
+/// lease that is based on it.
 const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
-/// The report rounds a delay up to a multiple of this, so that similar runs share a line.
+/// The report rounds a delay up to a multiple of this, so that similar runs share one line.
 const DELAY_STEP_S: f64 = 0.25;
 
-/// Leaves the host's processors to the VM that is about to wake up.
-pub(crate) async fn prepare_wake(clients: &Clients<'_>, paused: usize) -> ClientHold {
-    let others = clients.hold(HeldClients::All, |member| member != paused);
-    // The operations that are under way take about as long as a read.
+/// Stops the clients of all other members, and gives their operations time to end. Call this before the VM resumes, and
+/// pass the hold to [`await_first_read`].
+pub(crate) async fn prepare_wake(clients: &Clients<'_>, paused_member: usize) -> ClientHold {
+    let hold = clients.hold(HeldClients::All, |member| member != paused_member);
+    // The operations in flight take about as long as a read.
     let read_time = clients.progress.borrow().set.read_time;
     sleep(read_time.min(STALE_CLOCK_TIME)).await;
-    others
+    hold
 }
 
-/// Waits for the extra read that was sent to the paused VM. Returns a description of the leases that it came too late for.
+/// Waits for the extra read on a member that has just resumed, and releases the hold on the other members' clients.
+/// Returns a line for the report that says which leases are too short for that read to have tested them.
 pub(crate) async fn await_first_read(
     clients: &Clients<'_>,
-    woken: usize,
-    others: Option<ClientHold>,
+    woken_member: usize,
+    hold_on_others: Option<ClientHold>,
 ) -> String {
     let began = Instant::now();
     let deadline = began + STALE_CLOCK_TIME;
-    // The agent takes requests in order, so it has started the read when it answers this one.
-    if let Some(agent) = clients.servers.members[woken].agent() {
+
+    // The agent handles requests in order, so once it answers this one, it has started the read.
+    if let Some(agent) = clients.servers.members[woken_member].agent() {
         drop(timeout_at(deadline, agent.call::<f64>(MemberRequest::ReadClock)).await);
     }
-    // A correct server may let the read hang, so the others only rest until it has probably arrived.
-    let usual_arrival = Instant::now() + clients.progress.borrow().set.read_time;
-    drop(timeout_at(deadline.min(usual_arrival), clients.wait_for_idle_probe(woken)).await);
-    drop(others);
 
-    let has_ended = timeout_at(deadline, clients.wait_for_idle_probe(woken)).await.is_ok();
-    let has_timed_out = clients.progress.borrow().members[woken].has_timed_out(ClientCommand::Read);
+    // A correct server may let the read hang while it waits for a quorum. So the other clients only stay stopped until
+    // the read has probably reached the server.
+    let probable_arrival = Instant::now() + clients.progress.borrow().set.read_time;
+    drop(
+        timeout_at(deadline.min(probable_arrival), clients.wait_for_idle_probe(woken_member)).await,
+    );
+    drop(hold_on_others);
+
+    // A reply gives a true upper bound for the read's arrival. Without a reply, there is only the estimate.
+    let has_ended = timeout_at(deadline, clients.wait_for_idle_probe(woken_member)).await.is_ok();
+    let has_timed_out =
+        clients.progress.borrow().members[woken_member].has_timed_out(ClientCommand::Read);
     if has_ended && !has_timed_out {
         untested_leases(began.elapsed(), "took up to that long")
     } else {
         untested_leases(
-            usual_arrival - began,
+            probable_arrival - began,
             "got no reply, and probably took that long to arrive",
         )
     }
 }
 
-/// Even the fastest read leaves a gap, because a lease may have any time left when the pause begins.
+/// Describes the leases that a read with this delay could not test. Even the fastest read misses some, because a lease
+/// may be about to expire when the pause begins.
 fn untested_leases(delay: Duration, reason: &str) -> String {
     let steps = (delay.as_secs_f64() / DELAY_STEP_S).ceil().max(1.0);
     let seconds = steps * DELAY_STEP_S;

@@ -1,6 +1,11 @@
-//! Waits until a new cluster works, and finds its leader.
+//! Waits until a run's cluster is ready for faults, and finds its leader.
+//!
+//! A cluster has *formed* once it has acknowledged a few writes, answers reads, and has exactly one leader if the test
+//! can identify leaders. It has *settled* once faults may begin. That can be later, because some systems acknowledge
+//! writes long before they could survive a fault.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -8,17 +13,21 @@ use super::{RunStop, TestRun};
 use crate::base::erased::join::join_all;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
-use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL};
+use crate::testing::search::fault_test::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::search::report::ACKNOWLEDGEMENTS_MIN;
 use crate::testing::search::run_result::RunResult;
 
-fn formation_stalled(why: String) -> RunStop {
-    RunStop::stalled(AwaitedState::Formation, why)
+/// The pause after the user's ready command has failed.
+const READY_RETRY_INTERVAL: Duration = Duration::from_millis(600);
+
+fn formation_stalled(message: String) -> RunStop {
+    RunStop::stalled(AwaitedState::Formation, message)
 }
 
 impl TestRun<'_> {
-    /// Does what comes before the clients' load.
+    /// Does what comes before the run's own load: waits for the user's ready command, and preloads the data if
+    /// necessary.
     pub(crate) async fn prepare(&self) -> Result<(), RunStop> {
         self.await_ready().await?;
         if self.needs_preload() {
@@ -28,7 +37,9 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    /// Gets the cluster ready for faults, and stops the load again. If anything goes wrong, it ends the run and returns its result.
+    /// Gets the cluster ready for faults and stops the load again, for a caller that wants to save or measure it.
+    ///
+    /// Returns `None` on success. If anything goes wrong, this finishes the run and returns its result.
     pub(crate) async fn warm_up(&self) -> Result<Option<RunResult>> {
         let under_load = async {
             self.settle().await?;
@@ -40,53 +51,75 @@ impl TestRun<'_> {
             self.clients.with_load(under_load).await
         };
         let outcome = self.run_until_stopped(stages).await;
+
+        // A timeout, a server's exit or a wrong read only shows in the history, so the judge has to look at it.
         if outcome.is_ok() && self.judge(false).await?.has_passed() {
             return Ok(None);
         }
         self.finish(outcome, None).await.map(Some)
     }
 
-    /// Waits, under load, until the cluster is ready for faults.
+    /// Waits until faults may begin, and logs that. The load must be running.
     pub(crate) async fn settle(&self) -> Result<(), RunStop> {
         self.await_formation().await?;
-        let formed_at = unpoisoned(&self.state).started.map(|at| at + self.profile.formation_time);
         if let Some(saved) = self.saved {
             self.require_undisturbed(saved).await?;
-        } else if let Some(at) =
-            formed_at.filter(|at| self.test.ready.is_none() && Instant::now() < *at)
-        {
-            // Some systems acknowledge writes long before they could survive a fault.
-            sleep_until(at).await;
-            self.find_leader().await?;
+        } else if self.test.ready.is_none() {
+            self.await_baseline_formation_time().await?;
         }
         self.log_event(RunEvent::Settled);
         Ok(())
     }
 
-    /// Waits for the user's own sign that the cluster has formed. A write before that need not be safe.
-    pub(crate) async fn await_ready(&self) -> Result<(), RunStop> {
-        let on_member = async |member| {
-            while self.test.ready.is_some()
-                && !self.clients.probe_one(member, ClientCommand::Ready).await
-            {
-                sleep(RETRY_INTERVAL * 3).await;
-            }
-        };
-        let limit = self.recovery_limit * 2;
-        timeout(limit, join_all((0..self.vms.len()).map(on_member))).await.map(drop).map_err(|_| {
-            let errors = self.clients.describe_errors(ClientCommand::Ready);
-            formation_stalled(format!("--ready still fails after {} s{errors}", limit.as_secs()))
-        })
+    /// Waits until the servers have been running for as long as the baseline's servers had before their first fault.
+    /// Without a ready command, nothing else shows when the cluster can survive a fault.
+    async fn await_baseline_formation_time(&self) -> Result<(), RunStop> {
+        let servers_started_at = unpoisoned(&self.state).servers_started_at;
+        let Some(started_at) = servers_started_at else { return Ok(()) };
+        let ready_at = started_at + self.profile.formation_time;
+        if Instant::now() < ready_at {
+            sleep_until(ready_at).await;
+            // The leader may have changed meanwhile.
+            self.find_leader().await?;
+        }
+        Ok(())
     }
 
-    /// Waits until the new cluster works.
+    /// Returns how long a new cluster may take to start working, which is twice as long as a recovery.
+    fn formation_limit(&self) -> Duration {
+        self.recovery_limit * 2
+    }
+
+    /// Waits until the user's ready command, if any, has succeeded on every member. The load must not start earlier,
+    /// because the system does not promise to keep a write from before that.
+    pub(crate) async fn await_ready(&self) -> Result<(), RunStop> {
+        if self.test.ready.is_none() {
+            return Ok(());
+        }
+        let poll_member = async |member| {
+            while !self.clients.probe_one(member, ClientCommand::Ready).await {
+                sleep(READY_RETRY_INTERVAL).await;
+            }
+        };
+
+        let limit = self.formation_limit();
+        let all_ready = join_all((0..self.vms.len()).map(poll_member));
+        if timeout(limit, all_ready).await.is_err() {
+            let errors = self.clients.describe_errors(ClientCommand::Ready);
+            return Err(formation_stalled(format!(
+                "--ready still fails after {} s{errors}",
+                limit.as_secs()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Waits until the cluster has formed. The load must be running.
     pub(crate) async fn await_formation(&self) -> Result<(), RunStop> {
-        let limit = self.recovery_limit * 2;
-        if !self
-            .clients
-            .wait_for(limit, |progress| progress.acknowledged >= ACKNOWLEDGEMENTS_MIN)
-            .await
-        {
+        let limit = self.formation_limit();
+        let has_enough_writes =
+            |progress: &ClientProgress| progress.acknowledged >= ACKNOWLEDGEMENTS_MIN;
+        if !self.clients.wait_for(limit, has_enough_writes).await {
             let count = self.clients.progress.borrow().acknowledged;
             let errors = self.clients.describe_errors(ClientCommand::Write);
             return Err(formation_stalled(format!(
@@ -95,25 +128,32 @@ impl TestRun<'_> {
             )));
         }
         self.read_round(Instant::now() + self.recovery_limit).await.map_err(formation_stalled)?;
+
+        // The clients and servers have loaded their programs, so the measured timeout can replace the generous first
+        // one.
         if let Some(timeout) = self.profile.operation_timeout {
             self.clients.timeout.send_replace(timeout);
         }
-        self.find_leader().await.map(drop)
+        self.find_leader().await?;
+        Ok(())
     }
 
-    /// Reads on all members, until each that should answer has done so. Returns the index of the first of these reads.
+    /// Reads on all members repeatedly, until at least one has answered, and so has every member that is required to.
+    /// Returns the history's index of the first of these reads, or a message if the deadline passes.
     pub(super) async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
         let members = &self.clients.servers.members;
         let must_answer = |member: &usize| {
             self.profile.all_answer_reads && !members[*member].is_damaged() && !self.may_stay_down()
         };
-        let first = self.clients.history.log().operations.len();
-        let mut readers = BTreeSet::new();
+        let first_read = self.clients.history.log().operations.len();
+
+        // On a busy host, the members may never all answer in the same attempt, so one answer from each is enough.
+        let mut answered = BTreeSet::new();
         loop {
-            readers.extend(self.clients.probe(ClientCommand::Read).await);
-            let mut needed = (0..members.len()).filter(must_answer);
-            if !readers.is_empty() && needed.all(|member| readers.contains(&member)) {
-                return Ok(first);
+            answered.extend(self.clients.probe(ClientCommand::Read).await);
+            let mut required = (0..members.len()).filter(must_answer);
+            if !answered.is_empty() && required.all(|member| answered.contains(&member)) {
+                return Ok(first_read);
             }
             if Instant::now() >= deadline {
                 return Err(format!(
@@ -122,11 +162,19 @@ impl TestRun<'_> {
                     self.clients.describe_errors(ClientCommand::Read)
                 ));
             }
-            let pause = self.clients.progress.borrow().set.read_pause() / 4;
-            sleep(pause.min(self.recovery_limit / 4).max(RETRY_INTERVAL)).await;
+            self.pause_between_read_rounds(self.recovery_limit / 4).await;
         }
     }
 
+    /// Sleeps before the reads on all members are repeated. Each read adds the whole set to the history, so the pause
+    /// grows with the set, up to `pause_max`.
+    pub(super) async fn pause_between_read_rounds(&self, pause_max: Duration) {
+        let pause = self.clients.progress.borrow().set.read_pause() / 4;
+        sleep(pause.min(pause_max).max(RETRY_INTERVAL)).await;
+    }
+
+    /// Waits until exactly one member claims to be the leader, and remembers it for resolving roles. Returns that
+    /// member, or `None` if the test cannot identify the leader.
     pub(crate) async fn find_leader(&self) -> Result<Option<usize>, RunStop> {
         let Some(command) = self.profile.leader else { return Ok(None) };
         let deadline = Instant::now() + self.recovery_limit;
@@ -136,6 +184,7 @@ impl TestRun<'_> {
                 unpoisoned(&self.state).leader = Some(leader);
                 return Ok(Some(leader));
             }
+
             if Instant::now() >= deadline {
                 let labels: Vec<_> =
                     leaders.iter().map(|leader| self.vms[*leader].label()).collect();

@@ -1,11 +1,15 @@
-//! Injects the faults of one phase, and keeps each in force until its end condition holds and it has been tested.
+//! Injects and heals the faults of one *phase*, which is a group of overlapping faults in the plan.
+//!
+//! The cluster's plan runner (`api/cluster/fault_plan/run.rs`) does the injecting, and calls back into [`PhaseRun`]
+//! through the [`PlanServers`] trait. Those hooks control the servers, record each fault, and *prolong* it: a fault's
+//! planned duration is only a minimum. It stays active until it has been tested, for example until the majority has
+//! accepted a write and the guests have noticed the fault.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::steps::FailedStep;
@@ -28,116 +32,157 @@ use crate::testing::search::fault_test::phases::{
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::trial::failure_of;
 
-/// An end condition without a limit of its own may take this many times as long as a recovery.
+/// An end condition without `--at-most` may prolong its fault by this many times the run's recovery limit.
 const END_CONDITION_LIMIT_FACTOR: u32 = 5;
 
+/// The plan runner's hooks for one phase. They run concurrently, with one future for each fault.
 struct PhaseRun<'a> {
     run: &'a TestRun<'a>,
-    /// Whether writes must succeed during the phase.
+    /// Whether writes must succeed while the phase's faults are active.
     needs_progress: bool,
     state: Mutex<PhaseState>,
 }
 
 #[derive(Default)]
 struct PhaseState {
-    /// In the order in which they began.
+    /// The faults that have begun, in that order.
     begun: Vec<BegunFault>,
+    /// The user's steps that have failed during the phase, and will be repeated after it.
     failed_steps: Vec<FailedStep>,
-    /// For each VM that is about to wake up, the hold on the other members' clients.
+    /// Maps each paused member that is about to resume to the hold on the other members' clients (`clients/wake.rs`).
     wake_holds: BTreeMap<usize, ClientHold>,
 }
 
 #[derive(Clone)]
 struct BegunFault {
     step: PlanStep,
-    at: Instant,
+    began_at: Instant,
     /// The index of the first operation that began during the fault.
     first_operation: usize,
     is_healed: bool,
 }
 
 impl TestRun<'_> {
+    /// Waits for the phase's start, injects its faults, and returns when they have all been healed.
     pub(super) async fn run_phase(&self, mut phase: PlanPhase) -> Result<(), RunStop> {
         phase.include_gap_before_damage();
-        let has_had_faults = !unpoisoned(&self.state).faults.is_empty();
-        let is_only = |kind| phase.steps.iter().all(|step| step.fault.kind() == kind);
-        let has_only_kills = is_only(PlanKind::Kill);
-        let has_real_fault = !is_only(PlanKind::Run);
+        let follows_faults = !unpoisoned(&self.state).faults.is_empty();
+        let has_only_kills = phase.steps.iter().all(|step| step.fault.kind() == PlanKind::Kill);
+        // A `run` step executes a command of the user's, and is not a fault by itself.
         let has_user_step = phase.steps.iter().any(|step| step.fault.kind() == PlanKind::Run);
-        if has_had_faults && has_only_kills {
+        let has_real_fault = phase.steps.iter().any(|step| step.fault.kind() != PlanKind::Run);
+
+        // A kill needs a process to hit, and an earlier fault may only just have restarted the server.
+        if follows_faults && has_only_kills {
             self.await_processes().await;
         }
         sleep(phase.gap).await;
-        if phase.steps.iter().any(PlanStep::has_roles) && (has_had_faults || !phase.gap.is_zero()) {
+
+        // The leader is already known if the phase comes right after the formation. Otherwise it may have changed.
+        let may_have_new_leader = follows_faults || !phase.gap.is_zero();
+        if may_have_new_leader && phase.steps.iter().any(PlanStep::has_roles) {
             self.await_recovery().await?;
             self.find_leader().await?;
         }
-        // A kill may be aimed at a recovery, and its evidence needs no earlier sample.
-        self.witness.begin_phase(!has_only_kills).await;
 
-        let mut late = None;
+        // A kill may be timed to hit a recovery, so it must not wait for a sample. Its evidence needs none from before.
+        let needs_fault_free_sample = !has_only_kills;
+        self.witness.begin_phase(needs_fault_free_sample).await;
+
+        let mut missed_overlap = None;
         let mut failed_steps = Vec::new();
-        let faults = async {
-            let plan = self.resolve(phase)?;
+        let inject_and_heal = async {
+            let plan = self.resolve_names(phase)?;
+            // A damaged member may stay down, so the plan alone does not show whether a majority is left.
             let needs_progress = self.profile.needs_majority_progress
                 && self.damaged_members().is_empty()
                 && leaves_healthy_majority(&plan, &self.labels());
-            let phase = PhaseRun { run: self, needs_progress, state: Mutex::default() };
+            let hooks = PhaseRun { run: self, needs_progress, state: Mutex::default() };
+
             self.fork.prepare_cuts(&plan).await?;
-            let on_event = |event: &PlanEvent| phase.on_event(event);
-            late =
-                find_missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(&phase)).await?);
-            failed_steps.append(&mut unpoisoned(&phase.state).failed_steps);
+            let on_event = |event: &PlanEvent| hooks.on_event(event);
+            let report = self.fork.run_plan_for(&plan, &on_event, Some(&hooks)).await?;
+
+            missed_overlap = find_missed_overlap(&report);
+            failed_steps.append(&mut unpoisoned(&hooks.state).failed_steps);
             Ok(())
         };
-        if let Some(why) = failure_of(faults).await? {
-            return Err(RunStop::Event(RunEvent::NotInjected(why)));
+        // A fault that cannot be injected or healed makes the run inconclusive. Only a host's failure is an error.
+        if let Some(message) = failure_of(inject_and_heal).await? {
+            return Err(RunStop::Event(RunEvent::NotInjected(message)));
         }
+
         self.witness.log_effects().await;
         self.await_containers().await;
         self.repeat_failed_steps(failed_steps, has_real_fault).await?;
         if has_user_step {
             self.require_progress_after_step().await?;
         }
-        late.map_or(Ok(()), |why| Err(RunStop::Event(RunEvent::Late(why))))
+        match missed_overlap {
+            Some(message) => Err(RunStop::Event(RunEvent::Late(message))),
+            None => Ok(()),
+        }
     }
 
-    /// A plan may use roles and the names of VMs, but the witness and the page know each VM by its label.
-    fn resolve(&self, mut phase: PlanPhase) -> Result<FaultPlan> {
+    /// Returns the phase as a plan that names each VM by its label. The original may use roles and VM names, but the
+    /// witness and the finding's page only know labels.
+    fn resolve_names(&self, mut phase: PlanPhase) -> Result<FaultPlan> {
         for name in phase.steps.iter_mut().flat_map(|step| step.fault.members_mut()) {
             if let Ok(vm) = self.fork.vm(&*name) {
                 vm.label().clone_into(name);
             }
         }
-        phase.resolve_roles(&self.labels(), unpoisoned(&self.state).leader.unwrap_or(0))
+        // If the leader is unknown, the plan contains no roles, so any index will do.
+        let leader = unpoisoned(&self.state).leader.unwrap_or(0);
+        phase.resolve_roles(&self.labels(), leader)
     }
 }
 
 impl PhaseRun<'_> {
     fn on_event(&self, event: &PlanEvent) {
+        match event {
+            PlanEvent::Began { step, .. } => self.on_fault_began(step),
+            PlanEvent::Healed { step, .. } => self.on_fault_healed(step),
+        }
+    }
+
+    fn on_fault_began(&self, step: &PlanStep) {
         let run = self.run;
-        let (PlanEvent::Began { step, .. } | PlanEvent::Healed { step, .. }) = event;
-        let has_begun = matches!(event, PlanEvent::Began { .. });
-        let begun = &mut unpoisoned(&self.state).begun;
-        if has_begun {
-            run.witness.began(step, None);
-            unpoisoned(&run.state).faults.push(step.fault.clone());
-            let first_operation = run.clients.history.log().operations.len();
-            let at = Instant::now();
-            begun.push(BegunFault { step: step.clone(), at, first_operation, is_healed: false });
-        } else {
-            run.witness.healed(step);
-            for fault in begun.iter_mut().filter(|it| it.step == *step && !it.is_healed) {
+        let mut state = unpoisoned(&self.state);
+        run.witness.began(step, None);
+        unpoisoned(&run.state).faults.push(step.fault.clone());
+
+        let first_operation = run.clients.history.log().operations.len();
+        state.begun.push(BegunFault {
+            step: step.clone(),
+            began_at: Instant::now(),
+            first_operation,
+            is_healed: false,
+        });
+
+        for member in run.member_indexes(&step.fault) {
+            self.notify_member(member, step.fault.kind(), true);
+        }
+    }
+
+    fn on_fault_healed(&self, step: &PlanStep) {
+        let run = self.run;
+        let mut state = unpoisoned(&self.state);
+        run.witness.healed(step);
+
+        for fault in &mut state.begun {
+            if fault.step == *step && !fault.is_healed {
                 fault.is_healed = true;
                 self.log_lag(fault);
             }
         }
+
         for member in run.member_indexes(&step.fault) {
-            self.notify_member(member, step.fault.kind(), has_begun);
+            self.notify_member(member, step.fault.kind(), false);
         }
     }
 
-    /// Tells a member's clients and its agent that a fault of this kind has begun or ended there.
+    /// Informs a member's clients and its agent that a fault of this kind has begun or ended there.
     fn notify_member(&self, member: usize, kind: PlanKind, is_active: bool) {
         let clients = &self.run.clients;
         clients.progress.send_modify(|progress| {
@@ -149,99 +194,117 @@ impl PhaseRun<'_> {
                 member.is_paused = is_active;
             }
         });
-        if matches!(kind, PlanKind::Pause | PlanKind::PauseProcess | PlanKind::SlowFlush)
-            && let Some(agent) = clients.servers.members[member].agent()
-        {
+
+        // These faults can make a systemd watchdog kill the server, which the agent must not report as a crash.
+        let stalls_server =
+            matches!(kind, PlanKind::Pause | PlanKind::PauseProcess | PlanKind::SlowFlush);
+        if stalls_server && let Some(agent) = clients.servers.members[member].agent() {
             agent.notify(&MemberRequest::NoteStall { is_stalled: is_active });
         }
     }
 
-    /// Returns when the fault may be healed.
+    /// Keeps a fault active after its planned duration. The fault is healed when this returns.
     async fn prolong_fault(&self, step: &PlanStep) {
         let run = self.run;
-        let begun = unpoisoned(&self.state).begun.iter().find(|it| it.step == *step).cloned();
-        let begun = begun.expect("a fault begins before it ends");
+        let fault = unpoisoned(&self.state).begun.iter().find(|begun| begun.step == *step).cloned();
+        let fault = fault.expect("a fault begins before it ends");
+
+        // First wait for everything that must happen during the fault.
         self.await_majority_write(step.length).await;
-        self.await_writes(&begun).await;
+        self.await_end_condition(&fault).await;
         run.witness.outlast_earlier_faults(step).await;
         run.witness.await_evidence(step).await;
+
+        // Then make the operations that are most likely to reveal a bug.
         run.quiet_round(Some(&step.fault)).await;
         self.read_large_set(step).await;
-        let kind = step.fault.kind();
-        if matches!(kind, PlanKind::Pause | PlanKind::PauseProcess) {
-            // The operations that are already waiting began before the failover, so they may return old values.
-            for member in run.member_indexes(&step.fault) {
-                if kind == PlanKind::Pause {
-                    let others = wake::prepare_wake(&run.clients, member).await;
-                    unpoisoned(&self.state).wake_holds.insert(member, others);
-                }
-                run.clients.extra_reads[member].notify_one();
-            }
-        }
-        self.log_unmet_condition(&begun);
+        self.queue_read_for_resume(step).await;
+
+        self.log_unmet_condition(&fault);
         if let Some(EndCondition::Writes { slows_clients: true, .. }) = step.until {
             run.clients.progress.send_modify(|progress| progress.is_slowed = true);
         }
         run.witness.ending(step);
     }
 
-    /// One failover can take much longer than the measured one, so the planned length alone would neither test it nor
-    /// justify a finding.
-    async fn await_majority_write(&self, length: Duration) {
+    /// If writes must succeed during this phase, waits until the majority has acknowledged one, or logs that it has
+    /// not.
+    ///
+    /// A single failover can take much longer than the measured one. Healing at the planned time would then leave the
+    /// failover untested, and it would be too early to call the cluster unavailable.
+    async fn await_majority_write(&self, planned_length: Duration) {
         let TestRun { clients, recovery_limit, .. } = self.run;
+        // After one such timeout the run has failed, so the remaining faults need not wait as well.
         if !self.needs_progress || clients.history.log().has_stalled(AwaitedState::MajorityWrite) {
             return;
         }
+
+        // A leader that is about to be replaced may still acknowledge writes early in the fault. So a write only counts
+        // if it began in the fault's second half, and after the start of the phase's latest fault.
         let planned_end = Instant::now();
-        let latest_fault = unpoisoned(&self.state).begun.last().map_or(planned_end, |it| it.at);
-        // A doomed leader may still acknowledge writes early in the fault.
-        let since = latest_fault.max(planned_end - length / 2);
-        // What a member acknowledges by itself shows nothing about the majority, and would end the fault before a failover.
+        let second_half_began = planned_end - planned_length / 2;
+        let latest_fault_began =
+            unpoisoned(&self.state).begun.last().map_or(planned_end, |fault| fault.began_at);
+        let since = latest_fault_began.max(second_half_began);
+
+        // A write that a cut-off member acknowledges by itself shows nothing about the majority. Counting it would end
+        // the fault before the failover.
         let connected = self.connected_members();
         let has_majority_write = |progress: &ClientProgress| {
-            connected.iter().any(|member| progress.members[*member].last_write_began >= Some(since))
+            connected.iter().any(|member| progress.members[*member].has_write_since(since))
         };
         if clients.wait_for(*recovery_limit, has_majority_write).await {
-            // The old leader needs a chance to contradict a new one that has only just appeared.
-            sleep(planned_end.elapsed().min(length / 2)).await;
-        } else {
-            let mut when = "although a majority could communicate".to_owned();
-            if clients.progress.borrow().has_write_since(since) {
-                when += ", except by a member outside it";
-            }
-            let why = self.run.no_writes_message(&when);
-            self.run.log_event(RunEvent::Stalled { awaited: AwaitedState::MajorityWrite, why });
+            // If this had to wait, the new leader has only just appeared. The old leader needs some time to contradict
+            // it, for example with a stale read.
+            let time_waited = planned_end.elapsed();
+            sleep(time_waited.min(planned_length / 2)).await;
+            return;
         }
+
+        let mut situation = "although a majority could communicate".to_owned();
+        if clients.progress.borrow().has_write_since(since) {
+            situation += ", except by a member outside it";
+        }
+        let message = self.run.no_writes_message(&situation);
+        self.run
+            .log_event(RunEvent::Stalled { awaited: AwaitedState::MajorityWrite, why: message });
     }
 
-    /// The indexes of the members that can reach a majority despite the current faults.
+    /// Returns the indexes of the members that can reach a majority despite the active faults.
     fn connected_members(&self) -> Vec<usize> {
         let begun = &unpoisoned(&self.state).begun;
-        let active = begun.iter().filter(|it| !it.is_healed);
-        let faults: Vec<_> = active.map(|it| it.step.fault.clone()).collect();
+        let active = begun.iter().filter(|fault| !fault.is_healed);
+        let faults: Vec<_> = active.map(|fault| fault.step.fault.clone()).collect();
         let labels = self.run.labels();
         (0..labels.len()).filter(|member| !is_cut_off(&labels[*member], &faults, &labels)).collect()
     }
 
-    /// What an isolated member acknowledges by itself is not missed by it.
+    /// Counts the acknowledged writes that have begun since the fault began, which are the writes that its member has
+    /// missed. A write that an isolated member acknowledges by itself is not counted, since that member has it.
     fn writes_during(&self, fault: &BegunFault) -> usize {
-        let isolated = match &fault.step.fault {
+        let isolated_label = match &fault.step.fault {
             PlannedFault::Isolate { vm } if self.run.vms.len() > 1 => Some(vm.as_str()),
             _ => None,
         };
         let log = self.run.clients.history.log();
-        let during = log.operations[fault.first_operation..].iter();
-        during.filter(|it| it.is_acknowledged_write() && it.member.as_deref() != isolated).count()
+        log.operations[fault.first_operation..]
+            .iter()
+            .filter(|operation| operation.is_acknowledged_write())
+            .filter(|write| write.member.as_deref() != isolated_label)
+            .count()
     }
 
-    /// Waits for the writes of the fault's end condition. It gives up early if there are no writes at all.
-    async fn await_writes(&self, fault: &BegunFault) {
+    /// If the fault has the end condition `--until writes=N`, waits for those writes. It gives up at the condition's
+    /// time limit, or as soon as no write at all succeeds within the recovery limit.
+    async fn await_end_condition(&self, fault: &BegunFault) {
         let Some(EndCondition::Writes { count, at_most, .. }) = fault.step.until else { return };
         let TestRun { clients, recovery_limit, .. } = self.run;
-        let limit =
-            at_most.unwrap_or(fault.step.length + *recovery_limit * END_CONDITION_LIMIT_FACTOR);
+        let default_limit = fault.step.length + *recovery_limit * END_CONDITION_LIMIT_FACTOR;
+        let fault_length_max = at_most.unwrap_or(default_limit);
+
         while self.writes_during(fault) < count {
-            let wait = limit.saturating_sub(fault.at.elapsed()).min(*recovery_limit);
+            let time_left = fault_length_max.saturating_sub(fault.began_at.elapsed());
+            let wait = time_left.min(*recovery_limit);
             if wait.is_zero() || !clients.await_write(wait).await {
                 return;
             }
@@ -249,42 +312,67 @@ impl PhaseRun<'_> {
         }
     }
 
-    /// This comes after the healing, because a member also misses the writes during its boot.
+    /// Logs how many writes a member has missed during a fault that took it out of the cluster. This is called after
+    /// the healing, because a member also misses the writes during its boot.
     fn log_lag(&self, begun: &BegunFault) {
         let run = self.run;
         let fault = &begun.step.fault;
-        let keeps_away =
+        let takes_member_out =
             matches!(fault.kind(), PlanKind::Kill | PlanKind::PowerCut | PlanKind::Isolate);
-        if keeps_away && run.vms.len() > 1 && !run.member_indexes(fault).is_empty() {
+        if takes_member_out && run.vms.len() > 1 && !run.member_indexes(fault).is_empty() {
             run.log_event(RunEvent::Lag(self.writes_during(begun)));
         }
     }
 
+    /// Logs it if a fault is about to end with fewer writes than its end condition asks for.
     fn log_unmet_condition(&self, begun: &BegunFault) {
-        let run = self.run;
-        let fault = &begun.step.fault;
+        let Some(EndCondition::Writes { count: wanted, at_most, .. }) = begun.step.until else {
+            return;
+        };
         let writes = self.writes_during(begun);
-        if let Some(EndCondition::Writes { count: wanted, at_most, .. }) = begun.step.until
-            && writes < wanted
-        {
-            let is_required = at_most.is_none();
-            run.log_event(RunEvent::TooFewWrites {
-                fault: fault.to_string(),
+        if writes < wanted {
+            self.run.log_event(RunEvent::TooFewWrites {
+                fault: begun.step.fault.to_string(),
                 writes,
                 wanted,
-                is_required,
+                is_required: at_most.is_none(),
             });
         }
     }
 
-    /// The readers of a large set may pause for longer than a fault lasts, and would miss the stale reads that it causes.
+    /// Makes an extra read on every member if the set is large. Its readers may then pause for longer than a fault
+    /// lasts, and would miss the stale reads that the fault causes. A brief fault gets no extra reads.
     async fn read_large_set(&self, step: &PlanStep) {
         let clients = &self.run.clients;
         let set = clients.progress.borrow().set;
-        let usual_length = self.run.profile.fault_length();
-        if set.read_pause() > usual_length / 4 && step.length >= usual_length / 2 {
-            clients.extra_reads.iter().for_each(Notify::notify_one);
+        let usual_fault_length = self.run.profile.fault_length();
+        let are_reads_rare = set.read_pause() > usual_fault_length / 4;
+        let is_brief_fault = step.length < usual_fault_length / 2;
+        if are_reads_rare && !is_brief_fault {
+            for extra_read in &clients.extra_reads {
+                extra_read.notify_one();
+            }
             sleep(set.read_time * 2).await;
+        }
+    }
+
+    /// If the fault is a pause, sends a new read to the paused member, which the server sees as soon as it resumes.
+    ///
+    /// The operations that are already waiting there began before the failover, so they are allowed to return old
+    /// values. Only a read that begins now can be stale.
+    async fn queue_read_for_resume(&self, step: &PlanStep) {
+        let run = self.run;
+        let kind = step.fault.kind();
+        if !matches!(kind, PlanKind::Pause | PlanKind::PauseProcess) {
+            return;
+        }
+        for member in run.member_indexes(&step.fault) {
+            // Only pausing a whole VM can stop its clocks, which makes the read race with the server's lease.
+            if kind == PlanKind::Pause {
+                let hold = wake::prepare_wake(&run.clients, member).await;
+                unpoisoned(&self.state).wake_holds.insert(member, hold);
+            }
+            run.clients.extra_reads[member].notify_one();
         }
     }
 }
@@ -298,7 +386,7 @@ impl PlanServers for PhaseRun<'_> {
         Some(self.run.clients.servers.member(vm.label())?.agent()?)
     }
 
-    /// Most servers only read their files when they start.
+    /// Kills the server, so that `after_damage` can restart it. Most servers only read their files when they start.
     fn before_damage<'a>(
         &'a self,
         vm: Vm,
@@ -310,6 +398,7 @@ impl PlanServers for PhaseRun<'_> {
         })
     }
 
+    /// Records the damage, and restarts the server on the damaged files.
     fn after_damage(&self, vm: Vm, file: &DamagedFile) -> BoxFuture<'_, Result<()>> {
         if let Some(member) = self.run.clients.servers.member(vm.label()) {
             let mut state = member.state();
@@ -322,15 +411,18 @@ impl PlanServers for PhaseRun<'_> {
         self.act(vm, ServerAction::Restart)
     }
 
-    /// The command may be the compaction that a lagging follower is to miss, so it comes after the writes that cause the lag.
+    /// Runs one of the user's steps, and remembers a failure for later.
     fn run_command<'a>(&'a self, vm: &'a str, name: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(async move {
+            // The step may be the compaction that a lagging follower is meant to miss. It must therefore come after the
+            // writes that the active faults are waiting for.
             let begun = unpoisoned(&self.state).begun.clone();
-            for fault in begun.iter().filter(|it| !it.is_healed) {
-                self.await_writes(fault).await;
+            for fault in begun.iter().filter(|fault| !fault.is_healed) {
+                self.await_end_condition(fault).await;
             }
-            if let Err(why) = self.run.try_step(vm, name).await {
-                let failed = FailedStep { vm: vm.to_owned(), name: name.to_owned(), why };
+
+            if let Err(error) = self.run.try_step(vm, name).await {
+                let failed = FailedStep { vm: vm.to_owned(), name: name.to_owned(), error };
                 unpoisoned(&self.state).failed_steps.push(failed);
             }
         })
@@ -339,18 +431,22 @@ impl PlanServers for PhaseRun<'_> {
     fn next_acknowledgement(&self) -> BoxFuture<'_, ()> {
         let since = Instant::now();
         Box::pin(async move {
-            self.run.clients.wait_for(Duration::MAX, |it| it.has_write_since(since)).await;
+            self.run
+                .clients
+                .wait_for(Duration::MAX, |progress| progress.has_write_since(since))
+                .await;
         })
     }
 
-    /// Setting the clock is quicker than starting a client, and would end a lease before any read has tested it.
+    /// Waits for the read that `queue_read_for_resume` has sent. The plan runner corrects the VM's wall clock next.
+    /// That is quicker than starting a client, and would end the server's lease before the read has tested it.
     fn after_pause<'a>(&'a self, step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(async {
             for member in self.run.member_indexes(&step.fault) {
-                let others = unpoisoned(&self.state).wake_holds.remove(&member);
-                let leases = wake::await_first_read(&self.run.clients, member, others).await;
+                let hold = unpoisoned(&self.state).wake_holds.remove(&member);
+                let untested_leases = wake::await_first_read(&self.run.clients, member, hold).await;
                 if self.run.profile.pause_stops_clocks == Some(true) {
-                    self.run.log_event(RunEvent::NotTested(leases));
+                    self.run.log_event(RunEvent::NotTested(untested_leases));
                 }
             }
         })

@@ -1,4 +1,9 @@
-//! Ages the cluster's data before any fault, with writes of the clients or with the user's command.
+//! *Preloads* the cluster with data before any fault, so that the test covers a store that has already grown and
+//! compacted its files.
+//!
+//! The data comes from the clients' own writes (`--preload`), from a command of the user's (`--preload-command`), or
+//! from both. The command writes behind the clients' backs, so its values are added to the history afterwards as
+//! acknowledged writes. The checkers then require them like any other value.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -14,39 +19,43 @@ const COMMAND_TIMEOUT: Duration = Duration::from_hours(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl TestRun<'_> {
-    /// A fork of the running cluster has the data already.
+    /// Whether this run has to preload its cluster. A fork of the saved cluster already contains the data.
     pub(crate) fn needs_preload(&self) -> bool {
         self.saved.is_none()
             && (self.test.load.preload > 0 || self.test.load.preload_command.is_some())
     }
 
-    /// The cluster must have formed. Returns what could not be tested.
+    /// Preloads a cluster that has formed. Returns a `not tested` line for the report if values could have been lost
+    /// unnoticed.
     pub(crate) async fn preload(&self) -> Result<Option<String>, RunStop> {
+        // The writers work at full speed, while the readers are stopped.
         let clients = &self.clients;
         clients.progress.send_modify(|progress| progress.is_preloading = true);
-        let readers = clients.hold(HeldClients::Readers, |_| true);
-        clients.with_load(self.await_writes()).await?;
-        drop(readers);
+        let reader_hold = clients.hold(HeldClients::Readers, |_| true);
+        clients.with_load(self.await_preload_writes()).await?;
+        drop(reader_hold);
         clients.progress.send_modify(|progress| progress.is_preloading = false);
+
         if self.test.load.preload_command.is_none() {
             return Ok(None);
         }
         self.run_preload_command().await
     }
 
-    async fn await_writes(&self) -> Result<(), RunStop> {
+    /// Waits until enough writes have been acknowledged. That may take any time, as long as they keep succeeding.
+    async fn await_preload_writes(&self) -> Result<(), RunStop> {
         let clients = &self.clients;
         let wanted = self.test.load.preload;
-        let mut announce_at = Instant::now();
+        let mut next_message_at = Instant::now();
         loop {
             let count = clients.progress.borrow().acknowledged;
             if count >= wanted {
                 clients.drain().await;
                 return Ok(());
             }
-            if Instant::now() >= announce_at {
+            if Instant::now() >= next_message_at {
                 self.test.settings.progress.say(&format!("preloading: {count} of {wanted} writes"));
-                announce_at += PROGRESS_INTERVAL;
+                next_message_at += PROGRESS_INTERVAL;
             }
             if !clients
                 .wait_for(self.recovery_limit, |progress| progress.acknowledged > count)
@@ -57,57 +66,74 @@ impl TestRun<'_> {
         }
     }
 
+    /// Runs the user's command on one member, and records the values that it has stored.
     async fn run_preload_command(&self) -> Result<Option<String>, RunStop> {
+        // Prefer the leader, and otherwise any member that accepts writes.
         let clients = &self.clients;
         let writers = clients.probe(ClientCommand::Write).await;
-        let member = &clients.servers.members
-            [self.find_leader().await?.or(writers.first().copied()).unwrap_or(0)];
-        let refuse = |why: String| {
-            Error::refused(
-                format!("the preload command failed on {}", member.label),
-                "try it in a VM",
-            )
-            .detail(why)
+        let leader = self.find_leader().await?;
+        let member_index = leader.or(writers.first().copied()).unwrap_or(0);
+        let member = &clients.servers.members[member_index];
+        let command_error = |detail: String| {
+            let message = format!("the preload command failed on {}", member.label);
+            Error::refused(message, "try it in a VM").detail(detail)
         };
+
         self.test.settings.progress.say("running the preload command");
         let output =
-            clients.run_command(member, "preload", COMMAND_TIMEOUT).await.map_err(refuse)?;
-        let limit = self.test.first_value();
-        // A register only keeps the last of them.
-        let stored = if self.test.has_register() {
+            clients.run_command(member, "preload", COMMAND_TIMEOUT).await.map_err(command_error)?;
+
+        // There are two sources for the command's values: the lines that it has printed, and what reads show now. Only
+        // the printed lines can reveal a value that was lost while the command ran. A register keeps just its last
+        // value, so the lines are ignored there.
+        let first_client_value = self.test.first_value();
+        let printed = if self.test.has_register() {
             BTreeSet::new()
         } else {
-            stored_values(&output, limit).map_err(refuse)?
+            parse_stored_values(&output, first_client_value).map_err(command_error)?
         };
-        let mut values = self
-            .values_after_loading()
-            .await
-            .ok_or_else(|| refuse("no member answers a read after it".to_owned()))?;
-        values.retain(|value| *value < limit);
-        for value in values.union(&stored) {
+        let Some(mut visible) = self.values_after_loading().await else {
+            return Err(command_error("no member answers a read after it".to_owned()).into());
+        };
+        // The clients' own values are already in the history.
+        visible.retain(|value| *value < first_client_value);
+        for value in visible.union(&printed) {
             clients.record_preloaded(*value);
         }
-        let gap = format!(
+
+        if !printed.is_empty() || self.test.has_register() {
+            return Ok(None);
+        }
+        Ok(Some(format!(
             "losses during the preload command, as it printed no line `stored VALUE`; reads showed {} of its values",
-            values.len()
-        );
-        Ok((stored.is_empty() && !self.test.has_register()).then_some(gap))
+            visible.len()
+        )))
     }
 
-    /// Where reads may be stale, a later write must show up first. Otherwise the loader's last values would seem to come from nowhere.
+    /// Returns the values that reads show after the command has ended, or `None` if no member answers.
+    ///
+    /// If reads may be stale, they may not show the command's last values yet. Those values would appear later without
+    /// a recorded write, and be reported as unexpected. So this makes new writes as markers, and reads until one of
+    /// them is visible.
     async fn values_after_loading(&self) -> Option<BTreeSet<u32>> {
         let clients = &self.clients;
         let allows_stale = self.test.rules.allows_stale;
-        let first_later = clients.next_value.load(Ordering::Relaxed);
+        let first_marker = clients.next_value.load(Ordering::Relaxed);
         let deadline = Instant::now() + self.recovery_limit;
         loop {
             if allows_stale {
                 clients.probe(ClientCommand::Write).await;
             }
             let values = clients.visible_values().await;
-            let is_complete =
-                |values: &BTreeSet<u32>| !allows_stale || values.last() >= Some(&first_later);
-            if values.as_ref().is_some_and(is_complete) || Instant::now() >= deadline {
+
+            let is_up_to_date = match &values {
+                Some(values) if allows_stale => {
+                    values.last().is_some_and(|largest| *largest >= first_marker)
+                }
+                Some(_) => true,
+                None => false,
+            };
+            if is_up_to_date || Instant::now() >= deadline {
                 return values;
             }
             sleep(RETRY_INTERVAL).await;
@@ -115,15 +141,22 @@ impl TestRun<'_> {
     }
 }
 
-/// The numbers in the loader's lines `stored VALUE`. A line such as `stored 100 rows` is ordinary output.
-fn stored_values(output: &str, limit: u32) -> Result<BTreeSet<u32>, String> {
-    let numbers =
-        output.lines().filter_map(|line| line.trim().strip_prefix("stored ")?.parse::<u32>().ok());
-    let values: BTreeSet<_> = numbers.collect();
-    match values.last() {
-        Some(last) if *last >= limit => {
-            Err(format!("it has stored {last}, but its values must be below {limit}"))
+/// Returns the values in the command's lines `stored VALUE`, which must all be below `limit`. A line such as
+/// `stored 100 rows` is ordinary output.
+fn parse_stored_values(output: &str, limit: u32) -> Result<BTreeSet<u32>, String> {
+    let mut values = BTreeSet::new();
+    for line in output.lines() {
+        if let Some(text) = line.trim().strip_prefix("stored ")
+            && let Ok(value) = text.parse::<u32>()
+        {
+            values.insert(value);
         }
-        _ => Ok(values),
     }
+
+    if let Some(largest) = values.last()
+        && *largest >= limit
+    {
+        return Err(format!("it has stored {largest}, but its values must be below {limit}"));
+    }
+    Ok(values)
 }

@@ -1,7 +1,9 @@
-//! Makes each member that a fault has hit necessary for a write.
+//! The *rejoin proof*, which checks that each member that a fault has hit takes part in writes again.
 //!
-//! A cluster works just as well without a member that has never rejoined, until the next fault. So after the recovery, other
-//! members are isolated until only a bare majority with that member is left. The leader stays, which avoids a failover.
+//! A cluster works just as well without one member, so a member that never rejoins would go unnoticed until the next
+//! fault. After the recovery, the run therefore isolates other members until only a *bare majority* is left: just over
+//! half of the members, so that a write needs every one of them. If a write succeeds, they are all back. The leader is
+//! always part of that majority, which avoids a failover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,30 +16,47 @@ use crate::base::erased::join::try_join_all;
 use crate::testing::search::fault_test::clients::{ClientProgress, HeldClients};
 use crate::testing::search::history::AwaitedState;
 
-/// The bare majorities that together need each link of the `affected` members. With a leader, only its own links carry writes.
+/// Returns the bare majorities to test, as sets of member indexes.
+///
+/// A member may have reconnected to some of its peers only, so the groups together cover each link that carries writes
+/// and has an `affected` member at either end. If there is a leader, only the leader's links carry writes.
 fn bare_majorities(
-    size: usize,
+    member_count: usize,
     leader: Option<usize>,
     affected: &BTreeSet<usize>,
 ) -> Vec<BTreeSet<usize>> {
-    let majority = size / 2 + 1;
-    if majority == size {
+    // With one or two members, every write needs all of them anyway.
+    let majority_size = member_count / 2 + 1;
+    if majority_size == member_count {
         return Vec::new();
     }
+
+    // A hub is a member whose links are to be covered.
+    let hubs = match leader {
+        Some(leader) => BTreeSet::from([leader]),
+        None => affected.clone(),
+    };
     let mut groups: Vec<BTreeSet<usize>> = Vec::new();
-    for hub in leader.map_or_else(|| affected.clone(), |leader| [leader].into()) {
-        let is_unproven = |peer: &usize| {
-            let is_hit = affected.contains(&hub) || affected.contains(peer);
-            *peer != hub
-                && is_hit
-                && !groups.iter().any(|group| group.contains(&hub) && group.contains(peer))
-        };
-        let peers: Vec<_> = (0..size).filter(is_unproven).collect();
-        for needed in peers.chunks(majority - 1) {
-            let mut group: BTreeSet<_> = needed.iter().copied().chain([hub]).collect();
-            let others: Vec<_> =
-                (0..size).filter(|it| !group.contains(it)).take(majority - group.len()).collect();
-            group.extend(others);
+    for hub in hubs {
+        let mut untested_peers = Vec::new();
+        for peer in 0..member_count {
+            let is_link_affected = affected.contains(&hub) || affected.contains(&peer);
+            let is_covered =
+                groups.iter().any(|group| group.contains(&hub) && group.contains(&peer));
+            if peer != hub && is_link_affected && !is_covered {
+                untested_peers.push(peer);
+            }
+        }
+
+        // Each group contains the hub and as many of those peers as fit. The last one is filled up with other members.
+        for peers in untested_peers.chunks(majority_size - 1) {
+            let mut group: BTreeSet<usize> = peers.iter().copied().collect();
+            group.insert(hub);
+            for member in 0..member_count {
+                if group.len() < majority_size {
+                    group.insert(member);
+                }
+            }
             groups.push(group);
         }
     }
@@ -45,59 +64,77 @@ fn bare_majorities(
 }
 
 impl TestRun<'_> {
+    /// Whether the proof applies. It needs a member that can be isolated without losing the majority, a system whose
+    /// writes depend on a majority, and no damaged member, since that member is allowed to stay down.
     pub(super) fn can_prove_rejoin(&self) -> bool {
         self.vms.len() > 2
             && self.profile.rejoin_proof_obstacle().is_none()
             && self.damaged_members().is_empty()
     }
 
+    /// Stops the run unless each of the `affected` members can take part in a write. The load must be running.
     pub(super) async fn prove_rejoined(&self, affected: &BTreeSet<usize>) -> Result<(), RunStop> {
         if !self.can_prove_rejoin() {
             return Ok(());
         }
         log::debug!("proving that the members are back");
-        // Without a single leader, the final reads must still get their chance to show why.
+
+        // The lack of a single leader must not stop the run here, because the final reads may show the cause. The run
+        // looks for the leader again at that point.
         let leader = self.find_leader().await.unwrap_or_default();
+
         for group in bare_majorities(self.vms.len(), leader, affected) {
-            let needed = group.iter().filter(|it| Some(**it) != leader);
-            let needed: Vec<_> = needed.map(|member| self.vms[*member].label()).collect();
-            if !self.can_write_with(&group, &needed.join(" and ")).await? {
-                let when = format!(
+            let followers = group.iter().filter(|member| Some(**member) != leader);
+            let follower_labels: Vec<_> =
+                followers.map(|member| self.vms[*member].label()).collect();
+            if !self.can_write_with_only(&group, &follower_labels.join(" and ")).await? {
+                let situation = format!(
                     "while {} had to take part, and so has not rejoined",
-                    needed.join(" or ")
+                    follower_labels.join(" or ")
                 );
-                return Err(RunStop::stalled(
-                    AwaitedState::BareMajorityWrite,
-                    self.no_writes_message(&when),
-                ));
+                let message = self.no_writes_message(&situation);
+                return Err(RunStop::stalled(AwaitedState::BareMajorityWrite, message));
             }
             self.await_recovery().await?;
         }
         Ok(())
     }
 
-    async fn can_write_with(&self, group: &BTreeSet<usize>, needed: &str) -> Result<bool, RunStop> {
+    /// Isolates all members outside the group, and returns whether the group can still write. `tested_members` names
+    /// the group's followers for the timeline.
+    async fn can_write_with_only(
+        &self,
+        group: &BTreeSet<usize>,
+        tested_members: &str,
+    ) -> Result<bool, RunStop> {
         let clients = &self.clients;
-        // The user has not asked for this isolation, so what the isolated members would answer is not tested.
-        let _others = clients.hold(HeldClients::All, |member| !group.contains(&member));
-        let others = (0..self.vms.len()).filter(|member| !group.contains(member));
-        let labels = others.map(|member| self.vms[member].label());
-        let isolate = |vm: &str| PlannedFault::Isolate { vm: vm.to_owned() };
-        let steps: Vec<_> = labels
-            .clone()
-            .map(|vm| PlanStep::new(Duration::ZERO, self.recovery_limit, isolate(vm)))
-            .collect();
+        // The user has not asked for this isolation, so the answers of the isolated members must not cause a finding.
+        let _hold = clients.hold(HeldClients::All, |member| !group.contains(&member));
+
+        // The witness checks these isolations like any other fault, and needs a plan step for each.
+        let mut outsider_labels = Vec::new();
+        let mut steps = Vec::new();
+        for (member, vm) in self.vms.iter().enumerate() {
+            if !group.contains(&member) {
+                let fault = PlannedFault::Isolate { vm: vm.label().to_owned() };
+                steps.push(PlanStep::new(Duration::ZERO, self.recovery_limit, fault));
+                outsider_labels.push(vm.label());
+            }
+        }
 
         self.witness.begin_phase(true).await;
-        let isolations = try_join_all(labels.map(|vm| self.fork.isolate(vm))).await?;
+        let isolations =
+            try_join_all(outsider_labels.into_iter().map(|label| self.fork.isolate(label))).await?;
         let began = Instant::now();
         for step in &steps {
-            self.witness.began(step, Some(&format!("so that writes need {needed}")));
+            self.witness.began(step, Some(&format!("so that writes need {tested_members}")));
         }
-        let has_written = |progress: &ClientProgress| {
-            group.iter().any(|it| progress.members[*it].last_write_began >= Some(began))
+
+        let has_group_written = |progress: &ClientProgress| {
+            group.iter().any(|member| progress.members[*member].has_write_since(began))
         };
-        let can_write = clients.wait_for(self.recovery_limit, has_written).await;
+        let can_write = clients.wait_for(self.recovery_limit, has_group_written).await;
+
         for (step, isolation) in steps.into_iter().zip(isolations) {
             self.witness.await_evidence(&step).await;
             self.witness.ending(&step);

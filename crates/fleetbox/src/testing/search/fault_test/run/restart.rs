@@ -1,7 +1,13 @@
-//! Restarts each member that was killed or lost its power once more, after it has caught up, and reads again.
+//! Checks what the members have stored on disk, by restarting them once more after the recovery and reading again.
 //!
-//! The final reads come from running processes. A member that has only caught up in its memory would pass them.
+//! A member that was killed or lost power has to catch up with the others. If it only does so in memory, it still
+//! passes the final reads, because those are answered by the running process. So each such member is killed and started
+//! again.
+//!
+//! This restart is a kill without load. A power cut would cost a boot, and a write in flight would test the failover
+//! again instead of the disk.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -15,59 +21,73 @@ use crate::testing::search::history::RunEvent;
 use crate::testing::search::server_state::ServerKind;
 use crate::testing::trial::failure_of;
 
-/// Members only restart together if one fault has hit them together. A store that keeps its data in the memory of a majority
-/// promises no more than that.
-fn restart_groups(mut hit: Vec<BTreeSet<usize>>) -> Vec<BTreeSet<usize>> {
-    hit.order_by_key(|group| usize::MAX - group.len());
-    let mut seen = BTreeSet::new();
-    for group in &mut hit {
-        group.retain(|member| seen.insert(*member));
+/// Takes the members that each fault has hit, and returns the groups to restart one after another. Each member is in
+/// exactly one group.
+///
+/// Members only restart together if one fault has hit them together. A store that keeps its data in the memory of a
+/// majority can survive the plan, but would lose data if all affected members went down at once.
+fn restart_groups(mut groups: Vec<BTreeSet<usize>>) -> Vec<BTreeSet<usize>> {
+    // The largest groups come first, and each member stays in the first group that contains it.
+    groups.order_by_key(|group| Reverse(group.len()));
+    let mut assigned = BTreeSet::new();
+    for group in &mut groups {
+        group.retain(|member| assigned.insert(*member));
     }
-    hit.retain(|group| !group.is_empty());
-    hit
+    groups.retain(|group| !group.is_empty());
+    groups
 }
 
 impl TestRun<'_> {
-    /// The clients must have stopped, so that no write is on its way when a server is killed.
+    /// Restarts the members whose servers the plan has restarted, and repeats the final reads after each group. The
+    /// load must have stopped, so that no write is in flight when a server is killed.
     pub(super) async fn restart_and_read_again(&self) -> Result<(), RunStop> {
         let servers = &self.clients.servers;
         let faults = unpoisoned(&self.state).faults.clone();
-        let restarting = faults.iter().filter(|fault| fault.kind().restarts_server());
-        let groups = restart_groups(restarting.map(|fault| self.member_indexes(fault)).collect());
+        let restarting_faults = faults.iter().filter(|fault| fault.kind().restarts_server());
+        let groups =
+            restart_groups(restarting_faults.map(|fault| self.member_indexes(fault)).collect());
         if groups.is_empty() {
             return Ok(());
         }
-        let has_no_server = |it: &usize| servers.members[*it].kind() == ServerKind::Nothing;
+
+        let has_no_server = |member: &usize| servers.members[*member].kind() == ServerKind::Nothing;
         if !self.damaged_members().is_empty() || groups.iter().flatten().any(has_no_server) {
             let gap = "another restart after the recovery, as a member is damaged or has no server";
             self.log_event(RunEvent::NotTested(gap.to_owned()));
             return Ok(());
         }
-        // The restart would bring back a program that has gone missing.
+
+        // A program that has gone missing must be noticed now, because the restart would bring it back.
         servers.check_programs_running().await;
+
         log::debug!("restarting the members that have caught up");
-        for (number, group) in (1..).zip(&groups) {
-            if let Some(why) = failure_of(self.restart(group)).await? {
-                return Err(RunStop::Event(RunEvent::NotInjected(why)));
+        for (index, group) in groups.iter().enumerate() {
+            if let Some(message) = failure_of(self.restart(group)).await? {
+                return Err(RunStop::Event(RunEvent::NotInjected(message)));
             }
             self.log_event(RunEvent::Restarted(group.len()));
-            let is_last = number == groups.len();
-            self.clients.with_load(Box::pin(self.await_restarted(group, is_last))).await?;
-            if !self.run_final_reads().await? {
+
+            let is_last_group = index + 1 == groups.len();
+            self.clients.with_load(Box::pin(self.await_restarted(group, is_last_group))).await?;
+            let is_data_correct = self.run_final_reads().await?;
+            if !is_data_correct {
                 break;
             }
         }
         Ok(())
     }
 
+    /// Kills the servers of these members and starts them again. The witness checks the kills like any other fault.
     async fn restart(&self, group: &BTreeSet<usize>) -> Result<()> {
-        let vms = || group.iter().map(|member| self.vms[*member].clone());
-        let kill = |vm: &str| PlannedFault::Kill { vm: vm.to_owned() };
-        let steps: Vec<_> = vms()
-            .map(|vm| PlanStep::new(Duration::ZERO, Duration::ZERO, kill(vm.label())))
-            .collect();
+        let vms: Vec<_> = group.iter().map(|member| self.vms[*member].clone()).collect();
+        let mut steps = Vec::new();
+        for vm in &vms {
+            let fault = PlannedFault::Kill { vm: vm.label().to_owned() };
+            steps.push(PlanStep::new(Duration::ZERO, Duration::ZERO, fault));
+        }
+
         self.witness.begin_phase(false).await;
-        try_join_all(vms().map(|vm| self.act(vm, ServerAction::Kill))).await?;
+        try_join_all(vms.iter().map(|vm| self.act(vm.clone(), ServerAction::Kill))).await?;
         for step in &steps {
             self.witness.began(step, Some("to check what it has stored"));
         }
@@ -75,7 +95,8 @@ impl TestRun<'_> {
             self.witness.await_evidence(step).await;
             self.witness.ending(step);
         }
-        try_join_all(vms().map(|vm| self.act(vm, ServerAction::Restart))).await?;
+
+        try_join_all(vms.iter().map(|vm| self.act(vm.clone(), ServerAction::Restart))).await?;
         for step in &steps {
             self.witness.healed(step);
         }
@@ -83,15 +104,24 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    async fn await_restarted(&self, group: &BTreeSet<usize>, is_last: bool) -> Result<(), RunStop> {
+    /// Waits until the restarted members are back. The load must be running.
+    async fn await_restarted(
+        &self,
+        group: &BTreeSet<usize>,
+        is_last_group: bool,
+    ) -> Result<(), RunStop> {
         self.await_containers().await;
         self.await_processes().await;
         self.await_members_back(true).await?;
-        // A member may only forward its reads, so the next one must not go down before this one takes part in writes.
-        if !self.profile.all_answer_reads || !is_last {
+
+        // A member that answers reads may only be forwarding them. That is not enough if another group goes down next:
+        // this group must take part in writes first. And if followers refuse reads, only the proof shows that they
+        // are back.
+        if !self.profile.all_answer_reads || !is_last_group {
             self.prove_rejoined(group).await?;
         }
-        if !is_last && !self.can_prove_rejoin() {
+        // Without the proof, the only option is to give the members time to catch up.
+        if !is_last_group && !self.can_prove_rejoin() {
             tokio::time::sleep(self.profile.fault_length() / 2).await;
         }
         Ok(())

@@ -1,35 +1,53 @@
-//! Runs the user's commands for the `run` steps of a plan.
+//! Runs the user's *steps*: commands such as a compaction, a membership change or an upgrade, which a plan can schedule
+//! between or during its faults.
+//!
+//! A system may refuse a step during a fault, so a failed step is repeated after the healing. The cluster must also
+//! still accept writes and reads after each step.
+
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::{RunStop, TestRun};
 use crate::api::cluster::PlanKind;
 use crate::base::mutex::unpoisoned;
-use crate::testing::search::fault_test::clients::{HeldClients, RETRY_INTERVAL};
+use crate::testing::search::fault_test::clients::HeldClients;
 use crate::testing::search::history::{AwaitedState, RunEvent};
 use crate::testing::search::report::ACKNOWLEDGEMENTS_MIN;
 
+const STEP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct FailedStep {
+    /// The label of the VM in which the step ran.
     pub vm: String,
     pub name: String,
-    pub why: String,
+    pub error: String,
 }
 
 impl TestRun<'_> {
+    /// Runs the step once in the VM with this label, and notes the result in that server's output.
     pub(super) async fn try_step(&self, vm: &str, name: &str) -> Result<(), String> {
         let member = self.clients.servers.member(vm).ok_or("the VM has no agent")?;
-        let number = self.test.load.steps.iter().position(|step| step.name == name);
-        let command = format!("step_{}", number.ok_or("it has no command")?);
+        let position = self.test.load.steps.iter().position(|step| step.name == name);
+        let number = position.ok_or("it has no command")?;
+
+        // `Clients::new` has defined each step's command under this name.
+        let command = format!("step_{number}");
         let result =
             self.clients.run_command(member, &command, self.recovery_limit * 2).await.map(drop);
-        member.state().add_note(&match &result {
+
+        let note = match &result {
             Ok(()) => format!("step {name} has succeeded"),
-            Err(why) => format!("step {name} has failed: {why}"),
-        });
+            Err(error) => format!("step {name} has failed: {error}"),
+        };
+        member.state().add_note(&note);
         result
     }
 
-    /// A restart often comes next. It would cure a server that the step has wedged, and have no new write to lose.
+    /// Stops the run unless the cluster accepts a few writes and answers reads after a step.
+    ///
+    /// The plan often restarts the server next. That would cure a server that the step has wedged, and without new
+    /// writes the restart would have nothing to lose.
     pub(super) async fn require_progress_after_step(&self) -> Result<(), RunStop> {
         if self.may_stay_down() {
             return Ok(());
@@ -39,39 +57,47 @@ impl TestRun<'_> {
                 return Err(self.no_recovery_stop("after the step"));
             }
         }
-        // On a busy host, the load alone can make the reads of a large set time out.
-        let _load = self.clients.hold(HeldClients::All, |_| true);
-        let reads = self.read_round(Instant::now() + self.recovery_limit).await;
-        reads.map(drop).map_err(|why| RunStop::stalled(AwaitedState::Recovery, why))
+
+        // On a busy host, the load alone can make the reads of a large set time out, so it stops for these reads.
+        let _hold = self.clients.hold(HeldClients::All, |_| true);
+        match self.read_round(Instant::now() + self.recovery_limit).await {
+            Ok(_) => Ok(()),
+            Err(message) => Err(RunStop::stalled(AwaitedState::Recovery, message)),
+        }
     }
 
-    /// A system may well refuse a step during a fault, or while it recovers from one. But the rest of the plan counts on it.
+    /// Repeats the steps that have failed in a phase, now that its faults are healed. `phase_had_faults` says whether
+    /// that phase contained anything besides steps.
+    ///
+    /// A correct system may refuse a step during a fault, or while it recovers from one. But the rest of the plan
+    /// relies on the step's effect, so it has to succeed eventually.
     pub(super) async fn repeat_failed_steps(
         &self,
-        failed: Vec<FailedStep>,
-        were_during_faults: bool,
+        failed_steps: Vec<FailedStep>,
+        phase_had_faults: bool,
     ) -> Result<(), RunStop> {
-        let had_faults = unpoisoned(&self.state).faults.iter().any(|it| it.kind() != PlanKind::Run);
-        for FailedStep { vm, name, why } in failed {
-            let mut result = Err(why.clone());
-            if had_faults {
+        let run_had_faults =
+            unpoisoned(&self.state).faults.iter().any(|fault| fault.kind() != PlanKind::Run);
+        for FailedStep { vm, name, error: first_error } in failed_steps {
+            // If the run has had no fault at all, nothing excuses the failure, and the step is not repeated.
+            let mut result = Err(first_error.clone());
+            if run_had_faults {
                 self.await_recovery().await?;
                 let deadline = Instant::now() + self.recovery_limit;
                 while result.is_err() && Instant::now() < deadline {
-                    sleep(RETRY_INTERVAL * 5).await;
+                    sleep(STEP_RETRY_INTERVAL).await;
                     result = self.try_step(&vm, &name).await;
                 }
             }
-            match result {
-                Ok(()) if were_during_faults => self.log_event(RunEvent::NotTested(format!(
-                    "step {name} during the faults, as it failed until they were healed: {why}"
-                ))),
-                Ok(()) => {}
-                Err(why) => {
-                    self.log_event(RunEvent::StepFailed(format!(
-                        "step {name} failed on {vm}: {why}"
-                    )));
-                }
+
+            if let Err(error) = result {
+                self.log_event(RunEvent::StepFailed(format!(
+                    "step {name} failed on {vm}: {error}"
+                )));
+            } else if phase_had_faults {
+                self.log_event(RunEvent::NotTested(format!(
+                    "step {name} during the faults, as it failed until they were healed: {first_error}"
+                )));
             }
         }
         Ok(())
