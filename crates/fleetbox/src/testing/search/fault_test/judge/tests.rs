@@ -1,4 +1,5 @@
-//! Judges the stored log of a real run, as it is and with single changes. CONTRIBUTING.md says how to record one.
+//! Tests the judge on the stored history of a real run that passed, and on copies of it with one problem added or some
+//! evidence removed. CONTRIBUTING.md says how to record that history.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,7 @@
-//! The plans of the scenarios that are aimed at the leader, or at its majority.
+//! Builds the plans of the scenarios that attack the leader, or its connection to a majority of the members.
+//!
+//! The table in `mod.rs` maps each scenario to its function. Times are multiples of `maker.fault_length`, which is
+//! about twice the system's failover time.
 
 use std::time::Duration;
 
@@ -23,54 +26,68 @@ pub(super) fn power_off(maker: &PlanMaker) -> PlanDraft {
     PlanDraft::starting_with(maker.fault_length, format!("power-cut {}", maker.leader()))
 }
 
+/// Drops all traffic from the followers to the leader. The followers still hear the leader.
 pub(super) fn deafen(maker: &PlanMaker) -> PlanDraft {
     let cut = |follower: &str| format!("cut {follower} {}", maker.leader());
     PlanDraft::default().add_each(AT_ONCE, maker.fault_length, maker.followers(), cut)
 }
 
-/// A round trip then takes a good part of the failover time, but rarely causes a failover.
+/// Adds latency to the leader's link. A round trip then takes a good part of the failover time, which makes clients and
+/// members retry but rarely causes a failover.
 pub(super) fn slow_down(maker: &PlanMaker) -> PlanDraft {
     let latency_ms = (maker.fault_length / 10).min(LATENCY_MAX).as_millis();
     let fault = format!("link {} --latency {latency_ms}ms", maker.leader());
     PlanDraft::starting_with(maker.fault_length, fault)
 }
 
+/// Sets the leader's clock back by an hour, and isolates the leader.
 pub(super) fn clock_back(maker: &PlanMaker) -> PlanDraft {
     isolate_during_jump(maker, &maker.roles[..1], "-1h")
 }
 
+/// Sets the followers' clocks ahead by an hour, and isolates the leader.
 pub(super) fn clock_ahead(maker: &PlanMaker) -> PlanDraft {
     isolate_during_jump(maker, maker.followers(), "1h")
 }
 
-fn isolate_during_jump(maker: &PlanMaker, skewed: &[String], by: &str) -> PlanDraft {
+/// Moves the clocks of the `skewed` members by `offset`. They stay wrong from before the leader's isolation until after
+/// it has been healed.
+fn isolate_during_jump(maker: &PlanMaker, skewed: &[String], offset: &str) -> PlanDraft {
+    let length = maker.fault_length;
     PlanDraft::default()
-        .add_each(AT_ONCE, maker.fault_length * 3 / 2, skewed, |vm| format!("clock {vm} --by={by}"))
-        .add(maker.fault_length / 4, maker.fault_length, format!("isolate {}", maker.leader()))
+        .add_each(AT_ONCE, length * 3 / 2, skewed, |vm| format!("clock {vm} --by={offset}"))
+        .add(length / 4, length, format!("isolate {}", maker.leader()))
 }
 
-fn partition(one: &[String], other: &[String]) -> String {
-    format!("partition {} / {}", one.join(","), other.join(","))
+fn partition(one_side: &[String], other_side: &[String]) -> String {
+    format!("partition {} / {}", one_side.join(","), other_side.join(","))
 }
 
-/// A partition does not affect a member that is in none of its groups.
+/// Splits the cluster in two, except for one follower, the *bridge*, which can still reach both sides.
 pub(super) fn bridge(maker: &PlanMaker) -> PlanDraft {
-    let (with_leader, others) = maker.roles.split_at(maker.minority_size());
-    PlanDraft::starting_with(maker.fault_length, partition(with_leader, &others[1..]))
+    // A partition does not affect a member that is in none of its groups, so the bridge is just left out.
+    let bridge_index = maker.minority_size();
+    let leader_side = &maker.roles[..bridge_index];
+    let other_side = &maker.roles[bridge_index + 1..];
+    PlanDraft::starting_with(maker.fault_length, partition(leader_side, other_side))
 }
 
-/// The followers that fall behind in the first partition must help to elect a leader in the second.
+/// Cuts off the largest minority twice: first one that consists of followers, and then one that includes the leader.
+/// The followers that fall behind in the first partition must help to elect a new leader in the second.
 pub(super) fn minority(maker: &PlanMaker) -> PlanDraft {
-    let split_at = |place| partition(&maker.roles[..place], &maker.roles[place..]);
-    let plan = PlanDraft::starting_with(
-        maker.fault_length,
-        split_at(maker.roles.len() - maker.minority_size()),
-    );
-    plan.then(AT_ONCE, maker.fault_length, split_at(maker.minority_size()))
+    let split_at = |index| partition(&maker.roles[..index], &maker.roles[index..]);
+    let leader_in_majority = split_at(maker.roles.len() - maker.minority_size());
+    let leader_in_minority = split_at(maker.minority_size());
+
+    let plan = PlanDraft::starting_with(maker.fault_length, leader_in_majority);
+    plan.then(AT_ONCE, maker.fault_length, leader_in_minority)
 }
 
-/// After a pause, a read races with the rest of the leader's lease, and a slow guest may lose. Each attempt has its own
-/// fork, because some systems only fail over once.
+/// Pauses the leader's VM during a failover, and resumes it while it is still isolated. A leader that still trusts its
+/// expired lease then serves stale reads.
+///
+/// The first read after the pause races with the rest of that lease, and can lose in a slow guest, so there are several
+/// attempts. Each is a separate plan with its own fork, because some systems only fail over once.
 pub(super) fn pause_isolated(maker: &PlanMaker) -> Vec<PlanDraft> {
     let attempt = maker.aimed_at_leader(|maker| {
         long_isolation(maker).add(AT_ONCE, maker.fault_length, format!("pause {}", maker.leader()))
@@ -78,11 +95,14 @@ pub(super) fn pause_isolated(maker: &PlanMaker) -> Vec<PlanDraft> {
     vec![attempt; PAUSE_ATTEMPTS]
 }
 
+/// Isolates the leader, and cuts the power of all followers once they have failed over. The isolation ends when they
+/// begin to boot, so the old leader is back before them.
 pub(super) fn failover_restart(maker: &PlanMaker) -> PlanDraft {
     let blackout = format!("blackout {}", maker.followers().join(" "));
     long_isolation(maker).add(maker.fault_length, maker.fault_length / 2, blackout)
 }
 
+/// Isolates the leader for one and a half times the usual length, which leaves room for another fault.
 fn long_isolation(maker: &PlanMaker) -> PlanDraft {
     PlanDraft::starting_with(maker.fault_length * 3 / 2, format!("isolate {}", maker.leader()))
 }

@@ -1,7 +1,12 @@
-//! The table of scenarios. Each row names a scenario, what it needs, and the function that writes its plans.
+//! The built-in *scenarios* of a fault test: named sequences of faults that have broken many replicated systems.
 //!
-//! Those functions are pure, and depend only on what the baseline has measured (`maker`). They are grouped in `leader`,
-//! `recovery` and `storage`. `choice` selects the rows that a test runs.
+//! This file contains the table of scenarios. A row states what a scenario needs, and which function builds its plans.
+//!
+//! 1. `choice` selects the rows that a test runs, and reports the scenarios that it cannot run.
+//! 2. `maker` gathers the inputs for the plans, such as how long a fault must last to cause a failover in this system.
+//! 3. The row's function, in `leader`, `recovery` or `storage`, turns those inputs into plans. It is a pure function.
+//!
+//! A run only gets the resulting plan, and does not know which scenario it came from.
 
 mod choice;
 mod leader;
@@ -42,7 +47,7 @@ words! {
         PauseLeader = "pause-leader",
         /// Cuts the leader's power.
         PowerOffLeader = "power-off-leader",
-        /// Splits the cluster into halves, which both still reach one follower.
+        /// Splits the cluster into two halves, except for one follower that can still reach both.
         Bridge = "bridge",
         /// Cuts off the largest minority, first without the leader and then with it.
         Minority = "minority",
@@ -50,7 +55,8 @@ words! {
         ClockAhead = "clock-ahead",
         /// Pauses the leader's VM, which stops its clocks, and resumes it while it is still isolated.
         PauseIsolated = "pause-isolated",
-        /// Isolates the leader, and after the failover cuts the power of all others. The old leader is back before them.
+        /// Isolates the leader, and after the failover cuts the power of all others. The old leader is back before
+        /// them.
         FailoverRestart = "failover-restart",
         /// Cuts the power of all members right after an acknowledgement. Needs durable disks.
         CutAfterAck = "cut-after-ack",
@@ -70,7 +76,8 @@ words! {
         SlowDisk = "slow-disk",
         /// Drops a fifth of the leader's packets, and then half of them.
         PacketLoss = "packet-loss",
-        /// The leader runs each [step](super::FaultTest::step) while a follower is isolated, and while it is isolated itself.
+        /// The leader runs each [step](super::FaultTest::step) while a follower is isolated, and while it is isolated
+        /// itself.
         StepPartition = "step-partition",
         /// Each member in turn runs a [step](super::FaultTest::step) and is restarted, as in a rolling upgrade.
         StepRolling = "step-rolling",
@@ -82,7 +89,8 @@ words! {
     pub fn as_str;
 }
 
-/// The rows are in the default order, which begins with the scenarios that differ most.
+/// The columns are the scenario, its minimum number of members, any other requirement, and the function for its plans.
+/// The rows are in the default order, which begins with the scenarios that differ most from each other.
 const SCENARIOS: [ScenarioRow; 25] = [
     row(S::DamageLeader, 3, Some(Damage), Several(storage::damage_leader)),
     row(S::DamageLagging, 3, Some(Damage), Several(storage::damage_lagging)),
@@ -119,23 +127,29 @@ pub(super) struct ScenarioRow {
     plans: ScenarioPlans,
 }
 
+/// What a scenario requires, besides enough members.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScenarioNeed {
     /// The test names files to damage.
     Damage,
     /// The test defines a step.
     Steps,
+    /// The members' disks lose their unflushed writes in a power cut.
     DurableDisks,
     /// A guest's clocks stand still while its VM is paused.
     StoppedClocks,
 }
 
+/// The function that builds a scenario's plans, and how to call it.
 #[derive(Clone, Copy)]
 enum ScenarioPlans {
+    /// A single plan.
     One(fn(&PlanMaker) -> PlanDraft),
-    /// One plan. If the leader is unknown, it repeats its faults with each member in that role.
+    /// A single plan that targets the leader. If the leader is unknown, its faults are repeated with each member in
+    /// that role.
     AtLeader(fn(&PlanMaker) -> PlanDraft),
-    /// Each plan gets a new fork. There are none if the system gives the scenario nothing to aim at.
+    /// Several plans, each of which runs on a new fork. The list is empty if the scenario has no target in this system,
+    /// for example because the server never flushes its disk.
     Several(fn(&PlanMaker) -> Vec<PlanDraft>),
 }
 
@@ -149,7 +163,7 @@ const fn row(
 }
 
 impl FaultScenario {
-    /// Returns every scenario in the default order, which begins with those that differ most.
+    /// Returns every scenario in the default order, which begins with the scenarios that differ most from each other.
     pub fn all() -> impl Iterator<Item = Self> {
         SCENARIOS.into_iter().map(|row| row.scenario)
     }
@@ -162,11 +176,12 @@ impl FaultScenario {
         self.row().need == Some(need)
     }
 
+    /// Builds this scenario's plans for the system that `maker` describes.
     pub(super) fn plans(self, maker: &PlanMaker) -> Result<Vec<FaultPlan>> {
         let drafts = match self.row().plans {
-            One(write) => vec![write(maker)],
-            AtLeader(write) => vec![maker.aimed_at_leader(write)],
-            Several(write) => write(maker),
+            One(build) => vec![build(maker)],
+            AtLeader(build) => vec![maker.aimed_at_leader(build)],
+            Several(build) => build(maker),
         };
         drafts.iter().map(|draft| FaultPlan::of(draft.steps()?)).collect()
     }

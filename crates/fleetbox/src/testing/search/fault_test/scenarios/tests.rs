@@ -1,4 +1,4 @@
-//! Compares the plans with those of release 3873237e, and checks which scenarios a test accepts.
+//! Checks that the scenarios' plans are valid and unchanged since release 3873237e, and which scenarios a test accepts.
 
 use std::fmt::Write;
 use std::time::Duration;
