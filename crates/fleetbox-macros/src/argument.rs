@@ -6,10 +6,10 @@ use quote::{format_ident, quote};
 use syn::ext::IdentExt;
 use syn::{Error, FnArg, Ident, Pat, PatType, Result, Signature, Type};
 
-use crate::option::{machine_option, vm};
+use crate::option::{for_every_vm, vm_option};
 
 /// The most VMs that a test can take: `fleetbox::testing::Machines` has no longer tuples.
-const MACHINES_MAX: usize = 16;
+const VMS_MAX: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct Arguments {
@@ -42,7 +42,11 @@ impl Arguments {
                 Type::Reference(reference) => (&*reference.elem, quote!(&)),
                 owned => (owned, quote!()),
             };
-            if has_cases && own.is_empty() && !is(owned, "Vm") && !is(owned, "Cluster") {
+            if has_cases
+                && own.is_empty()
+                && !is_type_named(owned, "Vm")
+                && !is_type_named(owned, "Cluster")
+            {
                 let (attrs, name) = (std::mem::take(attrs), name.unwrap_or(&variable));
                 all.plain.push(name.clone());
                 all.plain_types.push((**ty).clone());
@@ -53,7 +57,7 @@ impl Arguments {
             let place = all.machines.len();
             for attribute in own {
                 attribute.parse_nested_meta(|meta| {
-                    options.push((place, machine_option(&meta)?));
+                    options.push((place, vm_option(&meta)?));
                     Ok(())
                 })?;
             }
@@ -64,7 +68,7 @@ impl Arguments {
             all.types.push(owned.clone());
             all.machines.push(variable);
         }
-        if !(1..=MACHINES_MAX).contains(&names.len()) {
+        if !(1..=VMS_MAX).contains(&names.len()) {
             let message = "a fleetbox test must take its VMs as arguments: `vm: Vm`, up to 16 VMs, or `nodes: \
                 Cluster`; if it already does, an attribute such as #[rstest] or #[serial] removed them, so put \
                 #[fleetbox::test] first";
@@ -73,12 +77,12 @@ impl Arguments {
         for (place, call) in options {
             // A single argument may be a whole cluster.
             all.calls.extend(if names.len() == 1 {
-                vm(&call)
+                for_every_vm(&call)
             } else {
                 quote!(.vm_at(#place, move |vm| vm #call))
             });
         }
-        if names.len() > 1 || is(&all.types[0], "Vm") {
+        if names.len() > 1 || is_type_named(&all.types[0], "Vm") {
             all.calls.extend(quote!(.names([#(#names),*])));
         }
         Ok(all)
@@ -93,6 +97,6 @@ impl Arguments {
     }
 }
 
-pub(crate) fn is(kind: &Type, name: &str) -> bool {
+pub(crate) fn is_type_named(kind: &Type, name: &str) -> bool {
     quote!(#kind).to_string().rsplit([' ', ':']).next() == Some(name)
 }

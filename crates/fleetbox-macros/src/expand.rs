@@ -9,12 +9,12 @@ use syn::{Attribute, Error, Expr, Ident, ItemFn, LitStr, Meta, Path, Result, Ret
 
 use crate::argument::Arguments;
 use crate::matrix::Matrix;
-use crate::option::{duration, name, option, text, vm};
+use crate::option::{duration, for_every_vm, option_name, string_literal, test_option};
 use crate::{mistake, setup};
 
 /// The attributes that make several tests of a function, and give it further arguments.
-const WITH_CASES: [&str; 3] = ["rstest", "test_case", "test_matrix"];
-const LINTS: [&str; 4] = ["allow", "expect", "warn", "deny"];
+const CASE_ATTRIBUTES: [&str; 3] = ["rstest", "test_case", "test_matrix"];
+const LINT_ATTRIBUTES: [&str; 4] = ["allow", "expect", "warn", "deny"];
 
 /// All options of the attribute.
 #[derive(Default)]
@@ -31,7 +31,7 @@ struct TestOptions {
 impl TestOptions {
     fn add(&mut self, meta: &ParseNestedMeta<'_>) -> Result<()> {
         let value = || meta.value()?.parse::<Expr>();
-        match name(meta).as_str() {
+        match option_name(meta).as_str() {
             "images" | "kernels" | "backends" => self.matrix.add(meta)?,
             "setup" => self.setup = Some(meta.value()?.parse()?),
             "setup_inputs" => {
@@ -53,15 +53,16 @@ impl TestOptions {
             "crate" => {
                 let path = value()?;
                 self.library = Some(
-                    text(&path).map_or_else(|| syn::parse2(quote!(#path)), |path| path.parse())?,
+                    string_literal(&path)
+                        .map_or_else(|| syn::parse2(quote!(#path)), |path| path.parse())?,
                 );
             }
             "vms" => {
                 let ahead = meta.input.fork();
                 self.vms = ahead.parse::<Token![=]>().and_then(|_| ahead.parse()).ok();
-                self.calls.extend(option(meta)?);
+                self.calls.extend(test_option(meta)?);
             }
-            _ => self.calls.extend(option(meta)?),
+            _ => self.calls.extend(test_option(meta)?),
         }
         Ok(())
     }
@@ -104,12 +105,12 @@ pub(crate) fn expand(given: Tokens, item: Tokens) -> Result<Tokens> {
     }
     let mut options = TestOptions::default();
     syn::meta::parser(|meta| options.add(&meta)).parse2(given)?;
-    let has_cases = attrs.iter().any(|attribute| is_one_of(attribute, &WITH_CASES));
+    let has_cases = attrs.iter().any(|attribute| is_one_of(attribute, &CASE_ATTRIBUTES));
     let arguments = Arguments::take(&mut sig, has_cases)?;
-    mistake::second_runtime(&attrs)?;
-    options.vms.iter().try_for_each(|vms| mistake::other_count(vms, &arguments))?;
+    mistake::check_no_tokio_test(&attrs)?;
+    options.vms.iter().try_for_each(|vms| mistake::check_vm_count(vms, &arguments))?;
     if options.library.is_none() {
-        mistake::renamed_library(std::env::args_os())?;
+        mistake::check_library_name(std::env::args_os())?;
     }
     // libtest would take a failed start for the panic, and a skipped test for a body that did not panic. An attribute before
     // a case of rstest belongs to that case.
@@ -151,12 +152,15 @@ pub(crate) fn expand(given: Tokens, item: Tokens) -> Result<Tokens> {
         let statements = statements(format!("::{name}"), quote!());
         return Ok(quote!(#(#attrs)* #vis fn #name #takes { #body #statements }));
     }
-    let lints: Vec<_> = attrs.extract_if(.., |attribute| is_one_of(attribute, &LINTS)).collect();
+    let lints: Vec<_> =
+        attrs.extract_if(.., |attribute| is_one_of(attribute, &LINT_ATTRIBUTES)).collect();
     // The options are evaluated outside of the module, where their paths mean what the user has meant.
     let (mut outside, mut tests) = (quote!(#[cfg(test)] #(#lints)* #body), quote!());
     for (case, calls) in &options.matrix.0 {
-        let (start, statements) =
-            (format_ident!("__{name}_{case}"), statements(format!("::{name}::{case}"), vm(calls)));
+        let (start, statements) = (
+            format_ident!("__{name}_{case}"),
+            statements(format!("::{name}::{case}"), for_every_vm(calls)),
+        );
         outside.extend(
             quote!(#[cfg(test)] fn #start(#(#plain: #plain_types),*) #returns { #statements }),
         );

@@ -6,7 +6,7 @@ use quote::{format_ident, quote};
 use syn::meta::ParseNestedMeta;
 use syn::{Error, Expr, Ident, Result};
 
-use crate::option::{backend, name, text};
+use crate::option::{backend, option_name, string_literal};
 
 /// The name of each case, and its calls on `VmBuilder`. A test without lists has no case.
 #[derive(Default)]
@@ -31,14 +31,14 @@ impl Matrix {
             } else {
                 (entry, entry)
             };
-            let word = word(named);
+            let word = case_name(named);
             if cases.iter().any(|(known, _)| *known == word) {
                 return Err(Error::new_spanned(
                     entry,
                     format!("two tests would be named {word}; rename one with `name = value`"),
                 ));
             }
-            let call = match name(meta).as_str() {
+            let call = match option_name(meta).as_str() {
                 "images" => quote!(.image(#value)),
                 "kernels" => quote!(.kernel(#value)),
                 _ => backend(value)?,
@@ -57,10 +57,11 @@ impl Matrix {
 }
 
 /// A function's name for a value: `debian_13` for `"debian-13"`, `qemu` for `Backend::Qemu`.
-fn word(value: &Expr) -> Ident {
+fn case_name(value: &Expr) -> Ident {
     let code = quote!(#value).to_string();
     let last = code.rsplit("::").next().unwrap_or_default();
-    let text = text(value).map_or_else(|| last.to_owned(), |text| text.value()).to_lowercase();
+    let text =
+        string_literal(value).map_or_else(|| last.to_owned(), |text| text.value()).to_lowercase();
     let parts: Vec<_> =
         text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|part| !part.is_empty()).collect();
     let word = parts.join("_");

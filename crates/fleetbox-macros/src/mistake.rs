@@ -6,9 +6,9 @@ use proc_macro2::Span;
 use quote::quote;
 use syn::{Attribute, Error, Expr, LitInt, Result};
 
-use crate::argument::{Arguments, is};
+use crate::argument::{Arguments, is_type_named};
 
-pub(crate) fn second_runtime(attributes: &[Attribute]) -> Result<()> {
+pub(crate) fn check_no_tokio_test(attributes: &[Attribute]) -> Result<()> {
     let is_tokio = |it: &&Attribute| {
         it.path().segments.iter().map(|part| &part.ident).eq(["tokio", "test"].iter())
     };
@@ -18,12 +18,14 @@ pub(crate) fn second_runtime(attributes: &[Attribute]) -> Result<()> {
 }
 
 /// Refuses a `vms` that is not the number of the test's `Vm` arguments.
-pub(crate) fn other_count(vms: &Expr, Arguments { types, .. }: &Arguments) -> Result<()> {
+pub(crate) fn check_vm_count(vms: &Expr, Arguments { types, .. }: &Arguments) -> Result<()> {
     let count = match vms {
         Expr::Array(names) => Some(names.elems.len()),
         _ => syn::parse2::<LitInt>(quote!(#vms)).and_then(|count| count.base10_parse()).ok(),
     };
-    match count.filter(|count| *count != types.len() && types.iter().all(|kind| is(kind, "Vm"))) {
+    match count
+        .filter(|count| *count != types.len() && types.iter().all(|kind| is_type_named(kind, "Vm")))
+    {
         Some(count) => Err(Error::new_spanned(
             vms,
             format!(
@@ -36,7 +38,7 @@ pub(crate) fn other_count(vms: &Expr, Arguments { types, .. }: &Arguments) -> Re
 }
 
 /// Refuses to expand to `::fleetbox` if the compiler's arguments give the library only another name.
-pub(crate) fn renamed_library(arguments: impl Iterator<Item = OsString>) -> Result<()> {
+pub(crate) fn check_library_name(arguments: impl Iterator<Item = OsString>) -> Result<()> {
     let arguments: Vec<String> = arguments.flat_map(OsString::into_string).collect();
     let externs = || {
         arguments
@@ -78,7 +80,7 @@ mod tests {
             assert!(error.to_string().contains(said), "{error}");
         }
         let named = |name| {
-            renamed_library(
+            check_library_name(
                 ["--extern".into(), format!("{name}=/deps/libfleetbox-1.rlib").into()].into_iter(),
             )
         };

@@ -11,7 +11,7 @@ use syn::{Expr, Lit, LitInt, LitStr, Result, Token, parenthesized};
 use crate::value;
 
 /// The methods of `VmBuilder` that are options as they are: `name = value`, `name(values…)`, or `name` for `true`.
-const METHODS: [&str; 41] = [
+const BUILDER_METHODS: [&str; 41] = [
     "image",
     "container",
     "cpus",
@@ -55,7 +55,7 @@ const METHODS: [&str; 41] = [
     "console_login",
 ];
 /// The options that may stand alone.
-const SWITCHES: [&str; 8] = [
+const BOOLEAN_OPTIONS: [&str; 8] = [
     "no_agent",
     "durable",
     "allow_foreign_senders",
@@ -66,16 +66,16 @@ const SWITCHES: [&str; 8] = [
     "hugepages",
 ];
 
-pub(crate) fn name(meta: &ParseNestedMeta<'_>) -> String {
+pub(crate) fn option_name(meta: &ParseNestedMeta<'_>) -> String {
     meta.path.get_ident().map_or_default(ToString::to_string)
 }
 
 /// Turns an option of a test into a call on `Test`.
-pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
-    match name(meta).as_str() {
+pub(crate) fn test_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
+    match option_name(meta).as_str() {
         "vms" => match meta.value()?.parse()? {
             Expr::Array(names) => Ok(quote!(.names(#names))),
-            count if text(&count).is_some() => {
+            count if string_literal(&count).is_some() => {
                 Err(meta.error("expected a number or a list of names"))
             }
             count => Ok(quote!(.vms(#count))),
@@ -92,14 +92,14 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             "current_thread" => Ok(quote!()),
             _ => Err(meta.error("use \"multi_thread\" or \"current_thread\"")),
         },
-        _ => machine_option(meta).map(|call| vm(&call)),
+        _ => vm_option(meta).map(|call| for_every_vm(&call)),
     }
 }
 
 /// Turns an option of a machine into a call on `VmBuilder`.
-pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
+pub(crate) fn vm_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let method = &meta.path;
-    match name(meta).as_str() {
+    match option_name(meta).as_str() {
         "backend" => backend(&meta.value()?.parse()?),
         "firmware" => firmware(&meta.value()?.parse()?),
         "via" => via(&meta.value()?.parse()?),
@@ -113,11 +113,11 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "host_port" => host_port(meta),
         "egress" => egress(meta),
         "fixture" => fixture(meta),
-        name if !METHODS.contains(&name) => Err(meta.error(format!(
+        name if !BUILDER_METHODS.contains(&name) => Err(meta.error(format!(
             "unknown option; the VM options are {}, memory, backend, firmware, via, cold, fixture, host_port and egress; \
              the test options are vms, with, timeout, setup, setup_inputs, setup_inputs_complete, setup_exclude, \
              setup_env, setup_value, setup_timeout, from, compose, services, images, kernels, backends, flavor, crate, requires(…) and allow_health",
-            METHODS.join(", ")
+            BUILDER_METHODS.join(", ")
         ))),
         _ if meta.input.peek(syn::token::Paren) => {
             let content;
@@ -125,7 +125,7 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             let values: Tokens = content.parse()?;
             Ok(quote!(.#method(#values)))
         }
-        name if SWITCHES.contains(&name) && !meta.input.peek(Token![=]) => Ok(quote!(.#method(true))),
+        name if BOOLEAN_OPTIONS.contains(&name) && !meta.input.peek(Token![=]) => Ok(quote!(.#method(true))),
         _ => {
             let value: Expr = meta.value()?.parse()?;
             Ok(quote!(.#method(#value)))
@@ -134,7 +134,7 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
 }
 
 /// The value, if it is a string literal. `macro_rules` passes one on in a group.
-pub(crate) fn text(value: &Expr) -> Option<LitStr> {
+pub(crate) fn string_literal(value: &Expr) -> Option<LitStr> {
     syn::parse2(quote!(#value)).ok()
 }
 
@@ -142,18 +142,18 @@ pub(crate) fn text(value: &Expr) -> Option<LitStr> {
 pub(crate) fn duration(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let value: Expr = meta.value()?.parse()?;
     let Ok(literal) = syn::parse2(quote!(#value)) else { return Ok(quote!(#value)) };
-    let limit = time(&literal)?;
+    let limit = parse_duration(&literal)?;
     let (seconds, ns) = (limit.as_secs(), limit.subsec_nanos());
     Ok(quote!(::core::time::Duration::new(#seconds, #ns)))
 }
 
-pub(crate) fn vm(call: &Tokens) -> Tokens {
+pub(crate) fn for_every_vm(call: &Tokens) -> Tokens {
     quote!(.vm(move |vm| vm #call))
 }
 
 /// `firmware = "uefi"`.
 fn firmware(value: &Expr) -> Result<Tokens> {
-    let Some(word) = text(value) else { return Ok(quote!(.firmware(#value))) };
+    let Some(word) = string_literal(value) else { return Ok(quote!(.firmware(#value))) };
     let firmware = match word.value().as_str() {
         "uefi" => quote!(Uefi),
         "secure-boot" => quote!(SecureBoot),
@@ -165,7 +165,7 @@ fn firmware(value: &Expr) -> Result<Tokens> {
 
 /// `via = "agent"`.
 fn via(value: &Expr) -> Result<Tokens> {
-    let Some(word) = text(value) else { return Ok(quote!(.via(#value))) };
+    let Some(word) = string_literal(value) else { return Ok(quote!(.via(#value))) };
     match word.value().as_str() {
         "ssh" => Ok(quote!(.via(__fleetbox::Via::Ssh))),
         "agent" => Ok(quote!(.via(__fleetbox::Via::Agent))),
@@ -175,7 +175,7 @@ fn via(value: &Expr) -> Result<Tokens> {
 
 /// `backend = "qemu"`.
 pub(crate) fn backend(value: &Expr) -> Result<Tokens> {
-    let Some(word) = text(value) else { return Ok(quote!(.backend(#value))) };
+    let Some(word) = string_literal(value) else { return Ok(quote!(.backend(#value))) };
     let backend = match word.value().as_str() {
         "cloud-hypervisor" => quote!(CloudHypervisor),
         "qemu" => quote!(Qemu),
@@ -261,7 +261,7 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let mut calls = quote!();
     meta.parse_nested_meta(|word| {
         let feature = |kind| quote!(.requires(__fleetbox::testing::Requirement::#kind));
-        let capability = |kind| vm(&quote!(.needs(__fleetbox::Capability::#kind)));
+        let capability = |kind| for_every_vm(&quote!(.needs(__fleetbox::Capability::#kind)));
         calls.extend(match word.path.get_ident().map(ToString::to_string).as_deref() {
             Some("nested") => feature(quote!(Nested)),
             Some("netem") => feature(quote!(Netem)),
@@ -287,7 +287,7 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
 }
 
 /// Parses a time: seconds as a number, or text such as `"90s"` or `"1m30s"`.
-fn time(literal: &Lit) -> Result<Duration> {
+fn parse_duration(literal: &Lit) -> Result<Duration> {
     let wrong = |what: String| syn::Error::new(literal.span(), what);
     let text = match literal {
         // Rust reads `5m` as a number with a suffix.

@@ -11,7 +11,7 @@ use syn::{Error, ImplItem, Item, Result};
 pub(crate) fn version(function: &syn::Path) -> Result<String> {
     let name = function.segments.last().map_or_default(|last| last.ident.to_string());
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
-    let sources = sources_of(&package, &name);
+    let sources = setup_sources(&package, &name);
     if sources.is_empty() {
         let message = format!(
             "this package has no `fn {name}`; to use a setup from another package, call it from a function in this \
@@ -37,7 +37,7 @@ pub(crate) fn version(function: &syn::Path) -> Result<String> {
 }
 
 /// The sources of all functions of that name in the package, and of what they refer to.
-fn sources_of(package: &Path, name: &str) -> BTreeSet<String> {
+fn setup_sources(package: &Path, name: &str) -> BTreeSet<String> {
     let mut files = Vec::new();
     list_sources(package, &mut files);
     let mut sources = BTreeSet::new();
@@ -51,7 +51,7 @@ fn sources_of(package: &Path, name: &str) -> BTreeSet<String> {
         let top = path.ancestors().find(|above| above.parent() == Some(package)).unwrap_or(package);
         let mut modules: Vec<_> =
             files.iter().filter(|it| it.starts_with(top) && *it != path).collect();
-        let items = named_by(&text, name).unwrap_or_else(|| vec![text]);
+        let items = reachable_items(&text, name).unwrap_or_else(|| vec![text]);
         add_with_references(path, items.join("\n"), &mut modules, &mut sources);
     }
     sources
@@ -112,7 +112,7 @@ fn list_sources(dir: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// The function, and the items of its file that it names, directly or through others. `None` if it is no plain item there.
-fn named_by(file: &str, function: &str) -> Option<Vec<String>> {
+fn reachable_items(file: &str, function: &str) -> Option<Vec<String>> {
     let mut items = Vec::new();
     flatten(syn::parse_file(file).ok()?.items, &mut items);
     let (mut wanted, mut sources) = (vec![function.to_owned()], Vec::new());
@@ -182,8 +182,9 @@ mod tests {
     fn only_what_the_function_names_counts() {
         let file = r#"const PORT: u16 = 80; mod steps { fn line() { format!("{PORT}") } }
                       fn other() { 1 } async fn prepare() { /* why */ steps::line() }"#;
-        let differs =
-            |old, new| named_by(&file.replace(old, new), "prepare") != named_by(file, "prepare");
+        let differs = |old, new| {
+            reachable_items(&file.replace(old, new), "prepare") != reachable_items(file, "prepare")
+        };
         assert!(
             differs("80", "81") && differs("format", "print") && differs("::line()", "::line();")
         );
@@ -207,9 +208,9 @@ mod tests {
             std::fs::write(tests.join(name), text).unwrap();
         }
         for (name, text, counts) in files {
-            let before = sources_of(package.path(), "prepare");
+            let before = setup_sources(package.path(), "prepare");
             std::fs::write(tests.join(name), format!("{text} fn more() {{}}")).unwrap();
-            assert_eq!(sources_of(package.path(), "prepare") != before, counts, "{name}");
+            assert_eq!(setup_sources(package.path(), "prepare") != before, counts, "{name}");
         }
     }
 
@@ -219,7 +220,10 @@ mod tests {
             "impl Steps for Vm { fn install(&self) { 1 } } thread_local!(static PORT: u16 = 80);
                     async fn prepare(nodes: Cluster) { nodes[0].install(PORT) }";
         for (old, new) in [("{ 1 }", "{ 2 }"), ("80", "81")] {
-            assert_ne!(named_by(&file.replace(old, new), "prepare"), named_by(file, "prepare"));
+            assert_ne!(
+                reachable_items(&file.replace(old, new), "prepare"),
+                reachable_items(file, "prepare")
+            );
         }
     }
 }

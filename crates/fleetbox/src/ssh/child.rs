@@ -12,10 +12,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;
 
 use super::command::{Command, Signal};
-use super::end::{self, CommandMark};
 use super::request::CommandRequest;
 use super::running::{Control, RunningCommand};
 use super::session::Session;
+use super::signalling::{self, CommandMark};
 use super::sink::Sink;
 use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -143,7 +143,7 @@ impl Child {
             return Ok(());
         }
         let (session, mark) = (self.session.clone(), self.mark.clone());
-        background::run(async move { end::signal(&session, &mark, &[signal]).await }).await
+        background::run(async move { signalling::send(&session, &mark, &[signal]).await }).await
     }
 
     /// Sends `TERM` to the command and every process it has started, followed by `KILL` after 2 s, and waits for them

@@ -25,7 +25,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::system::sockets::set_silence;
 
 /// How long after a lost connection the end of its VM may be told.
-pub(super) const END_TOLD: Duration = Duration::from_secs(1);
+pub(super) const LOSS_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a guest may stay silent before its connections are considered lost. A guest that swaps, or whose host is
 /// busy, stands still for a minute and goes on. The end of a VM is noticed at once in another way.
 const GUEST_SILENCE: Duration = Duration::from_mins(5);
@@ -119,12 +119,12 @@ fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client
 pub(super) struct Connection {
     pub(super) handle: client::Handle<HostKeyCheck>,
     /// A duplicate of the connection's socket, to shut it down at once whatever russh is waiting for.
-    socket: OwnSocket,
+    socket: SshSocketGuard,
     loss: Arc<SetOnce<String>>,
     /// A place for each session that sshd allows.
-    pub(super) places: Arc<Semaphore>,
+    pub(super) slots: Arc<Semaphore>,
     /// Whether one stream has the connection to itself.
-    pub(super) lone: AtomicBool,
+    pub(super) is_dedicated: AtomicBool,
     /// Whether the settings of its login are outdated, so that no further command may use it.
     pub(super) is_stale: AtomicBool,
 }
@@ -135,8 +135,8 @@ impl Connection {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        !self.lone.load(Ordering::Relaxed)
-            && self.places.available_permits() == SESSIONS_PER_CONNECTION
+        !self.is_dedicated.load(Ordering::Relaxed)
+            && self.slots.available_permits() == SESSIONS_PER_CONNECTION
     }
 
     /// Shuts the connection down. Its users see a lost connection.
@@ -145,30 +145,30 @@ impl Connection {
     }
 
     /// Sets why the connection is about to be lost. Only the first reason is kept.
-    pub(super) fn note_loss(&self, why: &str) {
+    pub(super) fn set_loss_reason(&self, why: &str) {
         let _ = self.loss.set(why.to_owned());
     }
 
     /// Why the connection was lost, as far as it is known. The end of the VM may be told a moment after its connections
     /// are gone.
-    pub(super) async fn loss(&self) -> &str {
-        let told = tokio::time::timeout(END_TOLD, self.loss.wait()).await;
+    pub(super) async fn loss_reason(&self) -> &str {
+        let told = tokio::time::timeout(LOSS_REASON_TIMEOUT, self.loss.wait()).await;
         told.map_or("the guest closed the connection", String::as_str)
     }
 }
 
 /// Another descriptor of a connection's socket. Dropping it ends the connection, also one that is still being made:
 /// russh's own task would wait for the guest for ever.
-struct OwnSocket(std::os::fd::OwnedFd);
+struct SshSocketGuard(std::os::fd::OwnedFd);
 
-impl OwnSocket {
+impl SshSocketGuard {
     fn shut(&self) {
         // An error means that the connection has already ended.
         let _ = rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both);
     }
 }
 
-impl Drop for OwnSocket {
+impl Drop for SshSocketGuard {
     fn drop(&mut self) {
         self.shut();
     }
@@ -194,7 +194,7 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     // acknowledged for this long.
     set_silence(std::os::fd::AsFd::as_fd(&stream), silence).map_err(os)?;
     let socket = rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(|e| os(e.into()))?;
-    let socket = OwnSocket(socket);
+    let socket = SshSocketGuard(socket);
     let loss = Arc::new(SetOnce::new());
     let algorithm = pinned.algorithm();
     let noted = loss.clone();
@@ -209,8 +209,8 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
         handle,
         socket,
         loss,
-        places: Arc::new(Semaphore::new(SESSIONS_PER_CONNECTION)),
-        lone: AtomicBool::new(false),
+        slots: Arc::new(Semaphore::new(SESSIONS_PER_CONNECTION)),
+        is_dedicated: AtomicBool::new(false),
         is_stale: AtomicBool::new(false),
     })
 }

@@ -20,16 +20,18 @@ use russh::{ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Sig};
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentUse;
-use super::answers::Answers;
-use super::begin::{OpenChannel, begin, close, close_and_confirm};
 use super::command::Signal;
 use super::connection::PACKET_BYTES;
-use super::end::{self, CommandMark};
-use super::input::Feeder;
+use super::input::InputSender;
+use super::open_channel::{OpenChannel, close, close_and_confirm, open_channel};
+use super::ping_counter::PingCounter;
 use super::preamble::Preamble;
 use super::request::{CommandRequest, TEXT_BYTES_MAX};
-use super::running::{COMMAND_CLOSE, CommandEnd, CommandStop, Control, cut_off, unwanted};
+use super::running::{
+    CHANNEL_CLOSE_TIMEOUT, CommandEnd, CommandStop, Control, cancellation_error, connection_lost,
+};
 use super::session::{ChannelUse, Lease, Session};
+use super::signalling::{self, CommandMark};
 use super::sink::{self, HeldOutput, Sink};
 use super::{lockout, login_check, output};
 use crate::base::erased::task;
@@ -50,7 +52,7 @@ pub(super) async fn run(
     let wanted = if request.drained {
         ChannelUse::Drained
     } else if streams || request.alone {
-        ChannelUse::Lone
+        ChannelUse::Dedicated
     } else {
         ChannelUse::Shared
     };
@@ -61,7 +63,7 @@ pub(super) async fn run(
             let can_hold = request.terminal.is_none()
                 && login_check::PREFIX.len() + request.text.len() <= TEXT_BYTES_MAX;
             let text = if can_hold { &request.text[..] } else { b"" };
-            match login_check::hold(session, wanted, text).await? {
+            match login_check::start_held(session, wanted, text).await? {
                 Some(held) if can_hold => {
                     is_held = true;
                     return Ok(held);
@@ -70,7 +72,7 @@ pub(super) async fn run(
                 None => {}
             }
         }
-        begin(session, wanted, request.terminal).await
+        open_channel(session, wanted, request.terminal).await
     };
     let OpenChannel { channel, lease, received } = tokio::select! {
         opened = opening => match opened {
@@ -78,7 +80,7 @@ pub(super) async fn run(
             opened => opened?,
         },
         error = &mut too_late => return Err(error),
-        error = unwanted(&mut control) => return Err(error),
+        error = cancellation_error(&mut control) => return Err(error),
     };
     let is_sent = if is_held {
         login_check::release(&channel).await
@@ -89,12 +91,12 @@ pub(super) async fn run(
         let text = format!("`{label}` lost its connection");
         return Err(Error::new(ErrorKind::ConnectionLost, text)
             .vm(session.vm())
-            .because(lease.connection.loss().await));
+            .because(lease.connection.loss_reason().await));
     }
     let (read, write) = channel.split();
     let write = Arc::new(write);
-    let feeder = request.input.map(|input| Feeder::start(input, write.clone()));
-    let mut task = Task {
+    let feeder = request.input.map(|input| InputSender::start(input, write.clone()));
+    let mut task = ChannelTask {
         session,
         mark: request.mark,
         preamble: request.preamble,
@@ -108,31 +110,33 @@ pub(super) async fn run(
         started: Some(started),
         status: None,
         refused: false,
-        output: Arrival::Part,
+        output: OutputProgress::Partial,
         closed: false,
     };
-    let stop = match received.into_iter().try_for_each(|message| task.take(message)) {
+    let stop = match received.into_iter().try_for_each(|message| task.handle_message(message)) {
         Ok(()) => task.drive(&mut control, too_late).await,
         Err(error) => Some(CommandStop::Failed(error)),
     };
     drop(feeder);
     match &stop {
         Some(CommandStop::HungUp) => return Err(task.hang_up().await),
-        Some(stop) => task.end(matches!(stop, CommandStop::Killed)).await,
-        None if task.output == Arrival::Drained => task.leave().await,
+        Some(stop) => task.terminate(matches!(stop, CommandStop::Killed)).await,
+        None if task.output == OutputProgress::CompleteWithoutEof => task.close_channel().await,
         None => {}
     }
-    if !task.closed && task.output != Arrival::Drained {
+    if !task.closed && task.output != OutputProgress::CompleteWithoutEof {
         lost.store(true, Ordering::Release);
     }
     match stop {
         Some(CommandStop::Failed(error)) => Err(error),
-        None if task.was_turned_away() => task.turned_away(explains).await,
-        _ => task.ended().await,
+        None if task.exited_without_running_command() => {
+            task.report_command_not_run(explains).await
+        }
+        _ => task.into_result().await,
     }
 }
 
-struct Task<'a> {
+struct ChannelTask<'a> {
     session: &'a Session,
     mark: CommandMark,
     preamble: Preamble,
@@ -147,31 +151,31 @@ struct Task<'a> {
     started: Option<oneshot::Sender<()>>,
     status: Option<ExitStatus>,
     refused: bool,
-    output: Arrival,
+    output: OutputProgress,
     closed: bool,
 }
 
 /// How much of a command's output has arrived while its channel is open.
 #[derive(PartialEq, Eq)]
-enum Arrival {
-    Part,
+enum OutputProgress {
+    Partial,
     /// The guest has said that no more output comes.
-    All,
+    Eof,
     /// The command's own output is here, although a background process keeps the channel open.
-    Drained,
+    CompleteWithoutEof,
 }
 
-impl Task<'_> {
+impl ChannelTask<'_> {
     /// Handles messages until the channel is closed or lost, or there is a reason to end the command.
     async fn drive(
         &mut self,
         control: &mut mpsc::UnboundedReceiver<Control>,
         mut too_late: Pin<&mut impl Future<Output = Error>>,
     ) -> Option<CommandStop> {
-        let mut answers = Answers::default();
+        let mut answers = PingCounter::default();
         while !self.closed {
             if self.status.is_some() {
-                answers.ask(&self.lease.connection);
+                answers.start(&self.lease.connection);
             }
             let reader = self.held.as_ref().map(|(reader, _)| reader.clone());
             let room = async move {
@@ -197,15 +201,15 @@ impl Task<'_> {
                     }
                 },
                 error = &mut too_late => return Some(CommandStop::Failed(error)),
-                permit = room => self.pass_on(permit),
+                permit = room => self.forward_held_output(permit),
                 message = self.read.wait(), if self.held.is_none() => {
-                    answers.interrupt();
-                    if let Err(error) = self.take(message?) {
+                    answers.note_output();
+                    if let Err(error) = self.handle_message(message?) {
                         return Some(CommandStop::Failed(error));
                     }
                 }
-                () = answers.next(), if self.held.is_none() => if answers.are_enough() {
-                    self.output = Arrival::Drained;
+                () = answers.next_reply(), if self.held.is_none() => if answers.is_output_complete() {
+                    self.output = OutputProgress::CompleteWithoutEof;
                     return None;
                 },
             }
@@ -214,7 +218,7 @@ impl Task<'_> {
     }
 
     /// Gives the reader the next piece of the held output. If the reader was dropped, the output is dropped too.
-    fn pass_on(&mut self, permit: Option<mpsc::OwnedPermit<Bytes>>) {
+    fn forward_held_output(&mut self, permit: Option<mpsc::OwnedPermit<Bytes>>) {
         let (Some((reader, mut bytes)), Some(permit)) = (self.held.take(), permit) else { return };
         // russh joins all queued packets into one message, but a reader's backlog is limited by its number of pieces.
         permit.send(bytes.split_to(bytes.len().min(PACKET_BYTES as usize)));
@@ -224,7 +228,7 @@ impl Task<'_> {
     }
 
     /// Handles a message. Returns an error if it breaks a limit.
-    fn take(&mut self, message: ChannelMsg) -> Result<()> {
+    fn handle_message(&mut self, message: ChannelMsg) -> Result<()> {
         let (stream, exceeded) = match message {
             ChannelMsg::Data { data } => {
                 let own = self.preamble.strip(data);
@@ -234,7 +238,7 @@ impl Task<'_> {
                 ("standard error", self.stderr.put(&mut self.held, data))
             }
             other => {
-                self.note(other);
+                self.update_state(other);
                 return Ok(());
             }
         };
@@ -242,14 +246,16 @@ impl Task<'_> {
         Err(sink::too_much_output(self.label, stream, limit).vm(self.session.vm()))
     }
 
-    fn note(&mut self, message: ChannelMsg) {
+    fn update_state(&mut self, message: ChannelMsg) {
         match message {
             ChannelMsg::Success => {
                 // Only `spawn` waits for this message.
                 let _ = self.started.take().map(|started| started.send(()));
             }
             ChannelMsg::Failure => self.refused = true,
-            ChannelMsg::Eof if self.output == Arrival::Part => self.output = Arrival::All,
+            ChannelMsg::Eof if self.output == OutputProgress::Partial => {
+                self.output = OutputProgress::Eof
+            }
             ChannelMsg::ExitStatus { exit_status } => {
                 self.status = Some(ExitStatus::from_code(exit_status));
             }
@@ -262,21 +268,21 @@ impl Task<'_> {
             }
             ChannelMsg::Close => {
                 self.closed = true;
-                self.lease.clean();
+                self.lease.mark_reusable();
             }
             _ => {}
         }
     }
 
     /// Ends the command in the guest. Its channel is read meanwhile, so that the command is not stuck in a write.
-    async fn end(&mut self, killed: bool) {
+    async fn terminate(&mut self, killed: bool) {
         self.stdout = Sink::Discard;
         self.stderr = Sink::Discard;
         self.held = None;
         let (session, mark) = (self.session, self.mark.clone());
         let signals = [if killed { Signal::Kill } else { Signal::Term }, Signal::Kill];
         let result = tokio::select! {
-            result = end::signal(session, &mark, &signals) => result,
+            result = signalling::send(session, &mark, &signals) => result,
             () = async { self.read_to_close().await; std::future::pending().await } => Ok(()),
         };
         if let Err(error) = result {
@@ -287,13 +293,13 @@ impl Task<'_> {
                     let _ = self.write.signal(signal.clone()).await;
                     self.read_to_close().await;
                 };
-                let _ = tokio::time::timeout(COMMAND_CLOSE, asking).await;
+                let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, asking).await;
             }
         }
-        let _ = tokio::time::timeout(COMMAND_CLOSE, self.read_to_close()).await;
+        let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, self.read_to_close()).await;
         if !self.closed {
             // The lease shuts down a lone connection. On a shared connection, the channel must be closed.
-            let _ = tokio::time::timeout(COMMAND_CLOSE, self.write.close()).await;
+            let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, self.write.close()).await;
         }
     }
 
@@ -303,12 +309,14 @@ impl Task<'_> {
         let Self { session, mark, label, read, write, mut lease, .. } = self;
         // Otherwise russh would buffer output that nobody reads.
         drop(read);
-        if let Ok(Ok(())) = tokio::time::timeout(COMMAND_CLOSE, write.close()).await {
-            lease.clean();
+        if let Ok(Ok(())) = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, write.close()).await {
+            lease.mark_reusable();
         }
         drop(lease);
-        let ended = end::signal(session, &mark, &[Signal::Term, Signal::Kill]).await;
-        ended.err().unwrap_or_else(|| cut_off(session, label, "its output is not being read"))
+        let ended = signalling::send(session, &mark, &[Signal::Term, Signal::Kill]).await;
+        ended
+            .err()
+            .unwrap_or_else(|| connection_lost(session, label, "its output is not being read"))
     }
 
     /// Reads and drops what the guest still sends, until the channel is closed or lost.
@@ -316,34 +324,34 @@ impl Task<'_> {
         while !self.closed
             && let Some(message) = self.read.wait().await
         {
-            self.note(message);
+            self.update_state(message);
         }
     }
 
     /// Closes the channel that a background process keeps open, so that the connection can be used again.
-    async fn leave(&mut self) {
+    async fn close_channel(&mut self) {
         let Self { read, write, lease, .. } = self;
         let discarding = async {
             while read.wait().await.is_some() {}
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = close_and_confirm(write, lease, COMMAND_CLOSE) => {}
+            () = close_and_confirm(write, lease, CHANNEL_CLOSE_TIMEOUT) => {}
             () = discarding => {}
         }
     }
 
     /// Whether the login has exited without running the command, as with a `ForceCommand` or the shell `nologin`.
-    fn was_turned_away(&self) -> bool {
-        let has_all_output = self.closed || self.output != Arrival::Part;
+    fn exited_without_running_command(&self) -> bool {
+        let has_all_output = self.closed || self.output != OutputProgress::Partial;
         let has_exited = self.status.as_ref().is_some_and(|status| status.code().is_some());
         has_all_output && has_exited && !self.preamble.has_command_begun()
     }
 
     /// The exit status is the login's own. A success must not count as the command's, so it becomes an error. A failure
     /// stays a status, as with `ssh`, because a test may expect it.
-    async fn turned_away(mut self, has_agent: bool) -> Result<CommandEnd> {
-        let login_output = self.preamble.left();
+    async fn report_command_not_run(mut self, has_agent: bool) -> Result<CommandEnd> {
+        let login_output = self.preamble.take_shell_output();
         let error = lockout::command_not_run(self.label, has_agent).vm(self.session.vm());
         if self.status.as_ref().is_some_and(ExitStatus::success) {
             let said = output::tail(&login_output);
@@ -355,20 +363,20 @@ impl Task<'_> {
             self.stderr.put_last(note.into()).await;
         };
         // The caller may wait for the status without reading a stream.
-        drop(tokio::time::timeout(COMMAND_CLOSE, delivered).await);
-        self.ended().await
+        drop(tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, delivered).await);
+        self.into_result().await
     }
 
-    async fn ended(self) -> Result<CommandEnd> {
+    async fn into_result(self) -> Result<CommandEnd> {
         // The guest may report the exit status before it has sent all output.
         let is_cut = matches!(self.stdout, Sink::Collect { .. })
-            && self.output == Arrival::Part
+            && self.output == OutputProgress::Partial
             && !self.closed;
         if !is_cut && let Some(status) = self.status {
             return Ok(CommandEnd {
                 status,
-                stdout: self.stdout.collected(),
-                stderr: self.stderr.collected(),
+                stdout: self.stdout.into_bytes(),
+                stderr: self.stderr.into_bytes(),
             });
         }
         let vm = self.session.vm();
@@ -379,8 +387,8 @@ impl Task<'_> {
         let why = if self.closed {
             "the guest closed the channel without an exit status"
         } else {
-            self.lease.connection.loss().await
+            self.lease.connection.loss_reason().await
         };
-        Err(cut_off(self.session, self.label, why))
+        Err(connection_lost(self.session, self.label, why))
     }
 }

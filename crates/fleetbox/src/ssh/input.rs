@@ -15,9 +15,9 @@ const CHUNK_BYTES: usize = 64 * 1024;
 pub(super) type Input = Box<dyn AsyncRead + Send + Unpin>;
 
 /// The task that sends standard input. It is stopped when this is dropped.
-pub(super) struct Feeder(AbortHandle);
+pub(super) struct InputSender(AbortHandle);
 
-impl Feeder {
+impl InputSender {
     pub(super) fn start(input: Input, write: Arc<ChannelWriteHalf<Msg>>) -> Self {
         let task = tokio::spawn(async move {
             if let Err(error) = feed(input, &write).await {
@@ -29,7 +29,7 @@ impl Feeder {
     }
 }
 
-impl Drop for Feeder {
+impl Drop for InputSender {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -19,9 +19,9 @@ pub const AGENT_HINT: &str = "to reach the guest without SSH, use `--via agent` 
 /// The time between two pings while a command runs.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 /// How long sshd may take to answer a ping, and the guest's kernel to accept a connection, before the agent is asked.
-const SILENCE: Duration = Duration::from_secs(3);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// An explanation must not delay the error much if the agent is gone too.
-const AGENT_PATIENCE: Duration = Duration::from_secs(2);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
 const CAUSE_CHARS: usize = 300;
 /// How long the guest's kernel gets to accept the connection that checks a diagnosis.
@@ -41,7 +41,7 @@ enum LoginStage {
 
 impl LoginStage {
     /// `None` for errors that say nothing about the guest's configuration.
-    fn of(error: &Error) -> Option<Self> {
+    fn from_error(error: &Error) -> Option<Self> {
         match error.kind() {
             // This is the holder's message, which has no kind of its own.
             ErrorKind::Connect if error.message().starts_with("cannot connect to port") => {
@@ -74,7 +74,7 @@ async fn diagnose(session: &Session, stage: LoginStage) -> Option<Diagnosis> {
     let words = [&script, "sh", &HOST.to_string(), &address.to_string(), stage_word];
     quote::words(&mut text, words.map(str::as_bytes));
 
-    let connection = agent::dial(session, AGENT_PATIENCE).await.ok()?;
+    let connection = agent::dial(session, AGENT_TIMEOUT).await.ok()?;
     let answer =
         agent::script_output(connection, &text, DIAGNOSIS_TIMEOUT).await.ok()?.stdout_text();
     let (outlook, cause) = answer.split_once('\n')?;
@@ -121,7 +121,7 @@ pub(crate) async fn explain_failed_boot(
     error: Error,
     login_error: &Error,
 ) -> Error {
-    let Some(stage) = LoginStage::of(login_error) else { return error };
+    let Some(stage) = LoginStage::from_error(login_error) else { return error };
     let Some(diagnosis) = diagnose(session, stage).await else { return error };
     // A boot's own hint says how to get the VM back.
     let hint = error.hint_text().map(|own| format!("{own}; {AGENT_HINT}"));
@@ -130,7 +130,7 @@ pub(crate) async fn explain_failed_boot(
 
 /// Adds the probable cause to the error of a failed login.
 pub(super) async fn explain(session: &Session, error: Error) -> Error {
-    let Some(stage) = LoginStage::of(&error) else { return error };
+    let Some(stage) = LoginStage::from_error(&error) else { return error };
     match diagnose(session, stage).await {
         Some(diagnosis) => with_cause(error, &diagnosis.cause),
         None => error,
@@ -168,7 +168,7 @@ async fn is_blocked(session: &Session) -> bool {
     let Some(target) = session.target() else { return false };
     let reachable = async {
         // Most pings are answered at once, and then sshd's log gets no entry about an extra connection.
-        tokio::time::sleep(SILENCE / 2).await;
+        tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         if (target.dial)(SSH_PORT).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -176,7 +176,7 @@ async fn is_blocked(session: &Session) -> bool {
     tokio::select! {
         () = session.sshd_answers() => false,
         () = reachable => false,
-        () = tokio::time::sleep(SILENCE) => true,
+        () = tokio::time::sleep(SILENCE_TIMEOUT) => true,
     }
 }
 
@@ -195,7 +195,7 @@ impl ForkLockout {
         if self.began.elapsed() < FORK_GRACE {
             return None;
         }
-        let diagnosis = diagnose(session, LoginStage::of(error)?).await?;
+        let diagnosis = diagnose(session, LoginStage::from_error(error)?).await?;
         let is_final = diagnosis.is_lasting || self.began.elapsed() > FORK_GRACE_WHILE_CHANGING;
         is_final.then_some(diagnosis.cause)
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use russh::ChannelMsg;
 use tokio::io::AsyncWriteExt;
 
-use super::begin::{OpenChannel, close, uncancelled};
+use super::open_channel::{OpenChannel, close, open_in_task};
 use super::session::{Channel, ChannelUse, Session};
 use crate::base::error::Result;
 use crate::guest;
@@ -20,25 +20,25 @@ use crate::guest;
 pub(super) const PREFIX: &[u8] = b"read -r _check && eval \"$_check\" || exit 255; ";
 /// The input that lets a held command run.
 const RELEASE: &[u8] = b"\n";
-const INPUTS_BEGIN: &[u8] = b"\0login\0";
-const INPUTS_END: &[u8] = b"\0checked\0";
+const STATUS_BEGIN: &[u8] = b"\0login\0";
+const STATUS_END: &[u8] = b"\0checked\0";
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 const MESSAGES_MAX: usize = 100;
-const SILENCE: Duration = Duration::from_mins(1);
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Starts the shell for `text`, which then waits for [`release`]. Returns `None` if the login is stale or cannot be
 /// checked. Nothing has run then, and the session's next channel gets a new login.
-pub(super) async fn hold(
+pub(super) async fn start_held(
     session: &Session,
     wanted: ChannelUse,
     text: &[u8],
 ) -> Result<Option<OpenChannel>> {
     let session = session.clone();
     let text = [PREFIX, text].concat();
-    uncancelled(async move {
+    open_in_task(async move {
         let (mut channel, lease) = session.open(wanted).await?;
         let mut received = Vec::new();
-        let inputs = login_inputs(&mut channel, text, &mut received).await;
+        let inputs = run_check(&mut channel, text, &mut received).await;
         let is_current = session.is_login_current(&lease.connection, inputs);
         let open = OpenChannel { channel, lease, received };
         if !is_current {
@@ -52,11 +52,11 @@ pub(super) async fn hold(
 
 /// Lets a held command run. Returns false if the connection is lost or takes no input.
 pub(super) async fn release(channel: &Channel) -> bool {
-    matches!(tokio::time::timeout(SILENCE, channel.data_bytes(RELEASE)).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(SILENCE_TIMEOUT, channel.data_bytes(RELEASE)).await, Ok(Ok(())))
 }
 
 /// Messages that belong to the command go to `received`.
-pub(super) async fn login_inputs(
+pub(super) async fn run_check(
     channel: &mut Channel,
     text: Vec<u8>,
     received: &mut Vec<ChannelMsg>,
@@ -68,14 +68,17 @@ pub(super) async fn login_inputs(
     // Only the reader notices that.
     tokio::select! {
         Err(_) = input.write_all(check.as_bytes()) => None,
-        inputs = read_inputs(channel, received) => inputs,
+        inputs = read_file_status(channel, received) => inputs,
     }
 }
 
-async fn read_inputs(channel: &mut Channel, received: &mut Vec<ChannelMsg>) -> Option<Vec<u8>> {
+async fn read_file_status(
+    channel: &mut Channel,
+    received: &mut Vec<ChannelMsg>,
+) -> Option<Vec<u8>> {
     let mut output = Vec::new();
-    while !output.ends_with(INPUTS_END) {
-        match tokio::time::timeout(SILENCE, channel.wait()).await.ok()?? {
+    while !output.ends_with(STATUS_END) {
+        match tokio::time::timeout(SILENCE_TIMEOUT, channel.wait()).await.ok()?? {
             ChannelMsg::Data { data } => output.extend_from_slice(&data),
             ChannelMsg::Failure | ChannelMsg::Eof => return None,
             other => received.push(other),
@@ -85,6 +88,6 @@ async fn read_inputs(channel: &mut Channel, received: &mut Vec<ChannelMsg>) -> O
         }
     }
     // The shell's start-up files may have printed something.
-    let begin = memchr::memmem::find(&output, INPUTS_BEGIN)?;
+    let begin = memchr::memmem::find(&output, STATUS_BEGIN)?;
     Some(output.split_off(begin))
 }

@@ -10,16 +10,16 @@
 //! The same commands and copies can go through the guest `agent` instead, and `lockout` asks it why SSH fails.
 
 pub(crate) mod agent;
-mod answers;
+mod ping_counter;
 pub(crate) mod attached;
-mod begin;
+mod open_channel;
 pub(crate) mod channel;
 mod child;
 mod command;
 mod connection;
 pub(crate) mod copy;
 mod direct;
-mod end;
+mod signalling;
 mod input;
 pub(crate) mod kept;
 pub(crate) mod keys;

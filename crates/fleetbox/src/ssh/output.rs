@@ -23,17 +23,17 @@ pub(super) fn failure(label: &str, output: Output) -> Error {
     error.with_output(output)
 }
 
-/// The last lines of a guest's output, as [`harmless`] shows them.
+/// The last lines of a guest's output, as [`escape_controls`] shows them.
 pub(super) fn tail(bytes: &[u8]) -> String {
     let cut = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
-    let text = harmless(cut);
+    let text = escape_controls(cut);
     let lines: Vec<&str> = text.trim_end().lines().collect();
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }
 
 /// Returns text that is safe to print to a terminal: control characters from the guest are escaped, except newlines and
 /// tabs.
-pub(super) fn harmless(bytes: &[u8]) -> String {
+pub(super) fn escape_controls(bytes: &[u8]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).replace("\r\n", "\n").chars() {
         // With bidirectional controls a guest could reorder the text that a person reads.
@@ -50,7 +50,7 @@ pub(super) fn harmless(bytes: &[u8]) -> String {
 
 /// One line of at most `chars` characters that is safe to print, without credentials.
 pub(super) fn label(bytes: &[u8], chars: usize) -> String {
-    let text = harmless(bytes).replace(['\n', '\t'], " ");
+    let text = escape_controls(bytes).replace(['\n', '\t'], " ");
     let text = without_credentials(&text);
     match text.char_indices().nth(chars) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -82,7 +82,7 @@ mod tests {
     fn a_guest_cannot_reach_the_terminal() {
         let error = failed(b"\x1b]0;title\x07\x1b[31mred\xff\n");
         assert!(!error.report().chars().any(|c| c.is_control() && c != '\n'));
-        assert!(!harmless("\u{202e}x\u{9b}".as_bytes()).contains(['\u{202e}', '\u{9b}']));
+        assert!(!escape_controls("\u{202e}x\u{9b}".as_bytes()).contains(['\u{202e}', '\u{9b}']));
         assert_eq!(ExitStatus::from_signal("KILL\x1b[0m\n").signal(), Some("KILL0m"));
     }
 

@@ -7,9 +7,9 @@ use super::agent;
 use super::session::Session;
 use crate::base::error::{Error, ErrorKind};
 
-const CONSOLE_POLL: Duration = Duration::from_millis(500);
+const CONSOLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a guest has to show that it lives, after its console has announced a panic. The trace arrives meanwhile.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(3);
+const SIGN_OF_LIFE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct KernelPanic {
     pub line: String,
@@ -31,7 +31,7 @@ pub(crate) trait PanicSource: Send + Sync {
 pub(super) async fn watch(session: &Session) -> ! {
     let Some(console) = session.console() else { std::future::pending::<!>().await };
     loop {
-        tokio::time::sleep(CONSOLE_POLL).await;
+        tokio::time::sleep(CONSOLE_POLL_INTERVAL).await;
         let Some(panic) = console.panic() else { continue };
         let is_connected = session.is_connected() || session.agent_presence().is_connected();
         if panic.has_rebooted && !is_connected {
@@ -40,8 +40,8 @@ pub(super) async fn watch(session: &Session) -> ! {
         // Any program of root can write that text to the console.
         let is_alive = tokio::select! {
             () = session.sshd_answers() => true,
-            true = agent::answers(session, SIGN_OF_LIFE) => true,
-            () = tokio::time::sleep(SIGN_OF_LIFE) => false,
+            true = agent::answers(session, SIGN_OF_LIFE_TIMEOUT) => true,
+            () = tokio::time::sleep(SIGN_OF_LIFE_TIMEOUT) => false,
         };
         if is_alive {
             console.guest_is_alive();

@@ -7,9 +7,9 @@ use tokio::io::AsyncReadExt;
 
 use super::agent::AgentUse;
 use super::command::Terminal;
-use super::end::CommandMark;
 use super::input::Input;
 use super::preamble::Preamble;
+use super::signalling::CommandMark;
 use super::sink::Sink;
 
 /// The longest single argument that Linux accepts (`MAX_ARG_STRLEN`), without its NUL. sshd passes the whole text to
@@ -35,7 +35,7 @@ pub(super) struct CommandRequest {
     /// Shares a connection even if output is streamed, because its reader does not pause.
     pub drained: bool,
     /// fleetbox runs this command for itself, so it does not appear in the transcript.
-    pub unwritten: bool,
+    pub skips_transcript: bool,
     /// See `login_check`.
     pub checks_login: bool,
 }

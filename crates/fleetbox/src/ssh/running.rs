@@ -19,7 +19,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
 /// How long a channel may stay open after its command was killed.
-pub(super) const COMMAND_CLOSE: Duration = Duration::from_secs(3);
+pub(super) const CHANNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a command ended.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl RunningCommand {
         let (started_sender, started) = oneshot::channel();
         let lost = Arc::new(AtomicBool::new(false));
         let (flag, session) = (lost.clone(), session.clone());
-        let written = session.transcript().filter(|_| !request.unwritten);
+        let written = session.transcript().filter(|_| !request.skips_transcript);
         let place =
             written.map(|transcript| transcript.begin(session.vm(), &request.label).of_work());
         task::spawn_on(background::runtime(), async move {
@@ -126,14 +126,14 @@ async fn dispatch(
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
     let label = request.label.clone();
-    let mut too_late = pin!(too_late(session, &label, request.timeout));
+    let mut too_late = pin!(timeout_error(session, &label, request.timeout));
     let dialled = async {
         tokio::select! {
             // Most commands need no agent, and must then find a request to end them still in the queue.
             biased;
             dialled = agent::dial_for(session, &mut request.agent) => dialled,
             error = &mut too_late => Err(error),
-            error = unwanted(&mut control) => Err(error),
+            error = cancellation_error(&mut control) => Err(error),
         }
     };
     if let Some(dialled) = unless_panicked(session, &label, dialled).await? {
@@ -171,20 +171,24 @@ async fn unless_panicked<T>(
 }
 
 /// Returns when the caller no longer wants a command that has not started.
-pub(super) async fn unwanted(control: &mut mpsc::UnboundedReceiver<Control>) -> Error {
+pub(super) async fn cancellation_error(control: &mut mpsc::UnboundedReceiver<Control>) -> Error {
     while let Some(Control::Resize { .. }) = control.recv().await {}
     Error::new(ErrorKind::ConnectionLost, "the command did not start")
 }
 
 /// Returns when the command's time is over.
-pub(super) async fn too_late(session: &Session, label: &str, timeout: Option<Duration>) -> Error {
+pub(super) async fn timeout_error(
+    session: &Session,
+    label: &str,
+    timeout: Option<Duration>,
+) -> Error {
     let Some(timeout) = timeout else { return std::future::pending().await };
     tokio::time::sleep(timeout).await;
     let text = format!("`{label}` did not finish within {timeout:?}");
     Error::new(ErrorKind::TimedOut, text).vm(session.vm())
 }
 
-pub(super) fn cut_off(session: &Session, label: &str, why: &str) -> Error {
+pub(super) fn connection_lost(session: &Session, label: &str, why: &str) -> Error {
     Error::new(ErrorKind::ConnectionLost, format!("`{label}` lost its connection"))
         .vm(session.vm())
         .because(why)

@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::agent::AgentPresence;
 use super::connection::{self, Connection, SshTarget};
-use super::kept::{self, FarKeeper, KeptRequest, KeptWire};
+use super::kept::{self, FarKeeper, KeeperRequest, KeptWire};
 use super::panic::PanicSource;
 use super::transcript::{Transcript, TranscriptPlace};
 use crate::base::background;
@@ -29,7 +29,7 @@ use crate::base::mutex::unpoisoned;
 use crate::model::agent::{AgentState, Via};
 
 /// How long a connection and a login may take outside of a boot: an emulated guest takes seconds.
-const SSH_CONNECT: Duration = Duration::from_mins(2);
+const LOGIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// How many commands share connections at once; the others wait. That makes four connections.
 const SHARED_COMMANDS: usize = 32;
 /// Places on each connection that are kept for ending commands when all others are taken.
@@ -61,29 +61,29 @@ impl WeakSession {
 }
 
 /// Who logs in.
-enum SessionWay {
-    Own(SshTarget),
-    Far(Box<dyn FarKeeper>),
+enum SessionRoute {
+    Direct(SshTarget),
+    Remote(Box<dyn FarKeeper>),
 }
 
 struct SessionInner {
     vm: String,
-    way: SessionWay,
-    open: Mutex<Vec<Arc<Connection>>>,
+    route: SessionRoute,
+    connections: Mutex<Vec<Arc<Connection>>>,
     /// Held while a shared connection is made, so that only one is made at a time.
     connecting: tokio::sync::Mutex<()>,
     logins: Semaphore,
     /// Places for commands on all shared connections together.
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     /// Whether the session is closed. Each change, also to the same value, gives up the connections that are being made.
     closed: watch::Sender<bool>,
     /// Each change ends the commands that run through the agent. The value is the reason.
-    cuts: watch::Sender<String>,
+    cut_offs: watch::Sender<String>,
     agent_presence: AgentPresence,
     transcript: OnceLock<Transcript>,
     keeper: OnceLock<PathBuf>,
     /// What the last login check has read.
-    login_inputs: Mutex<Option<Vec<u8>>>,
+    login_file_status: Mutex<Option<Vec<u8>>>,
 }
 
 /// The purpose of a channel.
@@ -94,7 +94,7 @@ pub(super) enum ChannelUse {
     /// The same for a stream that is read at once. It may run for long, so it takes none of the limited shared places.
     Drained,
     /// For a request whose reader may pause for any time. It gets a connection of its own, which is shut down if it fails.
-    Lone,
+    Dedicated,
     /// For short work that must get through even when every place is taken.
     Reserve,
 }
@@ -107,29 +107,29 @@ impl std::fmt::Debug for Session {
 
 impl Session {
     pub(crate) fn new(target: SshTarget) -> Self {
-        Self::of(target.vm.clone(), SessionWay::Own(target))
+        Self::with_route(target.vm.clone(), SessionRoute::Direct(target))
     }
 
     /// A session whose connections are those of another host.
     pub(crate) fn far(vm: String, keeper: impl FarKeeper + 'static) -> Self {
-        Self::of(vm, SessionWay::Far(Box::new(keeper)))
+        Self::with_route(vm, SessionRoute::Remote(Box::new(keeper)))
     }
 
-    fn of(vm: String, way: SessionWay) -> Self {
+    fn with_route(vm: String, route: SessionRoute) -> Self {
         Self {
             inner: Arc::new(SessionInner {
                 vm,
-                way,
-                open: Mutex::default(),
+                route,
+                connections: Mutex::default(),
                 connecting: tokio::sync::Mutex::default(),
                 logins: Semaphore::new(LOGINS_AT_ONCE),
-                places: Arc::new(Semaphore::new(SHARED_COMMANDS)),
+                slots: Arc::new(Semaphore::new(SHARED_COMMANDS)),
                 closed: watch::Sender::new(false),
-                cuts: watch::Sender::default(),
+                cut_offs: watch::Sender::default(),
                 agent_presence: AgentPresence::default(),
                 transcript: OnceLock::new(),
                 keeper: OnceLock::new(),
-                login_inputs: Mutex::default(),
+                login_file_status: Mutex::default(),
             }),
             via: Via::Ssh,
         }
@@ -145,17 +145,17 @@ impl Session {
     }
 
     pub(crate) fn agent_state(&self) -> AgentState {
-        match &self.inner.way {
-            SessionWay::Own(target) => target.agent.state,
-            SessionWay::Far(keeper) => keeper.agent_state(),
+        match &self.inner.route {
+            SessionRoute::Direct(target) => target.agent.state,
+            SessionRoute::Remote(keeper) => keeper.agent_state(),
         }
     }
 
     /// `None` for a guest on another host.
     pub(super) fn target(&self) -> Option<&SshTarget> {
-        match &self.inner.way {
-            SessionWay::Own(target) => Some(target),
-            SessionWay::Far(_) => None,
+        match &self.inner.route {
+            SessionRoute::Direct(target) => Some(target),
+            SessionRoute::Remote(_) => None,
         }
     }
 
@@ -164,9 +164,9 @@ impl Session {
     }
 
     /// Reports the next time that the connections are cut off. Fails if the session is closed.
-    pub(super) fn watch_cuts(&self) -> Result<watch::Receiver<String>> {
-        let cuts = self.inner.cuts.subscribe();
-        if *self.inner.closed.borrow() { Err(self.closed()) } else { Ok(cuts) }
+    pub(super) fn watch_cut_offs(&self) -> Result<watch::Receiver<String>> {
+        let cuts = self.inner.cut_offs.subscribe();
+        if *self.inner.closed.borrow() { Err(self.closed_error()) } else { Ok(cuts) }
     }
 
     /// The socket of the process through which commands run.
@@ -181,27 +181,29 @@ impl Session {
         {
             return Ok(Some(wire));
         }
-        match &self.inner.way {
-            SessionWay::Own(_) => Ok(None),
-            SessionWay::Far(_) if *self.inner.closed.borrow() => Err(self.closed()),
-            SessionWay::Far(keeper) => keeper.dial().await.map(Some).map_err(|e| e.vm(self.vm())),
+        match &self.inner.route {
+            SessionRoute::Direct(_) => Ok(None),
+            SessionRoute::Remote(_) if *self.inner.closed.borrow() => Err(self.closed_error()),
+            SessionRoute::Remote(keeper) => {
+                keeper.dial().await.map(Some).map_err(|e| e.vm(self.vm()))
+            }
         }
     }
 
-    fn closed(&self) -> Error {
+    fn closed_error(&self) -> Error {
         Error::new(ErrorKind::NotRunning, "this VM handle was closed").vm(self.vm())
     }
 
     /// Shuts down the unused connections on which the guest does not answer in time.
-    pub(crate) async fn drop_silent(&self, limit: Duration) {
+    pub(crate) async fn drop_silent_connections(&self, limit: Duration) {
         if let Ok(Some(keeper)) = self.dial_keeper().await {
-            return drop(kept::ask(keeper, &KeptRequest::DropSilent(limit)).await);
+            return drop(kept::ask(keeper, &KeeperRequest::DropSilent(limit)).await);
         }
         let unused: Vec<_> =
-            unpoisoned(&self.inner.open).iter().filter(|c| c.is_unused()).cloned().collect();
+            unpoisoned(&self.inner.connections).iter().filter(|c| c.is_unused()).cloned().collect();
         join_all(unused.iter().map(|connection| async move {
             if tokio::time::timeout(limit, connection.handle.send_ping()).await.is_err() {
-                unpoisoned(&self.inner.open)
+                unpoisoned(&self.inner.connections)
                     .retain(|c| !(Arc::ptr_eq(c, connection) && c.is_unused()));
             }
         }))
@@ -215,11 +217,11 @@ impl Session {
         connection: &Connection,
         inputs: Option<Vec<u8>>,
     ) -> bool {
-        let mut known = unpoisoned(&self.inner.login_inputs);
+        let mut known = unpoisoned(&self.inner.login_file_status);
         let has_changed = inputs.is_none() || known.is_some() && *known != inputs;
         *known = Some(inputs.unwrap_or_default());
         if has_changed {
-            for open in unpoisoned(&self.inner.open).iter() {
+            for open in unpoisoned(&self.inner.connections).iter() {
                 open.is_stale.store(true, Ordering::Relaxed);
             }
         }
@@ -231,12 +233,12 @@ impl Session {
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        unpoisoned(&self.inner.open).iter().any(|c| !c.is_closed())
+        unpoisoned(&self.inner.connections).iter().any(|c| !c.is_closed())
     }
 
     /// Returns once the guest answers on an open connection, and otherwise never.
     pub(super) async fn sshd_answers(&self) {
-        let open = unpoisoned(&self.inner.open).clone();
+        let open = unpoisoned(&self.inner.connections).clone();
         if open.is_empty() {
             return std::future::pending().await;
         }
@@ -296,9 +298,9 @@ impl Session {
                 if session.is_connected() {
                     return Ok(());
                 }
-                session.dial(ChannelUse::Shared).await.map(drop)
+                session.connect(ChannelUse::Shared).await.map(drop)
             };
-            session.limited(attempt_timeout, attempt).await
+            session.with_login_timeout(attempt_timeout, attempt).await
         })
         .await
     }
@@ -306,17 +308,17 @@ impl Session {
     /// Shuts down every connection, as after a reboot, and with them the requests that use them. The next use makes a
     /// new connection.
     pub(crate) fn reset(&self) {
-        self.end_all(false, None);
+        self.disconnect(false, None);
     }
 
     /// Does the same as [`Session::reset`], and tells the users of a connection why it was lost.
     pub(crate) fn cut_off(&self, why: &str) {
-        self.end_all(false, Some(why));
+        self.disconnect(false, Some(why));
     }
 
     /// Does the same as [`Session::reset`], and refuses any further use.
     pub(crate) fn close(&self) {
-        self.end_all(true, None);
+        self.disconnect(true, None);
     }
 
     /// Undoes [`Session::close`], for a VM that runs again.
@@ -324,20 +326,20 @@ impl Session {
         self.inner.closed.send_replace(false);
     }
 
-    fn end_all(&self, close: bool, why: Option<&str>) {
-        let mut open = unpoisoned(&self.inner.open);
+    fn disconnect(&self, close: bool, why: Option<&str>) {
+        let mut open = unpoisoned(&self.inner.connections);
         self.inner.closed.send_modify(|closed| *closed |= close);
         let why = why.unwrap_or("this process closed the connection");
-        if let SessionWay::Far(keeper) = &self.inner.way {
+        if let SessionRoute::Remote(keeper) = &self.inner.route {
             keeper.log_out(why);
         }
-        self.inner.cuts.send_replace(why.to_owned());
+        self.inner.cut_offs.send_replace(why.to_owned());
         abort_all(&mut open, why);
     }
 
     /// Shuts down the open SSH connections. Commands that run through the agent go on.
     pub(super) fn abort_connections(&self, why: &str) {
-        abort_all(&mut unpoisoned(&self.inner.open), why);
+        abort_all(&mut unpoisoned(&self.inner.connections), why);
     }
 
     /// A reference for a watcher of the VM that must not keep its connections open.
@@ -356,7 +358,7 @@ impl Session {
                 Ok(channel) => return Ok((channel, lease)),
                 // This sshd may allow only a few sessions on a connection.
                 Err(russh::Error::ChannelOpenFailure(_)) if wanted == ChannelUse::Drained => {
-                    wanted = ChannelUse::Lone;
+                    wanted = ChannelUse::Dedicated;
                 }
                 // sshd counts a closed session until its main loop runs again. An answer to a ping shows that it has.
                 Err(russh::Error::ChannelOpenFailure(_)) if refusals < REFUSALS_MAX => {
@@ -375,13 +377,13 @@ impl Session {
                 Err(_) => {
                     lease.connection.abort();
                     // The other unused connections are as old as this one, and probably lost too.
-                    unpoisoned(&self.inner.open)
+                    unpoisoned(&self.inner.connections)
                         .retain(|c| !c.is_unused() && !Arc::ptr_eq(c, &lease.connection));
                     if std::mem::replace(&mut retried, true) {
                         let text = "cannot open a session in the guest";
                         return Err(Error::new(ErrorKind::ConnectionLost, text)
                             .vm(self.vm())
-                            .because(lease.connection.loss().await));
+                            .because(lease.connection.loss_reason().await));
                     }
                 }
             }
@@ -391,68 +393,72 @@ impl Session {
     async fn lease(&self, wanted: ChannelUse) -> Result<Lease> {
         let place = match wanted {
             // Nobody closes the semaphore, so this cannot fail.
-            ChannelUse::Shared => self.inner.places.clone().acquire_owned().await.ok(),
-            ChannelUse::Drained | ChannelUse::Lone | ChannelUse::Reserve => None,
+            ChannelUse::Shared => self.inner.slots.clone().acquire_owned().await.ok(),
+            ChannelUse::Drained | ChannelUse::Dedicated | ChannelUse::Reserve => None,
         };
-        let mut found = self.existing(wanted).await;
+        let mut found = self.find_slot(wanted).await;
         let mut _one = None;
-        if found.is_none() && wanted != ChannelUse::Lone {
+        if found.is_none() && wanted != ChannelUse::Dedicated {
             _one = Some(self.inner.connecting.lock().await);
             // Another task may have connected, or freed a place, while this one waited.
-            found = self.existing(wanted).await;
+            found = self.find_slot(wanted).await;
         }
         let (connection, permit) = match found {
             Some(found) => found,
-            None => self.dial_in_turn(wanted).await?,
+            None => self.connect_when_permitted(wanted).await?,
         };
         let session = self.clone();
-        Ok(Lease { connection, session, reusable: false, _places: (place, permit) })
+        Ok(Lease { connection, session, reusable: false, _permits: (place, permit) })
     }
 
     /// The wait for a turn does not count as time in which sshd has not answered.
-    async fn dial_in_turn(&self, wanted: ChannelUse) -> Result<ConnectionPlace> {
+    async fn connect_when_permitted(&self, wanted: ChannelUse) -> Result<ConnectionSlot> {
         let _turn = self.inner.logins.acquire().await;
-        match self.existing(wanted).await {
+        match self.find_slot(wanted).await {
             Some(freed) => Ok(freed),
-            None => self.limited(SSH_CONNECT, self.dial(wanted)).await,
+            None => self.with_login_timeout(LOGIN_TIMEOUT, self.connect(wanted)).await,
         }
     }
 
     /// Takes a place on an open connection, if one has room.
-    async fn existing(&self, wanted: ChannelUse) -> Option<ConnectionPlace> {
+    async fn find_slot(&self, wanted: ChannelUse) -> Option<ConnectionSlot> {
         let connection = {
-            let mut open = unpoisoned(&self.inner.open);
+            let mut open = unpoisoned(&self.inner.connections);
             let is_current = |c: &Connection| !c.is_stale.load(Ordering::Relaxed);
             open.retain(|c| !c.is_closed() && (is_current(c) || !c.is_unused()));
             if wanted != ChannelUse::Reserve {
-                return open.iter().filter(|c| is_current(c)).find_map(|c| place(c, wanted));
+                return open
+                    .iter()
+                    .filter(|c| is_current(c))
+                    .find_map(|c| try_take_slot(c, wanted));
             }
             // Takes the connection with most free places, because many commands may be ended at once.
-            let shared = open.iter().filter(|c| !c.lone.load(Ordering::Relaxed));
-            shared.max_by_key(|c| c.places.available_permits())?.clone()
+            let shared = open.iter().filter(|c| !c.is_dedicated.load(Ordering::Relaxed));
+            shared.max_by_key(|c| c.slots.available_permits())?.clone()
         };
-        let permit = connection.places.clone().acquire_owned().await.ok()?;
+        let permit = connection.slots.clone().acquire_owned().await.ok()?;
         Some((connection, permit))
     }
 
     /// Makes a connection and takes a place on it.
-    async fn dial(&self, wanted: ChannelUse) -> Result<ConnectionPlace> {
+    async fn connect(&self, wanted: ChannelUse) -> Result<ConnectionSlot> {
         let mut closed = self.inner.closed.subscribe();
-        let (false, SessionWay::Own(target)) = (*closed.borrow_and_update(), &self.inner.way)
+        let (false, SessionRoute::Direct(target)) =
+            (*closed.borrow_and_update(), &self.inner.route)
         else {
-            return Err(self.closed());
+            return Err(self.closed_error());
         };
         let connecting = connection::connect(target);
         let connection = tokio::select! {
             connection = connecting => Some(Arc::new(connection?)),
             _ = closed.changed() => None,
         };
-        let mut open = unpoisoned(&self.inner.open);
+        let mut open = unpoisoned(&self.inner.connections);
         // A reset changes the value while it holds the lock, so it misses no connection.
         let reset = closed.has_changed().unwrap_or(true);
         let found = connection.filter(|_| !reset).and_then(|connection| {
             open.push(connection.clone());
-            place(&connection, wanted)
+            try_take_slot(&connection, wanted)
         });
         found.ok_or_else(|| {
             let text = "the VM was reset or stopped during login";
@@ -460,7 +466,7 @@ impl Session {
         })
     }
 
-    async fn limited<T>(
+    async fn with_login_timeout<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = Result<T>>,
@@ -477,54 +483,54 @@ impl Session {
 
 fn abort_all(open: &mut Vec<Arc<Connection>>, why: &str) {
     for connection in open.drain(..) {
-        connection.note_loss(why);
+        connection.set_loss_reason(why);
         connection.abort();
     }
 }
 
 pub(super) type Channel = russh::Channel<client::Msg>;
-type ConnectionPlace = (Arc<Connection>, OwnedSemaphorePermit);
+type ConnectionSlot = (Arc<Connection>, OwnedSemaphorePermit);
 
 /// Takes a place on this connection, if it has room. The caller holds the lock of the list of connections.
-fn place(connection: &Arc<Connection>, wanted: ChannelUse) -> Option<ConnectionPlace> {
-    let lone = connection.lone.load(Ordering::Relaxed);
+fn try_take_slot(connection: &Arc<Connection>, wanted: ChannelUse) -> Option<ConnectionSlot> {
+    let lone = connection.is_dedicated.load(Ordering::Relaxed);
     let fits = match wanted {
         ChannelUse::Shared | ChannelUse::Drained => {
-            !lone && connection.places.available_permits() > RESERVE_PER_CONNECTION
+            !lone && connection.slots.available_permits() > RESERVE_PER_CONNECTION
         }
-        ChannelUse::Lone => connection.is_unused(),
+        ChannelUse::Dedicated => connection.is_unused(),
         ChannelUse::Reserve => !lone,
     };
-    let permit = connection.places.clone().try_acquire_owned().ok().filter(|_| fits)?;
-    connection.lone.store(wanted == ChannelUse::Lone, Ordering::Relaxed);
+    let permit = connection.slots.clone().try_acquire_owned().ok().filter(|_| fits)?;
+    connection.is_dedicated.store(wanted == ChannelUse::Dedicated, Ordering::Relaxed);
     Some((connection.clone(), permit))
 }
 
-/// A connection while one request uses it. Afterwards a lone connection is free for others if [`Lease::clean`] was
+/// A connection while one request uses it. Afterwards a lone connection is free for others if [`Lease::mark_reusable`] was
 /// called, and is shut down otherwise.
 pub(super) struct Lease {
     pub(super) connection: Arc<Connection>,
     session: Session,
     reusable: bool,
-    _places: (Option<OwnedSemaphorePermit>, OwnedSemaphorePermit),
+    _permits: (Option<OwnedSemaphorePermit>, OwnedSemaphorePermit),
 }
 
 impl Lease {
     /// Notes that both sides have closed the request's channel, so the connection can be used again.
-    pub(super) fn clean(&mut self) {
+    pub(super) fn mark_reusable(&mut self) {
         self.reusable = true;
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if !self.connection.lone.load(Ordering::Relaxed) {
+        if !self.connection.is_dedicated.load(Ordering::Relaxed) {
             return;
         }
-        let mut open = unpoisoned(&self.session.inner.open);
+        let mut open = unpoisoned(&self.session.inner.connections);
         let unused = open.iter().filter(|c| c.is_unused()).count();
         if self.reusable && unused < IDLE_CONNECTIONS {
-            self.connection.lone.store(false, Ordering::Relaxed);
+            self.connection.is_dedicated.store(false, Ordering::Relaxed);
         } else {
             open.retain(|c| !Arc::ptr_eq(c, &self.connection));
             self.connection.abort();

@@ -61,7 +61,7 @@ impl Sink {
         }
     }
 
-    pub(super) fn collected(self) -> Vec<u8> {
+    pub(super) fn into_bytes(self) -> Vec<u8> {
         match self {
             Sink::Collect { bytes, .. } | Sink::Tail(bytes) => bytes,
             Sink::Discard | Sink::Stream(_) => Vec::new(),

@@ -18,21 +18,21 @@ const STREAM_BYTES_MAX: usize = 16 * 1024;
 
 /// The commands that were run, and how each one ended. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Transcript(Arc<Mutex<Commands>>);
+pub(crate) struct Transcript(Arc<Mutex<TranscriptState>>);
 
 #[derive(Debug, Default)]
-struct Commands {
+struct TranscriptState {
     /// The number of the first command in `kept`.
     first: u64,
     kept: VecDeque<TranscriptEntry>,
     captures: Vec<PathBuf>,
-    echo: Option<(String, Echo)>,
+    echo: Option<(String, EchoFn)>,
 }
 
 /// Gets a word of its own and each entry, when the entry begins and when it ends.
-type Echo = fn(&str, &TranscriptEntry);
+type EchoFn = fn(&str, &TranscriptEntry);
 
-impl Commands {
+impl TranscriptState {
     fn echo(&self, index: usize) {
         if let Some(((word, echo), entry)) = self.echo.as_ref().zip(self.kept.get(index)) {
             echo(word, entry);
@@ -73,7 +73,7 @@ pub(crate) struct TranscriptPlace {
 }
 
 impl Transcript {
-    pub(crate) fn echo_to(&self, word: &str, echo: Echo) {
+    pub(crate) fn echo_to(&self, word: &str, echo: EchoFn) {
         self.lock().echo = Some((word.to_owned(), echo));
     }
 
@@ -119,7 +119,7 @@ impl Transcript {
         self.lock().captures.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Commands> {
+    fn lock(&self) -> MutexGuard<'_, TranscriptState> {
         unpoisoned(&self.0)
     }
 }

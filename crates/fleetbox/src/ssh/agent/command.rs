@@ -15,18 +15,20 @@ use super::{AgentCommand, AgentUser};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::{ExitStatus, Output};
 use crate::ssh::command::Signal;
-use crate::ssh::connection::END_TOLD;
-use crate::ssh::end;
+use crate::ssh::connection::LOSS_REASON_TIMEOUT;
 use crate::ssh::input::Input;
 use crate::ssh::request::CommandRequest;
-use crate::ssh::running::{COMMAND_CLOSE, CommandEnd, CommandStop, Control, cut_off};
+use crate::ssh::running::{
+    CHANNEL_CLOSE_TIMEOUT, CommandEnd, CommandStop, Control, connection_lost,
+};
 use crate::ssh::session::Session;
+use crate::ssh::signalling;
 use crate::ssh::sink::{self, Sink};
 
 const SCRIPT_OUTPUT_BYTES_MAX: u64 = 64 * 1024;
 
 /// Where a command's output goes.
-struct Receiver<'a> {
+struct AgentOutputReceiver<'a> {
     replies: ReplyReader,
     label: &'a str,
     stdout: Sink,
@@ -34,7 +36,7 @@ struct Receiver<'a> {
     started: Option<oneshot::Sender<()>>,
 }
 
-impl Receiver<'_> {
+impl AgentOutputReceiver<'_> {
     /// Passes on output until the command has exited. While a stream's reader pauses, TCP pauses the command.
     async fn until_exit(&mut self) -> Result<ExitStatus> {
         loop {
@@ -78,7 +80,7 @@ pub(in crate::ssh) async fn run(
     too_late: Pin<&mut impl Future<Output = Error>>,
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
-    let AgentConnection { replies, mut writer, login, mut cuts } = connection;
+    let AgentConnection { replies, mut writer, login, mut cut_offs } = connection;
     let CommandRequest { label, mark, terminal, input, stdout, stderr, .. } = request;
     let user = match &command.user {
         AgentUser::Login => &login,
@@ -87,7 +89,7 @@ pub(in crate::ssh) async fn run(
     };
     let on_hang_up = command
         .ends_with_caller
-        .then(|| end::script_for_agent(&mark, &[Signal::Term, Signal::Kill]));
+        .then(|| signalling::script_for_agent(&mark, &[Signal::Term, Signal::Kill]));
     let opening = StartFrame {
         user,
         login: &login,
@@ -97,24 +99,25 @@ pub(in crate::ssh) async fn run(
         text: &command.text,
     };
     let opening = opening.encode()?;
-    let mut receiver = Receiver { replies, label: &label, stdout, stderr, started: Some(started) };
+    let mut receiver =
+        AgentOutputReceiver { replies, label: &label, stdout, stderr, started: Some(started) };
     let (resize_frames, resizes) = mpsc::unbounded_channel();
 
     // Until the exit status has arrived, the end of a stream must not look like the end of the output.
     lost.store(true, Ordering::Release);
     let stop = tokio::select! {
         exited = receiver.until_exit() => match exited {
-            Ok(status) => return Ok(ended(status, receiver, lost)),
+            Ok(status) => return Ok(command_end(status, receiver, lost)),
             Err(e) if e.kind() == ErrorKind::CommandFailed => CommandStop::Failed(e.vm(session.vm())),
             Err(e) if e.kind() == ErrorKind::ConnectionLost => {
-                return Err(cut_off(session, &label, &cause_of_loss(&mut cuts, &e).await));
+                return Err(connection_lost(session, &label, &cause_of_loss(&mut cut_offs, &e).await));
             }
             Err(e) => return Err(e.vm(session.vm())),
         },
         never = send_all(&mut writer, opening, input, resizes) => match never {},
         stop = wait_for_stop(&mut control, &resize_frames) => stop,
         error = too_late => CommandStop::Failed(error),
-        Ok(()) = cuts.changed() => return Err(cut_off(session, &label, &cuts.borrow())),
+        Ok(()) = cut_offs.changed() => return Err(connection_lost(session, &label, &cut_offs.borrow())),
     };
 
     let first = if matches!(stop, CommandStop::Killed) { Signal::Kill } else { Signal::Term };
@@ -122,29 +125,37 @@ pub(in crate::ssh) async fn run(
     if matches!(stop, CommandStop::HungUp) {
         // The agent then closes the command's pipes, which stops a flood of output at once.
         drop((receiver, writer));
-        end::signal(session, &mark, &signals).await?;
-        return Err(cut_off(session, &label, "its output is not being read"));
+        signalling::send(session, &mark, &signals).await?;
+        return Err(connection_lost(session, &label, "its output is not being read"));
     }
     lost.store(false, Ordering::Release);
     receiver.stdout = Sink::Discard;
     receiver.stderr = Sink::Discard;
-    let status = end_and_wait(&mut receiver, end::signal(session, &mark, &signals)).await;
+    let status = end_and_wait(&mut receiver, signalling::send(session, &mark, &signals)).await;
     match (stop, status) {
         (CommandStop::Failed(error), _) => Err(error),
-        (_, Ok(status)) => Ok(ended(status, receiver, lost)),
-        (_, Err(error)) => Err(cut_off(session, &label, &error.line())),
+        (_, Ok(status)) => Ok(command_end(status, receiver, lost)),
+        (_, Err(error)) => Err(connection_lost(session, &label, &error.line())),
     }
 }
 
-fn ended(status: ExitStatus, receiver: Receiver<'_>, lost: &AtomicBool) -> CommandEnd {
+fn command_end(
+    status: ExitStatus,
+    receiver: AgentOutputReceiver<'_>,
+    lost: &AtomicBool,
+) -> CommandEnd {
     lost.store(false, Ordering::Release);
-    CommandEnd { status, stdout: receiver.stdout.collected(), stderr: receiver.stderr.collected() }
+    CommandEnd {
+        status,
+        stdout: receiver.stdout.into_bytes(),
+        stderr: receiver.stderr.into_bytes(),
+    }
 }
 
 /// The end of the VM is a better reason than a closed connection, but may be reported a moment later.
-async fn cause_of_loss(cuts: &mut watch::Receiver<String>, error: &Error) -> String {
-    match tokio::time::timeout(END_TOLD, cuts.changed()).await {
-        Ok(Ok(())) => cuts.borrow().clone(),
+async fn cause_of_loss(cut_offs: &mut watch::Receiver<String>, error: &Error) -> String {
+    match tokio::time::timeout(LOSS_REASON_TIMEOUT, cut_offs.changed()).await {
+        Ok(Ok(())) => cut_offs.borrow().clone(),
         _ => error.line(),
     }
 }
@@ -152,7 +163,7 @@ async fn cause_of_loss(cuts: &mut watch::Receiver<String>, error: &Error) -> Str
 /// Waits for `signalled`, which also covers the command's children, and for the exit status. The output is read
 /// meanwhile, because the status comes after it.
 async fn end_and_wait(
-    receiver: &mut Receiver<'_>,
+    receiver: &mut AgentOutputReceiver<'_>,
     signalled: impl Future<Output = Result<()>>,
 ) -> Result<ExitStatus> {
     let mut signalled = std::pin::pin!(signalled);
@@ -163,7 +174,7 @@ async fn end_and_wait(
         }
         result = &mut signalled => result,
     };
-    match tokio::time::timeout(COMMAND_CLOSE, receiver.until_exit()).await {
+    match tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, receiver.until_exit()).await {
         Ok(status) => status,
         Err(_) => signal_result
             .and(Err(Error::new(ErrorKind::TimedOut, "the guest agent reports no exit status"))),
@@ -220,7 +231,7 @@ pub(in crate::ssh) async fn script_output(
 ) -> Result<Output> {
     let AgentConnection { replies, mut writer, .. } = connection;
     let collect = || Sink::Collect { bytes: Vec::new(), limit: SCRIPT_OUTPUT_BYTES_MAX };
-    let mut receiver = Receiver {
+    let mut receiver = AgentOutputReceiver {
         replies,
         label: "a script",
         stdout: collect(),
@@ -235,5 +246,9 @@ pub(in crate::ssh) async fn script_output(
     };
     let late = |_| Error::new(ErrorKind::TimedOut, format!("the guest took longer than {limit:?}"));
     let status = tokio::time::timeout(limit, exited).await.map_err(late)??;
-    Ok(Output { status, stdout: receiver.stdout.collected(), stderr: receiver.stderr.collected() })
+    Ok(Output {
+        status,
+        stdout: receiver.stdout.into_bytes(),
+        stderr: receiver.stderr.into_bytes(),
+    })
 }

@@ -20,11 +20,11 @@ use crate::ssh::session::Session;
 use crate::sys::system::sockets::set_silence;
 
 /// How long a command that must go through the agent waits for it.
-const REQUIRED_PATIENCE: Duration = Duration::from_mins(1);
+const REQUIRED_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a command waits before it falls back to SSH. A killed agent is back within seconds, even on a busy host.
-const PREFERRED_PATIENCE: Duration = Duration::from_secs(15);
+const PREFERRED_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same if the previous command has already waited in vain.
-const PATIENCE_AFTER_MISS: Duration = Duration::from_secs(2);
+const TIMEOUT_AFTER_MISS: Duration = Duration::from_secs(2);
 
 /// What a session knows about its agent.
 #[derive(Default)]
@@ -47,7 +47,7 @@ pub(in crate::ssh) struct AgentConnection {
     /// The user that SSH logs in as.
     pub(super) login: String,
     /// Changes to the reason when the session's connections are cut off.
-    pub(super) cuts: watch::Receiver<String>,
+    pub(super) cut_offs: watch::Receiver<String>,
 }
 
 pub(super) struct ReplyReader {
@@ -84,11 +84,11 @@ pub(in crate::ssh) async fn dial_for(
     let was_missed = &session.agent_presence().was_missed;
     match usage.take() {
         Some(AgentUse::Required(command)) => {
-            Ok(Some((dial(session, REQUIRED_PATIENCE).await?, command)))
+            Ok(Some((dial(session, REQUIRED_TIMEOUT).await?, command)))
         }
         Some(AgentUse::Preferred(command)) => {
             let has_missed = was_missed.load(Ordering::Relaxed);
-            let patience = if has_missed { PATIENCE_AFTER_MISS } else { PREFERRED_PATIENCE };
+            let patience = if has_missed { TIMEOUT_AFTER_MISS } else { PREFERRED_TIMEOUT };
             match dial(session, patience).await {
                 Ok(connection) => {
                     was_missed.store(false, Ordering::Relaxed);
@@ -115,14 +115,14 @@ pub(in crate::ssh) async fn dial(session: &Session, patience: Duration) -> Resul
     let elsewhere = || Error::new(ErrorKind::Internal, "the guest agent is on another host");
     let target = session.target().ok_or_else(elsewhere)?;
     target.agent.state.require().map_err(|e| e.vm(session.vm()))?;
-    let mut cuts = session.watch_cuts()?;
+    let mut cut_offs = session.watch_cut_offs()?;
     let mut last_failure = None;
     let attempts = async {
         let mut backoff = timeouts::READY_POLL;
         loop {
             match attempt(session, target).await {
                 // The agent may be restarting, or its guest booting.
-                Err(e) if is_passing(e.kind()) => last_failure = Some(e),
+                Err(e) if is_transient(e.kind()) => last_failure = Some(e),
                 outcome => return outcome,
             }
             backoff.pause().await;
@@ -130,9 +130,9 @@ pub(in crate::ssh) async fn dial(session: &Session, patience: Duration) -> Resul
     };
     let outcome = tokio::select! {
         outcome = tokio::time::timeout(patience, attempts) => outcome,
-        Ok(()) = cuts.changed() => {
+        Ok(()) = cut_offs.changed() => {
             let error = Error::new(ErrorKind::ConnectionLost, "cannot connect to the guest agent");
-            return Err(error.vm(session.vm()).because(&cuts.borrow()));
+            return Err(error.vm(session.vm()).because(&cut_offs.borrow()));
         }
     };
     outcome.unwrap_or_else(|_| {
@@ -148,13 +148,13 @@ pub(in crate::ssh) async fn dial(session: &Session, patience: Duration) -> Resul
     })
 }
 
-fn is_passing(kind: ErrorKind) -> bool {
+fn is_transient(kind: ErrorKind) -> bool {
     // The holder reports a conflict while it replaces the VMM during a reboot.
     matches!(kind, ErrorKind::Connect | ErrorKind::ConnectionLost | ErrorKind::Conflict)
 }
 
 async fn attempt(session: &Session, target: &SshTarget) -> Result<AgentConnection> {
-    let cuts = session.watch_cuts()?;
+    let cut_offs = session.watch_cut_offs()?;
     let stream = (target.agent.dial)().await?;
     configure(&stream)?;
     let (reader, writer) = stream.into_split();
@@ -168,7 +168,7 @@ async fn attempt(session: &Session, target: &SshTarget) -> Result<AgentConnectio
     if let Some(console) = &target.console {
         console.guest_is_alive();
     }
-    Ok(AgentConnection { replies, writer, login: target.user.clone(), cuts })
+    Ok(AgentConnection { replies, writer, login: target.user.clone(), cut_offs })
 }
 
 fn configure(stream: &TcpStream) -> Result<()> {

@@ -125,7 +125,7 @@ pub struct Command {
     timeout: Option<Duration>,
     pub(super) output_limit_bytes: u64,
     terminal: Option<Terminal>,
-    unwritten: bool,
+    skips_transcript: bool,
     /// See [`Command::through`].
     wrapper: Option<&'static str>,
     /// The user that the wrapper is asked for, unless the command has a `user`.
@@ -159,15 +159,15 @@ enum Stdin {
 
 impl Command {
     pub(crate) fn new(session: Session, program: impl AsRef<OsStr>) -> Self {
-        Self::with(session, Program::Exec(vec![bytes(program)]))
+        Self::with_program(session, Program::Exec(vec![bytes(program)]))
     }
 
     /// The login shell of the guest's user runs `text`, as with `ssh host text`.
     pub(crate) fn shell(session: Session, text: impl AsRef<OsStr>) -> Self {
-        Self::with(session, Program::Shell(bytes(text)))
+        Self::with_program(session, Program::Shell(bytes(text)))
     }
 
-    fn with(session: Session, program: Program) -> Self {
+    fn with_program(session: Session, program: Program) -> Self {
         Self {
             session,
             program,
@@ -182,7 +182,7 @@ impl Command {
             timeout: None,
             output_limit_bytes: DEFAULT_OUTPUT_LIMIT_BYTES,
             terminal: None,
-            unwritten: false,
+            skips_transcript: false,
             wrapper: None,
             wrapped_user: None,
             shown_as: None,
@@ -342,7 +342,7 @@ impl Command {
     /// ```
     pub async fn output(&mut self) -> Result<Output> {
         let output = self.collect().await?;
-        Box::pin(self.check_began(&output.status)).await.map(|()| output)
+        Box::pin(self.check_directory_was_entered(&output.status)).await.map(|()| output)
     }
 
     async fn collect(&self) -> Result<Output> {
@@ -386,11 +386,11 @@ impl Command {
         (quiet.stdout, quiet.stderr) = (null(self.stdout), null(self.stderr));
         let request = quiet.request(Sink::Discard, Sink::Discard, false)?;
         let status = RunningCommand::start(&self.session, request).ended().await?.status;
-        self.check_began(&status).await.map(|()| status)
+        self.check_directory_was_entered(&status).await.map(|()| status)
     }
 
     /// Fails if the exit code is not the program's own, because the shell could not enter the working directory.
-    async fn check_began(&self, status: &ExitStatus) -> Result<()> {
+    async fn check_directory_was_entered(&self, status: &ExitStatus) -> Result<()> {
         if status.code() != Some(1) || self.current_dir.is_none() || self.wrapper.is_some() {
             return Ok(());
         }
@@ -474,7 +474,7 @@ impl Command {
 
     /// Keeps the command out of the transcript.
     pub(crate) fn unwritten(&mut self) -> &mut Self {
-        self.unwritten = true;
+        self.skips_transcript = true;
         self
     }
 

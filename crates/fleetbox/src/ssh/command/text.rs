@@ -7,10 +7,10 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::value::is_variable;
 use crate::model::agent::Via;
 use crate::ssh::agent::{AgentCommand, AgentUse, AgentUser};
-use crate::ssh::end::CommandMark;
 use crate::ssh::input::Input;
 use crate::ssh::preamble::Preamble;
 use crate::ssh::request::{CommandRequest, TEXT_BYTES_MAX};
+use crate::ssh::signalling::CommandMark;
 use crate::ssh::sink::Sink;
 use crate::ssh::{output, quote};
 
@@ -69,7 +69,7 @@ impl Command {
         let redirections = self.redirections(piped || input.is_some());
         let mut text = [self.ssh_text(&mark), redirections.clone()].concat();
         // The login shell's start-up files may have printed something. A terminal shows that, too.
-        let preamble = Preamble::until(self.terminal.is_none().then_some(mark.as_str()));
+        let preamble = Preamble::ending_at(self.terminal.is_none().then_some(mark.as_str()));
         if self.terminal.is_none() {
             text.splice(0..0, format!("printf %s {}\n", mark.as_str()).into_bytes());
         }
@@ -95,7 +95,7 @@ impl Command {
             timeout: self.timeout,
             alone: false,
             drained: false,
-            unwritten: self.unwritten,
+            skips_transcript: self.skips_transcript,
             checks_login: self.session.keeper().get().is_some(),
         })
     }

@@ -66,7 +66,7 @@ impl CopyLimits {
 }
 
 /// How many links a report lists. All of them are counted.
-pub(super) const TOLD_MAX: usize = 1000;
+pub(super) const LISTED_LINKS_MAX: usize = 1000;
 
 /// The result of a copy from a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub struct LeftOutLink {
 impl CopyReport {
     pub(super) fn leave_out(&mut self, path: &[u8], target: &[u8]) {
         self.left_out_count += 1;
-        if self.left_out.len() < TOLD_MAX {
+        if self.left_out.len() < LISTED_LINKS_MAX {
             let line = |text: &[u8]| output::label(text, super::unpack::PATH_BYTES_MAX);
             self.left_out.push(LeftOutLink { path: line(path), target: line(target) });
         }

@@ -26,11 +26,11 @@
 //!   mode;
 //! * the size, number, names, depth and time of a copy are limited.
 
-mod destination;
-mod holes;
+mod guest_side;
+mod sparse;
 mod limits;
 mod pack;
-mod place;
+mod host_side;
 mod receive;
 mod skipped;
 mod unpack;
@@ -41,7 +41,7 @@ use std::path::Path;
 
 use tokio::io::{AsyncWriteExt, DuplexStream};
 
-use self::destination::CopyKind;
+use self::guest_side::CopyKind;
 pub use self::limits::{CopyLimits, CopyReport, LeftOutLink};
 use self::pack::PackFailure;
 pub(crate) use self::receive::copy_from;
@@ -64,7 +64,7 @@ const AHEAD_BYTES: usize = 8 * CHUNK_BYTES;
 /// How many characters of a path are shown in messages.
 const LABEL_CHARS: usize = 200;
 /// How GNU tar's last line ends if something went wrong.
-const CLOSING_WORDS: [&str; 2] = ["due to previous errors", "exiting now"];
+const TAR_SUMMARY_LINES: [&str; 2] = ["due to previous errors", "exiting now"];
 
 /// The user who reads or writes in the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,38 +97,40 @@ pub(crate) async fn copy_to(
 ) -> Result<()> {
     let what =
         format!("copy {} to {}", host.display(), output::label(guest.as_bytes(), LABEL_CHARS));
-    destination::check(guest).map_err(|e| e.vm(session.vm()))?;
+    guest_side::check(guest).map_err(|e| e.vm(session.vm()))?;
     let path = host.to_owned();
-    let source = blocking(move || pack::CopySource::of(&path)).await??;
+    let source = blocking(move || pack::CopySource::inspect(&path)).await??;
     let kind = source.kind;
-    let mut command = destination::receive(session, guest, &source, placement);
+    let mut command = guest_side::receive(session, guest, &source, placement);
     if user == GuestUser::Root {
         command.sudo();
     }
     let (archive, input) = tokio::io::duplex(AHEAD_BYTES);
-    let request = request(&command, &what, Some(Box::new(input)), Sink::Discard)?;
+    let request = copy_request(&command, &what, Some(Box::new(input)), Sink::Discard)?;
     let mut running = RunningCommand::start(session, request);
     let archive = BufWriter::with_capacity(CHUNK_BYTES, BlockingWriter(archive));
     // If the guest's side ends first, packing ends too, because nobody reads the archive any more.
     let asked = OnceCell::new();
     let guest_tar = Command::new(session.clone(), "tar");
-    let keeps_holes = move || *asked.get_or_init(|| is_gnu(&guest_tar));
+    let keeps_holes = move || *asked.get_or_init(|| is_gnu_tar(&guest_tar));
     let packed = blocking(move || pack::pack(&source, archive, &keeps_holes)).await?;
     if packed.as_ref().is_err_and(|failure| !matches!(failure, PackFailure::Closed)) {
         running.send(Control::End);
     }
     let ended = running.ended().await;
     let copied = match packed {
-        Ok(skipped) => check(&what, session, &ended?).map(|()| skipped),
-        Err(PackFailure::Closed) => check(&what, session, &ended?).map(|()| Skipped::default()),
+        Ok(skipped) => check_guest_status(&what, session, &ended?).map(|()| skipped),
+        Err(PackFailure::Closed) => {
+            check_guest_status(&what, session, &ended?).map(|()| Skipped::default())
+        }
         Err(failure) => Err(failure.into_error(&what).vm(session.vm())),
     };
-    let skipped = copied.map_err(|e| partly(e, kind, "the guest"))?;
+    let skipped = copied.map_err(|e| note_partial_copy(e, kind, "the guest"))?;
     skipped.check(&what).map_err(|e| e.vm(session.vm()))
 }
 
 /// Whether the guest's tar is GNU's, which restores holes.
-fn is_gnu(tar: &Command) -> bool {
+fn is_gnu_tar(tar: &Command) -> bool {
     let mut tar = tar.clone();
     tar.arg("--version").timeout(timeouts::COPY_END).for_fleetbox();
     // A guest that does not answer gets the holes as zeros.
@@ -137,7 +139,7 @@ fn is_gnu(tar: &Command) -> bool {
 }
 
 /// Prepares the guest's side of a copy.
-fn request(
+fn copy_request(
     command: &Command,
     what: &str,
     input: Option<Input>,
@@ -148,7 +150,7 @@ fn request(
 }
 
 /// Returns an error if the guest's side of the copy failed.
-fn check(what: &str, session: &Session, ended: &CommandEnd) -> Result<()> {
+fn check_guest_status(what: &str, session: &Session, ended: &CommandEnd) -> Result<()> {
     let said = output::tail(&ended.stderr);
     // GNU tar reports a failure if a file, such as a log, changed while tar read it. The archive is complete all the
     // same. Sockets are reported by the caller.
@@ -161,7 +163,7 @@ fn check(what: &str, session: &Session, ended: &CommandEnd) -> Result<()> {
     }
     let status = || format!("the copy command in the guest failed with {}", ended.status);
     // GNU tar ends with a line that says only that there were errors.
-    let telling = |line: &&str| !CLOSING_WORDS.iter().any(|words| line.ends_with(words));
+    let telling = |line: &&str| !TAR_SUMMARY_LINES.iter().any(|words| line.ends_with(words));
     let why = said.lines().rfind(telling).map_or_else(status, str::to_owned);
     let hint = if said.contains("ermission denied") {
         "the guest user lacks permission; use `cp --sudo` (sudo=True in Python), or copy to or from /tmp and move the files with sudo"
@@ -179,7 +181,7 @@ fn check(what: &str, session: &Session, ended: &CommandEnd) -> Result<()> {
 }
 
 /// Adds to the error what the failed copy of a directory leaves behind.
-fn partly(error: Error, kind: CopyKind, place: &str) -> Error {
+fn note_partial_copy(error: Error, kind: CopyKind, place: &str) -> Error {
     if kind == CopyKind::File {
         return error;
     }
@@ -223,10 +225,10 @@ pub(crate) fn fuzz(data: &[u8]) {
     for (archive, bit) in [(first, 1), (second, 2)] {
         let kind: &[u8] = if choice & bit == 0 { b"d\n" } else { b"f\n" };
         let stream = [kind, archive].concat();
-        if let Ok(unpack::Unpacked { done, .. }) =
+        if let Ok(unpack::Unpacked { files, .. }) =
             unpack::unpack(stream.as_slice(), &at("dst"), base, limits)
         {
-            drop(done.keep());
+            drop(files.keep());
         }
     }
     let names = |dir: &Path| {

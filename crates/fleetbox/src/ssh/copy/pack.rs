@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use tar::{Builder, EntryType, Header};
 
-use super::destination::{CopyKind, base_name};
-use super::holes::HoledFile;
+use super::guest_side::{CopyKind, base_name};
 use super::skipped::Skipped;
+use super::sparse::SparseFileReader;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// The name of a single file in its archive. The guest renames it to its destination.
 const FILE_NAME: &[u8] = b"f";
-const RECENT: std::time::Duration = std::time::Duration::from_hours(1);
+const EXACT_MTIME_AGE_MAX: std::time::Duration = std::time::Duration::from_hours(1);
 /// The space for a name in a tar header. A longer name needs an extra entry before the entry it belongs to.
 const NAME_BYTES: usize = 100;
 
@@ -33,7 +33,7 @@ pub(super) struct CopySource {
 }
 
 impl CopySource {
-    pub(super) fn of(path: &Path) -> Result<Self> {
+    pub(super) fn inspect(path: &Path) -> Result<Self> {
         let metadata = path.metadata().map_err(|e| {
             Error::new(ErrorKind::InvalidPath, format!("cannot find {}", path.display()))
                 .hint("the source of a copy must exist on the host")
@@ -129,14 +129,14 @@ fn append_tree(
     let mut left = names_in(root, b"")?;
     while let Some(name) = left.pop() {
         let path = root.join(std::ffi::OsStr::from_bytes(&name));
-        let metadata = path.symlink_metadata().map_err(|e| read(&path, e))?;
+        let metadata = path.symlink_metadata().map_err(|e| read_failure(&path, e))?;
         let kind = metadata.file_type();
         if kind.is_dir() {
             let mut header = header(EntryType::Directory, &metadata, 0);
             append(archive, &mut header, &name, None, io::empty(), &path)?;
             left.extend(names_in(&path, &name)?);
         } else if kind.is_symlink() {
-            let target = std::fs::read_link(&path).map_err(|e| read(&path, e))?;
+            let target = std::fs::read_link(&path).map_err(|e| read_failure(&path, e))?;
             let mut header = header(EntryType::Symlink, &metadata, 0);
             let target = target.into_os_string().into_vec();
             append(archive, &mut header, &name, Some(&target), io::empty(), &path)?;
@@ -152,8 +152,8 @@ fn append_tree(
 /// The names in a directory, each with the prefix `name`, in reverse order.
 fn names_in(dir: &Path, name: &[u8]) -> std::result::Result<Vec<Vec<u8>>, PackFailure> {
     let mut names = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(|e| read(dir, e))? {
-        let entry = entry.map_err(|e| read(dir, e))?;
+    for entry in std::fs::read_dir(dir).map_err(|e| read_failure(dir, e))? {
+        let entry = entry.map_err(|e| read_failure(dir, e))?;
         let mut full = name.to_vec();
         if !full.is_empty() {
             full.push(b'/');
@@ -171,14 +171,15 @@ fn append_file(
     name: &[u8],
     keeps_holes: &dyn Fn() -> bool,
 ) -> std::result::Result<(), PackFailure> {
-    let file = File::open(path).map_err(|e| read(path, e))?;
-    let metadata = file.metadata().map_err(|e| read(path, e))?;
+    let file = File::open(path).map_err(|e| read_failure(path, e))?;
+    let metadata = file.metadata().map_err(|e| read_failure(path, e))?;
     let size = metadata.len();
     let mut header = header(EntryType::Regular, &metadata, size);
     append_exact_mtime(archive, &metadata).map_err(|_| PackFailure::Closed)?;
     let holes_bytes = size.saturating_sub(metadata.blocks().saturating_mul(512));
     if holes_bytes > HOLES_BYTES_MIN && keeps_holes() {
-        let file = HoledFile::new(file, size, &mut header).map_err(|e| read(path, e))?;
+        let file =
+            SparseFileReader::new(file, size, &mut header).map_err(|e| read_failure(path, e))?;
         return append(archive, &mut header, name, None, file, path);
     }
     append(archive, &mut header, name, None, ExactReader { file, left: size }, path)
@@ -187,7 +188,7 @@ fn append_file(
 /// A tar header has whole seconds. A file that was just edited would then look older than what the guest built from its
 /// previous version in the same second, and make would not rebuild that. Old files are spared the extra header.
 fn append_exact_mtime(archive: &mut Builder<impl Write>, metadata: &Metadata) -> io::Result<()> {
-    if metadata.modified()?.elapsed().is_ok_and(|age| age > RECENT) {
+    if metadata.modified()?.elapsed().is_ok_and(|age| age > EXACT_MTIME_AGE_MAX) {
         return Ok(());
     }
     let time = format!("{}.{:09}", mtime(metadata), metadata.mtime_nsec());
@@ -215,20 +216,21 @@ fn append(
 ) -> std::result::Result<(), PackFailure> {
     let failed = |e: io::Error| match e.kind() {
         io::ErrorKind::BrokenPipe => PackFailure::Closed,
-        _ => read(path, e),
+        _ => read_failure(path, e),
     };
     // The tar crate's own functions would normalise names, but `a//b` and `./a` must stay as they are.
-    put(archive, EntryType::GNULongName, &mut header.as_old_mut().name, name).map_err(failed)?;
+    set_name(archive, EntryType::GNULongName, &mut header.as_old_mut().name, name)
+        .map_err(failed)?;
     if let Some(target) = target {
         let field = &mut header.as_old_mut().linkname;
-        put(archive, EntryType::GNULongLink, field, target).map_err(failed)?;
+        set_name(archive, EntryType::GNULongLink, field, target).map_err(failed)?;
     }
     header.set_cksum();
     archive.append(header, data).map_err(failed)
 }
 
 /// Sets a name in a header. If the name is too long for its field, an entry with the whole name is written first.
-fn put(
+fn set_name(
     archive: &mut Builder<impl Write>,
     kind: EntryType,
     field: &mut [u8; NAME_BYTES],
@@ -257,7 +259,7 @@ fn mtime(metadata: &Metadata) -> u64 {
     u64::try_from(metadata.mtime()).unwrap_or(0)
 }
 
-fn read(path: &Path, source: io::Error) -> PackFailure {
+fn read_failure(path: &Path, source: io::Error) -> PackFailure {
     PackFailure::Read { path: path.to_owned(), source }
 }
 

@@ -19,10 +19,13 @@ use humantime::format_duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
-use super::destination::{self, CopyKind, base_name};
+use super::guest_side::{self, CopyKind, base_name};
 use super::limits::{CopyLimits, CopyReport};
 use super::unpack::{self, UnpackFailure, Unpacked};
-use super::{CopyPlacement, GuestUser, LABEL_CHARS, blocking, check, partly, place, request};
+use super::{
+    CopyPlacement, GuestUser, LABEL_CHARS, blocking, check_guest_status, copy_request, host_side,
+    note_partial_copy,
+};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{background, timeouts};
 use crate::ssh::child::ChildOutput;
@@ -48,17 +51,19 @@ pub(crate) async fn copy_from(
 ) -> Result<CopyReport> {
     let what =
         format!("copy {} to {}", output::label(guest.as_bytes(), LABEL_CHARS), host.display());
-    destination::check(guest).map_err(|e| e.vm(session.vm()))?;
+    guest_side::check(guest).map_err(|e| e.vm(session.vm()))?;
     let path = host.to_owned();
     let is_exact = placement == CopyPlacement::Exact;
-    blocking(move || if is_exact { place::prepare_exact(&path) } else { place::check(&path) })
-        .await??;
+    blocking(
+        move || if is_exact { host_side::prepare_exact(&path) } else { host_side::check(&path) },
+    )
+    .await??;
     let (packets, receiver) = mpsc::channel(PACKETS_AHEAD);
-    let mut command = destination::send(session, guest);
+    let mut command = guest_side::send(session, guest);
     if user == GuestUser::Root {
         command.sudo();
     }
-    let request = request(&command, &what, None, Sink::Stream(packets))?;
+    let request = copy_request(&command, &what, None, Sink::Stream(packets))?;
     let running = RunningCommand::start(session, request);
     let output = ChildOutput::new(receiver, running.lost());
     let stream = GuestStream { output, silence: limits.silence };
@@ -68,15 +73,15 @@ pub(crate) async fn copy_from(
         let base = base.as_deref().map(OsStr::from_bytes);
         unpack::unpack(stream, &path, base, limits)
     });
-    let Unpacked { done, report, skipped } =
-        received(running, unpacking, &what, limits, session).await?;
-    let kept = blocking(move || done.keep()).await?;
+    let Unpacked { files, report, skipped } =
+        wait_for_both_sides(running, unpacking, &what, limits, session).await?;
+    let kept = blocking(move || files.keep()).await?;
     kept.map_err(|e| e.into_error(&what).vm(session.vm()))?;
     skipped.check(&what).map_err(|e| e.vm(session.vm())).map(|()| report)
 }
 
 /// Waits until both sides have ended, or until there is a reason to stop.
-async fn received(
+async fn wait_for_both_sides(
     mut running: RunningCommand,
     unpacking: impl Future<Output = Result<Result<Unpacked, UnpackFailure>>>,
     what: &str,
@@ -94,7 +99,7 @@ async fn received(
             drop(running);
             return match unpacking.await? {
                 Ok(_) | Err(UnpackFailure::Incomplete(_)) => {
-                    Err(stopped(ReceiveStop::Late(limits.time)))
+                    Err(stopped(ReceiveStop::TimedOut(limits.time)))
                 }
                 Err(failure) => Err(failed(failure)),
             };
@@ -110,39 +115,40 @@ async fn received(
     }
     let ended = tokio::select! {
         ended = running.ended() => Some(ended?),
-        () = &mut late => return Err(stopped(ReceiveStop::Late(limits.time))),
+        () = &mut late => return Err(stopped(ReceiveStop::TimedOut(limits.time))),
         () = tokio::time::sleep(timeouts::COPY_END) => None,
     };
     // What the guest reports explains more than an incomplete archive does.
     if let Some(ended) = &ended {
-        let kind = unpacked.as_ref().map_or(CopyKind::File, |unpacked| unpacked.done.kind());
-        check(what, session, ended).map_err(|e| partly(e, kind, "the host"))?;
+        let kind = unpacked.as_ref().map_or(CopyKind::File, |unpacked| unpacked.files.kind());
+        check_guest_status(what, session, ended)
+            .map_err(|e| note_partial_copy(e, kind, "the host"))?;
     }
     let mut unpacked = unpacked.map_err(failed)?;
     if let Some(ended) = &ended {
         // GNU tar leaves sockets out by itself.
-        let said = output::harmless(&ended.stderr);
+        let said = output::escape_controls(&ended.stderr);
         for line in said.lines().filter_map(|line| line.strip_suffix(": socket ignored")) {
             unpacked.skipped.add(line.trim_start_matches("tar: ").as_bytes());
         }
     }
     if ended.is_none() {
-        return Err(stopped(ReceiveStop::GoesOn));
+        return Err(stopped(ReceiveStop::DidNotExit));
     }
     Ok(unpacked)
 }
 
 /// Why fleetbox ends the guest's side.
 enum ReceiveStop {
-    Late(Duration),
+    TimedOut(Duration),
     Silent(Duration),
-    GoesOn,
+    DidNotExit,
 }
 
 impl ReceiveStop {
     fn into_error(self, what: &str) -> Error {
         let (kind, problem, hint) = match self {
-            ReceiveStop::Late(limit) => (
+            ReceiveStop::TimedOut(limit) => (
                 ErrorKind::TimedOut,
                 format!("the copy did not finish within {}", format_duration(limit)),
                 "copy less, or allow more time (`CopyLimits::time`; `fleetbox cp --timeout`)",
@@ -152,7 +158,7 @@ impl ReceiveStop {
                 format!("the guest sent nothing for {}", format_duration(limit)),
                 "check that the guest is responsive; if it is just slow, raise `CopyLimits::silence`",
             ),
-            ReceiveStop::GoesOn => (
+            ReceiveStop::DidNotExit => (
                 ErrorKind::Copy,
                 format!(
                     "the copy command in the guest did not exit within {} of sending its archive",

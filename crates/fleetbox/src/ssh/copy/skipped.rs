@@ -4,7 +4,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::ssh::output;
 
 /// How many names the error has. All of them are counted.
-const TOLD_MAX: usize = 20;
+const LISTED_NAMES_MAX: usize = 20;
 
 /// What a copy has left out, because it is neither a file, a directory nor a link.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub(super) struct Skipped {
 impl Skipped {
     pub(super) fn add(&mut self, name: &[u8]) {
         self.count += 1;
-        if self.names.len() < TOLD_MAX {
+        if self.names.len() < LISTED_NAMES_MAX {
             self.names.push(output::label(name, super::LABEL_CHARS));
         }
     }

@@ -7,8 +7,8 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 
 use super::{
-    ERRORS, INPUT, INPUT_PIECES, KeptNews, KeptRequest, KeptWire, KeptWriter, OUTPUT, PIECE_BYTES,
-    SinkKind, TAKEN_PIECES, json_of, send_json, unexpected,
+    INPUT_WINDOW_PIECES, KeeperReply, KeeperRequest, KeptWire, KeptWriter, PIECE_BYTES,
+    PIECES_PER_ACK, STDERR, STDIN, STDOUT, SinkKind, json_content, send_json, unexpected_message,
 };
 use crate::base::codec::parse_reply;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -21,21 +21,21 @@ use crate::ssh::session::Session;
 use crate::ssh::sink::Sink;
 
 /// More than a keeper needs to give up ending a command in a guest that stands still.
-const ENDING: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Sends a request whose answer is only its outcome.
 pub(in crate::ssh) async fn ask(
     (mut reader, mut writer): KeptWire,
-    request: &KeptRequest,
+    request: &KeeperRequest,
 ) -> Result<()> {
     let asked = async {
         drop(send_json(&mut *writer, request).await);
-        parse_reply(json_of(&reader.receive().await?)?)?
+        parse_reply(json_content(&reader.receive().await?)?)?
     };
-    tokio::time::timeout(ENDING, asked).await.map_err(|_| silent())?
+    tokio::time::timeout(STOP_TIMEOUT, asked).await.map_err(|_| not_responding())?
 }
 
-fn silent() -> Error {
+fn not_responding() -> Error {
     Error::new(
         ErrorKind::ConnectionLost,
         "the process that keeps the SSH connection open is not responding",
@@ -50,7 +50,7 @@ pub(in crate::ssh) async fn run(
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
     let CommandRequest { label, input, mut stdout, mut stderr, timeout, .. } = request;
-    let request = KeptRequest::Run {
+    let request = KeeperRequest::Run {
         text: request.text,
         agent: request.agent.map(Box::new),
         mark: request.mark,
@@ -58,21 +58,21 @@ pub(in crate::ssh) async fn run(
         label: label.clone(),
         terminal: request.terminal.map(|Terminal { term, columns, rows }| (term, columns, rows)),
         has_input: input.is_some(),
-        sinks: [&stdout, &stderr].map(kind_of),
+        sinks: [&stdout, &stderr].map(sink_kind),
         alone: request.alone,
         drained: request.drained,
         checks_login: request.checks_login,
     };
-    let (room, ending, mut late) = (Semaphore::new(INPUT_PIECES), SetOnce::new(), None);
+    let (room, ending, mut late) = (Semaphore::new(INPUT_WINDOW_PIECES), SetOnce::new(), None);
     // The reader tells why a write fails.
     let sending = async {
         let steered = async {
             drop(send_json(&mut *writer, &request).await);
-            steer(&mut *writer, &mut control, input, &room).await
+            forward_input(&mut *writer, &mut control, input, &room).await
         };
         let last = tokio::select! {
             last = steered => last,
-            error = running::too_late(session, &label, timeout) => {
+            error = running::timeout_error(session, &label, timeout) => {
                 late = Some(error);
                 Control::End
             }
@@ -86,24 +86,24 @@ pub(in crate::ssh) async fn run(
                 std::future::pending::<()>().await;
             }
         };
-        drop(tokio::time::timeout(ENDING, said).await);
+        drop(tokio::time::timeout(STOP_TIMEOUT, said).await);
     };
     let receiving = async {
         let mut started = Some(started);
         loop {
             let part = reader.receive().await?;
-            let (sink, mut held) = (if part.0 == OUTPUT { &mut stdout } else { &mut stderr }, None);
-            if !matches!(part.0, OUTPUT | ERRORS) {
-                match parse_reply(json_of(&part)?)? {
-                    KeptNews::Started => _ = started.take().map(|started| started.send(())),
-                    KeptNews::Taken if room.available_permits() < INPUT_PIECES => {
-                        room.add_permits(TAKEN_PIECES);
+            let (sink, mut held) = (if part.0 == STDOUT { &mut stdout } else { &mut stderr }, None);
+            if !matches!(part.0, STDOUT | STDERR) {
+                match parse_reply(json_content(&part)?)? {
+                    KeeperReply::Started => _ = started.take().map(|started| started.send(())),
+                    KeeperReply::Taken if room.available_permits() < INPUT_WINDOW_PIECES => {
+                        room.add_permits(PIECES_PER_ACK);
                     }
-                    KeptNews::Taken => return Err(unexpected()),
-                    KeptNews::Ended { status, is_cut } => return Ok((status, is_cut)),
+                    KeeperReply::Taken => return Err(unexpected_message()),
+                    KeeperReply::Ended { status, is_cut } => return Ok((status, is_cut)),
                 }
             } else if part.1.len() > PIECE_BYTES || sink.put(&mut held, part.1).is_some() {
-                return Err(unexpected());
+                return Err(unexpected_message());
             } else if let Some((stream, piece)) = held {
                 tokio::select! {
                     biased;
@@ -115,11 +115,11 @@ pub(in crate::ssh) async fn run(
     };
     let heard = tokio::select! {
         heard = receiving => heard,
-        () = sending => Err(silent()),
+        () = sending => Err(not_responding()),
     };
     let (status, is_cut) = heard.unwrap_or_else(|error| match error.kind() {
         ErrorKind::ConnectionLost | ErrorKind::HostUnreachable => {
-            (Err(running::cut_off(session, &label, &error.line())), true)
+            (Err(running::connection_lost(session, &label, &error.line())), true)
         }
         _ => (Err(error.vm(session.vm())), true),
     });
@@ -127,11 +127,11 @@ pub(in crate::ssh) async fn run(
     let status = late.map_or(status, Err)?;
     // A signal's name reaches a terminal.
     let status = status.signal().map(ExitStatus::from_signal).unwrap_or(status);
-    Ok(CommandEnd { status, stdout: stdout.collected(), stderr: stderr.collected() })
+    Ok(CommandEnd { status, stdout: stdout.into_bytes(), stderr: stderr.into_bytes() })
 }
 
 /// Sends input and a terminal's sizes, until the command is to be ended. Returns how.
-async fn steer(
+async fn forward_input(
     writer: &mut dyn KeptWriter,
     control: &mut mpsc::UnboundedReceiver<Control>,
     mut input: Option<Input>,
@@ -151,14 +151,14 @@ async fn steer(
                 last => return last.unwrap_or(Control::End),
             },
             Some(read) = read => match read {
-                Ok(count) if writer.send(INPUT, &piece[..count]).await.is_ok() && count > 0 => {}
+                Ok(count) if writer.send(STDIN, &piece[..count]).await.is_ok() && count > 0 => {}
                 _ => input = None,
             },
         }
     }
 }
 
-fn kind_of(sink: &Sink) -> SinkKind {
+fn sink_kind(sink: &Sink) -> SinkKind {
     match sink {
         Sink::Discard => SinkKind::Discard,
         Sink::Collect { limit, .. } => SinkKind::Collect(*limit),

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{
-    ERRORS, INPUT, INPUT_PIECES, KeptNews, KeptReader, KeptRequest, KeptWriter, OUTPUT,
-    PIECE_BYTES, SinkKind, TAKEN_PIECES, json_of, send_json, unexpected,
+    INPUT_WINDOW_PIECES, KeeperReply, KeeperRequest, KeptReader, KeptWriter, PIECE_BYTES,
+    PIECES_PER_ACK, STDERR, STDIN, STDOUT, SinkKind, json_content, send_json, unexpected_message,
 };
 use crate::base::codec::parse_request;
 use crate::base::error::{Error, Result};
@@ -16,7 +16,7 @@ use crate::ssh::command::Terminal;
 use crate::ssh::request::CommandRequest;
 use crate::ssh::running::{Control, RunningCommand};
 use crate::ssh::sink::Sink;
-use crate::ssh::{ChildOutput, Session, end};
+use crate::ssh::{ChildOutput, Session, signalling};
 
 /// How far the caller of a command on a shared connection may fall behind before the command has to wait: up to 64 MiB.
 const SHARED_BACKLOG_PACKETS: usize = 1024;
@@ -29,15 +29,15 @@ pub(crate) async fn serve(
 ) -> Result<()> {
     // Input that is broken off must not look complete.
     let ((feed, fed), is_unfinished) = (mpsc::channel(2), Arc::new(AtomicBool::new(true)));
-    let (request, streams) = match parse_request(json_of(&reader.receive().await?)?)? {
-        KeptRequest::Signal(mark, signals) => {
-            return send_json(writer, &end::signal(session, &mark, &signals).await).await;
+    let (request, streams) = match parse_request(json_content(&reader.receive().await?)?)? {
+        KeeperRequest::Signal(mark, signals) => {
+            return send_json(writer, &signalling::send(session, &mark, &signals).await).await;
         }
-        KeptRequest::DropSilent(limit) => {
-            session.drop_silent(limit).await;
+        KeeperRequest::DropSilent(limit) => {
+            session.drop_silent_connections(limit).await;
             return send_json(writer, &Ok::<_, Error>(())).await;
         }
-        KeptRequest::Run {
+        KeeperRequest::Run {
             text,
             agent,
             mark,
@@ -51,7 +51,7 @@ pub(crate) async fn serve(
             checks_login,
         } => {
             let [(stdout, output), (stderr, errors)] =
-                sinks.each_ref().map(|kind| sink_of(kind, drained));
+                sinks.each_ref().map(|kind| create_sink(kind, drained));
             let request = CommandRequest {
                 text,
                 agent: agent.map(|usage| *usage),
@@ -65,14 +65,15 @@ pub(crate) async fn serve(
                 timeout: None,
                 alone,
                 drained,
-                unwritten: true,
+                skips_transcript: true,
                 checks_login,
             };
             (request, [output, errors])
         }
     };
     let command = RunningCommand::start(session, request);
-    let ((inbox, mut arrived), taken) = (mpsc::channel::<Bytes>(INPUT_PIECES), Semaphore::new(0));
+    let ((inbox, mut arrived), taken) =
+        (mpsc::channel::<Bytes>(INPUT_WINDOW_PIECES), Semaphore::new(0));
     let feeding = async {
         while let Some(piece) = arrived.recv().await {
             if piece.is_empty() {
@@ -87,29 +88,29 @@ pub(crate) async fn serve(
     tokio::select! {
         // A caller may say how to end its command and leave at once. That must be read before a write to it fails.
         biased;
-        Err(error) = hear(reader, inbox, command.control.clone()) => Err(error),
-        told = tell(writer, command, streams, &taken) => told,
+        Err(error) = receive_from_caller(reader, inbox, command.control.clone()) => Err(error),
+        told = send_to_caller(writer, command, streams, &taken) => told,
         never = feeding => never,
     }
 }
 
-async fn hear(
+async fn receive_from_caller(
     reader: &mut dyn KeptReader,
     inbox: mpsc::Sender<Bytes>,
     control: mpsc::UnboundedSender<Control>,
 ) -> Result<!> {
     loop {
         match reader.receive().await? {
-            (INPUT, piece) if piece.len() <= PIECE_BYTES => {
-                inbox.try_send(piece).map_err(|_| unexpected())?;
+            (STDIN, piece) if piece.len() <= PIECE_BYTES => {
+                inbox.try_send(piece).map_err(|_| unexpected_message())?;
             }
-            part => drop(control.send(parse_request(json_of(&part)?)?)),
+            part => drop(control.send(parse_request(json_content(&part)?)?)),
         }
     }
 }
 
 /// Sends the command's start, all its output, and its end, in that order.
-async fn tell(
+async fn send_to_caller(
     writer: &mut dyn KeptWriter,
     mut command: RunningCommand,
     [mut output, mut errors]: [mpsc::Receiver<Bytes>; 2],
@@ -118,7 +119,7 @@ async fn tell(
     if let Some(started) = command.started.take()
         && started.await.is_ok()
     {
-        send_json(writer, &KeptNews::Started).await?;
+        send_json(writer, &KeeperReply::Started).await?;
     }
     let mut ended = None;
     let ended = loop {
@@ -126,31 +127,31 @@ async fn tell(
             break ended;
         }
         tokio::select! {
-            Some(piece) = output.recv() => send_all(writer, OUTPUT, &piece).await?,
-            Some(piece) = errors.recv() => send_all(writer, ERRORS, &piece).await?,
-            Ok(pieces) = taken.acquire_many(TAKEN_PIECES as u32) => {
+            Some(piece) = output.recv() => send_in_pieces(writer, STDOUT, &piece).await?,
+            Some(piece) = errors.recv() => send_in_pieces(writer, STDERR, &piece).await?,
+            Ok(pieces) = taken.acquire_many(PIECES_PER_ACK as u32) => {
                 pieces.forget();
-                send_json(writer, &KeptNews::Taken).await?;
+                send_json(writer, &KeeperReply::Taken).await?;
             }
             end = command.ended(), if ended.is_none() => ended = Some(end),
         }
     };
     if let Ok(end) = &ended {
-        send_all(writer, OUTPUT, &end.stdout).await?;
-        send_all(writer, ERRORS, &end.stderr).await?;
+        send_in_pieces(writer, STDOUT, &end.stdout).await?;
+        send_in_pieces(writer, STDERR, &end.stderr).await?;
     }
     let is_cut = command.lost().load(Ordering::Acquire);
-    send_json(writer, &KeptNews::Ended { status: ended.map(|end| end.status), is_cut }).await
+    send_json(writer, &KeeperReply::Ended { status: ended.map(|end| end.status), is_cut }).await
 }
 
-async fn send_all(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result<()> {
+async fn send_in_pieces(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result<()> {
     for piece in bytes.chunks(PIECE_BYTES) {
         writer.send(kind, piece).await?;
     }
     Ok(())
 }
 
-fn sink_of(kind: &SinkKind, drained: bool) -> (Sink, mpsc::Receiver<Bytes>) {
+fn create_sink(kind: &SinkKind, drained: bool) -> (Sink, mpsc::Receiver<Bytes>) {
     let (stream, pieces) = mpsc::channel(if drained { SHARED_BACKLOG_PACKETS } else { 4 });
     let sink = match *kind {
         SinkKind::Discard => Sink::Discard,

@@ -18,8 +18,8 @@ pub(super) use self::caller::{ask, run};
 pub(crate) use self::keeper::serve;
 use super::agent::AgentUse;
 use super::command::Signal;
-use super::end::CommandMark;
 use super::preamble::Preamble;
+use super::signalling::CommandMark;
 use crate::base::codec;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
@@ -27,13 +27,13 @@ use crate::model::agent::AgentState;
 
 // The kinds of parts. An empty piece of input is its end.
 const JSON: u8 = b'J';
-const INPUT: u8 = b'0';
-const OUTPUT: u8 = b'1';
-const ERRORS: u8 = b'2';
+const STDIN: u8 = b'0';
+const STDOUT: u8 = b'1';
+const STDERR: u8 = b'2';
 const PIECE_BYTES: usize = 120 << 10;
 /// How many pieces of input a keeper has room for, and after how many it tells that it has room again.
-const INPUT_PIECES: usize = 32;
-const TAKEN_PIECES: usize = 4;
+const INPUT_WINDOW_PIECES: usize = 32;
+const PIECES_PER_ACK: usize = 4;
 
 pub(crate) trait KeptReader: Send {
     /// The kind and the content of the next part. The wire's end is an error.
@@ -58,7 +58,7 @@ pub(crate) trait FarKeeper: Send + Sync {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum KeptRequest {
+pub(super) enum KeeperRequest {
     Run {
         #[serde(with = "crate::base::base64")]
         text: Vec<u8>,
@@ -91,7 +91,7 @@ pub(super) enum SinkKind {
 }
 
 #[derive(Serialize, Deserialize)]
-enum KeptNews {
+enum KeeperReply {
     Started,
     Taken,
     Ended { status: Result<ExitStatus>, is_cut: bool },
@@ -102,11 +102,11 @@ async fn send_json(writer: &mut dyn KeptWriter, message: &impl Serialize) -> Res
 }
 
 /// The content of a part that must be JSON.
-fn json_of((kind, content): &(u8, Bytes)) -> Result<&[u8]> {
-    if *kind == JSON { Ok(content) } else { Err(unexpected()) }
+fn json_content((kind, content): &(u8, Bytes)) -> Result<&[u8]> {
+    if *kind == JSON { Ok(content) } else { Err(unexpected_message()) }
 }
 
-fn unexpected() -> Error {
+fn unexpected_message() -> Error {
     Error::new(ErrorKind::ProtocolMismatch, "received an unexpected message on a command's stream")
         .hint("use the same build of fleetbox on both sides")
 }

@@ -15,9 +15,9 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::ssh::Session;
 use crate::sys::socket_path::SocketPath;
 
-const GREETING: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// A kept connection that is silent for this long is replaced.
-const PING: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The keeper at that path, if it answers a knock. Otherwise the caller can still log in by itself.
 pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
@@ -28,7 +28,7 @@ pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
         reader.receive().await.ok()?;
         Some((reader, writer))
     };
-    tokio::time::timeout(GREETING, greeted).await.ok()?
+    tokio::time::timeout(GREETING_TIMEOUT, greeted).await.ok()?
 }
 
 /// Returns false for a caller that only looks whether the keeper lives.
@@ -37,7 +37,7 @@ pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
     let has_knocked = reader.receive().await.is_ok();
     if has_knocked {
         drop(send_json(&mut *writer, &()).await);
-        session.drop_silent(PING).await;
+        session.drop_silent_connections(PING_TIMEOUT).await;
         drop(super::serve(&session, &mut *reader, &mut *writer).await);
     }
     has_knocked
@@ -52,10 +52,10 @@ impl KeptReader for BufReader<OwnedReadHalf> {
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
         Box::pin(async move {
             let mut head = [0; HEAD_BYTES];
-            self.read_exact(&mut head).await.map_err(ended)?;
+            self.read_exact(&mut head).await.map_err(keeper_exited)?;
             let PartHead { kind, length } = PartHead::decode(head)?;
             let mut content = vec![0; length];
-            self.read_exact(&mut content).await.map_err(ended)?;
+            self.read_exact(&mut content).await.map_err(keeper_exited)?;
             Ok((kind, content.into()))
         })
     }
@@ -71,12 +71,12 @@ impl KeptWriter for PartWriter {
         let encoded = codec::encode(kind, content, &mut self.unsent);
         Box::pin(async move {
             encoded?;
-            self.to.write_all_buf(&mut self.unsent).await.map_err(ended)
+            self.to.write_all_buf(&mut self.unsent).await.map_err(keeper_exited)
         })
     }
 }
 
-fn ended(_: std::io::Error) -> Error {
+fn keeper_exited(_: std::io::Error) -> Error {
     Error::new(
         ErrorKind::ConnectionLost,
         "the process that kept the SSH connection open has exited",

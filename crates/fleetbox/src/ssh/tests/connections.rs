@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use super::lab::Lab;
 use crate::ErrorKind;
 use crate::ssh::keys::{KeyKind, KeyPair};
-use crate::ssh::login_check::login_inputs;
+use crate::ssh::login_check::run_check;
 use crate::ssh::session::ChannelUse;
 use crate::ssh::{Session, SshTarget, Stdio};
 
@@ -182,7 +182,7 @@ async fn a_login_check_ends_if_the_connection_is_lost_before_its_shell_runs() {
     let (mut channel, lease) = lab.session.open(ChannelUse::Shared).await.unwrap();
     lease.connection.abort();
     let mut received = Vec::new();
-    let check = login_inputs(&mut channel, b"true".to_vec(), &mut received);
+    let check = run_check(&mut channel, b"true".to_vec(), &mut received);
     assert_eq!(tokio::time::timeout(Duration::from_secs(20), check).await, Ok(None));
 }
 

@@ -21,9 +21,9 @@ use tar::{Archive, Entry, EntryType};
 
 use self::pending::PendingFile;
 use self::tree::DestinationTree;
-use super::destination::CopyKind;
-use super::limits::{CopyLimits, CopyReport, TOLD_MAX};
-use super::place::{self, CopyTarget, DIR_FLAGS, TargetDir};
+use super::guest_side::CopyKind;
+use super::host_side::{self, CopyTarget, DIR_FLAGS, TargetDir};
+use super::limits::{CopyLimits, CopyReport, LISTED_LINKS_MAX};
 use super::skipped::Skipped;
 use crate::base::error::{Error, ErrorKind};
 use crate::ssh::output;
@@ -86,7 +86,7 @@ impl UnpackFailure {
 /// What has arrived, and what has not.
 #[derive(Debug)]
 pub(super) struct Unpacked {
-    pub done: UnpackedFiles,
+    pub files: UnpackedFiles,
     pub report: CopyReport,
     pub skipped: Skipped,
 }
@@ -116,7 +116,7 @@ impl UnpackedFiles {
 
 /// Counts how much of a copy has arrived, and checks it against the limits.
 #[derive(Debug)]
-struct Tally {
+struct UnpackProgress {
     limits: CopyLimits,
     entries: u64,
     bytes: u64,
@@ -125,12 +125,12 @@ struct Tally {
     skipped: Skipped,
     /// The names that were left out, with the targets of links, because later hard links may name them. At most as many
     /// as the report lists.
-    absent: HashMap<Vec<u8>, Option<Vec<u8>>>,
+    omitted: HashMap<Vec<u8>, Option<Vec<u8>>>,
     /// The permission bits that new files of this process do not get (umask(2)).
     mask: Mode,
 }
 
-impl Tally {
+impl UnpackProgress {
     fn new(limits: CopyLimits) -> Self {
         let mask = Mode::from_raw_mode(crate::sys::system::process::umask() as fs::RawMode);
         Self {
@@ -139,7 +139,7 @@ impl Tally {
             bytes: 0,
             report: CopyReport::default(),
             skipped: Skipped::default(),
-            absent: HashMap::new(),
+            omitted: HashMap::new(),
             mask,
         }
     }
@@ -150,8 +150,8 @@ impl Tally {
             Some(target) => self.report.leave_out(&name, target),
             None => self.skipped.add(&name),
         }
-        if self.absent.len() < TOLD_MAX {
-            self.absent.insert(name, link);
+        if self.omitted.len() < LISTED_LINKS_MAX {
+            self.omitted.insert(name, link);
         }
     }
 
@@ -192,30 +192,30 @@ pub(super) fn unpack(
             )));
         }
     };
-    let gauge = Rc::new(Gauge { budget: Cell::new(u64::MAX), ended: Cell::new(false) });
-    let mut archive = Archive::new(Metered { stream, gauge: gauge.clone() });
-    let mut tally = Tally::new(limits);
-    let done = match kind {
+    let gauge = Rc::new(StreamMeter { budget: Cell::new(u64::MAX), ended: Cell::new(false) });
+    let mut archive = Archive::new(MeteredStream { stream, gauge: gauge.clone() });
+    let mut tally = UnpackProgress::new(limits);
+    let files = match kind {
         CopyKind::File => {
-            let target = place::for_file(host, base).map_err(UnpackFailure::Destination)?;
+            let target = host_side::for_file(host, base).map_err(UnpackFailure::Destination)?;
             unpack_file(&mut archive, &gauge, target, &mut tally)?
         }
         CopyKind::Dir => {
-            let dir = place::for_dir(host, base).map_err(UnpackFailure::Destination)?;
+            let dir = host_side::for_dir(host, base).map_err(UnpackFailure::Destination)?;
             unpack_dir(&mut archive, &gauge, dir, &mut tally)?
         }
     };
-    Ok(Unpacked { done, report: tally.report, skipped: tally.skipped })
+    Ok(Unpacked { files, report: tally.report, skipped: tally.skipped })
 }
 
 fn unpack_file(
     archive: &mut Archive<impl Read>,
-    gauge: &Gauge,
+    gauge: &StreamMeter,
     target: CopyTarget,
-    tally: &mut Tally,
+    tally: &mut UnpackProgress,
 ) -> UnpackResult<UnpackedFiles> {
     let mut entries = archive.entries().map_err(UnpackFailure::Incomplete)?;
-    let Some(mut entry) = next(&mut entries, gauge, tally)? else {
+    let Some(mut entry) = next_entry(&mut entries, gauge, tally)? else {
         return Err(UnpackFailure::Incomplete(io::ErrorKind::UnexpectedEof.into()));
     };
     if !is_file(entry.header().entry_type()) {
@@ -223,9 +223,9 @@ fn unpack_file(
     }
     let path = target.path.clone();
     let (pending, mut file) = PendingFile::create(target)?;
-    fill(&mut entry, &mut file, &path, tally)?;
+    write_file(&mut entry, &mut file, &path, tally)?;
     drop(entry);
-    if let Some(entry) = next(&mut entries, gauge, tally)? {
+    if let Some(entry) = next_entry(&mut entries, gauge, tally)? {
         return Err(refuse(&entry, "follows the only file that was requested"));
     }
     Ok(UnpackedFiles::File(pending))
@@ -233,13 +233,13 @@ fn unpack_file(
 
 fn unpack_dir(
     archive: &mut Archive<impl Read>,
-    gauge: &Gauge,
+    gauge: &StreamMeter,
     dir: TargetDir,
-    tally: &mut Tally,
+    tally: &mut UnpackProgress,
 ) -> UnpackResult<UnpackedFiles> {
     let mut entries = archive.entries().map_err(UnpackFailure::Incomplete)?;
     let mut tree = DestinationTree::new(dir)?;
-    while let Some(mut entry) = next(&mut entries, gauge, tally)? {
+    while let Some(mut entry) = next_entry(&mut entries, gauge, tally)? {
         tree.add(&mut entry, tally)?;
     }
     tree.finish()?;
@@ -247,10 +247,10 @@ fn unpack_dir(
 }
 
 /// Returns the next entry. It is within the limits, and its data has not been read.
-fn next<'a, R: Read>(
+fn next_entry<'a, R: Read>(
     entries: &mut tar::Entries<'a, R>,
-    gauge: &Gauge,
-    tally: &mut Tally,
+    gauge: &StreamMeter,
+    tally: &mut UnpackProgress,
 ) -> UnpackResult<Option<Entry<'a, R>>> {
     gauge.budget.set(HEADER_BYTES_MAX);
     let entry = entries.next().transpose().map_err(UnpackFailure::Incomplete)?;
@@ -275,13 +275,13 @@ fn refuse<R: Read>(entry: &Entry<'_, R>, rule: &'static str) -> UnpackFailure {
 }
 
 /// Writes all of the entry's data to the file, and sets its mode and time.
-fn fill<R: Read>(
+fn write_file<R: Read>(
     entry: &mut Entry<'_, R>,
     file: &mut File,
     path: &Path,
-    tally: &mut Tally,
+    tally: &mut UnpackProgress,
 ) -> UnpackResult<()> {
-    let attributes = Attributes::of(entry, tally.mask)?;
+    let attributes = Attributes::from_entry(entry, tally.mask)?;
     let write = |source| UnpackFailure::Write { path: path.to_owned(), source };
     let mut left = entry.size();
     let mut buffer = vec![0; BUFFER_BYTES.min(usize::try_from(left).unwrap_or(BUFFER_BYTES))];
@@ -313,7 +313,7 @@ struct Attributes {
 }
 
 impl Attributes {
-    fn of<R: Read>(entry: &Entry<'_, R>, mask: Mode) -> UnpackResult<Self> {
+    fn from_entry<R: Read>(entry: &Entry<'_, R>, mask: Mode) -> UnpackResult<Self> {
         let header = entry.header();
         let mode = header.mode().map_err(UnpackFailure::Incomplete)?;
         let mtime = header.mtime().map_err(UnpackFailure::Incomplete)?;
@@ -338,19 +338,19 @@ impl Attributes {
 }
 
 /// What the archive's reader and the stream below it tell each other.
-struct Gauge {
+struct StreamMeter {
     /// How many bytes may be read. This limits the memory that the archive reader uses for long names.
     budget: Cell<u64>,
     /// Whether the stream has ended.
     ended: Cell<bool>,
 }
 
-struct Metered<R> {
+struct MeteredStream<R> {
     stream: R,
-    gauge: Rc<Gauge>,
+    gauge: Rc<StreamMeter>,
 }
 
-impl<R: Read> Read for Metered<R> {
+impl<R: Read> Read for MeteredStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let budget = self.gauge.budget.get();
         if budget == 0 {

@@ -6,7 +6,7 @@ use std::fs::File;
 use rustix::fs::{self, AtFlags, Mode};
 
 use super::{CREATE_FLAGS, UnpackFailure, UnpackResult};
-use crate::ssh::copy::place::CopyTarget;
+use crate::ssh::copy::host_side::CopyTarget;
 use crate::sys::random;
 
 /// A file with a temporary name beside its target. It is removed when this is dropped, unless [`PendingFile::keep`] was

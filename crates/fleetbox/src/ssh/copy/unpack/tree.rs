@@ -15,10 +15,10 @@ use rustix::io::Errno;
 use tar::{Entry, EntryType};
 
 use super::{
-    Attributes, CREATE_FLAGS, DIR_FLAGS, PATH_BYTES_MAX, Tally, UnpackFailure, UnpackResult, fill,
-    is_file, refuse,
+    Attributes, CREATE_FLAGS, DIR_FLAGS, PATH_BYTES_MAX, UnpackFailure, UnpackProgress,
+    UnpackResult, is_file, refuse, write_file,
 };
-use crate::ssh::copy::place::TargetDir;
+use crate::ssh::copy::host_side::TargetDir;
 
 /// The maximum depth of a directory. To return to a directory, the tree opens every component from the destination on.
 const DEPTH_MAX: usize = 500;
@@ -31,26 +31,26 @@ pub(super) struct DestinationTree {
     /// Whether this copy has made the root. Only then does the root get its attributes.
     made: bool,
     root_attributes: Option<Attributes>,
-    levels: Vec<Level>,
+    levels: Vec<AncestorDir>,
     current: OwnedFd,
     /// The files of this copy. `None` if this copy has made the root, which then has no other files.
-    ours: Option<HashSet<(i128, u64)>>,
+    created_files: Option<HashSet<(i128, u64)>>,
     /// The hashes of the paths of this copy's files and links, as the guest spells them.
-    spelled: HashSet<u64>,
+    created_path_hashes: HashSet<u64>,
 }
 
 /// A directory on the way to the open one. Its attributes are set when the copy leaves it, because its mode may forbid
 /// writing to it, and every new entry changes its time.
-struct Level {
+struct AncestorDir {
     name: Vec<u8>,
     attributes: Option<Attributes>,
 }
 
 /// Whether a hard link was made.
-enum LinkMade {
-    Yes,
+enum HardLinkOutcome {
+    Created,
     /// What it names was left out, or is a symbolic link with this target, which would lead out of the destination.
-    No(Option<Vec<u8>>),
+    Omitted(Option<Vec<u8>>),
 }
 
 impl DestinationTree {
@@ -58,7 +58,7 @@ impl DestinationTree {
         let TargetDir { dir: root, made, path } = dir;
         let current = rustix::io::fcntl_dupfd_cloexec(&root, 0)
             .map_err(|e| UnpackFailure::Write { path: path.clone(), source: e.into() })?;
-        let ours = (!made).then(HashSet::new);
+        let created_files = (!made).then(HashSet::new);
         Ok(Self {
             path,
             root,
@@ -66,15 +66,15 @@ impl DestinationTree {
             root_attributes: None,
             levels: Vec::new(),
             current,
-            ours,
-            spelled: HashSet::new(),
+            created_files,
+            created_path_hashes: HashSet::new(),
         })
     }
 
     pub(super) fn add<R: Read>(
         &mut self,
         entry: &mut Entry<'_, R>,
-        tally: &mut Tally,
+        tally: &mut UnpackProgress,
     ) -> UnpackResult<()> {
         let full = entry.path_bytes().into_owned();
         let names = components(&full)?;
@@ -86,7 +86,7 @@ impl DestinationTree {
             if kind != EntryType::Directory {
                 return Err(refuse(entry, "would replace the destination"));
             }
-            self.root_attributes = Some(Attributes::of(entry, tally.mask)?);
+            self.root_attributes = Some(Attributes::from_entry(entry, tally.mask)?);
             tally.report.entries += 1;
             return Ok(());
         };
@@ -95,18 +95,20 @@ impl DestinationTree {
         }
         self.enter(parent)?;
         match kind {
-            EntryType::Directory => self.add_dir(name, Attributes::of(entry, tally.mask)?)?,
+            EntryType::Directory => {
+                self.add_dir(name, Attributes::from_entry(entry, tally.mask)?)?
+            }
             EntryType::Symlink => {
                 let target = link_name(entry)?;
                 if !stays_inside(&target, parent.len()) {
                     tally.leave_out(names.join(&b'/'), Some(target));
                     return Ok(());
                 }
-                self.add_symlink(name, &target, Attributes::of(entry, tally.mask)?)?;
+                self.add_symlink(name, &target, Attributes::from_entry(entry, tally.mask)?)?;
             }
-            EntryType::Link => match self.add_link(name, parent.len(), entry, tally)? {
-                LinkMade::Yes => {}
-                LinkMade::No(target) => {
+            EntryType::Link => match self.add_hard_link(name, parent.len(), entry, tally)? {
+                HardLinkOutcome::Created => {}
+                HardLinkOutcome::Omitted(target) => {
                     tally.leave_out(names.join(&b'/'), target);
                     return Ok(());
                 }
@@ -127,12 +129,12 @@ impl DestinationTree {
         &mut self,
         name: &[u8],
         entry: &mut Entry<'_, R>,
-        tally: &mut Tally,
+        tally: &mut UnpackProgress,
     ) -> UnpackResult<()> {
         let create = |dir: &OwnedFd| fs::openat(dir, name, CREATE_FLAGS, Mode::RUSR | Mode::WUSR);
         let file = self.replace(name, create)?;
-        self.own(name)?;
-        fill(entry, &mut File::from(file), &self.path(name), tally)
+        self.record_created(name)?;
+        write_file(entry, &mut File::from(file), &self.path(name), tally)
     }
 
     fn add_dir(&mut self, name: &[u8], attributes: Attributes) -> UnpackResult<()> {
@@ -158,15 +160,15 @@ impl DestinationTree {
             fs::symlinkat(target, dir, name)?;
             fs::utimensat(dir, name, &attributes.times(), AtFlags::SYMLINK_NOFOLLOW)
         })?;
-        self.own(name)
+        self.record_created(name)
     }
 
     /// Notes that the file or link was made by this copy, so that it may get more names.
-    fn own(&mut self, name: &[u8]) -> UnpackResult<()> {
-        if self.ours.is_some() {
+    fn record_created(&mut self, name: &[u8]) -> UnpackResult<()> {
+        if self.created_files.is_some() {
             let stat = fs::statat(&self.current, name, AtFlags::SYMLINK_NOFOLLOW)
                 .map_err(|e| self.failed(name, e))?;
-            self.ours.get_or_insert_default().insert(identity(&stat));
+            self.created_files.get_or_insert_default().insert(identity(&stat));
         }
         Ok(())
     }
@@ -174,24 +176,27 @@ impl DestinationTree {
     /// Adds another name for a file or link of this copy, which is found without following links. Files that existed
     /// before get no new names: in their old directory, fewer users may be able to read them. `depth` is the number of
     /// directories above the new name.
-    fn add_link<R: Read>(
+    fn add_hard_link<R: Read>(
         &mut self,
         name: &[u8],
         depth: usize,
         entry: &Entry<'_, R>,
-        tally: &Tally,
-    ) -> UnpackResult<LinkMade> {
+        tally: &UnpackProgress,
+    ) -> UnpackResult<HardLinkOutcome> {
         let target = link_name(entry)?;
         let names = components(&target)?;
         let Some((old, parent)) = names.split_last() else {
             return Err(refuse(entry, "links to the destination itself"));
         };
-        if let Some(left_out) = tally.absent.get(&names.join(&b'/')) {
-            return Ok(LinkMade::No(left_out.clone()));
+        if let Some(left_out) = tally.omitted.get(&names.join(&b'/')) {
+            return Ok(HardLinkOutcome::Omitted(left_out.clone()));
         }
         let dir = self.walk(parent.iter().copied()).map_err(|e| self.failed(name, e))?;
         let kind = fs::statat(&dir, *old, AtFlags::SYMLINK_NOFOLLOW).ok().and_then(|stat| {
-            let is_ours = self.ours.as_ref().is_none_or(|ours| ours.contains(&identity(&stat)));
+            let is_ours = self
+                .created_files
+                .as_ref()
+                .is_none_or(|created_files| created_files.contains(&identity(&stat)));
             is_ours.then_some(fs::FileType::from_raw_mode(stat.st_mode))
         });
         match kind {
@@ -201,18 +206,18 @@ impl DestinationTree {
                 let link = link.map_err(|e| self.failed(name, e))?.into_bytes();
                 // At another depth, the same target may lead out.
                 if !stays_inside(&link, depth) {
-                    return Ok(LinkMade::No(Some(link)));
+                    return Ok(HardLinkOutcome::Omitted(Some(link)));
                 }
             }
             _ => return Err(refuse(entry, "links to something other than a file in this copy")),
         }
         let same = self.levels.iter().map(|level| level.name.as_slice()).eq(parent.iter().copied());
         if same && *old == name {
-            return Ok(LinkMade::Yes);
+            return Ok(HardLinkOutcome::Created);
         }
         // Without `AT_SYMLINK_FOLLOW`, the kernel links the name itself, not the target of a link.
         self.replace(name, |current| fs::linkat(&dir, *old, current, name, AtFlags::empty()))?;
-        Ok(LinkMade::Yes)
+        Ok(HardLinkOutcome::Created)
     }
 
     /// Makes a new file or link called `name`, and first removes an existing one of this name.
@@ -221,7 +226,9 @@ impl DestinationTree {
         name: &[u8],
         make: impl Fn(&OwnedFd) -> Result<T, Errno>,
     ) -> UnpackResult<T> {
-        let is_new = self.spelled.insert(self.spelled.hasher().hash_one(self.path(name)));
+        let is_new = self
+            .created_path_hashes
+            .insert(self.created_path_hashes.hasher().hash_one(self.path(name)));
         let made = match make(&self.current) {
             Err(Errno::EXIST) if is_new && self.is_own_file(name) => {
                 let rule = "would overwrite another copied entry, because the host file system is case-insensitive";
@@ -237,7 +244,10 @@ impl DestinationTree {
     fn is_own_file(&self, name: &[u8]) -> bool {
         fs::statat(&self.current, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
             !fs::FileType::from_raw_mode(stat.st_mode).is_dir()
-                && self.ours.as_ref().is_none_or(|ours| ours.contains(&identity(&stat)))
+                && self
+                    .created_files
+                    .as_ref()
+                    .is_none_or(|created_files| created_files.contains(&identity(&stat)))
         })
     }
 
@@ -255,7 +265,7 @@ impl DestinationTree {
     fn descend(&mut self, name: &[u8]) -> UnpackResult<()> {
         self.current = fs::openat(&self.current, name, DIR_FLAGS, Mode::empty())
             .map_err(|e| self.failed(name, e))?;
-        self.levels.push(Level { name: name.to_vec(), attributes: None });
+        self.levels.push(AncestorDir { name: name.to_vec(), attributes: None });
         Ok(())
     }
 

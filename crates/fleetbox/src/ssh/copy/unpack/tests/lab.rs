@@ -74,7 +74,7 @@ impl Place {
     }
 
     pub(super) fn unpack(&self, archive: &Hostile) -> UnpackResult<UnpackedFiles> {
-        self.unpack_within(archive, CopyLimits::default()).map(|Unpacked { done, .. }| done)
+        self.unpack_within(archive, CopyLimits::default()).map(|Unpacked { files, .. }| files)
     }
 
     pub(super) fn unpack_within(

@@ -373,10 +373,10 @@ fn a_single_file_is_kept_whole_or_not_at_all() {
     let target = place.dst().join("f");
     let archive = Hostile::default().file("whatever", "content");
     let limits = CopyLimits::default();
-    let Unpacked { done, .. } =
+    let Unpacked { files, .. } =
         unpack(archive.stream("f").as_slice(), &target, None, limits).unwrap();
     assert!(!target.exists());
-    done.keep().unwrap();
+    files.keep().unwrap();
     assert_eq!(place.read("f"), "content");
     for archive in [
         Hostile::default().symlink("f", "../secret"),

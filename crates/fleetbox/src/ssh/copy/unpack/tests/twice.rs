@@ -86,7 +86,7 @@ fn two_copies_into_one_directory_change_nothing_outside() {
                 let limits = CopyLimits::default();
                 drop(
                     unpack(&second[..], &place.dst(), base, limits)
-                        .and_then(|Unpacked { done, .. }| done.keep()),
+                        .and_then(|Unpacked { files, .. }| files.keep()),
                 );
                 assert_eq!(outside(), before);
                 place.untouched();
@@ -125,9 +125,9 @@ fn a_second_copy_goes_through_nothing_that_the_first_left() {
         for kind in ["d", "f"] {
             let second = Hostile::default().file("evil", "x").stream(kind);
             let base = Some(OsStr::new("l"));
-            let Unpacked { done, .. } =
+            let Unpacked { files, .. } =
                 unpack(second.as_slice(), &place.dst(), base, CopyLimits::default()).unwrap();
-            done.keep().unwrap();
+            files.keep().unwrap();
             place.untouched();
             let made = place.dst().join("l");
             if kind == "d" { fs::remove_dir_all(made) } else { fs::remove_file(made) }.unwrap();
@@ -142,10 +142,10 @@ fn what_stood_there_before_is_no_way_out() {
         let place = Place::new();
         make(&place.dst().join("l"));
         let archive = Hostile::default().file("evil", "x").stream(kind);
-        let done = unpack(archive.as_slice(), &place.dst(), base, CopyLimits::default());
-        let done = done.map(|Unpacked { done, .. }| done.keep().unwrap());
+        let result = unpack(archive.as_slice(), &place.dst(), base, CopyLimits::default());
+        let kept = result.map(|Unpacked { files, .. }| files.keep().unwrap());
         place.untouched();
-        done.is_ok()
+        kept.is_ok()
     };
     let linked =
         |target: &'static str| move |at: &Path| std::os::unix::fs::symlink(target, at).unwrap();

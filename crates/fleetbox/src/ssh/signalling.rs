@@ -13,8 +13,8 @@ use std::time::Duration;
 use russh::ChannelMsg;
 use serde::{Deserialize, Serialize};
 
-use super::begin::{OpenChannel, begin};
 use super::command::Signal;
+use super::open_channel::{OpenChannel, open_channel};
 use super::session::{ChannelUse, Session};
 use super::{agent, kept, quote};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -22,15 +22,15 @@ use crate::base::outcome::output::ExitStatus;
 use crate::guest;
 
 /// How long the processes of a command may take to end after `TERM`, and then after `KILL`.
-const COMMAND_SIGNAL: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a command that has just begun may take until its processes can be found.
-const COMMAND_BEGIN: Duration = Duration::from_millis(500);
+const FIND_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the script that ends a command may take in all: an emulated guest is slow to list processes.
-const COMMAND_END: Duration = Duration::from_secs(30);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the channel of that script may take to close if the guest took longer.
-const COMMAND_END_CLOSE: Duration = Duration::from_secs(3);
+const SCRIPT_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the guest agent, before the script goes over SSH.
-const AGENT_PATIENCE: Duration = Duration::from_secs(3);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The mark by which one command's processes are found in the guest. It is unique, not secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -61,12 +61,8 @@ impl CommandMark {
 }
 
 /// Sends the signals to all processes of the command. A single signal is only sent. After each of several, the
-/// processes have [`COMMAND_SIGNAL`] to end, and this returns when they are gone.
-pub(super) async fn signal(
-    session: &Session,
-    mark: &CommandMark,
-    signals: &[Signal],
-) -> Result<()> {
+/// processes have [`EXIT_TIMEOUT`] to end, and this returns when they are gone.
+pub(super) async fn send(session: &Session, mark: &CommandMark, signals: &[Signal]) -> Result<()> {
     let failed = |why: &str| {
         Error::new(ErrorKind::ConnectionLost, "cannot stop a command").vm(session.vm()).because(why)
     };
@@ -77,13 +73,13 @@ pub(super) async fn signal(
         }
         None => Err(failed("the script that signals its processes was killed")),
     };
-    if let Ok(connection) = agent::dial(session, AGENT_PATIENCE).await {
+    if let Ok(connection) = agent::dial(session, AGENT_TIMEOUT).await {
         let text = script_for_agent(mark, signals);
-        let output = agent::script_output(connection, &text, COMMAND_END).await;
+        let output = agent::script_output(connection, &text, SCRIPT_TIMEOUT).await;
         return outcome(output.map_err(|e| failed(&e.line()))?.status.code());
     }
     if let Some(keeper) = session.dial_keeper().await? {
-        let request = kept::KeptRequest::Signal(mark.clone(), signals.to_vec());
+        let request = kept::KeeperRequest::Signal(mark.clone(), signals.to_vec());
         return kept::ask(keeper, &request).await.map_err(|e| e.vm(session.vm()));
     }
     let mut text = script_arguments(mark, signals);
@@ -92,15 +88,15 @@ pub(super) async fn signal(
         b"\n[ \"$(id -u)\" != 0 ] && sudo -n true && set -- sudo -n \"$@\"\nexec \"$@\"",
     );
     let begun = async {
-        match begin(session, ChannelUse::Reserve, None).await {
+        match open_channel(session, ChannelUse::Reserve, None).await {
             // This sshd allows few sessions on a connection. A new connection gets the signal through.
             Err(e) if e.kind() == ErrorKind::Connect => {
-                begin(session, ChannelUse::Lone, None).await
+                open_channel(session, ChannelUse::Dedicated, None).await
             }
             begun => begun,
         }
     };
-    let begun = tokio::time::timeout(COMMAND_END, begun).await;
+    let begun = tokio::time::timeout(SCRIPT_TIMEOUT, begun).await;
     let OpenChannel { mut channel, mut lease, .. } =
         begun.map_err(|_| failed("the guest is not responding"))??;
     let work = async {
@@ -109,21 +105,21 @@ pub(super) async fn signal(
         while let Some(message) = channel.wait().await {
             match message {
                 ChannelMsg::ExitStatus { exit_status } => code = Some(exit_status),
-                ChannelMsg::Close => lease.clean(),
+                ChannelMsg::Close => lease.mark_reusable(),
                 _ => {}
             }
         }
         match code {
             Some(code) => outcome(ExitStatus::from_code(code).code()),
-            None => Err(failed(lease.connection.loss().await)),
+            None => Err(failed(lease.connection.loss_reason().await)),
         }
     };
-    if let Ok(result) = tokio::time::timeout(COMMAND_END, work).await {
+    if let Ok(result) = tokio::time::timeout(SCRIPT_TIMEOUT, work).await {
         return result;
     }
     // An open channel would keep its place on the connection.
-    let _ = tokio::time::timeout(COMMAND_END_CLOSE, channel.close()).await;
-    Err(failed(&format!("the guest took longer than {COMMAND_END:?}")))
+    let _ = tokio::time::timeout(SCRIPT_CLOSE_TIMEOUT, channel.close()).await;
+    Err(failed(&format!("the guest took longer than {SCRIPT_TIMEOUT:?}")))
 }
 
 /// Shell text that runs `signal.sh`, for a shell that is already root.
@@ -133,7 +129,7 @@ pub(super) fn script_for_agent(mark: &CommandMark, signals: &[Signal]) -> Vec<u8
 
 /// Shell text that sets its arguments to the command line of `signal.sh`.
 fn script_arguments(mark: &CommandMark, signals: &[Signal]) -> Vec<u8> {
-    let looks = [COMMAND_BEGIN, COMMAND_SIGNAL].map(|wait| (wait.as_millis() / 100).to_string());
+    let looks = [FIND_TIMEOUT, EXIT_TIMEOUT].map(|wait| (wait.as_millis() / 100).to_string());
     let script = guest::commands::SIGNAL.code();
     let mut words: Vec<&[u8]> = vec![b"sh", b"-c", script.as_bytes(), b"sh", mark.0.as_bytes()];
     words.extend(looks.iter().map(String::as_bytes));

@@ -11,41 +11,41 @@ use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 /// The size of a block in an archive. Each part begins at one.
 const BLOCK_BYTES: u64 = 512;
 /// A file with more parts is packed as if the holes after them were data.
-const PARTS_MAX: usize = 100_000;
+const EXTENTS_MAX: usize = 100_000;
 
 /// A part of a file that has data.
 #[derive(Debug, Clone, Copy)]
-struct Part {
+struct DataExtent {
     begin: u64,
     bytes: u64,
 }
 
 /// The data of a file with holes, as it follows its header in an archive: the list of parts, then their content.
-pub(super) struct HoledFile {
+pub(super) struct SparseFileReader {
     file: File,
     /// What the header has no room for, in blocks of their own.
     list: io::Cursor<Vec<u8>>,
-    parts: std::vec::IntoIter<Part>,
+    parts: std::vec::IntoIter<DataExtent>,
     left: u64,
 }
 
-impl HoledFile {
+impl SparseFileReader {
     /// Describes the file in `header`, which has its other attributes already.
     pub(super) fn new(file: File, size: u64, header: &mut Header) -> io::Result<Self> {
-        let parts = parts(&file, size)?;
+        let parts = data_extents(&file, size)?;
         header.set_entry_type(EntryType::GNUSparse);
         header.set_size(parts.iter().map(|part| part.bytes).sum());
         let mut list = Vec::new();
         if let Some(gnu) = header.as_gnu_mut() {
-            gnu.realsize = number(size);
+            gnu.realsize = binary_number(size);
             let (first, rest) = parts.split_at(parts.len().min(gnu.sparse.len()));
-            describe(&mut gnu.sparse, first);
+            write_extents(&mut gnu.sparse, first);
             gnu.isextended = [u8::from(!rest.is_empty())];
             let mut block = GnuExtSparseHeader::new();
             let mut chunks = rest.chunks(block.sparse.len()).peekable();
             while let Some(chunk) = chunks.next() {
                 block = GnuExtSparseHeader::new();
-                describe(&mut block.sparse, chunk);
+                write_extents(&mut block.sparse, chunk);
                 block.isextended = [u8::from(chunks.peek().is_some())];
                 list.extend_from_slice(block.as_bytes());
             }
@@ -54,7 +54,7 @@ impl HoledFile {
     }
 }
 
-impl Read for HoledFile {
+impl Read for SparseFileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let listed = self.list.read(buffer)?;
         if listed > 0 || buffer.is_empty() {
@@ -76,8 +76,8 @@ impl Read for HoledFile {
 }
 
 /// The parts of the file that have data. The last one ends with the file, and may be empty.
-fn parts(file: &File, size: u64) -> io::Result<Vec<Part>> {
-    let mut parts: Vec<Part> = Vec::new();
+fn data_extents(file: &File, size: u64) -> io::Result<Vec<DataExtent>> {
+    let mut parts: Vec<DataExtent> = Vec::new();
     let mut end = 0;
     while end < size {
         let begin = match seek(file, SeekFrom::Data(end)) {
@@ -86,26 +86,26 @@ fn parts(file: &File, size: u64) -> io::Result<Vec<Part>> {
             Err(e) => return Err(e.into()),
         };
         end = match parts.len() {
-            PARTS_MAX.. => size,
+            EXTENTS_MAX.. => size,
             _ => seek(file, SeekFrom::Hole(begin))?.next_multiple_of(BLOCK_BYTES).min(size),
         };
-        parts.push(Part { begin, bytes: end - begin });
+        parts.push(DataExtent { begin, bytes: end - begin });
     }
     if end < size || size == 0 {
-        parts.push(Part { begin: size, bytes: 0 });
+        parts.push(DataExtent { begin: size, bytes: 0 });
     }
     Ok(parts)
 }
 
-fn describe(places: &mut [GnuSparseHeader], parts: &[Part]) {
+fn write_extents(places: &mut [GnuSparseHeader], parts: &[DataExtent]) {
     for (place, part) in places.iter_mut().zip(parts) {
-        place.offset = number(part.begin);
-        place.numbytes = number(part.bytes);
+        place.offset = binary_number(part.begin);
+        place.numbytes = binary_number(part.bytes);
     }
 }
 
 /// A number in GNU's binary form, which has no limit of 8 GiB.
-fn number(value: u64) -> [u8; 12] {
+fn binary_number(value: u64) -> [u8; 12] {
     let mut field = [0; 12];
     field[0] = 0x80;
     field[4..].copy_from_slice(&value.to_be_bytes());

@@ -46,7 +46,7 @@ pub(super) fn check(host: &Path) -> Result<()> {
 pub(super) fn prepare_exact(host: &Path) -> Result<()> {
     // A trailing slash would make the kernel follow the link.
     if host.components().as_path().is_symlink() {
-        return Err(not(host, "is a symbolic link"));
+        return Err(invalid_destination(host, "is a symbolic link"));
     }
     // These are the caller's own directories, so unlike those of the state directory they may be links, and get the usual mode.
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
@@ -58,7 +58,7 @@ pub(super) fn prepare_exact(host: &Path) -> Result<()> {
         }
     }
     if host.canonicalize().is_ok_and(|path| path.parent().is_none()) {
-        return Err(not(host, "is the root directory"));
+        return Err(invalid_destination(host, "is the root directory"));
     }
     Ok(())
 }
@@ -67,15 +67,15 @@ pub(super) fn prepare_exact(host: &Path) -> Result<()> {
 pub(super) fn for_file(host: &Path, base: Option<&OsStr>) -> Result<CopyTarget> {
     let target = match base {
         Some(base) if is_dir(host) => CopyTarget::in_dir(host, base)?,
-        _ if is_dir(host) => return Err(not(host, "is a directory")),
+        _ if is_dir(host) => return Err(invalid_destination(host, "is a directory")),
         _ if host.as_os_str().as_bytes().ends_with(b"/") => {
-            return Err(not(host, "is not a directory"));
+            return Err(invalid_destination(host, "is not a directory"));
         }
         _ => named_file(host)?,
     };
     match fs::statat(&target.dir, &target.name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) if FileType::from_raw_mode(stat.st_mode).is_dir() => {
-            Err(not(&target.path, "is a directory"))
+            Err(invalid_destination(&target.path, "is a directory"))
         }
         Ok(_) | Err(Errno::NOENT) => Ok(target),
         Err(e) => Err(Error::io("inspect", &target.path, e.into())),
@@ -92,11 +92,11 @@ fn named_file(host: &Path) -> Result<CopyTarget> {
                 host.to_owned()
             };
             if !path.metadata().is_ok_and(|there| there.is_file()) {
-                return Err(not(&path, "exists and is not a file"));
+                return Err(invalid_destination(&path, "exists and is not a file"));
             }
-            CopyTarget::of(path)
+            CopyTarget::at_path(path)
         }
-        Err(_) => CopyTarget::of(host.to_owned()),
+        Err(_) => CopyTarget::at_path(host.to_owned()),
     }
 }
 
@@ -110,9 +110,9 @@ pub(super) fn for_dir(host: &Path, base: Option<&OsStr>) -> Result<TargetDir> {
             return Ok(TargetDir { dir, made: false, path });
         }
         _ if host.symlink_metadata().is_ok() => {
-            return Err(not(host, "exists and is not a directory"));
+            return Err(invalid_destination(host, "exists and is not a directory"));
         }
-        _ => CopyTarget::of(host.to_owned())?,
+        _ => CopyTarget::at_path(host.to_owned())?,
     };
     let CopyTarget { dir, name, path } = target;
     let made = match fs::mkdirat(&dir, &name, Mode::RWXU) {
@@ -123,7 +123,9 @@ pub(super) fn for_dir(host: &Path, base: Option<&OsStr>) -> Result<TargetDir> {
     match fs::openat(&dir, &name, DIR_FLAGS, Mode::empty()) {
         Ok(dir) => Ok(TargetDir { dir, made, path }),
         // The kernel returns one or the other for a link.
-        Err(Errno::NOTDIR | Errno::LOOP) => Err(not(&path, "exists and is not a directory")),
+        Err(Errno::NOTDIR | Errno::LOOP) => {
+            Err(invalid_destination(&path, "exists and is not a directory"))
+        }
         Err(e) => Err(Error::io("open", &path, e.into())),
     }
 }
@@ -133,9 +135,9 @@ impl CopyTarget {
         Ok(Self { dir: open_named(dir)?, name: name.to_owned(), path: dir.join(name) })
     }
 
-    fn of(path: PathBuf) -> Result<Self> {
+    fn at_path(path: PathBuf) -> Result<Self> {
         let Some(name) = path.file_name() else {
-            return Err(not(&path, "does not end in a file name"));
+            return Err(invalid_destination(&path, "does not end in a file name"));
         };
         Ok(Self { dir: open_named(parent_of(&path)?)?, name: name.to_owned(), path })
     }
@@ -168,7 +170,7 @@ fn parent_of(path: &Path) -> Result<&Path> {
     .hint("create the directory first"))
 }
 
-fn not(path: &Path, problem: &str) -> Error {
+fn invalid_destination(path: &Path, problem: &str) -> Error {
     Error::new(ErrorKind::InvalidPath, format!("{} {problem}", path.display()))
         .hint("choose another destination, or move the existing file or directory")
 }

@@ -13,7 +13,7 @@ use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long the guest may take to confirm that an unused channel is closed.
-const CLOSE: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct OpenChannel {
     pub channel: Channel,
@@ -22,18 +22,18 @@ pub(super) struct OpenChannel {
     pub received: Vec<ChannelMsg>,
 }
 
-pub(super) async fn begin(
+pub(super) async fn open_channel(
     session: &Session,
     wanted: ChannelUse,
     terminal: Option<Terminal>,
 ) -> Result<OpenChannel> {
     let session = session.clone();
-    uncancelled(async move { open(&session, wanted, terminal).await }).await
+    open_in_task(async move { open_with_terminal(&session, wanted, terminal).await }).await
 }
 
 /// Opens a channel in a task of its own, because russh cannot cancel a request to open one. If the future is dropped,
 /// that task closes the channel: an open channel would keep its place in the guest for as long as the connection lives.
-pub(super) async fn uncancelled<T: Into<Option<OpenChannel>> + Send + 'static>(
+pub(super) async fn open_in_task<T: Into<Option<OpenChannel>> + Send + 'static>(
     opening: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let (sender, begun) = oneshot::channel();
@@ -52,7 +52,7 @@ pub(super) async fn close(OpenChannel { channel, mut lease, .. }: OpenChannel) {
     let (read, write) = channel.split();
     // Otherwise russh would buffer output that nobody reads.
     drop(read);
-    close_and_confirm(&write, &mut lease, CLOSE).await;
+    close_and_confirm(&write, &mut lease, CLOSE_TIMEOUT).await;
 }
 
 /// Closes a channel, and waits until sshd has seen that.
@@ -70,11 +70,11 @@ pub(super) async fn close_and_confirm(
     };
     // An error means that the connection is gone, and the channel with it.
     if let Ok(Ok(())) = tokio::time::timeout(limit, confirmed).await {
-        lease.clean();
+        lease.mark_reusable();
     }
 }
 
-async fn open(
+async fn open_with_terminal(
     session: &Session,
     wanted: ChannelUse,
     terminal: Option<Terminal>,

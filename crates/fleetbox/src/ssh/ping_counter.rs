@@ -11,24 +11,24 @@ use crate::base::erased::task;
 /// The number of consecutive answers without output that shows a finished command's output to be complete. sshd answers
 /// after it has read what the command wrote. The first two answers may be older than that, and if the reader has paused,
 /// sshd may send two more before it uses the reopened window.
-const QUIET_ANSWERS: u32 = 6;
+const QUIET_REPLIES: u32 = 6;
 /// After how many answers the output ends in any case: a background process may write for ever. What the command itself
 /// wrote has arrived after some 60.
-const ANSWERS_MAX: u32 = 200;
+const REPLIES_MAX: u32 = 200;
 
 /// The guest's answers to pings after a command has ended, by which the command's task knows that its output is complete.
 /// Time would not tell: the guest may stand still.
 #[derive(Default)]
-pub(super) struct Answers {
+pub(super) struct PingCounter {
     receiver: Option<mpsc::Receiver<()>>,
     /// How many came since the last output.
-    quiet: u32,
-    all: u32,
+    replies_since_output: u32,
+    replies_total: u32,
 }
 
-impl Answers {
+impl PingCounter {
     /// Starts to ping, unless that was done before. The pings stop when this value is dropped or the connection is lost.
-    pub(super) fn ask(&mut self, connection: &Arc<Connection>) {
+    pub(super) fn start(&mut self, connection: &Arc<Connection>) {
         if self.receiver.is_some() {
             return;
         }
@@ -41,12 +41,12 @@ impl Answers {
     }
 
     /// Notes that there was output.
-    pub(super) fn interrupt(&mut self) {
-        self.quiet = 0;
+    pub(super) fn note_output(&mut self) {
+        self.replies_since_output = 0;
     }
 
     /// Waits for the next answer. Safe to cancel.
-    pub(super) async fn next(&mut self) {
+    pub(super) async fn next_reply(&mut self) {
         let answer = match &mut self.receiver {
             Some(receiver) => receiver.recv().await,
             None => None,
@@ -55,11 +55,11 @@ impl Answers {
             // The command still runs, or the connection is lost, which the channel reports.
             return std::future::pending().await;
         }
-        self.quiet += 1;
-        self.all += 1;
+        self.replies_since_output += 1;
+        self.replies_total += 1;
     }
 
-    pub(super) fn are_enough(&self) -> bool {
-        self.quiet >= QUIET_ANSWERS || self.all >= ANSWERS_MAX
+    pub(super) fn is_output_complete(&self) -> bool {
+        self.replies_since_output >= QUIET_REPLIES || self.replies_total >= REPLIES_MAX
     }
 }
