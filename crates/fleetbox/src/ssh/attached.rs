@@ -1,4 +1,7 @@
-//! Owns commands that stand in for a local process, as those of `fleetbox exec` do.
+//! Makes a command in a guest behave like a local process, for CLI commands such as `fleetbox exec`.
+//!
+//! A local process can write both output streams to one place in order, and reports any signal that kills it. SSH does
+//! neither, so the command's shell text is adjusted before it is sent.
 
 use super::agent::AgentUse;
 use super::child::Child;
@@ -18,7 +21,7 @@ pub struct LocalStreams {
 
 /// Like [`Command::spawn`], for a command without a terminal. A signal that ends it may be reported as 128 plus its number.
 pub(crate) async fn spawn(command: &Command, streams: LocalStreams) -> Result<Child> {
-    Child::spawn(command, |request| under_parent(request, streams)).await
+    Child::spawn(command, |request| adjust_request(request, streams)).await
 }
 
 /// Makes messages name the user's command, rather than the programs that wrap it.
@@ -31,21 +34,26 @@ pub fn as_container_user(command: &mut Command, user: &str) {
     command.wrapped_user = Some(user.to_owned());
 }
 
-/// Ends a command whose output nobody reads: with SIGPIPE at its next write, and otherwise as [`Child::end`] does.
+/// Terminates a command whose output nobody reads. It gets SIGPIPE at its next write, and then the signals of
+/// [`Child::end`].
 pub async fn hang_up(child: &mut Child) {
     child.hang_up().await;
 }
 
-fn under_parent(request: &mut CommandRequest, streams: LocalStreams) {
-    let merge = if streams.merged { " 2>&1" } else { "" };
-    // The agent reports every signal, so its commands need no parent.
+fn adjust_request(request: &mut CommandRequest, streams: LocalStreams) {
+    let redirection = if streams.merged { " 2>&1" } else { "" };
+
+    // The agent reports every signal by itself, so its commands only need the redirection.
     if let Some(AgentUse::Required(command)) = &mut request.agent {
-        command.text.splice(0..0, format!("exec{merge}\n").into_bytes());
+        command.text.splice(0..0, format!("exec{redirection}\n").into_bytes());
         command.ends_with_caller = true;
         return;
     }
-    // The braces make a text that was cut short a syntax error, rather than another command.
-    let text = [b"{\n", &request.text[..], merge.as_bytes(), b"\n}"].concat();
+
+    // sshd can only name some signals. So the login shell runs `parent.sh`, which stays as the command's parent and
+    // exits with 128 plus the signal's number. It reads the command from standard input, and gets its length as `$1`.
+    // If the text is cut short, the braces make it a syntax error rather than a different command.
+    let text = [b"{\n", &request.text[..], redirection.as_bytes(), b"\n}"].concat();
     request.text =
         format!("set -- {}\n{}", text.len(), guest::commands::PARENT.code()).into_bytes();
     request.prepend_input(text);

@@ -1,4 +1,5 @@
-//! A conversation with one of fleetbox's programs in a guest: a line for each request, and a JSON line for each message.
+//! Talks to one of fleetbox's programs in a guest, over that program's standard input and output. Each request is a
+//! line of text, and each message from the program is a line of JSON.
 //!
 //! The guest is untrusted, so every message has a size limit, and callers bound the time with [`answer_within`].
 
@@ -11,7 +12,7 @@ use super::{Child, ChildOutput, ChildStdin, Command, Stdio};
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// Its two directions can be used at the same time. Dropping it ends the program.
+/// A running guest program. Its two directions can be used at the same time. Dropping the channel ends the program.
 #[derive(Debug)]
 pub(crate) struct ProgramChannel {
     pub requests: RequestWriter,
@@ -30,12 +31,12 @@ pub(crate) struct MessageReader {
     program: &'static str,
     output: BufReader<ChildOutput>,
     bytes_max: usize,
-    /// Kept here so that [`MessageReader::receive`] can be cancelled.
+    /// The start of the next message. It is stored here so that cancelling [`MessageReader::receive`] loses nothing.
     unfinished_line: Vec<u8>,
 }
 
 impl ProgramChannel {
-    /// `program` names it in errors, and `bytes_max` limits each of its messages.
+    /// Starts the command. `program` is its name in errors, and `bytes_max` limits the size of each message.
     pub(crate) async fn open(
         command: &mut Command,
         program: &'static str,
@@ -68,10 +69,12 @@ impl RequestWriter {
 
 impl MessageReader {
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let room = self.bytes_max - self.unfinished_line.len();
-        let mut bounded = (&mut self.output).take(room as u64);
+        // A line that exceeds the limit is cut off there, and then fails to parse.
+        let bytes_allowed = self.bytes_max - self.unfinished_line.len();
+        let mut bounded = (&mut self.output).take(bytes_allowed as u64);
         let read = bounded.read_until(b'\n', &mut self.unfinished_line).await;
         read.map_err(|e| program_ended(self.program).source(e))?;
+
         let line = std::mem::take(&mut self.unfinished_line);
         if line.is_empty() {
             return Err(program_ended(self.program));
@@ -81,6 +84,7 @@ impl MessageReader {
     }
 }
 
+/// Waits for `work`, which depends on a guest's response. Fails with [`ErrorKind::TimedOut`] after `timeout`.
 pub(crate) async fn answer_within<T>(
     timeout: Duration,
     work: impl Future<Output = Result<T>>,

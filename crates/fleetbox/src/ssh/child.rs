@@ -1,5 +1,7 @@
-//! Owns the caller's handle to a running command: its streams, its end, and signals to it. It must not know how they
-//! travel.
+//! [`Child`], the user's handle to a spawned command: its standard streams, its exit status, and signals to it.
+//!
+//! The command itself is driven by a background task (see `running`). A `Child` only talks to that task through
+//! in-memory channels, so it works the same over every transport.
 
 use std::io;
 use std::pin::Pin;
@@ -21,9 +23,9 @@ use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::{ExitStatus, Output};
 
-/// How many bytes a writer to standard input may be ahead of the connection.
+/// How much standard input is buffered between the user's writes and the connection.
 const STDIN_BYTES: usize = 256 * 1024;
-/// How many packets the task may read ahead of a stream's reader, in addition to what the connection buffers.
+/// How many packets of each output stream are queued for the user, in addition to what the connection buffers.
 const STREAM_PACKETS: usize = 8;
 
 /// A running command, returned by [`Command::spawn`].
@@ -57,31 +59,34 @@ pub struct Child {
 }
 
 impl Child {
+    /// Starts the command, and waits until the guest has accepted it. `adjust` may change the request before it is
+    /// sent.
     pub(super) async fn spawn(
         command: &Command,
         adjust: impl FnOnce(&mut CommandRequest),
     ) -> Result<Self> {
-        let (stdin, stdout, stderr) = command.pipes();
-        let stream = |piped: bool| {
-            let (sender, receiver) = mpsc::channel(STREAM_PACKETS);
-            if piped { (Sink::Stream(sender), Some(receiver)) } else { (Sink::Discard, None) }
+        let pipes = command.pipes();
+        let (stdout_sink, stdout_packets) = output_pipe(pipes.stdout);
+        let (stderr_sink, stderr_packets) = output_pipe(pipes.stderr);
+        let mut request = command.request(stdout_sink, stderr_sink, pipes.stdin)?;
+        let stdin = if pipes.stdin {
+            let (user_end, task_end) = tokio::io::duplex(STDIN_BYTES);
+            request.append_input(Box::new(task_end));
+            Some(ChildStdin(user_end))
+        } else {
+            None
         };
-        let ((out, stdout), (err, stderr)) = (stream(stdout), stream(stderr));
-        let mut request = command.request(out, err, stdin)?;
-        let stdin = stdin.then(|| {
-            let (near, far) = tokio::io::duplex(STDIN_BYTES);
-            request.append_input(Box::new(far));
-            ChildStdin(near)
-        });
         adjust(&mut request);
+
         let mark = request.mark.clone();
         let mut running = RunningCommand::start(&command.session, request);
         running.started().await?;
+
         let reader = |packets| ChildOutput::new(packets, running.lost());
         Ok(Self {
             stdin,
-            stdout: stdout.map(reader),
-            stderr: stderr.map(reader),
+            stdout: stdout_packets.map(reader),
+            stderr: stderr_packets.map(reader),
             running,
             status: None,
             session: command.session.clone(),
@@ -117,7 +122,8 @@ impl Child {
     /// [`output_limit_bytes`](Command::output_limit_bytes).
     pub async fn wait_with_output(mut self) -> Result<Output> {
         drop(self.stdin.take());
-        let (stdout, stderr) = (self.stdout.take(), self.stderr.take());
+        let stdout = self.stdout.take();
+        let stderr = self.stderr.take();
         let limit = self.limit_bytes;
         let read = async |stream: Option<ChildOutput>, name| match stream {
             Some(stream) => collect(stream, limit, name).await,
@@ -126,7 +132,7 @@ impl Child {
         let streams =
             tokio::try_join!(read(stdout, "standard output"), read(stderr, "standard error"));
         if streams.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionLost) {
-            // The command's own error says why.
+            // A stream only knows that it was cut off. The command's own error also gives the reason.
             self.wait().await?;
         }
         let (stdout, stderr) = streams.map_err(|e| e.vm(self.session.vm()))?;
@@ -142,7 +148,8 @@ impl Child {
         if self.status.is_some() {
             return Ok(());
         }
-        let (session, mark) = (self.session.clone(), self.mark.clone());
+        let session = self.session.clone();
+        let mark = self.mark.clone();
         background::run(async move { signalling::send(&session, &mark, &[signal]).await }).await
     }
 
@@ -178,6 +185,16 @@ impl Child {
     }
 }
 
+/// Returns the sink for one output stream and, if the stream is piped, the receiver of its packets.
+fn output_pipe(is_piped: bool) -> (Sink, Option<mpsc::Receiver<Bytes>>) {
+    if !is_piped {
+        return (Sink::Discard, None);
+    }
+    let (sender, receiver) = mpsc::channel(STREAM_PACKETS);
+    (Sink::Stream(sender), Some(receiver))
+}
+
+/// Reads a stream to its end. Fails if it is longer than `limit` bytes.
 async fn collect(mut stream: ChildOutput, limit: u64, name: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     // The extra byte distinguishes a stream of exactly the limit from a longer one.
@@ -223,7 +240,9 @@ impl AsyncWrite for ChildStdin {
 #[derive(Debug)]
 pub struct ChildOutput {
     packets: mpsc::Receiver<Bytes>,
+    /// The unread rest of the last packet.
     current: Bytes,
+    /// Tells a lost connection from end-of-file, once `packets` is closed.
     lost: Arc<AtomicBool>,
 }
 

@@ -1,5 +1,7 @@
-//! Owns one SSH connection: its settings, the check of the guest's host key, the login, and the reason of a failure. It
-//! must not know what the connection is used for.
+//! Makes one SSH connection to a guest: dials its sshd, checks the pinned host key, and logs in.
+//!
+//! A connection also remembers why it was lost, so that its commands can report the reason. `session` decides which
+//! commands use which connection.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -22,22 +24,23 @@ use super::panic::PanicSource;
 use crate::base::backoff::Backoff;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::address::SSH_PORT;
 use crate::sys::system::sockets::set_silence;
 
-/// How long after a lost connection the end of its VM may be told.
+/// How long to wait for the reason after a connection is lost. If the VM has stopped, we hear of it a moment later.
 pub(super) const LOSS_REASON_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a guest may stay silent before its connections are considered lost. A guest that swaps, or whose host is
-/// busy, stands still for a minute and goes on. The end of a VM is noticed at once in another way.
+/// How long a guest may stay silent before its connections are considered lost. This is long, because a guest that
+/// swaps, or whose host is busy, can stall for a minute and then continue. A VM that stops is detected separately.
 const GUEST_SILENCE: Duration = Duration::from_mins(5);
-/// What sshd says when it turns a connection away, before and since OpenSSH 9.8.
+/// What sshd sends instead of its version when it refuses a connection, before and since OpenSSH 9.8.
 const REFUSALS: [&[u8]; 2] = [b"Exceeded MaxStartups", b"Not allowed at this time"];
-/// Some servers, such as sslh, wait for the client to speak first.
+/// How long to wait for the server's first line. Some servers, such as sslh, wait for the client to speak first.
 const REFUSAL_WAIT: Duration = Duration::from_secs(2);
-/// The port of the guest's sshd.
-const PORT: u16 = 22;
-/// How many sessions OpenSSH allows on a connection (`MaxSessions`).
+/// How many open channels OpenSSH allows on a connection by default (`MaxSessions`).
 const SESSIONS_PER_CONNECTION: usize = 10;
-/// How often a silent guest is asked for a sign of life before its connection is considered lost.
+/// How much of the guest's disconnect message is shown.
+const DISCONNECT_MESSAGE_CHARS: usize = 200;
+/// How many keepalives may go unanswered before the connection is considered lost.
 const KEEPALIVE_MAX: u32 = 9;
 /// How many bytes the guest may send ahead on a channel. Larger windows were not faster on loopback.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -48,7 +51,7 @@ pub(super) const PACKET_BYTES: u32 = 65_535;
 pub(crate) type Dial =
     Arc<dyn Fn(u16) -> Pin<Box<dyn Future<Output = Result<TcpStream>> + Send>> + Send + Sync>;
 
-/// The guest's sshd, and the keys to log in and to recognise it.
+/// Everything needed to connect to a guest: how to reach its sshd and its agent, and the keys.
 #[derive(Clone)]
 pub(crate) struct SshTarget {
     /// The VM's name, for error messages.
@@ -57,7 +60,7 @@ pub(crate) struct SshTarget {
     pub client_key: Arc<KeyPair>,
     /// The guest's public host key, on one line.
     pub host_key: String,
-    /// Whether the guest is known to run on the host's processor.
+    /// Whether the guest is known to run on the host's processor, rather than emulated.
     pub is_native: bool,
     pub console: Option<Arc<dyn PanicSource>>,
     pub dial: Dial,
@@ -70,27 +73,23 @@ impl fmt::Debug for SshTarget {
     }
 }
 
-/// The settings of every connection.
-///
-/// Guests often run emulated, where sshd's cryptography dominates the cost of a login or copy. Under QEMU 7.2's TCG,
-/// `OpenSSL` 3.0 encrypts 98 MB/s with `ChaCha20-Poly1305`, 64 MB/s with `AES-256-GCM` and 73 MB/s with `AES-128-GCM`.
-/// `ChaCha20` therefore comes first, unless the guest has the processor's instructions for AES: neither OpenSSH's
-/// `Poly1305` nor ring's keeps up with those. The key exchange is plain X25519: the hybrid with
-/// ML-KEM costs more, and gains nothing on a network that never leaves the host.
+/// Returns russh's settings. They favour speed, because sshd's cryptography dominates the cost of a login or a copy in
+/// an emulated guest.
 fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client::Config> {
     #[cfg(target_arch = "aarch64")]
     let has_aes = std::arch::is_aarch64_feature_detected!("aes");
     #[cfg(not(target_arch = "aarch64"))]
     let has_aes = true;
-    let mut ciphers = vec![
-        cipher::CHACHA20_POLY1305,
-        cipher::AES_128_GCM,
-        cipher::AES_256_GCM,
-        cipher::AES_256_CTR,
-    ];
-    if is_native && has_aes {
-        ciphers[..3].rotate_left(1);
-    }
+
+    // Under QEMU 7.2's TCG, OpenSSL 3.0 encrypts 98 MB/s with ChaCha20-Poly1305, 73 MB/s with AES-128-GCM and 64 MB/s
+    // with AES-256-GCM. But if the guest can use the processor's AES instructions, neither OpenSSH's Poly1305 nor
+    // ring's keeps up with those.
+    let mut ciphers = if is_native && has_aes {
+        vec![cipher::AES_128_GCM, cipher::AES_256_GCM, cipher::CHACHA20_POLY1305]
+    } else {
+        vec![cipher::CHACHA20_POLY1305, cipher::AES_128_GCM, cipher::AES_256_GCM]
+    };
+    ciphers.push(cipher::AES_256_CTR);
 
     let mut config = client::Config::default();
     config.window_size = WINDOW_BYTES;
@@ -99,6 +98,7 @@ fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client
     config.keepalive_max = KEEPALIVE_MAX as usize;
     config.nodelay = true;
     config.preferred = Preferred {
+        // Plain X25519 comes first. The ML-KEM hybrid costs more, and gains nothing on a network inside one host.
         kex: Cow::Borrowed(&[
             kex::CURVE25519,
             kex::CURVE25519_PRE_RFC_8731,
@@ -118,14 +118,15 @@ fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client
 /// A connection that has logged in.
 pub(super) struct Connection {
     pub(super) handle: client::Handle<HostKeyCheck>,
-    /// A duplicate of the connection's socket, to shut it down at once whatever russh is waiting for.
+    /// Lets [`Connection::abort`] end the connection at once, whatever russh is waiting for.
     socket: SshSocketGuard,
+    /// Why the connection was lost. Only the first reason is kept.
     loss: Arc<SetOnce<String>>,
-    /// A place for each session that sshd allows.
+    /// One permit for each further channel that sshd allows on this connection.
     pub(super) slots: Arc<Semaphore>,
-    /// Whether one stream has the connection to itself.
+    /// Whether one command has the connection to itself.
     pub(super) is_dedicated: AtomicBool,
-    /// Whether the settings of its login are outdated, so that no further command may use it.
+    /// Whether the settings of its login are outdated, so that no new command may use it. See `login_check`.
     pub(super) is_stale: AtomicBool,
 }
 
@@ -141,28 +142,29 @@ impl Connection {
 
     /// Shuts the connection down. Its users see a lost connection.
     pub(super) fn abort(&self) {
-        self.socket.shut();
+        self.socket.shut_down();
     }
 
     /// Sets why the connection is about to be lost. Only the first reason is kept.
-    pub(super) fn set_loss_reason(&self, why: &str) {
-        let _ = self.loss.set(why.to_owned());
+    pub(super) fn set_loss_reason(&self, reason: &str) {
+        let _ = self.loss.set(reason.to_owned());
     }
 
-    /// Why the connection was lost, as far as it is known. The end of the VM may be told a moment after its connections
-    /// are gone.
+    /// Returns why the connection was lost, after waiting briefly for a reason that is not known yet.
     pub(super) async fn loss_reason(&self) -> &str {
-        let told = tokio::time::timeout(LOSS_REASON_TIMEOUT, self.loss.wait()).await;
-        told.map_or("the guest closed the connection", String::as_str)
+        match tokio::time::timeout(LOSS_REASON_TIMEOUT, self.loss.wait()).await {
+            Ok(reason) => reason.as_str(),
+            Err(_) => "the guest closed the connection",
+        }
     }
 }
 
-/// Another descriptor of a connection's socket. Dropping it ends the connection, also one that is still being made:
-/// russh's own task would wait for the guest for ever.
+/// A duplicate of a connection's socket, which shuts the connection down when it is dropped. That also ends a cancelled
+/// handshake, during which russh's own task would otherwise wait for the guest forever.
 struct SshSocketGuard(std::os::fd::OwnedFd);
 
 impl SshSocketGuard {
-    fn shut(&self) {
+    fn shut_down(&self) {
         // An error means that the connection has already ended.
         let _ = rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both);
     }
@@ -170,10 +172,11 @@ impl SshSocketGuard {
 
 impl Drop for SshSocketGuard {
     fn drop(&mut self) {
-        self.shut();
+        self.shut_down();
     }
 }
 
+/// How long a guest may stay silent: the user's setting, or the default.
 pub(super) fn guest_silence() -> Result<Duration> {
     Ok(env::guest_silence()?.unwrap_or(GUEST_SILENCE))
 }
@@ -183,24 +186,29 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     let silence = guest_silence()?;
     let pinned = parse_public(&target.host_key).map_err(|e| e.vm(&target.vm))?;
     let stream = dial_until_admitted(target).await?;
-    let os = |e: std::io::Error| {
+
+    let socket_error = |e: std::io::Error| {
         Error::new(ErrorKind::Connect, "cannot prepare the socket to the guest")
             .vm(&target.vm)
             .source(e)
     };
     // With Nagle's algorithm every command would wait some 40 ms for a delayed acknowledgement.
-    stream.set_nodelay(true).map_err(os)?;
-    // The holder set a limit that suits short conversations. The kernel gives up a connection whose data is not
-    // acknowledged for this long.
-    set_silence(std::os::fd::AsFd::as_fd(&stream), silence).map_err(os)?;
-    let socket = rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(|e| os(e.into()))?;
+    stream.set_nodelay(true).map_err(socket_error)?;
+    // The kernel drops a connection whose data stays unacknowledged for this long. The holder, which opened the socket,
+    // has set a limit that only suits short exchanges.
+    set_silence(std::os::fd::AsFd::as_fd(&stream), silence).map_err(socket_error)?;
+    let socket = rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(|e| socket_error(e.into()))?;
     let socket = SshSocketGuard(socket);
-    let loss = Arc::new(SetOnce::new());
-    let algorithm = pinned.algorithm();
-    let noted = loss.clone();
-    // Only the first reason is kept.
-    let on_loss = Box::new(move |reason| drop(describe_loss(reason).map(|why| noted.set(why))));
-    let config = config(silence, algorithm, target.is_native);
+
+    let loss: Arc<SetOnce<String>> = Arc::new(SetOnce::new());
+    let callback_loss = loss.clone();
+    let on_loss = Box::new(move |disconnect| {
+        if let Some(reason) = describe_loss(disconnect) {
+            let _ = callback_loss.set(reason);
+        }
+    });
+
+    let config = config(silence, pinned.algorithm(), target.is_native);
     let mut handle = fleetbox_ssh::connect(config, stream, HostKeyCheck { pinned, on_loss })
         .await
         .map_err(|refusal| refusal_error(refusal, target))?;
@@ -215,16 +223,17 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     })
 }
 
-/// Dials until sshd does not turn the connection away. It does that while too many logins are under way (`MaxStartups`),
-/// and for at least 15 seconds after a few quick failures from the host's address (`PerSourcePenalties`).
+/// Dials until sshd accepts the connection. sshd refuses connections while too many logins are in progress
+/// (`MaxStartups`), and for at least 15 seconds after a few quick failures from one address (`PerSourcePenalties`).
 async fn dial_until_admitted(target: &SshTarget) -> Result<TcpStream> {
     let mut backoff = Backoff::from_millis(20, 1_000);
     loop {
-        let stream = (target.dial)(PORT).await.map_err(|e| e.vm(&target.vm))?;
+        let stream = (target.dial)(SSH_PORT).await.map_err(|e| e.vm(&target.vm))?;
         if let Some(console) = &target.console {
             console.guest_is_alive();
         }
-        // sshd sends the reason instead of its version. Any other outcome is for the handshake to report.
+
+        // Only peek at the first line, because the handshake still needs it. The handshake also reports any error.
         let mut first_line = [0; 32];
         drop(tokio::time::timeout(REFUSAL_WAIT, stream.peek(&mut first_line)).await);
         if !REFUSALS.iter().any(|reason| first_line.starts_with(reason)) {
@@ -244,7 +253,7 @@ async fn log_in(
         let text = format!("the connection was lost while logging in as {}", target.user);
         let error = Error::new(ErrorKind::ConnectionLost, text).vm(&target.vm);
         match (loss.get(), source) {
-            (Some(why), _) => error.because(why),
+            (Some(reason), _) => error.because(reason),
             (None, Some(source)) => error.source(source),
             (None, None) => error,
         }
@@ -268,12 +277,12 @@ async fn log_in(
     }
 }
 
-/// Why the connection has ended, if that says more than that it has.
+/// Describes why a connection has ended. Returns `None` if russh knows no more than that it was closed.
 fn describe_loss(reason: DisconnectReason<ConnectRefusal>) -> Option<String> {
     match reason {
         DisconnectReason::ReceivedDisconnect(info) => Some(format!(
             "the guest disconnected: {}",
-            super::output::label(info.message.as_bytes(), 200)
+            super::output::label(info.message.as_bytes(), DISCONNECT_MESSAGE_CHARS)
         )),
         DisconnectReason::Error(ConnectRefusal::Ssh(error)) => match error {
             russh::Error::KeepaliveTimeout => Some("the guest stopped answering".to_owned()),

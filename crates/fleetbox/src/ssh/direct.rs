@@ -3,7 +3,7 @@
 //! ```text
 //! opening ──► running ──► closed            → status, or connection lost
 //!                │ dropped, killed, timed out, too much output
-//!                └──► ending ──► closed     → that reason
+//!                └──► terminating ──► closed → that reason
 //! ```
 //!
 //! The task reads the channel at all times, unless the reader of a stream pauses. The channel's window then fills, and
@@ -20,7 +20,7 @@ use russh::{ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Sig};
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentUse;
-use super::command::Signal;
+use super::command::{Signal, Terminal};
 use super::connection::PACKET_BYTES;
 use super::input::InputSender;
 use super::open_channel::{OpenChannel, close, close_and_confirm, open_channel};
@@ -38,51 +38,34 @@ use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
+/// Runs the command until it exits, or until `control` or `deadline` ends it. `running` explains the arguments.
 pub(super) async fn run(
     session: &Session,
     request: CommandRequest,
     mut control: mpsc::UnboundedReceiver<Control>,
     started: oneshot::Sender<()>,
-    mut too_late: Pin<&mut impl Future<Output = Error>>,
+    mut deadline: Pin<&mut impl Future<Output = Error>>,
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
+    let wanted = channel_use(&request);
+    let can_ask_agent = matches!(request.agent, Some(AgentUse::ToExplain));
     let CommandRequest { label, stdout, stderr, .. } = request;
-    let explains = matches!(request.agent, Some(AgentUse::ToExplain));
-    let streams = matches!(stdout, Sink::Stream(_)) || matches!(stderr, Sink::Stream(_));
-    let wanted = if request.drained {
-        ChannelUse::Drained
-    } else if streams || request.alone {
-        ChannelUse::Dedicated
-    } else {
-        ChannelUse::Shared
-    };
-    let mut is_held = false;
-    let opening = async {
-        if request.checks_login {
-            // A terminal would echo the check, so that gets a channel of its own, as for a text without room for it.
-            let can_hold = request.terminal.is_none()
-                && login_check::PREFIX.len() + request.text.len() <= TEXT_BYTES_MAX;
-            let text = if can_hold { &request.text[..] } else { b"" };
-            match login_check::start_held(session, wanted, text).await? {
-                Some(held) if can_hold => {
-                    is_held = true;
-                    return Ok(held);
-                }
-                Some(unused) => close(unused).await,
-                None => {}
-            }
-        }
-        open_channel(session, wanted, request.terminal).await
-    };
-    let OpenChannel { channel, lease, received } = tokio::select! {
-        opened = opening => match opened {
-            Err(error) if explains => return Err(lockout::explain(session, error).await),
-            opened => opened?,
+
+    // Get a channel. Nothing runs yet, so a timeout or cancellation needs no cleanup in the guest.
+    let preparing =
+        prepare_channel(session, wanted, &request.text, request.terminal, request.checks_login);
+    let PreparedChannel { open, is_command_held } = tokio::select! {
+        result = preparing => match result {
+            Err(error) if can_ask_agent => return Err(lockout::explain(session, error).await),
+            result => result?,
         },
-        error = &mut too_late => return Err(error),
+        error = &mut deadline => return Err(error),
         error = cancellation_error(&mut control) => return Err(error),
     };
-    let is_sent = if is_held {
+    let OpenChannel { channel, lease, received } = open;
+
+    // Start the command.
+    let is_sent = if is_command_held {
         login_check::release(&channel).await
     } else {
         channel.exec(true, request.text).await.is_ok()
@@ -93,9 +76,10 @@ pub(super) async fn run(
             .vm(session.vm())
             .because(lease.connection.loss_reason().await));
     }
+
     let (read, write) = channel.split();
     let write = Arc::new(write);
-    let feeder = request.input.map(|input| InputSender::start(input, write.clone()));
+    let input_sender = request.input.map(|input| InputSender::start(input, write.clone()));
     let mut task = ChannelTask {
         session,
         mark: request.mark,
@@ -113,29 +97,79 @@ pub(super) async fn run(
         output: OutputProgress::Partial,
         closed: false,
     };
+
+    // Handle the messages that arrived during the login check, and then the rest.
     let stop = match received.into_iter().try_for_each(|message| task.handle_message(message)) {
-        Ok(()) => task.drive(&mut control, too_late).await,
+        Ok(()) => task.drive(&mut control, deadline).await,
         Err(error) => Some(CommandStop::Failed(error)),
     };
-    drop(feeder);
+    drop(input_sender);
+
+    // Clean up in the guest.
     match &stop {
         Some(CommandStop::HungUp) => return Err(task.hang_up().await),
         Some(stop) => task.terminate(matches!(stop, CommandStop::Killed)).await,
         None if task.output == OutputProgress::CompleteWithoutEof => task.close_channel().await,
         None => {}
     }
+    // This must come before `task` is dropped, which ends the output streams.
     if !task.closed && task.output != OutputProgress::CompleteWithoutEof {
         lost.store(true, Ordering::Release);
     }
+
     match stop {
         Some(CommandStop::Failed(error)) => Err(error),
         None if task.exited_without_running_command() => {
-            task.report_command_not_run(explains).await
+            task.report_command_not_run(can_ask_agent).await
         }
         _ => task.into_result().await,
     }
 }
 
+fn channel_use(request: &CommandRequest) -> ChannelUse {
+    let is_streamed =
+        matches!(request.stdout, Sink::Stream(_)) || matches!(request.stderr, Sink::Stream(_));
+    if request.drained {
+        ChannelUse::Drained
+    } else if is_streamed || request.alone {
+        ChannelUse::Dedicated
+    } else {
+        ChannelUse::Shared
+    }
+}
+
+struct PreparedChannel {
+    open: OpenChannel,
+    /// Whether the login check has already sent the command, which now only has to be released.
+    is_command_held: bool,
+}
+
+/// Opens the channel for the command `text`, after a login check if `checks_login` is set.
+async fn prepare_channel(
+    session: &Session,
+    wanted: ChannelUse,
+    text: &[u8],
+    terminal: Option<Terminal>,
+    checks_login: bool,
+) -> Result<PreparedChannel> {
+    if checks_login {
+        // The check normally runs in the command's own shell. That is impossible in a terminal, which would echo the
+        // check, or if the text leaves no room for the prefix. The check then gets a channel of its own.
+        let can_hold =
+            terminal.is_none() && login_check::PREFIX.len() + text.len() <= TEXT_BYTES_MAX;
+        let held_text: &[u8] = if can_hold { text } else { b"" };
+        match login_check::start_held(session, wanted, held_text).await? {
+            Some(open) if can_hold => return Ok(PreparedChannel { open, is_command_held: true }),
+            Some(check_only) => close(check_only).await,
+            // The login was stale, so the channel below gets a new one.
+            None => {}
+        }
+    }
+    let open = open_channel(session, wanted, terminal).await?;
+    Ok(PreparedChannel { open, is_command_held: false })
+}
+
+/// The state of a command that has been sent to the guest.
 struct ChannelTask<'a> {
     session: &'a Session,
     mark: CommandMark,
@@ -146,12 +180,14 @@ struct ChannelTask<'a> {
     lease: Lease,
     stdout: Sink,
     stderr: Sink,
-    /// Output that its reader has no room for yet.
-    held: HeldOutput,
+    /// Output that its reader has no room for yet. While there is any, the channel is not read.
+    held: Option<HeldOutput>,
     started: Option<oneshot::Sender<()>>,
     status: Option<ExitStatus>,
+    /// Whether sshd has refused to run the command.
     refused: bool,
     output: OutputProgress,
+    /// Whether sshd has closed the channel.
     closed: bool,
 }
 
@@ -159,80 +195,95 @@ struct ChannelTask<'a> {
 #[derive(PartialEq, Eq)]
 enum OutputProgress {
     Partial,
-    /// The guest has said that no more output comes.
+    /// sshd has sent end-of-file.
     Eof,
-    /// The command's own output is here, although a background process keeps the channel open.
+    /// The command's own output has arrived, but a background process keeps the channel open. See `ping_counter`.
     CompleteWithoutEof,
 }
 
 impl ChannelTask<'_> {
-    /// Handles messages until the channel is closed or lost, or there is a reason to end the command.
+    /// Handles events until the command has finished or its connection is lost, and then returns `None`. Returns early,
+    /// with the reason, if the command must be ended.
     async fn drive(
         &mut self,
         control: &mut mpsc::UnboundedReceiver<Control>,
-        mut too_late: Pin<&mut impl Future<Output = Error>>,
+        mut deadline: Pin<&mut impl Future<Output = Error>>,
     ) -> Option<CommandStop> {
-        let mut answers = PingCounter::default();
+        let mut pings = PingCounter::default();
         while !self.closed {
             if self.status.is_some() {
-                answers.start(&self.lease.connection);
+                pings.start(&self.lease.connection);
             }
-            let reader = self.held.as_ref().map(|(reader, _)| reader.clone());
-            let room = async move {
-                match reader {
+
+            // Waiting for a paused reader is just one more branch, so the command can still be cancelled or time out.
+            let paused_reader = self.held.as_ref().map(|held| held.reader.clone());
+            let reader_has_room = async move {
+                match paused_reader {
                     Some(reader) => reader.reserve_owned().await.ok(),
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
-                // An answer counts only after all output before it.
+                // Ping replies come last, so that one only counts after all the output that arrived before it.
                 biased;
                 next = control.recv() => match next {
                     None | Some(Control::End) => return Some(CommandStop::Dropped),
                     Some(Control::Kill) => return Some(CommandStop::Killed),
                     Some(Control::HangUp) => return Some(CommandStop::HungUp),
-                    Some(Control::Resize { columns, rows }) => {
-                        let write = self.write.clone();
-                        // Sending may have to wait, and this task must read on meanwhile. An error means that the channel
-                        // is gone, which `read` reports.
-                        task::spawn(async move {
-                            drop(write.window_change(columns, rows, 0, 0).await);
-                        });
-                    }
+                    Some(Control::Resize { columns, rows }) => self.resize(columns, rows),
                 },
-                error = &mut too_late => return Some(CommandStop::Failed(error)),
-                permit = room => self.forward_held_output(permit),
+                error = &mut deadline => return Some(CommandStop::Failed(error)),
+                permit = reader_has_room => self.forward_held_output(permit),
                 message = self.read.wait(), if self.held.is_none() => {
-                    answers.note_output();
-                    if let Err(error) = self.handle_message(message?) {
+                    pings.note_output();
+                    // If there is no message, the connection is lost.
+                    let message = message?;
+                    if let Err(error) = self.handle_message(message) {
                         return Some(CommandStop::Failed(error));
                     }
                 }
-                () = answers.next_reply(), if self.held.is_none() => if answers.is_output_complete() {
-                    self.output = OutputProgress::CompleteWithoutEof;
-                    return None;
-                },
+                () = pings.next_reply(), if self.held.is_none() => {
+                    if pings.is_output_complete() {
+                        self.output = OutputProgress::CompleteWithoutEof;
+                        return None;
+                    }
+                }
             }
         }
         None
     }
 
-    /// Gives the reader the next piece of the held output. If the reader was dropped, the output is dropped too.
+    /// Resizes the terminal from another task, because sending may have to wait, and this task must keep reading.
+    fn resize(&self, columns: u32, rows: u32) {
+        let write = self.write.clone();
+        task::spawn(async move {
+            // An error means that the channel is gone, which its read half reports.
+            drop(write.window_change(columns, rows, 0, 0).await);
+        });
+    }
+
+    /// Gives the reader the next piece of the held output.
     fn forward_held_output(&mut self, permit: Option<mpsc::OwnedPermit<Bytes>>) {
-        let (Some((reader, mut bytes)), Some(permit)) = (self.held.take(), permit) else { return };
-        // russh joins all queued packets into one message, but a reader's backlog is limited by its number of pieces.
-        permit.send(bytes.split_to(bytes.len().min(PACKET_BYTES as usize)));
-        if !bytes.is_empty() {
-            self.held = Some((reader, bytes));
+        let Some(mut held) = self.held.take() else { return };
+        // Without a permit the reader was dropped, so the output is dropped too.
+        let Some(permit) = permit else { return };
+
+        // russh joins all queued packets into one message. The reader's queue only limits the number of pieces, so
+        // split the message again to bound the queue's memory.
+        let piece_bytes = held.bytes.len().min(PACKET_BYTES as usize);
+        permit.send(held.bytes.split_to(piece_bytes));
+        if !held.bytes.is_empty() {
+            self.held = Some(held);
         }
     }
 
-    /// Handles a message. Returns an error if it breaks a limit.
+    /// Handles a message from the channel. Returns an error if it exceeds the output limit.
     fn handle_message(&mut self, message: ChannelMsg) -> Result<()> {
-        let (stream, exceeded) = match message {
+        let (stream_name, exceeded_limit) = match message {
             ChannelMsg::Data { data } => {
-                let own = self.preamble.strip(data);
-                ("standard output", self.stdout.put(&mut self.held, own))
+                let command_output = self.preamble.strip(data);
+                ("standard output", self.stdout.put(&mut self.held, command_output))
             }
             ChannelMsg::ExtendedData { data, .. } => {
                 ("standard error", self.stderr.put(&mut self.held, data))
@@ -242,19 +293,22 @@ impl ChannelTask<'_> {
                 return Ok(());
             }
         };
-        let Some(limit) = exceeded else { return Ok(()) };
-        Err(sink::too_much_output(self.label, stream, limit).vm(self.session.vm()))
+        let Some(limit) = exceeded_limit else { return Ok(()) };
+        Err(sink::too_much_output(self.label, stream_name, limit).vm(self.session.vm()))
     }
 
+    /// Handles a message that is not output, and ignores output.
     fn update_state(&mut self, message: ChannelMsg) {
         match message {
             ChannelMsg::Success => {
-                // Only `spawn` waits for this message.
-                let _ = self.started.take().map(|started| started.send(()));
+                if let Some(started) = self.started.take() {
+                    // Only `spawn` waits for this message.
+                    let _ = started.send(());
+                }
             }
             ChannelMsg::Failure => self.refused = true,
             ChannelMsg::Eof if self.output == OutputProgress::Partial => {
-                self.output = OutputProgress::Eof
+                self.output = OutputProgress::Eof;
             }
             ChannelMsg::ExitStatus { exit_status } => {
                 self.status = Some(ExitStatus::from_code(exit_status));
@@ -274,52 +328,66 @@ impl ChannelTask<'_> {
         }
     }
 
-    /// Ends the command in the guest. Its channel is read meanwhile, so that the command is not stuck in a write.
-    async fn terminate(&mut self, killed: bool) {
+    /// Ends the command in the guest, with `TERM` and then `KILL`, or only with `KILL`.
+    async fn terminate(&mut self, kill_at_once: bool) {
         self.stdout = Sink::Discard;
         self.stderr = Sink::Discard;
         self.held = None;
-        let (session, mark) = (self.session, self.mark.clone());
-        let signals = [if killed { Signal::Kill } else { Signal::Term }, Signal::Kill];
+
+        // Keep reading the channel while the signals are sent, so that the command is not stuck in a write.
+        let session = self.session;
+        let mark = self.mark.clone();
+        let first_signal = if kill_at_once { Signal::Kill } else { Signal::Term };
+        let signals = [first_signal, Signal::Kill];
+        let discarding = async {
+            self.read_to_close().await;
+            std::future::pending::<()>().await;
+        };
         let result = tokio::select! {
             result = signalling::send(session, &mark, &signals) => result,
-            () = async { self.read_to_close().await; std::future::pending().await } => Ok(()),
+            () = discarding => Ok(()),
         };
+
         if let Err(error) = result {
             log::debug!("{}: {}", self.label, error.report());
-            // The script failed. SSH has a signal request too, but sshd ignores it for commands of root.
-            for signal in if killed { &[Sig::KILL][..] } else { &[Sig::TERM, Sig::KILL] } {
-                let asking = async {
+            // Fall back to SSH's own signal request, although sshd ignores it for root's commands.
+            let ssh_signals = if kill_at_once { &[Sig::KILL][..] } else { &[Sig::TERM, Sig::KILL] };
+            for signal in ssh_signals {
+                let attempt = async {
                     let _ = self.write.signal(signal.clone()).await;
                     self.read_to_close().await;
                 };
-                let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, asking).await;
+                let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, attempt).await;
             }
         }
+
         let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, self.read_to_close()).await;
         if !self.closed {
-            // The lease shuts down a lone connection. On a shared connection, the channel must be closed.
+            // Dropping the lease shuts down a dedicated connection, but on a shared one the channel would stay open.
             let _ = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, self.write.close()).await;
         }
     }
 
-    /// Closing the channel makes sshd close the command's pipes. That stops a flood of output at once, whereas the script that
-    /// ends a command would have to compete with the flood.
+    /// Ends a command whose output nobody reads any more, and returns its error.
     async fn hang_up(self) -> Error {
         let Self { session, mark, label, read, write, mut lease, .. } = self;
         // Otherwise russh would buffer output that nobody reads.
         drop(read);
+
+        // Close the channel first, which makes sshd close the command's pipes. That stops a flood of output at once,
+        // whereas the signalling script would have to compete with the flood.
         if let Ok(Ok(())) = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, write.close()).await {
             lease.mark_reusable();
         }
         drop(lease);
-        let ended = signalling::send(session, &mark, &[Signal::Term, Signal::Kill]).await;
-        ended
-            .err()
-            .unwrap_or_else(|| connection_lost(session, label, "its output is not being read"))
+
+        match signalling::send(session, &mark, &[Signal::Term, Signal::Kill]).await {
+            Ok(()) => connection_lost(session, label, "its output is not being read"),
+            Err(error) => error,
+        }
     }
 
-    /// Reads and drops what the guest still sends, until the channel is closed or lost.
+    /// Discards the remaining output until the channel is closed or lost. The exit status is still recorded.
     async fn read_to_close(&mut self) {
         while !self.closed
             && let Some(message) = self.read.wait().await
@@ -348,47 +416,51 @@ impl ChannelTask<'_> {
         has_all_output && has_exited && !self.preamble.has_command_begun()
     }
 
-    /// The exit status is the login's own. A success must not count as the command's, so it becomes an error. A failure
-    /// stays a status, as with `ssh`, because a test may expect it.
+    /// Returns the result for a command that never ran. The exit status belongs to the login, not to the command.
     async fn report_command_not_run(mut self, has_agent: bool) -> Result<CommandEnd> {
         let login_output = self.preamble.take_shell_output();
         let error = lockout::command_not_run(self.label, has_agent).vm(self.session.vm());
+
+        // The login's success must not count as the command's, so it becomes an error.
         if self.status.as_ref().is_some_and(ExitStatus::success) {
-            let said = output::tail(&login_output);
-            return Err(if said.is_empty() { error } else { error.detail(said) });
+            let detail = output::tail(&login_output);
+            return Err(if detail.is_empty() { error } else { error.detail(detail) });
         }
+
+        // A failure stays an exit status, as with `ssh`, because a test may expect it. Standard error explains it.
         let note = format!("fleetbox: {}\n", error.report());
-        let delivered = async {
+        let delivering = async {
             self.stdout.put_last(login_output).await;
             self.stderr.put_last(note.into()).await;
         };
-        // The caller may wait for the status without reading a stream.
-        drop(tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, delivered).await);
+        // This needs a timeout, because the caller may wait for the status without reading its streams.
+        drop(tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, delivering).await);
         self.into_result().await
     }
 
     async fn into_result(self) -> Result<CommandEnd> {
-        // The guest may report the exit status before it has sent all output.
-        let is_cut = matches!(self.stdout, Sink::Collect { .. })
+        // sshd may send the exit status before the last output. If the connection is lost in between, the truncated
+        // output must not be returned as if it were complete.
+        let is_truncated = matches!(self.stdout, Sink::Collect { .. })
             && self.output == OutputProgress::Partial
             && !self.closed;
-        if !is_cut && let Some(status) = self.status {
+        if !is_truncated && let Some(status) = self.status {
             return Ok(CommandEnd {
                 status,
                 stdout: self.stdout.into_bytes(),
                 stderr: self.stderr.into_bytes(),
             });
         }
-        let vm = self.session.vm();
+
         if self.refused {
             let text = format!("the guest's sshd refused to run `{}`", self.label);
-            return Err(Error::new(ErrorKind::Connect, text).vm(vm));
+            return Err(Error::new(ErrorKind::Connect, text).vm(self.session.vm()));
         }
-        let why = if self.closed {
+        let reason = if self.closed {
             "the guest closed the channel without an exit status"
         } else {
             self.lease.connection.loss_reason().await
         };
-        Err(connection_lost(self.session, self.label, why))
+        Err(connection_lost(self.session, self.label, reason))
     }
 }

@@ -1,5 +1,7 @@
-//! Owns the task that sends a command's standard input. It must not signal the end of the input before all of it was
-//! sent.
+//! Sends a command's standard input to its SSH channel, from a task of its own.
+//!
+//! End-of-file is only sent after all of the input. If reading the input fails, the command sees no end-of-file, so it
+//! cannot mistake a truncated input for a complete one.
 
 use std::sync::Arc;
 
@@ -11,16 +13,16 @@ use tokio::task::AbortHandle;
 /// How many bytes are read from the source at once.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The source of standard input, which ends with it.
+/// The source of a command's standard input.
 pub(super) type Input = Box<dyn AsyncRead + Send + Unpin>;
 
-/// The task that sends standard input. It is stopped when this is dropped.
+/// A handle to the task that sends standard input. Dropping it stops the task.
 pub(super) struct InputSender(AbortHandle);
 
 impl InputSender {
     pub(super) fn start(input: Input, write: Arc<ChannelWriteHalf<Msg>>) -> Self {
         let task = tokio::spawn(async move {
-            if let Err(error) = feed(input, &write).await {
+            if let Err(error) = send_all(input, &write).await {
                 // The channel is gone. The command's own task reports why.
                 log::debug!("standard input: {error}");
             }
@@ -35,7 +37,7 @@ impl Drop for InputSender {
     }
 }
 
-async fn feed(mut input: Input, write: &ChannelWriteHalf<Msg>) -> Result<(), russh::Error> {
+async fn send_all(mut input: Input, write: &ChannelWriteHalf<Msg>) -> Result<(), russh::Error> {
     loop {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         if input.read_buf(&mut chunk).await? == 0 {

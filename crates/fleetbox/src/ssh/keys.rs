@@ -1,4 +1,6 @@
-//! Owns key pairs, in the formats of OpenSSH.
+//! Generates SSH key pairs, and reads and writes them in OpenSSH's formats.
+//!
+//! fleetbox uses one pair to log in, and another as each guest's pinned host key. Nothing here does I/O.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -10,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 
-/// What kind of keys a guest and its callers use.
+/// The algorithm of a guest's host key and of the key that logs in to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum KeyKind {
     #[default]
@@ -20,18 +22,18 @@ pub(crate) enum KeyKind {
 }
 
 impl KeyKind {
-    /// The kind of a public key in the one-line format.
+    /// Returns the kind of a public key in OpenSSH's one-line format.
     pub(crate) fn of(public_openssh: &str) -> Self {
         if public_openssh.starts_with("ecdsa-") { Self::Ecdsa } else { Self::Ed25519 }
     }
 
-    /// The kind for a guest whose kernel has these arguments.
+    /// Returns the kind that a guest needs if it boots with this kernel command line.
     pub(crate) fn for_kernel(cmdline: &str) -> Self {
         let is_fips = cmdline.split_whitespace().any(|argument| argument == "fips=1");
         if is_fips { Self::Ecdsa } else { Self::Ed25519 }
     }
 
-    /// The name in the files of OpenSSH and in the configuration of cloud-init.
+    /// The algorithm's name in OpenSSH's file names and in cloud-init's configuration.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ed25519 => "ed25519",
@@ -66,16 +68,18 @@ impl KeyPair {
 
     /// Reads a private key in OpenSSH's format. It must be of this kind, and without a passphrase.
     pub(crate) fn parse(kind: KeyKind, private_openssh: &str) -> Result<Self> {
-        // A start reads the same key several times, and decoding takes milliseconds in a debug build.
-        static LAST: Mutex<Option<KeyPair>> = Mutex::new(None);
-        let is_same = |last: &Self| {
-            last.private_openssh == private_openssh && KeyKind::of(&last.public_openssh) == kind
-        };
-        if let Some(last) = unpoisoned(&LAST).clone().filter(is_same) {
-            return Ok(last);
+        // Starting a VM reads the same key several times, and decoding takes milliseconds in a debug build.
+        static LAST_PARSED: Mutex<Option<KeyPair>> = Mutex::new(None);
+        let cached = unpoisoned(&LAST_PARSED).clone();
+        if let Some(cached) = cached
+            && cached.private_openssh == private_openssh
+            && KeyKind::of(&cached.public_openssh) == kind
+        {
+            return Ok(cached);
         }
+
         let pair = Self::decode(kind, private_openssh)?;
-        *unpoisoned(&LAST) = Some(pair.clone());
+        *unpoisoned(&LAST_PARSED) = Some(pair.clone());
         Ok(pair)
     }
 
@@ -94,9 +98,9 @@ impl KeyPair {
     }
 
     fn from_key(key: PrivateKey) -> Result<Self> {
-        let encode = |e| Error::new(ErrorKind::Internal, "cannot encode a key").source(e);
-        let private_openssh = key.to_openssh(LineEnding::LF).map_err(encode)?.to_string();
-        let public_openssh = key.public_key().to_openssh().map_err(encode)?;
+        let cannot_encode = |e| Error::new(ErrorKind::Internal, "cannot encode a key").source(e);
+        let private_openssh = key.to_openssh(LineEnding::LF).map_err(cannot_encode)?.to_string();
+        let public_openssh = key.public_key().to_openssh().map_err(cannot_encode)?;
         Ok(Self { private: Arc::new(key), private_openssh, public_openssh })
     }
 

@@ -20,22 +20,25 @@ pub const AGENT_HINT: &str = "to reach the guest without SSH, use `--via agent` 
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 /// How long sshd may take to answer a ping, and the guest's kernel to accept a connection, before the agent is asked.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// An explanation must not delay the error much if the agent is gone too.
+/// This is short, so that an error is not delayed much if the agent is gone too.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How much of the script's explanation is shown.
 const CAUSE_CHARS: usize = 300;
 /// How long the guest's kernel gets to accept the connection that checks a diagnosis.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const RESTARTED: &str = "sshd was restarting, and listens again";
-/// How long a fork's sshd may refuse logins before that counts. It restarts for the fork's new host key.
+/// How long a fork's failed logins are ignored. Its sshd restarts to load the fork's new host key.
 const FORK_GRACE: Duration = Duration::from_secs(3);
-/// The same if something in the guest could still end the lockout.
+/// How long a fork's logins are retried if something in the guest could still end the lockout.
 const FORK_GRACE_WHILE_CHANGING: Duration = Duration::from_secs(30);
 
-/// How far a login has got.
+/// The stage at which a login has failed.
 #[derive(Clone, Copy)]
 enum LoginStage {
+    /// Port 22 does not answer.
     Network,
+    /// The port is open, but sshd rejects the login.
     Login,
 }
 
@@ -43,7 +46,7 @@ impl LoginStage {
     /// `None` for errors that say nothing about the guest's configuration.
     fn from_error(error: &Error) -> Option<Self> {
         match error.kind() {
-            // This is the holder's message, which has no kind of its own.
+            // The holder's error for an unreachable port has no kind of its own, so it is recognized by its message.
             ErrorKind::Connect if error.message().starts_with("cannot connect to port") => {
                 Some(Self::Network)
             }
@@ -61,7 +64,7 @@ struct Diagnosis {
     cause: String,
 }
 
-/// `None` if the agent does not answer either.
+/// Runs `lockout.sh` through the agent. Returns `None` if the agent does not answer either.
 async fn diagnose(session: &Session, stage: LoginStage) -> Option<Diagnosis> {
     let target = session.target()?;
     let address = target.agent.guest_address;
@@ -77,8 +80,11 @@ async fn diagnose(session: &Session, stage: LoginStage) -> Option<Diagnosis> {
     let connection = agent::dial(session, AGENT_TIMEOUT).await.ok()?;
     let answer =
         agent::script_output(connection, &text, DIAGNOSIS_TIMEOUT).await.ok()?.stdout_text();
+    // The first line says whether the lockout is `lasting` or `changing`, and the rest is the probable cause.
     let (outlook, cause) = answer.split_once('\n')?;
-    // The script looks at the guest after the failure. If the port is open by then, it would blame a firewall.
+
+    // The script only inspects the guest after the failure. If sshd was restarting and is listening again by now, the
+    // script wrongly blames a firewall. Another connection attempt detects that case.
     if matches!(stage, LoginStage::Network)
         && let Ok(Ok(_)) = tokio::time::timeout(RECHECK_TIMEOUT, (target.dial)(SSH_PORT)).await
     {
@@ -88,7 +94,7 @@ async fn diagnose(session: &Session, stage: LoginStage) -> Option<Diagnosis> {
     Some(Diagnosis { is_lasting: outlook == "lasting", cause })
 }
 
-/// Replaces the error's hint, which could only guess at the cause.
+/// Adds the cause to the error's detail, and replaces its hint, which could only guess at the cause.
 fn with_cause(error: Error, cause: &str) -> Error {
     let detail = format!(
         "the guest is alive; probable cause: {cause}\n{}",
@@ -102,7 +108,7 @@ pub(crate) fn was_restart(error: &Error) -> bool {
     error.detail_text().is_some_and(|detail| detail.contains(RESTARTED))
 }
 
-/// The error for a login that has exited before it began the command `label`.
+/// Builds the error for a login that exited before it ran the command `label`.
 pub(super) fn command_not_run(label: &str, has_agent: bool) -> Error {
     let message = format!("the SSH login ended without running `{label}`");
     let hint = "check the user's shell and password expiry, and sshd's ForceCommand";
@@ -123,9 +129,12 @@ pub(crate) async fn explain_failed_boot(
 ) -> Error {
     let Some(stage) = LoginStage::from_error(login_error) else { return error };
     let Some(diagnosis) = diagnose(session, stage).await else { return error };
-    // A boot's own hint says how to get the VM back.
-    let hint = error.hint_text().map(|own| format!("{own}; {AGENT_HINT}"));
-    with_cause(error, &diagnosis.cause).hint(hint.as_deref().unwrap_or(AGENT_HINT))
+    // The boot error's hint says how to recover the VM, so keep it.
+    let hint = match error.hint_text() {
+        Some(boot_hint) => format!("{boot_hint}; {AGENT_HINT}"),
+        None => AGENT_HINT.to_owned(),
+    };
+    with_cause(error, &diagnosis.cause).hint(hint)
 }
 
 /// Adds the probable cause to the error of a failed login.
@@ -137,9 +146,9 @@ pub(super) async fn explain(session: &Session, error: Error) -> Error {
     }
 }
 
-/// Returns the error for the command `label` once the session's open connections are blocked for good.
+/// Waits until the session's open connections are blocked for good, and returns the error for the command `label`.
 pub(super) async fn watch(session: &Session, label: &str) -> Error {
-    // The user has said how long a silent guest is waited for.
+    // If the user has set a timeout for silent guests, only that timeout applies.
     if env::guest_silence().is_ok_and(|silence| silence.is_some()) {
         return std::future::pending().await;
     }
@@ -163,11 +172,12 @@ pub(super) async fn watch(session: &Session, label: &str) -> Error {
     }
 }
 
-/// A busy sshd is silent too, but the guest's kernel still accepts connections for it.
+/// Whether sshd ignores pings and its port also accepts no connection. Pings alone are not enough: a busy sshd is
+/// silent too, but the guest's kernel still accepts connections for it.
 async fn is_blocked(session: &Session) -> bool {
     let Some(target) = session.target() else { return false };
-    let reachable = async {
-        // Most pings are answered at once, and then sshd's log gets no entry about an extra connection.
+    let port_accepts = async {
+        // An extra connection leaves an entry in sshd's log. Most pings are answered at once, so wait for that first.
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         if (target.dial)(SSH_PORT).await.is_err() {
             std::future::pending::<()>().await;
@@ -175,12 +185,12 @@ async fn is_blocked(session: &Session) -> bool {
     };
     tokio::select! {
         () = session.sshd_answers() => false,
-        () = reachable => false,
+        () = port_accepts => false,
         () = tokio::time::sleep(SILENCE_TIMEOUT) => true,
     }
 }
 
-/// Decides when a start stops waiting for the login of a fork, whose guest may have been saved while it was locked.
+/// Decides when to stop waiting for a fork's first login. The snapshot may have been saved while SSH was locked out.
 pub(crate) struct ForkLockout {
     began: Instant,
 }
@@ -195,7 +205,8 @@ impl ForkLockout {
         if self.began.elapsed() < FORK_GRACE {
             return None;
         }
-        let diagnosis = diagnose(session, LoginStage::from_error(error)?).await?;
+        let stage = LoginStage::from_error(error)?;
+        let diagnosis = diagnose(session, stage).await?;
         let is_final = diagnosis.is_lasting || self.began.elapsed() > FORK_GRACE_WHILE_CHANGING;
         is_final.then_some(diagnosis.cause)
     }

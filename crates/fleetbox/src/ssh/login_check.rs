@@ -1,9 +1,11 @@
-//! Makes a command on a kept connection see what it would see after a new login.
+//! Makes a command on a keeper's long-lived connection see the same settings as after a new login.
 //!
-//! sshd sets a user's groups, limits and environment once for each connection, so after `usermod -aG` a kept one lacks
-//! the new group. The command's own shell therefore first prints the status of the files behind those settings, and
-//! waits. If they have changed, the command starts over on a new connection.
-//! Commands that still run keep their old login.
+//! sshd sets a user's groups, limits and environment once per connection, so after `usermod -aG` an old connection
+//! lacks the new group. The command's own shell therefore first runs `guest/commands/login_check.sh`, which prints the
+//! status of the files behind those settings and then waits for a line of input. Until then the command is *held*.
+//!
+//! If the files are the same as at the previous check, the command is released. Otherwise the login is *stale*, and the
+//! command starts over on a new connection. Commands that are already running keep their old login.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,12 +18,15 @@ use super::session::{Channel, ChannelUse, Session};
 use crate::base::error::Result;
 use crate::guest;
 
-/// The check arrives on standard input. In the shell's arguments, its file names would match a user's `pgrep -f`.
+/// Shell text that reads the check from standard input and runs it. If the check were part of the shell's arguments,
+/// its file names would match a user's `pgrep -f`.
 pub(super) const PREFIX: &[u8] = b"read -r _check && eval \"$_check\" || exit 255; ";
 /// The input that lets a held command run.
 const RELEASE: &[u8] = b"\n";
+/// The check prints the file status between these two delimiters.
 const STATUS_BEGIN: &[u8] = b"\0login\0";
 const STATUS_END: &[u8] = b"\0checked\0";
+/// Limits on what the guest may send before the check is complete.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 const MESSAGES_MAX: usize = 100;
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -38,8 +43,8 @@ pub(super) async fn start_held(
     open_in_task(async move {
         let (mut channel, lease) = session.open(wanted).await?;
         let mut received = Vec::new();
-        let inputs = run_check(&mut channel, text, &mut received).await;
-        let is_current = session.is_login_current(&lease.connection, inputs);
+        let file_status = run_check(&mut channel, text, &mut received).await;
+        let is_current = session.is_login_current(&lease.connection, file_status);
         let open = OpenChannel { channel, lease, received };
         if !is_current {
             close(open).await;
@@ -55,7 +60,8 @@ pub(super) async fn release(channel: &Channel) -> bool {
     matches!(tokio::time::timeout(SILENCE_TIMEOUT, channel.data_bytes(RELEASE)).await, Ok(Ok(())))
 }
 
-/// Messages that belong to the command go to `received`.
+/// Starts `text`, sends it the check, and returns the file status, or `None` if the check fails. Channel messages that
+/// belong to the command itself are saved in `received`.
 pub(super) async fn run_check(
     channel: &mut Channel,
     text: Vec<u8>,
@@ -64,11 +70,12 @@ pub(super) async fn run_check(
     channel.exec(true, text).await.ok()?;
     let check = guest::commands::LOGIN_CHECK.code().replace('\n', "; ") + "\n";
     let mut input = pin!(channel.make_writer());
-    // sshd only opens the window once the shell runs, and russh waits for it even after the connection has ended.
-    // Only the reader notices that.
+
+    // Write and read at the same time. sshd only opens the channel's window once the shell runs, and russh keeps
+    // waiting for the window even after the connection has ended. Only the reader notices that end.
     tokio::select! {
         Err(_) = input.write_all(check.as_bytes()) => None,
-        inputs = read_file_status(channel, received) => inputs,
+        file_status = read_file_status(channel, received) => file_status,
     }
 }
 
@@ -78,7 +85,10 @@ async fn read_file_status(
 ) -> Option<Vec<u8>> {
     let mut output = Vec::new();
     while !output.ends_with(STATUS_END) {
-        match tokio::time::timeout(SILENCE_TIMEOUT, channel.wait()).await.ok()?? {
+        let Ok(Some(message)) = tokio::time::timeout(SILENCE_TIMEOUT, channel.wait()).await else {
+            return None;
+        };
+        match message {
             ChannelMsg::Data { data } => output.extend_from_slice(&data),
             ChannelMsg::Failure | ChannelMsg::Eof => return None,
             other => received.push(other),
@@ -87,7 +97,7 @@ async fn read_file_status(
             return None;
         }
     }
-    // The shell's start-up files may have printed something.
+    // Skip whatever the shell's startup files have printed.
     let begin = memchr::memmem::find(&output, STATUS_BEGIN)?;
     Some(output.split_off(begin))
 }

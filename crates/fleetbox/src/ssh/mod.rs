@@ -1,13 +1,24 @@
-//! Owns how a guest is used over SSH: keys, connections, commands and copies. It must not open a socket itself: the
-//! owner of the guest's network passes in a function that does.
+//! Runs commands in a guest and copies files to and from it, over SSH or through the guest agent.
 //!
-//! ```text
-//! Command ─┐             ┌─ shared connections: output is collected and always read
-//! copy ────┤── Session ──┤
-//! signals ─┘  (the pool) └─ lone connections: one stream each, whose reader may pause
-//! ```
+//! Nothing here knows how to reach a guest's network. The engine passes in functions that open the sockets
+//! ([`SshTarget`]).
 //!
-//! The same commands and copies can go through the guest `agent` instead, and `lockout` asks it why SSH fails.
+//! A command takes this path:
+//!
+//! 1. `command` checks the user's [`Command`] and turns it into a `request`, whose shell text is built with `quote`.
+//!    `copy` builds its commands in the same way. `attached` adjusts the request for `fleetbox exec`.
+//! 2. `running` starts a background task for the request. [`Child`] is the user's handle to that task, and `channel`
+//!    builds a line protocol on top of it.
+//! 3. The task chooses a transport: the guest `agent`, another process that holds the SSH connection (`kept`), or this
+//!    process's own connection (`direct`).
+//! 4. `direct` gets a channel (`open_channel`) from the VM's `session`, a pool that opens a `connection` when it needs
+//!    one and logs in with `keys`. A keeper first runs `login_check`.
+//! 5. `input` sends standard input. Output goes to a `sink`, after `preamble` has removed what the login shell printed.
+//!    `ping_counter` decides when the output is complete if a background process keeps the channel open.
+//! 6. The result is recorded in the test's `transcript`, and `output` formats a failure.
+//!
+//! `signalling` terminates a command that is dropped or times out. While a command runs, `panic` watches for a kernel
+//! panic and `lockout` for a guest that has blocked SSH, because neither closes the connection.
 
 pub(crate) mod agent;
 mod ping_counter;

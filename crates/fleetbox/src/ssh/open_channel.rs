@@ -1,5 +1,7 @@
-//! Owns how a command begins: it opens a channel, and requests a terminal if one is wanted. Nothing runs in the guest
-//! yet, so giving up leaves nothing behind there.
+//! Opens the SSH channel for a command, with a terminal if it needs one, and closes channels that are no longer needed.
+//!
+//! sshd allows only a few open channels on a connection, so none may be leaked, even if the caller is cancelled.
+//! Opening a channel does not run anything in the guest yet.
 
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ pub(super) struct OpenChannel {
     pub received: Vec<ChannelMsg>,
 }
 
+/// Opens a channel. This is cancel safe.
 pub(super) async fn open_channel(
     session: &Session,
     wanted: ChannelUse,
@@ -31,21 +34,24 @@ pub(super) async fn open_channel(
     open_in_task(async move { open_with_terminal(&session, wanted, terminal).await }).await
 }
 
-/// Opens a channel in a task of its own, because russh cannot cancel a request to open one. If the future is dropped,
-/// that task closes the channel: an open channel would keep its place in the guest for as long as the connection lives.
+/// Runs `opening` to its end in a task of its own, because russh cannot cancel a request to open a channel.
+///
+/// `T` is an [`OpenChannel`], or an `Option` of one.
 pub(super) async fn open_in_task<T: Into<Option<OpenChannel>> + Send + 'static>(
     opening: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    let (sender, begun) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     task::spawn(async move {
-        if let Err(Ok(unwanted)) = sender.send(opening.await)
-            && let Some(open) = unwanted.into()
+        // If the caller was cancelled, `send` gives the result back. The channel must then be closed here, or it would
+        // occupy a slot in sshd for as long as the connection lives.
+        if let Err(Ok(unclaimed)) = sender.send(opening.await)
+            && let Some(channel) = unclaimed.into()
         {
-            close(open).await;
+            close(channel).await;
         }
     });
-    let died = |e| Err(Error::new(ErrorKind::Internal, "the connecting task died").source(e));
-    begun.await.unwrap_or_else(died)
+    let task_died = |e| Err(Error::new(ErrorKind::Internal, "the connecting task died").source(e));
+    receiver.await.unwrap_or_else(task_died)
 }
 
 pub(super) async fn close(OpenChannel { channel, mut lease, .. }: OpenChannel) {
@@ -57,8 +63,8 @@ pub(super) async fn close(OpenChannel { channel, mut lease, .. }: OpenChannel) {
 
 /// Closes a channel, and waits until sshd has seen that.
 ///
-/// russh forgets a channel when this side closes it, and so drops sshd's confirmation. The answer to a ping comes after
-/// that confirmation, and stands in for it.
+/// russh forgets a channel as soon as this side closes it, so sshd's confirmation never reaches us. We send a ping
+/// instead: sshd handles messages in order, so its reply comes after the confirmation.
 pub(super) async fn close_and_confirm(
     write: &ChannelWriteHalf<Msg>,
     lease: &mut Lease,
@@ -87,9 +93,9 @@ async fn open_with_terminal(
             match channel.wait().await {
                 Some(ChannelMsg::Success) | None => break,
                 Some(ChannelMsg::Failure) => {
-                    // An open channel would keep its place. An error means that the connection is gone.
+                    // An open channel would occupy a slot. An error means that the connection is gone.
                     let _ = channel.close().await;
-                    // Without its terminal the command would do something else than the caller asked for.
+                    // Running the command without a terminal would not be what the caller asked for.
                     let text = "the guest refused to allocate a terminal for the command";
                     return Err(Error::new(ErrorKind::Connect, text).vm(session.vm()));
                 }

@@ -1,4 +1,6 @@
-//! Owns how the status and output of a finished command are shown to a person. It must not run anything.
+//! Formats a guest's output for error messages and labels.
+//!
+//! The output is untrusted, so it is shortened, and its control characters are escaped before it can reach a terminal.
 
 use crate::base::error::{Error, ErrorKind};
 use crate::base::outcome::output::Output;
@@ -9,50 +11,48 @@ const TAIL_LINES: usize = 12;
 /// How many bytes of stderr are shown with a failure.
 const TAIL_BYTES: usize = 2048;
 
-/// The error for a command that failed. `label` is the command as [`label`] shows it.
+/// Builds the error for a command that failed. `label` is the command, as formatted by [`label`].
 pub(super) fn failure(label: &str, output: Output) -> Error {
-    let tail = tail(&output.stderr);
+    let stderr_tail = tail(&output.stderr);
     let message = format!("`{label}` ended with {}", output.status);
     let mut error = Error::new(ErrorKind::CommandFailed, message);
-    if let Some(last) = tail.lines().rfind(|line| !line.trim().is_empty()) {
-        error = error.because(last.trim());
+    if let Some(last_line) = stderr_tail.lines().rfind(|line| !line.trim().is_empty()) {
+        error = error.because(last_line.trim());
     }
-    if tail.lines().count() > 1 {
-        error = error.detail(&*tail);
+    if stderr_tail.lines().count() > 1 {
+        error = error.detail(&*stderr_tail);
     }
     error.with_output(output)
 }
 
-/// The last lines of a guest's output, as [`escape_controls`] shows them.
+/// Returns the last lines of a guest's output, safe to print.
 pub(super) fn tail(bytes: &[u8]) -> String {
-    let cut = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
-    let text = escape_controls(cut);
+    let last_bytes = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
+    let text = escape_controls(last_bytes);
     let lines: Vec<&str> = text.trim_end().lines().collect();
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }
 
-/// Returns text that is safe to print to a terminal: control characters from the guest are escaped, except newlines and
-/// tabs.
+/// Returns text that is safe to print to a terminal: control characters are escaped, except newlines and tabs.
 pub(super) fn escape_controls(bytes: &[u8]) -> String {
-    let mut shown = String::with_capacity(bytes.len());
+    let mut escaped = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).replace("\r\n", "\n").chars() {
         // With bidirectional controls a guest could reorder the text that a person reads.
-        let hidden =
-            c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if hidden && c != '\n' && c != '\t' {
-            shown.extend(c.escape_unicode());
+        let is_bidi_control = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (c.is_control() || is_bidi_control) && c != '\n' && c != '\t' {
+            escaped.extend(c.escape_unicode());
         } else {
-            shown.push(c);
+            escaped.push(c);
         }
     }
-    shown
+    escaped
 }
 
-/// One line of at most `chars` characters that is safe to print, without credentials.
-pub(super) fn label(bytes: &[u8], chars: usize) -> String {
+/// Returns one line that is safe to print, without credentials. It is cut after `chars_max` characters.
+pub(super) fn label(bytes: &[u8], chars_max: usize) -> String {
     let text = escape_controls(bytes).replace(['\n', '\t'], " ");
     let text = without_credentials(&text);
-    match text.char_indices().nth(chars) {
+    match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.into_owned(),
     }

@@ -1,5 +1,7 @@
-//! Owns ending the commands of a guest whose kernel has panicked. A dead kernel closes no connection, so they would otherwise
-//! wait for minutes.
+//! Fails a guest's running commands when its kernel panics.
+//!
+//! A dead kernel closes no connection, so the commands would otherwise wait for minutes. Each command therefore polls
+//! the guest's console for a panic message, and cuts off the session if the guest has also stopped responding.
 
 use std::time::Duration;
 
@@ -8,10 +10,11 @@ use super::session::Session;
 use crate::base::error::{Error, ErrorKind};
 
 const CONSOLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a guest has to show that it lives, after its console has announced a panic. The trace arrives meanwhile.
+/// How long a guest gets to respond after its console has shown a panic. The stack trace arrives meanwhile.
 const SIGN_OF_LIFE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct KernelPanic {
+    /// The console line that announces the panic.
     pub line: String,
     /// The console around that line.
     pub trace: String,
@@ -19,11 +22,12 @@ pub(crate) struct KernelPanic {
     pub has_rebooted: bool,
 }
 
-/// A guest's console, as far as panics go.
+/// Finds kernel panics in a guest's console.
 pub(crate) trait PanicSource: Send + Sync {
-    /// The panic since the guest was last known to be alive.
+    /// Returns the panic that the console has shown since the guest was last known to be alive.
     fn panic(&self) -> Option<KernelPanic>;
 
+    /// Records that the guest has just responded, so that any panic message up to now is ignored.
     fn guest_is_alive(&self);
 }
 
@@ -33,11 +37,14 @@ pub(super) async fn watch(session: &Session) -> ! {
     loop {
         tokio::time::sleep(CONSOLE_POLL_INTERVAL).await;
         let Some(panic) = console.panic() else { continue };
+
+        // After a reboot, only connections from before the panic need to be cut off. A new login may succeed.
         let is_connected = session.is_connected() || session.agent_presence().is_connected();
         if panic.has_rebooted && !is_connected {
             continue;
         }
-        // Any program of root can write that text to the console.
+
+        // Any program that runs as root can write a panic message to the console, so see whether the guest responds.
         let is_alive = tokio::select! {
             () = session.sshd_answers() => true,
             true = agent::answers(session, SIGN_OF_LIFE_TIMEOUT) => true,
@@ -45,14 +52,19 @@ pub(super) async fn watch(session: &Session) -> ! {
         };
         if is_alive {
             console.guest_is_alive();
-        } else if console.panic().is_some_and(|now| now.trace == panic.trace) {
-            // A slow guest gets further rounds to finish its trace, whose length is bounded.
+            continue;
+        }
+
+        // A slow guest may still be printing its trace, so go round again until the trace stops growing. That ends,
+        // because the length of a trace is bounded.
+        let is_trace_complete = console.panic().is_some_and(|latest| latest.trace == panic.trace);
+        if is_trace_complete {
             session.cut_off(&panic.line);
         }
     }
 }
 
-/// Replaces the error of a command that has lost its guest to a panic.
+/// If the guest's kernel has panicked, replaces a connection error with one that shows the panic.
 pub(super) fn explain(session: &Session, label: &str, error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::ConnectionLost | ErrorKind::Connect) {
         return error;

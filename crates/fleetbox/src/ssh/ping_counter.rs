@@ -1,5 +1,9 @@
-//! Owns how the output of a command that has ended is known to be complete, although a background process may keep its
-//! channel open. It must not read the output.
+//! Decides when all output of an exited command has arrived, even though its SSH channel is still open.
+//!
+//! Normally sshd closes the channel after the last output. But a command such as `server &` leaves a background process
+//! that inherits the pipes, so the channel stays open. Waiting for a fixed time would lose output if the guest stalls.
+//! Instead, we ping sshd repeatedly once the exit status has arrived. Each reply proves that sshd has run, so several
+//! replies in a row without any output between them mean that the pipes are empty.
 
 use std::sync::Arc;
 
@@ -8,51 +12,54 @@ use tokio::sync::mpsc;
 use super::connection::Connection;
 use crate::base::erased::task;
 
-/// The number of consecutive answers without output that shows a finished command's output to be complete. sshd answers
-/// after it has read what the command wrote. The first two answers may be older than that, and if the reader has paused,
-/// sshd may send two more before it uses the reopened window.
+/// How many consecutive replies without output show that the output is complete.
+///
+/// sshd replies after it has read what the command wrote, but the first two replies may predate that. If the output's
+/// reader has paused, sshd may send two more before it uses the reopened window.
 const QUIET_REPLIES: u32 = 6;
-/// After how many answers the output ends in any case: a background process may write for ever. What the command itself
-/// wrote has arrived after some 60.
+/// After this many replies the output counts as complete in any case, because a background process may write forever.
+/// The command's own output has arrived after about 60.
 const REPLIES_MAX: u32 = 200;
 
-/// The guest's answers to pings after a command has ended, by which the command's task knows that its output is complete.
-/// Time would not tell: the guest may stand still.
+/// Pings sshd and counts its replies. The command's task reads the output, and reports it with `note_output`.
 #[derive(Default)]
 pub(super) struct PingCounter {
-    receiver: Option<mpsc::Receiver<()>>,
-    /// How many came since the last output.
+    /// Gets one message for each reply. `None` until the pings start.
+    replies: Option<mpsc::Receiver<()>>,
     replies_since_output: u32,
     replies_total: u32,
 }
 
 impl PingCounter {
-    /// Starts to ping, unless that was done before. The pings stop when this value is dropped or the connection is lost.
+    /// Starts the pings, unless they are running. They stop when this value is dropped or the connection is lost.
     pub(super) fn start(&mut self, connection: &Arc<Connection>) {
-        if self.receiver.is_some() {
+        if self.replies.is_some() {
             return;
         }
         let connection = connection.clone();
         let (sender, receiver) = mpsc::channel(1);
-        self.receiver = Some(receiver);
+        self.replies = Some(receiver);
         task::spawn(async move {
-            while connection.handle.send_ping().await.is_ok() && sender.send(()).await.is_ok() {}
+            while connection.handle.send_ping().await.is_ok() {
+                if sender.send(()).await.is_err() {
+                    break;
+                }
+            }
         });
     }
 
-    /// Notes that there was output.
     pub(super) fn note_output(&mut self) {
         self.replies_since_output = 0;
     }
 
-    /// Waits for the next answer. Safe to cancel.
+    /// Waits for the next reply and counts it. This is cancel safe.
     pub(super) async fn next_reply(&mut self) {
-        let answer = match &mut self.receiver {
-            Some(receiver) => receiver.recv().await,
+        let reply = match &mut self.replies {
+            Some(replies) => replies.recv().await,
             None => None,
         };
-        if answer.is_none() {
-            // The command still runs, or the connection is lost, which the channel reports.
+        if reply.is_none() {
+            // Either the command is still running, or the connection is lost, which the channel reports.
             return std::future::pending().await;
         }
         self.replies_since_output += 1;

@@ -1,38 +1,46 @@
-//! Owns telling a command's own output from what the login shell's start-up files print before it. It must not decide
-//! where output goes.
+//! Removes what the login shell prints before a command starts, such as a greeting from `.bashrc`.
+//!
+//! The command's shell text begins by printing a unique mark. Everything on standard output up to and including that
+//! mark is the *preamble*, and everything after it is the command's own output.
 
 use bytes::Bytes;
 
-/// How much of the last output before the command is kept, in case that the command never begins.
+/// How much of the end of the preamble is kept, to explain a command that never starts.
 const TAIL_BYTES: usize = 4096;
 
-/// Separates a command's own output from what came before it. The command's shell text first prints a mark.
+/// A filter for standard output that drops everything up to the mark.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub(super) struct Preamble {
     mark: Vec<u8>,
+    /// The end of the output so far, until the mark is found.
     seen: Vec<u8>,
     is_over: bool,
 }
 
 impl Preamble {
-    /// `None` stands for a command that prints no mark, as one at a terminal.
+    /// `mark` is `None` for a command that prints no mark, such as one in a terminal. Nothing is removed then.
     pub(super) fn ending_at(mark: Option<&str>) -> Self {
         let mark = mark.unwrap_or_default().as_bytes().to_vec();
         Self { is_over: mark.is_empty(), mark, seen: Vec::new() }
     }
 
-    /// Returns the part of the output that is the command's own.
+    /// Takes the next packet of output, and returns the part that belongs to the command.
     pub(super) fn strip(&mut self, mut data: Bytes) -> Bytes {
         if self.is_over {
             return data;
         }
-        let before = self.seen.len();
+
+        // The mark may be split across packets, so search this packet together with the earlier output.
+        let data_start = self.seen.len();
         self.seen.extend_from_slice(&data);
-        if let Some(at) = self.seen.windows(self.mark.len()).position(|part| part == self.mark) {
+        let mark_start = self.seen.windows(self.mark.len()).position(|window| window == self.mark);
+        if let Some(mark_start) = mark_start {
             self.is_over = true;
             self.seen.clear();
-            return data.split_off(at + self.mark.len() - before);
+            let mark_end = mark_start + self.mark.len();
+            return data.split_off(mark_end - data_start);
         }
+
         self.seen.drain(..self.seen.len().saturating_sub(TAIL_BYTES));
         Bytes::new()
     }
@@ -42,7 +50,7 @@ impl Preamble {
         self.is_over
     }
 
-    /// The last output of the shell, if the mark never came. This output may say why the command did not begin.
+    /// Returns the shell's last output if the mark never came. It may say why the command did not start.
     pub(super) fn take_shell_output(&mut self) -> Bytes {
         std::mem::take(&mut self.seen).into()
     }

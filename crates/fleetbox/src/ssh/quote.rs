@@ -1,15 +1,16 @@
-//! Owns how bytes are quoted so that a POSIX shell reads exactly these bytes. It must not know what a command is.
+//! Quotes arbitrary bytes so that a POSIX shell reads them back as one word, without expanding anything.
 
 /// Appends `bytes` as exactly one word. They must not contain NUL, which callers check.
 pub(super) fn word(script: &mut Vec<u8>, bytes: &[u8]) {
-    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"_-./:,+@%".contains(b);
-    if !bytes.is_empty() && bytes.iter().all(plain) {
+    let is_plain = |b: &u8| b.is_ascii_alphanumeric() || b"_-./:,+@%".contains(b);
+    if !bytes.is_empty() && bytes.iter().all(is_plain) {
         script.extend_from_slice(bytes);
         return;
     }
     script.push(b'\'');
     for byte in bytes {
         if *byte == b'\'' {
+            // Nothing can be escaped inside single quotes, so close them, add an escaped quote, and reopen them.
             script.extend_from_slice(b"'\\''");
         } else {
             script.push(*byte);
@@ -18,12 +19,12 @@ pub(super) fn word(script: &mut Vec<u8>, bytes: &[u8]) {
     script.push(b'\'');
 }
 
-/// `text` as exactly one word.
+/// Returns `text` quoted as one shell word.
 pub(crate) fn shell_word(text: &str) -> String {
     String::from_utf8_lossy(&shell_bytes(text.as_bytes())).into_owned()
 }
 
-/// The same for any bytes but NUL.
+/// Returns `bytes` quoted as one shell word. They must not contain NUL.
 pub fn shell_bytes(bytes: &[u8]) -> Vec<u8> {
     let mut script = Vec::new();
     word(&mut script, bytes);

@@ -1,4 +1,6 @@
-//! A command in the form in which it is sent.
+//! A checked command in the form that the transports run: its shell text, its input, and the sinks for its output.
+//!
+//! `command/text.rs` builds it from a `Command`, and `running` passes it to a transport.
 
 use std::io::Cursor;
 use std::time::Duration;
@@ -19,24 +21,26 @@ pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024 - 1;
 /// A command that is ready to be sent.
 #[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub(super) struct CommandRequest {
+    /// The shell text for the login shell, if the command goes over SSH.
     pub text: Vec<u8>,
     /// `None` if the guest agent has no part in this command.
     pub agent: Option<AgentUse>,
     pub mark: CommandMark,
     pub preamble: Preamble,
+    /// The command as it is shown in errors and in the transcript.
     pub label: String,
     pub terminal: Option<Terminal>,
     pub input: Option<Input>,
     pub stdout: Sink,
     pub stderr: Sink,
     pub timeout: Option<Duration>,
-    /// Uses a connection of its own even if no output is streamed.
+    /// Uses a dedicated connection even if no output is streamed.
     pub alone: bool,
     /// Shares a connection even if output is streamed, because its reader does not pause.
     pub drained: bool,
-    /// fleetbox runs this command for itself, so it does not appear in the transcript.
+    /// Set for commands that fleetbox runs for itself.
     pub skips_transcript: bool,
-    /// See `login_check`.
+    /// Checks first that the connection's login is not stale. See `login_check`.
     pub checks_login: bool,
 }
 

@@ -1,4 +1,11 @@
-//! The task behind each running command. It chooses the way into the guest, and ends the command when its caller drops it.
+//! The background task behind each running command. It chooses the transport, and ends the command when the caller
+//! drops its handle.
+//!
+//! The three transports (`agent`, `kept` and `direct`) share an interface. Each takes the request and:
+//!
+//! - `control`, on which the caller sends [`Control`] messages. If it closes, the caller has dropped the command;
+//! - `started`, which the transport fires when the guest has accepted the command;
+//! - `lost`, which the transport sets if the output streams end early because the connection was lost.
 
 use std::future::Future;
 use std::pin::pin;
@@ -21,7 +28,7 @@ use crate::base::outcome::output::ExitStatus;
 /// How long a channel may stay open after its command was killed.
 pub(super) const CHANNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a command ended.
+/// The exit status of a command, and the output that its sinks have collected.
 #[derive(Debug)]
 pub(super) struct CommandEnd {
     pub status: ExitStatus,
@@ -29,6 +36,7 @@ pub(super) struct CommandEnd {
     pub stderr: Vec<u8>,
 }
 
+/// A message from the caller to a running command's task.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Control {
     Resize {
@@ -53,18 +61,25 @@ pub(super) struct RunningCommand {
 
 impl RunningCommand {
     pub(super) fn start(session: &Session, request: CommandRequest) -> Self {
-        let (control, commands) = mpsc::unbounded_channel();
+        let (control, control_receiver) = mpsc::unbounded_channel();
         let (ended_sender, ended) = oneshot::channel();
         let (started_sender, started) = oneshot::channel();
         let lost = Arc::new(AtomicBool::new(false));
-        let (flag, session) = (lost.clone(), session.clone());
-        let written = session.transcript().filter(|_| !request.skips_transcript);
-        let place =
-            written.map(|transcript| transcript.begin(session.vm(), &request.label).of_work());
+
+        let transcript_entry = match session.transcript() {
+            Some(transcript) if !request.skips_transcript => {
+                Some(transcript.begin(session.vm(), &request.label).of_work())
+            }
+            _ => None,
+        };
+
+        let task_lost = lost.clone();
+        let session = session.clone();
         task::spawn_on(background::runtime(), async move {
-            let result = dispatch(&session, request, commands, started_sender, &flag).await;
-            if let Some(place) = place {
-                place.end(&result);
+            let result =
+                dispatch(&session, request, control_receiver, started_sender, &task_lost).await;
+            if let Some(entry) = transcript_entry {
+                entry.end(&result);
             }
             // The caller may have dropped the receiver.
             let _ = ended_sender.send(result);
@@ -93,8 +108,7 @@ impl RunningCommand {
         };
         let result = ended.await;
         self.ended = None;
-        let gone = |_| Err(Error::new(ErrorKind::Internal, "the command's task is gone"));
-        result.unwrap_or_else(gone)
+        result.map_err(|_| Error::new(ErrorKind::Internal, "the command's task is gone"))?
     }
 
     pub(super) fn send(&self, control: Control) {
@@ -108,8 +122,9 @@ impl RunningCommand {
     }
 }
 
-/// Why fleetbox ends a command.
+/// Why a transport ends a command that is still running.
 pub(super) enum CommandStop {
+    /// The caller has dropped the command, or sent [`Control::End`].
     Dropped,
     Killed,
     HungUp,
@@ -126,31 +141,37 @@ async fn dispatch(
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
     let label = request.label.clone();
-    let mut too_late = pin!(timeout_error(session, &label, request.timeout));
-    let dialled = async {
+    let mut deadline = pin!(timeout_error(session, &label, request.timeout));
+
+    let dialling_agent = async {
         tokio::select! {
-            // Most commands need no agent, and must then find a request to end them still in the queue.
+            // For most commands `dial_for` returns `None` at once. It is polled first, so that a control message that
+            // is already queued stays there for the transport that runs the command.
             biased;
             dialled = agent::dial_for(session, &mut request.agent) => dialled,
-            error = &mut too_late => Err(error),
+            error = &mut deadline => Err(error),
             error = cancellation_error(&mut control) => Err(error),
         }
     };
-    if let Some(dialled) = unless_panicked(session, &label, dialled).await? {
-        let ended = agent::run(session, dialled, request, (control, started), too_late, lost);
-        return unless_panicked(session, &label, Box::pin(ended)).await;
+    if let Some(dialled) = unless_panicked(session, &label, dialling_agent).await? {
+        let command = agent::run(session, dialled, request, (control, started), deadline, lost);
+        return unless_panicked(session, &label, Box::pin(command)).await;
     }
+
+    // A keeper dispatches the command again in its own process, so it watches for panics and lockouts there.
     if let Some(keeper) = session.dial_keeper().await? {
         return kept::run(keeper, session, request, (control, started), lost).await;
     }
+
     let watches_lockout = matches!(request.agent, Some(AgentUse::ToExplain));
-    let mut ended = pin!(unless_panicked(
+    let mut command = pin!(unless_panicked(
         session,
         &label,
-        direct::run(session, request, control, started, too_late, lost)
+        direct::run(session, request, control, started, deadline, lost)
     ));
     tokio::select! {
-        ended = &mut ended => ended,
+        // The command is only borrowed here, so that its output streams stay open until `lost` is set.
+        result = &mut command => result,
         error = lockout::watch(session, &label), if watches_lockout => {
             lost.store(true, Ordering::Release);
             Err(error)
@@ -158,6 +179,8 @@ async fn dispatch(
     }
 }
 
+/// Runs `work` while watching for a kernel panic. The watcher never returns: it cuts off the session, which makes
+/// `work` fail, and that error is then replaced with one that shows the panic.
 async fn unless_panicked<T>(
     session: &Session,
     label: &str,
@@ -170,13 +193,13 @@ async fn unless_panicked<T>(
     result.map_err(|error| panic::explain(session, label, error))
 }
 
-/// Returns when the caller no longer wants a command that has not started.
+/// Waits until the caller cancels a command that has not started yet. Terminal resizes are ignored.
 pub(super) async fn cancellation_error(control: &mut mpsc::UnboundedReceiver<Control>) -> Error {
     while let Some(Control::Resize { .. }) = control.recv().await {}
     Error::new(ErrorKind::ConnectionLost, "the command did not start")
 }
 
-/// Returns when the command's time is over.
+/// Waits until the command's timeout expires, or forever if it has none.
 pub(super) async fn timeout_error(
     session: &Session,
     label: &str,
@@ -188,9 +211,10 @@ pub(super) async fn timeout_error(
     Error::new(ErrorKind::TimedOut, text).vm(session.vm())
 }
 
-pub(super) fn connection_lost(session: &Session, label: &str, why: &str) -> Error {
+/// Builds the error for a command whose outcome is unknown.
+pub(super) fn connection_lost(session: &Session, label: &str, reason: &str) -> Error {
     Error::new(ErrorKind::ConnectionLost, format!("`{label}` lost its connection"))
         .vm(session.vm())
-        .because(why)
+        .because(reason)
         .hint("the command may have run, so fleetbox does not retry it; if the VM did not restart, check its console")
 }

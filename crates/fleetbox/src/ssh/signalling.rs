@@ -1,9 +1,8 @@
-//! Owns how a command in the guest is signalled and ended, together with every process it has started. It must not
-//! touch a process that does not belong to the command.
+//! Sends signals to a command in the guest, and to every process that it has started.
 //!
-//! SSH's own signal request is not enough: with sshd it reaches neither commands of root nor what sudo runs, and sshd
-//! does not report a refusal. Every command therefore has a mark in its environment, and a second command signals the
-//! processes that have the mark. That command goes through the guest agent if there is one, so it needs no sudo.
+//! SSH's own signal request is not enough: sshd ignores it for root's commands, does not signal what sudo runs, and
+//! never reports a refusal. So every command has a unique *mark* in its environment, and a second command runs
+//! `guest/commands/signal.sh`, which finds the marked processes and signals them. It leaves all other processes alone.
 
 use std::fmt::Write;
 use std::hash::{BuildHasher, Hasher};
@@ -21,119 +20,143 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::guest;
 
-/// How long the processes of a command may take to end after `TERM`, and then after `KILL`.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a command that has just begun may take until its processes can be found.
+/// How long the script looks for a command's processes. A command that has just started may not show its mark yet.
 const FIND_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the script that ends a command may take in all: an emulated guest is slow to list processes.
+/// How long the processes may take to exit after `TERM`, and again after `KILL`.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The script's polling interval. It takes the two timeouts above as numbers of polls.
+const SCRIPT_POLL_MS: u128 = 100;
+/// How long the whole script may take. An emulated guest is slow to list its processes.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the channel of that script may take to close if the guest took longer.
+/// How long closing the script's channel may take after that.
 const SCRIPT_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for the guest agent, before the script goes over SSH.
+/// How long to wait for the guest agent before falling back to SSH.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The mark by which one command's processes are found in the guest. It is unique, not secret.
+/// The value of `FLEETBOX_COMMAND`, which identifies one command's processes in the guest. It is unique, not secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct CommandMark(String);
 
 impl CommandMark {
+    /// Returns 32 random hex digits, made of two 64-bit hashes.
     pub(super) fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         // The standard library seeds its hashers with random bytes from the operating system.
-        let seeds = std::hash::RandomState::new();
+        let random_state = std::hash::RandomState::new();
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let mut word = String::new();
+        let mut digits = String::new();
         for salt in [count, !count] {
-            let mut hasher = seeds.build_hasher();
+            let mut hasher = random_state.build_hasher();
             hasher.write_u64(salt);
-            let _ = write!(word, "{:016x}", hasher.finish());
+            let _ = write!(digits, "{:016x}", hasher.finish());
         }
-        Self(word)
+        Self(digits)
     }
 
     pub(super) fn as_str(&self) -> &str {
         &self.0
     }
 
+    /// Appends the shell line that exports the mark.
     pub(super) fn export(&self, text: &mut Vec<u8>) {
         text.extend_from_slice(format!("export FLEETBOX_COMMAND={}\n", self.0).as_bytes());
     }
 }
 
-/// Sends the signals to all processes of the command. A single signal is only sent. After each of several, the
-/// processes have [`EXIT_TIMEOUT`] to end, and this returns when they are gone.
+/// Sends the signals to all processes of the command.
+///
+/// With one signal, this returns once it is sent. With several, the processes get [`EXIT_TIMEOUT`] to exit after each
+/// signal, and this returns when they are gone.
 pub(super) async fn send(session: &Session, mark: &CommandMark, signals: &[Signal]) -> Result<()> {
-    let failed = |why: &str| {
-        Error::new(ErrorKind::ConnectionLost, "cannot stop a command").vm(session.vm()).because(why)
-    };
-    let outcome = |code: Option<i32>| match code {
-        Some(0) => Ok(()),
-        Some(code) => {
-            Err(failed(&format!("some of its processes are still running (code {code})")))
-        }
-        None => Err(failed("the script that signals its processes was killed")),
-    };
+    // The agent is tried first, because it runs the script as root without sudo.
     if let Ok(connection) = agent::dial(session, AGENT_TIMEOUT).await {
         let text = script_for_agent(mark, signals);
-        let output = agent::script_output(connection, &text, SCRIPT_TIMEOUT).await;
-        return outcome(output.map_err(|e| failed(&e.line()))?.status.code());
+        let result = agent::script_output(connection, &text, SCRIPT_TIMEOUT).await;
+        let output = result.map_err(|e| cannot_stop(session, &e.line()))?;
+        return check_script_status(session, &output.status);
     }
     if let Some(keeper) = session.dial_keeper().await? {
         let request = kept::KeeperRequest::Signal(mark.clone(), signals.to_vec());
         return kept::ask(keeper, &request).await.map_err(|e| e.vm(session.vm()));
     }
-    let mut text = script_arguments(mark, signals);
-    // The script runs as root where sudo allows it, because only root can signal the children of sudo.
-    text.extend_from_slice(
-        b"\n[ \"$(id -u)\" != 0 ] && sudo -n true && set -- sudo -n \"$@\"\nexec \"$@\"",
-    );
-    let begun = async {
+    run_script_over_ssh(session, script_for_ssh(mark, signals)).await
+}
+
+async fn run_script_over_ssh(session: &Session, text: Vec<u8>) -> Result<()> {
+    let opening = async {
         match open_channel(session, ChannelUse::Reserve, None).await {
-            // This sshd allows few sessions on a connection. A new connection gets the signal through.
+            // This sshd allows fewer channels on a connection than we reserve for, so use a connection of our own.
             Err(e) if e.kind() == ErrorKind::Connect => {
                 open_channel(session, ChannelUse::Dedicated, None).await
             }
-            begun => begun,
+            result => result,
         }
     };
-    let begun = tokio::time::timeout(SCRIPT_TIMEOUT, begun).await;
-    let OpenChannel { mut channel, mut lease, .. } =
-        begun.map_err(|_| failed("the guest is not responding"))??;
-    let work = async {
-        channel.exec(false, text).await.map_err(|e| failed(&e.to_string()))?;
-        let mut code = None;
+    let Ok(opened) = tokio::time::timeout(SCRIPT_TIMEOUT, opening).await else {
+        return Err(cannot_stop(session, "the guest is not responding"));
+    };
+    let OpenChannel { mut channel, mut lease, .. } = opened?;
+
+    let script = async {
+        channel.exec(false, text).await.map_err(|e| cannot_stop(session, &e.to_string()))?;
+        let mut exit_code = None;
         while let Some(message) = channel.wait().await {
             match message {
-                ChannelMsg::ExitStatus { exit_status } => code = Some(exit_status),
+                ChannelMsg::ExitStatus { exit_status } => exit_code = Some(exit_status),
                 ChannelMsg::Close => lease.mark_reusable(),
                 _ => {}
             }
         }
-        match code {
-            Some(code) => outcome(ExitStatus::from_code(code).code()),
-            None => Err(failed(lease.connection.loss_reason().await)),
+        match exit_code {
+            Some(code) => check_script_status(session, &ExitStatus::from_code(code)),
+            None => Err(cannot_stop(session, lease.connection.loss_reason().await)),
         }
     };
-    if let Ok(result) = tokio::time::timeout(SCRIPT_TIMEOUT, work).await {
+    if let Ok(result) = tokio::time::timeout(SCRIPT_TIMEOUT, script).await {
         return result;
     }
-    // An open channel would keep its place on the connection.
+
+    // A channel that stays open would occupy one of the connection's slots.
     let _ = tokio::time::timeout(SCRIPT_CLOSE_TIMEOUT, channel.close()).await;
-    Err(failed(&format!("the guest took longer than {SCRIPT_TIMEOUT:?}")))
+    Err(cannot_stop(session, &format!("the guest took longer than {SCRIPT_TIMEOUT:?}")))
 }
 
-/// Shell text that runs `signal.sh`, for a shell that is already root.
+fn check_script_status(session: &Session, status: &ExitStatus) -> Result<()> {
+    let reason = match status.code() {
+        Some(0) => return Ok(()),
+        Some(code) => format!("some of its processes are still running (code {code})"),
+        None => "the script that signals its processes was killed".to_owned(),
+    };
+    Err(cannot_stop(session, &reason))
+}
+
+fn cannot_stop(session: &Session, reason: &str) -> Error {
+    Error::new(ErrorKind::ConnectionLost, "cannot stop a command").vm(session.vm()).because(reason)
+}
+
+/// Returns shell text that runs `signal.sh`, for a shell that is already root.
 pub(super) fn script_for_agent(mark: &CommandMark, signals: &[Signal]) -> Vec<u8> {
     [&script_arguments(mark, signals)[..], b"\nexec \"$@\""].concat()
 }
 
-/// Shell text that sets its arguments to the command line of `signal.sh`.
+/// Returns shell text that runs `signal.sh` as root if sudo allows it. Only root can signal the children of sudo.
+fn script_for_ssh(mark: &CommandMark, signals: &[Signal]) -> Vec<u8> {
+    let mut text = script_arguments(mark, signals);
+    text.extend_from_slice(
+        b"\n[ \"$(id -u)\" != 0 ] && sudo -n true && set -- sudo -n \"$@\"\nexec \"$@\"",
+    );
+    text
+}
+
+/// Returns shell text that sets `"$@"` to the command line of `signal.sh`.
 fn script_arguments(mark: &CommandMark, signals: &[Signal]) -> Vec<u8> {
-    let looks = [FIND_TIMEOUT, EXIT_TIMEOUT].map(|wait| (wait.as_millis() / 100).to_string());
+    let poll_counts = [FIND_TIMEOUT, EXIT_TIMEOUT]
+        .map(|timeout| (timeout.as_millis() / SCRIPT_POLL_MS).to_string());
     let script = guest::commands::SIGNAL.code();
     let mut words: Vec<&[u8]> = vec![b"sh", b"-c", script.as_bytes(), b"sh", mark.0.as_bytes()];
-    words.extend(looks.iter().map(String::as_bytes));
+    words.extend(poll_counts.iter().map(String::as_bytes));
     words.extend(signals.iter().map(|signal| signal.as_str().as_bytes()));
+
     let mut text = b"exec </dev/null >/dev/null 2>&1; set --".to_vec();
     quote::words(&mut text, words);
     text

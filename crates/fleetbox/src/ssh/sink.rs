@@ -1,4 +1,6 @@
-//! Owns what happens to a command's output. It must not keep more than its limits allow.
+//! The destinations of a command's output: it is discarded, collected in memory, or streamed to a reader.
+//!
+//! The guest decides how much it writes, so each destination bounds the memory that it uses.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -7,25 +9,32 @@ use crate::base::error::{Error, ErrorKind};
 
 const TAIL_BYTES: usize = 16 * 1024;
 
-/// Output that its reader has no room for yet, and the sender to that reader.
-pub(super) type HeldOutput = Option<(mpsc::Sender<Bytes>, Bytes)>;
+/// Streamed output that is waiting for room in its reader's queue.
+pub(super) struct HeldOutput {
+    pub reader: mpsc::Sender<Bytes>,
+    pub bytes: Bytes,
+}
 
 /// The destination of an output stream.
 pub(super) enum Sink {
     Discard,
+    /// Keeps all output, up to `limit` bytes.
     Collect {
         bytes: Vec<u8>,
         limit: u64,
     },
     /// Keeps the last output, at least `TAIL_BYTES` if there is that much.
     Tail(Vec<u8>),
-    /// Passes the output to a reader that may pause. This needs a connection of its own.
+    /// Passes the output to a reader that may pause. This needs a dedicated connection.
     Stream(mpsc::Sender<Bytes>),
 }
 
 impl Sink {
-    /// Takes output. Returns the limit if it was exceeded.
-    pub(super) fn put(&mut self, held: &mut HeldOutput, data: Bytes) -> Option<u64> {
+    /// Adds output. Returns the limit, in bytes, if the output exceeds it.
+    ///
+    /// This never waits. Output for a stream is left in `held`, and the caller must deliver it before it adds more. The
+    /// caller can then wait for a paused reader and for other events at the same time.
+    pub(super) fn put(&mut self, held: &mut Option<HeldOutput>, data: Bytes) -> Option<u64> {
         match self {
             Sink::Discard => None,
             Sink::Collect { bytes, limit } => {
@@ -44,23 +53,25 @@ impl Sink {
             }
             Sink::Stream(reader) => {
                 if !data.is_empty() {
-                    *held = Some((reader.clone(), data));
+                    *held = Some(HeldOutput { reader: reader.clone(), bytes: data });
                 }
                 None
             }
         }
     }
 
-    /// Takes the last output of a command that has ended. Nothing is left to stop, so a limit only drops it.
+    /// Adds the last output of a command that has exited, and waits for a stream's reader. Output that exceeds the
+    /// limit is simply dropped, since there is no command left to stop.
     pub(super) async fn put_last(&mut self, data: Bytes) {
         let mut held = None;
         self.put(&mut held, data);
-        if let Some((reader, piece)) = held {
+        if let Some(HeldOutput { reader, bytes }) = held {
             // If the reader was dropped, the output is dropped too.
-            drop(reader.send(piece).await);
+            drop(reader.send(bytes).await);
         }
     }
 
+    /// Returns the output that was kept in memory.
     pub(super) fn into_bytes(self) -> Vec<u8> {
         match self {
             Sink::Collect { bytes, .. } | Sink::Tail(bytes) => bytes,

@@ -1,5 +1,7 @@
-//! Owns the list of commands that were run in guests, for callers that want a record of them. It must not run anything,
-//! nor keep more than its limits allow.
+//! Records the commands and copies that a test runs in its guests, with their results, for the failure page.
+//!
+//! An entry is added when an operation begins, and completed when it ends. Both the number of entries and the output in
+//! each are bounded. Nothing here does I/O.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use crate::base::outcome::output::ExitStatus;
 
 /// How many commands are kept. The oldest are dropped first.
 const COMMANDS_MAX: usize = 2000;
-/// How many bytes are kept of the end of each stream of a command.
+/// How many bytes are kept from the end of each output stream.
 const STREAM_BYTES_MAX: usize = 16 * 1024;
 
 /// The commands that were run, and how each one ended. Clones share the list.
@@ -22,25 +24,45 @@ pub(crate) struct Transcript(Arc<Mutex<TranscriptState>>);
 
 #[derive(Debug, Default)]
 struct TranscriptState {
-    /// The number of the first command in `kept`.
-    first: u64,
-    kept: VecDeque<TranscriptEntry>,
+    /// Entries are numbered from the start of the test. This is the number of the oldest one that is still kept.
+    first_number: u64,
+    entries: VecDeque<TranscriptEntry>,
+    /// The files that network traffic was captured to.
     captures: Vec<PathBuf>,
-    echo: Option<(String, EchoFn)>,
+    echo: Option<TranscriptEcho>,
 }
 
-/// Gets a word of its own and each entry, when the entry begins and when it ends.
+/// A function that prints entries as they happen. It takes the test's name and the entry.
 type EchoFn = fn(&str, &TranscriptEntry);
 
+#[derive(Debug)]
+struct TranscriptEcho {
+    test_name: String,
+    print: EchoFn,
+}
+
 impl TranscriptState {
-    fn echo(&self, index: usize) {
-        if let Some(((word, echo), entry)) = self.echo.as_ref().zip(self.kept.get(index)) {
-            echo(word, entry);
+    /// Returns the entry with this number, unless it has been dropped to make room.
+    fn entry_mut(&mut self, number: u64) -> Option<&mut TranscriptEntry> {
+        let index = self.index_of(number)?;
+        self.entries.get_mut(index)
+    }
+
+    fn index_of(&self, number: u64) -> Option<usize> {
+        usize::try_from(number.checked_sub(self.first_number)?).ok()
+    }
+
+    fn echo(&self, number: u64) {
+        if let Some(echo) = &self.echo
+            && let Some(index) = self.index_of(number)
+            && let Some(entry) = self.entries.get(index)
+        {
+            (echo.print)(&echo.test_name, entry);
         }
     }
 }
 
-/// One command or copy.
+/// One command, copy or other operation.
 #[derive(Debug, Clone)]
 pub(crate) struct TranscriptEntry {
     pub vm: String,
@@ -50,41 +72,44 @@ pub(crate) struct TranscriptEntry {
     pub end: End,
     /// Whether it is a command or copy, rather than something like a wait.
     is_work: bool,
-    /// The ends of the output that was collected. Output that a caller streamed is not recorded.
+    /// The tail of the collected output. Output that a caller streamed is not recorded.
     pub stdout: Vec<u8>,
     pub stderr: Vec<u8>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum End {
-    /// The command still runs.
+    /// The operation is still running.
     None,
+    /// An operation without an exit status, such as a wait, has succeeded.
     Done,
     Status(ExitStatus),
     Error(String),
 }
 
-/// The entry of a command that still runs.
+/// A handle to the entry of an operation that is still running. It completes that entry.
 #[derive(Debug)]
 pub(crate) struct TranscriptPlace {
     transcript: Transcript,
     number: u64,
-    since: Instant,
+    started: Instant,
 }
 
 impl Transcript {
-    pub(crate) fn echo_to(&self, word: &str, echo: EchoFn) {
-        self.lock().echo = Some((word.to_owned(), echo));
+    /// Calls `print` for every entry from now on, once when it begins and once when it ends.
+    pub(crate) fn echo_to(&self, test_name: &str, print: EchoFn) {
+        self.lock().echo = Some(TranscriptEcho { test_name: test_name.to_owned(), print });
     }
 
+    /// Adds an entry for an operation that begins now.
     pub(super) fn begin(&self, vm: &str, label: &str) -> TranscriptPlace {
-        let mut commands = self.lock();
-        if commands.kept.len() == COMMANDS_MAX {
-            commands.kept.pop_front();
-            commands.first += 1;
+        let mut state = self.lock();
+        if state.entries.len() == COMMANDS_MAX {
+            state.entries.pop_front();
+            state.first_number += 1;
         }
-        let number = commands.first + commands.kept.len() as u64;
-        commands.kept.push_back(TranscriptEntry {
+        let number = state.first_number + state.entries.len() as u64;
+        state.entries.push_back(TranscriptEntry {
             vm: vm.to_owned(),
             label: label.to_owned(),
             began: SystemTime::now(),
@@ -94,18 +119,18 @@ impl Transcript {
             stdout: Vec::new(),
             stderr: Vec::new(),
         });
-        commands.echo(commands.kept.len() - 1);
-        TranscriptPlace { transcript: self.clone(), number, since: Instant::now() }
+        state.echo(number);
+        TranscriptPlace { transcript: self.clone(), number, started: Instant::now() }
     }
 
     /// All commands in the list, the oldest first.
     pub(crate) fn commands(&self) -> Vec<TranscriptEntry> {
-        self.lock().kept.iter().cloned().collect()
+        self.lock().entries.iter().cloned().collect()
     }
 
     /// Whether a command or copy is running in any of the VMs.
     pub(super) fn has_running_work(&self) -> bool {
-        self.lock().kept.iter().any(|entry| entry.is_work && matches!(entry.end, End::None))
+        self.lock().entries.iter().any(|entry| entry.is_work && matches!(entry.end, End::None))
     }
 
     /// Notes that network traffic is captured to this file.
@@ -127,15 +152,13 @@ impl Transcript {
 impl TranscriptPlace {
     /// Marks the entry as a command or copy.
     pub(crate) fn of_work(self) -> Self {
-        let mut commands = self.transcript.lock();
-        let index = self.number.checked_sub(commands.first).and_then(|index| index.try_into().ok());
-        if let Some(entry) = index.and_then(|index| commands.kept.get_mut(index)) {
+        if let Some(entry) = self.transcript.lock().entry_mut(self.number) {
             entry.is_work = true;
         }
-        drop(commands);
         self
     }
 
+    /// Completes the entry with a command's result.
     pub(super) fn end(self, result: &Result<CommandEnd>) {
         match result {
             Ok(ended) => self.exited(ended.status.clone(), &ended.stdout, &ended.stderr),
@@ -144,28 +167,29 @@ impl TranscriptPlace {
     }
 
     pub(crate) fn exited(self, status: ExitStatus, stdout: &[u8], stderr: &[u8]) {
-        self.write(|entry| {
+        self.complete(|entry| {
             entry.end = End::Status(status);
             entry.stdout = tail(stdout);
             entry.stderr = tail(stderr);
         });
     }
 
-    /// Ends the entry of something that is not a command.
+    /// Completes the entry of an operation that has no exit status.
     pub(crate) fn finish(self, error: Option<String>) {
-        self.write(|spoken| spoken.end = error.map_or(End::Done, End::Error));
+        let end = match error {
+            Some(message) => End::Error(message),
+            None => End::Done,
+        };
+        self.complete(|entry| entry.end = end);
     }
 
-    fn write(self, write: impl FnOnce(&mut TranscriptEntry)) {
-        let mut commands = self.transcript.lock();
-        // An entry that was dropped from the list meanwhile is not updated.
-        let Some(index) = self.number.checked_sub(commands.first) else { return };
-        let index = usize::try_from(index).unwrap_or(usize::MAX);
-        if let Some(spoken) = commands.kept.get_mut(index) {
-            spoken.took = Some(self.since.elapsed());
-            write(spoken);
-        }
-        commands.echo(index);
+    fn complete(self, set_result: impl FnOnce(&mut TranscriptEntry)) {
+        let mut state = self.transcript.lock();
+        // The entry may have been dropped from the list while the operation ran.
+        let Some(entry) = state.entry_mut(self.number) else { return };
+        entry.took = Some(self.started.elapsed());
+        set_result(entry);
+        state.echo(self.number);
     }
 }
 
@@ -184,7 +208,8 @@ mod tests {
     #[test]
     fn ends_of_output_are_kept_with_their_command() {
         let transcript = Transcript::default();
-        let (first, second) = (transcript.begin("a", "one"), transcript.begin("b", "two"));
+        let first = transcript.begin("a", "one");
+        let second = transcript.begin("b", "two");
         second.end(&ended(vec![b'x'; STREAM_BYTES_MAX * 3]));
         first.end(&ended(b"short".to_vec()));
         let commands = transcript.commands();

@@ -1,4 +1,7 @@
 //! Runs one command on a connection to the guest agent, with the same limits and ways to end it as over SSH.
+//!
+//! The agent's protocol has no frame that stops a command. As over SSH, a second command sends the signals (see
+//! `signalling`), while this connection is read on until the exit status arrives.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,11 +26,11 @@ use crate::ssh::running::{
 };
 use crate::ssh::session::Session;
 use crate::ssh::signalling;
-use crate::ssh::sink::{self, Sink};
+use crate::ssh::sink::{self, HeldOutput, Sink};
 
 const SCRIPT_OUTPUT_BYTES_MAX: u64 = 64 * 1024;
 
-/// Where a command's output goes.
+/// Reads the agent's replies for one command, and passes its output to the sinks.
 struct AgentOutputReceiver<'a> {
     replies: ReplyReader,
     label: &'a str,
@@ -41,12 +44,14 @@ impl AgentOutputReceiver<'_> {
     async fn until_exit(&mut self) -> Result<ExitStatus> {
         loop {
             let mut held = None;
-            let (stream, exceeded) = match self.replies.next().await? {
+            let (stream_name, exceeded_limit) = match self.replies.next().await? {
                 AgentReply::Stdout(piece) => ("standard output", self.stdout.put(&mut held, piece)),
                 AgentReply::Stderr(piece) => ("standard error", self.stderr.put(&mut held, piece)),
                 AgentReply::Started => {
-                    // Only `spawn` waits for this.
-                    let _ = self.started.take().map(|started| started.send(()));
+                    if let Some(started) = self.started.take() {
+                        // Only `spawn` waits for this.
+                        let _ = started.send(());
+                    }
                     continue;
                 }
                 AgentReply::Exited(status) => return Ok(status),
@@ -54,30 +59,30 @@ impl AgentOutputReceiver<'_> {
                     let message = format!("the guest has no user {user}");
                     return Err(Error::refused(message, "run the command as another user"));
                 }
-                AgentReply::CannotStart(why) => {
+                AgentReply::CannotStart(reason) => {
                     let message = format!("the guest agent cannot start `{}`", self.label);
-                    return Err(Error::new(ErrorKind::Connect, message).because(&why));
+                    return Err(Error::new(ErrorKind::Connect, message).because(&reason));
                 }
                 AgentReply::Greeting => return Err(wire::invalid_reply()),
             };
-            if let Some(limit) = exceeded {
-                return Err(sink::too_much_output(self.label, stream, limit));
+            if let Some(limit) = exceeded_limit {
+                return Err(sink::too_much_output(self.label, stream_name, limit));
             }
-            if let Some((reader, piece)) = held {
+            if let Some(HeldOutput { reader, bytes }) = held {
                 // If the reader was dropped, the output is dropped too.
-                drop(reader.send(piece).await);
+                drop(reader.send(bytes).await);
             }
         }
     }
 }
 
-/// Runs the command until it exits, or until `control` or `too_late` ends it.
+/// Runs the command until it exits, or until `control` or `deadline` ends it. `running` explains the arguments.
 pub(in crate::ssh) async fn run(
     session: &Session,
     (connection, command): (AgentConnection, AgentCommand),
     request: CommandRequest,
     (mut control, started): (mpsc::UnboundedReceiver<Control>, oneshot::Sender<()>),
-    too_late: Pin<&mut impl Future<Output = Error>>,
+    deadline: Pin<&mut impl Future<Output = Error>>,
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
     let AgentConnection { replies, mut writer, login, mut cut_offs } = connection;
@@ -87,43 +92,49 @@ pub(in crate::ssh) async fn run(
         AgentUser::Other(user) => user,
         AgentUser::Fleetbox => "",
     };
-    let on_hang_up = command
-        .ends_with_caller
-        .then(|| signalling::script_for_agent(&mark, &[Signal::Term, Signal::Kill]));
-    let opening = StartFrame {
+    let on_hang_up = if command.ends_with_caller {
+        signalling::script_for_agent(&mark, &[Signal::Term, Signal::Kill])
+    } else {
+        Vec::new()
+    };
+    let start = StartFrame {
         user,
         login: &login,
         terminal: terminal.as_ref(),
         has_input: input.is_some(),
-        on_hang_up: on_hang_up.as_deref().unwrap_or_default(),
+        on_hang_up: &on_hang_up,
         text: &command.text,
     };
-    let opening = opening.encode()?;
+    let start_frame = start.encode()?;
     let mut receiver =
         AgentOutputReceiver { replies, label: &label, stdout, stderr, started: Some(started) };
     let (resize_frames, resizes) = mpsc::unbounded_channel();
 
-    // Until the exit status has arrived, the end of a stream must not look like the end of the output.
+    // Any early return drops the sinks, which ends the output streams. Their readers must not mistake that for the end
+    // of the output, so the connection counts as lost until the command has exited or is being ended on purpose.
     lost.store(true, Ordering::Release);
     let stop = tokio::select! {
         exited = receiver.until_exit() => match exited {
             Ok(status) => return Ok(command_end(status, receiver, lost)),
+            // The command has exceeded its output limit, and is still running.
             Err(e) if e.kind() == ErrorKind::CommandFailed => CommandStop::Failed(e.vm(session.vm())),
             Err(e) if e.kind() == ErrorKind::ConnectionLost => {
                 return Err(connection_lost(session, &label, &cause_of_loss(&mut cut_offs, &e).await));
             }
             Err(e) => return Err(e.vm(session.vm())),
         },
-        never = send_all(&mut writer, opening, input, resizes) => match never {},
+        never = send_all(&mut writer, start_frame, input, resizes) => match never {},
         stop = wait_for_stop(&mut control, &resize_frames) => stop,
-        error = too_late => CommandStop::Failed(error),
+        error = deadline => CommandStop::Failed(error),
         Ok(()) = cut_offs.changed() => return Err(connection_lost(session, &label, &cut_offs.borrow())),
     };
 
-    let first = if matches!(stop, CommandStop::Killed) { Signal::Kill } else { Signal::Term };
-    let signals = [first, Signal::Kill];
+    // The command is still running, and must be ended.
+    let first_signal =
+        if matches!(stop, CommandStop::Killed) { Signal::Kill } else { Signal::Term };
+    let signals = [first_signal, Signal::Kill];
     if matches!(stop, CommandStop::HungUp) {
-        // The agent then closes the command's pipes, which stops a flood of output at once.
+        // Closing the connection makes the agent close the command's pipes, which stops a flood of output at once.
         drop((receiver, writer));
         signalling::send(session, &mark, &signals).await?;
         return Err(connection_lost(session, &label, "its output is not being read"));
@@ -152,7 +163,7 @@ fn command_end(
     }
 }
 
-/// The end of the VM is a better reason than a closed connection, but may be reported a moment later.
+/// Explains a lost connection. If the VM has stopped, that is the better reason, but it is reported a moment later.
 async fn cause_of_loss(cut_offs: &mut watch::Receiver<String>, error: &Error) -> String {
     match tokio::time::timeout(LOSS_REASON_TIMEOUT, cut_offs.changed()).await {
         Ok(Ok(())) => cut_offs.borrow().clone(),
@@ -160,28 +171,31 @@ async fn cause_of_loss(cut_offs: &mut watch::Receiver<String>, error: &Error) ->
     }
 }
 
-/// Waits for `signalled`, which also covers the command's children, and for the exit status. The output is read
+/// Waits for both `signalling`, which also ends the command's children, and the exit status. The output is read
 /// meanwhile, because the status comes after it.
 async fn end_and_wait(
     receiver: &mut AgentOutputReceiver<'_>,
-    signalled: impl Future<Output = Result<()>>,
+    signalling: impl Future<Output = Result<()>>,
 ) -> Result<ExitStatus> {
-    let mut signalled = std::pin::pin!(signalled);
+    let mut signalling = std::pin::pin!(signalling);
     let signal_result = tokio::select! {
         status = receiver.until_exit() => {
-            drop(signalled.await);
+            // The command's children may still be running.
+            drop(signalling.await);
             return status;
         }
-        result = &mut signalled => result,
+        result = &mut signalling => result,
     };
-    match tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, receiver.until_exit()).await {
-        Ok(status) => status,
-        Err(_) => signal_result
-            .and(Err(Error::new(ErrorKind::TimedOut, "the guest agent reports no exit status"))),
+
+    if let Ok(status) = tokio::time::timeout(CHANNEL_CLOSE_TIMEOUT, receiver.until_exit()).await {
+        return status;
     }
+    // If the signals could not be sent, that explains the missing status.
+    signal_result?;
+    Err(Error::new(ErrorKind::TimedOut, "the guest agent reports no exit status"))
 }
 
-/// Passes on a terminal's sizes until the caller wants the command to end.
+/// Forwards terminal resizes until the caller wants the command to end.
 async fn wait_for_stop(
     control: &mut mpsc::UnboundedReceiver<Control>,
     resize_frames: &mpsc::UnboundedSender<Result<BytesMut>>,
@@ -198,24 +212,32 @@ async fn wait_for_stop(
     }
 }
 
-/// Sends the request, and then input and sizes. It never returns: if the connection fails, its reader reports why.
+/// Sends the start frame, and then the input and terminal resizes. This never returns: if the connection fails, its
+/// reader reports reason.
 async fn send_all(
     writer: &mut OwnedWriteHalf,
-    opening: BytesMut,
+    start_frame: BytesMut,
     mut input: Option<Input>,
     mut resizes: mpsc::UnboundedReceiver<Result<BytesMut>>,
 ) -> ! {
-    let mut next = Ok(opening);
-    let mut piece = vec![0; if input.is_some() { wire::PIECE_BYTES } else { 0 }];
-    while let Ok(frame) = next
+    let mut next_frame = Ok(start_frame);
+    let mut buffer = vec![0; if input.is_some() { wire::PIECE_BYTES } else { 0 }];
+    while let Ok(frame) = next_frame
         && writer.write_all(&frame).await.is_ok()
     {
-        next = tokio::select! {
+        let read_input = async {
+            let input = input.as_mut()?;
+            Some(input.read(&mut buffer).await)
+        };
+        next_frame = tokio::select! {
             Some(frame) = resizes.recv() => frame,
-            // After a read error no end is sent, because input that was broken off must not look complete.
-            Some(Ok(count)) = async { Some(input.as_mut()?.read(&mut piece).await) } => {
-                input.take_if(|_| count == 0);
-                wire::input(&piece[..count])
+            // A read error does not match, so it sends no end-of-file: truncated input must not look complete.
+            Some(Ok(count)) = read_input => {
+                // An empty frame is end-of-file.
+                if count == 0 {
+                    input = None;
+                }
+                wire::input(&buffer[..count])
             }
             else => break,
         };
@@ -244,8 +266,9 @@ pub(in crate::ssh) async fn script_output(
         writer.write_all(&request.encode()?).await?;
         receiver.until_exit().await
     };
-    let late = |_| Error::new(ErrorKind::TimedOut, format!("the guest took longer than {limit:?}"));
-    let status = tokio::time::timeout(limit, exited).await.map_err(late)??;
+    let timed_out =
+        |_| Error::new(ErrorKind::TimedOut, format!("the guest took longer than {limit:?}"));
+    let status = tokio::time::timeout(limit, exited).await.map_err(timed_out)??;
     Ok(Output {
         status,
         stdout: receiver.stdout.into_bytes(),

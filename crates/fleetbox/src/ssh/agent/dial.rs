@@ -23,14 +23,15 @@ use crate::sys::system::sockets::set_silence;
 const REQUIRED_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a command waits before it falls back to SSH. A killed agent is back within seconds, even on a busy host.
 const PREFERRED_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same if the previous command has already waited in vain.
+/// The shorter wait that applies if the agent did not answer the previous such command.
 const TIMEOUT_AFTER_MISS: Duration = Duration::from_secs(2);
 
 /// What a session knows about its agent.
 #[derive(Default)]
 pub(in crate::ssh) struct AgentPresence {
+    /// Whether the last command that preferred the agent had to fall back to SSH.
     was_missed: AtomicBool,
-    /// Each open connection has a clone.
+    /// Each open connection holds a clone, so the reference count shows whether there are any.
     connections: Arc<()>,
 }
 
@@ -46,18 +47,19 @@ pub(in crate::ssh) struct AgentConnection {
     pub(super) writer: OwnedWriteHalf,
     /// The user that SSH logs in as.
     pub(super) login: String,
-    /// Changes to the reason when the session's connections are cut off.
+    /// Receives the reason when the session is reset or closed.
     pub(super) cut_offs: watch::Receiver<String>,
 }
 
 pub(super) struct ReplyReader {
     reader: OwnedReadHalf,
     received: BytesMut,
+    /// Counts this connection in [`AgentPresence`].
     _counted: Arc<()>,
 }
 
 impl ReplyReader {
-    /// This is safe to cancel. The end of the connection is an error.
+    /// Reads the next frame. The end of the connection is an error. This is cancel safe.
     pub(super) async fn next(&mut self) -> Result<AgentReply> {
         loop {
             if let Some(reply) = wire::take_reply(&mut self.received)? {
@@ -65,7 +67,9 @@ impl ReplyReader {
             }
             self.received.reserve(wire::PIECE_BYTES);
             let lost = || Error::new(ErrorKind::ConnectionLost, "the guest agent has stopped");
-            if self.reader.read_buf(&mut self.received).await.map_err(|e| lost().source(e))? == 0 {
+            let read = self.reader.read_buf(&mut self.received).await;
+            let count = read.map_err(|e| lost().source(e))?;
+            if count == 0 {
                 return Err(lost());
             }
         }
@@ -88,8 +92,8 @@ pub(in crate::ssh) async fn dial_for(
         }
         Some(AgentUse::Preferred(command)) => {
             let has_missed = was_missed.load(Ordering::Relaxed);
-            let patience = if has_missed { TIMEOUT_AFTER_MISS } else { PREFERRED_TIMEOUT };
-            match dial(session, patience).await {
+            let timeout = if has_missed { TIMEOUT_AFTER_MISS } else { PREFERRED_TIMEOUT };
+            match dial(session, timeout).await {
                 Ok(connection) => {
                     was_missed.store(false, Ordering::Relaxed);
                     Ok(Some((connection, command)))
@@ -109,13 +113,15 @@ pub(in crate::ssh) async fn dial_for(
     }
 }
 
-/// Tries to connect until the agent answers. Fails with [`ErrorKind::TimedOut`] after `patience`, and at once if the VM
+/// Tries to connect until the agent answers. Fails with [`ErrorKind::TimedOut`] after `timeout`, and at once if the VM
 /// is not running.
-pub(in crate::ssh) async fn dial(session: &Session, patience: Duration) -> Result<AgentConnection> {
-    let elsewhere = || Error::new(ErrorKind::Internal, "the guest agent is on another host");
-    let target = session.target().ok_or_else(elsewhere)?;
+pub(in crate::ssh) async fn dial(session: &Session, timeout: Duration) -> Result<AgentConnection> {
+    let Some(target) = session.target() else {
+        return Err(Error::new(ErrorKind::Internal, "the guest agent is on another host"));
+    };
     target.agent.state.require().map_err(|e| e.vm(session.vm()))?;
     let mut cut_offs = session.watch_cut_offs()?;
+
     let mut last_failure = None;
     let attempts = async {
         let mut backoff = timeouts::READY_POLL;
@@ -129,22 +135,24 @@ pub(in crate::ssh) async fn dial(session: &Session, patience: Duration) -> Resul
         }
     };
     let outcome = tokio::select! {
-        outcome = tokio::time::timeout(patience, attempts) => outcome,
+        outcome = tokio::time::timeout(timeout, attempts) => outcome,
         Ok(()) = cut_offs.changed() => {
             let error = Error::new(ErrorKind::ConnectionLost, "cannot connect to the guest agent");
             return Err(error.vm(session.vm()).because(&cut_offs.borrow()));
         }
     };
-    outcome.unwrap_or_else(|_| {
-        let message = format!("the guest agent did not answer within {} s", patience.as_secs());
-        let error = Error::new(ErrorKind::TimedOut, message).vm(session.vm()).hint(
-            "check the VM's console: the guest may be booting, hung, frozen or out of memory, or may have unloaded \
-             virtio_net",
-        );
-        Err(match last_failure {
-            Some(failure) => error.source(failure),
-            None => error,
-        })
+    if let Ok(result) = outcome {
+        return result;
+    }
+
+    let message = format!("the guest agent did not answer within {} s", timeout.as_secs());
+    let error = Error::new(ErrorKind::TimedOut, message).vm(session.vm()).hint(
+        "check the VM's console: the guest may be booting, hung, frozen or out of memory, or may have unloaded \
+         virtio_net",
+    );
+    Err(match last_failure {
+        Some(failure) => error.source(failure),
+        None => error,
     })
 }
 
@@ -160,8 +168,9 @@ async fn attempt(session: &Session, target: &SshTarget) -> Result<AgentConnectio
     let (reader, writer) = stream.into_split();
     let counted = session.agent_presence().connections.clone();
     let mut replies = ReplyReader { reader, received: BytesMut::new(), _counted: counted };
-    // The guest's kernel accepts connections for a frozen agent too. No request is sent before the greeting, so a command
-    // that falls back to SSH cannot run twice.
+
+    // The guest's kernel accepts connections even if the agent is frozen, so wait for the greeting. No request is sent
+    // before it, so a command that times out here and falls back to SSH cannot run twice.
     if replies.next().await? != AgentReply::Greeting {
         return Err(wire::invalid_reply());
     }

@@ -42,21 +42,21 @@ pub(crate) struct AgentTarget {
 /// What the agent does for a command.
 #[derive(Serialize, Deserialize)]
 pub(super) enum AgentUse {
-    /// It runs the command, or the command fails.
+    /// The agent must run the command. If it does not answer, the command fails.
     Required(AgentCommand),
-    /// It runs the command if it answers. Otherwise the command goes over SSH.
+    /// The agent runs the command if it answers. Otherwise the command goes over SSH.
     Preferred(AgentCommand),
-    /// The command goes over SSH, and the agent finds the cause if SSH fails.
+    /// The command goes over SSH. If SSH fails, the agent is asked for the cause (see `lockout`).
     ToExplain,
 }
 
-/// A command in the form for the agent, without the sudo wrapper and without the marker that skips a login's output.
+/// A command for the agent. Unlike the text for SSH, its text neither calls sudo nor prints a mark for `preamble`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct AgentCommand {
     #[serde(with = "crate::base::base64")]
     pub text: Vec<u8>,
     pub user: AgentUser,
-    /// The agent ends the command if its caller is killed. Over SSH, the keeper does that.
+    /// Whether the agent ends the command if its caller is killed. Over SSH, the keeper does that.
     pub ends_with_caller: bool,
 }
 
@@ -70,15 +70,16 @@ pub(super) enum AgentUser {
     Fleetbox,
 }
 
-/// Whether the agent answers within `patience`.
-pub(crate) async fn answers(session: &Session, patience: Duration) -> bool {
-    dial(session, patience).await.is_ok()
+/// Whether the agent answers within `timeout`.
+pub(crate) async fn answers(session: &Session, timeout: Duration) -> bool {
+    dial(session, timeout).await.is_ok()
 }
 
-/// The ID of the guest's boot, if that boot has ended or ends within a few seconds. Emergency mode counts as its end.
+/// Returns the guest's boot ID, if the boot has finished or finishes within a few seconds. Reaching emergency mode
+/// counts as finishing.
 pub(crate) async fn finished_boot_id(session: &Session) -> Result<String> {
     let mut command = Command::script(session, guest::agent::BOOT_ENDED);
     command.via(Via::Agent).sudo().for_fleetbox().output_limit_bytes(BOOT_ID_BYTES_MAX);
-    // The command's own timeout would wait for a guest that has gone away in a reboot, to end the command.
+    // `Command::timeout` would not do: it waits until the command has been ended, and a rebooting guest cannot do that.
     Ok(answer_within(BOOT_ID_TIMEOUT, command.run()).await?.stdout_text())
 }

@@ -27,9 +27,11 @@ const PROTOCOL: &[u8] = b"1";
 pub(super) const PIECE_BYTES: usize = 64 * 1024;
 const CAUSE_CHARS: usize = 200;
 
+/// The request that starts a command.
 pub(super) struct StartFrame<'a> {
     /// Empty for [`AgentUser::Fleetbox`](super::AgentUser::Fleetbox).
     pub user: &'a str,
+    /// The user that SSH logs in as, whose home directory the command starts in.
     pub login: &'a str,
     pub terminal: Option<&'a Terminal>,
     pub has_input: bool,
@@ -41,7 +43,8 @@ pub(super) struct StartFrame<'a> {
 impl StartFrame<'_> {
     pub(super) fn encode(&self) -> Result<BytesMut> {
         let term = self.terminal.map_or("", |terminal| &terminal.term);
-        let size = self.terminal.map_or_default(|it| size_text(it.columns, it.rows));
+        let size =
+            self.terminal.map_or_default(|terminal| size_text(terminal.columns, terminal.rows));
         let input = if self.has_input { "input" } else { "" };
         let fields = [self.user, self.login, term, &size, input];
         if fields.iter().any(|field| field.contains('\0')) {
@@ -68,7 +71,8 @@ fn size_text(columns: u32, rows: u32) -> String {
 
 fn frame(kind: u8, content: &[u8]) -> Result<BytesMut> {
     let mut frame = BytesMut::new();
-    codec::encode(kind, content, &mut frame).map(|()| frame)
+    codec::encode(kind, content, &mut frame)?;
+    Ok(frame)
 }
 
 /// A frame from the agent. Its texts are safe to print.
@@ -85,11 +89,13 @@ pub(super) enum AgentReply {
 
 /// Removes the first frame from `received`. Returns `None` if it has not arrived in full.
 ///
-/// Root in the guest can replace the agent, so this trusts nothing in it.
+/// Root in the guest can replace the agent, so every frame is untrusted.
 pub(super) fn take_reply(received: &mut BytesMut) -> Result<Option<AgentReply>> {
     let Some(head) = received.first_chunk() else { return Ok(None) };
-    let head = PartHead::decode(*head).ok().filter(|head| head.length <= PIECE_BYTES);
-    let PartHead { kind, length } = head.ok_or_else(invalid_reply)?;
+    let PartHead { kind, length } = PartHead::decode(*head).map_err(|_| invalid_reply())?;
+    if length > PIECE_BYTES {
+        return Err(invalid_reply());
+    }
     if received.len() < HEAD_BYTES + length {
         return Ok(None);
     }
@@ -103,8 +109,9 @@ pub(super) fn take_reply(received: &mut BytesMut) -> Result<Option<AgentReply>> 
         b'O' => AgentReply::Stdout(content),
         b'E' => AgentReply::Stderr(content),
         b'X' => {
-            let code = str::from_utf8(&content).ok().and_then(|code| code.parse::<u8>().ok());
-            AgentReply::Exited(ExitStatus::from_code(code.ok_or_else(invalid_reply)?.into()))
+            let digits = str::from_utf8(&content).map_err(|_| invalid_reply())?;
+            let code: u8 = digits.parse().map_err(|_| invalid_reply())?;
+            AgentReply::Exited(ExitStatus::from_code(code.into()))
         }
         b'K' => AgentReply::Exited(ExitStatus::from_signal(&String::from_utf8_lossy(&content))),
         _ => return Err(invalid_reply()),

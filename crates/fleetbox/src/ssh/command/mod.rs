@@ -1,14 +1,18 @@
-//! Owns how a command is described, in the manner of `std::process::Command`. It must not talk to the guest.
+//! [`Command`], the builder for a command in a guest, in the style of `std::process::Command`.
+//!
+//! This file collects the command's options, some of whose types are in `settings`. When the command is run, `text`
+//! checks the options and turns them into a request with shell text, and `ssh::running` takes that to the guest.
+//! `programs` builds the commands that start fleetbox's own guest programs.
 
 mod programs;
+mod settings;
 mod text;
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
+pub use self::settings::{Signal, Stdio, Terminal};
 use super::child::Child;
 use super::running::RunningCommand;
 use super::session::Session;
@@ -16,65 +20,10 @@ use super::sink::Sink;
 use super::{output, quote};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::{ExitStatus, Output};
-use crate::base::words::words;
 use crate::model::agent::Via;
 
 const DEFAULT_OUTPUT_LIMIT_BYTES: u64 = 256 * 1024 * 1024;
 const ROOT: &str = "root";
-
-/// How one of a command's standard streams is connected. `Stdio::Null` is `/dev/null` in the guest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Stdio {
-    /// An empty input, or output that is discarded.
-    Null,
-    /// A pipe to this process.
-    Piped,
-}
-
-words! {
-    /// A signal to send to a command in the guest.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-    #[non_exhaustive]
-    pub enum Signal {
-        /// The terminal was closed. Many daemons reload their configuration.
-        Hup = "HUP",
-        /// An interrupt, as sent by Ctrl-C.
-        Int = "INT",
-        /// An interrupt that dumps core, as sent by Ctrl-\.
-        Quit = "QUIT",
-        /// Asks the process to exit.
-        Term = "TERM",
-        /// Kills the process immediately. This signal cannot be caught.
-        Kill = "KILL",
-        /// User-defined signal 1.
-        Usr1 = "USR1",
-        /// User-defined signal 2.
-        Usr2 = "USR2",
-        /// Suspends the process until it receives `CONT`.
-        Stop = "STOP",
-        /// Resumes a suspended process.
-        Cont = "CONT",
-    }
-
-    /// Returns the signal name without the `SIG` prefix.
-    ///
-    /// ```
-    /// assert_eq!(fleetbox::Signal::Term.as_str(), "TERM");
-    /// ```
-    pub fn as_str;
-}
-
-/// The pseudo-terminal settings for [`Command::tty`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Terminal {
-    /// The terminal type (`$TERM`), such as `xterm-256color`.
-    pub term: String,
-    /// Width in characters.
-    pub columns: u32,
-    /// Height in lines.
-    pub rows: u32,
-}
 
 /// A command to run in a guest, similar to [`std::process::Command`].
 ///
@@ -118,7 +67,7 @@ pub struct Command {
     user: Option<String>,
     purpose: Purpose,
     stdin: Option<Stdin>,
-    /// The source of a guest program, which precedes the input.
+    /// The source code of a guest program, which is sent on standard input before the command's own input.
     delivery: Vec<u8>,
     stdout: Option<Stdio>,
     stderr: Option<Stdio>,
@@ -128,26 +77,35 @@ pub struct Command {
     skips_transcript: bool,
     /// See [`Command::through`].
     wrapper: Option<&'static str>,
-    /// The user that the wrapper is asked for, unless the command has a `user`.
+    /// The user to request from the wrapper, unless `user` is set.
     pub(super) wrapped_user: Option<String>,
     /// What messages show in place of the program and its arguments.
     pub(super) shown_as: Option<String>,
 }
 
-/// Whom a command is for, which decides whether it uses the guest agent.
+/// Who needs the command, which decides whether it uses the guest agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// It takes the session's way, and a failure of SSH is explained.
+    /// A user's command. It uses the session's transport, and if SSH fails, the agent is asked for the cause.
     User,
-    /// The same without the explanation, which would slow down a guest that is polled while it boots.
+    /// Like `User`, but the agent is not asked, because that would slow down the polling of a booting guest.
     Poll,
-    /// It goes through the agent as root if there is one, and over SSH otherwise.
+    /// fleetbox's own command. It runs as root through the agent if there is one, and over SSH otherwise.
     Fleetbox,
+}
+
+/// Which standard streams [`Command::spawn`] connects to the caller.
+pub(super) struct SpawnPipes {
+    pub stdin: bool,
+    pub stdout: bool,
+    pub stderr: bool,
 }
 
 #[derive(Debug, Clone)]
 enum Program {
+    /// A program and its arguments.
     Exec(Vec<Vec<u8>>),
+    /// Text for the user's shell.
     Shell(Vec<u8>),
 }
 
@@ -162,7 +120,7 @@ impl Command {
         Self::with_program(session, Program::Exec(vec![bytes(program)]))
     }
 
-    /// The login shell of the guest's user runs `text`, as with `ssh host text`.
+    /// Creates a command that runs `text` in the guest user's login shell, as `ssh host text` does.
     pub(crate) fn shell(session: Session, text: impl AsRef<OsStr>) -> Self {
         Self::with_program(session, Program::Shell(bytes(text)))
     }
@@ -247,7 +205,7 @@ impl Command {
         self
     }
 
-    /// Chooses how the command reaches the guest. Default: the way of its [VM handle](crate::Vm::via).
+    /// Chooses how the command reaches the guest. Default: the same as its [VM handle](crate::Vm::via).
     ///
     /// With [`Via::Agent`] it runs even if the guest has broken its network, sshd, PAM or sudo. It gets no login
     /// session, so `pam_limits` and `XDG_RUNTIME_DIR` do not apply, and no shell startup file is read. The command fails
@@ -342,16 +300,17 @@ impl Command {
     /// ```
     pub async fn output(&mut self) -> Result<Output> {
         let output = self.collect().await?;
-        Box::pin(self.check_directory_was_entered(&output.status)).await.map(|()| output)
+        Box::pin(self.check_directory_was_entered(&output.status)).await?;
+        Ok(output)
     }
 
     async fn collect(&self) -> Result<Output> {
         let limit = self.output_limit_bytes;
-        let collect = |stdio: Option<Stdio>| match stdio {
+        let sink = |stdio: Option<Stdio>| match stdio {
             Some(Stdio::Null) => Sink::Discard,
             _ => Sink::Collect { bytes: Vec::new(), limit },
         };
-        let request = self.request(collect(self.stdout), collect(self.stderr), false)?;
+        let request = self.request(sink(self.stdout), sink(self.stderr), false)?;
         let ended = RunningCommand::start(&self.session, request).ended().await?;
         Ok(Output { status: ended.status, stdout: ended.stdout, stderr: ended.stderr })
     }
@@ -381,19 +340,23 @@ impl Command {
     /// Runs the command to completion and returns only its exit status. Output is redirected to `/dev/null`, or read
     /// and discarded if the stream is set to [`Stdio::Piped`]. Returns the same errors as [`Command::output`].
     pub async fn status(&mut self) -> Result<ExitStatus> {
-        let null = |stdio: Option<Stdio>| Some(stdio.unwrap_or(Stdio::Null));
         let mut quiet = self.clone();
-        (quiet.stdout, quiet.stderr) = (null(self.stdout), null(self.stderr));
+        quiet.stdout = Some(self.stdout.unwrap_or(Stdio::Null));
+        quiet.stderr = Some(self.stderr.unwrap_or(Stdio::Null));
         let request = quiet.request(Sink::Discard, Sink::Discard, false)?;
         let status = RunningCommand::start(&self.session, request).ended().await?.status;
-        self.check_directory_was_entered(&status).await.map(|()| status)
+        self.check_directory_was_entered(&status).await?;
+        Ok(status)
     }
 
-    /// Fails if the exit code is not the program's own, because the shell could not enter the working directory.
+    /// Fails if the program never ran because the shell could not enter the working directory.
     async fn check_directory_was_entered(&self, status: &ExitStatus) -> Result<()> {
         if status.code() != Some(1) || self.current_dir.is_none() || self.wrapper.is_some() {
             return Ok(());
         }
+
+        // The shell text exits with code 1 if `cd` fails, but so may the program. To tell the two apart, run `true` in
+        // the same directory as the same user.
         let mut probe = Self::new(self.session.clone(), "true");
         probe.current_dir.clone_from(&self.current_dir);
         probe.user.clone_from(&self.user);
@@ -446,8 +409,8 @@ impl Command {
         Child::spawn(self, |request| request.drained = true).await
     }
 
-    /// Marks a command that fleetbox runs for itself: it stays out of the transcript, and answers in English whatever
-    /// the guest's language is.
+    /// Marks a command that fleetbox runs for itself. It stays out of the transcript, and its output is in English
+    /// whatever the guest's locale.
     pub(crate) fn for_fleetbox(&mut self) -> &mut Self {
         self.unwritten().env("LC_ALL", "C")
     }
@@ -465,8 +428,8 @@ impl Command {
         self
     }
 
-    /// Lets `wrapper` run the program elsewhere, such as in a container. It gets the variables, directory, user and
-    /// terminal as the options of `podman exec`, then `--` and the command.
+    /// Runs the program through `wrapper`, which runs it elsewhere, such as in a container. The wrapper's arguments are
+    /// the variables, directory, user and terminal in the syntax of `podman exec`, then `--` and the command.
     pub(crate) fn through(&mut self, wrapper: &'static str) -> &mut Self {
         self.wrapper = Some(wrapper);
         self
@@ -478,15 +441,18 @@ impl Command {
         self
     }
 
-    /// Whether [`Command::spawn`] connects standard input, output and error, in this order.
-    pub(super) fn pipes(&self) -> (bool, bool, bool) {
-        let piped = |stdio: Option<Stdio>| stdio != Some(Stdio::Null);
+    pub(super) fn pipes(&self) -> SpawnPipes {
         let stdin = match &self.stdin {
             Some(Stdin::Stdio(stdio)) => *stdio == Stdio::Piped,
             Some(Stdin::Bytes(_)) => false,
             None => self.terminal.is_some(),
         };
-        (stdin, piped(self.stdout), piped(self.stderr) && self.terminal.is_none())
+        SpawnPipes {
+            stdin,
+            stdout: self.stdout != Some(Stdio::Null),
+            // A terminal sends all output to standard output.
+            stderr: self.stderr != Some(Stdio::Null) && self.terminal.is_none(),
+        }
     }
 }
 
@@ -500,13 +466,13 @@ fn bytes(text: impl AsRef<OsStr>) -> Vec<u8> {
     text.as_ref().as_bytes().to_vec()
 }
 
-/// Runs a script that ends when the guest has settled. A guest that takes longer than `limit` is used as it is.
+/// Runs a script that waits for the guest to settle. If that takes longer than `limit`, this only logs a warning.
 pub(crate) async fn settle(session: &Session, script: &str, limit: Duration) -> Result<()> {
     match Command::shell(session.clone(), script).timeout(limit).output().await {
         Err(e) if e.kind() == ErrorKind::TimedOut => {
             log::warn!("{} does not settle; it is used as it is", session.vm());
             Ok(())
         }
-        settled => settled.map(drop),
+        result => result.map(drop),
     }
 }

@@ -1,5 +1,7 @@
-//! Starts the programs of `guest/`. Each travels with the command that starts it, so it needs no writable or executable
-//! directory, and a guest never runs another release's copy.
+//! Builds the commands that start fleetbox's own programs, from the crate's `guest/` directory.
+//!
+//! A program's source code is sent with the command that starts it. So it needs no writable or executable directory in
+//! the guest, and a guest never runs another release's copy.
 
 use super::Command;
 use crate::guest::{self, PythonProgram, Script};
@@ -13,7 +15,8 @@ impl Command {
         command
     }
 
-    /// The same for a script without input, whose text and arguments must not appear in the process list or in sudo's log.
+    /// Runs a shell script whose text and arguments must not appear in the process list or in sudo's log. They are sent
+    /// on standard input, so the script cannot have any other input.
     pub(crate) fn hidden_script(session: &Session, script: Script, arguments: &[&str]) -> Self {
         let words: Vec<_> = arguments.iter().map(|word| shell_word(word)).collect();
         // The braces make the shell read the whole text before any of it runs.

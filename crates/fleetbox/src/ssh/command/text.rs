@@ -1,4 +1,17 @@
-//! Owns the checks of a command, and the shell text that runs it.
+//! Checks a [`Command`], and turns it into a request with the shell text that runs it.
+//!
+//! SSH has no arguments, environment or working directory for a command, only one string for the user's shell. For
+//! `ls -l` in `/etc`, that string is:
+//!
+//! ```text
+//! printf %s MARK
+//! export FLEETBOX_COMMAND=MARK
+//! cd /etc || exit 1
+//! exec ls -l </dev/null
+//! ```
+//!
+//! `MARK` is unique to the command. `preamble` uses it to find the start of the output, and `signalling` to find the
+//! command's processes. The guest agent gets the same text without the first line, and never needs sudo.
 
 use std::io::Cursor;
 
@@ -14,74 +27,47 @@ use crate::ssh::signalling::CommandMark;
 use crate::ssh::sink::Sink;
 use crate::ssh::{output, quote};
 
-/// How many characters of a command are shown in messages.
+/// How many characters of a command, a variable's name and a directory are shown in messages.
 const LABEL_CHARS: usize = 120;
+const VARIABLE_CHARS: usize = 40;
+const DIRECTORY_CHARS: usize = 80;
 
 impl Command {
-    /// Checks the command and writes its shell text. `piped` says that the caller will write to standard input.
+    /// Checks the command and builds its request. If `has_piped_input` is set, the caller adds that input afterwards.
     pub(in crate::ssh) fn request(
         &self,
         stdout: Sink,
         stderr: Sink,
-        piped: bool,
+        has_piped_input: bool,
     ) -> Result<CommandRequest> {
-        let bad = |what: &str, hint: &str| {
-            Err(Error::new(
-                ErrorKind::InvalidSpec,
-                format!("the command `{}` {what}", self.label()),
-            )
-            .vm(self.session.vm())
-            .hint(hint))
-        };
-        if let Some((name, _)) = self.env.iter().find(|(name, _)| !is_variable(name)) {
-            return bad(
-                &format!(
-                    "sets an environment variable with the invalid name \"{}\"",
-                    output::label(name, 40)
-                ),
-                "use letters, digits and underscores, and do not start with a digit",
-            );
-        }
-        if let Some(dir) = self.current_dir.as_ref().filter(|dir| !dir.starts_with(b"/")) {
-            let text = format!("the working directory {} is not absolute", output::label(dir, 80));
-            return Err(Error::new(ErrorKind::InvalidPath, text)
-                .vm(self.session.vm())
-                .hint("use an absolute guest path, such as /tmp"));
-        }
-        if self.user.as_deref() == Some("") {
-            return bad("has an empty user name", "give a user's name, or `#` and a UID");
-        }
-        if let Program::Exec(words) = &self.program
-            && (words[0].is_empty() || words[0].starts_with(b"-"))
-        {
-            return bad(
-                "begins with an empty word or an option",
-                "begin with the program's name or path",
-            );
-        }
+        self.check_options()?;
+
         let mark = CommandMark::new();
-        // Callers that write to standard input set their pipe afterwards.
-        let input = match &self.stdin {
-            Some(Stdin::Bytes(bytes)) => Some([&self.delivery[..], bytes].concat()),
-            _ => Some(self.delivery.clone()).filter(|source| !source.is_empty()),
-        };
-        let input = input.map(|bytes| Box::new(Cursor::new(bytes)) as Input);
-        let redirections = self.redirections(piped || input.is_some());
-        let mut text = [self.ssh_text(&mark), redirections.clone()].concat();
-        // The login shell's start-up files may have printed something. A terminal shows that, too.
-        let preamble = Preamble::ending_at(self.terminal.is_none().then_some(mark.as_str()));
+        let input = self.fixed_input();
+        let redirections = self.redirections(has_piped_input || input.is_some());
+
+        // The login shell's startup files may print something, so print the mark to show where the command's own output
+        // begins. A terminal is meant to show that text too.
+        let mut text = Vec::new();
+        let mut printed_mark = None;
         if self.terminal.is_none() {
-            text.splice(0..0, format!("printf %s {}\n", mark.as_str()).into_bytes());
+            text.extend_from_slice(format!("printf %s {}\n", mark.as_str()).as_bytes());
+            printed_mark = Some(mark.as_str());
         }
+        let preamble = Preamble::ending_at(printed_mark);
+        text.extend_from_slice(&self.ssh_text(&mark));
+        text.extend_from_slice(&redirections);
+
         if text.contains(&0) {
-            return bad("contains NUL", "pass such bytes on standard input");
+            return Err(self.invalid("contains NUL", "pass such bytes on standard input"));
         }
         if text.len() > TEXT_BYTES_MAX {
-            return bad(
+            return Err(self.invalid(
                 "is longer than the 128 KiB that a guest accepts",
                 "pass the data on standard input, or copy a file",
-            );
+            ));
         }
+
         Ok(CommandRequest {
             text,
             agent: self.agent_use(&mark, &redirections)?,
@@ -100,35 +86,87 @@ impl Command {
         })
     }
 
-    /// What the guest agent does for this command. Fails if it must run the command, but the VM has none.
+    fn check_options(&self) -> Result<()> {
+        if let Some((name, _)) = self.env.iter().find(|(name, _)| !is_variable(name)) {
+            let name = output::label(name, VARIABLE_CHARS);
+            return Err(self.invalid(
+                &format!("sets an environment variable with the invalid name \"{name}\""),
+                "use letters, digits and underscores, and do not start with a digit",
+            ));
+        }
+        if let Some(dir) = &self.current_dir
+            && !dir.starts_with(b"/")
+        {
+            let dir = output::label(dir, DIRECTORY_CHARS);
+            let text = format!("the working directory {dir} is not absolute");
+            return Err(Error::new(ErrorKind::InvalidPath, text)
+                .vm(self.session.vm())
+                .hint("use an absolute guest path, such as /tmp"));
+        }
+        if self.user.as_deref() == Some("") {
+            let hint = "give a user's name, or `#` and a UID";
+            return Err(self.invalid("has an empty user name", hint));
+        }
+        if let Program::Exec(words) = &self.program
+            && (words[0].is_empty() || words[0].starts_with(b"-"))
+        {
+            return Err(self.invalid(
+                "begins with an empty word or an option",
+                "begin with the program's name or path",
+            ));
+        }
+        Ok(())
+    }
+
+    fn invalid(&self, problem: &str, hint: &str) -> Error {
+        Error::new(ErrorKind::InvalidSpec, format!("the command `{}` {problem}", self.label()))
+            .vm(self.session.vm())
+            .hint(hint)
+    }
+
+    /// Returns the input that is known in advance: a guest program's source code, and then any `stdin_bytes`.
+    fn fixed_input(&self) -> Option<Input> {
+        let bytes = match &self.stdin {
+            Some(Stdin::Bytes(bytes)) => [&self.delivery[..], bytes].concat(),
+            _ if self.delivery.is_empty() => return None,
+            _ => self.delivery.clone(),
+        };
+        Some(Box::new(Cursor::new(bytes)))
+    }
+
+    /// Decides what the guest agent does for this command. Fails if the command requires an agent and the VM has none.
     fn agent_use(&self, mark: &CommandMark, redirections: &[u8]) -> Result<Option<AgentUse>> {
-        let command = |user| AgentCommand {
+        let command_as = |user| AgentCommand {
             text: [&self.text(mark), redirections].concat(),
             user,
             ends_with_caller: false,
         };
-        let has_agent = self.session.agent_state().require();
+        let agent_check = self.session.agent_state().require();
+        let has_agent = agent_check.is_ok();
+
         Ok(match (self.purpose, self.session.via()) {
-            (Purpose::Fleetbox, _) => {
-                has_agent.ok().map(|()| AgentUse::Preferred(command(AgentUser::Fleetbox)))
+            (Purpose::Fleetbox, _) if has_agent => {
+                Some(AgentUse::Preferred(command_as(AgentUser::Fleetbox)))
             }
-            (_, Via::Agent) => {
-                has_agent.map_err(|e| e.vm(self.session.vm()))?;
+            (Purpose::User | Purpose::Poll, Via::Agent) => {
+                agent_check.map_err(|e| e.vm(self.session.vm()))?;
                 let user = match (&self.user, self.wrapper) {
                     // A wrapper needs root, and passes the user on.
                     (_, Some(_)) => AgentUser::Fleetbox,
                     (Some(user), None) => AgentUser::Other(user.clone()),
                     (None, None) => AgentUser::Login,
                 };
-                Some(AgentUse::Required(command(user)))
+                Some(AgentUse::Required(command_as(user)))
             }
-            (Purpose::User, Via::Ssh) => has_agent.ok().map(|()| AgentUse::ToExplain),
-            (Purpose::Poll, Via::Ssh) => None,
+            (Purpose::User, Via::Ssh) if has_agent => Some(AgentUse::ToExplain),
+            _ => None,
         })
     }
 
-    /// Writes `export …; cd …; exec program args`. The mark is exported before an `exec`, because only variables that a
-    /// program was started with appear in `/proc/PID/environ`.
+    /// Returns the shell text without sudo and redirections.
+    ///
+    /// The text exports the mark and ends in `exec`, because `/proc/PID/environ` only shows the variables that a
+    /// program was started with.
     fn text(&self, mark: &CommandMark) -> Vec<u8> {
         match (self.wrapper, &self.program) {
             (Some(wrapper), Program::Exec(words)) => self.wrapped_text(mark, wrapper, words),
@@ -136,10 +174,16 @@ impl Command {
         }
     }
 
-    /// The same, inside of sudo if the command is for another user.
+    /// Returns [`Command::text`], inside `sudo sh -c` if the command runs as another user.
     fn ssh_text(&self, mark: &CommandMark) -> Vec<u8> {
         let inner = self.text(mark);
-        let (Some(user), None) = (&self.user, self.wrapper) else { return inner };
+        let Some(user) = &self.user else { return inner };
+        // A wrapper gets the user as an option instead.
+        if self.wrapper.is_some() {
+            return inner;
+        }
+
+        // The mark is exported twice: here for sudo itself, and in `inner` because sudo starts its child without it.
         let mut text = Vec::new();
         mark.export(&mut text);
         text.extend_from_slice(b"exec sudo -n");
@@ -165,20 +209,28 @@ impl Command {
         text
     }
 
+    /// Returns text that passes the command and its options to a wrapper. See [`Command::through`].
     fn wrapped_text(&self, mark: &CommandMark, wrapper: &str, words: &[Vec<u8>]) -> Vec<u8> {
-        let mut options = Vec::new();
-        options.extend(
-            self.env.iter().map(|(name, value)| [b"--env=", &name[..], b"=", value].concat()),
-        );
-        options.extend(self.current_dir.iter().map(|dir| [b"--workdir=", &dir[..]].concat()));
+        let mut options: Vec<Vec<u8>> = Vec::new();
+        for (name, value) in &self.env {
+            options.push([b"--env=", &name[..], b"=", value].concat());
+        }
+        if let Some(dir) = &self.current_dir {
+            options.push([b"--workdir=", &dir[..]].concat());
+        }
         let user = match self.user.as_deref() {
             Some(ROOT) => Some("0:0"),
             Some(user) => Some(user.trim_start_matches('#')),
             None => self.wrapped_user.as_deref(),
         };
-        options.extend(user.map(|user| format!("--user={user}").into_bytes()));
-        options.extend(self.terminal.is_some().then(|| b"--tty".to_vec()));
+        if let Some(user) = user {
+            options.push(format!("--user={user}").into_bytes());
+        }
+        if self.terminal.is_some() {
+            options.push(b"--tty".to_vec());
+        }
         options.push(b"--".to_vec());
+
         let mut text = Vec::new();
         mark.export(&mut text);
         text.extend_from_slice(format!("exec {wrapper}").as_bytes());
@@ -186,6 +238,7 @@ impl Command {
         text
     }
 
+    /// Returns `export …; cd …; exec program args`.
     fn direct_text(&self, mark: &CommandMark) -> Vec<u8> {
         let mut text = Vec::new();
         mark.export(&mut text);
@@ -207,8 +260,8 @@ impl Command {
                 quote::words(&mut text, words.iter().map(Vec::as_slice));
             }
             Program::Shell(shell) => {
-                // This text is read by the user's login shell, which has already read its start-up file; `--norc` keeps
-                // bash from reading it again.
+                // The login shell that reads this text has already read its startup file. `--norc` keeps the new bash
+                // from reading it again.
                 text.extend_from_slice(
                     b"case ${SHELL-} in */bash) set -- \"$SHELL\" --norc;; \
                       *) set -- \"${SHELL:-/bin/sh}\";; esac\nexec \"$@\" -c",
@@ -219,25 +272,27 @@ impl Command {
         text
     }
 
+    /// Returns the command as errors and the transcript show it, such as `sudo ls -l`.
     pub(super) fn label(&self) -> String {
         if let Some(shown) = &self.shown_as {
             return output::label(shown.as_bytes(), LABEL_CHARS);
         }
+
         let mut text = Vec::new();
-        match &self.program {
-            Program::Exec(words) => {
-                quote::words(&mut text, words.iter().map(Vec::as_slice));
-                text.remove(0);
-            }
-            Program::Shell(shell) => text.extend_from_slice(shell),
+        if let Some(wrapper_name) = self.wrapper.and_then(|path| path.rsplit('/').next()) {
+            text.extend_from_slice(format!("{wrapper_name} ").as_bytes());
         }
         match self.user.as_deref() {
-            Some(ROOT) => drop(text.splice(0..0, *b"sudo ")),
-            Some(user) => drop(text.splice(0..0, format!("sudo -u {user} ").into_bytes())),
+            Some(ROOT) => text.extend_from_slice(b"sudo "),
+            Some(user) => text.extend_from_slice(format!("sudo -u {user} ").as_bytes()),
             None => {}
         }
-        if let Some(wrapper) = self.wrapper.and_then(|path| path.rsplit('/').next()) {
-            text.splice(0..0, format!("{wrapper} ").into_bytes());
+        match &self.program {
+            Program::Exec(words) => {
+                quote::word(&mut text, &words[0]);
+                quote::words(&mut text, words[1..].iter().map(Vec::as_slice));
+            }
+            Program::Shell(shell) => text.extend_from_slice(shell),
         }
         output::label(&text, LABEL_CHARS)
     }

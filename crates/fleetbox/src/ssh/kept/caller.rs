@@ -1,13 +1,17 @@
-//! Owns the caller's side of a request to a keeper. It must not trust the keeper with any limit, or send a request twice.
+//! The client side of the keeper protocol: sends a request and its input to a keeper, and receives the result.
+//!
+//! The keeper may be on another host, so it is not trusted. The command's timeout and output limits are enforced here.
+//! A request is never sent twice, because the command may already have run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 
 use super::{
-    INPUT_WINDOW_PIECES, KeeperReply, KeeperRequest, KeptWire, KeptWriter, PIECE_BYTES,
+    INPUT_WINDOW_PIECES, KeeperReply, KeeperRequest, KeptReader, KeptWire, KeptWriter, PIECE_BYTES,
     PIECES_PER_ACK, STDERR, STDIN, STDOUT, SinkKind, json_content, send_json, unexpected_message,
 };
 use crate::base::codec::parse_reply;
@@ -18,21 +22,29 @@ use crate::ssh::input::Input;
 use crate::ssh::request::CommandRequest;
 use crate::ssh::running::{self, CommandEnd, Control};
 use crate::ssh::session::Session;
-use crate::ssh::sink::Sink;
+use crate::ssh::sink::{HeldOutput, Sink};
 
-/// More than a keeper needs to give up ending a command in a guest that stands still.
+/// How long a keeper may take to end a command. This is longer than the keeper's own timeouts for a stalled guest.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Sends a request whose answer is only its outcome.
+/// How a command has ended, according to the keeper.
+struct KeeperOutcome {
+    status: Result<ExitStatus>,
+    /// Whether the output is incomplete, because a connection was lost.
+    is_cut: bool,
+}
+
+/// Sends a request whose only reply is success or an error.
 pub(in crate::ssh) async fn ask(
     (mut reader, mut writer): KeptWire,
     request: &KeeperRequest,
 ) -> Result<()> {
-    let asked = async {
+    let exchange = async {
         drop(send_json(&mut *writer, request).await);
-        parse_reply(json_content(&reader.receive().await?)?)?
+        let part = reader.receive().await?;
+        parse_reply::<Result<()>>(json_content(&part)?)?
     };
-    tokio::time::timeout(STOP_TIMEOUT, asked).await.map_err(|_| not_responding())?
+    tokio::time::timeout(STOP_TIMEOUT, exchange).await.map_err(|_| not_responding())?
 }
 
 fn not_responding() -> Error {
@@ -42,6 +54,7 @@ fn not_responding() -> Error {
     )
 }
 
+/// Runs a command through a keeper. `running` explains the arguments.
 pub(in crate::ssh) async fn run(
     (mut reader, mut writer): KeptWire,
     session: &Session,
@@ -63,99 +76,157 @@ pub(in crate::ssh) async fn run(
         drained: request.drained,
         checks_login: request.checks_login,
     };
-    let (room, ending, mut late) = (Semaphore::new(INPUT_WINDOW_PIECES), SetOnce::new(), None);
-    // The reader tells why a write fails.
+
+    // Sending and receiving run at the same time, and share the input window and the `stopping` flag. Normally the
+    // receiving side finishes first, with the keeper's last message. Write errors are ignored, because the receiving
+    // side then fails too, and knows why.
+    let input_window = Semaphore::new(INPUT_WINDOW_PIECES);
+    let stopping = SetOnce::new();
+    let mut timed_out = None;
     let sending = async {
-        let steered = async {
+        let forwarding = async {
             drop(send_json(&mut *writer, &request).await);
-            forward_input(&mut *writer, &mut control, input, &room).await
+            forward_input(&mut *writer, &mut control, input, &input_window).await
         };
-        let last = tokio::select! {
-            last = steered => last,
+        let stop = tokio::select! {
+            stop = forwarding => stop,
             error = running::timeout_error(session, &label, timeout) => {
-                late = Some(error);
+                timed_out = Some(error);
                 Control::End
             }
         };
-        let _ = ending.set(());
-        let said = async {
-            drop(send_json(&mut *writer, &last).await);
-            // A keeper on this host outlives its caller, and finishes a hang-up by itself.
-            let can_leave = matches!(last, Control::HangUp) && session.keeper().get().is_some();
-            if !can_leave {
-                std::future::pending::<()>().await;
-            }
-        };
-        drop(tokio::time::timeout(STOP_TIMEOUT, said).await);
+        let _ = stopping.set(());
+        send_stop(&mut *writer, session, stop).await;
     };
-    let receiving = async {
-        let mut started = Some(started);
-        loop {
-            let part = reader.receive().await?;
-            let (sink, mut held) = (if part.0 == STDOUT { &mut stdout } else { &mut stderr }, None);
-            if !matches!(part.0, STDOUT | STDERR) {
-                match parse_reply(json_content(&part)?)? {
-                    KeeperReply::Started => _ = started.take().map(|started| started.send(())),
-                    KeeperReply::Taken if room.available_permits() < INPUT_WINDOW_PIECES => {
-                        room.add_permits(PIECES_PER_ACK);
-                    }
-                    KeeperReply::Taken => return Err(unexpected_message()),
-                    KeeperReply::Ended { status, is_cut } => return Ok((status, is_cut)),
-                }
-            } else if part.1.len() > PIECE_BYTES || sink.put(&mut held, part.1).is_some() {
-                return Err(unexpected_message());
-            } else if let Some((stream, piece)) = held {
-                tokio::select! {
-                    biased;
-                    () = ending.wait() => *sink = Sink::Discard,
-                    _ = stream.send(piece) => {}
-                }
-            }
-        }
-    };
-    let heard = tokio::select! {
-        heard = receiving => heard,
+    let receiving =
+        receive_replies(&mut *reader, &mut stdout, &mut stderr, started, &input_window, &stopping);
+    let received = tokio::select! {
+        received = receiving => received,
         () = sending => Err(not_responding()),
     };
-    let (status, is_cut) = heard.unwrap_or_else(|error| match error.kind() {
-        ErrorKind::ConnectionLost | ErrorKind::HostUnreachable => {
-            (Err(running::connection_lost(session, &label, &error.line())), true)
-        }
-        _ => (Err(error.vm(session.vm())), true),
+
+    let outcome = received.unwrap_or_else(|error| {
+        let error = match error.kind() {
+            ErrorKind::ConnectionLost | ErrorKind::HostUnreachable => {
+                running::connection_lost(session, &label, &error.line())
+            }
+            _ => error.vm(session.vm()),
+        };
+        KeeperOutcome { status: Err(error), is_cut: true }
     });
-    lost.store(is_cut, Ordering::Release);
-    let status = late.map_or(status, Err)?;
-    // A signal's name reaches a terminal.
-    let status = status.signal().map(ExitStatus::from_signal).unwrap_or(status);
+    lost.store(outcome.is_cut, Ordering::Release);
+    if let Some(error) = timed_out {
+        return Err(error);
+    }
+
+    // A signal's name comes from the keeper and may reach a terminal. `from_signal` removes any unsafe characters.
+    let mut status = outcome.status?;
+    if let Some(name) = status.signal() {
+        status = ExitStatus::from_signal(name);
+    }
     Ok(CommandEnd { status, stdout: stdout.into_bytes(), stderr: stderr.into_bytes() })
 }
 
-/// Sends input and a terminal's sizes, until the command is to be ended. Returns how.
+/// Sends input and terminal resizes until the caller wants the command to end. Returns the message that ends it.
 async fn forward_input(
     writer: &mut dyn KeptWriter,
     control: &mut mpsc::UnboundedReceiver<Control>,
     mut input: Option<Input>,
-    room: &Semaphore,
+    input_window: &Semaphore,
 ) -> Control {
-    let mut piece = vec![0; input.as_ref().map_or(0, |_| PIECE_BYTES)];
+    let mut buffer = vec![0; if input.is_some() { PIECE_BYTES } else { 0 }];
     loop {
-        let read = async {
-            let (input, place) = (input.as_mut()?, room.acquire().await.ok()?);
-            let count = input.read(&mut piece).await;
-            place.forget();
-            Some(count)
+        let read_input = async {
+            let input = input.as_mut()?;
+            let permit = input_window.acquire().await.ok()?;
+            let result = input.read(&mut buffer).await;
+            // Use up the permit only now, so that a read that a control message interrupts gives it back.
+            permit.forget();
+            Some(result)
         };
         tokio::select! {
             next = control.recv() => match next {
-                Some(size @ Control::Resize { .. }) => drop(send_json(writer, &size).await),
-                last => return last.unwrap_or(Control::End),
+                Some(resize @ Control::Resize { .. }) => drop(send_json(writer, &resize).await),
+                Some(stop) => return stop,
+                None => return Control::End,
             },
-            Some(read) = read => match read {
-                Ok(count) if writer.send(STDIN, &piece[..count]).await.is_ok() && count > 0 => {}
-                _ => input = None,
+            Some(result) = read_input => {
+                let has_more = match result {
+                    // An empty piece is sent too, as end-of-file.
+                    Ok(count) => writer.send(STDIN, &buffer[..count]).await.is_ok() && count > 0,
+                    Err(_) => false,
+                };
+                if !has_more {
+                    input = None;
+                }
+            }
+        }
+    }
+}
+
+/// Tells the keeper to end the command. Returns when the caller should give up waiting for the keeper's last message.
+async fn send_stop(writer: &mut dyn KeptWriter, session: &Session, stop: Control) {
+    let waiting = async {
+        drop(send_json(&mut *writer, &stop).await);
+        // A keeper on this host outlives its caller, and finishes a hang-up by itself.
+        let can_leave_now = matches!(stop, Control::HangUp) && session.keeper().get().is_some();
+        if !can_leave_now {
+            std::future::pending::<()>().await;
+        }
+    };
+    drop(tokio::time::timeout(STOP_TIMEOUT, waiting).await);
+}
+
+/// Handles the keeper's messages until the command has ended.
+async fn receive_replies(
+    reader: &mut dyn KeptReader,
+    stdout: &mut Sink,
+    stderr: &mut Sink,
+    started: oneshot::Sender<()>,
+    input_window: &Semaphore,
+    stopping: &SetOnce<()>,
+) -> Result<KeeperOutcome> {
+    let mut started = Some(started);
+    loop {
+        match reader.receive().await? {
+            (STDOUT, piece) => deliver_output(stdout, piece, stopping).await?,
+            (STDERR, piece) => deliver_output(stderr, piece, stopping).await?,
+            part => match parse_reply::<KeeperReply>(json_content(&part)?)? {
+                KeeperReply::Started => {
+                    if let Some(started) = started.take() {
+                        let _ = started.send(());
+                    }
+                }
+                KeeperReply::Taken if input_window.available_permits() < INPUT_WINDOW_PIECES => {
+                    input_window.add_permits(PIECES_PER_ACK);
+                }
+                // The keeper has acknowledged input that was never sent.
+                KeeperReply::Taken => return Err(unexpected_message()),
+                KeeperReply::Ended { status, is_cut } => {
+                    return Ok(KeeperOutcome { status, is_cut });
+                }
             },
         }
     }
+}
+
+async fn deliver_output(sink: &mut Sink, piece: Bytes, stopping: &SetOnce<()>) -> Result<()> {
+    // The keeper's own sink has the same limit as this one, so a correct keeper never exceeds it.
+    let mut held = None;
+    if piece.len() > PIECE_BYTES || sink.put(&mut held, piece).is_some() {
+        return Err(unexpected_message());
+    }
+
+    // Wait for a stream's reader, but not once the command is being ended: a paused reader would keep us from reading
+    // the keeper's last message.
+    if let Some(HeldOutput { reader, bytes }) = held {
+        tokio::select! {
+            biased;
+            () = stopping.wait() => *sink = Sink::Discard,
+            _ = reader.send(bytes) => {}
+        }
+    }
+    Ok(())
 }
 
 fn sink_kind(sink: &Sink) -> SinkKind {

@@ -1,4 +1,9 @@
-//! Owns the keeper's side of a request.
+//! The server side of the keeper protocol: reads one request, runs it on this process's session, and relays the
+//! command's input, output and exit status.
+//!
+//! Input passes through two queues. The first is as large as the caller's input window, so reading from the caller
+//! never blocks, and control messages always get through. The second leads to the command, and a piece is acknowledged
+//! once it has moved there.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,25 +18,34 @@ use super::{
 use crate::base::codec::parse_request;
 use crate::base::error::{Error, Result};
 use crate::ssh::command::Terminal;
+use crate::ssh::input::Input;
 use crate::ssh::request::CommandRequest;
-use crate::ssh::running::{Control, RunningCommand};
+use crate::ssh::running::{CommandEnd, Control, RunningCommand};
 use crate::ssh::sink::Sink;
 use crate::ssh::{ChildOutput, Session, signalling};
 
-/// How far the caller of a command on a shared connection may fall behind before the command has to wait: up to 64 MiB.
+/// How many packets of streamed output are queued for the caller before the command has to wait.
+const BACKLOG_PACKETS: usize = 4;
+/// The backlog of a command on a shared connection, which should not have to wait: up to 64 MiB.
 const SHARED_BACKLOG_PACKETS: usize = 1024;
+/// The length of the input queue that leads to the command.
+const STDIN_QUEUE_PIECES: usize = 2;
 
-/// Answers one request. A caller that hangs up ends its command.
+/// Serves one request. If the caller disconnects, its command is ended.
 pub(crate) async fn serve(
     session: &Session,
     reader: &mut dyn KeptReader,
     writer: &mut dyn KeptWriter,
 ) -> Result<()> {
-    // Input that is broken off must not look complete.
-    let ((feed, fed), is_unfinished) = (mpsc::channel(2), Arc::new(AtomicBool::new(true)));
+    let (stdin_sender, stdin_receiver) = mpsc::channel(STDIN_QUEUE_PIECES);
+    // Until the caller sends end-of-file, the end of that queue is a read error, so that truncated input does not look
+    // complete to the command.
+    let is_input_unfinished = Arc::new(AtomicBool::new(true));
+
     let (request, streams) = match parse_request(json_content(&reader.receive().await?)?)? {
         KeeperRequest::Signal(mark, signals) => {
-            return send_json(writer, &signalling::send(session, &mark, &signals).await).await;
+            let result = signalling::send(session, &mark, &signals).await;
+            return send_json(writer, &result).await;
         }
         KeeperRequest::DropSilent(limit) => {
             session.drop_silent_connections(limit).await;
@@ -50,8 +64,11 @@ pub(crate) async fn serve(
             drained,
             checks_login,
         } => {
-            let [(stdout, output), (stderr, errors)] =
-                sinks.each_ref().map(|kind| create_sink(kind, drained));
+            let (stdout, stdout_packets) = create_sink(&sinks[0], drained);
+            let (stderr, stderr_packets) = create_sink(&sinks[1], drained);
+            // `ChildOutput` serves as a reader for any queue of packets.
+            let stdin: Input =
+                Box::new(ChildOutput::new(stdin_receiver, is_input_unfinished.clone()));
             let request = CommandRequest {
                 text,
                 agent: agent.map(|usage| *usage),
@@ -59,7 +76,7 @@ pub(crate) async fn serve(
                 preamble,
                 label,
                 terminal: terminal.map(|(term, columns, rows)| Terminal { term, columns, rows }),
-                input: has_input.then_some(Box::new(ChildOutput::new(fed, is_unfinished.clone()))),
+                input: has_input.then_some(stdin),
                 stdout,
                 stderr,
                 timeout: None,
@@ -68,43 +85,55 @@ pub(crate) async fn serve(
                 skips_transcript: true,
                 checks_login,
             };
-            (request, [output, errors])
+            (request, [stdout_packets, stderr_packets])
         }
     };
     let command = RunningCommand::start(session, request);
-    let ((inbox, mut arrived), taken) =
-        (mpsc::channel::<Bytes>(INPUT_WINDOW_PIECES), Semaphore::new(0));
+
+    let (window_sender, mut window_receiver) = mpsc::channel::<Bytes>(INPUT_WINDOW_PIECES);
+    // This semaphore is a counter that can be awaited: one permit for each piece that still has to be acknowledged.
+    let taken_pieces = Semaphore::new(0);
     let feeding = async {
-        while let Some(piece) = arrived.recv().await {
+        while let Some(piece) = window_receiver.recv().await {
             if piece.is_empty() {
-                is_unfinished.store(false, Ordering::Release);
+                is_input_unfinished.store(false, Ordering::Release);
                 break;
             }
-            taken.add_permits(feed.send(piece).await.is_ok().into());
+            if stdin_sender.send(piece).await.is_ok() {
+                taken_pieces.add_permits(1);
+            }
         }
-        drop(feed);
+        drop(stdin_sender);
         std::future::pending().await
     };
+
     tokio::select! {
-        // A caller may say how to end its command and leave at once. That must be read before a write to it fails.
+        // A caller may send the message that ends its command and disconnect at once. Reading comes first, so that we
+        // see that message before a write to the caller fails.
         biased;
-        Err(error) = receive_from_caller(reader, inbox, command.control.clone()) => Err(error),
-        told = send_to_caller(writer, command, streams, &taken) => told,
+        Err(error) = receive_from_caller(reader, window_sender, command.control.clone()) => Err(error),
+        result = send_to_caller(writer, command, streams, &taken_pieces) => result,
         never = feeding => never,
     }
 }
 
+/// Passes on the caller's input and control messages, until the caller disconnects or breaks the protocol.
 async fn receive_from_caller(
     reader: &mut dyn KeptReader,
-    inbox: mpsc::Sender<Bytes>,
+    input_window: mpsc::Sender<Bytes>,
     control: mpsc::UnboundedSender<Control>,
 ) -> Result<!> {
     loop {
         match reader.receive().await? {
             (STDIN, piece) if piece.len() <= PIECE_BYTES => {
-                inbox.try_send(piece).map_err(|_| unexpected_message())?;
+                // The queue only overflows if the caller ignores its window.
+                input_window.try_send(piece).map_err(|_| unexpected_message())?;
             }
-            part => drop(control.send(parse_request(json_content(&part)?)?)),
+            part => {
+                let message: Control = parse_request(json_content(&part)?)?;
+                // An error means that the command has already ended.
+                let _ = control.send(message);
+            }
         }
     }
 }
@@ -113,35 +142,43 @@ async fn receive_from_caller(
 async fn send_to_caller(
     writer: &mut dyn KeptWriter,
     mut command: RunningCommand,
-    [mut output, mut errors]: [mpsc::Receiver<Bytes>; 2],
-    taken: &Semaphore,
+    [mut stdout, mut stderr]: [mpsc::Receiver<Bytes>; 2],
+    taken_pieces: &Semaphore,
 ) -> Result<()> {
     if let Some(started) = command.started.take()
         && started.await.is_ok()
     {
         send_json(writer, &KeeperReply::Started).await?;
     }
-    let mut ended = None;
-    let ended = loop {
-        if let Some(ended) = ended.take_if(|_| output.is_empty() && errors.is_empty()) {
-            break ended;
+
+    // Relay streamed output while the command runs. Some may still be queued when it ends, so go on until the queues
+    // are empty too.
+    let mut ended: Option<Result<CommandEnd>> = None;
+    let result = loop {
+        if stdout.is_empty()
+            && stderr.is_empty()
+            && let Some(result) = ended.take()
+        {
+            break result;
         }
         tokio::select! {
-            Some(piece) = output.recv() => send_in_pieces(writer, STDOUT, &piece).await?,
-            Some(piece) = errors.recv() => send_in_pieces(writer, STDERR, &piece).await?,
-            Ok(pieces) = taken.acquire_many(PIECES_PER_ACK as u32) => {
-                pieces.forget();
+            Some(piece) = stdout.recv() => send_in_pieces(writer, STDOUT, &piece).await?,
+            Some(piece) = stderr.recv() => send_in_pieces(writer, STDERR, &piece).await?,
+            Ok(permits) = taken_pieces.acquire_many(PIECES_PER_ACK as u32) => {
+                permits.forget();
                 send_json(writer, &KeeperReply::Taken).await?;
             }
-            end = command.ended(), if ended.is_none() => ended = Some(end),
+            result = command.ended(), if ended.is_none() => ended = Some(result),
         }
     };
-    if let Ok(end) = &ended {
+
+    // Output that was collected rather than streamed is only available now.
+    if let Ok(end) = &result {
         send_in_pieces(writer, STDOUT, &end.stdout).await?;
         send_in_pieces(writer, STDERR, &end.stderr).await?;
     }
     let is_cut = command.lost().load(Ordering::Acquire);
-    send_json(writer, &KeeperReply::Ended { status: ended.map(|end| end.status), is_cut }).await
+    send_json(writer, &KeeperReply::Ended { status: result.map(|end| end.status), is_cut }).await
 }
 
 async fn send_in_pieces(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result<()> {
@@ -151,13 +188,15 @@ async fn send_in_pieces(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> 
     Ok(())
 }
 
+/// Returns the sink for one output stream, and the queue that gets its packets. Only a stream's queue is ever used.
 fn create_sink(kind: &SinkKind, drained: bool) -> (Sink, mpsc::Receiver<Bytes>) {
-    let (stream, pieces) = mpsc::channel(if drained { SHARED_BACKLOG_PACKETS } else { 4 });
+    let backlog = if drained { SHARED_BACKLOG_PACKETS } else { BACKLOG_PACKETS };
+    let (sender, receiver) = mpsc::channel(backlog);
     let sink = match *kind {
         SinkKind::Discard => Sink::Discard,
         SinkKind::Collect(limit) => Sink::Collect { bytes: Vec::new(), limit },
         SinkKind::Tail => Sink::Tail(Vec::new()),
-        SinkKind::Stream => Sink::Stream(stream),
+        SinkKind::Stream => Sink::Stream(sender),
     };
-    (sink, pieces)
+    (sink, receiver)
 }

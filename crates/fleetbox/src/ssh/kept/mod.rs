@@ -1,8 +1,17 @@
-//! Owns the messages by which a command runs through a keeper: another process, which has a connection to the guest. It is
-//! one of this user behind a `socket`, or the engine of another host.
+//! Runs commands through a *keeper*: another process that keeps an SSH connection to the guest open, so that the caller
+//! does not have to log in.
 //!
-//! A wire carries one request, and the caller sends it without waiting, so a command costs one round trip. Input is sent only
-//! while the keeper has room for it, so it never stands in the way of a [`Control`](super::running::Control).
+//! The keeper is either a background process on this host, reached through a Unix `socket`, or the engine on a remote
+//! host. This file defines the protocol, `caller` is its client and `keeper` its server. Each request has a stream of
+//! its own, on which *parts* travel: one byte for the kind, and then JSON or raw data.
+//!
+//! 1. The caller sends a [`KeeperRequest`] without waiting for an answer, so a command costs one round trip.
+//! 2. The keeper runs the command as if it were its own. It sends `Started`, the output, and `Ended`.
+//! 3. Meanwhile the caller sends input and [`Control`](super::running::Control) messages.
+//!
+//! Input has flow control: the caller only sends what the keeper has room for, and the keeper acknowledges what the
+//! command has taken. Unread input therefore never blocks the stream, and a message that ends the command always gets
+//! through.
 
 mod caller;
 mod keeper;
@@ -25,51 +34,59 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::model::agent::AgentState;
 
-// The kinds of parts. An empty piece of input is its end.
+// The kinds of parts. An empty `STDIN` part is end-of-file.
 const JSON: u8 = b'J';
 const STDIN: u8 = b'0';
 const STDOUT: u8 = b'1';
 const STDERR: u8 = b'2';
+/// The largest piece of input or output in one part.
 const PIECE_BYTES: usize = 120 << 10;
-/// How many pieces of input a keeper has room for, and after how many it tells that it has room again.
+/// How many pieces of input the caller may send before the keeper acknowledges any.
 const INPUT_WINDOW_PIECES: usize = 32;
+/// How many pieces each [`KeeperReply::Taken`] acknowledges.
 const PIECES_PER_ACK: usize = 4;
 
 pub(crate) trait KeptReader: Send {
-    /// The kind and the content of the next part. The wire's end is an error.
+    /// Returns the kind and the content of the next part. The end of the stream is an error.
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>>;
 }
 
 pub(crate) trait KeptWriter: Send {
-    /// Safe to cancel: a part is sent whole or not at all.
+    /// Sends a part. This is cancel safe: a part is sent whole or not at all.
     fn send<'a>(&'a mut self, kind: u8, content: &'a [u8]) -> BoxFuture<'a, Result<()>>;
 }
 
+/// Both directions of the stream for one request.
 pub(crate) type KeptWire = (Box<dyn KeptReader>, Box<dyn KeptWriter>);
 
 /// The keeper of a guest on another host.
 pub(crate) trait FarKeeper: Send + Sync {
+    /// Opens the stream for one request.
     fn dial(&self) -> BoxFuture<'_, Result<KeptWire>>;
 
-    /// Ends its connections to the guest. The wires that exist fail for that reason, and the next one logs in again.
-    fn log_out(&self, why: &str);
+    /// Closes the keeper's connections to the guest. Open streams fail with `reason`, and the next one logs in again.
+    fn log_out(&self, reason: &str);
 
     fn agent_state(&self) -> AgentState;
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum KeeperRequest {
+    /// Runs a command. The fields mirror `CommandRequest`. There is no timeout, because the caller enforces that.
     Run {
         #[serde(with = "crate::base::base64")]
         text: Vec<u8>,
-        /// Only sent for a VM with an agent, which no keeper of an earlier release serves.
+        /// Left out unless the VM has an agent. Keepers of earlier releases do not know this field, but they never
+        /// serve such a VM.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         agent: Option<Box<AgentUse>>,
         mark: CommandMark,
         preamble: Preamble,
         label: String,
+        /// The terminal's type, columns and rows.
         terminal: Option<(String, u32, u32)>,
         has_input: bool,
+        /// For standard output and standard error.
         sinks: [SinkKind; 2],
         alone: bool,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -77,11 +94,14 @@ pub(super) enum KeeperRequest {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         checks_login: bool,
     },
+    /// Signals a command's processes. See `signalling`.
     Signal(CommandMark, Vec<Signal>),
+    /// Shuts down the unused connections that do not answer a ping within this time.
     DropSilent(Duration),
 }
 
-/// The keeper has a sink of the same kind as the caller, since only a stream needs a connection of its own.
+/// The kind of the caller's `Sink`. The keeper uses the same kind, so that only real streams take a dedicated
+/// connection.
 #[derive(Serialize, Deserialize)]
 pub(super) enum SinkKind {
     Discard,
@@ -92,8 +112,11 @@ pub(super) enum SinkKind {
 
 #[derive(Serialize, Deserialize)]
 enum KeeperReply {
+    /// The guest has accepted the command.
     Started,
+    /// The command has taken [`PIECES_PER_ACK`] pieces of input, so the caller may send that many more.
     Taken,
+    /// The last part. `is_cut` is set if the output is incomplete because the connection to the guest was lost.
     Ended { status: Result<ExitStatus>, is_cut: bool },
 }
 
@@ -101,7 +124,7 @@ async fn send_json(writer: &mut dyn KeptWriter, message: &impl Serialize) -> Res
     writer.send(JSON, &codec::to_json(message)?).await
 }
 
-/// The content of a part that must be JSON.
+/// Returns the content of a part, or an error if the part is not JSON.
 fn json_content((kind, content): &(u8, Bytes)) -> Result<&[u8]> {
     if *kind == JSON { Ok(content) } else { Err(unexpected_message()) }
 }

@@ -1,4 +1,7 @@
-//! The Unix socket to a keeper on this host. `base::codec` defines its framing.
+//! Both ends of the Unix socket to a keeper on this host. `base::codec` defines its framing.
+//!
+//! A connection begins with a greeting in each direction. If the keeper does not answer it, no request has been sent
+//! yet, so the caller can safely log in by itself.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,10 +19,10 @@ use crate::ssh::Session;
 use crate::sys::socket_path::SocketPath;
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// A kept connection that is silent for this long is replaced.
+/// Before each request, the keeper pings its unused connections, and drops those that do not answer within this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The keeper at that path, if it answers a knock. Otherwise the caller can still log in by itself.
+/// Connects to the keeper at `path`. Returns `None` if it does not answer the greeting.
 pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
     let socket = SocketPath::of(path).ok()?;
     let greeted = async {
@@ -31,21 +34,23 @@ pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
     tokio::time::timeout(GREETING_TIMEOUT, greeted).await.ok()?
 }
 
-/// Returns false for a caller that only looks whether the keeper lives.
+/// Serves one connection to the keeper. Returns false if the caller sent no greeting, as when it only checks whether
+/// the keeper is alive.
 pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
     let (mut reader, mut writer) = wire(caller);
-    let has_knocked = reader.receive().await.is_ok();
-    if has_knocked {
-        drop(send_json(&mut *writer, &()).await);
-        session.drop_silent_connections(PING_TIMEOUT).await;
-        drop(super::serve(&session, &mut *reader, &mut *writer).await);
+    if reader.receive().await.is_err() {
+        return false;
     }
-    has_knocked
+    drop(send_json(&mut *writer, &()).await);
+    session.drop_silent_connections(PING_TIMEOUT).await;
+    drop(super::serve(&session, &mut *reader, &mut *writer).await);
+    true
 }
 
 pub(in crate::ssh) fn wire(socket: UnixStream) -> KeptWire {
-    let (from, to) = socket.into_split();
-    (Box::new(BufReader::new(from)), Box::new(PartWriter { to, unsent: BytesMut::new() }))
+    let (read_half, write_half) = socket.into_split();
+    let writer = PartWriter { socket: write_half, unsent: BytesMut::new() };
+    (Box::new(BufReader::new(read_half)), Box::new(writer))
 }
 
 impl KeptReader for BufReader<OwnedReadHalf> {
@@ -62,7 +67,8 @@ impl KeptReader for BufReader<OwnedReadHalf> {
 }
 
 struct PartWriter {
-    to: OwnedWriteHalf,
+    socket: OwnedWriteHalf,
+    /// Encoded bytes that are not written yet. If a send is cancelled halfway, the next one completes its part first.
     unsent: BytesMut,
 }
 
@@ -71,7 +77,7 @@ impl KeptWriter for PartWriter {
         let encoded = codec::encode(kind, content, &mut self.unsent);
         Box::pin(async move {
             encoded?;
-            self.to.write_all_buf(&mut self.unsent).await.map_err(keeper_exited)
+            self.socket.write_all_buf(&mut self.unsent).await.map_err(keeper_exited)
         })
     }
 }

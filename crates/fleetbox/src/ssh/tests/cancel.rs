@@ -1,4 +1,4 @@
-//! Owns the tests of ending commands that still run.
+//! Tests ending commands that are still running.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Owns the tests of running commands: their input, their output, and how they end.
+//! Tests running commands: their input, their output, and how they end.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -148,7 +148,8 @@ async fn too_much_output_is_an_error(lab: &Lab) {
 
 async fn a_child_talks_both_ways(lab: &Lab) {
     let mut child = lab.command("cat").stdin(Stdio::Piped).spawn().await.unwrap();
-    let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let mut stdin = child.stdin.take().unwrap();
+    let mut stdout = child.stdout.take().unwrap();
     for word in [&b"one"[..], b"two"] {
         stdin.write_all(word).await.unwrap();
         let mut back = vec![0; word.len()];

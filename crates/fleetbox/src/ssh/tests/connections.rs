@@ -1,4 +1,4 @@
-//! Owns the tests of connecting: which keys are accepted, and how lost connections are reported and replaced.
+//! Tests connecting: which keys are accepted, and how lost connections are reported and replaced.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Owns the tests of copies in both directions.
+//! Tests copies in both directions.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -343,8 +343,11 @@ async fn a_dropped_copy_ends_both_sides(lab: &Lab) {
     };
     let dir = lab.path("d");
     for up in [true, false] {
-        let (session, path, text) = (lab.session.clone(), lab.path("big"), lab.at("big"));
-        let (to_dir, to_text) = (dir.clone(), lab.at("d"));
+        let session = lab.session.clone();
+        let path = lab.path("big");
+        let text = lab.at("big");
+        let to_dir = dir.clone();
+        let to_text = lab.at("d");
         let copying = tokio::spawn(async move {
             if up {
                 copy_to(&session, &path, &to_text, GuestUser::Own, LikeCp).await
@@ -410,7 +413,8 @@ async fn a_guest_that_never_ends_is_not_waited_for(lab: &Lab) {
         let _ = fs::remove_file(&program);
         fs::write(&program, format!("#!/bin/sh\n{tar}\n")).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        let (guest, host) = (lab.at("src"), lab.path("back"));
+        let guest = lab.at("src");
+        let host = lab.path("back");
         let began = std::time::Instant::now();
         let error = copy_from(&lab.session, &guest, &host, limits, GuestUser::Own, LikeCp)
             .await

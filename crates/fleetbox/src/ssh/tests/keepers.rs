@@ -1,4 +1,4 @@
-//! Owns keepers for tests, and the tests against one that lies.
+//! Provides keepers for the other tests, and tests that a dishonest keeper cannot bypass the caller's limits.
 
 use futures_util::future::BoxFuture;
 use tokio::net::UnixStream;

@@ -1,4 +1,4 @@
-//! Owns a guest on loopback to test against, and the helpers that tests need.
+//! The fixture for these tests: an SSH server or guest agent on loopback, and a session that connects to it.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;

@@ -1,5 +1,5 @@
-//! Owns the tests of commands, sessions and copies. Each runs against the fake guest and, if the host has it, against
-//! OpenSSH's sshd, also through a keeper, and against the guest agent.
+//! Tests commands, sessions and copies. Most scenarios run against the fake guest and, if the host allows it, against
+//! OpenSSH's sshd, through a keeper, and against the guest agent.
 
 mod agents;
 mod cancel;
@@ -39,7 +39,7 @@ macro_rules! ssh_scenarios {
 }
 use ssh_scenarios;
 
-/// The same, and one more for the guest agent.
+/// Like `ssh_scenarios!`, with one more test for the guest agent.
 macro_rules! scenarios {
     ($($name:ident),* $(,)?) => {
         super::ssh_scenarios!($($name),*);
