@@ -1,5 +1,6 @@
-//! Owns the guest's side of a copy: its path in the guest, and the script that decides where the copy goes. It must not
-//! move data.
+//! Builds the command that runs the guest's side of a copy, and checks the guest path.
+//!
+//! The commands run the scripts in `guest/copy/`, which resolve the path as `cp` would and then run tar.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -20,7 +21,7 @@ pub(super) enum CopyKind {
     Dir,
 }
 
-/// Checks that this is an absolute path.
+/// Checks that a guest path is absolute and contains no NUL.
 pub(super) fn check(guest: &str) -> Result<()> {
     let problem = match guest {
         guest if !guest.starts_with('/') => "is not absolute",
@@ -32,7 +33,7 @@ pub(super) fn check(guest: &str) -> Result<()> {
         .hint("use an absolute guest path, such as /tmp/data"))
 }
 
-/// The command that reads an archive from its input.
+/// Returns the command that unpacks an archive from its standard input to the path `guest`.
 pub(super) fn receive(
     session: &Session,
     guest: &str,
@@ -41,29 +42,30 @@ pub(super) fn receive(
 ) -> Command {
     let is_exact = placement == CopyPlacement::Exact;
     let mut command = script(session, if is_exact { RECEIVE_EXACTLY } else { RECEIVE }, guest);
-    command.arg(OsStr::from_bytes(source.base().filter(|_| !is_exact).unwrap_or_default()));
+    // With an empty base name, the script appends nothing to the destination.
+    let base_name = if is_exact { None } else { source.base() };
+    command.arg(OsStr::from_bytes(base_name.unwrap_or_default()));
     command.arg(if source.kind == CopyKind::Dir { "d" } else { "f" });
     command.args([format!("{:o}", source.mode), source.mtime.to_string()]);
     command
 }
 
-/// The command that writes the kind and an archive to its output.
+/// Returns the command that packs the path `guest`. It prints a line with `d` or `f` for the kind, and then an archive.
 pub(super) fn send(session: &Session, guest: &str) -> Command {
     script(session, SEND, guest)
 }
 
 fn script(session: &Session, script: Script, guest: &str) -> Command {
     let mut command = Command::script(session, script);
-    // The answers of tar are read below, so they must not depend on the guest's language.
+    // tar's messages are parsed, so they must not depend on the guest's locale.
     command.arg(guest).env("LC_ALL", "C");
     command
 }
 
 /// The last component of a path, or `None` if that is `.`, `..` or the root.
 pub(super) fn base_name(path: &[u8]) -> Option<&[u8]> {
-    let end = path.iter().rposition(|b| *b != b'/')? + 1;
-    let start = path[..end].iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);
-    Some(&path[start..end]).filter(|name| *name != b"." && *name != b"..")
+    let name = path.rsplit(|b| *b == b'/').find(|component| !component.is_empty())?;
+    if name == b"." || name == b".." { None } else { Some(name) }
 }
 
 #[cfg(test)]

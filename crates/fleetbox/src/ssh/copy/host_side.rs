@@ -1,8 +1,9 @@
-//! Owns where on the host a copy from a guest goes. It must not follow a link that the caller did not name.
+//! Finds and opens the host's destination for a copy from a guest, by the rules of `cp` (see the table in `mod.rs`).
 //!
-//! The path that the caller names may lead through links, and may end in one, as with `cp` and `scp`. Inside a
-//! directory of the caller, the file with the copy's own name may have been made by an earlier copy from a hostile
-//! guest. The directory is therefore opened once, and everything else is done relative to its descriptor.
+//! The path that the caller names is trusted: it may lead through symbolic links, and may end in one. But if it is a
+//! directory, the entry in it that has the source's base name is not trusted, because an earlier copy from a hostile
+//! guest may have created it. So the caller's directory is opened once, and everything else is done relative to its
+//! descriptor, without following links.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
@@ -37,18 +38,23 @@ pub(super) struct TargetDir {
     pub path: PathBuf,
 }
 
-/// Checks everything about a destination that can be checked before the guest is asked.
+/// Checks that the destination or its parent exists. The rest depends on whether the guest sends a file or a directory.
 pub(super) fn check(host: &Path) -> Result<()> {
-    if host.metadata().is_ok() { Ok(()) } else { parent_of(host).map(drop) }
+    if host.metadata().is_err() {
+        parent_of(host)?;
+    }
+    Ok(())
 }
 
 /// Checks the destination of an exact copy, and creates its parents.
 pub(super) fn prepare_exact(host: &Path) -> Result<()> {
-    // A trailing slash would make the kernel follow the link.
+    // `components` removes a trailing slash, which would make the kernel follow the link.
     if host.components().as_path().is_symlink() {
         return Err(invalid_destination(host, "is a symbolic link"));
     }
-    // These are the caller's own directories, so unlike those of the state directory they may be links, and get the usual mode.
+
+    // Create the missing parents, from the top down. They belong to the caller, so unlike directories in the state
+    // directory, their ancestors may be links, and they get the usual mode.
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let missing: Vec<_> = host.ancestors().skip(1).take_while(is_missing).collect();
     for dir in missing.into_iter().rev() {
@@ -63,16 +69,18 @@ pub(super) fn prepare_exact(host: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where to put a file whose own name is `base`.
+/// Returns where to put a file whose name in the guest is `base`. Without a base name, `host` must name the file.
 pub(super) fn for_file(host: &Path, base: Option<&OsStr>) -> Result<CopyTarget> {
-    let target = match base {
-        Some(base) if is_dir(host) => CopyTarget::in_dir(host, base)?,
-        _ if is_dir(host) => return Err(invalid_destination(host, "is a directory")),
-        _ if host.as_os_str().as_bytes().ends_with(b"/") => {
-            return Err(invalid_destination(host, "is not a directory"));
-        }
-        _ => named_file(host)?,
+    let target = if is_dir(host) {
+        let Some(base) = base else { return Err(invalid_destination(host, "is a directory")) };
+        CopyTarget::in_dir(host, base)?
+    } else if host.as_os_str().as_bytes().ends_with(b"/") {
+        return Err(invalid_destination(host, "is not a directory"));
+    } else {
+        named_file(host)?
     };
+
+    // The file will replace anything at the target, except a directory.
     match fs::statat(&target.dir, &target.name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) if FileType::from_raw_mode(stat.st_mode).is_dir() => {
             Err(invalid_destination(&target.path, "is a directory"))
@@ -82,38 +90,38 @@ pub(super) fn for_file(host: &Path, base: Option<&OsStr>) -> Result<CopyTarget> 
     }
 }
 
-/// The file that the caller named. If it is a link, the link's target is replaced, as with `cp`.
+/// Returns the target for a file that the caller has named. If that is a link, the file it points to is replaced, as
+/// with `cp`.
 fn named_file(host: &Path) -> Result<CopyTarget> {
-    match host.symlink_metadata() {
-        Ok(there) => {
-            let path = if there.is_symlink() {
-                host.canonicalize().map_err(|e| Error::io("follow the link", host, e))?
-            } else {
-                host.to_owned()
-            };
-            if !path.metadata().is_ok_and(|there| there.is_file()) {
-                return Err(invalid_destination(&path, "exists and is not a file"));
-            }
-            CopyTarget::at_path(path)
-        }
-        Err(_) => CopyTarget::at_path(host.to_owned()),
+    let Ok(existing) = host.symlink_metadata() else {
+        return CopyTarget::at_path(host.to_owned());
+    };
+    let path = if existing.is_symlink() {
+        host.canonicalize().map_err(|e| Error::io("follow the link", host, e))?
+    } else {
+        host.to_owned()
+    };
+    if !path.metadata().is_ok_and(|metadata| metadata.is_file()) {
+        return Err(invalid_destination(&path, "exists and is not a file"));
     }
+    CopyTarget::at_path(path)
 }
 
 /// Opens the directory that gets the contents of a source directory called `base`, and makes it if it is missing.
 /// Without a base name, the contents go into `host` itself.
 pub(super) fn for_dir(host: &Path, base: Option<&OsStr>) -> Result<TargetDir> {
-    let target = match base {
-        Some(base) if is_dir(host) => CopyTarget::in_dir(host, base)?,
-        None if is_dir(host) => {
-            let (dir, path) = (open_named(host)?, host.to_owned());
-            return Ok(TargetDir { dir, made: false, path });
-        }
-        _ if host.symlink_metadata().is_ok() => {
-            return Err(invalid_destination(host, "exists and is not a directory"));
-        }
-        _ => CopyTarget::at_path(host.to_owned())?,
+    let target = if is_dir(host) {
+        let Some(base) = base else {
+            return Ok(TargetDir { dir: open_named(host)?, made: false, path: host.to_owned() });
+        };
+        CopyTarget::in_dir(host, base)?
+    } else if host.symlink_metadata().is_ok() {
+        return Err(invalid_destination(host, "exists and is not a directory"));
+    } else {
+        CopyTarget::at_path(host.to_owned())?
     };
+
+    // Something may already have this name. Opening it with `DIR_FLAGS` only succeeds if it is a real directory.
     let CopyTarget { dir, name, path } = target;
     let made = match fs::mkdirat(&dir, &name, Mode::RWXU) {
         Ok(()) => true,
@@ -150,10 +158,10 @@ fn open_named(path: &Path) -> Result<OwnedFd> {
 }
 
 fn is_dir(path: &Path) -> bool {
-    path.metadata().is_ok_and(|there| there.is_dir())
+    path.metadata().is_ok_and(|metadata| metadata.is_dir())
 }
 
-/// The parent directory of a path. It must exist.
+/// Returns the parent directory of a path, or an error if that directory does not exist.
 fn parent_of(path: &Path) -> Result<&Path> {
     let parent = match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),

@@ -1,13 +1,13 @@
-//! Owns the limits of a copy from a guest, and the report of what was copied. It must not copy.
+//! The public types for a copy from a guest: its size and time limits, and the report of what was copied.
 
 use std::time::Duration;
 
 use crate::ssh::output;
 
-/// How long a copy from a guest may take.
-const COPY: Duration = Duration::from_hours(1);
-/// How long a guest may send nothing during such a copy.
-const COPY_SILENCE: Duration = Duration::from_mins(2);
+/// How long a copy from a guest may take by default.
+const DEFAULT_TIME: Duration = Duration::from_hours(1);
+/// How long a guest may send nothing during such a copy by default.
+const DEFAULT_SILENCE: Duration = Duration::from_mins(2);
 
 /// Size limits and timeouts for copying files from a guest.
 ///
@@ -33,7 +33,7 @@ impl Default for CopyLimits {
     /// Allows 64 GiB of content and a million files, directories and links. The copy times out after one hour, or after
     /// two minutes without data.
     fn default() -> Self {
-        Self { bytes: 64 << 30, entries: 1_000_000, time: COPY, silence: COPY_SILENCE }
+        Self { bytes: 64 << 30, entries: 1_000_000, time: DEFAULT_TIME, silence: DEFAULT_SILENCE }
     }
 }
 
@@ -96,6 +96,7 @@ pub struct LeftOutLink {
 }
 
 impl CopyReport {
+    /// Records a symbolic link that was not created.
     pub(super) fn leave_out(&mut self, path: &[u8], target: &[u8]) {
         self.left_out_count += 1;
         if self.left_out.len() < LISTED_LINKS_MAX {

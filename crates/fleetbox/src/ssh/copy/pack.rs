@@ -1,5 +1,7 @@
-//! Owns how a file or directory of the host becomes an archive for the guest's tar. It must not follow links below the
-//! source, nor keep more than one chunk of data in memory.
+//! Writes a host file or directory as a tar archive, for a copy to a guest.
+//!
+//! The archive is streamed, so no file is held in memory. Symbolic links inside a directory are packed as links, and
+//! never followed. Everything here blocks.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Write};
@@ -16,12 +18,17 @@ use crate::base::error::{Error, ErrorKind, Result};
 
 /// The name of a single file in its archive. The guest renames it to its destination.
 const FILE_NAME: &[u8] = b"f";
+/// Files that were modified within this time keep the fractional seconds of their modification time.
 const EXACT_MTIME_AGE_MAX: std::time::Duration = std::time::Duration::from_hours(1);
 /// The space for a name in a tar header. A longer name needs an extra entry before the entry it belongs to.
 const NAME_BYTES: usize = 100;
-
-/// Smaller holes are not worth a question to the guest.
+/// The name that GNU tar gives such an extra entry.
+const LONG_NAME_ENTRY: &[u8] = b"././@LongLink";
+/// A file is only packed as sparse if its holes add up to more than this. Less is not worth the extra command that asks
+/// which tar the guest has.
 const HOLES_BYTES_MIN: u64 = 1024 * 1024;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The file or directory to copy.
 #[derive(Debug)]
@@ -51,6 +58,7 @@ impl CopySource {
         Ok(Self { path: path.to_owned(), kind, mode: mode(&metadata), mtime: mtime(&metadata) })
     }
 
+    /// The source's base name. A path such as `dir/.` has none.
     pub(super) fn base(&self) -> Option<&[u8]> {
         base_name(self.path.as_os_str().as_bytes())
     }
@@ -68,42 +76,47 @@ pub(super) enum PackFailure {
 }
 
 impl PackFailure {
-    pub(super) fn into_error(self, what: &str) -> Error {
+    pub(super) fn into_error(self, action: &str) -> Error {
         match self {
-            PackFailure::Closed => Error::new(ErrorKind::ConnectionLost, format!("cannot {what}")),
+            PackFailure::Closed => {
+                Error::new(ErrorKind::ConnectionLost, format!("cannot {action}"))
+            }
             PackFailure::Read { path, source } => {
                 Error::new(ErrorKind::Copy, format!("cannot read {}", path.display()))
                     .source(source)
-                    .within(format!("cannot {what}"))
+                    .within(format!("cannot {action}"))
             }
         }
     }
 }
 
-/// Writes the whole archive to `stream`. `keeps_holes` tells whether the guest's tar can read files with holes. Returns
-/// what the archive cannot have.
+/// Writes the whole archive to `stream`, and returns the entries that it had to skip. `supports_sparse` tells whether
+/// the guest's tar can read sparse files.
 pub(super) fn pack(
     source: &CopySource,
     stream: impl Write,
-    keeps_holes: &dyn Fn() -> bool,
+    supports_sparse: &dyn Fn() -> bool,
 ) -> std::result::Result<Skipped, PackFailure> {
     let mut skipped = Skipped::default();
     let mut archive = Builder::new(ArchiveStream { stream, is_cut: false });
     let packed = match source.kind {
-        CopyKind::File => append_file(&mut archive, &source.path, FILE_NAME, keeps_holes),
-        CopyKind::Dir => append_tree(&mut archive, &source.path, keeps_holes, &mut skipped),
+        CopyKind::File => append_file(&mut archive, &source.path, FILE_NAME, supports_sparse),
+        CopyKind::Dir => append_tree(&mut archive, &source.path, supports_sparse, &mut skipped),
     };
-    if packed.is_err() {
+    if let Err(failure) = packed {
+        // Dropping the builder writes the end-of-archive marker, so the guest would accept the partial archive as
+        // complete. Cut the stream first.
         archive.get_mut().is_cut = true;
+        return Err(failure);
     }
-    packed?;
+
     // The stream fails only if nobody reads it any more.
-    let written = archive.into_inner().and_then(|mut stream| stream.flush());
-    written.map_err(|_| PackFailure::Closed).map(|()| skipped)
+    let mut stream = archive.into_inner().map_err(|_| PackFailure::Closed)?;
+    stream.flush().map_err(|_| PackFailure::Closed)?;
+    Ok(skipped)
 }
 
-/// The way to the guest. After a failure it is cut: the builder writes the end of an archive when it is dropped, and the
-/// guest would take the archive for whole.
+/// The stream to the guest. Once it is cut, every write fails.
 struct ArchiveStream<W> {
     stream: W,
     is_cut: bool,
@@ -119,29 +132,30 @@ impl<W: Write> Write for ArchiveStream<W> {
     }
 }
 
+/// Appends everything below `root`, depth first and sorted by name.
 fn append_tree(
     archive: &mut Builder<impl Write>,
     root: &Path,
-    keeps_holes: &dyn Fn() -> bool,
+    supports_sparse: &dyn Fn() -> bool,
     skipped: &mut Skipped,
 ) -> std::result::Result<(), PackFailure> {
-    // The names still to visit, relative to the root. The next one is the last.
-    let mut left = names_in(root, b"")?;
-    while let Some(name) = left.pop() {
+    // A stack of the paths still to visit, relative to the root.
+    let mut pending = names_in(root, b"")?;
+    while let Some(name) = pending.pop() {
         let path = root.join(std::ffi::OsStr::from_bytes(&name));
         let metadata = path.symlink_metadata().map_err(|e| read_failure(&path, e))?;
         let kind = metadata.file_type();
         if kind.is_dir() {
             let mut header = header(EntryType::Directory, &metadata, 0);
             append(archive, &mut header, &name, None, io::empty(), &path)?;
-            left.extend(names_in(&path, &name)?);
+            pending.extend(names_in(&path, &name)?);
         } else if kind.is_symlink() {
             let target = std::fs::read_link(&path).map_err(|e| read_failure(&path, e))?;
             let mut header = header(EntryType::Symlink, &metadata, 0);
             let target = target.into_os_string().into_vec();
             append(archive, &mut header, &name, Some(&target), io::empty(), &path)?;
         } else if kind.is_file() {
-            append_file(archive, &path, &name, keeps_holes)?;
+            append_file(archive, &path, &name, supports_sparse)?;
         } else {
             skipped.add(&name);
         }
@@ -149,17 +163,17 @@ fn append_tree(
     Ok(())
 }
 
-/// The names in a directory, each with the prefix `name`, in reverse order.
-fn names_in(dir: &Path, name: &[u8]) -> std::result::Result<Vec<Vec<u8>>, PackFailure> {
+/// Lists a directory as `prefix/NAME`. The list is sorted in reverse, so that a stack yields the names in order.
+fn names_in(dir: &Path, prefix: &[u8]) -> std::result::Result<Vec<Vec<u8>>, PackFailure> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(|e| read_failure(dir, e))? {
         let entry = entry.map_err(|e| read_failure(dir, e))?;
-        let mut full = name.to_vec();
-        if !full.is_empty() {
-            full.push(b'/');
+        let mut name = prefix.to_vec();
+        if !name.is_empty() {
+            name.push(b'/');
         }
-        full.extend_from_slice(entry.file_name().as_bytes());
-        names.push(full);
+        name.extend_from_slice(entry.file_name().as_bytes());
+        names.push(name);
     }
     names.sort_unstable_by(|a, b| b.cmp(a));
     Ok(names)
@@ -169,24 +183,28 @@ fn append_file(
     archive: &mut Builder<impl Write>,
     path: &Path,
     name: &[u8],
-    keeps_holes: &dyn Fn() -> bool,
+    supports_sparse: &dyn Fn() -> bool,
 ) -> std::result::Result<(), PackFailure> {
     let file = File::open(path).map_err(|e| read_failure(path, e))?;
     let metadata = file.metadata().map_err(|e| read_failure(path, e))?;
     let size = metadata.len();
     let mut header = header(EntryType::Regular, &metadata, size);
     append_exact_mtime(archive, &metadata).map_err(|_| PackFailure::Closed)?;
-    let holes_bytes = size.saturating_sub(metadata.blocks().saturating_mul(512));
-    if holes_bytes > HOLES_BYTES_MIN && keeps_holes() {
+
+    let allocated_bytes = metadata.blocks().saturating_mul(STAT_BLOCK_BYTES);
+    let holes_bytes = size.saturating_sub(allocated_bytes);
+    if holes_bytes > HOLES_BYTES_MIN && supports_sparse() {
         let file =
             SparseFileReader::new(file, size, &mut header).map_err(|e| read_failure(path, e))?;
         return append(archive, &mut header, name, None, file, path);
     }
-    append(archive, &mut header, name, None, ExactReader { file, left: size }, path)
+    append(archive, &mut header, name, None, ExactReader { file, remaining_bytes: size }, path)
 }
 
-/// A tar header has whole seconds. A file that was just edited would then look older than what the guest built from its
-/// previous version in the same second, and make would not rebuild that. Old files are spared the extra header.
+/// Appends a pax header with the exact modification time of the file that follows, if it was modified recently.
+///
+/// A tar header only stores whole seconds. A file that was just edited could then look older than what the guest built
+/// from its previous version in the same second, and make would not rebuild it. Older files get no extra header.
 fn append_exact_mtime(archive: &mut Builder<impl Write>, metadata: &Metadata) -> io::Result<()> {
     if metadata.modified()?.elapsed().is_ok_and(|age| age > EXACT_MTIME_AGE_MAX) {
         return Ok(());
@@ -206,6 +224,7 @@ fn header(kind: EntryType, metadata: &Metadata, size: u64) -> Header {
     header
 }
 
+/// Appends one entry. `target` is a link's target, and `path` is the host path for errors.
 fn append(
     archive: &mut Builder<impl Write>,
     header: &mut Header,
@@ -236,18 +255,20 @@ fn set_name(
     field: &mut [u8; NAME_BYTES],
     name: &[u8],
 ) -> io::Result<()> {
-    let fits = name.len().min(NAME_BYTES);
-    field[..fits].copy_from_slice(&name[..fits]);
+    let fitting_bytes = name.len().min(NAME_BYTES);
+    field[..fitting_bytes].copy_from_slice(&name[..fitting_bytes]);
     if name.len() <= NAME_BYTES {
         return Ok(());
     }
-    let mut long = Header::new_gnu();
-    long.set_entry_type(kind);
-    long.as_old_mut().name[..13].copy_from_slice(b"././@LongLink");
-    long.set_mode(0o644);
-    long.set_size(name.len() as u64 + 1);
-    long.set_cksum();
-    archive.append(&long, name.chain(&b"\0"[..]))
+
+    // The extra entry's content is the whole name, with a terminating NUL.
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.as_old_mut().name[..LONG_NAME_ENTRY.len()].copy_from_slice(LONG_NAME_ENTRY);
+    header.set_mode(0o644);
+    header.set_size(name.len() as u64 + 1);
+    header.set_cksum();
+    archive.append(&header, name.chain(&b"\0"[..]))
 }
 
 fn mode(metadata: &Metadata) -> u32 {
@@ -266,20 +287,20 @@ fn read_failure(path: &Path, source: io::Error) -> PackFailure {
 /// Reads exactly as many bytes as the header promises, because a file may grow or shrink meanwhile.
 struct ExactReader {
     file: File,
-    left: u64,
+    remaining_bytes: u64,
 }
 
 impl Read for ExactReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        if most == 0 {
+        let wanted = buffer.len().min(usize::try_from(self.remaining_bytes).unwrap_or(usize::MAX));
+        if wanted == 0 {
             return Ok(0);
         }
-        let count = self.file.read(&mut buffer[..most])?;
+        let count = self.file.read(&mut buffer[..wanted])?;
         if count == 0 {
             return Err(io::Error::other("the file shrank while it was being copied"));
         }
-        self.left -= count as u64;
+        self.remaining_bytes -= count as u64;
         Ok(count)
     }
 }

@@ -1,12 +1,15 @@
-//! Owns the list of what a copy cannot carry: sockets, pipes and devices. It must not stop the copy.
+//! Collects the names of the sockets, pipes and devices that a copy skips, and reports them in an error at the end.
+//!
+//! Failing at the first one would withhold all the files after it. Not failing at all would hide that the copy is
+//! incomplete.
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::ssh::output;
 
-/// How many names the error has. All of them are counted.
+/// How many names the error lists. All of them are counted.
 const LISTED_NAMES_MAX: usize = 20;
 
-/// What a copy has left out, because it is neither a file, a directory nor a link.
+/// The entries that a copy has skipped because they are not files, directories or links.
 #[derive(Debug, Default)]
 pub(super) struct Skipped {
     names: Vec<String>,
@@ -21,14 +24,14 @@ impl Skipped {
         }
     }
 
-    /// Returns an error if anything was left out. Everything else has been copied.
-    pub(super) fn check(&self, what: &str) -> Result<()> {
+    /// Returns an error if anything was skipped. Call this after everything else has been copied.
+    pub(super) fn check(&self, action: &str) -> Result<()> {
         if self.count == 0 {
             return Ok(());
         }
         let more = if self.names.len() as u64 == self.count { "" } else { ", …" };
         let names = self.names.join(", ");
-        Err(Error::new(ErrorKind::Copy, format!("cannot {what} completely"))
+        Err(Error::new(ErrorKind::Copy, format!("cannot {action} completely"))
             .because(&format!(
                 "{} skipped, because only files, directories and links are copied: {names}{more}",
                 self.count

@@ -1,5 +1,8 @@
-//! Owns how a file with holes is packed for GNU tar, so that the holes cost nothing. It must not decide which files are
-//! packed in this way.
+//! Packs a sparse file in GNU tar's sparse format, so that its holes are neither read nor sent.
+//!
+//! Such an entry stores only the file's *extents*, the ranges that contain data. Its header lists the first few
+//! extents, and extension blocks after the header list the rest. The content of all extents follows, without gaps.
+//! `pack` decides which files are packed in this way.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,103 +11,125 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-/// The size of a block in an archive. Each part begins at one.
+/// The size of a block in an archive. Extents are aligned to it.
 const BLOCK_BYTES: u64 = 512;
-/// A file with more parts is packed as if the holes after them were data.
+/// After this many extents, the rest of the file becomes one extent, holes included.
 const EXTENTS_MAX: usize = 100_000;
 
-/// A part of a file that has data.
+/// A range of a file that contains data.
 #[derive(Debug, Clone, Copy)]
 struct DataExtent {
-    begin: u64,
+    offset: u64,
     bytes: u64,
 }
 
-/// The data of a file with holes, as it follows its header in an archive: the list of parts, then their content.
+/// Yields everything that follows a sparse file's header in an archive: the extension blocks, and then the data.
 pub(super) struct SparseFileReader {
     file: File,
-    /// What the header has no room for, in blocks of their own.
-    list: io::Cursor<Vec<u8>>,
-    parts: std::vec::IntoIter<DataExtent>,
-    left: u64,
+    extension_blocks: io::Cursor<Vec<u8>>,
+    /// The extents after the current one.
+    extents: std::vec::IntoIter<DataExtent>,
+    /// How much of the current extent is still unread.
+    remaining_bytes: u64,
 }
 
 impl SparseFileReader {
-    /// Describes the file in `header`, which has its other attributes already.
+    /// Finds the file's extents, and turns `header` into a sparse header. Its other attributes must be set already.
     pub(super) fn new(file: File, size: u64, header: &mut Header) -> io::Result<Self> {
-        let parts = data_extents(&file, size)?;
+        let extents = data_extents(&file, size)?;
+
+        // The usual size field counts the stored bytes, and the file's real size has a field of its own.
         header.set_entry_type(EntryType::GNUSparse);
-        header.set_size(parts.iter().map(|part| part.bytes).sum());
-        let mut list = Vec::new();
+        header.set_size(extents.iter().map(|extent| extent.bytes).sum());
+        let mut extension_blocks = Vec::new();
         if let Some(gnu) = header.as_gnu_mut() {
             gnu.realsize = binary_number(size);
-            let (first, rest) = parts.split_at(parts.len().min(gnu.sparse.len()));
+            let (first, rest) = extents.split_at(extents.len().min(gnu.sparse.len()));
             write_extents(&mut gnu.sparse, first);
             gnu.isextended = [u8::from(!rest.is_empty())];
-            let mut block = GnuExtSparseHeader::new();
-            let mut chunks = rest.chunks(block.sparse.len()).peekable();
-            while let Some(chunk) = chunks.next() {
-                block = GnuExtSparseHeader::new();
-                write_extents(&mut block.sparse, chunk);
-                block.isextended = [u8::from(chunks.peek().is_some())];
-                list.extend_from_slice(block.as_bytes());
-            }
+            extension_blocks = encode_extension_blocks(rest);
         }
-        Ok(Self { file, list: io::Cursor::new(list), parts: parts.into_iter(), left: 0 })
+
+        Ok(Self {
+            file,
+            extension_blocks: io::Cursor::new(extension_blocks),
+            extents: extents.into_iter(),
+            remaining_bytes: 0,
+        })
     }
 }
 
 impl Read for SparseFileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let listed = self.list.read(buffer)?;
-        if listed > 0 || buffer.is_empty() {
-            return Ok(listed);
+        let count = self.extension_blocks.read(buffer)?;
+        if count > 0 || buffer.is_empty() {
+            return Ok(count);
         }
-        while self.left == 0 {
-            let Some(part) = self.parts.next() else { return Ok(0) };
-            seek(&self.file, SeekFrom::Start(part.begin))?;
-            self.left = part.bytes;
+
+        while self.remaining_bytes == 0 {
+            let Some(extent) = self.extents.next() else { return Ok(0) };
+            seek(&self.file, SeekFrom::Start(extent.offset))?;
+            self.remaining_bytes = extent.bytes;
         }
-        let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        let count = self.file.read(&mut buffer[..most])?;
+
+        let wanted = buffer.len().min(usize::try_from(self.remaining_bytes).unwrap_or(usize::MAX));
+        let count = self.file.read(&mut buffer[..wanted])?;
         if count == 0 {
             return Err(io::Error::other("the file shrank while it was being copied"));
         }
-        self.left -= count as u64;
+        self.remaining_bytes -= count as u64;
         Ok(count)
     }
 }
 
-/// The parts of the file that have data. The last one ends with the file, and may be empty.
+/// Finds the file's extents with `SEEK_DATA` and `SEEK_HOLE`. The last one always ends at the end of the file.
 fn data_extents(file: &File, size: u64) -> io::Result<Vec<DataExtent>> {
-    let mut parts: Vec<DataExtent> = Vec::new();
+    let mut extents: Vec<DataExtent> = Vec::new();
     let mut end = 0;
     while end < size {
-        let begin = match seek(file, SeekFrom::Data(end)) {
-            Ok(begin) if begin < size => begin / BLOCK_BYTES * BLOCK_BYTES,
+        let start = match seek(file, SeekFrom::Data(end)) {
+            Ok(start) if start < size => start / BLOCK_BYTES * BLOCK_BYTES,
+            // There is no more data, or only beyond `size` because the file has grown.
             Ok(_) | Err(Errno::NXIO) => break,
             Err(e) => return Err(e.into()),
         };
-        end = match parts.len() {
-            EXTENTS_MAX.. => size,
-            _ => seek(file, SeekFrom::Hole(begin))?.next_multiple_of(BLOCK_BYTES).min(size),
+        end = if extents.len() >= EXTENTS_MAX {
+            size
+        } else {
+            seek(file, SeekFrom::Hole(start))?.next_multiple_of(BLOCK_BYTES).min(size)
         };
-        parts.push(DataExtent { begin, bytes: end - begin });
+        extents.push(DataExtent { offset: start, bytes: end - start });
     }
+
+    // If the file ends in a hole, an empty extent marks its end.
     if end < size || size == 0 {
-        parts.push(DataExtent { begin: size, bytes: 0 });
+        extents.push(DataExtent { offset: size, bytes: 0 });
     }
-    Ok(parts)
+    Ok(extents)
 }
 
-fn write_extents(places: &mut [GnuSparseHeader], parts: &[DataExtent]) {
-    for (place, part) in places.iter_mut().zip(parts) {
-        place.offset = binary_number(part.begin);
-        place.numbytes = binary_number(part.bytes);
+/// Encodes the extents that do not fit in the header. Each block has a flag that says whether another one follows.
+fn encode_extension_blocks(extents: &[DataExtent]) -> Vec<u8> {
+    let extents_per_block = GnuExtSparseHeader::new().sparse.len();
+    let mut encoded = Vec::new();
+    let mut chunks = extents.chunks(extents_per_block).peekable();
+    while let Some(chunk) = chunks.next() {
+        let mut block = GnuExtSparseHeader::new();
+        write_extents(&mut block.sparse, chunk);
+        block.isextended = [u8::from(chunks.peek().is_some())];
+        encoded.extend_from_slice(block.as_bytes());
+    }
+    encoded
+}
+
+fn write_extents(fields: &mut [GnuSparseHeader], extents: &[DataExtent]) {
+    for (field, extent) in fields.iter_mut().zip(extents) {
+        field.offset = binary_number(extent.offset);
+        field.numbytes = binary_number(extent.bytes);
     }
 }
 
-/// A number in GNU's binary form, which has no limit of 8 GiB.
+/// Encodes a number in GNU's binary form, which the top bit marks. The usual octal form only reaches 8 GiB.
 fn binary_number(value: u64) -> [u8; 12] {
     let mut field = [0; 12];
     field[0] = 0x80;

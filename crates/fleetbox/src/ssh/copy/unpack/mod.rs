@@ -1,8 +1,11 @@
-//! Owns how a guest's archive becomes files of the host. The guest is treated as hostile: nothing it sends may reach
-//! outside the destination, or use much memory.
+//! Unpacks a tar archive from a guest into files on the host.
 //!
-//! Every name is split into components. Each component is opened relative to the one before it, beginning at the
-//! destination's descriptor, without following links. So a link that the archive has made never leads anywhere.
+//! The guest is treated as hostile: nothing that it sends may reach outside the destination, or use much memory. So the
+//! tar crate only parses the archive, and the files are created here.
+//!
+//! This file reads the entries, checks them against the copy's limits, and writes their content. A single file goes to
+//! a temporary name first (`pending`). The entries of a directory go to `tree`, which creates them without ever
+//! following a symbolic link.
 
 mod pending;
 mod tree;
@@ -28,11 +31,13 @@ use super::skipped::Skipped;
 use crate::base::error::{Error, ErrorKind};
 use crate::ssh::output;
 
-/// The maximum size of headers, long names and lists of holes between the data of two entries, in bytes. A disk image has
-/// many holes.
+/// The maximum size of the headers, long names and sparse maps between the data of two entries. It is large because a
+/// disk image has many holes.
 const HEADER_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The maximum length of an entry's name or a link's target, in bytes: that of a path in Linux (`PATH_MAX`).
+/// The maximum length of an entry's name or a link's target, which is Linux's `PATH_MAX`.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
+/// How much of a refused entry's name is shown.
+const ENTRY_LABEL_CHARS: usize = 1000;
 const BUFFER_BYTES: usize = 64 * 1024;
 static ZEROS: [u8; BUFFER_BYTES] = [0; BUFFER_BYTES];
 /// These flags only open new files. An existing link, pipe or device is never opened.
@@ -50,7 +55,7 @@ pub(super) enum UnpackFailure {
     /// The archive is incomplete, or is not an archive.
     Incomplete(io::Error),
     /// The guest sends more than the limits allow.
-    TooMuch { what: &'static str, limit: u64 },
+    TooMuch { unit: &'static str, limit: u64 },
     /// The entry breaks a rule.
     Refused { entry: Vec<u8>, rule: &'static str },
     /// The host could not write a file.
@@ -60,30 +65,30 @@ pub(super) enum UnpackFailure {
 type UnpackResult<T, E = UnpackFailure> = Result<T, E>;
 
 impl UnpackFailure {
-    pub(super) fn into_error(self, what: &str) -> Error {
-        let failed = || Error::new(ErrorKind::Copy, format!("cannot {what}"));
+    pub(super) fn into_error(self, action: &str) -> Error {
+        let failed = || Error::new(ErrorKind::Copy, format!("cannot {action}"));
         match self {
             UnpackFailure::Destination(error) => error,
             UnpackFailure::Incomplete(source) => {
                 Error::new(ErrorKind::Copy, "the guest's archive is incomplete")
                     .source(source)
-                    .within(format!("cannot {what}"))
+                    .within(format!("cannot {action}"))
             }
-            UnpackFailure::TooMuch { what: unit, limit } => failed()
+            UnpackFailure::TooMuch { unit, limit } => failed()
                 .because(&format!("the guest sent more than {limit} {unit}"))
                 .hint("copy less, or raise the limits (`CopyLimits`; `fleetbox cp --max-bytes`, `--max-entries`)")
                 .detail("files that were already copied are kept"),
             UnpackFailure::Refused { entry, rule } => failed()
-                .because(&format!("the entry \"{}\" {rule}", output::label(&entry, 1000)))
+                .because(&format!("the entry \"{}\" {rule}", output::label(&entry, ENTRY_LABEL_CHARS)))
                 .hint("the copy stopped at this entry; files that were already copied are kept"),
             UnpackFailure::Write { path, source } => Error::io("write", &path, source)
-                .within(format!("cannot {what}"))
+                .within(format!("cannot {action}"))
                 .detail("files that were already copied are kept"),
         }
     }
 }
 
-/// What has arrived, and what has not.
+/// The result of unpacking a whole archive.
 #[derive(Debug)]
 pub(super) struct Unpacked {
     pub files: UnpackedFiles,
@@ -118,13 +123,13 @@ impl UnpackedFiles {
 #[derive(Debug)]
 struct UnpackProgress {
     limits: CopyLimits,
+    /// All entries so far, and their total size. Unlike the report, these include entries that were left out.
     entries: u64,
     bytes: u64,
-    /// The report so far.
     report: CopyReport,
     skipped: Skipped,
-    /// The names that were left out, with the targets of links, because later hard links may name them. At most as many
-    /// as the report lists.
+    /// The entries that were left out, each with its target if it is a symbolic link. A later hard link to one of them
+    /// is left out too. This holds at most as many entries as the report lists.
     omitted: HashMap<Vec<u8>, Option<Vec<u8>>>,
     /// The permission bits that new files of this process do not get (umask(2)).
     mask: Mode,
@@ -144,7 +149,7 @@ impl UnpackProgress {
         }
     }
 
-    /// Notes that a link, or something that is neither a file nor a directory, is not made.
+    /// Records an entry that is not created: a symbolic link with the target `link`, or else a special file.
     fn leave_out(&mut self, name: Vec<u8>, link: Option<Vec<u8>>) {
         match &link {
             Some(target) => self.report.leave_out(&name, target),
@@ -161,11 +166,11 @@ impl UnpackProgress {
         self.entries += 1;
         if self.entries > self.limits.entries {
             let limit = self.limits.entries;
-            return Err(UnpackFailure::TooMuch { what: "files, directories and links", limit });
+            return Err(UnpackFailure::TooMuch { unit: "files, directories and links", limit });
         }
         self.bytes = self.bytes.saturating_add(entry.size());
         if self.bytes > self.limits.bytes {
-            return Err(UnpackFailure::TooMuch { what: "bytes", limit: self.limits.bytes });
+            return Err(UnpackFailure::TooMuch { unit: "bytes", limit: self.limits.bytes });
         }
         if entry.path_bytes().len() > PATH_BYTES_MAX {
             return Err(refuse(entry, "has a name longer than 4096 bytes"));
@@ -174,7 +179,8 @@ impl UnpackProgress {
     }
 }
 
-/// Reads the kind and the archive from `stream`, and unpacks the archive to `host`.
+/// Unpacks the output of `guest/copy/send.sh` to `host`. That output is a line with the source's kind, and then the
+/// archive. `base` is the source's base name, which is appended if `host` is a directory.
 pub(super) fn unpack(
     mut stream: impl Read,
     host: &Path,
@@ -192,30 +198,31 @@ pub(super) fn unpack(
             )));
         }
     };
-    let gauge = Rc::new(StreamMeter { budget: Cell::new(u64::MAX), ended: Cell::new(false) });
-    let mut archive = Archive::new(MeteredStream { stream, gauge: gauge.clone() });
-    let mut tally = UnpackProgress::new(limits);
+
+    let meter = Rc::new(StreamMeter { budget: Cell::new(UNLIMITED), ended: Cell::new(false) });
+    let mut archive = Archive::new(MeteredStream { stream, meter: meter.clone() });
+    let mut progress = UnpackProgress::new(limits);
     let files = match kind {
         CopyKind::File => {
             let target = host_side::for_file(host, base).map_err(UnpackFailure::Destination)?;
-            unpack_file(&mut archive, &gauge, target, &mut tally)?
+            unpack_file(&mut archive, &meter, target, &mut progress)?
         }
         CopyKind::Dir => {
             let dir = host_side::for_dir(host, base).map_err(UnpackFailure::Destination)?;
-            unpack_dir(&mut archive, &gauge, dir, &mut tally)?
+            unpack_dir(&mut archive, &meter, dir, &mut progress)?
         }
     };
-    Ok(Unpacked { files, report: tally.report, skipped: tally.skipped })
+    Ok(Unpacked { files, report: progress.report, skipped: progress.skipped })
 }
 
 fn unpack_file(
     archive: &mut Archive<impl Read>,
-    gauge: &StreamMeter,
+    meter: &StreamMeter,
     target: CopyTarget,
-    tally: &mut UnpackProgress,
+    progress: &mut UnpackProgress,
 ) -> UnpackResult<UnpackedFiles> {
     let mut entries = archive.entries().map_err(UnpackFailure::Incomplete)?;
-    let Some(mut entry) = next_entry(&mut entries, gauge, tally)? else {
+    let Some(mut entry) = next_entry(&mut entries, meter, progress)? else {
         return Err(UnpackFailure::Incomplete(io::ErrorKind::UnexpectedEof.into()));
     };
     if !is_file(entry.header().entry_type()) {
@@ -223,9 +230,9 @@ fn unpack_file(
     }
     let path = target.path.clone();
     let (pending, mut file) = PendingFile::create(target)?;
-    write_file(&mut entry, &mut file, &path, tally)?;
+    write_file(&mut entry, &mut file, &path, progress)?;
     drop(entry);
-    if let Some(entry) = next_entry(&mut entries, gauge, tally)? {
+    if let Some(entry) = next_entry(&mut entries, meter, progress)? {
         return Err(refuse(&entry, "follows the only file that was requested"));
     }
     Ok(UnpackedFiles::File(pending))
@@ -233,14 +240,14 @@ fn unpack_file(
 
 fn unpack_dir(
     archive: &mut Archive<impl Read>,
-    gauge: &StreamMeter,
+    meter: &StreamMeter,
     dir: TargetDir,
-    tally: &mut UnpackProgress,
+    progress: &mut UnpackProgress,
 ) -> UnpackResult<UnpackedFiles> {
     let mut entries = archive.entries().map_err(UnpackFailure::Incomplete)?;
     let mut tree = DestinationTree::new(dir)?;
-    while let Some(mut entry) = next_entry(&mut entries, gauge, tally)? {
-        tree.add(&mut entry, tally)?;
+    while let Some(mut entry) = next_entry(&mut entries, meter, progress)? {
+        tree.add(&mut entry, progress)?;
     }
     tree.finish()?;
     Ok(UnpackedFiles::Dir)
@@ -249,16 +256,20 @@ fn unpack_dir(
 /// Returns the next entry. It is within the limits, and its data has not been read.
 fn next_entry<'a, R: Read>(
     entries: &mut tar::Entries<'a, R>,
-    gauge: &StreamMeter,
-    tally: &mut UnpackProgress,
+    meter: &StreamMeter,
+    progress: &mut UnpackProgress,
 ) -> UnpackResult<Option<Entry<'a, R>>> {
-    gauge.budget.set(HEADER_BYTES_MAX);
+    // The tar crate reads long names and sparse maps into memory, whatever size they claim. So limit how much it may
+    // read while it parses the headers.
+    meter.budget.set(HEADER_BYTES_MAX);
     let entry = entries.next().transpose().map_err(UnpackFailure::Incomplete)?;
-    gauge.budget.set(u64::MAX);
+    meter.budget.set(UNLIMITED);
+
     match &entry {
-        Some(entry) => tally.count(entry)?,
-        // A whole archive ends with empty blocks, and one of a directory has at least the directory itself.
-        None if gauge.ended.get() || tally.entries == 0 => {
+        Some(entry) => progress.count(entry)?,
+        // The tar crate treats the end of the stream like the end of the archive. But a complete archive ends with
+        // empty blocks, before the stream ends, and it contains at least the source itself.
+        None if meter.ended.get() || progress.entries == 0 => {
             return Err(UnpackFailure::Incomplete(io::ErrorKind::UnexpectedEof.into()));
         }
         None => {}
@@ -279,29 +290,34 @@ fn write_file<R: Read>(
     entry: &mut Entry<'_, R>,
     file: &mut File,
     path: &Path,
-    tally: &mut UnpackProgress,
+    progress: &mut UnpackProgress,
 ) -> UnpackResult<()> {
-    let attributes = Attributes::from_entry(entry, tally.mask)?;
-    let write = |source| UnpackFailure::Write { path: path.to_owned(), source };
-    let mut left = entry.size();
-    let mut buffer = vec![0; BUFFER_BYTES.min(usize::try_from(left).unwrap_or(BUFFER_BYTES))];
-    while left > 0 {
-        let most = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        let piece = &mut buffer[..most];
+    let attributes = Attributes::from_entry(entry, progress.mask)?;
+    let write_failure = |source| UnpackFailure::Write { path: path.to_owned(), source };
+
+    let mut remaining_bytes = entry.size();
+    let buffer_bytes = BUFFER_BYTES.min(usize::try_from(remaining_bytes).unwrap_or(BUFFER_BYTES));
+    let mut buffer = vec![0; buffer_bytes];
+    while remaining_bytes > 0 {
+        let piece_bytes = buffer.len().min(usize::try_from(remaining_bytes).unwrap_or(usize::MAX));
+        let piece = &mut buffer[..piece_bytes];
         entry.read_exact(piece).map_err(UnpackFailure::Incomplete)?;
-        // Zeros become holes. The archive reader makes them out of holes, too.
-        if *piece == ZEROS[..most] {
-            let end = entry.size() - left + most as u64;
-            file.seek(io::SeekFrom::Start(end)).map_err(write)?;
+        remaining_bytes -= piece_bytes as u64;
+
+        // The tar crate returns the holes of a sparse entry as zeros. Seek over zeros, so that they become holes again.
+        if *piece == ZEROS[..piece_bytes] {
+            let piece_end = entry.size() - remaining_bytes;
+            file.seek(io::SeekFrom::Start(piece_end)).map_err(write_failure)?;
         } else {
-            file.write_all(piece).map_err(write)?;
+            file.write_all(piece).map_err(write_failure)?;
         }
-        left -= most as u64;
     }
-    file.set_len(entry.size()).map_err(write)?;
-    tally.report.bytes += entry.size();
-    tally.report.entries += 1;
-    attributes.apply(file).map_err(|e| write(e.into()))
+    // Seeking does not extend a file, so one that ends in a hole is still too short.
+    file.set_len(entry.size()).map_err(write_failure)?;
+
+    progress.report.bytes += entry.size();
+    progress.report.entries += 1;
+    attributes.apply(file).map_err(|e| write_failure(e.into()))
 }
 
 /// The attributes of an entry that are kept in addition to its content.
@@ -337,30 +353,34 @@ impl Attributes {
     }
 }
 
-/// What the archive's reader and the stream below it tell each other.
+/// The budget while an entry's data is read, which the copy's own limits bound.
+const UNLIMITED: u64 = u64::MAX;
+
+/// The state that [`next_entry`] shares with the [`MeteredStream`], which it cannot reach because the archive owns it.
 struct StreamMeter {
-    /// How many bytes may be read. This limits the memory that the archive reader uses for long names.
+    /// How many more bytes may be read, or [`UNLIMITED`].
     budget: Cell<u64>,
-    /// Whether the stream has ended.
+    /// Whether the last read hit the end of the stream.
     ended: Cell<bool>,
 }
 
+/// A stream that fails once its meter's budget is used up.
 struct MeteredStream<R> {
     stream: R,
-    gauge: Rc<StreamMeter>,
+    meter: Rc<StreamMeter>,
 }
 
 impl<R: Read> Read for MeteredStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let budget = self.gauge.budget.get();
+        let budget = self.meter.budget.get();
         if budget == 0 {
             return Err(io::Error::other("a header is larger than 16 MiB"));
         }
-        let most = buffer.len().min(usize::try_from(budget).unwrap_or(usize::MAX));
-        let count = self.stream.read(&mut buffer[..most])?;
-        self.gauge.ended.set(count == 0 && most > 0);
-        if budget != u64::MAX {
-            self.gauge.budget.set(budget - count as u64);
+        let wanted = buffer.len().min(usize::try_from(budget).unwrap_or(usize::MAX));
+        let count = self.stream.read(&mut buffer[..wanted])?;
+        self.meter.ended.set(count == 0 && wanted > 0);
+        if budget != UNLIMITED {
+            self.meter.budget.set(budget - count as u64);
         }
         Ok(count)
     }

@@ -1,5 +1,6 @@
-//! Owns a single file until it is complete, and then moves it to its place. It must not touch other names than the
-//! temporary and the final one, or follow a link at either.
+//! Makes the copy of a single file atomic: the file is written under a temporary name, and renamed when it is complete.
+//!
+//! Both names are relative to an open directory, and a symbolic link at either name is never followed.
 
 use std::fs::File;
 

@@ -1,5 +1,11 @@
-//! Owns the destination of a directory while it is filled. It must not open more than one component of a path at a
-//! time, or follow a link.
+//! Creates the entries of an untrusted archive below a destination directory, so that none can reach outside it.
+//!
+//! An archive could create a symbolic link and then write a file through it. To prevent that, no whole path is ever
+//! given to the kernel. Each component is opened relative to its parent's descriptor, starting at the destination, and
+//! never through a link.
+//!
+//! Symbolic links that point outside the destination are not created at all. Hard links may only name files of the same
+//! copy.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -20,36 +26,40 @@ use super::{
 };
 use crate::ssh::copy::host_side::TargetDir;
 
-/// The maximum depth of a directory. To return to a directory, the tree opens every component from the destination on.
+/// The maximum depth of an entry. Returning to a directory reopens every component from the destination down.
 const DEPTH_MAX: usize = 500;
 
-/// The destination while it is filled. The directory of the last entry is kept open.
+/// The destination while it is being filled. Like a shell, it has a current directory, in which entries are created.
 pub(super) struct DestinationTree {
     /// The path, for messages.
     path: PathBuf,
     root: OwnedFd,
-    /// Whether this copy has made the root. Only then does the root get its attributes.
+    /// Whether this copy has created the root. Only then does the root get the archive's attributes.
     made: bool,
     root_attributes: Option<Attributes>,
+    /// The directories from below the root down to the current one.
     levels: Vec<AncestorDir>,
     current: OwnedFd,
-    /// The files of this copy. `None` if this copy has made the root, which then has no other files.
+    /// The device and inode numbers of the files and links that this copy has created. `None` if it has created the
+    /// root, which then contains no others.
     created_files: Option<HashSet<(i128, u64)>>,
-    /// The hashes of the paths of this copy's files and links, as the guest spells them.
+    /// The hashes of the paths of those files and links, exactly as the guest spells them.
     created_path_hashes: HashSet<u64>,
 }
 
-/// A directory on the way to the open one. Its attributes are set when the copy leaves it, because its mode may forbid
-/// writing to it, and every new entry changes its time.
+/// The current directory or one of its parents.
 struct AncestorDir {
     name: Vec<u8>,
+    /// These are only applied when the copy leaves the directory, because its mode may forbid writing to it, and every
+    /// new entry changes its modification time.
     attributes: Option<Attributes>,
 }
 
-/// Whether a hard link was made.
+/// Whether a hard link was created.
 enum HardLinkOutcome {
     Created,
-    /// What it names was left out, or is a symbolic link with this target, which would lead out of the destination.
+    /// The original was left out, or it is a symbolic link that would point outside from its new location. The value is
+    /// the target, if the original is a symbolic link.
     Omitted(Option<Vec<u8>>),
 }
 
@@ -58,7 +68,7 @@ impl DestinationTree {
         let TargetDir { dir: root, made, path } = dir;
         let current = rustix::io::fcntl_dupfd_cloexec(&root, 0)
             .map_err(|e| UnpackFailure::Write { path: path.clone(), source: e.into() })?;
-        let created_files = (!made).then(HashSet::new);
+        let created_files = if made { None } else { Some(HashSet::new()) };
         Ok(Self {
             path,
             root,
@@ -71,57 +81,61 @@ impl DestinationTree {
         })
     }
 
+    /// Creates one entry of the archive, leaves it out, or refuses it.
     pub(super) fn add<R: Read>(
         &mut self,
         entry: &mut Entry<'_, R>,
-        tally: &mut UnpackProgress,
+        progress: &mut UnpackProgress,
     ) -> UnpackResult<()> {
-        let full = entry.path_bytes().into_owned();
-        let names = components(&full)?;
+        let entry_path = entry.path_bytes().into_owned();
+        let names = components(&entry_path)?;
         let kind = entry.header().entry_type();
         if kind == EntryType::XGlobalHeader {
             return Ok(());
         }
+
         let Some((name, parent)) = names.split_last() else {
+            // The entry is `.`, the destination itself.
             if kind != EntryType::Directory {
                 return Err(refuse(entry, "would replace the destination"));
             }
-            self.root_attributes = Some(Attributes::from_entry(entry, tally.mask)?);
-            tally.report.entries += 1;
+            self.root_attributes = Some(Attributes::from_entry(entry, progress.mask)?);
+            progress.report.entries += 1;
             return Ok(());
         };
         if names.len() > DEPTH_MAX {
             return Err(refuse(entry, "is nested deeper than 500 directories"));
         }
+
         self.enter(parent)?;
         match kind {
             EntryType::Directory => {
-                self.add_dir(name, Attributes::from_entry(entry, tally.mask)?)?
+                self.add_dir(name, Attributes::from_entry(entry, progress.mask)?)?;
             }
             EntryType::Symlink => {
                 let target = link_name(entry)?;
                 if !stays_inside(&target, parent.len()) {
-                    tally.leave_out(names.join(&b'/'), Some(target));
+                    progress.leave_out(names.join(&b'/'), Some(target));
                     return Ok(());
                 }
-                self.add_symlink(name, &target, Attributes::from_entry(entry, tally.mask)?)?;
+                self.add_symlink(name, &target, Attributes::from_entry(entry, progress.mask)?)?;
             }
-            EntryType::Link => match self.add_hard_link(name, parent.len(), entry, tally)? {
+            EntryType::Link => match self.add_hard_link(name, parent.len(), entry, progress)? {
                 HardLinkOutcome::Created => {}
                 HardLinkOutcome::Omitted(target) => {
-                    tally.leave_out(names.join(&b'/'), target);
+                    progress.leave_out(names.join(&b'/'), target);
                     return Ok(());
                 }
             },
             EntryType::Fifo | EntryType::Char | EntryType::Block => {
-                tally.leave_out(names.join(&b'/'), None);
+                progress.leave_out(names.join(&b'/'), None);
                 return Ok(());
             }
             // `add_file` counts the entry itself.
-            kind if is_file(kind) => return self.add_file(name, entry, tally),
+            kind if is_file(kind) => return self.add_file(name, entry, progress),
             _ => return Err(refuse(entry, "is not a file, directory or link")),
         }
-        tally.report.entries += 1;
+        progress.report.entries += 1;
         Ok(())
     }
 
@@ -129,17 +143,18 @@ impl DestinationTree {
         &mut self,
         name: &[u8],
         entry: &mut Entry<'_, R>,
-        tally: &mut UnpackProgress,
+        progress: &mut UnpackProgress,
     ) -> UnpackResult<()> {
         let create = |dir: &OwnedFd| fs::openat(dir, name, CREATE_FLAGS, Mode::RUSR | Mode::WUSR);
         let file = self.replace(name, create)?;
         self.record_created(name)?;
-        write_file(entry, &mut File::from(file), &self.path(name), tally)
+        write_file(entry, &mut File::from(file), &self.path(name), progress)
     }
 
     fn add_dir(&mut self, name: &[u8], attributes: Attributes) -> UnpackResult<()> {
         let mode = match fs::mkdirat(&self.current, name, Mode::RWXU) {
             Ok(()) => attributes.mode,
+            // An existing directory keeps its mode.
             Err(Errno::EXIST) => None,
             Err(e) => return Err(self.failed(name, e)),
         };
@@ -163,7 +178,7 @@ impl DestinationTree {
         self.record_created(name)
     }
 
-    /// Notes that the file or link was made by this copy, so that it may get more names.
+    /// Records that this copy has created the file or link `name`, so that later hard links may name it.
     fn record_created(&mut self, name: &[u8]) -> UnpackResult<()> {
         if self.created_files.is_some() {
             let stat = fs::statat(&self.current, name, AtFlags::SYMLINK_NOFOLLOW)
@@ -173,85 +188,100 @@ impl DestinationTree {
         Ok(())
     }
 
-    /// Adds another name for a file or link of this copy, which is found without following links. Files that existed
-    /// before get no new names: in their old directory, fewer users may be able to read them. `depth` is the number of
-    /// directories above the new name.
+    /// Whether this copy has created the file or link with this status.
+    fn was_created_here(&self, stat: &fs::Stat) -> bool {
+        match &self.created_files {
+            Some(created_files) => created_files.contains(&identity(stat)),
+            None => true,
+        }
+    }
+
+    /// Creates a hard link to an earlier file or symbolic link of this copy. `depth` is the number of directories
+    /// between the destination and the new name.
     fn add_hard_link<R: Read>(
         &mut self,
         name: &[u8],
         depth: usize,
         entry: &Entry<'_, R>,
-        tally: &UnpackProgress,
+        progress: &UnpackProgress,
     ) -> UnpackResult<HardLinkOutcome> {
         let target = link_name(entry)?;
         let names = components(&target)?;
-        let Some((old, parent)) = names.split_last() else {
+        let Some((original, parent)) = names.split_last() else {
             return Err(refuse(entry, "links to the destination itself"));
         };
-        if let Some(left_out) = tally.omitted.get(&names.join(&b'/')) {
-            return Ok(HardLinkOutcome::Omitted(left_out.clone()));
+        if let Some(link_target) = progress.omitted.get(&names.join(&b'/')) {
+            return Ok(HardLinkOutcome::Omitted(link_target.clone()));
         }
-        let dir = self.walk(parent.iter().copied()).map_err(|e| self.failed(name, e))?;
-        let kind = fs::statat(&dir, *old, AtFlags::SYMLINK_NOFOLLOW).ok().and_then(|stat| {
-            let is_ours = self
-                .created_files
-                .as_ref()
-                .is_none_or(|created_files| created_files.contains(&identity(&stat)));
-            is_ours.then_some(fs::FileType::from_raw_mode(stat.st_mode))
-        });
-        match kind {
+
+        // A file that existed before the copy must not get a new name. It may only be private because of its
+        // directory's mode, and a link in another directory would expose it to other users.
+        let original_dir = self.walk(parent.iter().copied()).map_err(|e| self.failed(name, e))?;
+        let original_type = match fs::statat(&original_dir, *original, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(stat) if self.was_created_here(&stat) => {
+                Some(fs::FileType::from_raw_mode(stat.st_mode))
+            }
+            _ => None,
+        };
+        match original_type {
             Some(fs::FileType::RegularFile) => {}
             Some(fs::FileType::Symlink) => {
-                let link = fs::readlinkat(&dir, *old, Vec::new());
-                let link = link.map_err(|e| self.failed(name, e))?.into_bytes();
-                // At another depth, the same target may lead out.
-                if !stays_inside(&link, depth) {
-                    return Ok(HardLinkOutcome::Omitted(Some(link)));
+                let link_target = fs::readlinkat(&original_dir, *original, Vec::new());
+                let link_target = link_target.map_err(|e| self.failed(name, e))?.into_bytes();
+                // The target is relative, so from another depth it may point outside the destination.
+                if !stays_inside(&link_target, depth) {
+                    return Ok(HardLinkOutcome::Omitted(Some(link_target)));
                 }
             }
             _ => return Err(refuse(entry, "links to something other than a file in this copy")),
         }
-        let same = self.levels.iter().map(|level| level.name.as_slice()).eq(parent.iter().copied());
-        if same && *old == name {
+
+        // If the entry links a file to itself, replacing it would delete the file.
+        let current_names = self.levels.iter().map(|level| level.name.as_slice());
+        let is_same_dir = current_names.eq(parent.iter().copied());
+        if is_same_dir && *original == name {
             return Ok(HardLinkOutcome::Created);
         }
-        // Without `AT_SYMLINK_FOLLOW`, the kernel links the name itself, not the target of a link.
-        self.replace(name, |current| fs::linkat(&dir, *old, current, name, AtFlags::empty()))?;
+
+        // Without `AT_SYMLINK_FOLLOW`, the kernel links a symbolic link itself, not its target.
+        self.replace(name, |current| {
+            fs::linkat(&original_dir, *original, current, name, AtFlags::empty())
+        })?;
         Ok(HardLinkOutcome::Created)
     }
 
-    /// Makes a new file or link called `name`, and first removes an existing one of this name.
+    /// Calls `create` to make the file or link `name` in the current directory. If the name exists, this removes it and
+    /// tries again, so an existing file is never opened or written through.
     fn replace<T>(
         &mut self,
         name: &[u8],
-        make: impl Fn(&OwnedFd) -> Result<T, Errno>,
+        create: impl Fn(&OwnedFd) -> Result<T, Errno>,
     ) -> UnpackResult<T> {
-        let is_new = self
-            .created_path_hashes
-            .insert(self.created_path_hashes.hasher().hash_one(self.path(name)));
-        let made = match make(&self.current) {
-            Err(Errno::EXIST) if is_new && self.is_own_file(name) => {
+        let path_hash = self.created_path_hashes.hasher().hash_one(self.path(name));
+        let is_new_spelling = self.created_path_hashes.insert(path_hash);
+
+        let result = match create(&self.current) {
+            // The archive has not used this path before, yet it leads to a file of this copy. So the file system treats
+            // two names as one, such as `xt_MARK.h` and `xt_mark.h`, and replacing the file would silently lose it.
+            Err(Errno::EXIST) if is_new_spelling && self.is_own_file(name) => {
                 let rule = "would overwrite another copied entry, because the host file system is case-insensitive";
                 return Err(self.refused(name, rule));
             }
             Err(Errno::EXIST) => fs::unlinkat(&self.current, name, AtFlags::empty())
-                .and_then(|()| make(&self.current)),
-            made => made,
+                .and_then(|()| create(&self.current)),
+            result => result,
         };
-        made.map_err(|e| self.failed(name, e))
+        result.map_err(|e| self.failed(name, e))
     }
 
+    /// Whether `name` in the current directory is a file or link that this copy has created.
     fn is_own_file(&self, name: &[u8]) -> bool {
         fs::statat(&self.current, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
-            !fs::FileType::from_raw_mode(stat.st_mode).is_dir()
-                && self
-                    .created_files
-                    .as_ref()
-                    .is_none_or(|created_files| created_files.contains(&identity(&stat)))
+            !fs::FileType::from_raw_mode(stat.st_mode).is_dir() && self.was_created_here(&stat)
         })
     }
 
-    /// Opens the directory with these components, and leaves those that are not on its path.
+    /// Makes the directory with these components the current one.
     fn enter(&mut self, names: &[&[u8]]) -> UnpackResult<()> {
         let common =
             self.levels.iter().zip(names).take_while(|(level, name)| level.name == **name).count();
@@ -269,7 +299,7 @@ impl DestinationTree {
         Ok(())
     }
 
-    /// Leaves all but the first `keep` levels, the deepest first.
+    /// Leaves all but the first `keep` levels, the deepest first, and applies their attributes.
     fn leave(&mut self, keep: usize) -> UnpackResult<()> {
         while self.levels.len() > keep {
             let Some(level) = self.levels.pop() else {
@@ -284,6 +314,7 @@ impl DestinationTree {
         Ok(())
     }
 
+    /// Opens the directory with these components, one at a time from the root, without following links.
     fn walk<'n>(&self, names: impl IntoIterator<Item = &'n [u8]>) -> Result<OwnedFd, Errno> {
         let mut dir = rustix::io::fcntl_dupfd_cloexec(&self.root, 0)?;
         for name in names {
@@ -292,6 +323,7 @@ impl DestinationTree {
         Ok(dir)
     }
 
+    /// Applies the attributes of the directories that the copy has not left yet.
     pub(super) fn finish(mut self) -> UnpackResult<()> {
         self.leave(0)?;
         match self.root_attributes {
@@ -302,6 +334,7 @@ impl DestinationTree {
         }
     }
 
+    /// Returns the host path of `name` in the current directory. It is never opened.
     fn path(&self, name: &[u8]) -> PathBuf {
         let names = self.levels.iter().map(|level| level.name.as_slice()).chain([name]);
         self.path.join(names.map(OsStr::from_bytes).collect::<PathBuf>())
@@ -326,13 +359,22 @@ impl DestinationTree {
     }
 }
 
-/// Whether a link stays inside the destination, provided that all other links do. `depth` is the number of directories
-/// between the destination and the link. Only the beginning of a target may contain `..`: `a/..` would lead out of the
-/// destination if `a` is itself a link.
-fn stays_inside(link: &[u8], depth: usize) -> bool {
-    let parts = || link.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
-    let climbs = parts().take_while(|part| *part == b"..").count();
-    !link.starts_with(b"/") && climbs <= depth && parts().skip(climbs).all(|part| part != b"..")
+/// Whether a symbolic link stays inside the destination, provided that all other links do. `depth` is the number of
+/// directories between the destination and the link.
+fn stays_inside(target: &[u8], depth: usize) -> bool {
+    if target.starts_with(b"/") {
+        return false;
+    }
+    // `..` is only allowed at the start, where it climbs through real directories that can be counted. Later, its
+    // effect cannot be known from the text: if `a` is a link to `.`, then `a/..` is outside.
+    let leading_parents = split_path(target).take_while(|name| *name == b"..").count();
+    let has_later_parent = split_path(target).skip(leading_parents).any(|name| name == b"..");
+    leading_parents <= depth && !has_later_parent
+}
+
+/// Returns the components of a path, without empty ones and `.`.
+fn split_path(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.split(|b| *b == b'/').filter(|name| !name.is_empty() && *name != b".")
 }
 
 /// The device and inode number, which identify a file on the host. The type of the device number depends on the
@@ -351,7 +393,7 @@ fn link_name<R: Read>(entry: &Entry<'_, R>) -> UnpackResult<Vec<u8>> {
     }
 }
 
-/// The components of a name, without empty ones and `.`.
+/// Splits an entry's name into components. Refuses a name that is absolute, or that contains `..` or NUL.
 fn components(name: &[u8]) -> UnpackResult<Vec<&[u8]>> {
     let refused = |rule| Err(UnpackFailure::Refused { entry: name.to_vec(), rule });
     if name.starts_with(b"/") {
@@ -360,8 +402,7 @@ fn components(name: &[u8]) -> UnpackResult<Vec<&[u8]>> {
     if name.contains(&0) {
         return refused("has NUL in its name");
     }
-    let names: Vec<&[u8]> =
-        name.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
+    let names: Vec<&[u8]> = split_path(name).collect();
     if names.contains(&&b".."[..]) {
         return refused("has `..` in its name");
     }

@@ -1,4 +1,4 @@
-//! Owns what the tests of unpacking share: archives that no library would write, and a place to unpack them.
+//! Fixtures for the unpacking tests: a builder for hostile archives, and a directory to unpack them into.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Owns the tests of hostile archives. Each archive tries one way out of the destination.
+//! Tests unpacking hostile archives, most of which try to escape from the destination or to exceed a limit.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -1,4 +1,4 @@
-//! Owns the tests of a second copy to the place of a first one: nothing that the first copy left there leads out.
+//! Tests that nothing left by one copy lets a second copy to the same destination escape from it.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -27,7 +27,9 @@ fn listing(root: &Path) -> Vec<String> {
         } else {
             String::new()
         };
-        let (mode, links, time) = (there.mode(), there.nlink(), there.mtime());
+        let mode = there.mode();
+        let links = there.nlink();
+        let time = there.mtime();
         lines.push(format!("{} {mode:o} {links} {time} {content}", path.display()));
     }
     lines.sort();
