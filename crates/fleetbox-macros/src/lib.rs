@@ -1,5 +1,9 @@
 //! The `#[fleetbox::test]` attribute. Use it through the `fleetbox` crate, which re-exports it and provides its runtime
 //! support in `fleetbox::testing`.
+//!
+//! The attribute turns a function into a plain test that configures and runs a `fleetbox::testing::Test`. `expand`
+//! drives that: `option` and `matrix` parse the attribute's options, `argument` finds the VMs among the function's
+//! arguments, `mistake` rejects common errors, and `setup` hashes the source of the setup function.
 
 mod argument;
 mod expand;

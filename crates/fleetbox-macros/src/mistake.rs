@@ -1,6 +1,9 @@
-//! Owns the errors for mistakes that the compiler would name badly, or that would show only when the test runs.
+//! Detects common mistakes in the use of the attribute, and gives each a clear compile error.
+//!
+//! Without these checks, the compiler would report them confusingly, or they would only show when the test runs.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use proc_macro2::Span;
 use quote::quote;
@@ -9,58 +12,72 @@ use syn::{Attribute, Error, Expr, LitInt, Result};
 use crate::argument::{Arguments, is_type_named};
 
 pub(crate) fn check_no_tokio_test(attributes: &[Attribute]) -> Result<()> {
-    let is_tokio = |it: &&Attribute| {
-        it.path().segments.iter().map(|part| &part.ident).eq(["tokio", "test"].iter())
-    };
-    let message = "remove #[tokio::test]: #[fleetbox::test] provides its own runtime and accepts `flavor = \
-        \"multi_thread\"`";
-    attributes.iter().find(is_tokio).map_or(Ok(()), |it| Err(Error::new_spanned(it, message)))
+    for attribute in attributes {
+        let segments = attribute.path().segments.iter().map(|segment| &segment.ident);
+        if segments.eq(["tokio", "test"].iter()) {
+            let message = "remove #[tokio::test]: #[fleetbox::test] provides its own runtime and accepts `flavor = \
+                \"multi_thread\"`";
+            return Err(Error::new_spanned(attribute, message));
+        }
+    }
+    Ok(())
 }
 
-/// Refuses a `vms` that is not the number of the test's `Vm` arguments.
-pub(crate) fn check_vm_count(vms: &Expr, Arguments { types, .. }: &Arguments) -> Result<()> {
-    let count = match vms {
+/// Checks that the `vms` option matches the number of the test's `Vm` arguments.
+pub(crate) fn check_vm_count(vms: &Expr, arguments: &Arguments) -> Result<()> {
+    let requested = match vms {
         Expr::Array(names) => Some(names.elems.len()),
         _ => syn::parse2::<LitInt>(quote!(#vms)).and_then(|count| count.base10_parse()).ok(),
     };
-    match count
-        .filter(|count| *count != types.len() && types.iter().all(|kind| is_type_named(kind, "Vm")))
-    {
-        Some(count) => Err(Error::new_spanned(
-            vms,
-            format!(
-                "`vms` asks for {count} VMs, but the test takes {}; use a `nodes: Cluster` argument, or remove `vms`",
-                types.len()
-            ),
-        )),
-        None => Ok(()),
+    // The value of any other expression is not known yet.
+    let Some(requested) = requested else { return Ok(()) };
+
+    // A `Cluster` can hold any number of VMs.
+    let takes_only_vms = arguments.vm_types.iter().all(|ty| is_type_named(ty, "Vm"));
+    let taken = arguments.vm_types.len();
+    if takes_only_vms && requested != taken {
+        let message = format!(
+            "`vms` asks for {requested} VMs, but the test takes {taken}; use a `nodes: Cluster` argument, or remove `vms`"
+        );
+        return Err(Error::new_spanned(vms, message));
     }
+    Ok(())
 }
 
-/// Refuses to expand to `::fleetbox` if the compiler's arguments give the library only another name.
-pub(crate) fn check_library_name(arguments: impl Iterator<Item = OsString>) -> Result<()> {
-    let arguments: Vec<String> = arguments.flat_map(OsString::into_string).collect();
-    let externs = || {
-        arguments
-            .windows(2)
-            .filter(|pair| pair[0] == "--extern")
-            .filter_map(|pair| pair[1].split_once('='))
-    };
-    let Some((name, _)) = externs().find(|(_, path)| path.contains("/libfleetbox-")) else {
+/// Checks that the generated code can refer to the library as `::fleetbox`, which fails if the dependency is renamed.
+///
+/// A macro cannot look up names. But it runs inside the compiler, whose command line has `--extern NAME=PATH` for each
+/// dependency.
+pub(crate) fn check_library_name(compiler_arguments: impl Iterator<Item = OsString>) -> Result<()> {
+    let arguments: Vec<String> = compiler_arguments.flat_map(OsString::into_string).collect();
+    let externs: Vec<(&str, &str)> = arguments
+        .windows(2)
+        .filter(|pair| pair[0] == "--extern")
+        .filter_map(|pair| pair[1].split_once('='))
+        .collect();
+    let Some((library_name, _)) = externs.iter().find(|(_, path)| path.contains("/libfleetbox-"))
+    else {
         return Ok(());
     };
-    // The crate's root may have `extern crate NAME as fleetbox`.
-    let is_rust =
-        |word: &&String| std::path::Path::new(word).extension().is_some_and(|it| it == "rs");
-    let mut roots = arguments.iter().filter(is_rust).flat_map(std::fs::read_to_string);
-    if externs().any(|(name, _)| name.rsplit(':').next() == Some("fleetbox"))
-        || roots.any(|root| root.contains("as fleetbox"))
-    {
+
+    // A name may have options in front of it, as in `priv:fleetbox`.
+    if externs.iter().any(|(name, _)| name.rsplit(':').next() == Some("fleetbox")) {
         return Ok(());
     }
+
+    // The crate's root file may restore the name with `extern crate NAME as fleetbox`.
+    for argument in &arguments {
+        if Path::new(argument).extension().is_some_and(|extension| extension == "rs")
+            && let Ok(root) = std::fs::read_to_string(argument)
+            && root.contains("as fleetbox")
+        {
+            return Ok(());
+        }
+    }
+
     Err(Error::new(
         Span::call_site(),
-        format!("the fleetbox dependency is renamed: add the option `crate = {name}`"),
+        format!("the fleetbox dependency is renamed: add the option `crate = {library_name}`"),
     ))
 }
 

@@ -1,4 +1,8 @@
-//! Owns the options of a test: each becomes a call on `fleetbox::testing::Test`. It must not know the test's function.
+//! Translates each option of `#[fleetbox::test(…)]` and `#[vm(…)]` into the tokens of a method call.
+//!
+//! A test option becomes a call on `fleetbox::testing::Test`, and a VM option a call on `VmBuilder`: `cpus = 2` becomes
+//! `.cpus(2)`. Literals such as `"1m30s"` are parsed here, so that a bad one is a compile error. In the generated code,
+//! `__fleetbox` is an alias for the library, which `expand` declares.
 
 use std::time::Duration;
 
@@ -10,7 +14,7 @@ use syn::{Expr, Lit, LitInt, LitStr, Result, Token, parenthesized};
 
 use crate::value;
 
-/// The methods of `VmBuilder` that are options as they are: `name = value`, `name(values…)`, or `name` for `true`.
+/// The options that call the `VmBuilder` method of the same name, written as `name = value` or `name(values…)`.
 const BUILDER_METHODS: [&str; 41] = [
     "image",
     "container",
@@ -54,7 +58,7 @@ const BUILDER_METHODS: [&str; 41] = [
     "run_once",
     "console_login",
 ];
-/// The options that may stand alone.
+/// The builder methods that may also be written as just `name`, which means `name = true`.
 const BOOLEAN_OPTIONS: [&str; 8] = [
     "no_agent",
     "durable",
@@ -80,11 +84,18 @@ pub(crate) fn test_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             }
             count => Ok(quote!(.vms(#count))),
         },
-        "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
+        "timeout" => {
+            let limit = duration(meta)?;
+            Ok(quote!(.timeout(#limit)))
+        }
         "requires" => requires(meta),
-        "with" => meta.value()?.parse::<Expr>().map(|options| quote!(.vm(#options))),
+        "with" => {
+            let configure: Expr = meta.value()?.parse()?;
+            Ok(quote!(.vm(#configure)))
+        }
         "allow_health" | "from" | "compose" | "services" => {
-            let (method, value) = (&meta.path, meta.value()?.parse::<Expr>()?);
+            let method = &meta.path;
+            let value: Expr = meta.value()?.parse()?;
             Ok(quote!(.#method(#value)))
         }
         "flavor" => match meta.value()?.parse::<LitStr>()?.value().as_str() {
@@ -96,19 +107,14 @@ pub(crate) fn test_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     }
 }
 
-/// Turns an option of a machine into a call on `VmBuilder`.
+/// Turns an option of a VM into a call on `VmBuilder`.
 pub(crate) fn vm_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let method = &meta.path;
     match option_name(meta).as_str() {
         "backend" => backend(&meta.value()?.parse()?),
         "firmware" => firmware(&meta.value()?.parse()?),
         "via" => via(&meta.value()?.parse()?),
-        "memory" => {
-            let size: LitStr = meta.value()?.parse()?;
-            let mib = value::whole(&size.value(), value::MIB, 1, u32::MAX);
-            let mib = mib.map_err(|why| syn::Error::new(size.span(), format!("the `memory` value is {why}")))?;
-            Ok(quote!(.memory_mib(#mib)))
-        }
+        "memory" => memory(&meta.value()?.parse()?),
         "cold" => Ok(quote!(.warm(false))),
         "host_port" => host_port(meta),
         "egress" => egress(meta),
@@ -133,22 +139,37 @@ pub(crate) fn vm_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     }
 }
 
-/// The value, if it is a string literal. `macro_rules` passes one on in a group.
+/// Returns the value if it is a string literal.
+///
+/// `macro_rules` wraps the values that it passes on in an invisible group, which a match on `Expr::Lit` would miss.
+/// Parsing the tokens again looks through that group.
 pub(crate) fn string_literal(value: &Expr) -> Option<LitStr> {
     syn::parse2(quote!(#value)).ok()
 }
 
-/// A time as a literal, or any expression that is a `Duration`.
+/// Parses an option's value as a duration: either a literal such as `"5m"`, or any expression of type `Duration`.
 pub(crate) fn duration(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let value: Expr = meta.value()?.parse()?;
     let Ok(literal) = syn::parse2(quote!(#value)) else { return Ok(quote!(#value)) };
     let limit = parse_duration(&literal)?;
-    let (seconds, ns) = (limit.as_secs(), limit.subsec_nanos());
-    Ok(quote!(::core::time::Duration::new(#seconds, #ns)))
+    let seconds = limit.as_secs();
+    let nanoseconds = limit.subsec_nanos();
+    Ok(quote!(::core::time::Duration::new(#seconds, #nanoseconds)))
 }
 
+/// Wraps a call on `VmBuilder` in a call on `Test` that applies it to every VM.
 pub(crate) fn for_every_vm(call: &Tokens) -> Tokens {
     quote!(.vm(move |vm| vm #call))
+}
+
+/// `memory = "512M"`.
+fn memory(size: &LitStr) -> Result<Tokens> {
+    match value::whole(&size.value(), value::MIB, 1, u32::MAX) {
+        Ok(mib) => Ok(quote!(.memory_mib(#mib))),
+        Err(problem) => {
+            Err(syn::Error::new(size.span(), format!("the `memory` value is {problem}")))
+        }
+    }
 }
 
 /// `firmware = "uefi"`.
@@ -225,8 +246,8 @@ fn egress(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     }
     let word: LitStr = meta.value()?.parse()?;
     if word.value() != "deny" {
-        let wrong = "write egress = \"deny\", or egress(\"deb.debian.org\", …)";
-        return Err(syn::Error::new(word.span(), wrong));
+        let message = "write egress = \"deny\", or egress(\"deb.debian.org\", …)";
+        return Err(syn::Error::new(word.span(), message));
     }
     Ok(quote!(.egress(__fleetbox::Egress::Deny)))
 }
@@ -241,13 +262,16 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         let guest: LitStr = content.parse()?;
         return Ok(quote!(.fixture(#host, #guest)));
     }
-    let value: LitStr = meta.value()?.parse()?;
-    let wrong = |what: String| syn::Error::new(value.span(), what);
-    let pair = value::PathPair::fixture(&value.value())
-        .map_err(|why| wrong(format!("the fixture is {why}; {}", why.hint.unwrap_or_default())))?;
-    let (host, guest) = (&pair.host, &pair.guest);
+
+    let literal: LitStr = meta.value()?.parse()?;
+    let error = |message: String| syn::Error::new(literal.span(), message);
+    let pair = value::PathPair::fixture(&literal.value()).map_err(|problem| {
+        error(format!("the fixture is {problem}; {}", problem.hint.unwrap_or_default()))
+    })?;
+    let host = &pair.host;
+    let guest = &pair.guest;
     if host.is_empty() || !guest.starts_with('/') {
-        return Err(wrong("write a fixture as \"HOST:/GUEST\"".to_owned()));
+        return Err(error("write a fixture as \"HOST:/GUEST\"".to_owned()));
     }
     Ok(if pair.has("modes") {
         quote!(.fixtures([__fleetbox::Fixture::new(#host, #guest).preserve_modes()]))
@@ -256,7 +280,7 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     })
 }
 
-/// `requires(kvm, disk_faults)`: features of the host, and capabilities of the machines' backend.
+/// `requires(kvm, disk_faults)`: features of the host, and capabilities of the VMs' backend.
 fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let mut calls = quote!();
     meta.parse_nested_meta(|word| {
@@ -286,21 +310,21 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     Ok(calls)
 }
 
-/// Parses a time: seconds as a number, or text such as `"90s"` or `"1m30s"`.
+/// Parses a number of seconds, or a string such as `"90s"` or `"1m30s"`.
 fn parse_duration(literal: &Lit) -> Result<Duration> {
-    let wrong = |what: String| syn::Error::new(literal.span(), what);
+    let error = |message: String| syn::Error::new(literal.span(), message);
     let text = match literal {
         // Rust reads `5m` as a number with a suffix.
         Lit::Int(number) => format!("{}{}", number.base10_digits(), number.suffix()),
         Lit::Str(text) => text.value(),
         _ => {
-            return Err(wrong(
+            return Err(error(
                 "expected a number of seconds or a string such as \"1m30s\"".to_owned(),
             ));
         }
     };
     value::time(&text).map_err(|refused| {
-        wrong(format!("{text:?} is {refused}; {}", refused.hint.unwrap_or_default()))
+        error(format!("{text:?} is {refused}; {}", refused.hint.unwrap_or_default()))
     })
 }
 

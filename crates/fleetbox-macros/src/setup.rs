@@ -1,5 +1,9 @@
-//! Owns the version of a setup function: a hash of its source. An attribute sees only its own item, so this looks for the
-//! function in the files of the package. It must not miss a change; a change too many costs only one run of the setup.
+//! Computes the *version* of a setup function: a hash of its source code, so that editing it invalidates its cached
+//! snapshot.
+//!
+//! An attribute only sees its own item, and `setup = prepare` is just a name. So this searches the package's files for
+//! functions of that name, and follows what they refer to. A macro cannot resolve names, so references are matched by
+//! text, generously: a missed change would reuse a stale snapshot, whereas a false one only runs the setup once more.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -7,6 +11,16 @@ use std::path::{Path, PathBuf};
 
 use quote::{ToTokens, quote};
 use syn::{Error, ImplItem, Item, Result};
+
+/// A directory with one of these files is another package or Cargo's build output.
+const FOREIGN_DIR_MARKERS: [&str; 3] = ["Cargo.toml", "CACHEDIR.TAG", ".rustc_info.json"];
+
+/// An item of a source file.
+struct NamedItem {
+    /// Text whose words are the names by which other code can refer to the item.
+    names: String,
+    item: Item,
+}
 
 pub(crate) fn version(function: &syn::Path) -> Result<String> {
     let name = function.segments.last().map_or_default(|last| last.ident.to_string());
@@ -21,43 +35,54 @@ pub(crate) fn version(function: &syn::Path) -> Result<String> {
     }
     let mut hash = DefaultHasher::new();
     sources.hash(&mut hash);
-    // This runs inside the compiler, which has the crate's features as arguments, and the variables of `env!`.
-    std::env::args_os()
-        .filter(|word| word.as_encoded_bytes().starts_with(b"feature="))
-        .for_each(|word| word.hash(&mut hash));
-    for source in &sources {
-        let pairs = words(source)
-            .zip(words(source).skip(1))
-            .filter(|(before, _)| ["env", "option_env"].contains(before));
-        pairs
-            .filter(|_| source.contains('!'))
-            .for_each(|(_, name)| std::env::var_os(name).hash(&mut hash));
+
+    // The same source can compile to different code. This macro runs inside the compiler, so it can add the crate's
+    // features from the command line, and the values of the variables that `env!` and `option_env!` read.
+    for argument in std::env::args_os() {
+        if argument.as_encoded_bytes().starts_with(b"feature=") {
+            argument.hash(&mut hash);
+        }
+    }
+    for source in sources.iter().filter(|source| source.contains('!')) {
+        for (word, next_word) in words(source).zip(words(source).skip(1)) {
+            if matches!(word, "env" | "option_env") {
+                std::env::var_os(next_word).hash(&mut hash);
+            }
+        }
     }
     Ok(format!("{:016x}", hash.finish()))
 }
 
-/// The sources of all functions of that name in the package, and of what they refer to.
+/// Returns the source of every function called `name` in the package, and of everything that those refer to.
 fn setup_sources(package: &Path, name: &str) -> BTreeSet<String> {
     let mut files = Vec::new();
     list_sources(package, &mut files);
+
     let mut sources = BTreeSet::new();
     for path in &files {
-        // What cannot be read is not compiled either.
+        // A file that cannot be read is not compiled either.
         let Ok(text) = std::fs::read_to_string(path) else { continue };
-        if !["(", "<"].iter().any(|next| text.contains(&format!("fn {name}{next}"))) {
+        let defines_function =
+            text.contains(&format!("fn {name}(")) || text.contains(&format!("fn {name}<"));
+        if !defines_function {
             continue;
         }
-        // A function in `tests` cannot name the private modules in `src`.
-        let top = path.ancestors().find(|above| above.parent() == Some(package)).unwrap_or(package);
+
+        // Only look for modules in the same top-level directory. A function in `tests` cannot name the private modules
+        // in `src`.
+        let top_dir = path.ancestors().find(|dir| dir.parent() == Some(package)).unwrap_or(package);
         let mut modules: Vec<_> =
-            files.iter().filter(|it| it.starts_with(top) && *it != path).collect();
+            files.iter().filter(|file| file.starts_with(top_dir) && *file != path).collect();
+
+        // If the function cannot be picked out of its file, the whole file counts.
         let items = reachable_items(&text, name).unwrap_or_else(|| vec![text]);
         add_with_references(path, items.join("\n"), &mut modules, &mut sources);
     }
     sources
 }
 
-/// Adds a source text, the files that it includes, and the whole of each module in `modules` that it names in a path.
+/// Adds `text`, which comes from `file`, to `sources`. Also adds the files that it includes and, recursively, the whole
+/// of each file in `modules` that it names in a path.
 fn add_with_references(
     file: &Path,
     text: String,
@@ -69,40 +94,43 @@ fn add_with_references(
         std::fs::read(file.with_file_name(included)).ok().hash(&mut hash);
         sources.insert(format!("{included} {}", hash.finish()));
     }
-    let named: BTreeSet<_> =
+
+    // Any word in front of `::` may be a module. A module is removed from `modules` before it is visited, so modules
+    // that refer to each other do not recurse forever.
+    let path_prefixes: BTreeSet<_> =
         text.split("::").filter_map(|before| words(before).next_back()).collect();
-    let is_named = |path: &mut &PathBuf| module_name(path).is_some_and(|name| named.contains(name));
-    for module in modules.extract_if(.., is_named).collect::<Vec<_>>() {
-        add_with_references(
-            module,
-            std::fs::read_to_string(module).unwrap_or_default(),
-            modules,
-            sources,
-        );
+    let is_referenced =
+        |path: &mut &PathBuf| module_name(path).is_some_and(|name| path_prefixes.contains(name));
+    let referenced: Vec<_> = modules.extract_if(.., is_referenced).collect();
+    for module in referenced {
+        let module_text = std::fs::read_to_string(module).unwrap_or_default();
+        add_with_references(module, module_text, modules, sources);
     }
     sources.insert(text);
 }
 
+/// Returns `a` for both `a.rs` and `a/mod.rs`.
 fn module_name(file: &Path) -> Option<&str> {
-    let named = if file.ends_with("mod.rs") { file.parent()? } else { file };
-    named.file_stem()?.to_str()
+    let path = if file.ends_with("mod.rs") { file.parent()? } else { file };
+    path.file_stem()?.to_str()
 }
 
-/// The first string after each `include_str!` and `include_bytes!`.
+/// Returns the first string literal after each `include_str!` and `include_bytes!`.
 fn included_paths(text: &str) -> impl Iterator<Item = &str> {
-    let calls =
+    let after_macros =
         ["include_str", "include_bytes"].into_iter().flat_map(|name| text.split(name).skip(1));
-    calls.filter_map(|rest| rest.split('"').nth(1))
+    after_macros.filter_map(|rest| rest.split('"').nth(1))
 }
 
+/// Adds the Rust files below `dir` to `files`, except in hidden directories, other packages and build output.
 fn list_sources(dir: &Path, files: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+    let Ok(entries) = std::fs::read_dir(dir) else { return };
+    for entry in entries.flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            let is_foreign = ["Cargo.toml", "CACHEDIR.TAG", ".rustc_info.json"]
-                .iter()
-                .any(|mark| path.join(mark).exists());
-            if !is_foreign && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            let is_foreign = FOREIGN_DIR_MARKERS.iter().any(|marker| path.join(marker).exists());
+            let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+            if !is_foreign && !is_hidden {
                 list_sources(&path, files);
             }
         } else if path.extension().is_some_and(|extension| extension == "rs") {
@@ -111,66 +139,80 @@ fn list_sources(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// The function, and the items of its file that it names, directly or through others. `None` if it is no plain item there.
-fn reachable_items(file: &str, function: &str) -> Option<Vec<String>> {
-    let mut items = Vec::new();
-    flatten(syn::parse_file(file).ok()?.items, &mut items);
-    let (mut wanted, mut sources) = (vec![function.to_owned()], Vec::new());
-    while let Some(name) = wanted.pop() {
-        for (_, item) in items.extract_if(.., |(names, _)| words(names).any(|word| word == name)) {
-            let source = item.to_token_stream().to_string();
-            // A word inside a string counts, too: it may be a constant that is formatted.
-            wanted.extend(words(&source).map(str::to_owned));
+/// Returns the source of `function`, and of the items in its file that it refers to, directly or through other items.
+/// Editing anything else in the file, such as a test, then keeps the setup's version.
+///
+/// Returns `None` if the file does not parse, or if no item in it has that name.
+fn reachable_items(file_text: &str, function: &str) -> Option<Vec<String>> {
+    let mut unvisited = Vec::new();
+    flatten(syn::parse_file(file_text).ok()?.items, &mut unvisited);
+
+    let mut pending_names = vec![function.to_owned()];
+    let mut sources = Vec::new();
+    while let Some(name) = pending_names.pop() {
+        let has_name = |named: &mut NamedItem| words(&named.names).any(|word| word == name);
+        for named in unvisited.extract_if(.., has_name) {
+            // Printing the tokens drops ordinary comments and formatting.
+            let source = named.item.to_token_stream().to_string();
+            // Every word may be a reference, even inside a string: `"{PORT}"` formats a constant.
+            pending_names.extend(words(&source).map(str::to_owned));
             sources.push(source);
         }
     }
     if sources.is_empty() {
         return None;
     }
-    // Any name may come from a glob import.
-    let globs = items
-        .into_iter()
-        .filter(|(names, item)| matches!(item, Item::Use(_)) && names.contains('*'));
-    sources.extend(globs.map(|(names, _)| names));
+
+    // Any name may come from a glob import, so all of those count.
+    for NamedItem { names, item } in unvisited {
+        if matches!(item, Item::Use(_)) && names.contains('*') {
+            sources.push(names);
+        }
+    }
     Some(sources)
 }
 
+/// Splits text into runs of letters, digits and underscores.
 fn words(text: &str) -> impl DoubleEndedIterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Adds the items, also those of modules, each with the names that lead to it.
-fn flatten(items: Vec<Item>, all: &mut Vec<(String, Item)>) {
+/// Adds `items` to `all` with their names. An inline module is replaced by its own items.
+fn flatten(items: Vec<Item>, all: &mut Vec<NamedItem>) {
     for item in items {
         let names = match &item {
             Item::Mod(module) => {
-                flatten(module.content.clone().unwrap_or_default().1, all);
+                if let Some((_, inner_items)) = &module.content {
+                    flatten(inner_items.clone(), all);
+                }
                 continue;
             }
-            Item::Fn(it) => it.sig.ident.to_token_stream(),
-            Item::Const(it) => it.ident.to_token_stream(),
-            Item::Static(it) => it.ident.to_token_stream(),
-            Item::Struct(it) => it.ident.to_token_stream(),
-            Item::Enum(it) => it.ident.to_token_stream(),
-            Item::Type(it) => it.ident.to_token_stream(),
-            Item::Trait(it) => it.ident.to_token_stream(),
-            Item::Macro(it) if it.ident.is_some() => it.ident.to_token_stream(),
-            // The call of a macro may define any word in it.
-            Item::Macro(it) => it.mac.tokens.clone(),
-            Item::Use(it) => it.tree.to_token_stream(),
-            Item::Impl(it) => {
-                // A caller need not name the type of a method.
-                let members = it.items.iter().filter_map(|member| match member {
-                    ImplItem::Fn(it) => Some(&it.sig.ident),
-                    ImplItem::Const(it) => Some(&it.ident),
+            Item::Fn(function) => function.sig.ident.to_token_stream(),
+            Item::Const(constant) => constant.ident.to_token_stream(),
+            Item::Static(variable) => variable.ident.to_token_stream(),
+            Item::Struct(definition) => definition.ident.to_token_stream(),
+            Item::Enum(definition) => definition.ident.to_token_stream(),
+            Item::Type(alias) => alias.ident.to_token_stream(),
+            Item::Trait(definition) => definition.ident.to_token_stream(),
+            Item::Macro(definition) if definition.ident.is_some() => {
+                definition.ident.to_token_stream()
+            }
+            // A macro call, such as `thread_local!`, may define any word that appears in it.
+            Item::Macro(call) => call.mac.tokens.clone(),
+            Item::Use(import) => import.tree.to_token_stream(),
+            Item::Impl(block) => {
+                // A caller need not name the type of a method, so the members' names count too.
+                let members = block.items.iter().filter_map(|member| match member {
+                    ImplItem::Fn(method) => Some(&method.sig.ident),
+                    ImplItem::Const(constant) => Some(&constant.ident),
                     _ => None,
                 });
-                let own = &it.self_ty;
-                quote!(#own #(#members)*)
+                let self_type = &block.self_ty;
+                quote!(#self_type #(#members)*)
             }
             _ => continue,
         };
-        all.push((names.to_string(), item));
+        all.push(NamedItem { names: names.to_string(), item });
     }
 }
 
