@@ -157,7 +157,7 @@ impl Kept {
 
     /// The command that runs a shell command line in the guest. It has no time limit, so that a slow login does not
     /// have to start again.
-    pub(super) fn ssh(&self, line: &str) -> Command {
+    fn ssh(&self, line: &str) -> Command {
         let mut ssh = process::command("ssh");
         ssh.args(["-o", "BatchMode=yes", "-F"]);
         ssh.arg(&self.config).arg(&self.host).arg(line);

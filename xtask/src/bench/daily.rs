@@ -61,7 +61,7 @@ pub(super) fn runner_on_a_kernel(stage: &Stage) -> Outcome<Vec<Row>> {
 
 /// Returns the seconds of fleetbox and of virtme-ng.
 fn against_virtme(stage: &Stage, subcommand: &str, uname: &str) -> Outcome<(f64, Option<f64>)> {
-    let cli = &stage.debug_build()?.join("fleetbox");
+    let cli = stage.debug_cli()?;
     let modules = stage.file("kernel");
     let kernel = process::run(line("sh", "-c").arg(GET_KERNEL).current_dir(stage.file("")))?.stdout;
     let kernel = &*String::from_utf8_lossy(&kernel);

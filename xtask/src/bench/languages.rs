@@ -1,8 +1,10 @@
-//! Measures `fleetbox test` and the pytest plugin: empty tests, shared VMs, testinfra, setup inputs and a restored CI cache.
+//! Measures `fleetbox test` and the pytest plugin: empty tests, testinfra and setup inputs.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::Instant;
 
+use fleetbox::Vm;
 use fleetbox::testing::Test;
 
 use super::report::{Bound, Row};
@@ -16,7 +18,7 @@ pub(super) fn empty_tests(stage: &Stage) -> Outcome<Vec<Row>> {
     let mut rust = |_| {
         stage.check_interrupted()?;
         let began = Instant::now();
-        super::suite::measured(Test::new("bench::empty"), async |_| Ok(0.0))?;
+        run_empty_rust_test()?;
         Ok(seconds(began.elapsed()))
     };
     let mut command =
@@ -38,23 +40,13 @@ pub(super) fn empty_tests(stage: &Stage) -> Outcome<Vec<Row>> {
     ])
 }
 
-pub(super) fn shared_vms(stage: &Stage) -> Outcome<Vec<Row>> {
-    let runs = stage.runs_or(3);
-    pytest_seconds(stage, "test_empty")?;
-    let (shared_s, own_s) = side_by_side(
-        runs,
-        |_| pytest_seconds(stage, "test_shared"),
-        |_| pytest_seconds(stage, "test_own"),
-    )?;
-    let note = "twenty one-line pytest tests on a module's VM, against a fork for each";
-    Ok(vec![Row::new(
-        "languages-scope",
-        (shared_s, Some(own_s)),
-        "s",
-        Bound::TimesAsLong(0.25),
-        runs,
-        note,
-    )])
+fn run_empty_rust_test() -> Outcome<()> {
+    let has_run = Cell::new(false);
+    Test::new("bench::empty").run(async |_: Vm| -> fleetbox::Result<()> {
+        has_run.set(true);
+        Ok(())
+    })?;
+    if has_run.get() { Ok(()) } else { Err(Failure::new("the test was skipped")) }
 }
 
 pub(super) fn testinfra(stage: &Stage) -> Outcome<Vec<Row>> {
@@ -62,11 +54,6 @@ pub(super) fn testinfra(stage: &Stage) -> Outcome<Vec<Row>> {
     let times_s = (property(&report, "testinfra")?, Some(property(&report, "run")?));
     let note = "a command through testinfra, against `vm.run`";
     Ok(vec![Row::new("languages-testinfra", times_s, "s", Bound::TimesAsLong(1.3), 40, note)])
-}
-
-/// The time of `vm.run("true")` with that build of the command.
-pub(super) fn command_seconds(stage: &Stage, cli: &Path) -> Outcome<f64> {
-    property(&pytest_report(stage, cli, "test_testinfra")?, "run")
 }
 
 fn property(report: &str, name: &str) -> Outcome<f64> {
@@ -111,31 +98,6 @@ pub(super) fn whole_project(stage: &Stage) -> Outcome<Vec<Row>> {
     )])
 }
 
-pub(super) fn setup_inputs(stage: &Stage) -> Outcome<Vec<Row>> {
-    let runs = stage.runs_or(15);
-    let many = stage.file("many");
-    write_files(&many, 10_000)?;
-    let test = |input: &Path| {
-        stage.check_interrupted()?;
-        let mut command = process::command(stage.cli()?);
-        command.args(["test", "--setup", "true", "--setup-input"]).arg(input).args(["--", "true"]);
-        process::time(&mut command).map(seconds)
-    };
-    let one = many.join("0/0");
-    test(&one)?;
-    test(&many)?;
-    let (many_s, one_s) = side_by_side(runs, |_| test(&many), |_| test(&one))?;
-    let note = "an empty test whose setup has 10,000 unchanged input files, against one file";
-    Ok(vec![Row::new(
-        "languages-inputs",
-        (many_s, Some(one_s)),
-        "s",
-        Bound::TimesAsLong(1.1),
-        runs,
-        note,
-    )])
-}
-
 /// The time of all cases of a test as pytest reports it, which leaves out the start of pytest itself.
 fn pytest_seconds(stage: &Stage, test: &str) -> Outcome<f64> {
     // The first time is that of the whole suite.
@@ -167,52 +129,4 @@ fn pytest_report(stage: &Stage, cli: &Path, test: &str) -> Outcome<String> {
     );
     process::run(&mut pytest)?;
     std::fs::read_to_string(&report).map_err(Failure::io("read", &report))
-}
-
-pub(super) fn restored_cache(stage: &Stage) -> Outcome<Vec<Row>> {
-    let runs = stage.runs_or(3);
-    let original = stage.file("original");
-    let restored = stage.file("restored");
-    let archive = stage.file("cache.tar");
-    let fleetbox = |home: &Path| -> Outcome<_> {
-        let mut command = process::command(stage.cli()?);
-        command.env("FLEETBOX_HOME", home);
-        Ok(command)
-    };
-    process::run(
-        fleetbox(&original)?.args(["image", "import"]).arg(stage.image()?).arg("debian-12"),
-    )?;
-    process::run(fleetbox(&original)?.args(["test", "--", "true"]))?;
-    process::run(
-        process::command("tar").arg("-cf").arg(&archive).arg("-C").arg(&original).arg("."),
-    )?;
-    std::fs::remove_dir_all(&original).map_err(Failure::io("remove", &original))?;
-
-    let test = |_| {
-        let began = Instant::now();
-        let output = process::run(fleetbox(&restored)?.args(["test", "--", "true"]))?;
-        if String::from_utf8_lossy(&output.stderr).contains("booting") {
-            return Err(Failure::new("a test booted despite the restored cache"));
-        }
-        Ok(seconds(began.elapsed()))
-    };
-    let restore_and_test = |run| {
-        stage.check_interrupted()?;
-        if restored.exists() {
-            std::fs::remove_dir_all(&restored).map_err(Failure::io("remove", &restored))?;
-        }
-        std::fs::create_dir(&restored).map_err(Failure::io("create", &restored))?;
-        process::run(process::command("tar").arg("-xf").arg(&archive).arg("-C").arg(&restored))?;
-        test(run)
-    };
-    let (first_s, warm_s) = side_by_side(runs, restore_and_test, test)?;
-    let note = "the first test after plain tar has restored the state directory elsewhere, against the next one";
-    Ok(vec![Row::new(
-        "languages-cache",
-        (first_s, Some(warm_s)),
-        "s",
-        Bound::TimesAsLong(2.0),
-        runs,
-        note,
-    )])
 }

@@ -3,21 +3,9 @@
 import statistics
 import timeit
 
-import pytest
-
 
 def test_empty(vm):
     pass
-
-
-@pytest.mark.parametrize("number", range(20))
-def test_shared(module_vm, number):
-    module_vm.run("true")
-
-
-@pytest.mark.parametrize("number", range(20))
-def test_own(vm, number):
-    vm.run("true")
 
 
 def test_testinfra(vm, record_testsuite_property):

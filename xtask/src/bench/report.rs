@@ -30,16 +30,12 @@ pub(super) struct Row {
 /// The bound that a result must keep.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Bound {
-    /// The maximum for fleetbox, in the row's unit.
-    AtMost(f64),
     /// The minimum of peer / fleetbox: how many times as fast fleetbox is.
     TimesAsFast(f64),
     /// The maximum of fleetbox / peer: how many times as long fleetbox takes.
     TimesAsLong(f64),
     /// The minimum of fleetbox / peer, for results where more is better.
     ShareOf(f64),
-    /// The requested value and the allowed deviation, in the row's unit.
-    Asked(f64, f64),
     /// There is no bound. The ratio is fleetbox / peer.
     Stated,
 }
@@ -55,9 +51,6 @@ impl Row {
         note: impl Into<String>,
     ) -> Self {
         let (text, ratio, holds) = match bound {
-            Bound::AtMost(most) => {
-                (format!("ours ≤ {most} {unit}"), peer.map(|peer| peer / ours), ours <= most)
-            }
             Bound::TimesAsFast(least) => {
                 let ratio = peer.map(|peer| peer / ours);
                 (format!("peer/ours ≥ {least}"), ratio, ratio.is_some_and(|r| r >= least))
@@ -71,10 +64,6 @@ impl Row {
                 (format!("ours/peer ≥ {least}"), ratio, ratio.is_some_and(|r| r >= least))
             }
             Bound::Stated => ("none".to_owned(), peer.map(|peer| ours / peer), true),
-            Bound::Asked(asked, margin) => {
-                let holds = (ours - asked).abs() <= margin;
-                (format!("{asked} ± {margin} {unit}"), None, holds)
-            }
         };
         Self {
             name: name.to_owned(),
@@ -196,8 +185,6 @@ mod tests {
 
     #[test]
     fn bounds_judge_and_a_missing_peer_never_holds() {
-        assert!(holds((15.0, None), Bound::AtMost(15.0)));
-        assert!(!holds((15.1, None), Bound::AtMost(15.0)));
         assert!(holds((10.0, Some(200.0)), Bound::TimesAsFast(20.0)));
         assert!(!holds((10.0, Some(199.0)), Bound::TimesAsFast(20.0)));
         assert!(holds((105.0, Some(100.0)), Bound::TimesAsLong(1.05)));
@@ -206,15 +193,12 @@ mod tests {
         assert!(holds((90.0, Some(100.0)), Bound::ShareOf(0.9)));
         assert!(!holds((89.0, Some(100.0)), Bound::ShareOf(0.9)));
         assert!(!holds((89.0, None), Bound::ShareOf(0.9)));
-        assert!(holds((8.6, None), Bound::Asked(10.0, 1.5)));
-        assert!(!holds((8.4, None), Bound::Asked(10.0, 1.5)));
-        assert!(!holds((f64::NAN, None), Bound::Asked(10.0, 1.5)));
     }
 
     #[test]
     fn the_table_lines_up() {
         let rows = [
-            Row::new("ls", (4.256, None), "ms", Bound::AtMost(15.0), 5, ""),
+            Row::new("ls", (4.256, None), "ms", Bound::Stated, 5, ""),
             Row::new("a-long-name", (80.0, Some(1234.5)), "ms", Bound::TimesAsFast(20.0), 5, ""),
         ];
         let text = table(&rows);

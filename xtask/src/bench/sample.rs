@@ -1,7 +1,6 @@
 //! Owns how results are sampled: the compared tools run alternately, so that other load on the host affects all of them
 //! equally, and the median counts.
 
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -21,13 +20,6 @@ pub(super) fn seconds(took: Duration) -> f64 {
 pub(super) fn printed_number(command: &mut Command) -> Outcome<f64> {
     let printed = process::run(command)?.stdout;
     String::from_utf8_lossy(&printed).trim().parse().map_err(Failure::by("cannot read a sample"))
-}
-
-/// The memory of the process with this directory in `/proc`. Shared pages count in proportion.
-pub(super) fn pss_kib(process: &Path) -> Option<f64> {
-    let text = std::fs::read_to_string(process.join("smaps_rollup")).ok()?;
-    let pss = text.lines().find_map(|line| line.strip_prefix("Pss:"))?;
-    pss.split_whitespace().next()?.parse().ok()
 }
 
 /// The median; for an even number of values, the mean of the two in the middle.

@@ -7,13 +7,12 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fleetbox::{Arch, NetworkKind, Vm};
+use fleetbox::{Arch, Vm};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use super::net::Pair;
 use super::report;
 use crate::failure::{Failure, Outcome};
 use crate::process;
@@ -31,9 +30,8 @@ pub(super) struct Stage {
     interrupted: watch::Receiver<bool>,
     files: TempDir,
     cli: OnceCell<PathBuf>,
-    debug_build: OnceCell<PathBuf>,
+    debug_cli: OnceCell<PathBuf>,
     guest: OnceCell<Guest>,
-    pairs: [OnceCell<Pair>; 2],
 }
 
 /// The running guest that the measurements of SSH share.
@@ -69,9 +67,8 @@ impl Stage {
             interrupted,
             files,
             cli: OnceCell::new(),
-            debug_build: OnceCell::new(),
+            debug_cli: OnceCell::new(),
             guest: OnceCell::new(),
-            pairs: Default::default(),
         })
     }
 
@@ -112,15 +109,6 @@ impl Stage {
         })
     }
 
-    /// The same for a call of the library, with its time in seconds.
-    pub(super) fn timed<T>(
-        &self,
-        work: impl Future<Output = fleetbox::Result<T>>,
-    ) -> Outcome<(f64, T)> {
-        let began = std::time::Instant::now();
-        self.wait(async { Ok(work.await?) }).map(|done| (began.elapsed().as_secs_f64(), done))
-    }
-
     /// Pauses between two checks of a condition.
     pub(super) fn pause(&self, pause: Duration) -> Outcome<()> {
         self.wait(async {
@@ -146,19 +134,17 @@ impl Stage {
         Ok(self.cli.get_or_init(|| to))
     }
 
-    /// A directory with debug builds of the command and of this program, which no later build replaces.
-    pub(super) fn debug_build(&self) -> Outcome<&Path> {
-        if let Some(dir) = self.debug_build.get() {
-            return Ok(dir);
+    /// The path of a debug build of the command, which no later build replaces.
+    pub(super) fn debug_cli(&self) -> Outcome<&Path> {
+        if let Some(cli) = self.debug_cli.get() {
+            return Ok(cli);
         }
-        let built = build(&self.root, Profile::Debug)?;
+        let from = build(&self.root, Profile::Debug)?.join("fleetbox");
         let dir = self.file("debug");
         std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
-        for program in ["fleetbox", "xtask"] {
-            let from = built.join(program);
-            std::fs::copy(&from, dir.join(program)).map_err(Failure::io("copy", &from))?;
-        }
-        Ok(self.debug_build.get_or_init(|| dir))
+        let to = dir.join("fleetbox");
+        std::fs::copy(&from, &to).map_err(Failure::io("copy", &from))?;
+        Ok(self.debug_cli.get_or_init(|| to))
     }
 
     /// The file of the cached image. It is an error if it does not exist.
@@ -195,30 +181,13 @@ impl Stage {
         Ok(self.guest.get_or_init(|| Guest { vm, config }))
     }
 
-    /// The two guests on one network that the measurements of networks share. They are booted on first use.
-    pub(super) fn pair(&self, kind: NetworkKind) -> Outcome<&Pair> {
-        let kept = &self.pairs[usize::from(kind == NetworkKind::Switch)];
-        if let Some(pair) = kept.get() {
-            return Ok(pair);
-        }
-        let pair = Pair::start(self, kind)?;
-        Ok(kept.get_or_init(|| pair))
-    }
-
-    /// Ends the guests. Everything else is removed when the value is dropped.
+    /// Ends the guest. Everything else is removed when the value is dropped.
     pub(super) fn close(mut self) -> Outcome<()> {
-        let (guest, pairs) = (self.guest.take(), std::mem::take(&mut self.pairs));
-        // `wait` would fail after an interrupt, so this does not use it.
-        self.runtime.block_on(async {
-            let mut ended = match guest {
-                Some(guest) => guest.vm.destroy().await,
-                None => Ok(()),
-            };
-            for pair in pairs.into_iter().filter_map(OnceCell::into_inner) {
-                ended = ended.and(pair.cluster.destroy().await);
-            }
-            Ok(ended?)
-        })
+        if let Some(guest) = self.guest.take() {
+            // `wait` would fail after an interrupt, so this does not use it.
+            self.runtime.block_on(guest.vm.destroy())?;
+        }
+        Ok(())
     }
 }
 
@@ -241,7 +210,6 @@ pub(super) fn machine_name(what: &str) -> String {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Profile {
     Debug,
-    Quick,
     Release,
 }
 
@@ -250,7 +218,6 @@ pub(super) fn build(root: &Path, profile: Profile) -> Outcome<PathBuf> {
     report::progress("building");
     let name = match profile {
         Profile::Debug => "debug",
-        Profile::Quick => "quick",
         Profile::Release => "release",
     };
     let mut cargo = process::cargo(root);

@@ -47,13 +47,8 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
 }
 
 /// The command of a commit, as a debug build.
-pub(crate) fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
+fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
     Checkout::of(root, commit)?.build()
-}
-
-/// The command of a commit, as a release build.
-pub(crate) fn optimized_command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
-    Checkout::of(root, commit)?.build_with("release", "release", "bin-release")
 }
 
 /// The source of a commit, below `target/releases`. All commits share one build directory.
@@ -93,18 +88,13 @@ impl Checkout {
         Ok(cargo)
     }
 
-    /// Returns the path of the command's debug build.
+    /// Returns the path of the command's debug build. It is kept where another commit's build cannot replace it.
     fn build(&self) -> Outcome<PathBuf> {
-        self.build_with("dev", "debug", "bin")
-    }
-
-    /// Cargo puts the command into `output_dir`. It is kept in `kept_dir`, where another commit's build cannot replace it.
-    fn build_with(&self, profile: &str, output_dir: &str, kept_dir: &str) -> Outcome<PathBuf> {
-        let bin = self.source.join(kept_dir);
+        let bin = self.source.join("bin");
         let kept = bin.join("fleetbox");
         if !kept.exists() {
-            output(self.cargo("build")?.args(COMMAND_BUILD).args(["--profile", profile]))?;
-            let built = self.target.join(output_dir).join("fleetbox");
+            output(self.cargo("build")?.args(COMMAND_BUILD))?;
+            let built = self.target.join("debug/fleetbox");
             std::fs::create_dir_all(&bin)
                 .and_then(|()| std::fs::rename(built, &kept))
                 .map_err(Failure::io("make", &kept))?;

@@ -1,8 +1,7 @@
-//! Owns measuring warm starts and snapshots. `start` compares a warm start with other tools, `more` measures what else
-//! is promised, and `restored` restores a machine without fleetbox.
+//! Owns measuring warm starts. `start` compares a warm start with other tools, and
+//! `restored` restores a machine without fleetbox.
 
-pub(super) mod against_release;
-pub(super) mod more;
+mod bridge;
 mod restored;
 pub(super) mod start;
 

@@ -10,8 +10,8 @@ use fleetbox::Vm;
 use serde_json::{Value, json};
 
 use super::super::bare::{Kept, Vmm};
-use super::super::net::hand::Bridge;
 use super::super::stage::Stage;
+use super::bridge::Bridge;
 use crate::failure::{Failure, Outcome};
 
 pub(super) struct Restored {
@@ -33,7 +33,7 @@ impl Restored {
             .ok_or_else(|| Failure::new("the machine was not restored"))?;
         let golden = memory.parent().unwrap_or(Path::new("/")).to_owned();
         let member = log.parent().unwrap_or(Path::new("/")).display().to_string();
-        let kept = Kept::of(stage, vm, &bridge.taps[0])?.with_arguments(|argument| {
+        let kept = Kept::of(stage, vm, &bridge.tap)?.with_arguments(|argument| {
             Some(match argument {
                 "-S" | "-incoming" | "defer" | "-sandbox" => return None,
                 _ if argument.starts_with("on,obsolete=") => return None,
