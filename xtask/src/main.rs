@@ -9,6 +9,7 @@ mod bench;
 mod campaign;
 mod catalog;
 mod failure;
+mod fs;
 mod kernel_reports;
 mod layers;
 mod fuzz;

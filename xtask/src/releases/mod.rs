@@ -2,6 +2,7 @@
 //! command and of the wire read the samples, too.
 
 mod api;
+mod checksums;
 mod engine;
 mod fault_test;
 mod guests;
@@ -11,18 +12,17 @@ mod running;
 mod rustdoc;
 mod session;
 mod setup;
+mod shared_programs;
 mod words;
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use sha2::{Digest, Sha256};
 
+use self::shared_programs::StoredPrograms;
 use crate::failure::{Failure, Outcome};
 use crate::process::{cargo, command, run as output, say};
 
-/// The checksums of a release's samples.
-const SUMS: &str = "SHA256SUMS";
 const COMMAND_BUILD: [&str; 5] =
     ["--locked", "--package", "fleetbox-cli", "--features", "unstable-fake"];
 
@@ -128,7 +128,8 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     for file in files(&wire)? {
         write(&out.join("wire").join(&file), &read(&wire.join(&file))?)?;
     }
-    write(&out.join(SUMS), &sums(out)?)?;
+    checksums::record(out)?;
+    StoredPrograms::find(&find_releases(root)?)?.remove_duplicates_from(out)?;
     std::fs::create_dir_all(&all)
         .and_then(|()| std::fs::rename(half.keep(), &dir))
         .map_err(Failure::io("make", &dir))?;
@@ -142,45 +143,40 @@ fn check(root: &Path) -> Outcome<bool> {
     let today =
         rustdoc::list(cargo(root).args(["doc", "--workspace", "--all-features", "--lib"]), target)?;
     let libraries = programs::libraries(root)?;
-    let all = root.join("releases");
-    let releases: Vec<_> = files(&all)?.into_iter().filter(|file| file.ends_with(SUMS)).collect();
-    let names: Vec<_> = releases.iter().filter_map(|file| file.parent()).collect();
+    let releases = find_releases(root)?;
+    let stored_programs = StoredPrograms::find(&releases)?;
     let mut is_good = !releases.is_empty();
-    for name in &names {
-        let dir = all.join(name);
-        let (kept, found) = (read(&dir.join(SUMS))?, sums(&dir)?);
-        let changed = kept
-            .lines()
-            .filter(|line| !found.contains(line))
-            .chain(found.lines().filter(|line| !kept.contains(line)));
-        let mut broken: Vec<_> =
-            changed.map(|line| format!("a sample was changed: {line}")).collect();
+    let mut directories = Vec::new();
+    for release in &releases {
+        let name = release.file_name().unwrap_or_default();
+        let dir = root.join("target/release-samples").join(name);
+        stored_programs.assemble(release, &dir)?;
+        let mut broken = checksums::find_problems(&dir)?;
         broken.extend(api::broken(&dir, &today)?);
         broken.extend(words::broken(&dir, root)?);
         broken.extend(programs::broken(&dir.join(programs::DIR), &libraries)?);
         is_good &= broken.is_empty();
         let said = if broken.is_empty() { vec!["ok".to_owned()] } else { broken };
         said.iter().try_for_each(|line| say(&format!("release {}: {line}", name.display())))?;
+        directories.push(dir);
     }
-    let directories: Vec<_> = names.iter().map(|name| all.join(name)).collect();
     let count = running::check(&directories, &libraries)?;
     say(&format!("{count} released programs pass on the fake backend"))?;
     Ok(is_good)
 }
 
-/// The checksums of the samples, as `sha256sum` prints them.
-fn sums(dir: &Path) -> Outcome<String> {
-    let is_sample = |file: &PathBuf| !(file.ends_with(SUMS) || file.ends_with(api::DIFFERENCES));
-    let line = |file: PathBuf| {
-        let path = dir.join(&file);
-        let digest = Sha256::digest(std::fs::read(&path).map_err(Failure::io("read", &path))?);
-        Ok(format!(
-            "{}  {}",
-            digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
-            file.display()
-        ))
-    };
-    Ok(lines(files(dir)?.into_iter().filter(is_sample).map(line).collect::<Outcome<Vec<_>>>()?))
+/// Returns the directory of each release's samples.
+fn find_releases(root: &Path) -> Outcome<Vec<PathBuf>> {
+    let all = root.join("releases");
+    let mut releases = Vec::new();
+    for file in files(&all)? {
+        if file.ends_with(checksums::FILE)
+            && let Some(name) = file.parent()
+        {
+            releases.push(all.join(name));
+        }
+    }
+    Ok(releases)
 }
 
 /// The files below a directory, sorted and relative to it. A missing directory has none.
