@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use crate::failure::{Failure, Outcome};
-use crate::macos::{LINTING, Toolchain};
+use crate::macos::{CLIPPY_ENV, Toolchain};
 
 const TARGETS: [&str; 2] = ["aarch64-unknown-linux-gnu", "aarch64-unknown-linux-musl"];
 /// The tests of what qemu-user does not emulate: user namespaces, nftables, seccomp, and the error of a failed `exec`.
@@ -44,10 +44,10 @@ pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
     let mut passed = true;
     for target in &args.targets {
         let mut cargo = tools.cross("test", target);
-        cargo.args(crate::macos::PRODUCT).args(["--features", "unstable-fake"]);
-        cargo.args(["--lib", "--bins", "--no-fail-fast", "--"]).envs(LINTING);
+        cargo.args(crate::macos::USER_PACKAGES).args(["--features", "unstable-fake"]);
+        cargo.args(["--lib", "--bins", "--no-fail-fast", "--"]).envs(CLIPPY_ENV);
         cargo.args(NOT_EMULATED.iter().chain(TOO_SLOW).flat_map(|test| ["--skip", test]));
-        passed &= cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?.success();
+        passed &= cargo.status().map_err(Failure::context("cannot run cargo-zigbuild"))?.success();
     }
     Ok(passed)
 }

@@ -22,14 +22,14 @@ impl Failure {
     }
 
     /// For `map_err`: the message, which reads on after "error: ", and the cause below it.
-    pub(crate) fn by<E: fmt::Display>(message: impl Into<String>) -> impl FnOnce(E) -> Self {
+    pub(crate) fn context<E: fmt::Display>(message: impl Into<String>) -> impl FnOnce(E) -> Self {
         let message = message.into();
         move |cause| Self(format!("{message}\ncause: {cause}"))
     }
 
     /// For `map_err`: describes an I/O error by the action and the path.
     pub(crate) fn io(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
-        Self::by(format!("cannot {action} {}", path.display()))
+        Self::context(format!("cannot {action} {}", path.display()))
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct Args {
 }
 
 /// The result of one run.
-struct Run {
+struct FuzzRun {
     target: String,
     executions: u64,
     per_second: u64,
@@ -50,7 +50,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     }
     let chosen = if args.targets.is_empty() { known } else { args.targets.clone() };
     build(root)?;
-    say(&row(["target", "executions", "a second", "coverage"], "finding"))?;
+    print_line(&row(["target", "executions", "a second", "coverage"], "finding"))?;
     let mut clean = true;
     // A target keeps one processor busy.
     for targets in chosen.chunks(std::thread::available_parallelism().map_or(1, usize::from)) {
@@ -93,7 +93,7 @@ fn build(root: &Path) -> Outcome<()> {
 }
 
 /// Runs a target with a corpus below `target`. The corpus starts with the committed inputs and grows with each run.
-fn run_one(root: &Path, target: &str, minutes: f64) -> Outcome<Run> {
+fn run_one(root: &Path, target: &str, minutes: f64) -> Outcome<FuzzRun> {
     let corpus = root.join("target/fuzz-corpus").join(target);
     let findings = root.join("target/fuzz-findings").join(target);
     // Removes temporary files that a killed run left.
@@ -119,7 +119,7 @@ fn run_one(root: &Path, target: &str, minutes: f64) -> Outcome<Run> {
     command.env("ASAN_OPTIONS", "detect_leaks=0").env("TMPDIR", &scratch);
     command.stderr(Stdio::piped()).stdout(Stdio::null());
     let output =
-        command.output().map_err(Failure::by(format!("cannot run the target {target}")))?;
+        command.output().map_err(Failure::context(format!("cannot run the target {target}")))?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     let log = findings.join("last.log");
     let finding = if output.status.success() {
@@ -129,28 +129,28 @@ fn run_one(root: &Path, target: &str, minutes: f64) -> Outcome<Run> {
         let input = said.lines().find_map(|line| Some(line.split_once("Test unit written to ")?.1));
         Some(input.map_or(log.clone(), |input| PathBuf::from(input.trim())))
     };
-    Ok(Run {
+    Ok(FuzzRun {
         target: target.to_owned(),
-        executions: number(&said, "stat::number_of_executed_units:"),
-        per_second: number(&said, "stat::average_exec_per_sec:"),
-        coverage: said.lines().rev().find_map(covered).unwrap_or(0),
+        executions: parse_statistic(&said, "stat::number_of_executed_units:"),
+        per_second: parse_statistic(&said, "stat::average_exec_per_sec:"),
+        coverage: said.lines().rev().find_map(parse_coverage).unwrap_or(0),
         finding,
         log,
     })
 }
 
-fn number(said: &str, name: &str) -> u64 {
+fn parse_statistic(said: &str, name: &str) -> u64 {
     let line = said.lines().rev().find_map(|line| line.trim().strip_prefix(name));
     line.and_then(|number| number.trim().parse().ok()).unwrap_or(0)
 }
 
 /// The coverage in a line of libFuzzer: 456 for `#123 NEW cov: 456 ft: …`.
-fn covered(line: &str) -> Option<u64> {
+fn parse_coverage(line: &str) -> Option<u64> {
     line.split_once("cov: ")?.1.split_whitespace().next()?.parse().ok()
 }
 
-fn say(text: &str) -> Outcome<()> {
-    writeln!(std::io::stdout(), "{text}").map_err(Failure::by("cannot print"))
+fn print_line(text: &str) -> Outcome<()> {
+    writeln!(std::io::stdout(), "{text}").map_err(Failure::context("cannot print"))
 }
 
 fn row([target, executions, per_second, coverage]: [&str; 4], finding: &str) -> String {
@@ -158,14 +158,14 @@ fn row([target, executions, per_second, coverage]: [&str; 4], finding: &str) -> 
 }
 
 /// Prints the result of a run, and how to reproduce a finding.
-fn report(run: &Run) -> Outcome<()> {
+fn report(run: &FuzzRun) -> Outcome<()> {
     let [executions, per_second, coverage] =
         [run.executions, run.per_second, run.coverage].map(|number| number.to_string());
     let figures = [run.target.as_str(), &executions, &per_second, &coverage];
-    let Some(finding) = &run.finding else { return say(&row(figures, "none")) };
+    let Some(finding) = &run.finding else { return print_line(&row(figures, "none")) };
     let finding = finding.display();
-    say(&row(figures, &finding.to_string()))?;
-    say(&format!(
+    print_line(&row(figures, &finding.to_string()))?;
+    print_line(&format!(
         "to reproduce it: target/fuzz/{}/release/{} {finding}; its output is in {}",
         triple(),
         run.target,
@@ -180,8 +180,8 @@ mod tests {
     #[test]
     fn figures_are_read_from_what_libfuzzer_says() {
         let said = "#2 INITED cov: 10 ft: 11\n#99 NEW    cov: 37 ft: 40 corp: 3\nstat::number_of_executed_units: 1234\n";
-        assert_eq!(number(said, "stat::number_of_executed_units:"), 1234);
-        assert_eq!(said.lines().rev().find_map(covered), Some(37));
-        assert_eq!(number("", "x"), 0);
+        assert_eq!(parse_statistic(said, "stat::number_of_executed_units:"), 1234);
+        assert_eq!(said.lines().rev().find_map(parse_coverage), Some(37));
+        assert_eq!(parse_statistic("", "x"), 0);
     }
 }

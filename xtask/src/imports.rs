@@ -11,11 +11,11 @@ use syn::{Item, UseTree};
 use crate::failure::{Failure, Outcome};
 
 /// A module as the list of names from the crate's root.
-type Place = Vec<String>;
+type ModulePath = Vec<String>;
 
 /// What a name in a module refers to.
 #[derive(Debug, Clone)]
-enum Named {
+enum Binding {
     /// An item that the module defines.
     Item,
     /// A submodule.
@@ -26,15 +26,15 @@ enum Named {
 
 /// The names in a module, and the modules from which it imports all names.
 #[derive(Debug, Default)]
-struct Names {
-    named: HashMap<String, Named>,
+struct Scope {
+    named: HashMap<String, Binding>,
     globs: Vec<Vec<String>>,
 }
 
 /// A path in a module's code.
 #[derive(Debug)]
-struct Mention {
-    place: Place,
+struct PathUse {
+    place: ModulePath,
     file: PathBuf,
     line: usize,
     path: Vec<String>,
@@ -55,14 +55,14 @@ pub(crate) struct Import {
 
 /// The parsed crate.
 #[derive(Debug, Default)]
-struct Crate {
-    modules: HashMap<Place, Names>,
-    mentions: Vec<Mention>,
+struct ParsedCrate {
+    modules: HashMap<ModulePath, Scope>,
+    mentions: Vec<PathUse>,
 }
 
 /// All imports between modules of the crate whose root file is `root`. Code for tests is ignored.
-pub(crate) fn of_crate(root: &Path) -> Outcome<Vec<Import>> {
-    let mut read = Crate::default();
+pub(crate) fn find_in_crate(root: &Path) -> Outcome<Vec<Import>> {
+    let mut read = ParsedCrate::default();
     let directory = root.parent().unwrap_or(root);
     read.file(root, directory, &Vec::new())?;
     let mut imports: Vec<Import> = read
@@ -85,12 +85,12 @@ pub(crate) fn of_crate(root: &Path) -> Outcome<Vec<Import>> {
     Ok(imports)
 }
 
-impl Crate {
+impl ParsedCrate {
     /// Reads the file of the module `place`. The files of its submodules are in `directory`.
-    fn file(&mut self, file: &Path, directory: &Path, place: &Place) -> Outcome<()> {
+    fn file(&mut self, file: &Path, directory: &Path, place: &ModulePath) -> Outcome<()> {
         let text = std::fs::read_to_string(file).map_err(Failure::io("read", file))?;
         let parsed = syn::parse_file(&text)
-            .map_err(Failure::by(format!("cannot parse {}", file.display())))?;
+            .map_err(Failure::context(format!("cannot parse {}", file.display())))?;
         self.items(&parsed.items, file, directory, place)
     }
 
@@ -99,12 +99,12 @@ impl Crate {
         items: &[Item],
         file: &Path,
         directory: &Path,
-        place: &Place,
+        place: &ModulePath,
     ) -> Outcome<()> {
         self.modules.entry(place.clone()).or_default();
-        for item in items.iter().filter(|item| !is_for_tests(item) && !is_former_name(item)) {
+        for item in items.iter().filter(|item| !is_for_tests(item) && !is_deprecated_alias(item)) {
             if let Some(name) = name_of(item) {
-                self.name(place, name, Named::Item);
+                self.name(place, name, Binding::Item);
             }
             match item {
                 Item::Mod(module) => self.module(module, file, directory, place)?,
@@ -113,7 +113,7 @@ impl Crate {
                     self.import(&of.tree, &mut Vec::new(), place, &(file, line));
                 }
                 other => {
-                    let mut paths = Paths { found: Vec::new() };
+                    let mut paths = PathCollector { found: Vec::new() };
                     paths.visit_item(other);
                     for (line, path) in paths.found {
                         self.mention(place, file, line, path);
@@ -129,10 +129,10 @@ impl Crate {
         of: &syn::ItemMod,
         file: &Path,
         directory: &Path,
-        place: &Place,
+        place: &ModulePath,
     ) -> Outcome<()> {
         let name = of.ident.to_string();
-        self.name(place, name.clone(), Named::Module);
+        self.name(place, name.clone(), Binding::Module);
         let (mut inner, below) = (place.clone(), directory.join(&name));
         inner.push(name.clone());
         if let Some((_, items)) = &of.content {
@@ -143,19 +143,19 @@ impl Crate {
         self.file(&file, &below, &inner)
     }
 
-    fn name(&mut self, place: &Place, name: String, named: Named) {
+    fn name(&mut self, place: &ModulePath, name: String, named: Binding) {
         self.modules.entry(place.clone()).or_default().named.entry(name).or_insert(named);
     }
 
-    fn mention(&mut self, place: &Place, file: &Path, line: usize, path: Vec<String>) {
-        self.mentions.push(Mention { place: place.clone(), file: file.to_owned(), line, path });
+    fn mention(&mut self, place: &ModulePath, file: &Path, line: usize, path: Vec<String>) {
+        self.mentions.push(PathUse { place: place.clone(), file: file.to_owned(), line, path });
     }
 
     fn import(
         &mut self,
         tree: &UseTree,
         before: &mut Vec<String>,
-        place: &Place,
+        place: &ModulePath,
         at: &(&Path, usize),
     ) {
         match tree {
@@ -185,7 +185,7 @@ impl Crate {
         name: &syn::Ident,
         here: &syn::Ident,
         before: &[String],
-        place: &Place,
+        place: &ModulePath,
         at: &(&Path, usize),
     ) {
         let mut path = before.to_vec();
@@ -195,7 +195,7 @@ impl Crate {
         } else {
             path.push(name.to_string());
         }
-        self.name(place, here, Named::Import(path.clone()));
+        self.name(place, here, Binding::Import(path.clone()));
         self.mention(place, at.0, at.1, path);
     }
 
@@ -203,10 +203,10 @@ impl Crate {
     /// `passed` has the visited names, so that circular imports end.
     fn definition(
         &self,
-        place: &Place,
+        place: &ModulePath,
         path: &[String],
-        passed: &mut HashSet<(Place, Vec<String>)>,
-    ) -> Option<Place> {
+        passed: &mut HashSet<(ModulePath, Vec<String>)>,
+    ) -> Option<ModulePath> {
         if !passed.insert((place.clone(), path.to_vec())) {
             return None;
         }
@@ -232,20 +232,20 @@ impl Crate {
     /// The module that defines the item to which `path` refers, where `path` begins with a name in the module `place`.
     fn below(
         &self,
-        place: &Place,
+        place: &ModulePath,
         path: &[String],
-        passed: &mut HashSet<(Place, Vec<String>)>,
-    ) -> Option<Place> {
+        passed: &mut HashSet<(ModulePath, Vec<String>)>,
+    ) -> Option<ModulePath> {
         let Some((first, rest)) = path.split_first() else { return Some(place.clone()) };
         let names = self.modules.get(place)?;
         match names.named.get(first) {
-            Some(Named::Item) => Some(place.clone()),
-            Some(Named::Module) => {
+            Some(Binding::Item) => Some(place.clone()),
+            Some(Binding::Module) => {
                 let mut inner = place.clone();
                 inner.push(first.clone());
                 self.below(&inner, rest, passed)
             }
-            Some(Named::Import(import)) => {
+            Some(Binding::Import(import)) => {
                 let whole: Vec<String> = import.iter().chain(rest).cloned().collect();
                 self.definition(place, &whole, passed)
             }
@@ -258,11 +258,11 @@ impl Crate {
 }
 
 /// Collects the paths in code, including those in the arguments of macros.
-struct Paths {
+struct PathCollector {
     found: Vec<(usize, Vec<String>)>,
 }
 
-impl<'ast> Visit<'ast> for Paths {
+impl<'ast> Visit<'ast> for PathCollector {
     fn visit_path(&mut self, path: &'ast syn::Path) {
         let words = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
         let line = path.segments.first().map_or(0, |first| first.ident.span().start().line);
@@ -324,7 +324,7 @@ fn name_of(item: &Item) -> Option<String> {
 }
 
 /// Whether the item keeps a path that a release had, wherever its type is now.
-fn is_former_name(item: &Item) -> bool {
+fn is_deprecated_alias(item: &Item) -> bool {
     matches!(item, Item::Type(alias) if alias.attrs.iter().any(|attr| attr.path().is_ident("deprecated")))
 }
 

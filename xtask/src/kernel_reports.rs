@@ -52,14 +52,14 @@ pub(crate) fn run(args: &Args) -> Outcome<bool> {
     let mut files = Vec::new();
     for directory in DIRECTORIES.map(|name| args.tree.join(name)) {
         list(&directory, &mut files)
-            .map_err(Failure::by(format!("cannot read {}", directory.display())))?;
+            .map_err(Failure::context(format!("cannot read {}", directory.display())))?;
     }
     files.sort();
     let mut known = 0;
     let mut required = 0;
     for path in files {
         let name = path.strip_prefix(&args.tree).unwrap_or(&path).display().to_string();
-        let text = std::fs::read(&path).map_err(Failure::by(format!("cannot read {name}")))?;
+        let text = std::fs::read(&path).map_err(Failure::context(format!("cannot read {name}")))?;
         for Heading { format, sign } in
             String::from_utf8_lossy(&text).split("\n}\n").flat_map(headings)
         {

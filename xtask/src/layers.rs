@@ -46,13 +46,13 @@ const WITHOUT_CYCLES: [&str; 6] =
 /// Finds upward and forbidden imports, modules without a layer, and cycles.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
     let library = root.join("crates/fleetbox/src/lib.rs");
-    let imports = imports::of_crate(&library)?;
-    let cycles = WITHOUT_CYCLES.iter().filter_map(|parent| cycle(&imports, parent));
-    Ok(judge(&imports, LAYERS, root).into_iter().chain(cycles).collect())
+    let imports = imports::find_in_crate(&library)?;
+    let cycles = WITHOUT_CYCLES.iter().filter_map(|parent| find_cycle(&imports, parent));
+    Ok(find_layer_violations(&imports, LAYERS, root).into_iter().chain(cycles).collect())
 }
 
 /// Describes the import cycles among the children of `parent`, if any. Items defined in `parent` itself do not count.
-fn cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
+fn find_cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
     let child = |module: &'a str| module.strip_prefix(parent)?.split("::").next();
     let edges = imports.iter().filter_map(|import| child(&import.from).zip(child(&import.to)));
     let mut edges: BTreeSet<_> = edges.filter(|(from, to)| from != to).collect();
@@ -70,7 +70,7 @@ fn cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
     }
 }
 
-fn judge(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
+fn find_layer_violations(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
     let top = |module: &str| module.split("::").next().unwrap_or_default().to_owned();
     let layer = |module: &str| layers.iter().position(|layer| *layer == module);
     let mut violations = Vec::new();
@@ -120,11 +120,11 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        imports::of_crate(&dir.path().join("lib.rs")).unwrap()
+        imports::find_in_crate(&dir.path().join("lib.rs")).unwrap()
     }
 
     fn count(files: &[(&str, &str)]) -> usize {
-        judge(&imports(files), &["ground", "roof"], Path::new("/")).len()
+        find_layer_violations(&imports(files), &["ground", "roof"], Path::new("/")).len()
     }
 
     #[test]
@@ -167,12 +167,15 @@ mod tests {
     #[test]
     fn a_caller_reaches_no_store_and_files_form_no_cycle() {
         let text = "mod store { pub struct Lock; } mod api { use crate::store::Lock; }";
-        assert_eq!(judge(&imports(&[("lib.rs", text)]), LAYERS, Path::new("/")).len(), 1);
+        assert_eq!(
+            find_layer_violations(&imports(&[("lib.rs", text)]), LAYERS, Path::new("/")).len(),
+            1
+        );
         for (back, is_cycle) in [("", false), ("use super::a::A;", true)] {
             let text = format!(
                 "mod x {{ mod a {{ struct A(super::b::B); }} mod b {{ {back} struct B; }} }}"
             );
-            assert_eq!(cycle(&imports(&[("lib.rs", &text)]), "x::").is_some(), is_cycle);
+            assert_eq!(find_cycle(&imports(&[("lib.rs", &text)]), "x::").is_some(), is_cycle);
         }
     }
 }

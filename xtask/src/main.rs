@@ -69,24 +69,24 @@ enum Task {
 
 fn main() -> ExitCode {
     let outcome = match Args::parse().task {
-        Task::Tidy => tidy::run(&root()),
-        Task::Bench(args) => bench::run(&root(), &args),
-        Task::Campaign(args) => campaign::run(&root(), &args),
-        Task::Catalog(args) => catalog::run(&root(), &args),
-        Task::Fuzz(args) => fuzz::run(&root(), &args),
+        Task::Tidy => tidy::run(&workspace_root()),
+        Task::Bench(args) => bench::run(&workspace_root(), &args),
+        Task::Campaign(args) => campaign::run(&workspace_root(), &args),
+        Task::Catalog(args) => catalog::run(&workspace_root(), &args),
+        Task::Fuzz(args) => fuzz::run(&workspace_root(), &args),
         Task::KernelReports(args) => kernel_reports::run(&args),
-        Task::CheckArm(args) => arm::check(&root(), &args),
-        Task::CheckMacos(args) => macos::check(&root(), &args),
-        Task::Release(args) => release::run(&root(), &args),
-        Task::Releases(task) => releases::run(&root(), &task),
-        Task::StandIn(args) => stand_in::run(&root(), &args),
-        Task::Nested(args) => nested::run(&root(), &args),
+        Task::CheckArm(args) => arm::check(&workspace_root(), &args),
+        Task::CheckMacos(args) => macos::check(&workspace_root(), &args),
+        Task::Release(args) => release::run(&workspace_root(), &args),
+        Task::Releases(task) => releases::run(&workspace_root(), &task),
+        Task::StandIn(args) => stand_in::run(&workspace_root(), &args),
+        Task::Nested(args) => nested::run(&workspace_root(), &args),
     };
-    conclude(outcome)
+    exit_code(outcome)
 }
 
 #[expect(clippy::print_stderr, reason = "a chore says why it failed")]
-fn conclude(outcome: Outcome<bool>) -> ExitCode {
+fn exit_code(outcome: Outcome<bool>) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -99,7 +99,7 @@ fn conclude(outcome: Outcome<bool>) -> ExitCode {
 
 /// The workspace's directory. If it does not exist, because this program was copied to another machine, the current
 /// directory.
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     let own = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = own.parent().unwrap_or(own);
     if root.is_dir() { root.to_owned() } else { PathBuf::from(".") }

@@ -25,7 +25,7 @@ pub(crate) fn cargo(root: &Path) -> Command {
 /// Runs the command until it ends. The error of a failed command includes its standard error.
 pub(crate) fn run(command: &mut Command) -> Outcome<Output> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().map_err(Failure::by(format!("cannot run {program}")))?;
+    let output = command.output().map_err(Failure::context(format!("cannot run {program}")))?;
     if output.status.success() {
         return Ok(output);
     }
@@ -41,6 +41,6 @@ pub(crate) fn time(command: &mut Command) -> Outcome<Duration> {
 }
 
 /// Prints a line to standard output.
-pub(crate) fn say(text: &str) -> Outcome<()> {
-    writeln!(std::io::stdout(), "{text}").map_err(Failure::by("cannot print"))
+pub(crate) fn print_line(text: &str) -> Outcome<()> {
+    writeln!(std::io::stdout(), "{text}").map_err(Failure::context("cannot print"))
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::failure::{Failure, Outcome};
 use crate::macos::{self, Toolchain};
-use crate::process::{self, say};
+use crate::process::{self, print_line};
 
 const TARGETS: [&str; 4] = [
     "x86_64-unknown-linux-musl",
@@ -35,9 +35,11 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     let is_mac = |target: &String| macos::TARGETS.contains(&target.as_str());
     let has_macs = args.targets.iter().any(is_mac);
     let tools = match Toolchain::find(root)
-        .and_then(|it| if has_macs { it.for_macs() } else { Ok(it) })
+        .and_then(|it| if has_macs { it.require_signing_tools() } else { Ok(it) })
     {
-        Err(why) if args.where_possible => return say(&format!("skipped: {why}")).map(|()| true),
+        Err(why) if args.where_possible => {
+            return print_line(&format!("skipped: {why}")).map(|()| true);
+        }
         found => found?,
     };
     let dist = root.join("target/dist");
@@ -51,7 +53,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     }
     let mut sums = process::command("sh");
     sums.args(["-c", "sha256sum fleetbox* >SHA256SUMS && cat SHA256SUMS"]).current_dir(&dist);
-    say(&format!(
+    print_line(&format!(
         "{}{}",
         String::from_utf8_lossy(&process::run(&mut sums)?.stdout),
         dist.display()
@@ -65,7 +67,7 @@ fn linux(tools: &Toolchain, target: &str, command: &Path, dist: &Path) -> Outcom
     cargo
         .args(["--release", "--package", "fleetbox-cli"])
         .env("CARGO_PROFILE_RELEASE_STRIP", "true");
-    if !cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?.success() {
+    if !cargo.status().map_err(Failure::context("cannot run cargo-zigbuild"))?.success() {
         return Err(Failure::new(format!("the build for {target} has failed")));
     }
     let built = tools.build_dir().join(target).join("release");
@@ -75,7 +77,8 @@ fn linux(tools: &Toolchain, target: &str, command: &Path, dist: &Path) -> Outcom
     }
     copy(&built.join("fleetbox"), command)?;
 
-    let tree = tempfile::tempdir().map_err(Failure::by("cannot make a temporary directory"))?;
+    let tree =
+        tempfile::tempdir().map_err(Failure::context("cannot make a temporary directory"))?;
     let at = |path: &str| tree.path().join(path);
     for program in ["fleetbox", "cargo-fleetbox"] {
         copy(&built.join(program), &at("usr/bin").join(program))?;

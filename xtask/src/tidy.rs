@@ -21,7 +21,7 @@ const ANSWERS_HEADING: &str = "\n## Ten questions\n";
 /// The directory whose code may be `unsafe` and may read the environment.
 const SYSTEM_DIR: &str = "crates/fleetbox/src/sys/";
 /// The files that choose between operating systems, below the library's source.
-const SYSTEM_CHOICES: [&str; 6] = [
+const TARGET_OS_FILES: [&str; 6] = [
     "holder/backend/mod.rs",
     "holder/mod.rs",
     "engine/doctor/mod.rs",
@@ -30,7 +30,7 @@ const SYSTEM_CHOICES: [&str; 6] = [
     "sys/",
 ];
 /// What other systems have in place of Linux's files, with types of the same names.
-const STAND_INS: [&str; 5] = [
+const NON_LINUX_FILES: [&str; 5] = [
     "holder/backend/unconfined.rs",
     "holder/no_privileges.rs",
     "engine/doctor/macos.rs",
@@ -41,8 +41,8 @@ const STAND_INS: [&str; 5] = [
 const UNSAFE_FOLLOWERS: [&str; 5] = ["{", "fn ", "impl ", "extern ", "trait "];
 
 /// Files that handle text from guests. Their code must not create paths or files of the host from names that are not
-/// literals. Exceptions are in [`HOST_NAMES`].
-const GUEST_TEXT: [&str; 11] = [
+/// literals. Exceptions are in [`GUEST_TEXT_EXCEPTIONS`].
+const HANDLES_GUEST_TEXT: [&str; 11] = [
     "testing/bundle/",
     "base/untrusted/console.rs",
     "api/derive/guest.rs",
@@ -56,7 +56,8 @@ const GUEST_TEXT: [&str; 11] = [
     "api/wait/",
 ];
 /// The exceptions: files whose names come from the host. `ssh/copy/` takes names from archives and checks them.
-const HOST_NAMES: [&str; 3] = ["testing/bundle/place.rs", "testing/bundle/tree.rs", "ssh/copy/"];
+const GUEST_TEXT_EXCEPTIONS: [&str; 3] =
+    ["testing/bundle/place.rs", "testing/bundle/tree.rs", "ssh/copy/"];
 const MAKES_PATHS: [&str; 9] = [
     "PathBuf::from(",
     "with_file_name(",
@@ -83,12 +84,12 @@ const FOLLOWS_LINKS: [&str; 10] = [
     "fs::write(",
 ];
 /// The exceptions: code that only tests run, and settings in `/proc`.
-const PLAIN_PATHS: [&str; 4] =
+const FOLLOWS_LINKS_EXCEPTIONS: [&str; 4] =
     ["holder/backend/fake/", "disk/qcow2/mod.rs", "holder/net/linux/", "ssh/copy/mod.rs"];
 /// The file that defines the type for text from guests. The type must not offer any way to use the text for other
 /// purposes.
 const GUEST_TEXT_FILE: &str = "crates/fleetbox/src/base/untrusted/guest_text.rs";
-const LOOKS_INSIDE: [&str; 6] =
+const GUEST_TEXT_ACCESSORS: [&str; 6] =
     ["AsRef", "Deref", "Borrow", "fn as_", "fn into_", "pub(crate) Vec"];
 
 /// A source file: its path from the workspace's root, and its text.
@@ -125,15 +126,15 @@ pub(crate) fn run(root: &Path) -> Outcome<bool> {
         }
     }
     if let Ok(text) = std::fs::read_to_string(root.join("ARCHITECTURE.md")) {
-        check_map(&text, &sources, root, &mut findings);
+        check_mentioned_paths(&text, &sources, root, &mut findings);
         check_answers(&text, root, &mut findings);
     }
-    for place in GUEST_TEXT
+    for place in HANDLES_GUEST_TEXT
         .iter()
-        .chain(&HOST_NAMES)
-        .chain(&PLAIN_PATHS)
-        .chain(&SYSTEM_CHOICES)
-        .chain(&STAND_INS)
+        .chain(&GUEST_TEXT_EXCEPTIONS)
+        .chain(&FOLLOWS_LINKS_EXCEPTIONS)
+        .chain(&TARGET_OS_FILES)
+        .chain(&NON_LINUX_FILES)
     {
         if !root.join("crates/fleetbox/src").join(place).exists() {
             findings.violations.push(format!("xtask/src/tidy.rs: there is no {place}"));
@@ -141,7 +142,7 @@ pub(crate) fn run(root: &Path) -> Outcome<bool> {
     }
     findings.violations.extend(layers::check(root)?);
     check_type_names(&sources, &mut findings);
-    report(&findings, sources.len()).map_err(Failure::by("cannot print the findings"))?;
+    report(&findings, sources.len()).map_err(Failure::context("cannot print the findings"))?;
     Ok(findings.violations.is_empty())
 }
 
@@ -190,9 +191,12 @@ fn check_source(source: &Source, findings: &mut Findings) {
             violation(format!(":{number}: unsafe code belongs in {SYSTEM_DIR}"));
         }
         if line.contains("target_os") && chooses_no_system(path) {
-            violation(format!(":{number}: only {} may choose a system", SYSTEM_CHOICES.join(", ")));
+            violation(format!(
+                ":{number}: only {} may choose a system",
+                TARGET_OS_FILES.join(", ")
+            ));
         }
-        if path == GUEST_TEXT_FILE && LOOKS_INSIDE.iter().any(|word| line.contains(word)) {
+        if path == GUEST_TEXT_FILE && GUEST_TEXT_ACCESSORS.iter().any(|word| line.contains(word)) {
             violation(format!(":{number}: GuestText is stored and shown, and nothing else"));
         }
         if has_guest_text(path) && makes_path(line) {
@@ -216,7 +220,7 @@ fn check_source(source: &Source, findings: &mut Findings) {
 }
 
 fn chooses_no_system(path: &str) -> bool {
-    is_library_code(path) && !is_among(path, &SYSTEM_CHOICES)
+    is_library_code(path) && !is_among(path, &TARGET_OS_FILES)
 }
 
 /// Whether the file is one of these of the library, or in one of these directories.
@@ -228,7 +232,7 @@ fn is_among(path: &str, places: &[&str]) -> bool {
 /// Checks that no two types of the library have the same name, so that a name identifies a type.
 fn check_type_names(sources: &[Source], findings: &mut Findings) {
     let mut homes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let counts = |path: &str| is_library_code(path) && !is_among(path, &STAND_INS);
+    let counts = |path: &str| is_library_code(path) && !is_among(path, &NON_LINUX_FILES);
     for Source { path, text } in sources.iter().filter(|source| counts(&source.path)) {
         // Associated types are indented, and so are the enums in `words!`.
         let is_type = |(at, line): &(usize, &str)| {
@@ -279,7 +283,7 @@ fn has_guest_text(path: &str) -> bool {
     let Some(file) = path.strip_prefix("crates/fleetbox/src/") else { return false };
     let is_test = file.contains("/tests/") || file.ends_with("/tests.rs");
     let among = |files: &[&str]| files.iter().any(|of| file.starts_with(of));
-    !is_test && among(&GUEST_TEXT) && !among(&HOST_NAMES)
+    !is_test && among(&HANDLES_GUEST_TEXT) && !among(&GUEST_TEXT_EXCEPTIONS)
 }
 
 /// Whether the line creates a path or file from a name that is not a literal. `join` on threads has no argument, and
@@ -292,7 +296,8 @@ fn makes_path(line: &str) -> bool {
 /// Whether the line changes a file by a path, in code that root may run in the tree of another user.
 fn follows_links(path: &str, line: &str) -> bool {
     let Some(file) = path.strip_prefix("crates/fleetbox/src/") else { return false };
-    let is_plain = path.starts_with(SYSTEM_DIR) || PLAIN_PATHS.iter().any(|p| file.starts_with(p));
+    let is_plain = path.starts_with(SYSTEM_DIR)
+        || FOLLOWS_LINKS_EXCEPTIONS.iter().any(|p| file.starts_with(p));
     // The words are also the end of longer names, such as `PendingFile::create`.
     let calls = |call: &&str| {
         line.match_indices(*call).any(|(at, _)| !line[..at].ends_with(char::is_alphanumeric))
@@ -327,7 +332,7 @@ fn variable(path: &str, line: &str) -> Option<&'static str> {
 }
 
 /// Checks that every file in `ARCHITECTURE.md` exists. The map may name a file by the last part of its path.
-fn check_map(text: &str, sources: &[Source], root: &Path, findings: &mut Findings) {
+fn check_mentioned_paths(text: &str, sources: &[Source], root: &Path, findings: &mut Findings) {
     for quoted in text.split('`').skip(1).step_by(2) {
         if !is_path(quoted) {
             continue;
@@ -507,7 +512,7 @@ mod tests {
         let mut findings = Findings::default();
         let map = "`docs/`, `net/`, `net/plan.rs`, `plan.rs`, `Vm`, `/proc/self`, `web-1`: there. \
                    `lost.rs`, `gone/`, `net/away.rs`: not.";
-        check_map(map, &sources, root.path(), &mut findings);
+        check_mentioned_paths(map, &sources, root.path(), &mut findings);
         assert_eq!(findings.violations.len(), 3, "{findings:?}");
     }
 

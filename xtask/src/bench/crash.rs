@@ -5,8 +5,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use super::context::{self, BenchContext};
 use super::report::{Bound, Row};
-use super::stage::{self, Stage};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -26,11 +26,11 @@ fn check() -> String {
 }
 
 /// A test that ends with an error has no report, and fails the measurement.
-fn report_of(command: &mut Command) -> Outcome<Value> {
+fn run_for_report(command: &mut Command) -> Outcome<Value> {
     let output = command
         .args(["--image", IMAGE, "-q", "-ojson"])
         .output()
-        .map_err(Failure::by("cannot run a crash test"))?;
+        .map_err(Failure::context("cannot run a crash test"))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         Failure::new(format!(
             "a crash test has failed: {}",
@@ -39,8 +39,8 @@ fn report_of(command: &mut Command) -> Outcome<Value> {
     })
 }
 
-pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
-    let ours = stage::build(&stage.root, stage::Profile::Debug)?.join("fleetbox");
+pub(super) fn speed(stage: &BenchContext) -> Outcome<Vec<Row>> {
+    let ours = context::build(&stage.root, context::Profile::Debug)?.join("fleetbox");
     let sqlite_test = |cli: &Path, workload: &str| {
         let mut command = process::command(cli);
         command.args([
@@ -57,7 +57,8 @@ pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
     };
     let states_per_minute = |cli: &Path| {
         stage.check_interrupted()?;
-        let report = report_of(sqlite_test(cli, &workload(EXTRA, 20)).arg("--max-states=150"))?;
+        let report =
+            run_for_report(sqlite_test(cli, &workload(EXTRA, 20)).arg("--max-states=150"))?;
         let checking_ms = report["checking_ms"].as_f64().filter(|_| report["checked"] == 150);
         checking_ms
             .map(|ms| 150.0 * 60_000.0 / ms)

@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use fleetbox::Via;
 
+use super::context::BenchContext;
 use super::report::{Bound, Row};
 use super::sample::{ms, seconds, side_by_side};
-use super::stage::Stage;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -35,7 +35,7 @@ fn line(program: impl AsRef<std::ffi::OsStr>, words: &str) -> Command {
 fn time_uname(command: &mut Command) -> Outcome<f64> {
     let program = command.get_program().display().to_string();
     let began = Instant::now();
-    let output = command.output().map_err(Failure::by(format!("cannot run {program}")))?;
+    let output = command.output().map_err(Failure::context(format!("cannot run {program}")))?;
     let took = began.elapsed();
     let printed = [output.stdout, output.stderr].concat();
     let printed = String::from_utf8_lossy(&printed);
@@ -46,21 +46,25 @@ fn time_uname(command: &mut Command) -> Outcome<f64> {
 }
 
 /// This needs virtme-ng's `vng` on PATH, and a static busybox.
-pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn lean(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let times = against_virtme(stage, "run", "uname")?;
     let note = "`run --lean --kernel -- uname` with Debian's kernel and one vCPU, against virtme-ng without udev \
                 and with the same CPU tuning; whole processes";
     Ok(vec![Row::new("lean", times, "s", Bound::TimesAsLong(0.6), stage.runs_or(3), note)])
 }
 
-pub(super) fn runner_on_a_kernel(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn runner_on_a_kernel(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let times = against_virtme(stage, "runner", "/bin/uname")?;
     let note = "`runner --lean --kernel /bin/uname` on an unchanged kernel, against virtme-ng as in `lean`";
     Ok(vec![Row::new("runner-kernel", times, "s", Bound::TimesAsLong(0.5), stage.runs_or(3), note)])
 }
 
 /// Returns the seconds of fleetbox and of virtme-ng.
-fn against_virtme(stage: &Stage, subcommand: &str, uname: &str) -> Outcome<(f64, Option<f64>)> {
+fn against_virtme(
+    stage: &BenchContext,
+    subcommand: &str,
+    uname: &str,
+) -> Outcome<(f64, Option<f64>)> {
     let cli = stage.debug_cli()?;
     let modules = stage.file("kernel");
     let kernel = process::run(line("sh", "-c").arg(GET_KERNEL).current_dir(stage.file("")))?.stdout;
@@ -98,14 +102,14 @@ fn against_virtme(stage: &Stage, subcommand: &str, uname: &str) -> Outcome<(f64,
     Ok((ours, Some(peer)))
 }
 
-pub(super) fn kept(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn kept(stage: &BenchContext) -> Outcome<Vec<Row>> {
     Ok(vec![
         repeated_command(stage, "kept", stage.cli()?, Via::Ssh)?,
         repeated_command(stage, "kept-agent", stage.cli()?, Via::Agent)?,
     ])
 }
 
-pub(super) fn install(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn install(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let root = stage.file("installed");
     let mut cargo = process::cargo(&stage.root);
     cargo.args("install --quiet --locked --profile quick --path crates/fleetbox-cli".split(' '));
@@ -118,10 +122,10 @@ pub(super) fn install(stage: &Stage) -> Outcome<Vec<Row>> {
     ])
 }
 
-fn repeated_command(stage: &Stage, name: &str, cli: &Path, via: Via) -> Outcome<Row> {
+fn repeated_command(stage: &BenchContext, name: &str, cli: &Path, via: Via) -> Outcome<Row> {
     let guest = stage.guest()?;
     let runs = stage.runs_or(30);
-    let dir = tempfile::tempdir().map_err(Failure::by("cannot make a directory"))?;
+    let dir = tempfile::tempdir().map_err(Failure::context("cannot make a directory"))?;
     let exec = format!("exec --via {via}");
     let ours = |_| process::time(line(cli, &exec).args([guest.vm.name(), "--", "true"])).map(ms);
     let peer = |_| {

@@ -6,9 +6,9 @@ use std::time::SystemTime;
 use fleetbox::{Progress, Vm};
 use tokio::sync::mpsc;
 
+use super::context::{BenchContext, IMAGE, MEMORY_MIB, vm_name};
 use super::report::{Bound, Row};
 use super::sample::{ms, side_by_side};
-use super::stage::{IMAGE, MEMORY_MIB, Stage, machine_name};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -21,12 +21,12 @@ const NOTE: &str = "from the word that fixtures are packed to the last write int
     journal, nothing of it zeroed ahead and as a whole process; 5,000 files of 3,000 bytes in 50 \
     directories and one of 300 MB, read before, in memory as far as it goes";
 
-pub(super) fn pack(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn pack(stage: &BenchContext) -> Outcome<Vec<Row>> {
     stage.image()?;
     let dir = stage.file("fixture");
     fill(stage, &dir)?;
     let ours = |run: usize| {
-        let name = machine_name(&format!("pack{run}x"));
+        let name = vm_name(&format!("pack{run}x"));
         pack_ours(stage, &name, &dir)
     };
     let peer = |_| {
@@ -47,7 +47,7 @@ pub(super) fn pack(stage: &Stage) -> Outcome<Vec<Row>> {
     Ok(vec![Row::new("fixture", (ours, Some(peer)), "ms", bound, runs, NOTE)])
 }
 
-fn fill(stage: &Stage, dir: &Path) -> Outcome<()> {
+fn fill(stage: &BenchContext, dir: &Path) -> Outcome<()> {
     let make = |dir: &Path| std::fs::create_dir_all(dir).map_err(Failure::io("make", dir));
     let write =
         |path: &Path, bytes: &[u8]| std::fs::write(path, bytes).map_err(Failure::io("write", path));
@@ -58,12 +58,12 @@ fn fill(stage: &Stage, dir: &Path) -> Outcome<()> {
         }
         write(&below.join(format!("file-{number}")), &[number as u8; FILE_BYTES])?;
     }
-    let (large, target) = (stage.noise("large", LARGE_BYTES)?, dir.join("large"));
+    let (large, target) = (stage.random_file("large", LARGE_BYTES)?, dir.join("large"));
     std::fs::rename(&large, &target).map_err(Failure::io("move", &large))
 }
 
 /// Starts a machine and cancels the start as soon as its VMM runs. Returns how long packing took, in milliseconds.
-fn pack_ours(stage: &Stage, name: &str, dir: &Path) -> Outcome<f64> {
+fn pack_ours(stage: &BenchContext, name: &str, dir: &Path) -> Outcome<f64> {
     let (sender, mut events) = mpsc::unbounded_channel();
     let packed = stage.wait(async {
         let start = Vm::builder(name)

@@ -7,10 +7,10 @@ use std::time::Instant;
 use fleetbox::host::{Verdict, check};
 use fleetbox::{Backend, Vm};
 
-use super::bare::{Kept, OWN_TAP};
+use super::context::{BenchContext, IMAGE, MEMORY_MIB, vm_name};
+use super::plain_vmm::{NAMESPACE_TAP, PlainVm};
 use super::report::{Bound, Row};
-use super::sample::{in_turns, seconds};
-use super::stage::{IMAGE, MEMORY_MIB, Stage, machine_name};
+use super::sample::{in_rotation, seconds};
 use crate::failure::{Failure, Outcome};
 
 const RUNS: usize = 3;
@@ -19,7 +19,7 @@ const START: &str = "vm.start and vm.ssh(\"uname\") of a new machine on KVM, clo
 const BARE: &str = "the same against a cloud-hypervisor of the same arguments, kernel, initrd and \
     seed on a new disk, its tap in a namespace of its own, polled with ssh";
 
-pub(super) fn kvm(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn kvm(stage: &BenchContext) -> Outcome<Vec<Row>> {
     needs_kvm(stage)?;
     let image = stage.image()?;
     let kept = RefCell::new(None);
@@ -33,18 +33,19 @@ pub(super) fn kvm(stage: &Stage) -> Outcome<Vec<Row>> {
     ours(0)?;
     let bare = |_| {
         let kept = kept.borrow();
-        let kept: &Kept = kept.as_ref().ok_or_else(|| Failure::new("no machine to boot again"))?;
-        Ok(seconds(kept.boot_apart(&image)?))
+        let kept: &PlainVm =
+            kept.as_ref().ok_or_else(|| Failure::new("no machine to boot again"))?;
+        Ok(seconds(kept.boot_in_namespace(&image)?))
     };
     let runs = stage.runs_or(RUNS);
-    let [ours, qemu, bare] = in_turns(runs, [&ours, &qemu, &bare])?;
+    let [ours, qemu, bare] = in_rotation(runs, [&ours, &qemu, &bare])?;
     let row = |name, peer, most, note| {
         Row::new(name, (ours, Some(peer)), "s", Bound::TimesAsLong(most), runs, note)
     };
     Ok(vec![row("kvm/start", qemu, 1.0, START), row("kvm/overhead", bare, 1.05, BARE)])
 }
 
-fn needs_kvm(stage: &Stage) -> Outcome<()> {
+fn needs_kvm(stage: &BenchContext) -> Outcome<()> {
     let checks = stage.wait(async { Ok(check().await) })?;
     match checks.iter().find(|check| check.name == "kvm") {
         Some(kvm) if kvm.verdict == Verdict::Good => Ok(()),
@@ -56,14 +57,14 @@ fn needs_kvm(stage: &Stage) -> Outcome<()> {
 }
 
 /// Boots a new machine to its first output. Returns how many seconds it took, and its files.
-fn boot(stage: &Stage, backend: Backend) -> Outcome<(f64, Kept)> {
-    let name = machine_name(&format!("kvm-{backend}x"));
+fn boot(stage: &BenchContext, backend: Backend) -> Outcome<(f64, PlainVm)> {
+    let name = vm_name(&format!("kvm-{backend}x"));
     let booted = stage.wait(async {
         let builder = Vm::builder(&name).image(IMAGE).memory_mib(MEMORY_MIB).cpus(2);
         let began = Instant::now();
         let vm = builder.backend(backend).ephemeral(true).start().await?;
         vm.ssh("uname").await?;
-        Ok((seconds(began.elapsed()), Kept::of(stage, &vm, OWN_TAP)?))
+        Ok((seconds(began.elapsed()), PlainVm::copy_from(stage, &vm, NAMESPACE_TAP)?))
     });
     // The machine ends because nobody holds it; this waits until it has ended.
     if let Ok(vm) = Vm::find(&name) {

@@ -7,13 +7,13 @@ use std::time::Instant;
 use fleetbox::Vm;
 use fleetbox::testing::Test;
 
+use super::context::BenchContext;
 use super::report::{Bound, Row};
-use super::sample::{in_turns, seconds, side_by_side};
-use super::stage::Stage;
+use super::sample::{in_rotation, seconds, side_by_side};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
-pub(super) fn empty_tests(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn empty_tests(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let runs = stage.runs_or(7);
     let mut rust = |_| {
         stage.check_interrupted()?;
@@ -26,7 +26,7 @@ pub(super) fn empty_tests(stage: &Stage) -> Outcome<Vec<Row>> {
     // The first test may have to create the golden snapshot.
     command(0)?;
     let [rust_s, command_s, pytest_s] =
-        in_turns(runs, [&mut rust, &mut command, &mut |_| pytest_seconds(stage, "test_empty")])?;
+        in_rotation(runs, [&mut rust, &mut command, &mut |_| pytest_seconds(stage, "test_empty")])?;
     let row = |name, ours, note| {
         Row::new(name, (ours, Some(rust_s)), "s", Bound::TimesAsLong(1.2), runs, note)
     };
@@ -49,7 +49,7 @@ fn run_empty_rust_test() -> Outcome<()> {
     if has_run.get() { Ok(()) } else { Err(Failure::new("the test was skipped")) }
 }
 
-pub(super) fn testinfra(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn testinfra(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let report = pytest_report(stage, stage.cli()?, "test_testinfra")?;
     let times_s = (property(&report, "testinfra")?, Some(property(&report, "run")?));
     let note = "a command through testinfra, against `vm.run`";
@@ -71,7 +71,7 @@ fn write_files(root: &Path, count: usize) -> Outcome<()> {
     Ok(())
 }
 
-pub(super) fn whole_project(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn whole_project(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let runs = stage.runs_or(15);
     let project = stage.file("project");
     write_files(&project, 20_000)?;
@@ -99,7 +99,7 @@ pub(super) fn whole_project(stage: &Stage) -> Outcome<Vec<Row>> {
 }
 
 /// The time of all cases of a test as pytest reports it, which leaves out the start of pytest itself.
-fn pytest_seconds(stage: &Stage, test: &str) -> Outcome<f64> {
+fn pytest_seconds(stage: &BenchContext, test: &str) -> Outcome<f64> {
     // The first time is that of the whole suite.
     match numbers_after(&pytest_report(stage, stage.cli()?, test)?, " time=\"").as_slice() {
         [] | [_] => Err(Failure::new("pytest's report contains no time")),
@@ -112,7 +112,7 @@ fn numbers_after(xml: &str, prefix: &str) -> Vec<f64> {
 }
 
 /// Runs one test of `languages_test.py`, and returns its XML report.
-fn pytest_report(stage: &Stage, cli: &Path, test: &str) -> Outcome<String> {
+fn pytest_report(stage: &BenchContext, cli: &Path, test: &str) -> Outcome<String> {
     stage.check_interrupted()?;
     let source = stage.root.join(format!("xtask/src/bench/languages_test.py::{test}"));
     let report = stage.file("pytest.xml");

@@ -1,9 +1,9 @@
 //! Owns the list of measurements, and running them. Each compares fleetbox with another tool in one run, so that both
 //! have the same conditions. How each one works is in its own file.
 //!
-//! To add a measurement, add an entry to [`FIGURES`].
+//! To add a measurement, add an entry to [`BENCHMARKS`].
 
-mod bare;
+mod plain_vmm;
 mod crash;
 mod daily;
 mod fault;
@@ -12,26 +12,26 @@ mod kvm;
 mod languages;
 mod report;
 mod sample;
-mod ssh;
-mod stage;
-mod user;
+mod copy;
+mod context;
+mod user_build;
 mod warm;
 
 use std::path::Path;
 
+use self::context::{BenchContext, Profile};
 use self::report::Row;
-use self::stage::{Profile, Stage};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
 /// A measurement, which returns one row or more.
-type Measure = fn(&Stage) -> Outcome<Vec<Row>>;
+type Measure = fn(&BenchContext) -> Outcome<Vec<Row>>;
 
 /// All measurements: name, description and function. They run in this order: those that need an idle host come before
 /// those that leave a machine running.
-const FIGURES: &[(&str, &str, Measure)] = &[
-    ("crates", "crates the library draws", user::crates),
-    ("test-build", "a user's first build, against testcontainers", user::build),
+const BENCHMARKS: &[(&str, &str, Measure)] = &[
+    ("crates", "crates the library draws", user_build::crates),
+    ("test-build", "a user's first build, against testcontainers", user_build::build),
     (
         "fixture",
         "packing a fixture of 5,000 files and one of 300 MB, against mke2fs",
@@ -66,8 +66,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         fault::speed::long_lived,
     ),
     ("fault-checker", "checking ten times the history of a set", fault::speed::checker),
-    ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
-    ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),
+    ("copy-to-guest", "200 MB into the guest, against scp", copy::copy_to_guest),
+    ("copy-from-guest", "200 MB out of the guest, against scp", copy::copy_from_guest),
     (KVM, "cloud-hypervisor against QEMU and against itself alone", kvm::kvm),
 ];
 
@@ -75,7 +75,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
 pub(crate) const KVM: &str = "kvm";
 
 /// These measurements only run other programs, which they build themselves. They need no release build of this one.
-const WHOLE_PROGRAMS: [&str; 4] = ["crates", "test-build", "lean", "install"];
+const PROFILE_INDEPENDENT: [&str; 4] = ["crates", "test-build", "lean", "install"];
 
 /// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
 #[derive(Debug, clap::Args)]
@@ -103,7 +103,8 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         return fault::speed::print_history_memory(writes).map(|()| true);
     }
     let chosen = choose(&args.names)?;
-    let runs_library = |figure: &str| !WHOLE_PROGRAMS.iter().any(|name| is(figure, name));
+    let runs_library =
+        |figure: &str| !PROFILE_INDEPENDENT.iter().any(|name| matches_name(figure, name));
     if cfg!(debug_assertions) && !args.as_built && chosen.iter().any(|it| runs_library(it.0)) {
         return run_built(root, args, Profile::Release);
     }
@@ -113,7 +114,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         report::write_json(&file, &[])?;
         run_built(root, args, Profile::Debug)?;
     }
-    let stage = Stage::new(root, args.runs.map(usize::from))?;
+    let stage = BenchContext::new(root, args.runs.map(usize::from))?;
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
     for (name, about, measure) in chosen {
         report::progress(&format!("{name}: {about}"));
@@ -135,31 +136,33 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         report::add_debug(&file, &mut rows)?;
     }
     report::write_json(&file, &rows)?;
-    report::print(&rows, &failures).map_err(Failure::by("cannot print the table"))?;
+    report::print(&rows, &failures).map_err(Failure::context("cannot print the table"))?;
     Ok(failures.is_empty() && rows.iter().all(|row| row.holds))
 }
 
 /// Whether `name` is that of the figure or of its group.
-fn is(figure: &str, name: &str) -> bool {
+fn matches_name(figure: &str, name: &str) -> bool {
     figure.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
 fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)>> {
-    if let Some(unknown) = names.iter().find(|name| FIGURES.iter().all(|f| !is(f.0, name))) {
-        let known: Vec<&str> = FIGURES.iter().map(|f| f.0).collect();
+    if let Some(unknown) =
+        names.iter().find(|name| BENCHMARKS.iter().all(|f| !matches_name(f.0, name)))
+    {
+        let known: Vec<&str> = BENCHMARKS.iter().map(|f| f.0).collect();
         return Err(Failure::new(format!(
             "no measurement named {unknown}; use one of {}",
             known.join(", ")
         )));
     }
-    let named = |figure: &str| names.iter().any(|name| is(figure, name));
+    let named = |figure: &str| names.iter().any(|name| matches_name(figure, name));
     let wanted = |name: &str| named(name) || (names.is_empty() && name != KVM);
-    Ok(FIGURES.iter().filter(|f| wanted(f.0)).copied().collect())
+    Ok(BENCHMARKS.iter().filter(|f| wanted(f.0)).copied().collect())
 }
 
 /// Runs this program again, as a release build or a debug build.
 fn run_built(root: &Path, args: &Args, profile: Profile) -> Outcome<bool> {
-    let mut xtask = process::command(stage::build(root, profile)?.join("xtask"));
+    let mut xtask = process::command(context::build(root, profile)?.join("xtask"));
     xtask
         .args(["bench", "--as-built"])
         .args(&args.names)
@@ -169,7 +172,7 @@ fn run_built(root: &Path, args: &Args, profile: Profile) -> Outcome<bool> {
     } else {
         xtask.stdout(std::process::Stdio::null());
     }
-    Ok(xtask.status().map_err(Failure::by("cannot run xtask"))?.success())
+    Ok(xtask.status().map_err(Failure::context("cannot run xtask"))?.success())
 }
 
 #[cfg(test)]
@@ -185,13 +188,13 @@ mod tests {
 
     #[test]
     fn figures_are_chosen_by_name_and_have_names_of_their_own() {
-        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 1);
+        assert_eq!(choose(&[]).unwrap().len(), BENCHMARKS.len() - 1);
         assert_eq!(choose(&[KVM.to_owned()]).unwrap().len(), 1);
         assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].0, "crates");
         assert_eq!(choose(&["copy".to_owned()]).unwrap().len(), 2);
         assert!(choose(&["cop".to_owned()]).is_err());
-        for (at, figure) in FIGURES.iter().enumerate() {
-            assert!(FIGURES[at + 1..].iter().all(|other| other.0 != figure.0), "{}", figure.0);
+        for (at, figure) in BENCHMARKS.iter().enumerate() {
+            assert!(BENCHMARKS[at + 1..].iter().all(|other| other.0 != figure.0), "{}", figure.0);
         }
     }
 }

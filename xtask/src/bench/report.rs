@@ -88,20 +88,20 @@ pub(super) fn progress(text: &str) {
 
 /// Prints a row as soon as it is measured.
 pub(super) fn announce(row: &Row) {
-    let peer = row.peer.map_or(String::new(), |peer| format!(", peer {}", shown(peer)));
-    progress(&format!("  {}: ours {}{peer} {}", row.name, shown(row.ours), row.unit));
+    let peer = row.peer.map_or(String::new(), |peer| format!(", peer {}", format_number(peer)));
+    progress(&format!("  {}: ours {}{peer} {}", row.name, format_number(row.ours), row.unit));
 }
 
 pub(super) fn write_json(path: &Path, rows: &[Row]) -> Outcome<()> {
-    let json =
-        serde_json::to_vec_pretty(rows).map_err(Failure::by("cannot write the figures as JSON"))?;
+    let json = serde_json::to_vec_pretty(rows)
+        .map_err(Failure::context("cannot write the figures as JSON"))?;
     std::fs::write(path, json).map_err(Failure::io("write", path))
 }
 
 /// Prints the table, the notes and the failures to standard output.
 pub(super) fn print(rows: &[Row], failures: &[String]) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}\n\n{}", machine(), table(rows))?;
+    writeln!(out, "{}\n\n{}", describe_host(), format_table(rows))?;
     for row in rows.iter().filter(|row| !row.note.is_empty()) {
         writeln!(out, "{}: {}", row.name, row.note)?;
     }
@@ -112,21 +112,21 @@ pub(super) fn print(rows: &[Row], failures: &[String]) -> std::io::Result<()> {
 }
 
 /// The properties of the host on which the results depend.
-fn machine() -> String {
+fn describe_host() -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load: Vec<&str> = load.split(' ').take(3).collect();
     format!("{cores} cores, load average at the end {}", load.join(" "))
 }
 
-fn table(rows: &[Row]) -> String {
+fn format_table(rows: &[Row]) -> String {
     let head = ["figure", "ours", "debug", "peer", "unit", "ratio", "bound", "holds", "runs"];
     let mut cells = vec![head.map(str::to_owned)];
-    let number = |value: Option<f64>| value.map_or("–".to_owned(), shown);
+    let number = |value: Option<f64>| value.map_or("–".to_owned(), format_number);
     cells.extend(rows.iter().map(|row| {
         [
             row.name.clone(),
-            shown(row.ours),
+            format_number(row.ours),
             number(row.debug),
             number(row.peer),
             row.unit.to_owned(),
@@ -152,7 +152,7 @@ fn table(rows: &[Row]) -> String {
 }
 
 /// Formats a number with three significant digits.
-fn shown(value: f64) -> String {
+fn format_number(value: f64) -> String {
     let decimals = match value.abs() {
         v if v >= 100.0 || v.fract() == 0.0 => 0,
         v if v >= 10.0 => 1,
@@ -165,7 +165,7 @@ fn shown(value: f64) -> String {
 pub(super) fn add_debug(path: &Path, rows: &mut [Row]) -> Outcome<()> {
     let text = std::fs::read(path).map_err(Failure::io("read", path))?;
     let others: Vec<serde_json::Value> = serde_json::from_slice(&text)
-        .map_err(Failure::by("cannot read the debug build's figures"))?;
+        .map_err(Failure::context("cannot read the debug build's figures"))?;
     for row in rows {
         row.debug = others
             .iter()
@@ -201,7 +201,7 @@ mod tests {
             Row::new("ls", (4.256, None), "ms", Bound::Stated, 5, ""),
             Row::new("a-long-name", (80.0, Some(1234.5)), "ms", Bound::TimesAsFast(20.0), 5, ""),
         ];
-        let text = table(&rows);
+        let text = format_table(&rows);
         let column: Vec<usize> = text
             .lines()
             .map(|line| {

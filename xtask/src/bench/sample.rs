@@ -19,7 +19,10 @@ pub(super) fn seconds(took: Duration) -> f64 {
 /// Runs a program that prints one sample.
 pub(super) fn printed_number(command: &mut Command) -> Outcome<f64> {
     let printed = process::run(command)?.stdout;
-    String::from_utf8_lossy(&printed).trim().parse().map_err(Failure::by("cannot read a sample"))
+    String::from_utf8_lossy(&printed)
+        .trim()
+        .parse()
+        .map_err(Failure::context("cannot read a sample"))
 }
 
 /// The median; for an even number of values, the mean of the two in the middle.
@@ -49,7 +52,7 @@ pub(super) fn side_by_side(
 
 /// Runs several tools alternately. Each round begins with another tool, so that none always runs after the same one.
 /// Each gets the number of the run.
-pub(super) fn in_turns<const N: usize>(
+pub(super) fn in_rotation<const N: usize>(
     runs: usize,
     sides: [&dyn Fn(usize) -> Outcome<f64>; N],
 ) -> Outcome<[f64; N]> {
@@ -92,7 +95,7 @@ mod tests {
         };
         side_by_side(3, side('a'), side('b')).unwrap();
         assert_eq!(order.take(), "ababab");
-        in_turns(3, [&side('a'), &side('b'), &side('c')]).unwrap();
+        in_rotation(3, [&side('a'), &side('b'), &side('c')]).unwrap();
         assert_eq!(order.take(), "abcbcacab");
     }
 }

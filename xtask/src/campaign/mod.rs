@@ -1,8 +1,8 @@
 //! Owns the campaign: rounds in which a process of fleetbox is killed at a random moment. After each round it checks
 //! that nothing is left and that nothing is lost. It uses the command only, as a user does.
 
-mod audit;
-mod field;
+mod leftovers;
+mod cli;
 mod round;
 mod soak;
 
@@ -10,7 +10,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use self::field::Field;
+use self::cli::CampaignCli;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -39,18 +39,18 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(Failure::by("cannot start a runtime"))?;
+        .map_err(Failure::context("cannot start a runtime"))?;
     runtime.block_on(async {
         if let Some(minutes) = args.soak {
-            let field = Field::new(&program, !args.real_machines)?;
+            let field = CampaignCli::new(&program, !args.real_machines)?;
             return soak::run(root, &field, Duration::from_secs(minutes * 60)).await;
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let seed = args.seed.unwrap_or_else(|| now.map_or(0, |now| now.as_secs()));
         for (rounds, fake) in [(args.rounds, true), (args.real, false)] {
             if rounds > 0 {
-                let mut field = Field::new(&program, fake)?;
-                if let Err(failure) = round::all(&field, rounds, seed).await {
+                let mut field = CampaignCli::new(&program, fake)?;
+                if let Err(failure) = round::run_all(&field, rounds, seed).await {
                     field.keep();
                     return Err(failure);
                 }
@@ -70,10 +70,10 @@ fn build(root: &Path) -> Outcome<PathBuf> {
         "--all-features",
         "--all-targets",
     ]))?;
-    let own = std::env::current_exe().map_err(Failure::by("cannot find this program"))?;
+    let own = std::env::current_exe().map_err(Failure::context("cannot find this program"))?;
     Ok(own.with_file_name("fleetbox"))
 }
 
-fn say(text: &str) -> Outcome<()> {
-    writeln!(std::io::stdout(), "{text}").map_err(Failure::by("cannot print"))
+fn print_line(text: &str) -> Outcome<()> {
+    writeln!(std::io::stdout(), "{text}").map_err(Failure::context("cannot print"))
 }

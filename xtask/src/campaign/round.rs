@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::audit::{self, Role};
-use super::field::Field;
-use super::say;
+use super::cli::CampaignCli;
+use super::leftovers::{self, Role};
+use super::print_line;
 use crate::failure::{Failure, Outcome};
 
 /// The operations that are interrupted. `KEPT` is a machine that lives as long as the campaign, `SAVED` a snapshot of
@@ -29,7 +29,7 @@ const LATEST: [Duration; 2] = [Duration::from_millis(1200), Duration::from_secs(
 const SAVED: &str = "saved";
 
 /// The shell command that writes the file `kept`, so that a power cut does not lose it.
-fn write(content: impl std::fmt::Display) -> String {
+fn write_marker_command(content: impl std::fmt::Display) -> String {
     format!("echo {content} > kept && sync")
 }
 
@@ -47,12 +47,12 @@ const VICTIMS: [Victim; 4] = [
 ];
 
 /// Runs all rounds, and then removes everything that they share.
-pub(super) async fn all(field: &Field, rounds: u32, seed: u64) -> Outcome<()> {
+pub(super) async fn run_all(field: &CampaignCli, rounds: u32, seed: u64) -> Outcome<()> {
     let kind = if field.is_fake() { "the fake backend" } else { "real machines" };
-    say(&format!("{rounds} rounds over {kind}, seed {seed}"))?;
+    print_line(&format!("{rounds} rounds over {kind}, seed {seed}"))?;
     let (kept, saved) = (format!("{}-kept", field.prefix), format!("{}-saved", field.prefix));
     field.run(&field.up(&[&kept])).await?;
-    field.run(&["exec", &kept, "--", "sh", "-c", &write(SAVED)]).await?;
+    field.run(&["exec", &kept, "--", "sh", "-c", &write_marker_command(SAVED)]).await?;
     field.run(&["snapshot", "save", &kept, &saved]).await?;
     let mut dice = fastrand::Rng::with_seed(seed);
     for number in 0..rounds {
@@ -72,17 +72,19 @@ pub(super) async fn all(field: &Field, rounds: u32, seed: u64) -> Outcome<()> {
             round.after.as_millis()
         );
         let outcome = round.run(number).await;
-        outcome
-            .map_err(Failure::by(format!("{what}, seed {seed}, in {}", field.home().display())))?;
-        say(&what)?;
+        outcome.map_err(Failure::context(format!(
+            "{what}, seed {seed}, in {}",
+            field.home().display()
+        )))?;
+        print_line(&what)?;
     }
     field.run(&["rm", "--force", &kept]).await?;
     field.run(&["snapshot", "rm", &saved]).await?;
-    audit::nothing_is_left(field, &field.prefix).await
+    leftovers::wait_until_gone(field, &field.prefix).await
 }
 
 struct Round<'a> {
-    field: &'a Field,
+    field: &'a CampaignCli,
     kept: &'a str,
     saved: &'a str,
     new: String,
@@ -94,7 +96,7 @@ struct Round<'a> {
 impl Round<'_> {
     async fn run(&self, number: u32) -> Outcome<()> {
         let Self { field, kept, .. } = self;
-        field.run(&["exec", kept, "--", "sh", "-c", &write(number)]).await?;
+        field.run(&["exec", kept, "--", "sh", "-c", &write_marker_command(number)]).await?;
         self.interrupt().await?;
         // Any command mends what a killed process left, so the order of the next two must not matter.
         let next: [&[&str]; 2] = [&["ls", "--output", "json"], &["prune"]];
@@ -112,7 +114,7 @@ impl Round<'_> {
         words.extend(machines.iter().map(String::as_str));
         field.run(&words).await?;
         field.run(&["snapshot", "rm", "--force", &self.new]).await?;
-        audit::nothing_is_left(field, &self.new).await
+        leftovers::wait_until_gone(field, &self.new).await
     }
 
     /// Runs the operation, and kills the victim while it runs. If there is no such process, it kills the command.
@@ -134,7 +136,7 @@ impl Round<'_> {
             Victim::Command => None,
             Victim::Process(role) => {
                 // The round's own machines come first, because they are in the middle of something.
-                let [own, all] = [self.new.as_str(), &self.field.prefix].map(audit::processes);
+                let [own, all] = [self.new.as_str(), &self.field.prefix].map(leftovers::processes);
                 let mut found = own.into_iter().chain(all);
                 found.find(|(_, found)| *found == role).map(|(pid, _)| pid)
             }

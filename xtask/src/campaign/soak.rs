@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::audit::{self, Role};
-use super::field::Field;
-use super::say;
+use super::cli::CampaignCli;
+use super::leftovers::{self, Role};
+use super::print_line;
 use crate::failure::{Failure, Outcome};
 
 /// What each turn does. `A` and `B` are the members of the cluster, `COPY` is a copy of it.
@@ -36,9 +36,9 @@ const GROWTH: [(&str, u64); 3] = [("descriptors", 4), ("memory in KiB", 8192), (
 type Sample = [u64; 3];
 
 /// Uses a cluster for this time. Returns false if something grows. The samples are in `target/soak-*.csv`.
-pub(super) async fn run(root: &Path, field: &Field, time: Duration) -> Outcome<bool> {
+pub(super) async fn run(root: &Path, field: &CampaignCli, time: Duration) -> Outcome<bool> {
     let [a, b, copy] = ["a", "b", "copy"].map(|name| format!("{}-{name}", field.prefix));
-    let scratch = tempfile::tempdir().map_err(Failure::by("cannot make a directory"))?;
+    let scratch = tempfile::tempdir().map_err(Failure::context("cannot make a directory"))?;
     let scratch = scratch.path().join("services").display().to_string();
     field.run(&field.up(&[&a, &b])).await?;
     let kind = if field.is_fake() { "fake" } else { "real" };
@@ -58,47 +58,49 @@ pub(super) async fn run(root: &Path, field: &Field, time: Duration) -> Outcome<b
         }
         let words: Vec<String> = KILLED.split(' ').map(fill).collect();
         let mut killed = field.spawn(&words.iter().map(String::as_str).collect::<Vec<_>>())?;
-        killed.kill().await.map_err(Failure::by("cannot kill a command"))?;
-        audit::nothing_is_left(field, &copy).await?;
+        killed.kill().await.map_err(Failure::context("cannot kill a command"))?;
+        leftovers::wait_until_gone(field, &copy).await?;
         let sample = sample(field, &a)?;
         let [descriptors, memory, files] = sample;
         let seconds = began.elapsed().as_secs();
         writeln!(table, "{seconds},{descriptors},{memory},{files}")
-            .map_err(Failure::by("cannot format a sample"))?;
+            .map_err(Failure::context("cannot format a sample"))?;
         std::fs::write(&file, &table).map_err(Failure::io("write", &file))?;
         samples.push(sample);
     }
     field.run(&["rm", "--force", &a, &b]).await?;
-    audit::nothing_is_left(field, &field.prefix).await?;
-    say(&format!("{} turns; the samples are in {}", samples.len(), file.display()))?;
-    judge(&samples)
+    leftovers::wait_until_gone(field, &field.prefix).await?;
+    print_line(&format!("{} turns; the samples are in {}", samples.len(), file.display()))?;
+    check_growth(&samples)
 }
 
 /// Measures the holder of the cluster, and counts the files that all machines of the campaign have.
-fn sample(field: &Field, cluster: &str) -> Outcome<Sample> {
-    let holder = audit::processes(cluster).into_iter().find(|(_, role)| *role == Role::Holder);
+fn sample(field: &CampaignCli, cluster: &str) -> Outcome<Sample> {
+    let holder = leftovers::processes(cluster).into_iter().find(|(_, role)| *role == Role::Holder);
     let (holder, _) = holder.ok_or_else(|| Failure::new(format!("{cluster} has no holder")))?;
     let descriptors = std::fs::read_dir(format!("/proc/{holder}/fd"));
-    let descriptors = descriptors.map_err(Failure::by("cannot count the holder's descriptors"))?;
+    let descriptors =
+        descriptors.map_err(Failure::context("cannot count the holder's descriptors"))?;
     let status = std::fs::read_to_string(format!("/proc/{holder}/status"));
-    let status = status.map_err(Failure::by("cannot read the holder's memory"))?;
+    let status = status.map_err(Failure::context("cannot read the holder's memory"))?;
     let memory =
         status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
     let memory = memory.and_then(|kib| kib.parse().ok()).unwrap_or(0);
     let parts = ["clusters", "snapshots", "memory"].map(|part| field.home().join(part));
-    let files = parts.iter().map(|part| count(part, &field.prefix)).sum();
+    let files = parts.iter().map(|part| count_files(part, &field.prefix)).sum();
     Ok([descriptors.count() as u64, memory, files])
 }
 
 /// How many files there are below the entries of `dir` whose names begin with `prefix`.
-fn count(dir: &Path, prefix: &str) -> u64 {
+fn count_files(dir: &Path, prefix: &str) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let own = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     // Below an entry of the campaign, every name counts.
-    own.map(|entry| if entry.path().is_dir() { 1 + count(&entry.path(), "") } else { 1 }).sum()
+    own.map(|entry| if entry.path().is_dir() { 1 + count_files(&entry.path(), "") } else { 1 })
+        .sum()
 }
 
-fn judge(samples: &[Sample]) -> Outcome<bool> {
+fn check_growth(samples: &[Sample]) -> Outcome<bool> {
     let quarter = samples.len() / 4;
     if quarter == 0 {
         return Err(Failure::new("there were fewer than four turns, which show no growth"));
@@ -113,7 +115,10 @@ fn judge(samples: &[Sample]) -> Outcome<bool> {
         let before = median(&samples[quarter..2 * quarter], what);
         let after = median(&samples[samples.len() - quarter..], what);
         let grew = after > before + most;
-        say(&format!("{name}: {before}, then {after}{}", if grew { ": this grows" } else { "" }))?;
+        print_line(&format!(
+            "{name}: {before}, then {after}{}",
+            if grew { ": this grows" } else { "" }
+        ))?;
         steady &= !grew;
     }
     Ok(steady)
@@ -126,9 +131,9 @@ mod tests {
     #[test]
     fn growth_is_noticed_and_noise_is_not() {
         let steady: Vec<Sample> = (0..40).map(|n| [20 + n % 3, 9000 + n % 7 * 100, 30]).collect();
-        assert!(judge(&steady).unwrap());
+        assert!(check_growth(&steady).unwrap());
         let leaks: Vec<Sample> = (0..40).map(|n| [20 + n, 9000, 30]).collect();
-        assert!(!judge(&leaks).unwrap());
-        assert!(judge(&steady[..3]).is_err());
+        assert!(!check_growth(&leaks).unwrap());
+        assert!(check_growth(&steady[..3]).is_err());
     }
 }

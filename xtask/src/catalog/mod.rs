@@ -69,12 +69,12 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
 fn refresh(file: &Path, args: &Args, out: &mut impl Write) -> Outcome<bool> {
     let text = std::fs::read_to_string(file).map_err(Failure::io("read", file))?;
     let mut catalog: Catalog = serde_json::from_str(&text)
-        .map_err(Failure::by(format!("cannot read {}", file.display())))?;
+        .map_err(Failure::context(format!("cannot read {}", file.display())))?;
     let site = Site::new(args.mirror.as_deref())?;
     let mut current = true;
-    for (alias, entry) in chosen(&mut catalog, &args.aliases)? {
+    for (alias, entry) in select_entries(&mut catalog, &args.aliases)? {
         let urls = [&entry.amd64, &entry.arm64].map(|pinned| pinned.url.as_str());
-        let said = match publisher::newer(&site, &entry.snapshot, urls)? {
+        let said = match publisher::find_newer(&site, &entry.snapshot, urls)? {
             None => format!("{alias}: unchanged"),
             Some(release) => {
                 current = false;
@@ -85,16 +85,16 @@ fn refresh(file: &Path, args: &Args, out: &mut impl Write) -> Outcome<bool> {
                 said
             }
         };
-        writeln!(out, "{said}").map_err(Failure::by("cannot print"))?;
+        writeln!(out, "{said}").map_err(Failure::context("cannot print"))?;
     }
     if !current && !args.check {
-        write(file, &written(&catalog)?).map_err(Failure::io("write", file))?;
+        write(file, &to_json(&catalog)?).map_err(Failure::io("write", file))?;
     }
     Ok(current || !args.check)
 }
 
 /// The requested entries, in the file's order.
-fn chosen<'a>(
+fn select_entries<'a>(
     catalog: &'a mut Catalog,
     aliases: &[String],
 ) -> Outcome<Vec<(&'a String, &'a mut Entry)>> {
@@ -117,9 +117,9 @@ impl Entry {
 }
 
 /// The catalog as the text of its file.
-fn written(catalog: &Catalog) -> Outcome<String> {
+fn to_json(catalog: &Catalog) -> Outcome<String> {
     let text = serde_json::to_string_pretty(catalog)
-        .map_err(Failure::by("cannot write the catalog down"))?;
+        .map_err(Failure::context("cannot write the catalog down"))?;
     Ok(text + "\n")
 }
 

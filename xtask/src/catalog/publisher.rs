@@ -31,7 +31,7 @@ pub(super) struct Release {
 }
 
 /// The newest snapshot after `current` that has all files. `urls` are the files of `current`.
-pub(super) fn newer(site: &Site, current: &str, urls: [&str; 2]) -> Outcome<Option<Release>> {
+pub(super) fn find_newer(site: &Site, current: &str, urls: [&str; 2]) -> Outcome<Option<Release>> {
     let current = Snapshot::parse(current).ok_or_else(|| {
         Failure::new(format!("cannot understand the snapshot \"{current}\""))
             .hint("Debian's are like 20260601-2496, Ubuntu's like release-20260515")

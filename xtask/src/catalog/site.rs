@@ -45,9 +45,9 @@ impl Site {
         let url = self.address(url);
         let body = match self.agent.get(&url).call() {
             Err(ureq::Error::StatusCode(404)) => return Ok(None),
-            answer => answer.map_err(|e| unfetched(&url, &e))?.into_body(),
+            answer => answer.map_err(|e| fetch_error(&url, &e))?.into_body(),
         };
-        let text = { body }.read_to_string().map_err(|e| unfetched(&url, &e))?;
+        let text = { body }.read_to_string().map_err(|e| fetch_error(&url, &e))?;
         Ok(Some(text))
     }
 
@@ -62,7 +62,7 @@ impl Site {
     }
 }
 
-fn unfetched(url: &str, cause: &dyn std::error::Error) -> Failure {
-    Failure::by(format!("cannot fetch {url}"))(cause)
+fn fetch_error(url: &str, cause: &dyn std::error::Error) -> Failure {
+    Failure::context(format!("cannot fetch {url}"))(cause)
         .hint("try again later, or give --mirror a copy of the site")
 }

@@ -43,14 +43,14 @@ fn sha512(architecture: &str) -> String {
 }
 
 /// A running server, a catalog to refresh, and the requests that the server got.
-struct Stage {
+struct MockSite {
     _dir: tempfile::TempDir,
     file: PathBuf,
     mirror: String,
     asked: Arc<Mutex<Vec<String>>>,
 }
 
-impl Stage {
+impl MockSite {
     fn new(pages: Pages) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mirror = format!("http://{}/", listener.local_addr().unwrap());
@@ -127,13 +127,13 @@ fn catalog() -> String {
         ("debian-12".to_owned(), entry("bookworm", OLD, &debian)),
         ("ubuntu-24.04".to_owned(), entry("noble", "release-20260518", &ubuntu)),
     ];
-    written(&Catalog::from(catalog)).unwrap()
+    to_json(&Catalog::from(catalog)).unwrap()
 }
 
 #[test]
 fn our_own_file_is_as_a_refresh_would_write_it() {
     let text = include_str!("../../../crates/fleetbox/src/engine/images/catalog.json");
-    assert_eq!(written(&serde_json::from_str(text).unwrap()).unwrap(), text);
+    assert_eq!(to_json(&serde_json::from_str(text).unwrap()).unwrap(), text);
 }
 
 /// A site with the pinned snapshots of both publishers, and `more` snapshots of Debian.
@@ -158,7 +158,7 @@ fn a_newer_snapshot_is_pinned_and_the_rest_of_the_file_stays() {
         sum("b")
     );
     pages.add("/releases/noble/release-20260518.1/SHA256SUMS", sums);
-    let stage = Stage::new(pages);
+    let stage = MockSite::new(pages);
     let (outcome, said) = stage.refresh(&[], false);
     assert!(outcome.unwrap());
     assert_eq!(
@@ -179,7 +179,7 @@ fn a_newer_snapshot_is_pinned_and_the_rest_of_the_file_stays() {
 
 #[test]
 fn without_anything_newer_only_the_lists_are_read_and_not_a_byte_changes() {
-    let stage = Stage::new(pages(&[]));
+    let stage = MockSite::new(pages(&[]));
     for check in [false, true] {
         let (outcome, said) = stage.refresh(&[], check);
         assert!(outcome.unwrap());
@@ -195,7 +195,7 @@ fn an_incomplete_snapshot_is_passed_over() {
     let mut pages = pages(&[NEW, "20260702-2511", "20260703-2512"]);
     pages.debian(NEW, &["amd64", "arm64"]);
     pages.debian("20260702-2511", &["amd64"]);
-    let stage = Stage::new(pages);
+    let stage = MockSite::new(pages);
     let (outcome, said) = stage.refresh(&["debian-12"], false);
     assert!(outcome.unwrap());
     assert_eq!(said, format!("debian-12: {OLD} → {NEW}\n"));
@@ -205,7 +205,7 @@ fn an_incomplete_snapshot_is_passed_over() {
 fn a_check_says_what_is_newer_and_writes_nothing() {
     let mut pages = pages(&[NEW]);
     pages.debian(NEW, &["amd64", "arm64"]);
-    let stage = Stage::new(pages);
+    let stage = MockSite::new(pages);
     let (outcome, said) = stage.refresh(&["debian-12"], true);
     assert!(!outcome.unwrap());
     assert_eq!(said, format!("debian-12: {OLD} → {NEW}\n"));
@@ -215,7 +215,7 @@ fn a_check_says_what_is_newer_and_writes_nothing() {
 
 #[test]
 fn what_cannot_be_asked_for_is_told_with_a_hint() {
-    let stage = Stage::new(Pages::default());
+    let stage = MockSite::new(Pages::default());
     for (aliases, word) in [(&["debian-99"][..], "ubuntu-24.04"), (&[], "archive")] {
         let failure = stage.refresh(aliases, false).0.unwrap_err().to_string();
         let (_, hint) = failure.split_once("\nhint: ").unwrap();

@@ -11,7 +11,7 @@ use crate::process;
 /// The library signs its own copies with the same file.
 const ENTITLEMENTS: &str = "crates/fleetbox/src/engine/choose/entitlements.plist";
 /// Every Rust program may link these.
-const BASIC: [&str; 3] =
+const BASE_LIBRARIES: [&str; 3] =
     ["/usr/lib/libSystem.B.dylib", "/usr/lib/libiconv.2.dylib", "/usr/lib/libcharset.1.dylib"];
 
 /// Writes a copy of the program that is signed ad hoc.
@@ -22,7 +22,7 @@ pub(super) fn sign(tools: &Toolchain, program: &Path, signed: &Path) -> Outcome<
 }
 
 /// Checks the program's processor, oldest system, libraries and signature.
-pub(super) fn read_back(tools: &Toolchain, program: &Path, target: &str) -> Outcome<()> {
+pub(super) fn verify(tools: &Toolchain, program: &Path, target: &str) -> Outcome<()> {
     let ask = |tool: &str, words: &[&str]| -> Outcome<String> {
         let said = process::run(tools.command(tool).args(words).arg(program))?;
         Ok(String::from_utf8_lossy(&said.stdout).into_owned())
@@ -45,7 +45,7 @@ pub(super) fn read_back(tools: &Toolchain, program: &Path, target: &str) -> Outc
     }
     let used = ask("llvm-objdump", &["--macho", "--dylibs-used"])?;
     let used = used.lines().skip(1).filter_map(|line| line.split_whitespace().next());
-    let used: BTreeSet<_> = used.filter(|library| !BASIC.contains(library)).collect();
+    let used: BTreeSet<_> = used.filter(|library| !BASE_LIBRARIES.contains(library)).collect();
     let expected: BTreeSet<_> = LIBRARIES.lines().filter(|line| line.starts_with('/')).collect();
     if used == expected { Ok(()) } else { wrong(format!("links {used:?}, not {expected:?}")) }
 }

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use self::toolchain::Toolchain;
 use crate::failure::{Failure, Outcome};
-use crate::process::say;
+use crate::process::print_line;
 
 pub(crate) const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-apple-darwin"];
 /// The packages that users build.
-pub(crate) const PRODUCT: [&str; 3] =
+pub(crate) const USER_PACKAGES: [&str; 3] =
     ["--package=fleetbox", "--package=fleetbox-cli", "--package=fleetbox-macros"];
 /// The oldest macOS on which the command starts.
 const DEPLOYMENT_TARGET: &str = "13.0";
 /// With clippy as the compiler of the workspace's crates, one pass lints and links.
-pub(crate) const LINTING: [(&str, &str); 2] =
+pub(crate) const CLIPPY_ENV: [(&str, &str); 2] =
     [("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"), ("CLIPPY_ARGS", "-Dwarnings")];
 
 #[derive(Debug, clap::Args)]
@@ -33,24 +33,27 @@ pub(crate) struct Args {
 /// Lints and links the library, the command and their tests, and signs the command.
 pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
     let tools = Toolchain::find(root)?;
-    let tools = if args.link_only { tools } else { tools.for_macs()? };
+    let tools = if args.link_only { tools } else { tools.require_signing_tools()? };
     for target in &args.targets {
         let mut cargo = tools.cargo(target)?;
         // The features for fuzzing and measuring are for Linux.
-        cargo.args(PRODUCT).args(["--keep-going", "--features", "unstable-fake"]).envs(LINTING);
+        cargo
+            .args(USER_PACKAGES)
+            .args(["--keep-going", "--features", "unstable-fake"])
+            .envs(CLIPPY_ENV);
         if args.link_only {
             build(&mut cargo, target)?;
-            say(&format!("the command is linked for {target}"))?;
+            print_line(&format!("the command is linked for {target}"))?;
         } else {
-            let program = signed(&tools, cargo.arg("--all-targets"), target, "debug")?;
-            say(&format!("{} is linked, signed and read back", program.display()))?;
+            let program = build_and_sign(&tools, cargo.arg("--all-targets"), target, "debug")?;
+            print_line(&format!("{} is linked, signed and read back", program.display()))?;
         }
     }
     Ok(true)
 }
 
 fn build(cargo: &mut std::process::Command, target: &str) -> Outcome<()> {
-    let status = cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?;
+    let status = cargo.status().map_err(Failure::context("cannot run cargo-zigbuild"))?;
     if status.success() {
         Ok(())
     } else {
@@ -62,11 +65,11 @@ fn build(cargo: &mut std::process::Command, target: &str) -> Outcome<()> {
 pub(crate) fn release(tools: &Toolchain, target: &str) -> Outcome<PathBuf> {
     let mut cargo = tools.cargo(target)?;
     cargo.args(["--release", "--package", "fleetbox-cli"]);
-    signed(tools, &mut cargo, target, "release")
+    build_and_sign(tools, &mut cargo, target, "release")
 }
 
 /// Runs the build, and returns a signed copy of the command.
-fn signed(
+fn build_and_sign(
     tools: &Toolchain,
     cargo: &mut std::process::Command,
     target: &str,
@@ -76,6 +79,6 @@ fn signed(
     let (dir, name) = (tools.build_dir().join(target).join(profile), format!("fleetbox-{target}"));
     let program = dir.join(&name);
     binary::sign(tools, &dir.join("fleetbox"), &program)?;
-    binary::read_back(tools, &program, target)?;
+    binary::verify(tools, &program, target)?;
     Ok(program)
 }

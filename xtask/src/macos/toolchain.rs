@@ -35,7 +35,7 @@ impl Toolchain {
     }
 
     /// Checks that the programs are there that sign for macOS and read the result back.
-    pub(crate) fn for_macs(self) -> Outcome<Self> {
+    pub(crate) fn require_signing_tools(self) -> Outcome<Self> {
         self.with(&["rcodesign", "llvm-objdump"])
     }
 

@@ -11,7 +11,7 @@ use crate::failure::{Failure, Outcome};
 use crate::process;
 
 /// The executables.
-pub(super) struct Built {
+pub(super) struct Executables {
     pub cli: PathBuf,
     /// What runs in the machine, unless that is the command.
     pub task: Option<PathBuf>,
@@ -40,11 +40,11 @@ struct Profile {
 
 /// Builds the executables. Debug builds are enough for tests, because the machines take most of the time, and `./check`
 /// has made them already. Measurements need release builds.
-pub(super) fn build(root: &Path, args: &Args) -> Outcome<Built> {
+pub(super) fn build(root: &Path, args: &Args) -> Outcome<Executables> {
     // With other packages or features than those of `./check`, cargo would compile the library again.
     let tests = ["test", "--no-run", "--workspace", "--all-features"];
     let bench = ["build", "--release", "--package", "xtask"];
-    Ok(Built {
+    Ok(Executables {
         cli: executable(root, &tests, "crates/fleetbox-cli/src/main.rs", false)?,
         task: if args.cli {
             None
@@ -62,7 +62,7 @@ fn executable(root: &Path, args: &[&str], source: &str, is_test: bool) -> Outcom
     let mut cargo = process::cargo(root);
     cargo.args(args).args(["--locked", "--quiet", "--message-format", "json-render-diagnostics"]);
     let output =
-        cargo.stderr(Stdio::inherit()).output().map_err(Failure::by("cannot run cargo"))?;
+        cargo.stderr(Stdio::inherit()).output().map_err(Failure::context("cannot run cargo"))?;
     if !output.status.success() {
         return Err(Failure::new(format!("cargo {} failed with {}", args[0], output.status)));
     }

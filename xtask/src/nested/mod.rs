@@ -3,15 +3,15 @@
 //! it fails instead.
 
 mod cargo;
-mod load;
-mod machine;
+mod payload;
+mod outer_vm;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::machine::Machine;
+use self::outer_vm::OuterVm;
 use crate::failure::{Failure, Outcome};
 use crate::{bench, process};
 
@@ -20,9 +20,9 @@ const CLOUD_HYPERVISOR: &str = "FLEETBOX_CLOUD_HYPERVISOR";
 /// The tests that run by default: the scenarios of every backend.
 const DEFAULT_TESTS: [&str; 1] = ["conformance"];
 /// The oldest major version of QEMU that emulates the virtualization extension well enough.
-const SOUND_QEMU: u32 = 11;
+const QEMU_VERSION_MIN: u32 = 11;
 /// How long an interrupted build of an image may take to clean up.
-const TIDY_WAIT: Duration = Duration::from_secs(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of `nested`. Exits with 1 if a test fails.
 #[derive(Debug, clap::Args)]
@@ -59,26 +59,26 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
             "KVM cannot work inside guests of this host; `fleetbox doctor` tells why",
         ));
     }
-    qemu_is_sound()?;
+    check_qemu_version()?;
     let dir = root.join("target/nested");
     std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
-    let clock = Clock::start();
+    let clock = StepLog::start();
 
     clock.say("building what is taken into the machine");
     let built = cargo::build(root, args)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(Failure::by("cannot start a runtime"))?;
+        .map_err(Failure::context("cannot start a runtime"))?;
     let outcome = runtime.block_on(async {
         tokio::select! {
             // Polled first, so that signals are handled before anything is created.
             biased;
             () = interrupted() => Err(Failure::new("interrupted; the machine is ended")),
-            outcome = on_kvm(&dir, &built, &vmm, args, &clock) => outcome,
+            outcome = boot_and_run(&dir, &built, &vmm, args, &clock) => outcome,
         }
     });
-    runtime.shutdown_timeout(TIDY_WAIT);
+    runtime.shutdown_timeout(CLEANUP_TIMEOUT);
     clock.say("done");
     outcome
 }
@@ -93,36 +93,36 @@ fn arguments(args: &Args) -> Vec<String> {
     arguments
 }
 
-async fn on_kvm(
+async fn boot_and_run(
     dir: &Path,
-    built: &cargo::Built,
+    built: &cargo::Executables,
     vmm: &Path,
     args: &Args,
-    clock: &Clock,
+    clock: &StepLog,
 ) -> Outcome<bool> {
-    let load = load::pack(dir, built, vmm, clock).await?;
-    machine::ensure_image(clock).await?;
+    let load = payload::pack(dir, built, vmm, clock).await?;
+    outer_vm::ensure_image(clock).await?;
     clock.say("booting the machine, by emulation");
-    let machine = Machine::boot(args, clock).await?;
+    let machine = OuterVm::boot(args, clock).await?;
     // Dropping the machine ends it at once; nothing else has to be cleaned up.
-    let outcome = in_machine(&machine, load.path(), dir, args, clock).await;
+    let outcome = run_in_vm(&machine, load.path(), dir, args, clock).await;
     if !matches!(outcome, Ok(true)) {
-        let kept = machine.keep_evidence(dir).await;
+        let kept = machine.save_logs(dir).await;
         clock.say(&format!("what the machine leaves is in {}", kept.display()));
     }
     machine.end().await?;
     outcome
 }
 
-async fn in_machine(
-    machine: &Machine,
+async fn run_in_vm(
+    machine: &OuterVm,
     load: &Path,
     dir: &Path,
     args: &Args,
-    clock: &Clock,
+    clock: &StepLog,
 ) -> Outcome<bool> {
     clock.say("copying the executables and the guests' image into it");
-    machine.take_in(load).await?;
+    machine.copy_payload(load).await?;
     clock.say("asking it whether KVM works");
     machine.prepare(clock).await?;
     clock.say("taking the image in there");
@@ -140,7 +140,7 @@ async fn in_machine(
 
 /// Checks the version of QEMU, because guests inside a machine that an older one emulates crash (`engine/choose/nested.rs` of
 /// the library). If the host has KVM, the version does not matter.
-fn qemu_is_sound() -> Outcome<()> {
+fn check_qemu_version() -> Outcome<()> {
     if Path::new("/sys/module/kvm_intel").exists() || Path::new("/sys/module/kvm_amd").exists() {
         return Ok(());
     }
@@ -152,12 +152,12 @@ fn qemu_is_sound() -> Outcome<()> {
     let said = String::from_utf8_lossy(&said);
     let line = said.lines().next().unwrap_or_default();
     let major = line.split_once("version ").and_then(|(_, v)| v.split('.').next()?.parse().ok());
-    if major.is_some_and(|major: u32| major >= SOUND_QEMU) {
+    if major.is_some_and(|major: u32| major >= QEMU_VERSION_MIN) {
         return Ok(());
     }
     Err(Failure::new(format!(
         "{line} crashes guests inside an emulated machine\n\
-         hint: point FLEETBOX_QEMU at QEMU {SOUND_QEMU} or newer, or use a host with KVM"
+         hint: point FLEETBOX_QEMU at QEMU {QEMU_VERSION_MIN} or newer, or use a host with KVM"
     )))
 }
 
@@ -186,9 +186,9 @@ async fn interrupted() {
 }
 
 /// Prints the current step with the time since the start.
-struct Clock(Instant);
+struct StepLog(Instant);
 
-impl Clock {
+impl StepLog {
     fn start() -> Self {
         Self(Instant::now())
     }

@@ -11,7 +11,7 @@ pub(super) const FILE: &str = "api.txt";
 pub(super) const DIFFERENCES: &str = "differences.txt";
 
 /// Says what the release in `dir` had, and `today` lacks.
-pub(super) fn broken(dir: &Path, today: &BTreeSet<String>) -> Outcome<Vec<String>> {
+pub(super) fn find_problems(dir: &Path, today: &BTreeSet<String>) -> Outcome<Vec<String>> {
     let differences = dir.join(DIFFERENCES);
     let differences = if differences.exists() { super::read(&differences)? } else { String::new() };
     Ok(compare(&super::read(&dir.join(FILE))?, &differences, today))

@@ -34,7 +34,7 @@ struct Transcript {
 /// Runs the session and some real guests through `fleetbox serve`, and writes `engine.jsonl` into `out`: the greeting, then a
 /// line for each distinct stream.
 pub(super) fn record(root: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+    let work = tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
     let dir = work.path().to_string_lossy();
     let recorded_host = |state: &Path| {
         let state = state.display();

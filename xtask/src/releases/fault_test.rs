@@ -38,7 +38,8 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
 }
 
 fn record_store(store: &Store, fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let directory = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+    let directory =
+        tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
     let work = directory.path();
     write(&work.join("store.sh"), store.script)?;
     let shell = |line: &str| run(&mut session::shell(fleetbox, work, line));
@@ -64,7 +65,7 @@ fn record_store(store: &Store, fleetbox: &Path, out: &Path) -> Outcome<()> {
         keep(&work.join(file), &sample.join(file))?;
     }
     let report: Value = serde_json::from_str(&read(&work.join("failed.json"))?)
-        .map_err(Failure::by("cannot read the fault test's report"))?;
+        .map_err(Failure::context("cannot read the fault test's report"))?;
     let Some(page) = report["finding"]["page"].as_str() else {
         return Err(Failure::new(format!("the fault test stored no finding: {report}")));
     };

@@ -111,7 +111,8 @@ impl ReleasedCommand<'_> {
 
     /// Keeps the records of a VM that adds a module to the image's kernel, of its snapshot, and of a VM with its own kernel.
     fn record_kernel_vms(&self, sample: &Path) -> Outcome<()> {
-        let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+        let work =
+            tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
         let shell = |line: &str| {
             let mut shell = session::shell(self.fleetbox, work.path(), line);
             shell.env("FLEETBOX_HOME", self.state());
@@ -131,7 +132,8 @@ impl ReleasedCommand<'_> {
     /// Keeps the inputs of the translation, and for each VM its record and the container's files in the guest.
     fn record_compose(&self, sample: &Path) -> Outcome<()> {
         // The archive's path is part of a container's digest, so it must not name this checkout.
-        let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+        let work =
+            tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
         let archive = work.path().join("tools.tar");
         let built = self.root.join("target/tools/containers/tools.tar");
         std::fs::copy(&built, &archive)

@@ -21,7 +21,7 @@ use clap::Subcommand;
 
 use self::shared_programs::StoredPrograms;
 use crate::failure::{Failure, Outcome};
-use crate::process::{cargo, command, run as output, say};
+use crate::process::{cargo, command, print_line, run as output};
 
 const COMMAND_BUILD: [&str; 5] =
     ["--locked", "--package", "fleetbox-cli", "--features", "unstable-fake"];
@@ -40,7 +40,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
     match task {
         Task::Add { commit } => add(root, commit).map(|()| true),
         Task::Build { commit } => {
-            say(&command_of(root, commit)?.display().to_string()).map(|()| true)
+            print_line(&command_of(root, commit)?.display().to_string()).map(|()| true)
         }
         Task::Check => check(root),
     }
@@ -48,7 +48,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
 
 /// The command of a commit, as a debug build.
 fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
-    Checkout::of(root, commit)?.build()
+    Checkout::unpack(root, commit)?.build()
 }
 
 /// The source of a commit, below `target/releases`. All commits share one build directory.
@@ -58,7 +58,7 @@ struct Checkout {
 }
 
 impl Checkout {
-    fn of(root: &Path, commit: &str) -> Outcome<Self> {
+    fn unpack(root: &Path, commit: &str) -> Outcome<Self> {
         if commit.len() < 7 || !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(Failure::new(format!("{commit} is not the id of a commit"))
                 .hint("see `git rev-parse --short HEAD`"));
@@ -104,7 +104,7 @@ impl Checkout {
 }
 
 fn add(root: &Path, commit: &str) -> Outcome<()> {
-    let (checkout, all) = (Checkout::of(root, commit)?, root.join("releases"));
+    let (checkout, all) = (Checkout::unpack(root, commit)?, root.join("releases"));
     let dir = all.join(commit);
     if dir.exists() {
         return Err(Failure::new(format!("{} exists", dir.display()))
@@ -116,8 +116,8 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     let listed =
         rustdoc::list(checkout.cargo("doc")?.args(["--package", "fleetbox"]), &checkout.target)?;
     write(&out.join(api::FILE), &lines(listed))?;
-    write(&out.join(words::FILE), &lines(words::of(&fleetbox, &checkout.source)?))?;
-    programs::keep(&checkout.source, &out.join(programs::DIR))?;
+    write(&out.join(words::FILE), &lines(words::collect(&fleetbox, &checkout.source)?))?;
+    programs::record(&checkout.source, &out.join(programs::DIR))?;
     session::record(&fleetbox, out)?;
     engine::record(root, &fleetbox, out)?;
     setup::record(&fleetbox, out)?;
@@ -133,11 +133,11 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     std::fs::create_dir_all(&all)
         .and_then(|()| std::fs::rename(half.keep(), &dir))
         .map_err(Failure::io("make", &dir))?;
-    say(&format!("commit {}", dir.display()))
+    print_line(&format!("commit {}", dir.display()))
 }
 
 fn check(root: &Path) -> Outcome<bool> {
-    let target = std::env::current_exe().map_err(Failure::by("cannot find this program"))?;
+    let target = std::env::current_exe().map_err(Failure::context("cannot find this program"))?;
     let target = target.ancestors().nth(2).unwrap_or(root);
     // These are the features of the lints, so no dependency is compiled again.
     let today =
@@ -152,16 +152,17 @@ fn check(root: &Path) -> Outcome<bool> {
         let dir = root.join("target/release-samples").join(name);
         stored_programs.assemble(release, &dir)?;
         let mut broken = checksums::find_problems(&dir)?;
-        broken.extend(api::broken(&dir, &today)?);
-        broken.extend(words::broken(&dir, root)?);
-        broken.extend(programs::broken(&dir.join(programs::DIR), &libraries)?);
+        broken.extend(api::find_problems(&dir, &today)?);
+        broken.extend(words::find_problems(&dir, root)?);
+        broken.extend(programs::find_problems(&dir.join(programs::DIR), &libraries)?);
         is_good &= broken.is_empty();
         let said = if broken.is_empty() { vec!["ok".to_owned()] } else { broken };
-        said.iter().try_for_each(|line| say(&format!("release {}: {line}", name.display())))?;
+        said.iter()
+            .try_for_each(|line| print_line(&format!("release {}: {line}", name.display())))?;
         directories.push(dir);
     }
     let count = running::check(&directories, &libraries)?;
-    say(&format!("{count} released programs pass on the fake backend"))?;
+    print_line(&format!("{count} released programs pass on the fake backend"))?;
     Ok(is_good)
 }
 

@@ -24,7 +24,7 @@ const STEP_PROGRAM: &str = include_str!("step_program.txt");
 const LIBRARIES: [&str; 5] = ["fleetbox", "rstest", "serde_json", "test_case", "tokio"];
 
 /// Copies the programs of that source to `out`.
-pub(super) fn keep(source: &Path, out: &Path) -> Outcome<()> {
+pub(super) fn record(source: &Path, out: &Path) -> Outcome<()> {
     let guide = source.join("crates/fleetbox/tests/guide");
     for file in files(&guide)? {
         write(&out.join("guide").join(&file), &read(&guide.join(&file))?)?;
@@ -120,8 +120,8 @@ pub(super) fn libraries(root: &Path) -> Outcome<Libraries> {
 }
 
 /// Returns the compiler's errors for the programs in `dir`.
-pub(super) fn broken(dir: &Path, libraries: &Libraries) -> Outcome<Vec<String>> {
-    let out = tempfile::tempdir().map_err(Failure::by("cannot make a directory"))?;
+pub(super) fn find_problems(dir: &Path, libraries: &Libraries) -> Outcome<Vec<String>> {
+    let out = tempfile::tempdir().map_err(Failure::context("cannot make a directory"))?;
     let is_root = |file: &PathBuf| {
         file.ends_with("main.rs") || file.parent().is_some_and(|dir| dir.ends_with("tests"))
     };

@@ -11,7 +11,7 @@ const SUITE: &str = include_str!("marker_test.py");
 
 /// Writes `python/` into `out`, once the suite has passed with the release's own package and command.
 pub(super) fn record(root: &Path, source: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+    let work = tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
     // ./check installs pytest beside the linters.
     let modules = format!(
         "{}/python:{1}/python/tests:{1}/target/tools/linters",

@@ -41,7 +41,8 @@ pub(super) fn check(releases: &[PathBuf], libraries: &programs::Libraries) -> Ou
         test: "all_scenarios_but_some",
     });
     // The state directory contains sockets, so its path must be short.
-    let directory = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+    let directory =
+        tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
     let work = directory.path();
     let binary = link(&programs, libraries, work)?;
 

@@ -27,8 +27,8 @@ pub(super) fn list(cargo_doc: &mut Command, target: &Path) -> Outcome<BTreeSet<S
     cargo_doc.args(["--locked", "--no-deps"]).env("RUSTDOC", rustdoc);
     run(cargo_doc.env("RUSTDOCFLAGS", "-Zunstable-options --output-format json"))?;
     let doc: Value = serde_json::from_str(&super::read(&json)?)
-        .map_err(Failure::by("cannot read rustdoc's JSON"))?;
-    let mut api = Api { doc: &doc, paths: BTreeMap::new(), names: BTreeMap::new() };
+        .map_err(Failure::context("cannot read rustdoc's JSON"))?;
+    let mut api = ApiLister { doc: &doc, paths: BTreeMap::new(), names: BTreeMap::new() };
     api.walk(api.item(&doc["root"]), "");
     let mut lines = BTreeSet::new();
     for (path, item) in &api.paths {
@@ -37,7 +37,7 @@ pub(super) fn list(cargo_doc: &mut Command, target: &Path) -> Outcome<BTreeSet<S
     Ok(lines)
 }
 
-struct Api<'a> {
+struct ApiLister<'a> {
     doc: &'a Value,
     /// Each public path, without the crate's name, and its item.
     paths: BTreeMap<String, &'a Value>,
@@ -76,7 +76,7 @@ fn is_open(item: &Value) -> bool {
     each(&item["attrs"]).any(|attribute| attribute == "non_exhaustive")
 }
 
-impl<'a> Api<'a> {
+impl<'a> ApiLister<'a> {
     fn item(&self, id: &Value) -> &'a Value {
         &self.doc["index"][id.to_string()]
     }

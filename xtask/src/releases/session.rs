@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{files, lines, read, write};
 use crate::failure::{Failure, Outcome};
-use crate::process::{command, run, say};
+use crate::process::{command, print_line, run};
 
 /// Lines of shell. Those after the empty line only read what the others have stored.
 pub(super) const SESSION: &str = include_str!("session.txt");
@@ -28,7 +28,7 @@ pub(super) fn shell(fleetbox: &Path, dir: &Path, line: &str) -> std::process::Co
 
 /// Writes `session.jsonl`, `state/`, `holder.jsonl` and `holder-outage.json` into `out`.
 pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+    let work = tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
     let root = work.path().join("home");
     let shell = |line: &str| shell(fleetbox, work.path(), line);
     let portable = |text: &str| text.replace(&*work.path().to_string_lossy(), "@DIR@");
@@ -36,9 +36,9 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
     let recorded = SESSION.lines().try_for_each(|line| {
         if line.is_empty() {
             reads = true;
-            return holders_end(&root);
+            return wait_for_holders(&root);
         }
-        let ran = shell(line).output().map_err(Failure::by("cannot run sh"))?;
+        let ran = shell(line).output().map_err(Failure::context("cannot run sh"))?;
         let said = String::from_utf8_lossy(&ran.stderr);
         match ran.status.code() {
             Some(0) => {
@@ -48,7 +48,7 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
                 ));
                 Ok(())
             }
-            Some(2) => say(&format!(
+            Some(2) => print_line(&format!(
                 "left out, as the release refuses it: {line}\n  {}",
                 said.lines().next().unwrap_or_default()
             )),
@@ -71,14 +71,17 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
         let status = status_during_outage(&socket, &version["protocol"])
             .map_err(Failure::io("ask the holder at", &socket))?;
         write(&out.join("holder-outage.json"), &status)?;
-        write(&out.join("holder.jsonl"), &lines(converse(&socket, &version["protocol"])?))
+        write(
+            &out.join("holder.jsonl"),
+            &lines(record_holder_exchanges(&socket, &version["protocol"])?),
+        )
     });
     run(&mut shell(REMOVE_ALL))?;
     recorded
 }
 
 /// Waits until no holder writes to its timeline any more.
-fn holders_end(root: &Path) -> Outcome<()> {
+fn wait_for_holders(root: &Path) -> Outcome<()> {
     for lock in
         files(root)?.iter().filter(|file| file.ends_with("holder.lock")).map(|file| root.join(file))
     {
@@ -114,7 +117,7 @@ fn status_during_outage(socket: &Path, protocol: &Value) -> std::io::Result<Stri
 }
 
 /// Asks the holder of two members as a newer caller does, and stops them in each form that it understands.
-fn converse(socket: &Path, protocol: &Value) -> Outcome<Vec<String>> {
+fn record_holder_exchanges(socket: &Path, protocol: &Value) -> Outcome<Vec<String>> {
     let stop = |vm, secs| json!({ "op": "act", "vm": vm, "action": { "stop": { "grace": { "secs": secs, "nanos": 0 } } } });
     let requests = [
         json!({ "op": "status", "protocol": 999 }),

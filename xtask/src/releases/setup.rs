@@ -15,7 +15,7 @@ const TEST: &str = "
 
 /// Writes `setup-manifest.json` into `out`.
 pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
+    let work = tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
     run(&mut session::shell(fleetbox, work.path(), TEST))?;
     let setups = work.path().join("home/cache/setups");
     let manifest = files(&setups)?

@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn the_real_releases_are_complete_and_store_no_program_twice() {
-        let root = crate::root();
+        let root = crate::workspace_root();
         let releases = find_releases(&root).unwrap();
         assert!(releases.len() >= 2);
 

@@ -9,14 +9,14 @@ use crate::process::{command, run};
 pub(super) const FILE: &str = "words.txt";
 
 /// Lines such as `command net cut`, `flag up --cpus VALUE`, `value ls --output json` and `variable FLEETBOX_HOME`.
-pub(super) fn of(fleetbox: &Path, source: &Path) -> Outcome<BTreeSet<String>> {
+pub(super) fn collect(fleetbox: &Path, source: &Path) -> Outcome<BTreeSet<String>> {
     let mut words = variables(source)?;
     grammar(fleetbox, &[], &mut words)?;
     Ok(words)
 }
 
 /// Says which variables of the release in `dir` are not read any more.
-pub(super) fn broken(dir: &Path, root: &Path) -> Outcome<Vec<String>> {
+pub(super) fn find_problems(dir: &Path, root: &Path) -> Outcome<Vec<String>> {
     let (released, today) = (super::read(&dir.join(FILE))?, variables(root)?);
     let gone =
         released.lines().filter(|line| line.starts_with("variable ") && !today.contains(*line));

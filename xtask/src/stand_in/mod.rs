@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::Deserialize;
 
 use crate::failure::{Failure, Outcome};
-use crate::process::{self, say};
+use crate::process::{self, print_line};
 
 /// The rows of Debian 12 and 13 are facts from the recipe of Debian's cloud team (`debian-cloud-images`, variant
 /// `genericcloud`). The others have only the traits of their models that fleetbox depends on.
@@ -18,7 +18,7 @@ const BUILD: &str = concat!(include_str!("traits.sh"), include_str!("build.sh"))
 /// The facts about one published image.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Row {
+struct ImageFacts {
     suite: String,
     /// The packages besides the required ones. What they only recommend is not installed.
     packages: String,
@@ -44,7 +44,7 @@ pub(crate) struct Args {
 
 /// Builds `target/stand-in/NAME.qcow2`, and prints its path.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let row = row(&args.name)?;
+    let row = find_facts(&args.name)?;
     if std::env::consts::ARCH != "x86_64" || !rustix::process::geteuid().is_root() {
         return Err(Failure::new("a stand-in is built by root, on x86-64")
             .hint("run this with sudo, or in a container"));
@@ -64,19 +64,19 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         ("TRAITS", &row.traits),
         ("MIRROR", &args.mirror),
     ]);
-    if !build.status().map_err(Failure::by("cannot run unshare"))?.success() {
+    if !build.status().map_err(Failure::context("cannot run unshare"))?.success() {
         return Err(Failure::new(format!("cannot build the stand-in of {}", args.name)).hint(
             "it needs: apt-get install mmdebstrap fdisk e2fsprogs btrfs-progs dosfstools mtools qemu-utils",
         ));
     }
     let image = dir.join(format!("{}.qcow2", args.name));
     std::fs::rename(work.path().join("disk.qcow2"), &image).map_err(Failure::io("make", &image))?;
-    say(&image.display().to_string()).map(|()| true)
+    print_line(&image.display().to_string()).map(|()| true)
 }
 
-fn row(name: &str) -> Outcome<Row> {
-    let mut rows: BTreeMap<String, Row> =
-        serde_json::from_str(ROWS).map_err(Failure::by("cannot read rows.json"))?;
+fn find_facts(name: &str) -> Outcome<ImageFacts> {
+    let mut rows: BTreeMap<String, ImageFacts> =
+        serde_json::from_str(ROWS).map_err(Failure::context("cannot read rows.json"))?;
     rows.remove(name).ok_or_else(|| {
         let known: Vec<&str> = rows.keys().map(String::as_str).collect();
         Failure::new(format!("there is no stand-in of {name}"))
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn the_default_image_has_a_row_and_an_unknown_one_is_told() {
-        assert_eq!(row("debian-12").unwrap().suite, "bookworm");
-        assert!(row("debian-99").unwrap_err().to_string().contains("debian-12, debian-13"));
+        assert_eq!(find_facts("debian-12").unwrap().suite, "bookworm");
+        assert!(find_facts("debian-99").unwrap_err().to_string().contains("debian-12, debian-13"));
     }
 }

@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use super::context::BenchContext;
 use super::report;
-use super::stage::Stage;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -20,7 +20,7 @@ struct KvProject {
 }
 
 impl KvProject {
-    fn build(stage: &Stage) -> Outcome<Self> {
+    fn build(stage: &BenchContext) -> Outcome<Self> {
         let source = stage.root.join("crates/fleetbox-cli/tests/journeys/kv.c");
         process::run(
             process::command("cc").args(["-O1", "-static", "-o"]).arg(stage.file("kv")).arg(source),
@@ -41,14 +41,14 @@ impl KvProject {
             self.command(&format!("fault test -o json --shrink-runs 0 --repeats 0 {options}"));
         test.args(["--start", "STORAGE=plain ./kv serve correct"]);
         test.args(["--client", "./kv client correct"]);
-        let report = report_of(&mut test)?;
+        let report = run_for_report(&mut test)?;
         report::progress(report["summary"].as_str().unwrap_or_default());
         Ok(report)
     }
 }
 
-fn report_of(test: &mut Command) -> Outcome<Value> {
-    let output = test.output().map_err(Failure::by("cannot run fleetbox"))?;
+fn run_for_report(test: &mut Command) -> Outcome<Value> {
+    let output = test.output().map_err(Failure::context("cannot run fleetbox"))?;
     serde_json::from_slice(&output.stdout)
         .map_err(|_| Failure::new(String::from_utf8_lossy(&output.stderr)))
 }

@@ -5,9 +5,9 @@ use std::process::Stdio;
 use serde_json::Value;
 
 use super::KvProject;
+use crate::bench::context::BenchContext;
 use crate::bench::report::{Bound, Row};
-use crate::bench::sample::{in_turns, ms, printed_number, side_by_side};
-use crate::bench::stage::Stage;
+use crate::bench::sample::{in_rotation, ms, printed_number, side_by_side};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -20,7 +20,7 @@ fn passing_report(project: &KvProject, scenarios: &str) -> Outcome<Value> {
     }
 }
 
-pub(in crate::bench) fn long_lived(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(in crate::bench) fn long_lived(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let ours = KvProject::build(stage)?;
     process::run(ours.command("test").args(["--", "true"]))?;
     let rate = |project| {
@@ -35,14 +35,14 @@ pub(in crate::bench) fn long_lived(stage: &Stage) -> Outcome<Vec<Row>> {
         ]))
     };
     let runs = stage.runs_or(3);
-    let [client, guest_loop] = in_turns(runs, [&mut |_| rate(&ours), &mut in_guest])?;
+    let [client, guest_loop] = in_rotation(runs, [&mut |_| rate(&ours), &mut in_guest])?;
     let note = "operations of a long-lived client, against that client fed by `seq` in each guest";
     let rates = (client, Some(guest_loop));
     Ok(vec![Row::new("fault-long-lived", rates, "1/s", Bound::ShareOf(0.5), runs, note)])
 }
 
 /// This needs root.
-pub(in crate::bench) fn hosts(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(in crate::bench) fn hosts(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let cli = stage.debug_cli()?;
     let time = |hosts: &str| {
         let mut lab = process::command(stage.root.join("scripts/ssh-host"));
@@ -67,17 +67,17 @@ pub(in crate::bench) fn print_history_memory(writes: u32) -> Outcome<()> {
         number
             .unwrap_or_default()
             .parse::<f64>()
-            .map_err(Failure::by("cannot read the peak memory"))
+            .map_err(Failure::context("cannot read the peak memory"))
     };
     let before = peak_kib()?;
     _ = fleetbox::__private::time_set_check(writes);
-    process::say(&((peak_kib()? - before) / 1024.0).to_string())
+    process::print_line(&((peak_kib()? - before) / 1024.0).to_string())
 }
 
-pub(in crate::bench) fn checker(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(in crate::bench) fn checker(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let time = |writes| Ok(ms(fleetbox::__private::time_set_check(writes)));
     let (large, small) = side_by_side(stage.runs(), |_| time(1_000_000), |_| time(100_000))?;
-    let xtask = std::env::current_exe().map_err(Failure::by("cannot find xtask"))?;
+    let xtask = std::env::current_exe().map_err(Failure::context("cannot find xtask"))?;
     let memory =
         |writes| printed_number(process::command(&xtask).args(["bench", "--history", writes]));
     let memory = (memory("1000000")?, Some(memory("100000")?));

@@ -2,7 +2,7 @@
 //! `restored` restores a machine without fleetbox.
 
 mod bridge;
-mod restored;
+mod plain_restore;
 pub(super) mod start;
 
 use std::path::Path;
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use fleetbox::{Vm, VmBuilder};
 
+use super::context::{BenchContext, IMAGE, MEMORY_MIB, vm_name};
 use super::sample::seconds;
-use super::stage::{IMAGE, MEMORY_MIB, Stage, machine_name};
 use crate::failure::Outcome;
 use crate::process;
 
@@ -34,7 +34,7 @@ fn time_test(cli: &Path, options: &[&str]) -> Outcome<f64> {
 }
 
 /// Starts a machine warm, and measures the time until its first output.
-async fn started(name: &str) -> Outcome<(Vm, Duration)> {
+async fn time_warm_start(name: &str) -> Outcome<(Vm, Duration)> {
     let began = Instant::now();
     let vm = builder(name).warm(true).start().await?;
     vm.ssh("uname").await?;
@@ -42,10 +42,10 @@ async fn started(name: &str) -> Outcome<(Vm, Duration)> {
 }
 
 /// Starts a machine once, so that the golden snapshot exists.
-fn ready(stage: &Stage) -> Outcome<()> {
+fn ready(stage: &BenchContext) -> Outcome<()> {
     stage.image()?;
     stage.wait(async {
-        let (vm, _) = started(&machine_name("firstx")).await?;
+        let (vm, _) = time_warm_start(&vm_name("firstx")).await?;
         Ok(vm.destroy().await?)
     })
 }

@@ -3,26 +3,26 @@
 
 use std::time::Instant;
 
+use super::super::context::{BenchContext, vm_name};
 use super::super::report::{Bound, Row};
 use super::super::sample::{alone, seconds, side_by_side};
-use super::super::stage::{Stage, machine_name};
-use super::restored::Restored;
-use super::{builder, ready, started, time_test};
+use super::plain_restore::PlainRestore;
+use super::{builder, ready, time_test, time_warm_start};
 use crate::failure::Outcome;
 
 const RUNS: usize = 9;
 const COLD_RUNS: usize = 2;
 
 /// Bare QEMU with the arguments and files of a warm start.
-fn bare_peer(stage: &Stage) -> Outcome<Restored> {
+fn bare_peer(stage: &BenchContext) -> Outcome<PlainRestore> {
     ready(stage)?;
-    let (vm, _) = stage.wait(started(&machine_name("modelx")))?;
-    let peer = Restored::of(stage, &vm)?;
+    let (vm, _) = stage.wait(time_warm_start(&vm_name("modelx")))?;
+    let peer = PlainRestore::copy_from(stage, &vm)?;
     stage.wait(async { Ok(vm.destroy().await?) })?;
     Ok(peer)
 }
 
-pub(in crate::bench) fn test_through_agent(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(in crate::bench) fn test_through_agent(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let cli = stage.cli()?;
     let peer = bare_peer(stage)?;
     let image = stage.image()?;
@@ -34,12 +34,12 @@ pub(in crate::bench) fn test_through_agent(stage: &Stage) -> Outcome<Vec<Row>> {
     Ok(vec![Row::new("agent-test", (test, Some(bare)), "s", Bound::TimesAsLong(1.0), runs, note)])
 }
 
-pub(in crate::bench) fn start(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(in crate::bench) fn start(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let peer = bare_peer(stage)?;
     let image = stage.image()?;
     let ours = |run: usize| {
         stage.wait(async {
-            let (vm, took) = started(&machine_name(&format!("warm{run}x"))).await?;
+            let (vm, took) = time_warm_start(&vm_name(&format!("warm{run}x"))).await?;
             vm.destroy().await?;
             Ok(seconds(took))
         })
@@ -51,7 +51,7 @@ pub(in crate::bench) fn start(stage: &Stage) -> Outcome<Vec<Row>> {
     let cold = alone(cold_runs, |run| {
         stage.wait(async {
             let began = Instant::now();
-            let vm = builder(&machine_name(&format!("cold{run}x"))).start().await?;
+            let vm = builder(&vm_name(&format!("cold{run}x"))).start().await?;
             vm.ssh("uname").await?;
             let took = began.elapsed();
             vm.destroy().await?;

@@ -10,8 +10,8 @@ use fleetbox::{Arch, Backend, Command, Progress, Vm};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::load::{self, silent};
-use super::{Args, Clock};
+use super::payload::{self, silent};
+use super::{Args, StepLog};
 use crate::failure::{Failure, Outcome};
 
 /// The machine's own image: debian-13 with the packages below. Its kernel has the version of landlock with which
@@ -28,13 +28,13 @@ const BOOT_LIMIT: Duration = Duration::from_mins(20);
 /// The time limit for guests inside the emulated machine: they take minutes instead of seconds to boot.
 const GUEST_LIMIT: &str = "40m";
 /// The directory in the machine for the copied files.
-const PLACE: &str = "/home/fleetbox/load";
-const QEMU_PLACE: &str = "/var/tmp/qemu";
+const PAYLOAD_DIR: &str = "/home/fleetbox/load";
+const QEMU_DIR: &str = "/var/tmp/qemu";
 const REQUIRE: &str = "FLEETBOX_REQUIRE";
 const BACKENDS: &str = "qemu,cloud-hypervisor";
 
 /// Builds the machine's image unless it exists.
-pub(super) async fn ensure_image(clock: &Clock) -> Outcome<()> {
+pub(super) async fn ensure_image(clock: &StepLog) -> Outcome<()> {
     let is_here = images::list()
         .await?
         .iter()
@@ -49,7 +49,7 @@ pub(super) async fn ensure_image(clock: &Clock) -> Outcome<()> {
 }
 
 /// The running machine. Dropping this value ends it.
-pub(super) struct Machine {
+pub(super) struct OuterVm {
     vm: Vm,
     /// Whether fleetbox runs as root there, with a `/dev/kvm` that only root may open.
     as_root: bool,
@@ -65,8 +65,8 @@ struct Check {
     detail: String,
 }
 
-impl Machine {
-    pub(super) async fn boot(args: &Args, clock: &Clock) -> Outcome<Self> {
+impl OuterVm {
+    pub(super) async fn boot(args: &Args, clock: &StepLog) -> Outcome<Self> {
         let began = clock.0;
         let vm = Vm::builder(format!("nested-p{}x", std::process::id()))
             .image(IMAGE)
@@ -78,7 +78,7 @@ impl Machine {
             .timeout(BOOT_LIMIT)
             .on_progress(move |event| {
                 if let Progress::Begin(stage) = event {
-                    Clock(began).say(&format!("booting the machine: {stage}"));
+                    StepLog(began).say(&format!("booting the machine: {stage}"));
                 }
             })
             .start()
@@ -87,14 +87,14 @@ impl Machine {
     }
 
     /// A command that runs a program of the load, with its errors on standard output.
-    fn loaded(&self, program: &str) -> Command {
+    fn payload_command(&self, program: &str) -> Command {
         let mut run = self.vm.command("sh");
         let line = "unset SUDO_UID SUDO_GID SUDO_USER; exec \"$0\" \"$@\" 2>&1";
-        run.args(["-c", line, &format!("{PLACE}/{program}")]);
-        run.env(super::CLOUD_HYPERVISOR, format!("{PLACE}/{}", load::VMM));
+        run.args(["-c", line, &format!("{PAYLOAD_DIR}/{program}")]);
+        run.env(super::CLOUD_HYPERVISOR, format!("{PAYLOAD_DIR}/{}", payload::VMM));
         if self.qemu.is_some() {
-            run.env("FLEETBOX_QEMU", format!("{QEMU_PLACE}/qemu-system-x86_64"));
-            run.env("FLEETBOX_MONITOR_FILES", QEMU_PLACE);
+            run.env("FLEETBOX_QEMU", format!("{QEMU_DIR}/qemu-system-x86_64"));
+            run.env("FLEETBOX_MONITOR_FILES", QEMU_DIR);
         }
         if self.as_root {
             run.sudo().env("HOME", "/root");
@@ -103,25 +103,26 @@ impl Machine {
     }
 
     /// Copies the directory into the machine, and the other QEMU if there is one.
-    pub(super) async fn take_in(&self, load: &Path) -> Outcome<()> {
+    pub(super) async fn copy_payload(&self, load: &Path) -> Outcome<()> {
         if let Some(qemu) = &self.qemu {
-            self.vm.copy_to(qemu, QEMU_PLACE).await?;
+            self.vm.copy_to(qemu, QEMU_DIR).await?;
         }
-        Ok(self.vm.copy_to(load, PLACE).await?)
+        Ok(self.vm.copy_to(load, PAYLOAD_DIR).await?)
     }
 
     /// Loads KVM and sets the permissions of its devices, which udev does on other machines. Then checks with `fleetbox
     /// doctor` that KVM works.
-    pub(super) async fn prepare(&self, clock: &Clock) -> Outcome<()> {
+    pub(super) async fn prepare(&self, clock: &StepLog) -> Outcome<()> {
         let mode = if self.as_root { 600 } else { 666 };
         let devices = format!(
             "modprobe -a kvm_amd tun && udevadm settle && chmod 666 /dev/net/tun && chmod {mode} /dev/kvm"
         );
         self.vm.command("sh").args(["-c", &devices]).sudo().run().await?;
         // The exit code is ignored: the output says more precisely what is missing.
-        let said = self.loaded(load::CLI).args(["doctor", "-o", "json"]).output().await?;
+        let said =
+            self.payload_command(payload::CLI).args(["doctor", "-o", "json"]).output().await?;
         let checks: Vec<Check> = serde_json::from_slice(&said.stdout)
-            .map_err(Failure::by(format!("doctor's output is not JSON: {said:?}")))?;
+            .map_err(Failure::context(format!("doctor's output is not JSON: {said:?}")))?;
         let is_needed = |check: &Check| ["kvm", "cloud-hypervisor", "qemu"].contains(&&*check.name);
         clock.say(&format!("Linux {}", self.vm.ssh("uname -r").await?));
         for Check { name, detail, .. } in checks.iter().filter(|check| is_needed(check)) {
@@ -141,8 +142,11 @@ impl Machine {
     }
 
     pub(super) async fn import_image(&self) -> Outcome<()> {
-        let disk = format!("{PLACE}/{}", load::GUEST_DISK);
-        self.loaded(load::CLI).args(["image", "import", &disk, load::GUEST_IMAGE]).run().await?;
+        let disk = format!("{PAYLOAD_DIR}/{}", payload::GUEST_DISK);
+        self.payload_command(payload::CLI)
+            .args(["image", "import", &disk, payload::GUEST_IMAGE])
+            .run()
+            .await?;
         self.vm.command("rm").arg(&disk).run().await?;
         Ok(())
     }
@@ -155,7 +159,7 @@ impl Machine {
         arguments: &[String],
         log: &Path,
     ) -> Outcome<bool> {
-        let mut run = self.loaded(load::TASK);
+        let mut run = self.payload_command(payload::TASK);
         run.args(arguments);
         run.env("RUST_TEST_THREADS", "1")
             .env("RUST_TEST_NOCAPTURE", "1")
@@ -174,7 +178,7 @@ impl Machine {
             let count = output
                 .read(&mut bytes)
                 .await
-                .map_err(Failure::by("cannot read the task's output"))?;
+                .map_err(Failure::context("cannot read the task's output"))?;
             if count == 0 {
                 break;
             }
@@ -183,7 +187,7 @@ impl Machine {
             let text = fleetbox::harmless(&bytes[..count]);
             ours.write_all(text.as_bytes())
                 .and_then(|()| ours.flush())
-                .map_err(Failure::by("cannot print the task's output"))?;
+                .map_err(Failure::context("cannot print the task's output"))?;
         }
         file.flush().await.map_err(Failure::io("write", log))?;
         Ok(child.wait().await?.success())
@@ -191,7 +195,7 @@ impl Machine {
 
     /// Saves what may explain a failure: failure pages, consoles and logs of guests, the machine's own console and kernel
     /// log. If one cannot be read, its file has the reason.
-    pub(super) async fn keep_evidence(&self, dir: &Path) -> PathBuf {
+    pub(super) async fn save_logs(&self, dir: &Path) -> PathBuf {
         let kept = dir.join(format!("evidence-p{}", std::process::id()));
         // If this fails, writing to the directory fails, too, and reports the error.
         drop(std::fs::create_dir_all(&kept));
@@ -202,21 +206,21 @@ impl Machine {
         let failure_pages = format!("sudo tar -C {home}/.fleetbox -cz bundles");
         let sources = [
             ("console.log", self.vm.console_log().await.map_err(|e| e.report())),
-            ("dmesg.log", self.said("sudo dmesg").await),
-            ("processes.log", self.said("ps -ef; free -m; df -h; lsmod").await),
-            ("clusters.tar.gz", self.said(&logs).await),
-            ("bundles.tar.gz", self.said(&failure_pages).await),
+            ("dmesg.log", self.shell_output("sudo dmesg").await),
+            ("processes.log", self.shell_output("ps -ef; free -m; df -h; lsmod").await),
+            ("clusters.tar.gz", self.shell_output(&logs).await),
+            ("bundles.tar.gz", self.shell_output(&failure_pages).await),
         ];
         for (name, content) in sources {
             let bytes = content.unwrap_or_else(String::into_bytes);
             if let Err(e) = std::fs::write(kept.join(name), bytes) {
-                Clock::start().say(&format!("{name} cannot be kept: {e}"));
+                StepLog::start().say(&format!("{name} cannot be kept: {e}"));
             }
         }
         kept
     }
 
-    async fn said(&self, line: &str) -> Result<Vec<u8>, String> {
+    async fn shell_output(&self, line: &str) -> Result<Vec<u8>, String> {
         let output = self.vm.shell(line).timeout(Duration::from_mins(3)).output().await;
         output.map(|output| output.stdout).map_err(|e| e.report())
     }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Instant;
 
+use super::context::{BenchContext, Guest};
 use super::report::{Bound, Row};
 use super::sample::{seconds, side_by_side};
-use super::stage::{Guest, Stage};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -14,9 +14,9 @@ const COPY_BOUND: Bound = Bound::TimesAsFast(0.8);
 /// This file is on the guest's disk, because /tmp may be in its memory.
 const GUEST_DIR: &str = "/var/tmp";
 
-pub(super) fn copy_to_guest(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn copy_to_guest(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let guest = stage.guest()?;
-    let (file, in_guest) = (stage.noise("noise", COPY_BYTES)?, format!("{GUEST_DIR}/in"));
+    let (file, in_guest) = (stage.random_file("noise", COPY_BYTES)?, format!("{GUEST_DIR}/in"));
     let clear = || settle(stage, guest, &format!("rm -f {in_guest}; sync"));
     let ours = |_| {
         clear()?;
@@ -39,7 +39,7 @@ pub(super) fn copy_to_guest(stage: &Stage) -> Outcome<Vec<Row>> {
     Ok(vec![Row::new("copy-to-guest", (ours, Some(peer)), "s", COPY_BOUND, runs, note)])
 }
 
-pub(super) fn copy_from_guest(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn copy_from_guest(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let guest = stage.guest()?;
     let in_guest = format!("{GUEST_DIR}/out");
     settle(stage, guest, &format!("head -c {COPY_BYTES} /dev/urandom > {in_guest}; sync"))?;
@@ -73,7 +73,7 @@ pub(super) fn copy_from_guest(stage: &Stage) -> Outcome<Vec<Row>> {
 }
 
 /// Runs a command in the guest between two runs, so that a run is not slowed down by the writes of the previous one.
-fn settle(stage: &Stage, guest: &Guest, line: &str) -> Outcome<()> {
+fn settle(stage: &BenchContext, guest: &Guest, line: &str) -> Outcome<()> {
     stage.wait(async { Ok(guest.vm.ssh(line).await.map(drop)?) })
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::report::{Bound, Row};
 
-use super::stage::Stage;
+use super::context::BenchContext;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -20,7 +20,7 @@ const PEER: &str = "testcontainers@0.28";
 /// This crate boots machines for tests, too.
 const OTHER: &str = "qlean";
 
-pub(super) fn crates(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn crates(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let drawn = |name: &str, dependency: &Dependency| {
         let user = UserCrate::new(stage, name, dependency)?;
         Ok::<_, Failure>((f64::from(user.packages()?), user.locked()?))
@@ -37,7 +37,7 @@ pub(super) fn crates(stage: &Stage) -> Outcome<Vec<Row>> {
 }
 
 /// Measures building the tests of a new crate with only this dependency, after everything is downloaded.
-pub(super) fn build(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(super) fn build(stage: &BenchContext) -> Outcome<Vec<Row>> {
     let first = |name: &str, dependency: &Dependency| {
         let new = UserCrate::new(stage, name, dependency)?;
         let before_s = children_cpu_s()?;
@@ -65,7 +65,7 @@ struct UserCrate {
 }
 
 impl UserCrate {
-    fn new(stage: &Stage, name: &str, dependency: &Dependency) -> Outcome<Self> {
+    fn new(stage: &BenchContext, name: &str, dependency: &Dependency) -> Outcome<Self> {
         let new = Self { dir: stage.file(name) };
         new.write("Cargo.toml", MANIFEST)?;
         new.write("src/lib.rs", "")?;
@@ -85,7 +85,7 @@ impl UserCrate {
     /// The number of packages, by name and version, that are built for the crate on this host.
     fn packages(&self) -> Outcome<u32> {
         let tree = self.run(&["tree", "--prefix", "none", "--no-dedupe"])?;
-        Ok(count(&tree))
+        Ok(count_packages(&tree))
     }
 
     /// The number of packages in its `Cargo.lock`, for all systems.
@@ -119,7 +119,7 @@ impl UserCrate {
 }
 
 /// Counts the packages in the output of `cargo tree`, without the user's own crate and the headings.
-fn count(tree: &str) -> u32 {
+fn count_packages(tree: &str) -> u32 {
     let packages: BTreeSet<(&str, &str)> = tree
         .lines()
         .filter(|line| !line.starts_with('['))
@@ -133,7 +133,7 @@ fn count(tree: &str) -> u32 {
 /// The CPU time of the children that have ended (`proc_pid_stat(5)`: cutime and cstime).
 fn children_cpu_s() -> Outcome<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat")
-        .map_err(Failure::by("cannot read /proc/self/stat"))?;
+        .map_err(Failure::context("cannot read /proc/self/stat"))?;
     Ok(stat.split(' ').skip(15).take(2).flat_map(str::parse::<f64>).sum::<f64>() / 100.0)
 }
 
@@ -145,6 +145,6 @@ mod tests {
     fn versions_count_repetitions_and_the_users_own_do_not() {
         let tree = "first v0.1.0 (/x)\n[dev-dependencies]\nsyn v2.0.1\nsyn v2.0.1\nsyn v1.0.9\n\
                     fleetbox-macros v0.1.0 (proc-macro) (/x)\n\nctor v1.0.0 (proc-macro)\n";
-        assert_eq!(count(tree), 4);
+        assert_eq!(count_packages(tree), 4);
     }
 }

@@ -8,8 +8,8 @@ use std::path::Path;
 use fleetbox::{Arch, Progress};
 use tempfile::TempDir;
 
-use super::Clock;
-use super::cargo::Built;
+use super::StepLog;
+use super::cargo::Executables;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -22,7 +22,12 @@ pub(super) const VMM: &str = "cloud-hypervisor";
 pub(super) const GUEST_DISK: &str = "debian-12.qcow2";
 
 /// Makes the directory, below `dir`.
-pub(super) async fn pack(dir: &Path, built: &Built, vmm: &Path, clock: &Clock) -> Outcome<TempDir> {
+pub(super) async fn pack(
+    dir: &Path,
+    built: &Executables,
+    vmm: &Path,
+    clock: &StepLog,
+) -> Outcome<TempDir> {
     let made = tempfile::Builder::new()
         .prefix("load-")
         .permissions(Permissions::from_mode(0o755))
@@ -56,7 +61,7 @@ fn strip(from: &Path, to: &Path) -> Outcome<()> {
 
 /// Compresses the disk to about a fifth of its size, once per version of the image: the name of the image's file
 /// contains its version.
-fn compress(raw: &Path, dir: &Path, to: &Path, clock: &Clock) -> Outcome<()> {
+fn compress(raw: &Path, dir: &Path, to: &Path, clock: &StepLog) -> Outcome<()> {
     let stem = raw.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let kept = dir.join(format!("{stem}.qcow2"));
     if !kept.is_file() {

@@ -11,12 +11,12 @@ use crate::failure::{Failure, Outcome};
 use crate::process;
 
 /// How long any command may take, in a machine that is emulated on a busy host. A command that takes longer hangs.
-const COMMAND: Duration = Duration::from_mins(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
 /// The memory of each machine.
 const MEMORY: &str = "1G";
 
 /// The machines of one campaign. Their names begin with `prefix`, which no other machine of this host has.
-pub(super) struct Field {
+pub(super) struct CampaignCli {
     program: PathBuf,
     home: PathBuf,
     /// The state directory over the fake backend, which is removed at the end. Real machines use the user's, which has the
@@ -25,10 +25,10 @@ pub(super) struct Field {
     pub prefix: String,
 }
 
-impl Field {
+impl CampaignCli {
     pub(super) fn new(program: &Path, fake: bool) -> Outcome<Self> {
         let own = fake.then(TempDir::new).transpose();
-        let own = own.map_err(Failure::by("cannot make a state root"))?;
+        let own = own.map_err(Failure::context("cannot make a state root"))?;
         let home = own.as_ref().map(|dir| dir.path().to_owned()).or_else(|| {
             let named = std::env::var_os("FLEETBOX_HOME").map(PathBuf::from);
             named.or_else(|| Some(std::env::home_dir()?.join(".fleetbox")))
@@ -72,13 +72,13 @@ impl Field {
             command.env("FLEETBOX_BACKEND", "fake");
         }
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.spawn().map_err(Failure::by("cannot run fleetbox"))
+        command.spawn().map_err(Failure::context("cannot run fleetbox"))
     }
 
     /// Waits for the end of a started command. `words` are for the error.
     pub(super) async fn end(&self, child: Child, words: &[&str]) -> Outcome<Output> {
-        match tokio::time::timeout(COMMAND, child.wait_with_output()).await {
-            Ok(output) => output.map_err(Failure::by("cannot wait for fleetbox")),
+        match tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await {
+            Ok(output) => output.map_err(Failure::context("cannot wait for fleetbox")),
             Err(_) => Err(Failure::new(format!("`fleetbox {}` hangs", words.join(" ")))),
         }
     }

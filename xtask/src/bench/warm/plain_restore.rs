@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use fleetbox::Vm;
 use serde_json::{Value, json};
 
-use super::super::bare::{Kept, Vmm};
-use super::super::stage::Stage;
+use super::super::context::BenchContext;
+use super::super::plain_vmm::{PlainVm, VmmProcess};
 use super::bridge::Bridge;
 use crate::failure::{Failure, Outcome};
 
-pub(super) struct Restored {
-    kept: Kept,
+pub(super) struct PlainRestore {
+    kept: PlainVm,
     device: PathBuf,
     bridge: Bridge,
 }
 
-impl Restored {
+impl PlainRestore {
     /// Takes arguments and files from a running machine that fleetbox restored from the golden one.
-    pub(super) fn of(stage: &Stage, vm: &Vm) -> Outcome<Self> {
+    pub(super) fn copy_from(stage: &BenchContext, vm: &Vm) -> Outcome<Self> {
         let bridge = Bridge::make()?;
         let log = vm.console_path().with_file_name("vmm.log");
         let text = std::fs::read_to_string(&log).map_err(Failure::io("read", &log))?;
@@ -33,7 +33,7 @@ impl Restored {
             .ok_or_else(|| Failure::new("the machine was not restored"))?;
         let golden = memory.parent().unwrap_or(Path::new("/")).to_owned();
         let member = log.parent().unwrap_or(Path::new("/")).display().to_string();
-        let kept = Kept::of(stage, vm, &bridge.tap)?.with_arguments(|argument| {
+        let kept = PlainVm::copy_from(stage, vm, &bridge.tap)?.with_arguments(|argument| {
             Some(match argument {
                 "-S" | "-incoming" | "defer" | "-sandbox" => return None,
                 _ if argument.starts_with("on,obsolete=") => return None,
@@ -44,18 +44,18 @@ impl Restored {
                 _ => argument.to_owned(),
             })
         });
-        kept.expects(&host_key(&golden)?)?;
+        kept.expect_host_key(&host_key(&golden)?)?;
         Ok(Self { kept, device: golden.join("device"), bridge })
     }
 
     /// Restores the machine and waits for its first output.
-    pub(super) fn start(&self, stage: &Stage, image: &Path) -> Outcome<Duration> {
+    pub(super) fn start(&self, stage: &BenchContext, image: &Path) -> Outcome<Duration> {
         let mut qemu = self.kept.command(image)?;
         qemu.args(["-qmp", "stdio", "-incoming", "defer"]);
         qemu.stdin(Stdio::piped()).stdout(Stdio::piped());
         let began = Instant::now();
-        let child = qemu.spawn().map_err(Failure::by("cannot run QEMU"))?;
-        let mut vmm = Vmm(child);
+        let child = qemu.spawn().map_err(Failure::context("cannot run QEMU"))?;
+        let mut vmm = VmmProcess(child);
         restore(stage, &mut vmm, &self.device)?;
         self.kept.wait(stage, &mut vmm)?;
         Ok(began.elapsed())
@@ -71,13 +71,13 @@ fn host_key(golden: &Path) -> Outcome<String> {
     let record = golden.with_file_name("snapshot.json");
     let text = std::fs::read_to_string(&record).map_err(Failure::io("read", &record))?;
     let record: Value = serde_json::from_str(&text)
-        .map_err(Failure::by("cannot understand a snapshot's record"))?;
+        .map_err(Failure::context("cannot understand a snapshot's record"))?;
     let key = record["members"][0]["record"]["host_key"].as_str().unwrap_or_default();
     Ok(key.split(' ').take(2).collect::<Vec<_>>().join(" "))
 }
 
 /// Loads the saved state of the machine and lets it run, because it was saved while paused.
-fn restore(stage: &Stage, vmm: &mut Vmm, device: &Path) -> Outcome<()> {
+fn restore(stage: &BenchContext, vmm: &mut VmmProcess, device: &Path) -> Outcome<()> {
     let failed = || Failure::new("QEMU's monitor fell silent");
     let (Some(mut asks), Some(answers)) = (vmm.0.stdin.take(), vmm.0.stdout.take()) else {
         return Err(failed());

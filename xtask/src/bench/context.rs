@@ -23,7 +23,7 @@ pub(super) const MEMORY_MIB: u32 = 1024;
 const RUNS: usize = 5;
 
 /// The shared environment of the measurements.
-pub(super) struct Stage {
+pub(super) struct BenchContext {
     pub root: PathBuf,
     runs: Option<usize>,
     runtime: Runtime,
@@ -41,16 +41,16 @@ pub(super) struct Guest {
     pub config: PathBuf,
 }
 
-impl Stage {
+impl BenchContext {
     pub(super) fn new(root: &Path, runs: Option<usize>) -> Outcome<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build()
-            .map_err(Failure::by("cannot start a runtime"))?;
+            .map_err(Failure::context("cannot start a runtime"))?;
         let (interrupt, interrupted) = watch::channel(false);
         let terminate = runtime
             .block_on(async { signal(SignalKind::terminate()) })
-            .map_err(Failure::by("cannot watch for signals"))?;
+            .map_err(Failure::context("cannot watch for signals"))?;
         runtime.spawn(watch_signals(terminate, interrupt));
         // The directory is next to the build. In a /tmp in memory, copies would be unrealistically fast, and it may be
         // too small.
@@ -88,7 +88,7 @@ impl Stage {
     }
 
     /// Creates a file of random data, which cannot be compressed.
-    pub(super) fn noise(&self, name: &str, bytes: u64) -> Outcome<PathBuf> {
+    pub(super) fn random_file(&self, name: &str, bytes: u64) -> Outcome<PathBuf> {
         let (source, path) = (Path::new("/dev/urandom"), self.file(name));
         let mut noise =
             std::fs::File::open(source).map_err(Failure::io("open", source))?.take(bytes);
@@ -170,7 +170,7 @@ impl Stage {
         let cli = self.cli()?;
         report::progress("booting a guest");
         let vm = self.wait(async {
-            let builder = Vm::builder(machine_name("guest")).image(IMAGE).ephemeral(true);
+            let builder = Vm::builder(vm_name("guest")).image(IMAGE).ephemeral(true);
             Ok(builder.memory_mib(MEMORY_MIB).cpus(2).warm(true).start().await?)
         })?;
         // Waits for the background work after a boot, which would disturb the measurements.
@@ -202,7 +202,7 @@ async fn watch_signals(mut terminate: Signal, interrupt: watch::Sender<bool>) {
 
 /// A unique name for a machine. `what` must not end with a digit, because the machine would become a member of a
 /// cluster.
-pub(super) fn machine_name(what: &str) -> String {
+pub(super) fn vm_name(what: &str) -> String {
     format!("bench-p{}-{what}", std::process::id())
 }
 

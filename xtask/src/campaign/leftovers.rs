@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::field::Field;
+use super::cli::CampaignCli;
 use crate::failure::{Failure, Outcome};
 
 /// How long processes may take to end and to remove their files, after the command that ended them.
-const TIDY: Duration = Duration::from_secs(20);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A process that works for the campaign's machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) fn processes(prefix: &str) -> Vec<(u32, Role)> {
             || words.starts_with(format!("fleetbox-holder {prefix}").as_bytes())
     };
     pids.filter_map(|pid| {
-        let parent = parent(pid)?;
+        let parent = parent_pid(pid)?;
         let role = match (is_holder(pid), is_holder(parent)) {
             (true, true) => Role::Holder,
             (true, false) => Role::Warden,
@@ -40,21 +40,21 @@ pub(super) fn processes(prefix: &str) -> Vec<(u32, Role)> {
 }
 
 /// The parent in `/proc/PID/stat`: the second field after the name, which is in parentheses and may have any characters.
-fn parent(pid: u32) -> Option<u32> {
+fn parent_pid(pid: u32) -> Option<u32> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
 }
 
 /// Waits until nothing on this host belongs to machines whose names begin with `prefix`.
-pub(super) async fn nothing_is_left(field: &Field, prefix: &str) -> Outcome<()> {
+pub(super) async fn wait_until_gone(field: &CampaignCli, prefix: &str) -> Outcome<()> {
     let began = tokio::time::Instant::now();
     let mut pause = Duration::from_millis(10);
     loop {
-        let left = left(field, prefix);
+        let left = find_leftovers(field, prefix);
         if left.is_empty() {
             return Ok(());
         }
-        if began.elapsed() > TIDY {
+        if began.elapsed() > CLEANUP_TIMEOUT {
             return Err(Failure::new(format!("left behind:\n  {}", left.join("\n  "))));
         }
         tokio::time::sleep(pause).await;
@@ -62,7 +62,7 @@ pub(super) async fn nothing_is_left(field: &Field, prefix: &str) -> Outcome<()> 
     }
 }
 
-fn left(field: &Field, prefix: &str) -> Vec<String> {
+fn find_leftovers(field: &CampaignCli, prefix: &str) -> Vec<String> {
     let mut left: Vec<String> =
         processes(prefix).iter().map(|(pid, role)| format!("process {pid}, a {role:?}")).collect();
     let named = |path: &PathBuf| {

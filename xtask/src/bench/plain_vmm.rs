@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use fleetbox::Vm;
 
-use super::stage::Stage;
+use super::context::BenchContext;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -22,7 +22,7 @@ const BOOT_LIMIT: Duration = Duration::from_mins(10);
 const SSH_PORT: u16 = 22;
 
 /// The tap that [`SCRIPT`] makes.
-pub(super) const OWN_TAP: &str = "bare0";
+pub(super) const NAMESPACE_TAP: &str = "bare0";
 /// Creates the tap, runs the given VMM on it, and waits for the first output of the guest. `$1` is the OpenSSH
 /// client's configuration, `$2` the guest's name in it, `$3` its address. The login starts when the guest's sshd sends
 /// its greeting, and has no time limit, so that a slow login does not have to start again.
@@ -40,7 +40,7 @@ kill -9 $!
 ";
 
 /// What is needed to run a fleetbox machine again without fleetbox.
-pub(super) struct Kept {
+pub(super) struct PlainVm {
     arguments: Vec<String>,
     disk: PathBuf,
     config: PathBuf,
@@ -50,9 +50,9 @@ pub(super) struct Kept {
 }
 
 /// A running VMM. Dropping this value ends it.
-pub(super) struct Vmm(pub(super) Child);
+pub(super) struct VmmProcess(pub(super) Child);
 
-impl Drop for Vmm {
+impl Drop for VmmProcess {
     fn drop(&mut self) {
         // An error means that the VMM has ended already.
         drop(self.0.kill());
@@ -60,9 +60,9 @@ impl Drop for Vmm {
     }
 }
 
-impl Kept {
+impl PlainVm {
     /// Copies the arguments and files of a running machine, for a VMM on that tap.
-    pub(super) fn of(stage: &Stage, vm: &Vm, tap: &str) -> Outcome<Self> {
+    pub(super) fn copy_from(stage: &BenchContext, vm: &Vm, tap: &str) -> Outcome<Self> {
         let console = vm.console_path();
         let member = console.parent().unwrap_or(&console);
         let log = member.join("vmm.log");
@@ -76,10 +76,11 @@ impl Kept {
         let (seed, known_hosts, disk) =
             (kept("seed.img")?, kept("known_hosts")?, file("disk.qcow2"));
         let (config, address) = (file("ssh_config"), vm.address().to_string());
-        let text_of_config = direct(&vm.ssh_config(Path::new("fleetbox"))?, &known_hosts, &address);
+        let text_of_config =
+            direct_ssh_config(&vm.ssh_config(Path::new("fleetbox"))?, &known_hosts, &address);
         std::fs::write(&config, text_of_config).map_err(Failure::io("write", &config))?;
-        let arguments = split(text.lines().next().unwrap_or_default());
-        let arguments = redirected(&arguments, [&disk, &seed, &file("console.log")], tap);
+        let arguments = split_command_line(text.lines().next().unwrap_or_default());
+        let arguments = rewrite_arguments(&arguments, [&disk, &seed, &file("console.log")], tap);
         Ok(Self { arguments, disk, config, known_hosts, host: vm.name().to_owned(), address })
     }
 
@@ -90,7 +91,7 @@ impl Kept {
     }
 
     /// Sets the host key that the guest's sshd must have.
-    pub(super) fn expects(&self, host_key: &str) -> Outcome<()> {
+    pub(super) fn expect_host_key(&self, host_key: &str) -> Outcome<()> {
         std::fs::write(&self.known_hosts, format!("{} {host_key}\n", self.host))
             .map_err(Failure::io("write", &self.known_hosts))
     }
@@ -109,14 +110,14 @@ impl Kept {
     }
 
     /// Boots the machine in a network namespace of its own, which needs no root, and waits for its first output.
-    pub(super) fn boot_apart(&self, image: &Path) -> Outcome<Duration> {
+    pub(super) fn boot_in_namespace(&self, image: &Path) -> Outcome<Duration> {
         let vmm = self.command(image)?;
         let mut apart = process::command("unshare");
         apart.args(["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"]);
         apart.args(["sh", "-c", SCRIPT, "sh"]).arg(&self.config).args([&self.host, &self.address]);
         apart.arg(vmm.get_program()).args(vmm.get_args()).stderr(Stdio::inherit());
         let began = Instant::now();
-        let output = apart.output().map_err(Failure::by("cannot run unshare"))?;
+        let output = apart.output().map_err(Failure::context("cannot run unshare"))?;
         let took = began.elapsed();
         if output.stdout.starts_with(b"up") {
             return Ok(took);
@@ -125,11 +126,11 @@ impl Kept {
     }
 
     /// Waits for the machine's first output.
-    pub(super) fn wait(&self, stage: &Stage, vmm: &mut Vmm) -> Outcome<()> {
+    pub(super) fn wait(&self, stage: &BenchContext, vmm: &mut VmmProcess) -> Outcome<()> {
         let began = Instant::now();
         let mut pause = POLL_FIRST;
         loop {
-            if self.greets() && process::run(&mut self.ssh("uname")).is_ok() {
+            if self.sshd_answers() && process::run(&mut self.ssh("uname")).is_ok() {
                 return Ok(());
             }
             if let Ok(Some(status)) = vmm.0.try_wait() {
@@ -144,7 +145,7 @@ impl Kept {
     }
 
     /// Whether the guest's sshd sends its greeting.
-    fn greets(&self) -> bool {
+    fn sshd_answers(&self) -> bool {
         let look = || -> std::io::Result<bool> {
             let mut stream = TcpStream::connect((self.address.as_str(), SSH_PORT))?;
             stream.set_read_timeout(Some(GREETING_WAIT))?;
@@ -166,7 +167,7 @@ impl Kept {
 }
 
 /// Splits a VMM's command line at its spaces. Only the kernel's command line contains spaces itself.
-fn split(line: &str) -> Vec<String> {
+fn split_command_line(line: &str) -> Vec<String> {
     let mut arguments: Vec<String> = Vec::new();
     let mut in_cmdline = false;
     for word in line.split(' ') {
@@ -186,10 +187,10 @@ fn split(line: &str) -> Vec<String> {
 }
 
 /// The arguments with another disk, seed and console and with that tap, without the options that only fleetbox can use.
-fn redirected(arguments: &[String], files: [&Path; 3], tap: &str) -> Vec<String> {
+fn rewrite_arguments(arguments: &[String], files: [&Path; 3], tap: &str) -> Vec<String> {
     let mut kept = Vec::new();
     for option in arguments.chunk_by(|_, next| !next.starts_with('-')) {
-        let values = option[1..].iter().filter_map(|value| redirect(value, files, tap));
+        let values = option[1..].iter().filter_map(|value| rewrite_value(value, files, tap));
         let values: Vec<String> = values.collect();
         if option.len() == 1 || !values.is_empty() {
             kept.push(option[0].clone());
@@ -200,7 +201,7 @@ fn redirected(arguments: &[String], files: [&Path; 3], tap: &str) -> Vec<String>
 }
 
 /// A value of QEMU or cloud-hypervisor; `None` if it is not needed without fleetbox.
-fn redirect(value: &str, [disk, seed, console]: [&Path; 3], tap: &str) -> Option<String> {
+fn rewrite_value(value: &str, [disk, seed, console]: [&Path; 3], tap: &str) -> Option<String> {
     let rest = |from: usize| value[from..].find(',').map_or("", |at| &value[from + at..]);
     let file = |key: &str, path: &Path| {
         let begin = value.find(key).map_or(0, |at| at + key.len());
@@ -231,7 +232,7 @@ fn redirect(value: &str, [disk, seed, console]: [&Path; 3], tap: &str) -> Option
 }
 
 /// The OpenSSH client's configuration, changed to a direct connection to the address.
-fn direct(config: &str, known_hosts: &Path, address: &str) -> String {
+fn direct_ssh_config(config: &str, known_hosts: &Path, address: &str) -> String {
     let changed = |line: &str| match line.split_whitespace().next() {
         Some("ProxyCommand" | "ProxyUseFdpass") => None,
         Some("HostName") => Some(format!("  HostName {address}\n")),
@@ -270,7 +271,10 @@ mod tests {
             ),
         ] {
             let files = ["/d", "/s", "/c"].map(Path::new);
-            assert_eq!(redirected(&split(line), files, "t").join("|"), expected);
+            assert_eq!(
+                rewrite_arguments(&split_command_line(line), files, "t").join("|"),
+                expected
+            );
         }
     }
 
@@ -278,6 +282,6 @@ mod tests {
     fn the_configuration_leads_to_the_address() {
         let config = "Host web\n  HostName web\n  User f\n  UserKnownHostsFile \"/x\"\n  ProxyCommand fleetbox proxy web %p\n  ProxyUseFdpass yes\n";
         let expected = "Host web\n  HostName 10.0.0.1\n  User f\n  UserKnownHostsFile \"/k\"\n";
-        assert_eq!(direct(config, Path::new("/k"), "10.0.0.1"), expected);
+        assert_eq!(direct_ssh_config(config, Path::new("/k"), "10.0.0.1"), expected);
     }
 }
