@@ -1,33 +1,34 @@
-//! Owns the error type of the chores: a message for the person who runs them.
+//! The error type of all tasks. It is only a message, because errors here are printed and never matched on.
 
 use std::fmt;
 use std::path::Path;
 
-/// The result of a chore.
+/// The result of a task, or of one of its steps.
 pub(crate) type Outcome<T> = Result<T, Failure>;
 
-/// Why a chore failed.
+/// Why a task failed.
 #[derive(Debug)]
 pub(crate) struct Failure(String);
 
 impl Failure {
+    /// The message should read naturally after "error: ".
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self(message.into())
     }
 
-    /// Adds a hint with the fix.
+    /// Adds a line that says how to fix the problem.
     pub(crate) fn hint(mut self, hint: impl fmt::Display) -> Self {
         self.0 = format!("{}\nhint: {hint}", self.0);
         self
     }
 
-    /// For `map_err`: the message, which reads on after "error: ", and the cause below it.
+    /// Returns a function for `map_err` that puts `message` first, and the original error below it as the cause.
     pub(crate) fn context<E: fmt::Display>(message: impl Into<String>) -> impl FnOnce(E) -> Self {
         let message = message.into();
         move |cause| Self(format!("{message}\ncause: {cause}"))
     }
 
-    /// For `map_err`: describes an I/O error by the action and the path.
+    /// Like [`Self::context`], with the message "cannot ACTION PATH".
     pub(crate) fn io(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
         Self::context(format!("cannot {action} {}", path.display()))
     }

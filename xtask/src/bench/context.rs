@@ -1,13 +1,17 @@
-//! Owns what the measurements share: the built command, the image, a running guest and a directory for files. It cleans
-//! up all of them, even after an interrupt. It must not measure.
+//! Provides what the benchmarks share: builds of the CLI, the image, a running guest and a directory for temporary
+//! files.
+//!
+//! Each is made on first use. SIGINT and SIGTERM only set a flag that makes the running benchmark fail, so the guest
+//! and the files are cleaned up after an interrupt too.
 
 use std::cell::OnceCell;
-use std::future::Future;
+use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fleetbox::{Arch, Vm};
+use fleetbox::host::Check;
+use fleetbox::{Arch, Vm, VmBuilder};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -15,57 +19,56 @@ use tokio::sync::watch;
 
 use super::report;
 use crate::failure::{Failure, Outcome};
-use crate::process;
+use crate::{fs, process};
 
-/// The image of all machines. If it was built on this host, its size is 2 GiB.
+/// The image and size of the VMs, unless a benchmark needs others.
 pub(super) const IMAGE: &str = "debian-12";
 pub(super) const MEMORY_MIB: u32 = 1024;
-const RUNS: usize = 5;
+pub(super) const CPUS: u32 = 2;
+const DEFAULT_RUNS: usize = 5;
 
-/// The shared environment of the measurements.
+/// The shared environment of the benchmarks.
 pub(super) struct BenchContext {
+    /// The workspace's directory.
     pub root: PathBuf,
-    runs: Option<usize>,
+    /// The value of `--runs`.
+    requested_runs: Option<usize>,
     runtime: Runtime,
     interrupted: watch::Receiver<bool>,
-    files: TempDir,
+    temp_dir: TempDir,
     cli: OnceCell<PathBuf>,
     debug_cli: OnceCell<PathBuf>,
-    guest: OnceCell<Guest>,
+    guest: OnceCell<SharedGuest>,
 }
 
-/// The running guest that the measurements of SSH share.
-pub(super) struct Guest {
+/// The running guest that the benchmarks of commands and copies share.
+pub(super) struct SharedGuest {
     pub vm: Vm,
-    /// The configuration file for `ssh -F`.
-    pub config: PathBuf,
+    /// The file for `ssh -F`.
+    pub ssh_config: PathBuf,
 }
 
 impl BenchContext {
-    pub(super) fn new(root: &Path, runs: Option<usize>) -> Outcome<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()
-            .map_err(Failure::context("cannot start a runtime"))?;
-        let (interrupt, interrupted) = watch::channel(false);
+    pub(super) fn new(root: &Path, requested_runs: Option<usize>) -> Outcome<Self> {
+        let runtime = Runtime::new().map_err(Failure::context("cannot start a runtime"))?;
+        let (interrupt_sender, interrupted) = watch::channel(false);
         let terminate = runtime
             .block_on(async { signal(SignalKind::terminate()) })
             .map_err(Failure::context("cannot watch for signals"))?;
-        runtime.spawn(watch_signals(terminate, interrupt));
-        // The directory is next to the build. In a /tmp in memory, copies would be unrealistically fast, and it may be
-        // too small.
-        let dir = root.join("target/bench");
-        std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
-        let files = tempfile::Builder::new()
-            .prefix("run-")
-            .tempdir_in(&dir)
-            .map_err(Failure::io("make a directory in", &dir))?;
+        runtime.spawn(watch_signals(terminate, interrupt_sender));
+
+        // /tmp may be in memory, where copies would be unrealistically fast and space may run out.
+        let parent = root.join("target/bench");
+        fs::create_dir(&parent)?;
+        let temp_dir = TempDir::with_prefix_in("run-", &parent)
+            .map_err(Failure::io("make a directory in", &parent))?;
+
         Ok(Self {
             root: root.to_owned(),
-            runs,
+            requested_runs,
             runtime,
             interrupted,
-            files,
+            temp_dir,
             cli: OnceCell::new(),
             debug_cli: OnceCell::new(),
             guest: OnceCell::new(),
@@ -74,45 +77,50 @@ impl BenchContext {
 
     /// The number of runs from which the median is taken.
     pub(super) fn runs(&self) -> usize {
-        self.runs_or(RUNS)
+        self.runs_or(DEFAULT_RUNS)
     }
 
-    /// The number of runs, with another default.
-    pub(super) fn runs_or(&self, usual: usize) -> usize {
-        self.runs.unwrap_or(usual)
+    /// Like [`Self::runs`], for a benchmark that has its own default.
+    pub(super) fn runs_or(&self, default: usize) -> usize {
+        self.requested_runs.unwrap_or(default)
     }
 
-    /// A path for a temporary file, which is deleted at the end.
-    pub(super) fn file(&self, name: &str) -> PathBuf {
-        self.files.path().join(name)
+    /// The directory for temporary files, which is deleted after the last benchmark.
+    pub(super) fn temp_dir(&self) -> &Path {
+        self.temp_dir.path()
     }
 
-    /// Creates a file of random data, which cannot be compressed.
-    pub(super) fn random_file(&self, name: &str, bytes: u64) -> Outcome<PathBuf> {
-        let (source, path) = (Path::new("/dev/urandom"), self.file(name));
-        let mut noise =
-            std::fs::File::open(source).map_err(Failure::io("open", source))?.take(bytes);
-        let mut file = std::fs::File::create(&path).map_err(Failure::io("write", &path))?;
-        std::io::copy(&mut noise, &mut file).map_err(Failure::io("write", &path))?;
+    pub(super) fn temp_path(&self, name: &str) -> PathBuf {
+        self.temp_dir().join(name)
+    }
+
+    /// Creates a temporary file of random data, which cannot be compressed.
+    pub(super) fn random_file(&self, name: &str, size_bytes: u64) -> Outcome<PathBuf> {
+        let source = Path::new("/dev/urandom");
+        let mut random = File::open(source).map_err(Failure::io("open", source))?.take(size_bytes);
+
+        let path = self.temp_path(name);
+        let mut file = File::create(&path).map_err(Failure::io("write", &path))?;
+        std::io::copy(&mut random, &mut file).map_err(Failure::io("write", &path))?;
         file.sync_all().map_err(Failure::io("write", &path))?;
         Ok(path)
     }
 
-    /// Waits for the future, or for an interrupt.
-    pub(super) fn wait<T>(&self, future: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    /// Runs the future to its end. After an interrupt, drops it and fails.
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         let mut interrupted = self.interrupted.clone();
         self.runtime.block_on(async {
             tokio::select! {
                 outcome = future => outcome,
-                Ok(_) = interrupted.wait_for(|it| *it) => Err(Failure::new("interrupted")),
+                Ok(_) = interrupted.wait_for(|is_set| *is_set) => Err(Failure::new("interrupted")),
             }
         })
     }
 
-    /// Pauses between two checks of a condition.
-    pub(super) fn pause(&self, pause: Duration) -> Outcome<()> {
-        self.wait(async {
-            tokio::time::sleep(pause).await;
+    /// Sleeps, unless there is an interrupt.
+    pub(super) fn sleep(&self, duration: Duration) -> Outcome<()> {
+        self.block_on(async {
+            tokio::time::sleep(duration).await;
             Ok(())
         })
     }
@@ -121,89 +129,108 @@ impl BenchContext {
         if *self.interrupted.borrow() { Err(Failure::new("interrupted")) } else { Ok(()) }
     }
 
-    /// The path of the command, built as this program is.
+    /// Returns the path of the CLI, built with the same profile as this program.
     pub(super) fn cli(&self) -> Outcome<&Path> {
         if let Some(cli) = self.cli.get() {
             return Ok(cli);
         }
         let profile = if cfg!(debug_assertions) { Profile::Debug } else { Profile::Release };
-        let built = build(&self.root, profile)?;
-        // Another build cannot replace the copy.
-        let (from, to) = (built.join("fleetbox"), self.file("fleetbox"));
-        std::fs::copy(&from, &to).map_err(Failure::io("copy", &from))?;
-        Ok(self.cli.get_or_init(|| to))
+        let cli = self.build_private_cli(profile, "fleetbox")?;
+        Ok(self.cli.get_or_init(|| cli))
     }
 
-    /// The path of a debug build of the command, which no later build replaces.
+    /// Returns the path of a debug build of the CLI.
     pub(super) fn debug_cli(&self) -> Outcome<&Path> {
         if let Some(cli) = self.debug_cli.get() {
             return Ok(cli);
         }
-        let from = build(&self.root, Profile::Debug)?.join("fleetbox");
-        let dir = self.file("debug");
-        std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
-        let to = dir.join("fleetbox");
-        std::fs::copy(&from, &to).map_err(Failure::io("copy", &from))?;
-        Ok(self.debug_cli.get_or_init(|| to))
+        let cli = self.build_private_cli(Profile::Debug, "debug/fleetbox")?;
+        Ok(self.debug_cli.get_or_init(|| cli))
     }
 
-    /// The file of the cached image. It is an error if it does not exist.
+    /// Builds the CLI and copies it to the temporary directory, where no later build can replace it.
+    fn build_private_cli(&self, profile: Profile, name: &str) -> Outcome<PathBuf> {
+        let built = build(&self.root, profile)?.join("fleetbox");
+        let copy = self.temp_path(name);
+        fs::copy(&built, &copy)?;
+        Ok(copy)
+    }
+
+    /// Returns the disk file of [`IMAGE`]. It fails if the image is not in the cache, rather than download it.
     pub(super) fn image(&self) -> Outcome<PathBuf> {
-        let images = self.wait(async { Ok(fleetbox::images::list().await?) })?;
-        images
-            .into_iter()
-            .filter(|image| image.reference == IMAGE && image.arch == Arch::host())
-            .find_map(|image| image.path)
-            .ok_or_else(|| {
-                Failure::new(format!(
-                    "the image {IMAGE} is not here\nhint: make it with `fleetbox image build {IMAGE}`"
-                ))
-            })
+        let images = self.block_on(async { Ok(fleetbox::images::list().await?) })?;
+        for image in images {
+            if image.reference == IMAGE
+                && image.arch == Arch::host()
+                && let Some(path) = image.path
+            {
+                return Ok(path);
+            }
+        }
+        Err(Failure::new(format!("the image {IMAGE} is not here"))
+            .hint(format!("make it with `fleetbox image build {IMAGE}`")))
     }
 
-    /// The shared guest, which is booted on first use.
-    pub(super) fn guest(&self) -> Outcome<&Guest> {
+    /// Returns what `fleetbox doctor` says about KVM, if it checks that on this host.
+    pub(super) fn kvm_check(&self) -> Outcome<Option<Check>> {
+        let checks = self.block_on(async { Ok(fleetbox::host::check().await) })?;
+        Ok(checks.into_iter().find(|check| check.name == "kvm"))
+    }
+
+    /// Returns the shared guest, which is started on first use.
+    pub(super) fn guest(&self) -> Outcome<&SharedGuest> {
         if let Some(guest) = self.guest.get() {
             return Ok(guest);
         }
         self.image()?;
         let cli = self.cli()?;
+
         report::progress("booting a guest");
-        let vm = self.wait(async {
-            let builder = Vm::builder(vm_name("guest")).image(IMAGE).ephemeral(true);
-            Ok(builder.memory_mib(MEMORY_MIB).cpus(2).warm(true).start().await?)
-        })?;
-        // Waits for the background work after a boot, which would disturb the measurements.
-        self.wait(async { Ok(vm.ssh("systemctl is-system-running --wait || true").await?) })?;
-        let config = self.file("ssh_config");
-        let text = vm.ssh_config(cli)?;
-        std::fs::write(&config, text).map_err(Failure::io("write", &config))?;
-        Ok(self.guest.get_or_init(|| Guest { vm, config }))
+        let builder = vm_builder(&vm_name("guest")).warm(true);
+        let vm = self.block_on(async { Ok(builder.start().await?) })?;
+        // The background work after a boot would disturb the measurements.
+        self.block_on(async { Ok(vm.ssh("systemctl is-system-running --wait || true").await?) })?;
+
+        let ssh_config = self.temp_path("ssh_config");
+        fs::write(&ssh_config, vm.ssh_config(cli)?)?;
+        Ok(self.guest.get_or_init(|| SharedGuest { vm, ssh_config }))
     }
 
-    /// Ends the guest. Everything else is removed when the value is dropped.
+    /// Waits until an ephemeral VM is gone. It ends by itself once its handle is dropped, but not at once.
+    pub(super) fn destroy_if_exists(&self, name: &str) -> Outcome<()> {
+        match Vm::find(name) {
+            Ok(vm) => self.block_on(async { Ok(vm.destroy().await?) }),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Destroys the shared guest. Everything else is removed when the context is dropped.
     pub(super) fn close(mut self) -> Outcome<()> {
         if let Some(guest) = self.guest.take() {
-            // `wait` would fail after an interrupt, so this does not use it.
+            // This uses the runtime directly, because `Self::block_on` would fail after an interrupt.
             self.runtime.block_on(guest.vm.destroy())?;
         }
         Ok(())
     }
 }
 
-/// Watches for interrupts, so that everything can be cleaned up.
-async fn watch_signals(mut terminate: Signal, interrupt: watch::Sender<bool>) {
+async fn watch_signals(mut terminate: Signal, interrupted: watch::Sender<bool>) {
     tokio::select! {
         Ok(()) = tokio::signal::ctrl_c() => {}
         Some(()) = terminate.recv() => {}
     }
-    interrupt.send_replace(true);
+    interrupted.send_replace(true);
 }
 
-/// A unique name for a machine. `what` must not end with a digit, because the machine would become a member of a
-/// cluster.
-pub(super) fn vm_name(what: &str) -> String {
-    format!("bench-p{}-{what}", std::process::id())
+/// Returns a VM name that no other process uses. `label` must not end with a digit, or the VM would become a member of
+/// a cluster. Callers therefore put an `x` after the number of a run.
+pub(super) fn vm_name(label: &str) -> String {
+    format!("bench-p{}-{label}", std::process::id())
+}
+
+/// Describes an ephemeral VM with the usual image and size.
+pub(super) fn vm_builder(name: &str) -> VmBuilder {
+    Vm::builder(name).image(IMAGE).memory_mib(MEMORY_MIB).cpus(CPUS).ephemeral(true)
 }
 
 /// A Cargo profile of this workspace.
@@ -213,29 +240,24 @@ pub(super) enum Profile {
     Release,
 }
 
-/// Builds the command and this program with one library, and returns their directory.
+/// Builds the CLI and this program, and returns their directory. One cargo command builds both, so that they share one
+/// build of the library.
 pub(super) fn build(root: &Path, profile: Profile) -> Outcome<PathBuf> {
     report::progress("building");
-    let name = match profile {
-        Profile::Debug => "debug",
-        Profile::Release => "release",
-    };
     let mut cargo = process::cargo(root);
     cargo.args(["build", "--quiet", "--target-dir=target"]);
-    if profile == Profile::Debug {
-        // `./check` has built these already.
-        cargo.args(["--workspace", "--all-features", "--all-targets"]);
-    } else {
-        cargo.args([
-            "--profile",
-            name,
-            "-p",
-            "xtask",
-            "-p",
-            "fleetbox-cli",
-            "--features=fleetbox/unstable-fake",
-        ]);
-    }
+    let output_dir = match profile {
+        Profile::Debug => {
+            // `./check` uses the same options, so its build is reused.
+            cargo.args(["--workspace", "--all-features", "--all-targets"]);
+            "target/debug"
+        }
+        Profile::Release => {
+            cargo.args(["--profile", "release", "-p", "xtask", "-p", "fleetbox-cli"]);
+            cargo.arg("--features=fleetbox/unstable-fake");
+            "target/release"
+        }
+    };
     process::run(&mut cargo)?;
-    Ok(root.join("target").join(name))
+    Ok(root.join(output_dir))
 }

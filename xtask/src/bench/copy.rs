@@ -1,9 +1,10 @@
-//! Owns measuring copies in a running guest, in comparison with OpenSSH to the same guest.
+//! Measures copies into and out of a running guest, against scp with the same guest.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Instant;
 
-use super::context::{BenchContext, Guest};
+use super::context::{BenchContext, SharedGuest};
 use super::report::{Bound, Row};
 use super::sample::{seconds, side_by_side};
 use crate::failure::{Failure, Outcome};
@@ -11,76 +12,87 @@ use crate::process;
 
 const COPY_BYTES: u64 = 200_000_000;
 const COPY_BOUND: Bound = Bound::TimesAsFast(0.8);
-/// This file is on the guest's disk, because /tmp may be in its memory.
+/// This directory is on the guest's disk, whereas /tmp may be in its memory.
 const GUEST_DIR: &str = "/var/tmp";
 
-pub(super) fn copy_to_guest(stage: &BenchContext) -> Outcome<Vec<Row>> {
-    let guest = stage.guest()?;
-    let (file, in_guest) = (stage.random_file("noise", COPY_BYTES)?, format!("{GUEST_DIR}/in"));
-    let clear = || settle(stage, guest, &format!("rm -f {in_guest}; sync"));
+pub(super) fn to_guest(context: &BenchContext) -> Outcome<Vec<Row>> {
+    let guest = context.guest()?;
+    let host_path = context.random_file("noise", COPY_BYTES)?;
+    let guest_path = format!("{GUEST_DIR}/in");
+    let remove_copy = || run_and_sync(context, guest, &format!("rm -f {guest_path}"));
+
     let ours = |_| {
-        clear()?;
-        stage.wait(async {
+        remove_copy()?;
+        context.block_on(async {
             let began = Instant::now();
-            guest.vm.copy_to(&file, &in_guest).await?;
+            guest.vm.copy_to(&host_path, &guest_path).await?;
             Ok(seconds(began.elapsed()))
         })
     };
     let peer = |_| {
-        clear()?;
-        let to = format!("{}:{in_guest}", guest.vm.name());
-        Ok(seconds(process::time(scp(guest).arg(&file).arg(to))?))
+        remove_copy()?;
+        let destination = format!("{}:{guest_path}", guest.vm.name());
+        process::time(scp(guest).arg(&host_path).arg(destination)).map(seconds)
     };
-    let runs = stage.runs();
-    let (ours, peer) = side_by_side(runs, ours, peer)?;
-    clear()?;
-    let note =
-        "vm.copy_to of one file of 200 MB of noise against scp, both into the guest's page cache";
-    Ok(vec![Row::new("copy-to-guest", (ours, Some(peer)), "s", COPY_BOUND, runs, note)])
+    let runs = context.runs();
+    let figures = side_by_side(runs, ours, peer)?;
+    remove_copy()?;
+
+    let note = "`vm.copy_to` of one file with 200 MB of random data, against scp; both write into the \
+                guest's page cache";
+    Ok(vec![Row::new("copy-to-guest", figures, "s", COPY_BOUND, runs, note)])
 }
 
-pub(super) fn copy_from_guest(stage: &BenchContext) -> Outcome<Vec<Row>> {
-    let guest = stage.guest()?;
-    let in_guest = format!("{GUEST_DIR}/out");
-    settle(stage, guest, &format!("head -c {COPY_BYTES} /dev/urandom > {in_guest}; sync"))?;
-    let back = stage.file("back");
-    let clear = || match std::fs::remove_file(&back) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Failure::io("remove", &back)(e)),
-        _ => Ok(()),
-    };
+pub(super) fn from_guest(context: &BenchContext) -> Outcome<Vec<Row>> {
+    let guest = context.guest()?;
+    let guest_path = format!("{GUEST_DIR}/out");
+    run_and_sync(context, guest, &format!("head -c {COPY_BYTES} /dev/urandom > {guest_path}"))?;
+    let host_path = context.temp_path("back");
+
     let ours = |_| {
-        clear()?;
-        stage.wait(async {
+        remove_if_exists(&host_path)?;
+        context.block_on(async {
             let began = Instant::now();
-            guest.vm.copy_from(&in_guest, &back).await?;
+            guest.vm.copy_from(&guest_path, &host_path).await?;
             Ok(seconds(began.elapsed()))
         })
     };
     let peer = |_| {
-        clear()?;
-        let from = format!("{}:{in_guest}", guest.vm.name());
-        let took = process::time(scp(guest).arg(from).arg(&back))?;
-        Ok(seconds(took))
+        remove_if_exists(&host_path)?;
+        let source = format!("{}:{guest_path}", guest.vm.name());
+        process::time(scp(guest).arg(source).arg(&host_path)).map(seconds)
     };
-    let runs = stage.runs();
-    let (ours, peer) = side_by_side(runs, ours, peer)?;
-    check_length(&back)?;
-    clear()?;
-    settle(stage, guest, &format!("rm -f {in_guest}; sync"))?;
-    let note =
-        "vm.copy_from of one file of 200 MB of noise against scp, out of the guest's page cache";
-    Ok(vec![Row::new("copy-from-guest", (ours, Some(peer)), "s", COPY_BOUND, runs, note)])
+    let runs = context.runs();
+    let figures = side_by_side(runs, ours, peer)?;
+
+    check_length(&host_path)?;
+    remove_if_exists(&host_path)?;
+    run_and_sync(context, guest, &format!("rm -f {guest_path}"))?;
+
+    let note = "`vm.copy_from` of one file with 200 MB of random data, against scp; both read from the \
+                guest's page cache";
+    Ok(vec![Row::new("copy-from-guest", figures, "s", COPY_BOUND, runs, note)])
 }
 
-/// Runs a command in the guest between two runs, so that a run is not slowed down by the writes of the previous one.
-fn settle(stage: &BenchContext, guest: &Guest, line: &str) -> Outcome<()> {
-    stage.wait(async { Ok(guest.vm.ssh(line).await.map(drop)?) })
+/// Runs a shell command in the guest and then `sync`, so that pending writes do not slow down the next sample.
+fn run_and_sync(context: &BenchContext, guest: &SharedGuest, command: &str) -> Outcome<()> {
+    context.block_on(async {
+        guest.vm.ssh(&format!("{command}; sync")).await?;
+        Ok(())
+    })
 }
 
-fn scp(guest: &Guest) -> std::process::Command {
+fn scp(guest: &SharedGuest) -> Command {
     let mut scp = process::command("scp");
-    scp.arg("-q").arg("-F").arg(&guest.config);
+    scp.arg("-q").arg("-F").arg(&guest.ssh_config);
     scp
+}
+
+fn remove_if_exists(path: &Path) -> Outcome<()> {
+    match std::fs::remove_file(path) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(Failure::io("remove", path)),
+    }
 }
 
 fn check_length(path: &Path) -> Outcome<()> {

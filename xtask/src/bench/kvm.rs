@@ -1,74 +1,74 @@
-//! Owns the measurements on a working KVM: cloud-hypervisor with fleetbox in comparison with QEMU with fleetbox, and
-//! with cloud-hypervisor alone.
+//! Measures a full boot on KVM with fleetbox and cloud-hypervisor. One peer is fleetbox with QEMU, which compares the
+//! VMMs. The other is cloud-hypervisor without fleetbox, which shows fleetbox's own overhead.
 
 use std::cell::RefCell;
 use std::time::Instant;
 
-use fleetbox::host::{Verdict, check};
-use fleetbox::{Backend, Vm};
+use fleetbox::Backend;
+use fleetbox::host::Verdict;
 
-use super::context::{BenchContext, IMAGE, MEMORY_MIB, vm_name};
+use super::context::{BenchContext, vm_builder, vm_name};
 use super::plain_vmm::{NAMESPACE_TAP, PlainVm};
 use super::report::{Bound, Row};
-use super::sample::{in_rotation, seconds};
+use super::sample::{Figures, in_rotation, seconds};
 use crate::failure::{Failure, Outcome};
 
 const RUNS: usize = 3;
-const START: &str = "vm.start and vm.ssh(\"uname\") of a new machine on KVM, cloud-hypervisor against \
+const QEMU_NOTE: &str = "vm.start and vm.ssh(\"uname\") of a new VM on KVM, cloud-hypervisor against \
     QEMU, all else the same";
-const BARE: &str = "the same against a cloud-hypervisor of the same arguments, kernel, initrd and \
-    seed on a new disk, its tap in a namespace of its own, polled with ssh";
+const PLAIN_NOTE: &str = "the same against plain cloud-hypervisor with the same arguments, kernel, \
+    initrd and seed on a new disk, its tap in a namespace of its own, polled with ssh";
 
-pub(super) fn kvm(stage: &BenchContext) -> Outcome<Vec<Row>> {
-    needs_kvm(stage)?;
-    let image = stage.image()?;
-    let kept = RefCell::new(None);
+/// The result of one boot with fleetbox.
+struct TimedBoot {
+    /// The time until the first command's output.
+    seconds: f64,
+    /// What is needed to repeat the boot without fleetbox.
+    plain_vm: PlainVm,
+}
+
+pub(super) fn boots(context: &BenchContext) -> Outcome<Vec<Row>> {
+    require_kvm(context)?;
+    let image = context.image()?;
+
+    // The plain VMM uses the files of fleetbox's latest boot, so one boot has to precede the measurement.
+    let plain_vm = RefCell::new(time_boot(context, Backend::CloudHypervisor)?.plain_vm);
     let ours = |_| {
-        let (took, files) = boot(stage, Backend::CloudHypervisor)?;
-        *kept.borrow_mut() = Some(files);
-        Ok(took)
+        let boot = time_boot(context, Backend::CloudHypervisor)?;
+        plain_vm.replace(boot.plain_vm);
+        Ok(boot.seconds)
     };
-    let qemu = |_| Ok(boot(stage, Backend::Qemu)?.0);
-    // The boot without fleetbox needs the files of a fleetbox machine, so one starts before the measurement.
-    ours(0)?;
-    let bare = |_| {
-        let kept = kept.borrow();
-        let kept: &PlainVm =
-            kept.as_ref().ok_or_else(|| Failure::new("no machine to boot again"))?;
-        Ok(seconds(kept.boot_in_namespace(&image)?))
-    };
-    let runs = stage.runs_or(RUNS);
-    let [ours, qemu, bare] = in_rotation(runs, [&ours, &qemu, &bare])?;
-    let row = |name, peer, most, note| {
-        Row::new(name, (ours, Some(peer)), "s", Bound::TimesAsLong(most), runs, note)
-    };
-    Ok(vec![row("kvm/start", qemu, 1.0, START), row("kvm/overhead", bare, 1.05, BARE)])
+    let qemu = |_| Ok(time_boot(context, Backend::Qemu)?.seconds);
+    let plain = |_| plain_vm.borrow().boot_in_namespace(&image).map(seconds);
+    let runs = context.runs_or(RUNS);
+    let [ours_s, qemu_s, plain_s] = in_rotation(runs, [&ours, &qemu, &plain])?;
+
+    let against_qemu = Figures::pair(ours_s, qemu_s);
+    let against_plain = Figures::pair(ours_s, plain_s);
+    Ok(vec![
+        Row::new("kvm/start", against_qemu, "s", Bound::TimesAsLong(1.0), runs, QEMU_NOTE),
+        Row::new("kvm/overhead", against_plain, "s", Bound::TimesAsLong(1.05), runs, PLAIN_NOTE),
+    ])
 }
 
-fn needs_kvm(stage: &BenchContext) -> Outcome<()> {
-    let checks = stage.wait(async { Ok(check().await) })?;
-    match checks.iter().find(|check| check.name == "kvm") {
-        Some(kvm) if kvm.verdict == Verdict::Good => Ok(()),
-        kvm => {
-            let why = kvm.map_or("doctor does not check it", |kvm| &kvm.detail);
-            Err(Failure::new(format!("no KVM: {why}")))
-        }
+fn require_kvm(context: &BenchContext) -> Outcome<()> {
+    match context.kvm_check()? {
+        Some(check) if check.verdict == Verdict::Good => Ok(()),
+        Some(check) => Err(Failure::new(format!("no KVM: {}", check.detail))),
+        None => Err(Failure::new("no KVM: doctor does not check it")),
     }
 }
 
-/// Boots a new machine to its first output. Returns how many seconds it took, and its files.
-fn boot(stage: &BenchContext, backend: Backend) -> Outcome<(f64, PlainVm)> {
+fn time_boot(context: &BenchContext, backend: Backend) -> Outcome<TimedBoot> {
     let name = vm_name(&format!("kvm-{backend}x"));
-    let booted = stage.wait(async {
-        let builder = Vm::builder(&name).image(IMAGE).memory_mib(MEMORY_MIB).cpus(2);
+    let boot = context.block_on(async {
+        let builder = vm_builder(&name).backend(backend);
         let began = Instant::now();
-        let vm = builder.backend(backend).ephemeral(true).start().await?;
+        let vm = builder.start().await?;
         vm.ssh("uname").await?;
-        Ok((seconds(began.elapsed()), PlainVm::copy_from(stage, &vm, NAMESPACE_TAP)?))
+        let seconds = seconds(began.elapsed());
+        Ok(TimedBoot { seconds, plain_vm: PlainVm::copy_from(context, &vm, NAMESPACE_TAP)? })
     });
-    // The machine ends because nobody holds it; this waits until it has ended.
-    if let Ok(vm) = Vm::find(&name) {
-        stage.wait(async { Ok(vm.destroy().await?) })?;
-    }
-    booted
+    context.destroy_if_exists(&name)?;
+    boot
 }

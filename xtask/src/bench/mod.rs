@@ -1,124 +1,197 @@
-//! Owns the list of measurements, and running them. Each compares fleetbox with another tool in one run, so that both
-//! have the same conditions. How each one works is in its own file.
+//! `cargo xtask bench`: runs the benchmarks whose figures are published in `docs/src/performance.md`.
 //!
-//! To add a measurement, add an entry to [`BENCHMARKS`].
+//! Most benchmarks compare fleetbox with a *peer*: another tool, or another way to use fleetbox. Both are measured in
+//! the same run, so that they meet the same conditions.
+//!
+//! This file selects benchmarks from [`BENCHMARKS`] and runs them. Each gets the shared `context`, takes its samples
+//! with `sample`, and returns rows, which `report` prints and stores. The other modules are the benchmarks themselves,
+//! except for `plain_vmm`, which is the peer of several of them.
 
-mod plain_vmm;
+mod context;
+mod copy;
 mod crash;
-mod daily;
+mod exec;
 mod fault;
 mod fixture;
 mod kvm;
 mod languages;
+mod plain_vmm;
 mod report;
 mod sample;
-mod copy;
-mod context;
 mod user_build;
+mod virtme;
 mod warm;
 
 use std::path::Path;
+use std::process::Stdio;
 
 use self::context::{BenchContext, Profile};
 use self::report::Row;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
-/// A measurement, which returns one row or more.
-type Measure = fn(&BenchContext) -> Outcome<Vec<Row>>;
+#[derive(Debug)]
+struct Benchmark {
+    name: &'static str,
+    description: &'static str,
+    measure: fn(&BenchContext) -> Outcome<Vec<Row>>,
+}
 
-/// All measurements: name, description and function. They run in this order: those that need an idle host come before
-/// those that leave a machine running.
-const BENCHMARKS: &[(&str, &str, Measure)] = &[
-    ("crates", "crates the library draws", user_build::crates),
-    ("test-build", "a user's first build, against testcontainers", user_build::build),
-    (
-        "fixture",
-        "packing a fixture of 5,000 files and one of 300 MB, against mke2fs",
-        fixture::pack,
-    ),
-    (
-        "fork-start",
-        "a warm start to the first output, against bare QEMU and a boot",
-        warm::start::start,
-    ),
-    (
-        "agent-test",
-        "a whole test through the agent, against bare QEMU and ssh",
-        warm::start::test_through_agent,
-    ),
-    ("lean", "a lean boot of a custom kernel, against virtme-ng", daily::lean),
-    (
-        "runner-kernel",
-        "each further program on a custom kernel, against virtme-ng",
-        daily::runner_on_a_kernel,
-    ),
-    ("install", "the README's install, and a second `exec` with that build", daily::install),
-    ("kept", "a second `exec`, against ssh with a control master", daily::kept),
-    ("languages-test", "`fleetbox test` and pytest, against a Rust test", languages::empty_tests),
-    ("languages-testinfra", "a testinfra command, against `vm.run`", languages::testinfra),
-    ("languages-project", "the check of a project of 20,000 files", languages::whole_project),
-    ("crash-speed", "the speed of crash tests", crash::speed),
-    ("fault-hosts", "twenty scenarios on four hosts, against one", fault::speed::hosts),
-    (
-        "fault-long-lived",
-        "a long-lived client, against a loop in the guests",
-        fault::speed::long_lived,
-    ),
-    ("fault-checker", "checking ten times the history of a set", fault::speed::checker),
-    ("copy-to-guest", "200 MB into the guest, against scp", copy::copy_to_guest),
-    ("copy-from-guest", "200 MB out of the guest, against scp", copy::copy_from_guest),
-    (KVM, "cloud-hypervisor against QEMU and against itself alone", kvm::kvm),
+/// All benchmarks, in the order in which they run. The ones that need an idle host come before the ones that leave the
+/// shared guest running.
+const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
+        name: "crates",
+        description: "the crates in a user's build, against testcontainers",
+        measure: user_build::crate_count,
+    },
+    Benchmark {
+        name: "test-build",
+        description: "a user's first build, against testcontainers",
+        measure: user_build::first_build,
+    },
+    Benchmark {
+        name: "fixture",
+        description: "packing a fixture of 5,000 files and one of 300 MB, against mke2fs",
+        measure: fixture::pack,
+    },
+    Benchmark {
+        name: "fork-start",
+        description: "a warm start until the first output, against plain QEMU and a boot",
+        measure: warm::start,
+    },
+    Benchmark {
+        name: "agent-test",
+        description: "a whole test through the agent, against plain QEMU and ssh",
+        measure: warm::test_through_agent,
+    },
+    Benchmark {
+        name: "lean",
+        description: "a lean boot of a custom kernel, against virtme-ng",
+        measure: virtme::lean,
+    },
+    Benchmark {
+        name: "runner-kernel",
+        description: "each additional program on a custom kernel, against virtme-ng",
+        measure: virtme::runner_on_a_kernel,
+    },
+    Benchmark {
+        name: "install",
+        description: "the README's install, and a second `exec` with that build",
+        measure: exec::install,
+    },
+    Benchmark {
+        name: "kept",
+        description: "a second `exec`, against ssh with a control master",
+        measure: exec::kept_connection,
+    },
+    Benchmark {
+        name: "languages-test",
+        description: "`fleetbox test` and pytest, against a Rust test",
+        measure: languages::empty_tests,
+    },
+    Benchmark {
+        name: "languages-testinfra",
+        description: "a testinfra command, against `vm.run`",
+        measure: languages::testinfra,
+    },
+    Benchmark {
+        name: "languages-project",
+        description: "the check of a project of 20,000 files",
+        measure: languages::whole_project,
+    },
+    Benchmark {
+        name: "crash-speed",
+        description: "the speed of crash tests",
+        measure: crash::speed,
+    },
+    Benchmark {
+        name: "fault-hosts",
+        description: "twenty scenarios on four hosts, against one",
+        measure: fault::hosts::four_against_one,
+    },
+    Benchmark {
+        name: "fault-long-lived",
+        description: "a long-lived client, against a loop in the guests",
+        measure: fault::client::long_lived,
+    },
+    Benchmark {
+        name: "fault-checker",
+        description: "checking a set's history, against one a tenth as long",
+        measure: fault::checker::scaling,
+    },
+    Benchmark {
+        name: "copy-to-guest",
+        description: "200 MB into the guest, against scp",
+        measure: copy::to_guest,
+    },
+    Benchmark {
+        name: "copy-from-guest",
+        description: "200 MB out of the guest, against scp",
+        measure: copy::from_guest,
+    },
+    Benchmark {
+        name: KVM,
+        description: "cloud-hypervisor, against QEMU and against itself without fleetbox",
+        measure: kvm::boots,
+    },
 ];
 
-/// The measurement that needs a working KVM. `xtask nested --figures` runs it in an emulated machine with KVM.
+/// The benchmark that needs KVM, and so only runs if it is named. `xtask nested --figures` runs it in an emulated VM.
 pub(crate) const KVM: &str = "kvm";
 
-/// These measurements only run other programs, which they build themselves. They need no release build of this one.
+/// These benchmarks only time programs that they build themselves, so they need no release build of this one.
 const PROFILE_INDEPENDENT: [&str; 4] = ["crates", "test-build", "lean", "install"];
 
-/// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
+/// The options of `bench`. Exits with 1 if a benchmark fails or is outside its bound.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Names of measurements; `copy` stands for all `copy-…`, and so on [default: all but kvm]
+    /// Names of benchmarks; `copy` stands for all `copy-…`, and so on [default: all but kvm]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     /// Number of runs from which the median is taken [default: 5, fewer for boots, more for short runs]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     runs: Option<u16>,
-    /// Measure again without optimisation, as a user's `cargo test` builds, and add that as a column
+    /// Also measure a debug build, which a user's `cargo test` uses, and add it as a column
     #[arg(long)]
     debug: bool,
     /// Measure only with this build, which is a debug build under `cargo xtask`
     #[arg(long)]
     as_built: bool,
-    /// Only print the memory of a history with so many writes
+    /// Only print the peak memory of a history with this many writes; `fault-checker` uses this
     #[arg(long, hide = true)]
     history: Option<u32>,
 }
 
-/// Runs the measurements. Returns true if all are within their bounds.
+/// Runs the selected benchmarks. Returns true if all of them ran and are within their bounds.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     if let Some(writes) = args.history {
-        return fault::speed::print_history_memory(writes).map(|()| true);
+        fault::checker::print_peak_memory(writes)?;
+        return Ok(true);
     }
+
+    // Benchmarks call the library in this process, which `cargo xtask` builds without optimization.
     let chosen = choose(&args.names)?;
-    let runs_library =
-        |figure: &str| !PROFILE_INDEPENDENT.iter().any(|name| matches_name(figure, name));
-    if cfg!(debug_assertions) && !args.as_built && chosen.iter().any(|it| runs_library(it.0)) {
-        return run_built(root, args, Profile::Release);
+    let depends_on_profile =
+        chosen.iter().any(|benchmark| !PROFILE_INDEPENDENT.contains(&benchmark.name));
+    if cfg!(debug_assertions) && !args.as_built && depends_on_profile {
+        return rerun_with_profile(root, args, Profile::Release);
     }
-    let file = root.join("target/bench.json");
-    // This comes first, because a measurement may keep its ports until the process ends.
+
+    // The debug build runs first and leaves its figures in the file. Emptying the file ensures that the figures of an
+    // earlier run are not mistaken for them.
+    let json_file = root.join("target/bench.json");
     if args.debug {
-        report::write_json(&file, &[])?;
-        run_built(root, args, Profile::Debug)?;
+        report::write_json(&json_file, &[])?;
+        rerun_with_profile(root, args, Profile::Debug)?;
     }
-    let stage = BenchContext::new(root, args.runs.map(usize::from))?;
-    let (mut rows, mut failures) = (Vec::new(), Vec::new());
-    for (name, about, measure) in chosen {
-        report::progress(&format!("{name}: {about}"));
-        match stage.check_interrupted().and_then(|()| measure(&stage)) {
+
+    let context = BenchContext::new(root, args.runs.map(usize::from))?;
+    let mut rows = Vec::new();
+    let mut failures = Vec::new();
+    for Benchmark { name, description, measure } in chosen {
+        report::progress(&format!("{name}: {description}"));
+        match context.check_interrupted().and_then(|()| measure(&context)) {
             Ok(measured) => {
                 measured.iter().for_each(report::announce);
                 rows.extend(measured);
@@ -129,50 +202,54 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
             }
         }
     }
-    if let Err(failure) = stage.close() {
-        failures.push(format!("cannot tidy up: {failure}"));
+    if let Err(failure) = context.close() {
+        failures.push(format!("cannot clean up: {failure}"));
     }
+
     if args.debug {
-        report::add_debug(&file, &mut rows)?;
+        report::add_debug_figures(&json_file, &mut rows)?;
     }
-    report::write_json(&file, &rows)?;
+    report::write_json(&json_file, &rows)?;
     report::print(&rows, &failures).map_err(Failure::context("cannot print the table"))?;
     Ok(failures.is_empty() && rows.iter().all(|row| row.holds))
 }
 
-/// Whether `name` is that of the figure or of its group.
-fn matches_name(figure: &str, name: &str) -> bool {
-    figure.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+/// Whether `name` is the benchmark's full name, or its part before a hyphen.
+fn matches_name(benchmark: &Benchmark, name: &str) -> bool {
+    benchmark.name.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
-fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)>> {
-    if let Some(unknown) =
-        names.iter().find(|name| BENCHMARKS.iter().all(|f| !matches_name(f.0, name)))
-    {
-        let known: Vec<&str> = BENCHMARKS.iter().map(|f| f.0).collect();
-        return Err(Failure::new(format!(
-            "no measurement named {unknown}; use one of {}",
-            known.join(", ")
-        )));
+/// Returns the benchmarks that these names select, in the order of [`BENCHMARKS`].
+fn choose(names: &[String]) -> Outcome<Vec<&'static Benchmark>> {
+    if names.is_empty() {
+        return Ok(BENCHMARKS.iter().filter(|benchmark| benchmark.name != KVM).collect());
     }
-    let named = |figure: &str| names.iter().any(|name| matches_name(figure, name));
-    let wanted = |name: &str| named(name) || (names.is_empty() && name != KVM);
-    Ok(BENCHMARKS.iter().filter(|f| wanted(f.0)).copied().collect())
+    for name in names {
+        if !BENCHMARKS.iter().any(|benchmark| matches_name(benchmark, name)) {
+            let known: Vec<&str> = BENCHMARKS.iter().map(|benchmark| benchmark.name).collect();
+            let known = known.join(", ");
+            return Err(Failure::new(format!("no measurement named {name}; use one of {known}")));
+        }
+    }
+    let is_named = |benchmark: &&Benchmark| names.iter().any(|name| matches_name(benchmark, name));
+    Ok(BENCHMARKS.iter().filter(is_named).collect())
 }
 
-/// Runs this program again, as a release build or a debug build.
-fn run_built(root: &Path, args: &Args, profile: Profile) -> Outcome<bool> {
+/// Builds this program with another profile, and runs the same benchmarks with that build.
+fn rerun_with_profile(root: &Path, args: &Args, profile: Profile) -> Outcome<bool> {
     let mut xtask = process::command(context::build(root, profile)?.join("xtask"));
-    xtask
-        .args(["bench", "--as-built"])
-        .args(&args.names)
-        .args(args.runs.map(|runs| format!("--runs={runs}")));
-    if profile == Profile::Release {
-        xtask.args(args.debug.then_some("--debug"));
-    } else {
-        xtask.stdout(std::process::Stdio::null());
+    xtask.args(["bench", "--as-built"]).args(&args.names);
+    if let Some(runs) = args.runs {
+        xtask.arg(format!("--runs={runs}"));
     }
-    Ok(xtask.status().map_err(Failure::context("cannot run xtask"))?.success())
+    if profile == Profile::Debug {
+        // Its figures become a column of this process's table, so its own table is not shown.
+        xtask.stdout(Stdio::null());
+    } else if args.debug {
+        xtask.arg("--debug");
+    }
+    let status = xtask.status().map_err(Failure::context("cannot run xtask"))?;
+    Ok(status.success())
 }
 
 #[cfg(test)]
@@ -190,11 +267,12 @@ mod tests {
     fn figures_are_chosen_by_name_and_have_names_of_their_own() {
         assert_eq!(choose(&[]).unwrap().len(), BENCHMARKS.len() - 1);
         assert_eq!(choose(&[KVM.to_owned()]).unwrap().len(), 1);
-        assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].0, "crates");
+        assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].name, "crates");
         assert_eq!(choose(&["copy".to_owned()]).unwrap().len(), 2);
         assert!(choose(&["cop".to_owned()]).is_err());
-        for (at, figure) in BENCHMARKS.iter().enumerate() {
-            assert!(BENCHMARKS[at + 1..].iter().all(|other| other.0 != figure.0), "{}", figure.0);
+        for (index, benchmark) in BENCHMARKS.iter().enumerate() {
+            let later = &BENCHMARKS[index + 1..];
+            assert!(later.iter().all(|other| other.name != benchmark.name), "{}", benchmark.name);
         }
     }
 }

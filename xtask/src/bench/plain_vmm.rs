@@ -1,5 +1,8 @@
-//! Owns what a start is compared with: a VMM alone, with the arguments and files of a fleetbox machine, on a tap made
-//! by hand.
+//! Runs the VMM of a fleetbox VM without fleetbox, as the peer for starts.
+//!
+//! For a fair comparison, the plain VMM must run the same virtual hardware. So its command line is taken from the
+//! `vmm.log` of a running fleetbox VM, the *model*. Only the arguments that refer to the model's files or to file
+//! descriptors of its holder are replaced.
 
 use std::io::Read;
 use std::net::TcpStream;
@@ -11,22 +14,22 @@ use fleetbox::Vm;
 
 use super::context::BenchContext;
 use crate::failure::{Failure, Outcome};
-use crate::process;
+use crate::{fs, process};
 
-/// The first and the longest pause between two attempts to log in, like the library's.
-const POLL_FIRST: Duration = Duration::from_millis(20);
-const POLL_LAST: Duration = Duration::from_millis(250);
-const GREETING_WAIT: Duration = Duration::from_secs(2);
-/// The time limit of a boot; even emulated guests are faster.
-const BOOT_LIMIT: Duration = Duration::from_mins(10);
+/// The first and the longest pause between two attempts to log in. They are like the library's.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Even emulated guests boot faster than this.
+const BOOT_TIMEOUT: Duration = Duration::from_mins(10);
 const SSH_PORT: u16 = 22;
 
-/// The tap that [`SCRIPT`] makes.
+/// The tap that [`BOOT_SCRIPT`] creates.
 pub(super) const NAMESPACE_TAP: &str = "bare0";
-/// Creates the tap, runs the given VMM on it, and waits for the first output of the guest. `$1` is the OpenSSH
-/// client's configuration, `$2` the guest's name in it, `$3` its address. The login starts when the guest's sshd sends
-/// its greeting, and has no time limit, so that a slow login does not have to start again.
-const SCRIPT: &str = "
+/// Creates the tap, runs the VMM, and prints `up` once a command has run in the guest. It polls in the same way as
+/// [`PlainVm::wait_for_first_command`]. The arguments are the SSH configuration, the guest's name in it, its address,
+/// and then the VMM's command line.
+const BOOT_SCRIPT: &str = "
 config=$1 guest=$2 address=$3; shift 3
 ip tuntap add dev bare0 mode tap && ip address add 10.213.77.1/24 dev bare0 && ip link set bare0 up || exit 1
 \"$@\" </dev/null >/dev/null &
@@ -39,17 +42,27 @@ echo up
 kill -9 $!
 ";
 
-/// What is needed to run a fleetbox machine again without fleetbox.
+/// Everything that is needed to run a copy of a fleetbox VM without fleetbox.
 pub(super) struct PlainVm {
-    arguments: Vec<String>,
+    /// The VMM's program, followed by its arguments.
+    pub(super) arguments: Vec<String>,
     disk: PathBuf,
-    config: PathBuf,
+    ssh_config: PathBuf,
     known_hosts: PathBuf,
-    host: String,
+    /// The guest's name in `ssh_config` and `known_hosts`.
+    name: String,
     address: String,
 }
 
-/// A running VMM. Dropping this value ends it.
+/// What the plain VMM uses in place of the model's files and tap.
+struct Replacements<'a> {
+    disk: &'a Path,
+    seed: &'a Path,
+    console: &'a Path,
+    tap: &'a str,
+}
+
+/// A running VMM. Dropping it kills the process.
 pub(super) struct VmmProcess(pub(super) Child);
 
 impl Drop for VmmProcess {
@@ -61,187 +74,228 @@ impl Drop for VmmProcess {
 }
 
 impl PlainVm {
-    /// Copies the arguments and files of a running machine, for a VMM on that tap.
-    pub(super) fn copy_from(stage: &BenchContext, vm: &Vm, tap: &str) -> Outcome<Self> {
-        let console = vm.console_path();
-        let member = console.parent().unwrap_or(&console);
-        let log = member.join("vmm.log");
-        let text = std::fs::read_to_string(&log).map_err(Failure::io("read", &log))?;
-        let file = |what: &str| stage.file(&format!("bare-{}-{what}", vm.name()));
-        let kept = |name: &str| -> Outcome<PathBuf> {
-            let to = file(name);
-            std::fs::copy(member.join(name), &to).map_err(Failure::io("copy", &to))?;
-            Ok(to)
-        };
-        let (seed, known_hosts, disk) =
-            (kept("seed.img")?, kept("known_hosts")?, file("disk.qcow2"));
-        let (config, address) = (file("ssh_config"), vm.address().to_string());
-        let text_of_config =
-            direct_ssh_config(&vm.ssh_config(Path::new("fleetbox"))?, &known_hosts, &address);
-        std::fs::write(&config, text_of_config).map_err(Failure::io("write", &config))?;
-        let arguments = split_command_line(text.lines().next().unwrap_or_default());
-        let arguments = rewrite_arguments(&arguments, [&disk, &seed, &file("console.log")], tap);
-        Ok(Self { arguments, disk, config, known_hosts, host: vm.name().to_owned(), address })
+    /// Copies the arguments and files of a running VM, for a VMM that will use `tap`.
+    pub(super) fn copy_from(context: &BenchContext, model: &Vm, tap: &str) -> Outcome<Self> {
+        let model_file = |name: &str| model.console_path().with_file_name(name);
+        let own_file = |name: &str| context.temp_path(&format!("bare-{}-{name}", model.name()));
+        let vmm_log = fs::read_text(&model_file("vmm.log"))?;
+
+        let seed = own_file("seed.img");
+        fs::copy(&model_file("seed.img"), &seed)?;
+        let known_hosts = own_file("known_hosts");
+        fs::copy(&model_file("known_hosts"), &known_hosts)?;
+
+        let address = model.address().to_string();
+        let model_ssh_config = model.ssh_config(Path::new("fleetbox"))?;
+        let ssh_config = own_file("ssh_config");
+        fs::write(&ssh_config, direct_ssh_config(&model_ssh_config, &known_hosts, &address))?;
+
+        let disk = own_file("disk.qcow2");
+        let console = own_file("console.log");
+        let replacements = Replacements { disk: &disk, seed: &seed, console: &console, tap };
+        let command_line = vmm_log.lines().next().unwrap_or_default();
+        let arguments = rewrite_arguments(&split_command_line(command_line), &replacements);
+
+        let name = model.name().to_owned();
+        Ok(Self { arguments, disk, ssh_config, known_hosts, name, address })
     }
 
-    /// Changes the arguments; `None` removes one.
-    pub(super) fn with_arguments(mut self, change: impl Fn(&str) -> Option<String>) -> Self {
-        self.arguments = self.arguments.iter().filter_map(|argument| change(argument)).collect();
-        self
-    }
-
-    /// Sets the host key that the guest's sshd must have.
+    /// Sets the host key that the guest's sshd must present.
     pub(super) fn expect_host_key(&self, host_key: &str) -> Outcome<()> {
-        std::fs::write(&self.known_hosts, format!("{} {host_key}\n", self.host))
-            .map_err(Failure::io("write", &self.known_hosts))
+        fs::write(&self.known_hosts, format!("{} {host_key}\n", self.name))
     }
 
-    /// The command for the VMM, with a new disk on the image.
+    /// Creates a new disk on top of `image`, and returns the command that runs the VMM.
     pub(super) fn command(&self, image: &Path) -> Outcome<Command> {
         let Some((program, arguments)) = self.arguments.split_first() else {
-            return Err(Failure::new("the monitor's log does not begin with its command line"));
+            return Err(Failure::new("the VMM's log does not begin with its command line"));
         };
-        let mut create = process::command("qemu-img");
-        create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]);
-        process::run(create.args([image, &self.disk]).arg("20G"))?;
+        let mut create_disk = process::command("qemu-img");
+        create_disk.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]);
+        create_disk.args([image, &self.disk]).arg("20G");
+        process::run(&mut create_disk)?;
+
         let mut vmm = process::command(program);
         vmm.args(arguments).stdout(Stdio::null()).stderr(Stdio::inherit());
         Ok(vmm)
     }
 
-    /// Boots the machine in a network namespace of its own, which needs no root, and waits for its first output.
+    /// Boots the VM in a network namespace of its own, which needs no root. Returns the time until its first command
+    /// has run.
     pub(super) fn boot_in_namespace(&self, image: &Path) -> Outcome<Duration> {
         let vmm = self.command(image)?;
-        let mut apart = process::command("unshare");
-        apart.args(["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"]);
-        apart.args(["sh", "-c", SCRIPT, "sh"]).arg(&self.config).args([&self.host, &self.address]);
-        apart.arg(vmm.get_program()).args(vmm.get_args()).stderr(Stdio::inherit());
+        let mut unshare = process::command("unshare");
+        unshare.args(["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"]);
+        unshare.args(["sh", "-c", BOOT_SCRIPT, "sh"]);
+        unshare.arg(&self.ssh_config).args([&self.name, &self.address]);
+        unshare.arg(vmm.get_program()).args(vmm.get_args()).stderr(Stdio::inherit());
+
         let began = Instant::now();
-        let output = apart.output().map_err(Failure::context("cannot run unshare"))?;
+        let output = unshare.output().map_err(Failure::context("cannot run unshare"))?;
         let took = began.elapsed();
         if output.stdout.starts_with(b"up") {
             return Ok(took);
         }
-        Err(Failure::new(format!("the bare monitor ended with {}", output.status)))
+        Err(Failure::new(format!("the plain VMM ended with {}", output.status)))
     }
 
-    /// Waits for the machine's first output.
-    pub(super) fn wait(&self, stage: &BenchContext, vmm: &mut VmmProcess) -> Outcome<()> {
+    /// Polls until `uname` has run in the guest over SSH.
+    pub(super) fn wait_for_first_command(
+        &self,
+        context: &BenchContext,
+        vmm: &mut VmmProcess,
+    ) -> Outcome<()> {
         let began = Instant::now();
-        let mut pause = POLL_FIRST;
+        let mut interval = POLL_INTERVAL_MIN;
         loop {
-            if self.sshd_answers() && process::run(&mut self.ssh("uname")).is_ok() {
+            // Only the wait for sshd's greeting has a timeout. The login has none, because a slow login that had to
+            // start again would make the peer look slower than it is.
+            let has_greeted = self.read_greeting().is_ok_and(|start| &start == b"SSH-");
+            if has_greeted && self.run_uname().is_ok() {
                 return Ok(());
             }
             if let Ok(Some(status)) = vmm.0.try_wait() {
-                return Err(Failure::new(format!("bare QEMU ended with {status}")));
+                return Err(Failure::new(format!("plain QEMU ended with {status}")));
             }
-            if began.elapsed() > BOOT_LIMIT {
-                return Err(Failure::new("the guest of bare QEMU did not come up"));
+            if began.elapsed() > BOOT_TIMEOUT {
+                return Err(Failure::new("the guest of plain QEMU did not come up"));
             }
-            stage.pause(pause)?;
-            pause = (pause * 2).min(POLL_LAST);
+            context.sleep(interval)?;
+            interval = (interval * 2).min(POLL_INTERVAL_MAX);
         }
     }
 
-    /// Whether the guest's sshd sends its greeting.
-    fn sshd_answers(&self) -> bool {
-        let look = || -> std::io::Result<bool> {
-            let mut stream = TcpStream::connect((self.address.as_str(), SSH_PORT))?;
-            stream.set_read_timeout(Some(GREETING_WAIT))?;
-            let mut word = [0; 4];
-            stream.read_exact(&mut word)?;
-            Ok(&word == b"SSH-")
-        };
-        look().unwrap_or(false)
+    /// Returns the first four bytes that the guest sends on its SSH port.
+    fn read_greeting(&self) -> std::io::Result<[u8; 4]> {
+        let mut stream = TcpStream::connect((self.address.as_str(), SSH_PORT))?;
+        stream.set_read_timeout(Some(GREETING_TIMEOUT))?;
+        let mut start = [0; 4];
+        stream.read_exact(&mut start)?;
+        Ok(start)
     }
 
-    /// The command that runs a shell command line in the guest. It has no time limit, so that a slow login does not
-    /// have to start again.
-    fn ssh(&self, line: &str) -> Command {
+    fn run_uname(&self) -> Outcome<()> {
         let mut ssh = process::command("ssh");
-        ssh.args(["-o", "BatchMode=yes", "-F"]);
-        ssh.arg(&self.config).arg(&self.host).arg(line);
-        ssh
+        ssh.args(["-o", "BatchMode=yes", "-F"]).arg(&self.ssh_config).args([&self.name, "uname"]);
+        process::run(&mut ssh)?;
+        Ok(())
     }
 }
 
-/// Splits a VMM's command line at its spaces. Only the kernel's command line contains spaces itself.
+/// Splits a VMM's logged command line into arguments.
+///
+/// The log separates them with spaces and has no quotes. Only the kernel command line contains spaces itself, and it
+/// extends to the next word that begins with a hyphen.
 fn split_command_line(line: &str) -> Vec<String> {
-    let mut arguments: Vec<String> = Vec::new();
-    let mut in_cmdline = false;
-    for word in line.split(' ') {
-        in_cmdline &= !word.starts_with('-');
-        match arguments.last_mut() {
-            Some(cmdline) if in_cmdline => {
-                cmdline.push(' ');
-                cmdline.push_str(word);
+    let mut arguments = Vec::new();
+    let mut words = line.split(' ').peekable();
+    while let Some(word) = words.next() {
+        arguments.push(word.to_owned());
+        if matches!(word, "-append" | "--cmdline")
+            && let Some(first) = words.next()
+        {
+            let mut kernel_words = vec![first];
+            while let Some(word) = words.next_if(|word| !word.starts_with('-')) {
+                kernel_words.push(word);
             }
-            last => {
-                in_cmdline = last.is_some_and(|it| *it == "-append" || *it == "--cmdline");
-                arguments.push(word.to_owned());
-            }
+            arguments.push(kernel_words.join(" "));
         }
     }
     arguments
 }
 
-/// The arguments with another disk, seed and console and with that tap, without the options that only fleetbox can use.
-fn rewrite_arguments(arguments: &[String], files: [&Path; 3], tap: &str) -> Vec<String> {
-    let mut kept = Vec::new();
-    for option in arguments.chunk_by(|_, next| !next.starts_with('-')) {
-        let values = option[1..].iter().filter_map(|value| rewrite_value(value, files, tap));
-        let values: Vec<String> = values.collect();
-        if option.len() == 1 || !values.is_empty() {
-            kept.push(option[0].clone());
-            kept.extend(values);
+/// Applies [`rewrite_value`] to the values of each option. An option that loses all of its values is removed too.
+fn rewrite_arguments(arguments: &[String], replacements: &Replacements) -> Vec<String> {
+    let mut rewritten = Vec::new();
+    // Each chunk is an option with its values. cloud-hypervisor's options can have several.
+    for chunk in arguments.chunk_by(|_, next| !next.starts_with('-')) {
+        let option = &chunk[0];
+        let old_values = &chunk[1..];
+        let new_values: Vec<String> =
+            old_values.iter().filter_map(|value| rewrite_value(value, replacements)).collect();
+        if old_values.is_empty() || !new_values.is_empty() {
+            rewritten.push(option.clone());
+            rewritten.extend(new_values);
         }
     }
-    kept
+    rewritten
 }
 
-/// A value of QEMU or cloud-hypervisor; `None` if it is not needed without fleetbox.
-fn rewrite_value(value: &str, [disk, seed, console]: [&Path; 3], tap: &str) -> Option<String> {
-    let rest = |from: usize| value[from..].find(',').map_or("", |at| &value[from + at..]);
-    let file = |key: &str, path: &Path| {
-        let begin = value.find(key).map_or(0, |at| at + key.len());
-        format!("{}{}{}", &value[..begin], path.display(), rest(begin))
-    };
-    let is_drive = |id: &str| value.starts_with("path=") && value.contains(id);
-    Some(match value {
-        _ if value.contains("node-name=file0,") => file("filename=", disk),
-        _ if value.contains("node-name=seed0,") => file("filename=", seed),
-        _ if value.contains("id=console0,") => {
-            format!("file,id=console0,path={}", console.display())
+/// Rewrites the value of a QEMU or cloud-hypervisor option. Returns `None` if only fleetbox can use it.
+fn rewrite_value(value: &str, replacements: &Replacements) -> Option<String> {
+    let Replacements { disk, seed, console, tap } = replacements;
+
+    // QEMU's options.
+    if value.contains("node-name=file0,") {
+        return Some(replace_path(value, "filename=", disk));
+    }
+    if value.contains("node-name=seed0,") {
+        return Some(replace_path(value, "filename=", seed));
+    }
+    if value.contains("id=console0,") {
+        return Some(format!("file,id=console0,path={}", console.display()));
+    }
+    if value.contains(",id=control0,") {
+        // Nothing uses the control NIC, but QEMU cannot restore a snapshot without it.
+        return Some("tap,id=control0,script=no,downscript=no,vhost=off".to_owned());
+    }
+    if value.starts_with("tap,") || value.starts_with("dgram,") {
+        return Some(format!("tap,id=net0,ifname={tap},script=no,downscript=no,vhost=off"));
+    }
+
+    // cloud-hypervisor's options.
+    if value.starts_with("path=") && value.contains("id=disk0") {
+        return Some(replace_path(value, "path=", disk));
+    }
+    if value.starts_with("path=") && value.contains("id=seed0") {
+        return Some(replace_path(value, "path=", seed));
+    }
+    if value.starts_with("file=") {
+        return Some(replace_path(value, "file=", console));
+    }
+    if value.starts_with("fd=[") {
+        // This is a NIC. Only the main one is kept.
+        if !value.contains("id=net0") {
+            return None;
         }
-        // A snapshot needs its control NIC on QEMU, but nothing uses it.
-        _ if value.contains(",id=control0,") => {
-            "tap,id=control0,script=no,downscript=no,vhost=off".to_owned()
-        }
-        _ if value.starts_with("fd=[") && !value.contains("id=net0") => return None,
-        _ if value.starts_with("tap,") || value.starts_with("dgram,") => {
-            format!("tap,id=net0,ifname={tap},script=no,downscript=no,vhost=off")
-        }
-        _ if is_drive("id=disk0") => file("path=", disk),
-        _ if is_drive("id=seed0") => file("path=", seed),
-        _ if value.starts_with("file=") => file("file=", console),
-        _ if value.starts_with("fd=[") => format!("tap={tap}{}", rest(0)),
-        _ if value.contains("qmp0") || value.starts_with("fd=") => return None,
-        _ => value.to_owned(),
-    })
+        return Some(format!("tap={tap}{}", from_first_comma(value)));
+    }
+
+    // The sockets and pipes over which the holder controls either VMM.
+    if value.contains("qmp0") || value.starts_with("fd=") {
+        return None;
+    }
+    Some(value.to_owned())
 }
 
-/// The OpenSSH client's configuration, changed to a direct connection to the address.
+/// Replaces the path after `key` in a comma-separated list of `key=value` pairs.
+fn replace_path(list: &str, key: &str, path: &Path) -> String {
+    let path_start = list.find(key).map_or(0, |key_start| key_start + key.len());
+    let (before, rest) = list.split_at(path_start);
+    format!("{before}{}{}", path.display(), from_first_comma(rest))
+}
+
+/// Returns the text from its first comma on, or nothing if it has no comma.
+fn from_first_comma(text: &str) -> &str {
+    text.find(',').map_or("", |comma| &text[comma..])
+}
+
+/// Changes fleetbox's SSH configuration so that it connects directly to `address`, instead of through `fleetbox proxy`.
 fn direct_ssh_config(config: &str, known_hosts: &Path, address: &str) -> String {
-    let changed = |line: &str| match line.split_whitespace().next() {
-        Some("ProxyCommand" | "ProxyUseFdpass") => None,
-        Some("HostName") => Some(format!("  HostName {address}\n")),
-        Some("UserKnownHostsFile") => {
-            Some(format!("  UserKnownHostsFile \"{}\"\n", known_hosts.display()))
-        }
-        _ => Some(format!("{line}\n")),
-    };
-    config.lines().filter_map(changed).collect()
+    let mut direct = String::new();
+    for line in config.lines() {
+        let line = match line.split_whitespace().next() {
+            Some("ProxyCommand" | "ProxyUseFdpass") => continue,
+            Some("HostName") => format!("  HostName {address}"),
+            Some("UserKnownHostsFile") => {
+                format!("  UserKnownHostsFile \"{}\"", known_hosts.display())
+            }
+            _ => line.to_owned(),
+        };
+        direct.push_str(&line);
+        direct.push('\n');
+    }
+    direct
 }
 
 #[cfg(test)]
@@ -270,11 +324,10 @@ mod tests {
                  tap=t,mac=52:54:00:00:00:01,id=net0|--serial|file=/c|--console|off",
             ),
         ] {
-            let files = ["/d", "/s", "/c"].map(Path::new);
-            assert_eq!(
-                rewrite_arguments(&split_command_line(line), files, "t").join("|"),
-                expected
-            );
+            let [disk, seed, console] = ["/d", "/s", "/c"].map(Path::new);
+            let replacements = Replacements { disk, seed, console, tap: "t" };
+            let rewritten = rewrite_arguments(&split_command_line(line), &replacements);
+            assert_eq!(rewritten.join("|"), expected);
         }
     }
 

@@ -1,5 +1,7 @@
-//! Owns how results are sampled: the compared tools run alternately, so that other load on the host affects all of them
-//! equally, and the median counts.
+//! Takes repeated samples and reduces them to medians.
+//!
+//! The compared sides run alternately, so that other load on the host affects all of them equally. A side is a closure
+//! that gets the number of the run and returns one sample.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,51 +9,68 @@ use std::time::Duration;
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
-/// A duration in milliseconds.
-pub(super) fn ms(took: Duration) -> f64 {
-    took.as_secs_f64() * 1e3
+/// The result for fleetbox, and for its peer if there is one.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Figures {
+    pub ours: f64,
+    pub peer: Option<f64>,
 }
 
-pub(super) fn seconds(took: Duration) -> f64 {
-    took.as_secs_f64()
-}
+impl Figures {
+    pub(super) fn pair(ours: f64, peer: f64) -> Self {
+        Self { ours, peer: Some(peer) }
+    }
 
-/// Runs a program that prints one sample.
-pub(super) fn printed_number(command: &mut Command) -> Outcome<f64> {
-    let printed = process::run(command)?.stdout;
-    String::from_utf8_lossy(&printed)
-        .trim()
-        .parse()
-        .map_err(Failure::context("cannot read a sample"))
-}
-
-/// The median; for an even number of values, the mean of the two in the middle.
-pub(super) fn median(samples: &mut [f64]) -> f64 {
-    samples.sort_by(f64::total_cmp);
-    let middle = samples.len() / 2;
-    match samples {
-        [] => f64::NAN,
-        _ if samples.len() % 2 == 1 => samples[middle],
-        _ => f64::midpoint(samples[middle - 1], samples[middle]),
+    pub(super) fn without_peer(ours: f64) -> Self {
+        Self { ours, peer: None }
     }
 }
 
-/// Runs A B A B …, `runs` times each. Each gets the number of the run.
+pub(super) fn ms(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
+}
+
+pub(super) fn seconds(duration: Duration) -> f64 {
+    duration.as_secs_f64()
+}
+
+/// Runs a program that takes a sample itself and prints it.
+pub(super) fn printed_number(command: &mut Command) -> Outcome<f64> {
+    let printed = process::stdout(command)?;
+    printed.trim().parse().map_err(Failure::context("cannot read a sample"))
+}
+
+/// Returns the median. For an even number of samples, that is the mean of the two in the middle.
+fn median(samples: &mut [f64]) -> f64 {
+    if samples.is_empty() {
+        return f64::NAN;
+    }
+    samples.sort_by(f64::total_cmp);
+    let middle = samples.len() / 2;
+    if samples.len() % 2 == 1 {
+        samples[middle]
+    } else {
+        f64::midpoint(samples[middle - 1], samples[middle])
+    }
+}
+
+/// Runs two sides alternately, `runs` times each, and returns their medians.
 pub(super) fn side_by_side(
     runs: usize,
     mut ours: impl FnMut(usize) -> Outcome<f64>,
     mut peer: impl FnMut(usize) -> Outcome<f64>,
-) -> Outcome<(f64, f64)> {
-    let (mut a, mut b) = (Vec::new(), Vec::new());
+) -> Outcome<Figures> {
+    let mut our_samples = Vec::new();
+    let mut peer_samples = Vec::new();
     for run in 0..runs {
-        a.push(ours(run)?);
-        b.push(peer(run)?);
+        our_samples.push(ours(run)?);
+        peer_samples.push(peer(run)?);
     }
-    Ok((median(&mut a), median(&mut b)))
+    Ok(Figures::pair(median(&mut our_samples), median(&mut peer_samples)))
 }
 
-/// Runs several tools alternately. Each round begins with another tool, so that none always runs after the same one.
-/// Each gets the number of the run.
+/// Runs several sides `runs` times each, and returns their medians. Each round begins with the next side, so that no
+/// side always runs after the same other one.
 pub(super) fn in_rotation<const N: usize>(
     runs: usize,
     sides: [&dyn Fn(usize) -> Outcome<f64>; N],
@@ -63,12 +82,12 @@ pub(super) fn in_rotation<const N: usize>(
             samples[side].push(sides[side](run)?);
         }
     }
-    Ok(samples.map(|mut side| median(&mut side)))
+    Ok(samples.map(|mut side_samples| median(&mut side_samples)))
 }
 
-/// Measures one tool alone.
-pub(super) fn alone(runs: usize, mut ours: impl FnMut(usize) -> Outcome<f64>) -> Outcome<f64> {
-    let mut samples = (0..runs).map(&mut ours).collect::<Outcome<Vec<f64>>>()?;
+/// Runs one side `runs` times, and returns its median.
+pub(super) fn alone(runs: usize, side: impl FnMut(usize) -> Outcome<f64>) -> Outcome<f64> {
+    let mut samples = (0..runs).map(side).collect::<Outcome<Vec<f64>>>()?;
     Ok(median(&mut samples))
 }
 

@@ -1,140 +1,148 @@
-//! Owns measuring what the library costs a user who adds it to an empty crate: more crates, and the time of the first
-//! build.
+//! Measures what fleetbox adds to a user's build, against testcontainers: the number of crates, and the CPU time of the
+//! first build. Each library becomes the only dev-dependency of a new, empty crate.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::process::Command;
-
-use super::report::{Bound, Row};
+use std::path::{Path, PathBuf};
 
 use super::context::BenchContext;
-use crate::failure::{Failure, Outcome};
-use crate::process;
+use super::report::{Bound, Row};
+use super::sample::Figures;
+use crate::failure::Outcome;
+use crate::{fs, process};
 
-/// The crate is inside another workspace's directory. Its own `[workspace]` keeps it from being a member of that one.
+/// The crate lies below this workspace's directory. Its own `[workspace]` keeps cargo from treating it as a member.
 const MANIFEST: &str =
     "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n[workspace]\n";
+/// The name in [`MANIFEST`].
+const USER_CRATE_NAME: &str = "first";
 
-/// The crate with which the library is compared as a dependency for tests.
 const PEER: &str = "testcontainers@0.28";
-/// This crate boots machines for tests, too.
-const OTHER: &str = "qlean";
+/// Another crate that boots VMs for tests. Its counts only appear in the note.
+const SECOND_PEER: &str = "qlean";
 
-pub(super) fn crates(stage: &BenchContext) -> Outcome<Vec<Row>> {
-    let drawn = |name: &str, dependency: &Dependency| {
-        let user = UserCrate::new(stage, name, dependency)?;
-        Ok::<_, Failure>((f64::from(user.packages()?), user.locked()?))
-    };
-    let (ours, ours_locked) = drawn("count-ours", &Dependency::Ours)?;
-    let (peer, peer_locked) = drawn("count-peer", &Dependency::Published(PEER))?;
-    let (other, other_locked) = drawn("count-other", &Dependency::Published(OTHER))?;
+pub(super) fn crate_count(context: &BenchContext) -> Outcome<Vec<Row>> {
+    let ours = UserCrate::new(context, "count-ours", Dependency::Fleetbox)?.package_counts()?;
+    let peer = UserCrate::new(context, "count-peer", Dependency::Published(PEER))?;
+    let peer = peer.package_counts()?;
+    let second = UserCrate::new(context, "count-other", Dependency::Published(SECOND_PEER))?;
+    let second = second.package_counts()?;
+
     let note = format!(
         "packages by name and version in an empty crate's tests, the library's own included; peer: {PEER}; \
-         {OTHER} draws {other}; locked for all systems: {ours_locked}, {peer_locked}, {other_locked}"
+         {SECOND_PEER} needs {}; locked for all systems: {}, {}, {}",
+        second.built, ours.locked, peer.locked, second.locked
     );
-    let bound = Bound::TimesAsLong(1.0);
-    Ok(vec![Row::new("crates", (ours, Some(peer)), "crates", bound, 1, note)])
+    let figures = Figures::pair(ours.built.into(), peer.built.into());
+    Ok(vec![Row::new("crates", figures, "crates", Bound::TimesAsLong(1.0), 1, note)])
 }
 
-/// Measures building the tests of a new crate with only this dependency, after everything is downloaded.
-pub(super) fn build(stage: &BenchContext) -> Outcome<Vec<Row>> {
-    let first = |name: &str, dependency: &Dependency| {
-        let new = UserCrate::new(stage, name, dependency)?;
-        let before_s = children_cpu_s()?;
-        new.run(&["build", "--quiet", "--tests"])?;
-        Ok::<_, Failure>(children_cpu_s()? - before_s)
-    };
-    let ours = first("build-ours", &Dependency::Ours)?;
-    let peer = first("build-peer", &Dependency::Published(PEER))?;
-    let note = format!("CPU time; debug, from nothing, of an empty crate; peer: {PEER}");
-    let bound = Bound::TimesAsLong(1.1);
-    Ok(vec![Row::new("test-build", (ours, Some(peer)), "s", bound, 1, note)])
+pub(super) fn first_build(context: &BenchContext) -> Outcome<Vec<Row>> {
+    let ours_s = UserCrate::new(context, "build-ours", Dependency::Fleetbox)?.build_cpu_s()?;
+    let peer_s =
+        UserCrate::new(context, "build-peer", Dependency::Published(PEER))?.build_cpu_s()?;
+
+    let note = format!("CPU time of the first debug build of an empty crate's tests; peer: {PEER}");
+    let figures = Figures::pair(ours_s, peer_s);
+    Ok(vec![Row::new("test-build", figures, "s", Bound::TimesAsLong(1.1), 1, note)])
 }
 
-/// A dependency that is compared.
+#[derive(Clone, Copy)]
 enum Dependency {
-    /// The library of this workspace.
-    Ours,
-    /// A published crate, in the form for `cargo add`.
+    /// The library in this workspace.
+    Fleetbox,
+    /// A crate from the registry, as an argument of `cargo add`.
     Published(&'static str),
 }
 
-/// A crate in a temporary directory, with all its dependencies downloaded.
+/// How many packages a crate depends on. Two versions of one package count as two.
+struct PackageCounts {
+    /// The packages that are built on this host.
+    built: u32,
+    /// The packages in `Cargo.lock`, which covers all operating systems.
+    locked: usize,
+}
+
+/// An empty crate in a temporary directory, with all of its dependencies downloaded.
 struct UserCrate {
     dir: PathBuf,
 }
 
 impl UserCrate {
-    fn new(stage: &BenchContext, name: &str, dependency: &Dependency) -> Outcome<Self> {
-        let new = Self { dir: stage.file(name) };
-        new.write("Cargo.toml", MANIFEST)?;
-        new.write("src/lib.rs", "")?;
-        let library = stage.root.join("crates/fleetbox");
+    fn new(context: &BenchContext, dir_name: &str, dependency: Dependency) -> Outcome<Self> {
+        let user_crate = Self { dir: context.temp_path(dir_name) };
+        fs::write(&user_crate.dir.join("Cargo.toml"), MANIFEST)?;
+        fs::write(&user_crate.dir.join("src/lib.rs"), "")?;
         match dependency {
-            Dependency::Ours => {
-                new.run(&["add", "--quiet", "--dev", "--path", &library.to_string_lossy()])?;
+            Dependency::Fleetbox => {
+                let library = context.root.join("crates/fleetbox");
+                user_crate.cargo(&[
+                    "add",
+                    "--quiet",
+                    "--dev",
+                    "--path",
+                    &library.to_string_lossy(),
+                ])?;
             }
             Dependency::Published(name) => {
-                new.run(&["add", "--quiet", "--dev", name])?;
+                user_crate.cargo(&["add", "--quiet", "--dev", name])?;
             }
         }
-        new.run(&["fetch", "--quiet"])?;
-        Ok(new)
+        user_crate.cargo(&["fetch", "--quiet"])?;
+        Ok(user_crate)
     }
 
-    /// The number of packages, by name and version, that are built for the crate on this host.
-    fn packages(&self) -> Outcome<u32> {
-        let tree = self.run(&["tree", "--prefix", "none", "--no-dedupe"])?;
-        Ok(count_packages(&tree))
+    fn package_counts(&self) -> Outcome<PackageCounts> {
+        let tree = self.cargo(&["tree", "--prefix", "none", "--no-dedupe"])?;
+        let lock_file = fs::read_text(&self.dir.join("Cargo.lock"))?;
+        let entries = lock_file.lines().filter(|line| *line == "[[package]]").count();
+        // One of the entries is the crate itself.
+        Ok(PackageCounts { built: count_packages(&tree), locked: entries.saturating_sub(1) })
     }
 
-    /// The number of packages in its `Cargo.lock`, for all systems.
-    fn locked(&self) -> Outcome<u32> {
-        let path = self.dir.join("Cargo.lock");
-        let lock = std::fs::read_to_string(&path).map_err(Failure::io("read", &path))?;
-        let all = lock.lines().filter(|line| *line == "[[package]]").count();
-        // The crate itself is one of them.
-        Ok(u32::try_from(all).unwrap_or(u32::MAX).saturating_sub(1))
+    /// Builds the crate's tests, and returns the CPU time in seconds.
+    fn build_cpu_s(&self) -> Outcome<f64> {
+        let before_s = children_cpu_s()?;
+        self.cargo(&["build", "--quiet", "--tests"])?;
+        Ok(children_cpu_s()? - before_s)
     }
 
-    fn write(&self, name: &str, text: &str) -> Outcome<()> {
-        let path = self.dir.join(name);
-        let dir = path.parent().unwrap_or(&self.dir);
-        std::fs::create_dir_all(dir).map_err(Failure::io("make", dir))?;
-        std::fs::write(&path, text).map_err(Failure::io("write", &path))
-    }
-
-    fn run(&self, words: &[&str]) -> Outcome<String> {
-        let output = process::run(&mut self.cargo(words))?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    }
-
-    fn cargo(&self, words: &[&str]) -> Command {
+    /// Runs cargo in the crate, and returns its output.
+    fn cargo(&self, arguments: &[&str]) -> Outcome<String> {
         let mut cargo = process::cargo(&self.dir);
-        // cargo builds crates from a registry without incremental compilation; this does the same for the local
-        // library.
-        cargo.env("CARGO_INCREMENTAL", "0").args(words);
-        cargo
+        // cargo never compiles a crate from a registry incrementally. This makes it treat the local fleetbox the same
+        // way.
+        cargo.env("CARGO_INCREMENTAL", "0");
+        process::stdout(cargo.args(arguments))
     }
 }
 
-/// Counts the packages in the output of `cargo tree`, without the user's own crate and the headings.
+/// Counts the distinct dependencies in the output of `cargo tree`, whose lines begin with a name and a version.
 fn count_packages(tree: &str) -> u32 {
-    let packages: BTreeSet<(&str, &str)> = tree
-        .lines()
-        .filter(|line| !line.starts_with('['))
-        .filter_map(|line| line.split_once(' '))
-        .map(|(name, rest)| (name, rest.split(' ').next().unwrap_or(rest)))
-        .filter(|(name, _)| *name != "first")
-        .collect();
+    let mut packages = BTreeSet::new();
+    for line in tree.lines() {
+        let is_heading = line.starts_with('[');
+        let mut words = line.split(' ');
+        if !is_heading
+            && let Some(name) = words.next()
+            && let Some(version) = words.next()
+            && name != USER_CRATE_NAME
+        {
+            packages.insert((name, version));
+        }
+    }
     u32::try_from(packages.len()).unwrap_or(u32::MAX)
 }
 
-/// The CPU time of the children that have ended (`proc_pid_stat(5)`: cutime and cstime).
+/// Returns the CPU seconds of all child processes that have ended.
 fn children_cpu_s() -> Outcome<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat")
-        .map_err(Failure::context("cannot read /proc/self/stat"))?;
-    Ok(stat.split(' ').skip(15).take(2).flat_map(str::parse::<f64>).sum::<f64>() / 100.0)
+    // proc_pid_stat(5): cutime and cstime are the 16th and 17th fields, in clock ticks.
+    const CUTIME_INDEX: usize = 15;
+    const TICKS_PER_SECOND: f64 = 100.0;
+
+    let stat = fs::read_text(Path::new("/proc/self/stat"))?;
+    let user_and_system = stat.split(' ').skip(CUTIME_INDEX).take(2);
+    let ticks: f64 = user_and_system.flat_map(str::parse::<f64>).sum();
+    Ok(ticks / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]

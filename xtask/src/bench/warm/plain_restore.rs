@@ -1,63 +1,63 @@
-//! Owns what a warm start is compared with: bare QEMU that restores the same golden snapshot on a tap made with `ip`,
-//! and OpenSSH that asks for its first output. The guest does not get a new identity.
+//! Restores a golden snapshot with plain QEMU, and runs a first command with OpenSSH. This is the peer of a warm start.
+//!
+//! It does less than fleetbox does, because the guest gets no new identity: it keeps the snapshot's name, keys and
+//! clock.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ChildStdin, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
 use fleetbox::Vm;
 use serde_json::{Value, json};
 
-use super::super::context::BenchContext;
-use super::super::plain_vmm::{PlainVm, VmmProcess};
 use super::bridge::Bridge;
+use crate::bench::context::BenchContext;
+use crate::bench::plain_vmm::{PlainVm, VmmProcess};
 use crate::failure::{Failure, Outcome};
+use crate::fs;
+
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(super) struct PlainRestore {
-    kept: PlainVm,
-    device: PathBuf,
+    vm: PlainVm,
+    /// The snapshot's migration stream. It has the state of the devices, while the memory is in a file of its own.
+    device_state: PathBuf,
     bridge: Bridge,
 }
 
 impl PlainRestore {
-    /// Takes arguments and files from a running machine that fleetbox restored from the golden one.
-    pub(super) fn copy_from(stage: &BenchContext, vm: &Vm) -> Outcome<Self> {
-        let bridge = Bridge::make()?;
-        let log = vm.console_path().with_file_name("vmm.log");
-        let text = std::fs::read_to_string(&log).map_err(Failure::io("read", &log))?;
-        let memory = text
-            .split_once("mem-path=")
-            .and_then(|(_, rest)| rest.split(',').next())
-            .map(PathBuf::from)
-            .ok_or_else(|| Failure::new("the machine was not restored"))?;
-        let golden = memory.parent().unwrap_or(Path::new("/")).to_owned();
-        let member = log.parent().unwrap_or(Path::new("/")).display().to_string();
-        let kept = PlainVm::copy_from(stage, vm, &bridge.tap)?.with_arguments(|argument| {
-            Some(match argument {
-                "-S" | "-incoming" | "defer" | "-sandbox" => return None,
-                _ if argument.starts_with("on,obsolete=") => return None,
-                // The VM's own links to the golden snapshot's files are deleted with the VM, so this uses the originals.
-                _ if argument.contains("node-name=layer") => {
-                    argument.replace(&member, &golden.display().to_string())
-                }
-                _ => argument.to_owned(),
-            })
-        });
-        kept.expect_host_key(&host_key(&golden)?)?;
-        Ok(Self { kept, device: golden.join("device"), bridge })
+    /// Takes the arguments and files from a running VM that fleetbox has restored from a golden snapshot.
+    pub(super) fn copy_from(context: &BenchContext, model: &Vm) -> Outcome<Self> {
+        let bridge = Bridge::create()?;
+        let vmm_log = model.console_path().with_file_name("vmm.log");
+        let model_dir = vmm_log.parent().unwrap_or(Path::new("/")).display().to_string();
+        let snapshot_dir = find_snapshot_dir(&vmm_log)?;
+
+        let mut vm = PlainVm::copy_from(context, model, &bridge.tap)?;
+        vm.arguments.retain(|argument| !is_restore_or_sandbox_argument(argument));
+        // The model's links to the snapshot's disk layers are deleted with the model, so use the originals.
+        for argument in &mut vm.arguments {
+            if argument.contains("node-name=layer") {
+                *argument = argument.replace(&model_dir, &snapshot_dir.display().to_string());
+            }
+        }
+        // The model got a new host key from fleetbox, but this guest keeps the snapshot's.
+        vm.expect_host_key(&read_host_key(&snapshot_dir)?)?;
+
+        Ok(Self { vm, device_state: snapshot_dir.join("device"), bridge })
     }
 
-    /// Restores the machine and waits for its first output.
-    pub(super) fn start(&self, stage: &BenchContext, image: &Path) -> Outcome<Duration> {
-        let mut qemu = self.kept.command(image)?;
+    /// Restores the VM, and returns the time until the output of its first command. QEMU is killed afterwards.
+    pub(super) fn time_start(&self, context: &BenchContext, image: &Path) -> Outcome<Duration> {
+        let mut qemu = self.vm.command(image)?;
         qemu.args(["-qmp", "stdio", "-incoming", "defer"]);
         qemu.stdin(Stdio::piped()).stdout(Stdio::piped());
+
         let began = Instant::now();
-        let child = qemu.spawn().map_err(Failure::context("cannot run QEMU"))?;
-        let mut vmm = VmmProcess(child);
-        restore(stage, &mut vmm, &self.device)?;
-        self.kept.wait(stage, &mut vmm)?;
+        let mut vmm = VmmProcess(qemu.spawn().map_err(Failure::context("cannot run QEMU"))?);
+        load_and_resume(context, &mut vmm, &self.device_state)?;
+        self.vm.wait_for_first_command(context, &mut vmm)?;
         Ok(began.elapsed())
     }
 
@@ -66,43 +66,80 @@ impl PlainRestore {
     }
 }
 
-/// The host key of the golden snapshot.
-fn host_key(golden: &Path) -> Outcome<String> {
-    let record = golden.with_file_name("snapshot.json");
-    let text = std::fs::read_to_string(&record).map_err(Failure::io("read", &record))?;
-    let record: Value = serde_json::from_str(&text)
+/// Returns the directory of the snapshot's member. QEMU's command line in the log names the memory file in it.
+fn find_snapshot_dir(vmm_log: &Path) -> Outcome<PathBuf> {
+    let log = fs::read_text(vmm_log)?;
+    let Some((_, rest)) = log.split_once("mem-path=") else {
+        return Err(Failure::new("the VM was not restored"));
+    };
+    let memory_file = Path::new(rest.split(',').next().unwrap_or(rest));
+    Ok(memory_file.parent().unwrap_or(Path::new("/")).to_owned())
+}
+
+/// Whether the argument is one of fleetbox's own options for a restore, or belongs to QEMU's seccomp sandbox. The
+/// sandbox forbids starting programs, and [`load_and_resume`] has QEMU run `cat`.
+fn is_restore_or_sandbox_argument(argument: &str) -> bool {
+    matches!(argument, "-S" | "-incoming" | "defer" | "-sandbox")
+        || argument.starts_with("on,obsolete=")
+}
+
+/// Returns the type and the data of the snapshot's SSH host key, without its comment.
+fn read_host_key(snapshot_dir: &Path) -> Outcome<String> {
+    let record = fs::read_text(&snapshot_dir.with_file_name("snapshot.json"))?;
+    let record: Value = serde_json::from_str(&record)
         .map_err(Failure::context("cannot understand a snapshot's record"))?;
     let key = record["members"][0]["record"]["host_key"].as_str().unwrap_or_default();
     Ok(key.split(' ').take(2).collect::<Vec<_>>().join(" "))
 }
 
-/// Loads the saved state of the machine and lets it run, because it was saved while paused.
-fn restore(stage: &BenchContext, vmm: &mut VmmProcess, device: &Path) -> Outcome<()> {
-    let failed = || Failure::new("QEMU's monitor fell silent");
-    let (Some(mut asks), Some(answers)) = (vmm.0.stdin.take(), vmm.0.stdout.take()) else {
-        return Err(failed());
-    };
-    let mut lines = BufReader::new(answers).lines();
-    let mut ask = |command: &str, arguments: Value| -> Outcome<Value> {
-        let question = json!({ "execute": command, "arguments": arguments });
-        writeln!(asks, "{question}").map_err(|_| failed())?;
+/// Loads the saved device state into a QEMU that waits for a migration, and lets the guest run.
+fn load_and_resume(
+    context: &BenchContext,
+    vmm: &mut VmmProcess,
+    device_state: &Path,
+) -> Outcome<()> {
+    let stdin = vmm.0.stdin.take().ok_or_else(qmp_failure)?;
+    let stdout = vmm.0.stdout.take().ok_or_else(qmp_failure)?;
+    let mut qmp = Qmp { requests: stdin, replies: BufReader::new(stdout).lines() };
+    qmp.execute("qmp_capabilities", &json!({}))?;
+
+    // QEMU maps the memory from its file, so the stream was saved without it.
+    let skip_memory = json!({ "capability": "x-ignore-shared", "state": true });
+    qmp.execute("migrate-set-capabilities", &json!({ "capabilities": [skip_memory] }))?;
+    let uri = format!("exec:cat {}", device_state.display());
+    qmp.execute("migrate-incoming", &json!({ "uri": uri }))?;
+    while qmp.execute("query-status", &json!({}))?["status"] == "inmigrate" {
+        context.sleep(STATUS_POLL_INTERVAL)?;
+    }
+
+    // The VM was saved while it was paused, so it stays paused after the migration.
+    qmp.execute("cont", &json!({}))?;
+    // The pipe must stay open while QEMU runs.
+    vmm.0.stdin = Some(qmp.requests);
+    Ok(())
+}
+
+/// QEMU's control protocol, on its standard input and output.
+struct Qmp {
+    requests: ChildStdin,
+    replies: Lines<BufReader<ChildStdout>>,
+}
+
+impl Qmp {
+    /// Sends a command and returns its result. All other messages, such as events, are skipped.
+    fn execute(&mut self, command: &str, arguments: &Value) -> Outcome<Value> {
+        let request = json!({ "execute": command, "arguments": arguments });
+        writeln!(self.requests, "{request}").map_err(|_| qmp_failure())?;
         loop {
-            let line = lines.next().ok_or_else(failed)?.map_err(|_| failed())?;
-            let mut said: Value = serde_json::from_str(&line).map_err(|_| failed())?;
-            if said.get("return").is_some() {
-                return Ok(said["return"].take());
+            let Some(Ok(line)) = self.replies.next() else { return Err(qmp_failure()) };
+            let mut message: Value = serde_json::from_str(&line).map_err(|_| qmp_failure())?;
+            if let Some(result) = message.get_mut("return") {
+                return Ok(result.take());
             }
         }
-    };
-    ask("qmp_capabilities", json!({}))?;
-    let without_memory = json!({ "capability": "x-ignore-shared", "state": true });
-    ask("migrate-set-capabilities", json!({ "capabilities": [without_memory] }))?;
-    ask("migrate-incoming", json!({ "uri": format!("exec:cat {}", device.display()) }))?;
-    while ask("query-status", json!({}))?["status"] == "inmigrate" {
-        stage.pause(Duration::from_millis(1))?;
     }
-    ask("cont", json!({}))?;
-    // The pipe must stay open while QEMU runs.
-    vmm.0.stdin = Some(asks);
-    Ok(())
+}
+
+fn qmp_failure() -> Failure {
+    Failure::new("QEMU does not answer over QMP")
 }
