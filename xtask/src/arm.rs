@@ -1,18 +1,21 @@
-//! Owns the check for aarch64 Linux on another host: it lints and links the library and the command, and runs their unit tests
-//! under qemu-user, which the kernel must know (`binfmt_misc`). It must not install anything.
+//! `cargo xtask check-arm`: tests fleetbox for aarch64 Linux on a host with another architecture.
 //!
-//! The target with glibc needs that library in its usual place (Debian's `libc6:arm64`). `QEMU_LD_PREFIX` would also redirect `/`.
+//! It cross-compiles the library and the CLI with clippy, and runs their unit tests under qemu-user. Nothing is
+//! installed here: qemu-user must be registered with `binfmt_misc`, and the glibc target needs that library at its
+//! usual path (Debian's `libc6:arm64`). `QEMU_LD_PREFIX` is no alternative, because it would also redirect `/`.
 
 use std::path::Path;
 
 use crate::failure::{Failure, Outcome};
-use crate::macos::{CLIPPY_ENV, Toolchain};
+use crate::macos::{CLIPPY_ENV, Toolchain, USER_PACKAGES};
 
 const TARGETS: [&str; 2] = ["aarch64-unknown-linux-gnu", "aarch64-unknown-linux-musl"];
-/// The tests of what qemu-user does not emulate: user namespaces, nftables, seccomp, and the error of a failed `exec`.
+/// Tests that need something that qemu-user does not emulate: user namespaces, nftables, seccomp, and the error of a
+/// failed `exec`.
 const NOT_EMULATED: &[&str] =
     &["net::linux::", "net::lab::", "seccomp::", "what_is_no_usable_cloud_hypervisor"];
-/// The tests that take minutes there, or that have a time limit. Not even the standard library is optimized.
+/// Tests that take minutes under qemu-user, or that have a time limit. In this build, not even the standard library is
+/// optimized.
 const TOO_SLOW: &[&str] = &[
     "ssh::tests::",
     "flipped_bits",
@@ -43,11 +46,14 @@ pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
     let tools = Toolchain::find(root)?;
     let mut passed = true;
     for target in &args.targets {
-        let mut cargo = tools.cross("test", target);
-        cargo.args(crate::macos::USER_PACKAGES).args(["--features", "unstable-fake"]);
+        let mut cargo = tools.cross_cargo("test", target);
+        cargo.args(USER_PACKAGES).args(["--features", "unstable-fake"]);
         cargo.args(["--lib", "--bins", "--no-fail-fast", "--"]).envs(CLIPPY_ENV);
-        cargo.args(NOT_EMULATED.iter().chain(TOO_SLOW).flat_map(|test| ["--skip", test]));
-        passed &= cargo.status().map_err(Failure::context("cannot run cargo-zigbuild"))?.success();
+        for test in NOT_EMULATED.iter().chain(TOO_SLOW) {
+            cargo.args(["--skip", test]);
+        }
+        let status = cargo.status().map_err(Failure::context("cannot run cargo-zigbuild"))?;
+        passed &= status.success();
     }
     Ok(passed)
 }

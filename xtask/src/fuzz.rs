@@ -1,22 +1,23 @@
-//! Owns running the fuzz targets of `fuzz/`: it builds them as cargo-fuzz does, runs each for a limited time, and
-//! reports findings. It must not know what a target does.
+//! `cargo xtask fuzz`: builds the fuzz targets in `fuzz/`, runs each for a limited time, and prints a table of the
+//! results.
+//!
+//! It passes cargo-fuzz's compiler flags itself, so cargo-fuzz need not be installed (decision 0030). A *finding* is an
+//! input that makes a target crash, or exceed its time or memory limit.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::thread::ScopedJoinHandle;
 
 use crate::failure::{Failure, Outcome};
-use crate::process;
+use crate::fs;
+use crate::process::{self, print_line};
 
-/// The maximum time for one input, in seconds; a slower input is a finding.
 const INPUT_SECONDS_MAX: u32 = 30;
 const MEMORY_MIB_MAX: u32 = 2048;
-/// The maximum size of an input, in bytes. Real images and disks are larger, but a few tables are enough to find bugs.
+/// Real images and disks are larger than this, but a few of their tables are enough to find bugs.
 const INPUT_BYTES_MAX: u32 = 256 << 10;
 /// The compiler flags that cargo-fuzz uses. They count edges and comparisons for libFuzzer, and enable
 /// `AddressSanitizer`, debug assertions and overflow checks.
-const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
+const RUSTFLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1 -Zsanitizer=address --cfg fuzzing \
     -Cdebug-assertions -Coverflow-checks";
@@ -30,45 +31,46 @@ pub(crate) struct Args {
     minutes: f64,
 }
 
-/// The result of one run.
+/// The result of running one target.
 struct FuzzRun {
     target: String,
     executions: u64,
-    per_second: u64,
+    executions_per_s: u64,
     coverage: u64,
-    /// The file with the input that is a finding, if there is one.
-    finding: Option<PathBuf>,
-    /// The file with the target's output, if there is one.
+    finding: Option<Finding>,
+}
+
+struct Finding {
+    /// The failing input. If libFuzzer has not saved one, this is the log.
+    input: PathBuf,
+    /// The target's output.
     log: PathBuf,
 }
 
 /// Runs the targets. Returns false if there is a finding.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let known = targets(root)?;
+    let known = list_targets(root)?;
     if let Some(unknown) = args.targets.iter().find(|target| !known.contains(target)) {
         return Err(Failure::new(format!("no target {unknown}; use one of {}", known.join(", "))));
     }
-    let chosen = if args.targets.is_empty() { known } else { args.targets.clone() };
+    let chosen = if args.targets.is_empty() { &known } else { &args.targets };
     build(root)?;
-    print_line(&row(["target", "executions", "a second", "coverage"], "finding"))?;
-    let mut clean = true;
-    // A target keeps one processor busy.
-    for targets in chosen.chunks(std::thread::available_parallelism().map_or(1, usize::from)) {
-        let runs: Vec<_> = std::thread::scope(|scope| {
-            let start = |target| scope.spawn(move || run_one(root, target, args.minutes));
-            let threads: Vec<_> = targets.iter().map(String::as_str).map(start).collect();
-            threads.into_iter().map(ScopedJoinHandle::join).collect()
-        });
-        for run in runs {
-            let run = run.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            clean &= run.finding.is_none();
-            report(&run)?;
+
+    print_row(["target", "executions", "a second", "coverage", "finding"])?;
+    // Each target keeps one core busy.
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut is_clean = true;
+    for batch in chosen.chunks(cores) {
+        for run in run_in_parallel(root, batch, args.minutes) {
+            let run = run?;
+            is_clean &= run.finding.is_none();
+            print_result(&run)?;
         }
     }
-    Ok(clean)
+    Ok(is_clean)
 }
 
-fn targets(root: &Path) -> Outcome<Vec<String>> {
+fn list_targets(root: &Path) -> Outcome<Vec<String>> {
     let dir = root.join("fuzz/fuzz_targets");
     let entries = std::fs::read_dir(&dir).map_err(Failure::io("list", &dir))?;
     let mut names: Vec<String> = entries
@@ -79,98 +81,125 @@ fn targets(root: &Path) -> Outcome<Vec<String>> {
     Ok(names)
 }
 
-fn triple() -> String {
+fn host_triple() -> String {
     format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
+}
+
+/// The path of a built target, relative to the workspace.
+fn executable(target: &str) -> String {
+    format!("target/fuzz/{}/release/{target}", host_triple())
 }
 
 fn build(root: &Path) -> Outcome<()> {
     let mut cargo = process::command("cargo");
     // The option that enables the sanitizer is unstable, although the stable compiler ships its runtime.
-    cargo.env("RUSTC_BOOTSTRAP", "1").env("RUSTFLAGS", FLAGS);
+    cargo.env("RUSTC_BOOTSTRAP", "1").env("RUSTFLAGS", RUSTFLAGS);
     cargo.current_dir(root.join("fuzz")).args(["build", "--locked", "--release", "--bins"]);
-    cargo.args(["--target", &triple(), "--target-dir"]).arg(root.join("target/fuzz"));
-    process::run(&mut cargo).map(drop)
+    cargo.args(["--target", &host_triple(), "--target-dir"]).arg(root.join("target/fuzz"));
+    process::run(&mut cargo)?;
+    Ok(())
 }
 
-/// Runs a target with a corpus below `target`. The corpus starts with the committed inputs and grows with each run.
-fn run_one(root: &Path, target: &str, minutes: f64) -> Outcome<FuzzRun> {
-    let corpus = root.join("target/fuzz-corpus").join(target);
-    let findings = root.join("target/fuzz-findings").join(target);
-    // Removes temporary files that a killed run left.
-    let scratch = root.join("target/fuzz-scratch").join(target);
-    if scratch.exists() {
-        std::fs::remove_dir_all(&scratch).map_err(Failure::io("remove", &scratch))?;
+fn run_in_parallel(root: &Path, targets: &[String], minutes: f64) -> Vec<Outcome<FuzzRun>> {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for target in targets {
+            threads.push(scope.spawn(move || run_target(root, target, minutes)));
+        }
+        let mut runs = Vec::new();
+        for thread in threads {
+            runs.push(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        }
+        runs
+    })
+}
+
+fn run_target(root: &Path, target: &str, minutes: f64) -> Outcome<FuzzRun> {
+    let growing_corpus = root.join("target/fuzz-corpus").join(target);
+    let findings_dir = root.join("target/fuzz-findings").join(target);
+    let temp_dir = root.join("target/fuzz-scratch").join(target);
+    // A run that was killed may have left temporary files.
+    fs::remove_dir_if_exists(&temp_dir)?;
+    for dir in [&growing_corpus, &findings_dir, &temp_dir] {
+        fs::create_dir(dir)?;
     }
-    for dir in [&corpus, &findings, &scratch] {
-        std::fs::create_dir_all(dir).map_err(Failure::io("make", dir))?;
-    }
-    let program = root.join("target/fuzz").join(triple()).join("release").join(target);
-    let mut command = process::command(program);
-    command.arg(&corpus).arg(root.join("fuzz/corpus").join(target));
-    command.args([
+
+    // libFuzzer reads all corpus directories, but only adds inputs to the first. So the committed corpus stays
+    // unchanged.
+    let mut fuzzer = process::command(root.join(executable(target)));
+    fuzzer.arg(&growing_corpus).arg(root.join("fuzz/corpus").join(target));
+    fuzzer.args([
         format!("-max_total_time={}", (minutes * 60.0).ceil()),
         format!("-timeout={INPUT_SECONDS_MAX}"),
         format!("-rss_limit_mb={MEMORY_MIB_MAX}"),
         format!("-max_len={INPUT_BYTES_MAX}"),
-        format!("-artifact_prefix={}/", findings.display()),
+        format!("-artifact_prefix={}/", findings_dir.display()),
         "-print_final_stats=1".to_owned(),
     ]);
-    // Leak detection is off: threads and runtimes that live until the process ends would be reported.
-    command.env("ASAN_OPTIONS", "detect_leaks=0").env("TMPDIR", &scratch);
-    command.stderr(Stdio::piped()).stdout(Stdio::null());
+    // Leak detection would report the threads and runtimes that live until the process ends.
+    fuzzer.env("ASAN_OPTIONS", "detect_leaks=0").env("TMPDIR", &temp_dir);
+    fuzzer.stderr(Stdio::piped()).stdout(Stdio::null());
     let output =
-        command.output().map_err(Failure::context(format!("cannot run the target {target}")))?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let log = findings.join("last.log");
-    let finding = if output.status.success() {
-        None
-    } else {
-        std::fs::write(&log, &said).map_err(Failure::io("write", &log))?;
-        let input = said.lines().find_map(|line| Some(line.split_once("Test unit written to ")?.1));
-        Some(input.map_or(log.clone(), |input| PathBuf::from(input.trim())))
-    };
+        fuzzer.output().map_err(Failure::context(format!("cannot run the target {target}")))?;
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let finding =
+        if output.status.success() { None } else { Some(save_finding(&stderr, &findings_dir)?) };
     Ok(FuzzRun {
         target: target.to_owned(),
-        executions: parse_statistic(&said, "stat::number_of_executed_units:"),
-        per_second: parse_statistic(&said, "stat::average_exec_per_sec:"),
-        coverage: said.lines().rev().find_map(parse_coverage).unwrap_or(0),
+        executions: parse_statistic(&stderr, "stat::number_of_executed_units:"),
+        executions_per_s: parse_statistic(&stderr, "stat::average_exec_per_sec:"),
+        coverage: stderr.lines().rev().find_map(parse_coverage).unwrap_or(0),
         finding,
-        log,
     })
 }
 
-fn parse_statistic(said: &str, name: &str) -> u64 {
-    let line = said.lines().rev().find_map(|line| line.trim().strip_prefix(name));
-    line.and_then(|number| number.trim().parse().ok()).unwrap_or(0)
+/// Saves the output of a failed run, and finds the file in which libFuzzer has saved the input.
+fn save_finding(stderr: &str, findings_dir: &Path) -> Outcome<Finding> {
+    let log = findings_dir.join("last.log");
+    fs::write(&log, stderr)?;
+    let input = match stderr.lines().find_map(|line| line.split_once("Test unit written to ")) {
+        Some((_, path)) => PathBuf::from(path.trim()),
+        None => log.clone(),
+    };
+    Ok(Finding { input, log })
 }
 
-/// The coverage in a line of libFuzzer: 456 for `#123 NEW cov: 456 ft: …`.
+/// Returns the number on the last line that begins with `label`, or 0.
+fn parse_statistic(stderr: &str, label: &str) -> u64 {
+    let value = stderr.lines().rev().find_map(|line| line.trim().strip_prefix(label));
+    value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
+}
+
+/// Returns the coverage in one of libFuzzer's progress lines: 456 for `#123 NEW cov: 456 ft: …`.
 fn parse_coverage(line: &str) -> Option<u64> {
-    line.split_once("cov: ")?.1.split_whitespace().next()?.parse().ok()
+    let (_, rest) = line.split_once("cov: ")?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
-fn print_line(text: &str) -> Outcome<()> {
-    writeln!(std::io::stdout(), "{text}").map_err(Failure::context("cannot print"))
+/// Prints the run's row of the table, and how to reproduce its finding.
+fn print_result(run: &FuzzRun) -> Outcome<()> {
+    let input = match &run.finding {
+        Some(finding) => finding.input.display().to_string(),
+        None => "none".to_owned(),
+    };
+    print_row([
+        &run.target,
+        &run.executions.to_string(),
+        &run.executions_per_s.to_string(),
+        &run.coverage.to_string(),
+        &input,
+    ])?;
+    if let Some(finding) = &run.finding {
+        let program = executable(&run.target);
+        let log = finding.log.display();
+        print_line(&format!("to reproduce it: {program} {input}; its output is in {log}"))?;
+    }
+    Ok(())
 }
 
-fn row([target, executions, per_second, coverage]: [&str; 4], finding: &str) -> String {
-    format!("{target:<15} {executions:>12} {per_second:>9} {coverage:>9}  {finding}")
-}
-
-/// Prints the result of a run, and how to reproduce a finding.
-fn report(run: &FuzzRun) -> Outcome<()> {
-    let [executions, per_second, coverage] =
-        [run.executions, run.per_second, run.coverage].map(|number| number.to_string());
-    let figures = [run.target.as_str(), &executions, &per_second, &coverage];
-    let Some(finding) = &run.finding else { return print_line(&row(figures, "none")) };
-    let finding = finding.display();
-    print_line(&row(figures, &finding.to_string()))?;
-    print_line(&format!(
-        "to reproduce it: target/fuzz/{}/release/{} {finding}; its output is in {}",
-        triple(),
-        run.target,
-        run.log.display()
-    ))
+fn print_row([target, executions, per_second, coverage, finding]: [&str; 5]) -> Outcome<()> {
+    print_line(&format!("{target:<15} {executions:>12} {per_second:>9} {coverage:>9}  {finding}"))
 }
 
 #[cfg(test)]
@@ -179,9 +208,9 @@ mod tests {
 
     #[test]
     fn figures_are_read_from_what_libfuzzer_says() {
-        let said = "#2 INITED cov: 10 ft: 11\n#99 NEW    cov: 37 ft: 40 corp: 3\nstat::number_of_executed_units: 1234\n";
-        assert_eq!(parse_statistic(said, "stat::number_of_executed_units:"), 1234);
-        assert_eq!(said.lines().rev().find_map(parse_coverage), Some(37));
+        let stderr = "#2 INITED cov: 10 ft: 11\n#99 NEW    cov: 37 ft: 40 corp: 3\nstat::number_of_executed_units: 1234\n";
+        assert_eq!(parse_statistic(stderr, "stat::number_of_executed_units:"), 1234);
+        assert_eq!(stderr.lines().rev().find_map(parse_coverage), Some(37));
         assert_eq!(parse_statistic("", "x"), 0);
     }
 }

@@ -1,14 +1,18 @@
-//! Lists the report headings in a kernel source tree that the health check does not know by their wording.
+//! `cargo xtask kernel-reports`: finds the kernel error reports that fleetbox's health check does not recognize.
 //!
-//! A heading is a logged message that has one of the usual words, or the first message of a function that prints a trace.
+//! The health check searches a guest's logs for the first lines of such reports, their *headings*, such as
+//! `BUG: KASAN: ...`. New kernels add and reword headings. So this task scans a kernel source tree for log messages
+//! that look like headings, and lists the ones that the health check does not know. It uses text heuristics and does
+//! not parse C.
 
 use std::path::{Path, PathBuf};
 
 use fleetbox::__private::is_known_heading;
 
 use crate::failure::{Failure, Outcome};
+use crate::fs;
 
-/// The kernel's checkers are here. Drivers report through them.
+/// The directories with the kernel's own checks. Drivers are left out, because they report through this code.
 const DIRECTORIES: [&str; 9] = [
     "arch/arm64/kernel",
     "arch/arm64/mm",
@@ -20,12 +24,14 @@ const DIRECTORIES: [&str; 9] = [
     "mm",
     "net/core",
 ];
-const CALLS: [&str; 6] = ["printk", "pr_emerg", "pr_alert", "pr_crit", "pr_err", "pr_warn"];
-const CRITICAL: [&str; 3] = ["emerg", "alert", "crit"];
-const WORDS: [&str; 10] =
+const LOG_FUNCTIONS: [&str; 6] = ["printk", "pr_emerg", "pr_alert", "pr_crit", "pr_err", "pr_warn"];
+const CRITICAL_LEVELS: [&str; 3] = ["emerg", "alert", "crit"];
+/// A message that contains one of these looks like a heading. `SAN: ` and `orrupt` match several spellings.
+const HEADING_WORDS: [&str; 10] =
     ["huh, ", "BUG: ", "BUG at", "BUG %", "WARNING:", "Oops", "INFO:", "SAN: ", "orrupt", "LOCKUP"];
-/// Each `WARNING` and `BUG` of these must be known, so that it also fails a test that is not strict.
-const CHECKERS: [&str; 7] = [
+/// Path prefixes of lockdep, the sanitizers and the allocators. The health check must know each of their `WARNING` and
+/// `BUG` headings, because an unknown report only fails a strict test.
+const REQUIRED_SOURCES: [&str; 7] = [
     "kernel/locking/",
     "kernel/kcsan/",
     "mm/kasan/",
@@ -41,83 +47,119 @@ pub(crate) struct Args {
     tree: PathBuf,
 }
 
-struct Heading {
+/// A call of one of the [`LOG_FUNCTIONS`].
+struct LogCall {
+    /// The lowercased text before the format string, which names the level: `pr_crit(` or `printk(kern_crit `.
+    head: String,
     format: String,
-    /// How the health check notices it without knowing it.
-    sign: &'static str,
 }
 
+struct Heading {
+    format: String,
+    /// What reveals the report to the health check even if it does not know the heading: `trace`, `level` or `prefix`.
+    /// Otherwise `missed`.
+    noticed_by: &'static str,
+}
+
+/// Prints the unknown headings. Returns false if a required one is among them, or if the scan found no known heading at
+/// all.
 #[expect(clippy::print_stdout, reason = "the list is the task's result")]
 pub(crate) fn run(args: &Args) -> Outcome<bool> {
     let mut files = Vec::new();
     for directory in DIRECTORIES.map(|name| args.tree.join(name)) {
-        list(&directory, &mut files)
-            .map_err(Failure::context(format!("cannot read {}", directory.display())))?;
+        collect_c_files(&directory, &mut files).map_err(Failure::io("read", &directory))?;
     }
     files.sort();
-    let mut known = 0;
-    let mut required = 0;
+
+    let mut known_count = 0;
+    let mut required_count = 0;
     for path in files {
-        let name = path.strip_prefix(&args.tree).unwrap_or(&path).display().to_string();
-        let text = std::fs::read(&path).map_err(Failure::context(format!("cannot read {name}")))?;
-        for Heading { format, sign } in
-            String::from_utf8_lossy(&text).split("\n}\n").flat_map(headings)
-        {
-            // Most signs need none of the values. SLUB's needs the taint.
-            if is_known_heading(&format.replace("BUG %s (%s)", "BUG cache (Not tainted)")) {
-                known += 1;
-                continue;
+        let file = path.strip_prefix(&args.tree).unwrap_or(&path).display().to_string();
+        let source = fs::read_bytes(&path)?;
+        let source = String::from_utf8_lossy(&source);
+
+        // In the kernel's style, a function ends with a brace on a line of its own.
+        let functions = source.split("\n}\n");
+        for Heading { format, noticed_by } in functions.flat_map(find_headings) {
+            if is_known(&format) {
+                known_count += 1;
+            } else if is_required(&file, &format) {
+                required_count += 1;
+                println!("REQUIRED {file}: {format}");
+            } else {
+                println!("{noticed_by:9}{file}: {format}");
             }
-            let is_required = CHECKERS.iter().any(|prefix| name.starts_with(prefix))
-                && (format.starts_with("WARNING") || format.starts_with("BUG"));
-            required += usize::from(is_required);
-            println!("{:9}{name}: {format}", if is_required { "REQUIRED" } else { sign });
         }
     }
-    println!("{known} other headings are known; {required} that must be known are missing");
-    Ok(known > 0 && required == 0)
+    println!(
+        "{known_count} other headings are known; {required_count} that must be known are missing"
+    );
+    Ok(known_count > 0 && required_count == 0)
 }
 
-fn list(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+fn is_known(format: &str) -> bool {
+    // The health check matches the fixed text of most headings, so the placeholders can stay. SLUB's heading is the
+    // exception: it is recognized by the taint status that fills its second placeholder.
+    is_known_heading(&format.replace("BUG %s (%s)", "BUG cache (Not tainted)"))
+}
+
+fn is_required(file: &str, format: &str) -> bool {
+    REQUIRED_SOURCES.iter().any(|prefix| file.starts_with(prefix))
+        && (format.starts_with("WARNING") || format.starts_with("BUG"))
+}
+
+/// Adds the sources and headers below `directory` to `files`, except for the kernel's self-tests.
+fn collect_c_files(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
     for entry in directory.read_dir()? {
         let entry = entry?;
-        let path = entry.path();
-        if ["test", "torture"].iter().any(|word| entry.file_name().to_string_lossy().contains(word))
-        {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.contains("test") || name.contains("torture") {
             continue;
         }
+        let path = entry.path();
         if entry.file_type()?.is_dir() {
-            list(&path, files)?;
-        } else if path.extension().is_some_and(|it| it == "c" || it == "h") {
+            collect_c_files(&path, files)?;
+        } else if fs::has_extension(&path, "c") || fs::has_extension(&path, "h") {
             files.push(path);
         }
     }
     Ok(())
 }
 
-fn headings(function: &str) -> Vec<Heading> {
-    let has_trace = function.contains("dump_stack(");
-    let messages = function.split(";\n").filter_map(|statement| {
-        let start = CALLS.iter().filter_map(|call| statement.find(call)).min()?;
-        let (call, rest) = statement[start..].split_once('"')?;
-        let format = rest.split('"').next()?.replace("\\n", "");
-        format.contains(char::is_alphabetic).then(|| (call.to_lowercase(), format))
-    });
-    let mut found = Vec::new();
-    for (index, (call, format)) in messages.enumerate() {
-        if index == 0 && has_trace || WORDS.iter().any(|word| format.contains(word)) {
-            let sign = if has_trace {
-                "trace"
-            } else if CRITICAL.iter().any(|level| call.contains(level)) {
-                "level"
-            } else if format.starts_with("WARNING: ") {
-                // Unless the file's `pr_fmt` puts something before it.
-                "prefix"
-            } else {
-                "missed"
-            };
-            found.push(Heading { format, sign });
+/// Finds the headings in the source of one C function. A message is a heading if it contains one of the
+/// [`HEADING_WORDS`], or if it is the first message of a function that prints a stack trace.
+fn find_headings(function: &str) -> Vec<Heading> {
+    let prints_trace = function.contains("dump_stack(");
+    let calls = function.split(";\n").filter_map(parse_log_call);
+
+    let mut headings = Vec::new();
+    for (index, LogCall { head, format }) in calls.enumerate() {
+        let introduces_trace = index == 0 && prints_trace;
+        if !introduces_trace && !HEADING_WORDS.iter().any(|word| format.contains(word)) {
+            continue;
         }
+        let noticed_by = if prints_trace {
+            "trace"
+        } else if CRITICAL_LEVELS.iter().any(|level| head.contains(level)) {
+            "level"
+        } else if format.starts_with("WARNING: ") {
+            // This is wrong if the file's `pr_fmt` puts something before each message.
+            "prefix"
+        } else {
+            "missed"
+        };
+        headings.push(Heading { format, noticed_by });
     }
-    found
+    headings
+}
+
+/// Parses the first log call in a C statement. A message without letters, such as a separator line, is ignored.
+fn parse_log_call(statement: &str) -> Option<LogCall> {
+    let start = LOG_FUNCTIONS.iter().filter_map(|name| statement.find(name)).min()?;
+    let (head, after_quote) = statement[start..].split_once('"')?;
+    let format = after_quote.split('"').next()?.replace("\\n", "");
+    if !format.contains(char::is_alphabetic) {
+        return None;
+    }
+    Some(LogCall { head: head.to_lowercase(), format })
 }

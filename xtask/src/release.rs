@@ -1,9 +1,14 @@
-//! Owns the files of a release, in `target/dist`: a static command, a Debian package and a pod's image for each Linux, a signed command
-//! for each Mac, and their checksums. It must not publish them.
+//! `cargo xtask release`: builds the files that users install, in `target/dist`. It does not publish them.
+//!
+//! Each Linux target gets a static CLI, a container image for Kubernetes pods and a Debian package. Each Mac target
+//! gets a signed CLI. All of them are cross-compiled with the toolchain in `macos`. The similarly named `releases` task
+//! is about compatibility with earlier releases.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::failure::{Failure, Outcome};
+use crate::fs;
 use crate::macos::{self, Toolchain};
 use crate::process::{self, print_line};
 
@@ -14,7 +19,7 @@ const TARGETS: [&str; 4] = [
     macos::TARGETS[1],
 ];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The shells, and where Debian's packages put their completion.
+/// Each shell, and where a Debian package installs its completion script.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/fleetbox"),
     ("fish", "usr/share/fish/vendor_completions.d/fleetbox.fish"),
@@ -26,109 +31,142 @@ pub(crate) struct Args {
     /// The targets to build for
     #[arg(value_name = "TARGET", default_values = TARGETS, value_parser = TARGETS)]
     targets: Vec<String>,
-    /// Where a tool is missing, say so and succeed
+    /// If a tool is missing, say so and succeed
     #[arg(long)]
     where_possible: bool,
 }
 
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let is_mac = |target: &String| macos::TARGETS.contains(&target.as_str());
-    let has_macs = args.targets.iter().any(is_mac);
-    let tools = match Toolchain::find(root)
-        .and_then(|it| if has_macs { it.require_signing_tools() } else { Ok(it) })
-    {
-        Err(why) if args.where_possible => {
-            return print_line(&format!("skipped: {why}")).map(|()| true);
+    let tools = match find_tools(root, &args.targets) {
+        Ok(tools) => tools,
+        Err(failure) if args.where_possible => {
+            print_line(&format!("skipped: {failure}"))?;
+            return Ok(true);
         }
-        found => found?,
+        Err(failure) => return Err(failure),
     };
+
     let dist = root.join("target/dist");
     for target in &args.targets {
-        let command = dist.join(format!("fleetbox-{target}"));
+        let cli = dist.join(format!("fleetbox-{target}"));
         if is_mac(target) {
-            copy(&macos::release(&tools, target)?, &command)?;
+            fs::copy(&macos::build_release(&tools, target)?, &cli)?;
         } else {
-            linux(&tools, target, &command, &dist)?;
+            let build = LinuxBuild::compile(&tools, target)?;
+            fs::copy(&build.cli(), &cli)?;
+            build.write_pod_image(&cli, &dist)?;
+            build.write_debian_package(&dist)?;
         }
     }
-    let mut sums = process::command("sh");
-    sums.args(["-c", "sha256sum fleetbox* >SHA256SUMS && cat SHA256SUMS"]).current_dir(&dist);
-    print_line(&format!(
-        "{}{}",
-        String::from_utf8_lossy(&process::run(&mut sums)?.stdout),
-        dist.display()
-    ))?;
+
+    let mut sha256sum = process::command("sh");
+    sha256sum.args(["-c", "sha256sum fleetbox* >SHA256SUMS && cat SHA256SUMS"]).current_dir(&dist);
+    let checksums = process::stdout(&mut sha256sum)?;
+    print_line(&format!("{checksums}{}", dist.display()))?;
     Ok(true)
 }
 
-/// Builds the static command, and its package.
-fn linux(tools: &Toolchain, target: &str, command: &Path, dist: &Path) -> Outcome<()> {
-    let mut cargo = tools.cross("zigbuild", target);
-    cargo
-        .args(["--release", "--package", "fleetbox-cli"])
-        .env("CARGO_PROFILE_RELEASE_STRIP", "true");
-    if !cargo.status().map_err(Failure::context("cannot run cargo-zigbuild"))?.success() {
-        return Err(Failure::new(format!("the build for {target} has failed")));
-    }
-    let built = tools.build_dir().join(target).join("release");
-    let headers = process::run(process::command("readelf").arg("-l").arg(built.join("fleetbox")))?;
-    if String::from_utf8_lossy(&headers.stdout).contains("INTERP") {
-        return Err(Failure::new(format!("the command for {target} is not static")));
-    }
-    copy(&built.join("fleetbox"), command)?;
+fn is_mac(target: &str) -> bool {
+    macos::TARGETS.contains(&target)
+}
 
-    let tree =
-        tempfile::tempdir().map_err(Failure::context("cannot make a temporary directory"))?;
-    let at = |path: &str| tree.path().join(path);
-    for program in ["fleetbox", "cargo-fleetbox"] {
-        copy(&built.join(program), &at("usr/bin").join(program))?;
+fn find_tools(root: &Path, targets: &[String]) -> Outcome<Toolchain> {
+    let tools = Toolchain::find(root)?;
+    if targets.iter().any(|target| is_mac(target)) {
+        tools.require_signing_tools()?;
     }
-    for file in ["README.md", "LICENSE-APACHE", "LICENSE-MIT"] {
-        copy(&tools.root.join(file), &at("usr/share/doc/fleetbox").join(file))?;
-    }
-    // The command writes its own manual and completion. One for another architecture cannot run here.
-    let fleetbox = |words: &[&str]| {
-        let mut run = process::cargo(&tools.root);
-        run.args(["run", "--quiet", "--locked", "--package", "fleetbox-cli", "--"]);
-        if target.starts_with(std::env::consts::ARCH) {
-            run = process::command(built.join("fleetbox"));
+    Ok(tools)
+}
+
+/// The static executables for one Linux target.
+struct LinuxBuild<'a> {
+    root: &'a Path,
+    target: &'a str,
+    output_dir: PathBuf,
+}
+
+impl<'a> LinuxBuild<'a> {
+    fn compile(tools: &'a Toolchain, target: &'a str) -> Outcome<Self> {
+        let mut cargo = tools.cross_cargo("zigbuild", target);
+        cargo.args(["--release", "--package", "fleetbox-cli"]);
+        cargo.env("CARGO_PROFILE_RELEASE_STRIP", "true");
+        macos::run_build(&mut cargo, target)?;
+        let output_dir = tools.build_dir().join(target).join("release");
+        let build = Self { root: &tools.root, target, output_dir };
+
+        // Only a dynamically linked executable names an interpreter.
+        let headers = process::stdout(process::command("readelf").arg("-l").arg(build.cli()))?;
+        if headers.contains("INTERP") {
+            return Err(Failure::new(format!("the command for {target} is not static")));
         }
-        process::run(run.args(words)).map(|output| output.stdout)
-    };
-    fleetbox(&["man", &at("usr/share/man/man1").to_string_lossy()])?;
-    for (shell, path) in COMPLETIONS {
-        write(&at(path), &fleetbox(&["completion", shell])?)?;
+        Ok(build)
     }
-    let (arch, qemu) =
-        if target.starts_with("x86_64") { ("amd64", "x86") } else { ("arm64", "arm") };
-    let image = dist.join(format!("fleetbox_{VERSION}_{arch}.image.tar"));
-    // Another architecture needs qemu-user-static.
-    process::run(process::command(tools.root.join("scripts/pod-image")).args([command, &image]))?;
-    let control = format!(
-        "Package: fleetbox\nVersion: {VERSION}\nArchitecture: {arch}\nMaintainer: The fleetbox developers\n\
-         Section: devel\nPriority: optional\nRecommends: qemu-system-{qemu}, openssh-client, ca-certificates\n\
-         Suggests: mmdebstrap, swtpm\nDescription: real Linux machines as test fixtures\n \
-         Boots stock cloud images as virtual machines, without root or a daemon.\n"
-    );
-    write(&at("DEBIAN/control"), control.as_bytes())?;
-    // The modes must not depend on the caller's umask.
-    process::run(process::command("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree.path()))?;
-    let mut pack = process::command("dpkg-deb");
-    pack.args(["--root-owner-group", "--build"]).arg(tree.path());
-    process::run(pack.arg(dist.join(format!("fleetbox_{VERSION}_{arch}.deb")))).map(drop)
-}
 
-fn copy(from: &Path, to: &Path) -> Outcome<()> {
-    make_parent(to)?;
-    std::fs::copy(from, to).map(drop).map_err(Failure::io("copy", from))
-}
+    fn cli(&self) -> PathBuf {
+        self.output_dir.join("fleetbox")
+    }
 
-fn write(path: &Path, bytes: &[u8]) -> Outcome<()> {
-    make_parent(path)?;
-    std::fs::write(path, bytes).map_err(Failure::io("write", path))
-}
+    fn is_x86(&self) -> bool {
+        self.target.starts_with("x86_64")
+    }
 
-fn make_parent(path: &Path) -> Outcome<()> {
-    path.parent()
-        .map_or(Ok(()), |dir| std::fs::create_dir_all(dir).map_err(Failure::io("make", dir)))
+    fn debian_arch(&self) -> &'static str {
+        if self.is_x86() { "amd64" } else { "arm64" }
+    }
+
+    /// For another architecture than the host's, this needs qemu-user-static.
+    fn write_pod_image(&self, cli: &Path, dist: &Path) -> Outcome<()> {
+        let image = dist.join(format!("fleetbox_{VERSION}_{}.image.tar", self.debian_arch()));
+        process::run(process::command(self.root.join("scripts/pod-image")).args([cli, &image]))?;
+        Ok(())
+    }
+
+    fn write_debian_package(&self, dist: &Path) -> Outcome<()> {
+        let temp_dir = fs::temp_dir()?;
+        let tree = temp_dir.path();
+        for program in ["fleetbox", "cargo-fleetbox"] {
+            fs::copy(&self.output_dir.join(program), &tree.join("usr/bin").join(program))?;
+        }
+        for file in ["README.md", "LICENSE-APACHE", "LICENSE-MIT"] {
+            fs::copy(&self.root.join(file), &tree.join("usr/share/doc/fleetbox").join(file))?;
+        }
+
+        // The CLI generates its own manual pages and completion scripts.
+        process::run(self.runnable_cli().arg("man").arg(tree.join("usr/share/man/man1")))?;
+        for (shell, path) in COMPLETIONS {
+            let output = process::run(self.runnable_cli().args(["completion", shell]))?;
+            fs::write(&tree.join(path), output.stdout)?;
+        }
+        fs::write(&tree.join("DEBIAN/control"), self.control_file())?;
+
+        // The modes must not depend on the caller's umask.
+        process::run(process::command("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree))?;
+        let mut dpkg_deb = process::command("dpkg-deb");
+        dpkg_deb.args(["--root-owner-group", "--build"]).arg(tree);
+        dpkg_deb.arg(dist.join(format!("fleetbox_{VERSION}_{}.deb", self.debian_arch())));
+        process::run(&mut dpkg_deb)?;
+        Ok(())
+    }
+
+    /// Returns a command for the built CLI. If that is for another architecture and cannot run here, `cargo run` stands
+    /// in.
+    fn runnable_cli(&self) -> Command {
+        if self.target.starts_with(std::env::consts::ARCH) {
+            return process::command(self.cli());
+        }
+        let mut cargo = process::cargo(self.root);
+        cargo.args(["run", "--quiet", "--locked", "--package", "fleetbox-cli", "--"]);
+        cargo
+    }
+
+    fn control_file(&self) -> String {
+        let arch = self.debian_arch();
+        let qemu = if self.is_x86() { "x86" } else { "arm" };
+        format!(
+            "Package: fleetbox\nVersion: {VERSION}\nArchitecture: {arch}\nMaintainer: The fleetbox developers\n\
+             Section: devel\nPriority: optional\nRecommends: qemu-system-{qemu}, openssh-client, ca-certificates\n\
+             Suggests: mmdebstrap, swtpm\nDescription: real Linux machines as test fixtures\n \
+             Boots stock cloud images as virtual machines, without root or a daemon.\n"
+        )
+    }
 }

@@ -1,4 +1,4 @@
-//! Owns running the command on machines that belong to this campaign only. It must not decide what runs.
+//! Runs `fleetbox` commands for a campaign, with its backend and its state directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -8,66 +8,71 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use crate::failure::{Failure, Outcome};
-use crate::process;
+use crate::{fs, process};
 
-/// How long any command may take, in a machine that is emulated on a busy host. A command that takes longer hangs.
+/// A command that takes longer than this is considered to hang. It leaves room for an emulated VM on a busy host.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
-/// The memory of each machine.
-const MEMORY: &str = "1G";
+const VM_MEMORY: &str = "1G";
 
-/// The machines of one campaign. Their names begin with `prefix`, which no other machine of this host has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum VmKind {
+    Fake,
+    Real,
+}
+
 pub(super) struct CampaignCli {
     program: PathBuf,
-    home: PathBuf,
-    /// The state directory over the fake backend, which is removed at the end. Real machines use the user's, which has the
-    /// images.
-    own: Option<TempDir>,
+    state_dir: PathBuf,
+    /// Fake VMs get a temporary state directory. Real VMs use the user's, because that has the images.
+    temp_state_dir: Option<TempDir>,
+    /// All VMs and snapshots of the campaign have names that begin with this, which tells them from the user's own.
     pub prefix: String,
 }
 
 impl CampaignCli {
-    pub(super) fn new(program: &Path, fake: bool) -> Outcome<Self> {
-        let own = fake.then(TempDir::new).transpose();
-        let own = own.map_err(Failure::context("cannot make a state root"))?;
-        let home = own.as_ref().map(|dir| dir.path().to_owned()).or_else(|| {
-            let named = std::env::var_os("FLEETBOX_HOME").map(PathBuf::from);
-            named.or_else(|| Some(std::env::home_dir()?.join(".fleetbox")))
-        });
-        let home = home.ok_or_else(|| Failure::new("this user has no home directory"))?;
+    pub(super) fn new(program: &Path, kind: VmKind) -> Outcome<Self> {
+        let temp_state_dir = match kind {
+            VmKind::Fake => Some(fs::temp_dir()?),
+            VmKind::Real => None,
+        };
+        let state_dir = match &temp_state_dir {
+            Some(dir) => dir.path().to_owned(),
+            None => user_state_dir()?,
+        };
         let prefix = format!("k{}", std::process::id());
-        Ok(Self { program: program.to_owned(), home, own, prefix })
+        Ok(Self { program: program.to_owned(), state_dir, temp_state_dir, prefix })
     }
 
     pub(super) fn is_fake(&self) -> bool {
-        self.own.is_some()
+        self.temp_state_dir.is_some()
     }
 
-    pub(super) fn home(&self) -> &Path {
-        &self.home
+    pub(super) fn state_dir(&self) -> &Path {
+        &self.state_dir
     }
 
-    /// Keeps the state directory, for whoever looks into a failed round.
-    pub(super) fn keep(&mut self) {
-        if let Some(own) = &mut self.own {
-            own.disable_cleanup(true);
+    /// Keeps a temporary state directory from being removed, so that a failed round can be investigated.
+    pub(super) fn keep_state_dir(&mut self) {
+        if let Some(dir) = &mut self.temp_state_dir {
+            dir.disable_cleanup(true);
         }
     }
 
-    /// The words of a start of machines with these names.
-    pub(super) fn up<'a>(&self, names: &[&'a str]) -> Vec<&'a str> {
-        let mut words = vec!["up", "--memory", MEMORY];
-        // A warm start restores a golden snapshot in seconds, and a boot takes a minute where there is no KVM.
+    /// Returns the arguments that start the VMs with these names.
+    pub(super) fn up_arguments<'a>(&self, names: &[&'a str]) -> Vec<&'a str> {
+        let mut arguments = vec!["up", "--memory", VM_MEMORY];
+        // Without KVM, a boot takes a minute and a warm start takes seconds.
         if !self.is_fake() {
-            words.push("--warm");
+            arguments.push("--warm");
         }
-        words.extend(names);
-        words
+        arguments.extend(names);
+        arguments
     }
 
-    /// Starts the command and does not wait for its end.
-    pub(super) fn spawn(&self, words: &[&str]) -> Outcome<Child> {
+    /// Starts a command without waiting for it. Dropping the child kills it.
+    pub(super) fn spawn(&self, arguments: &[&str]) -> Outcome<Child> {
         let mut command = Command::from(process::command(&self.program));
-        command.args(words).env("FLEETBOX_HOME", &self.home).kill_on_drop(true);
+        command.args(arguments).env("FLEETBOX_HOME", &self.state_dir).kill_on_drop(true);
         if self.is_fake() {
             command.env("FLEETBOX_BACKEND", "fake");
         }
@@ -75,22 +80,32 @@ impl CampaignCli {
         command.spawn().map_err(Failure::context("cannot run fleetbox"))
     }
 
-    /// Waits for the end of a started command. `words` are for the error.
-    pub(super) async fn end(&self, child: Child, words: &[&str]) -> Outcome<Output> {
-        match tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await {
-            Ok(output) => output.map_err(Failure::context("cannot wait for fleetbox")),
-            Err(_) => Err(Failure::new(format!("`fleetbox {}` hangs", words.join(" ")))),
-        }
-    }
-
-    /// Runs the command, which must succeed, and returns its standard output.
-    pub(super) async fn run(&self, words: &[&str]) -> Outcome<String> {
-        let output = self.end(self.spawn(words)?, words).await?;
+    /// Runs a command that must succeed, and returns its trimmed standard output.
+    pub(super) async fn run(&self, arguments: &[&str]) -> Outcome<String> {
+        let output = wait_for_exit(self.spawn(arguments)?, arguments).await?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let words = words.join(" ");
-        Err(Failure::new(format!("`fleetbox {words}` failed with {}: {said}", output.status)))
+        let line = arguments.join(" ");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(Failure::new(format!("`fleetbox {line}` failed with {}: {stderr}", output.status)))
+    }
+}
+
+/// Waits for a spawned command, and fails if it hangs. `arguments` are only used in that error.
+pub(super) async fn wait_for_exit(child: Child, arguments: &[&str]) -> Outcome<Output> {
+    match tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await {
+        Ok(output) => output.map_err(Failure::context("cannot wait for fleetbox")),
+        Err(_) => Err(Failure::new(format!("`fleetbox {}` hangs", arguments.join(" ")))),
+    }
+}
+
+fn user_state_dir() -> Outcome<PathBuf> {
+    if let Some(dir) = std::env::var_os("FLEETBOX_HOME") {
+        return Ok(dir.into());
+    }
+    match std::env::home_dir() {
+        Some(home) => Ok(home.join(".fleetbox")),
+        None => Err(Failure::new("this user has no home directory")),
     }
 }

@@ -1,79 +1,77 @@
-//! Owns the campaign: rounds in which a process of fleetbox is killed at a random moment. After each round it checks
-//! that nothing is left and that nothing is lost. It uses the command only, as a user does.
+//! `cargo xtask campaign`: stress tests that use the CLI as a user does.
+//!
+//! By default it runs rounds that each kill one of fleetbox's processes at a random moment, and then check that no data
+//! is lost and nothing is left behind (`round`). With `--soak`, it instead uses one cluster for a long time and watches
+//! for leaks (`soak`). Both run their commands through `cli`, and look for stray processes and files with `leftovers`.
 
-mod leftovers;
 mod cli;
+mod leftovers;
 mod round;
 mod soak;
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use self::cli::CampaignCli;
+use tokio::runtime::Runtime;
+
+use self::cli::{CampaignCli, VmKind};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds over the fake backend, which takes a few seconds for each
+    /// Number of rounds on the fake backend, which take a few seconds each
     #[arg(long, value_name = "N", default_value_t = 200)]
     rounds: u32,
-    /// Rounds over real machines, which boot in each
+    /// Number of rounds with real VMs
     #[arg(long, value_name = "N", default_value_t = 20)]
     real: u32,
-    /// The number that decides all random choices [default: the time]
+    /// Seed for all random choices [default: the time]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Instead of killing, use a cluster for this many minutes, and watch whether its holder or the state directory grows
+    /// Instead of killing, use a cluster for this many minutes, and watch whether its holder or the state directory
+    /// grows
     #[arg(long, value_name = "MINUTES")]
     soak: Option<u64>,
-    /// With --soak: use real machines
+    /// With --soak: use real VMs
     #[arg(long, requires = "soak")]
     real_machines: bool,
 }
 
-/// Runs the rounds. A round that leaves or loses something is an error, which names the seed.
+/// Runs the campaign. A failed round is an error that names the seed. A soak that finds a leak returns false.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let program = build(root)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::context("cannot start a runtime"))?;
-    runtime.block_on(async {
-        if let Some(minutes) = args.soak {
-            let field = CampaignCli::new(&program, !args.real_machines)?;
-            return soak::run(root, &field, Duration::from_secs(minutes * 60)).await;
+    let fleetbox = build_cli(root)?;
+    let runtime = Runtime::new().map_err(Failure::context("cannot start a runtime"))?;
+
+    if let Some(minutes) = args.soak {
+        let kind = if args.real_machines { VmKind::Real } else { VmKind::Fake };
+        let cli = CampaignCli::new(&fleetbox, kind)?;
+        return runtime.block_on(soak::run(root, &cli, Duration::from_mins(minutes)));
+    }
+
+    let seed = args.seed.unwrap_or_else(seconds_since_epoch);
+    for (kind, rounds) in [(VmKind::Fake, args.rounds), (VmKind::Real, args.real)] {
+        if rounds == 0 {
+            continue;
         }
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let seed = args.seed.unwrap_or_else(|| now.map_or(0, |now| now.as_secs()));
-        for (rounds, fake) in [(args.rounds, true), (args.real, false)] {
-            if rounds > 0 {
-                let mut field = CampaignCli::new(&program, fake)?;
-                if let Err(failure) = round::run_all(&field, rounds, seed).await {
-                    field.keep();
-                    return Err(failure);
-                }
-            }
+        let mut cli = CampaignCli::new(&fleetbox, kind)?;
+        if let Err(failure) = runtime.block_on(round::run_all(&cli, rounds, seed)) {
+            cli.keep_state_dir();
+            return Err(failure);
         }
-        Ok(true)
-    })
+    }
+    Ok(true)
 }
 
-/// Builds the command, with the features that the tests use, and returns its path.
-fn build(root: &Path) -> Outcome<PathBuf> {
+/// Builds the CLI with the options of `./check`, which include the fake backend, and returns its path.
+fn build_cli(root: &Path) -> Outcome<PathBuf> {
     let mut cargo = process::cargo(root);
-    process::run(cargo.args([
-        "build",
-        "--locked",
-        "--workspace",
-        "--all-features",
-        "--all-targets",
-    ]))?;
-    let own = std::env::current_exe().map_err(Failure::context("cannot find this program"))?;
-    Ok(own.with_file_name("fleetbox"))
+    cargo.args(["build", "--locked", "--workspace", "--all-features", "--all-targets"]);
+    process::run(&mut cargo)?;
+    let xtask = std::env::current_exe().map_err(Failure::context("cannot find this program"))?;
+    Ok(xtask.with_file_name("fleetbox"))
 }
 
-fn print_line(text: &str) -> Outcome<()> {
-    writeln!(std::io::stdout(), "{text}").map_err(Failure::context("cannot print"))
+fn seconds_since_epoch() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

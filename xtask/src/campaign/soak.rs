@@ -1,18 +1,21 @@
-//! Owns the soak: one cluster is used for a long time, and the descriptors, the memory and the files that it costs are
-//! measured after each turn. It must not kill the holder, whose growth it measures.
+//! The soak test, which looks for leaks.
+//!
+//! It repeats a fixed list of commands, a *turn*, on one cluster of two VMs. After each turn it samples the holder's
+//! file descriptors and memory, and the number of files in the state directory. None of them may keep growing. Unlike
+//! the rounds, it never kills the holder, since that would hide its leaks.
 
-use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::cli::CampaignCli;
-use super::leftovers::{self, Role};
-use super::print_line;
+use super::leftovers::{self, Role, STATE_SUBDIRS};
 use crate::failure::{Failure, Outcome};
+use crate::fs;
+use crate::process::print_line;
 
-/// What each turn does. `A` and `B` are the members of the cluster, `COPY` is a copy of it.
+/// The commands of a turn. [`Names`] has the values of the placeholders.
 const TURN: [&str; 12] = [
     "exec A -- true",
     "cp /etc/services A:services",
@@ -27,101 +30,161 @@ const TURN: [&str; 12] = [
     "rm --force COPY-a",
     "snapshot rm COPY",
 ];
-/// The command of each turn that is killed at once, in place of its end.
-const KILLED: &str = "exec A -- sleep 60";
-/// How much the last quarter of the samples may exceed the second: the first warms up.
-const GROWTH: [(&str, u64); 3] = [("descriptors", 4), ("memory in KiB", 8192), ("files", 4)];
+/// Each turn ends by starting this command and killing it at once.
+const KILLED_COMMAND: &str = "exec A -- sleep 60";
 
-/// One measurement, in the order of [`GROWTH`].
-type Sample = [u64; 3];
+/// Something that is sampled after each turn.
+struct Metric {
+    name: &'static str,
+    /// How much it may grow over the whole soak before that counts as a leak.
+    growth_max: u64,
+}
 
-/// Uses a cluster for this time. Returns false if something grows. The samples are in `target/soak-*.csv`.
-pub(super) async fn run(root: &Path, field: &CampaignCli, time: Duration) -> Outcome<bool> {
-    let [a, b, copy] = ["a", "b", "copy"].map(|name| format!("{}-{name}", field.prefix));
-    let scratch = tempfile::tempdir().map_err(Failure::context("cannot make a directory"))?;
-    let scratch = scratch.path().join("services").display().to_string();
-    field.run(&field.up(&[&a, &b])).await?;
-    let kind = if field.is_fake() { "fake" } else { "real" };
-    let file = root.join(format!("target/soak-{kind}.csv"));
-    let mut table = "seconds,descriptors,memory_kib,files\n".to_owned();
-    let (began, mut samples) = (Instant::now(), Vec::new());
-    while began.elapsed() < time {
-        let fill = |word: &str| match word {
-            "A" => a.clone(),
-            "B" => b.clone(),
-            "SCRATCH" => scratch.clone(),
-            _ => word.replace("COPY", &copy).replace("A:", &format!("{a}:")),
+const METRICS: [Metric; 3] = [
+    Metric { name: "descriptors", growth_max: 4 },
+    Metric { name: "memory in KiB", growth_max: 8192 },
+    Metric { name: "files", growth_max: 4 },
+];
+
+/// A value for each of the [`METRICS`].
+type Sample = [u64; METRICS.len()];
+
+/// The values of the placeholders in [`TURN`].
+struct Names {
+    /// `A` and `B`: the two VMs.
+    vm_a: String,
+    vm_b: String,
+    /// `COPY`: a snapshot, and the prefix of its fork.
+    copy: String,
+    /// `SCRATCH`: a file on the host.
+    scratch_file: String,
+}
+
+impl Names {
+    /// Splits a command into its arguments, and fills in the placeholders.
+    fn expand(&self, command: &str) -> Vec<String> {
+        let expand_word = |word: &str| match word {
+            "A" => self.vm_a.clone(),
+            "B" => self.vm_b.clone(),
+            "SCRATCH" => self.scratch_file.clone(),
+            _ => word.replace("COPY", &self.copy).replace("A:", &format!("{}:", self.vm_a)),
         };
-        for line in TURN {
-            let words: Vec<String> = line.split(' ').map(fill).collect();
-            field.run(&words.iter().map(String::as_str).collect::<Vec<_>>()).await?;
-        }
-        let words: Vec<String> = KILLED.split(' ').map(fill).collect();
-        let mut killed = field.spawn(&words.iter().map(String::as_str).collect::<Vec<_>>())?;
-        killed.kill().await.map_err(Failure::context("cannot kill a command"))?;
-        leftovers::wait_until_gone(field, &copy).await?;
-        let sample = sample(field, &a)?;
-        let [descriptors, memory, files] = sample;
-        let seconds = began.elapsed().as_secs();
-        writeln!(table, "{seconds},{descriptors},{memory},{files}")
-            .map_err(Failure::context("cannot format a sample"))?;
-        std::fs::write(&file, &table).map_err(Failure::io("write", &file))?;
-        samples.push(sample);
+        command.split(' ').map(expand_word).collect()
     }
-    field.run(&["rm", "--force", &a, &b]).await?;
-    leftovers::wait_until_gone(field, &field.prefix).await?;
-    print_line(&format!("{} turns; the samples are in {}", samples.len(), file.display()))?;
+}
+
+/// Runs turns for `duration`, and writes the samples to `target/soak-*.csv`. Returns false if something leaks.
+pub(super) async fn run(root: &Path, cli: &CampaignCli, duration: Duration) -> Outcome<bool> {
+    let scratch_dir = fs::temp_dir()?;
+    let names = Names {
+        vm_a: format!("{}-a", cli.prefix),
+        vm_b: format!("{}-b", cli.prefix),
+        copy: format!("{}-copy", cli.prefix),
+        scratch_file: scratch_dir.path().join("services").display().to_string(),
+    };
+    cli.run(&cli.up_arguments(&[&names.vm_a, &names.vm_b])).await?;
+
+    let kind = if cli.is_fake() { "fake" } else { "real" };
+    let csv_file = root.join(format!("target/soak-{kind}.csv"));
+    let mut csv_lines = vec!["seconds,descriptors,memory_kib,files\n".to_owned()];
+    let mut samples = Vec::new();
+    let began = Instant::now();
+    while began.elapsed() < duration {
+        run_turn(cli, &names).await?;
+        let sample = take_sample(cli, &names.vm_a)?;
+        samples.push(sample);
+
+        // The file is written after each turn, so that it also exists if a later turn fails.
+        let [descriptors, memory_kib, files] = sample;
+        let seconds = began.elapsed().as_secs();
+        csv_lines.push(format!("{seconds},{descriptors},{memory_kib},{files}\n"));
+        fs::write(&csv_file, csv_lines.concat())?;
+    }
+
+    cli.run(&["rm", "--force", &names.vm_a, &names.vm_b]).await?;
+    leftovers::wait_until_gone(cli, &cli.prefix).await?;
+    print_line(&format!("{} turns; the samples are in {}", samples.len(), csv_file.display()))?;
     check_growth(&samples)
 }
 
-/// Measures the holder of the cluster, and counts the files that all machines of the campaign have.
-fn sample(field: &CampaignCli, cluster: &str) -> Outcome<Sample> {
-    let holder = leftovers::processes(cluster).into_iter().find(|(_, role)| *role == Role::Holder);
-    let (holder, _) = holder.ok_or_else(|| Failure::new(format!("{cluster} has no holder")))?;
-    let descriptors = std::fs::read_dir(format!("/proc/{holder}/fd"));
-    let descriptors =
-        descriptors.map_err(Failure::context("cannot count the holder's descriptors"))?;
-    let status = std::fs::read_to_string(format!("/proc/{holder}/status"));
-    let status = status.map_err(Failure::context("cannot read the holder's memory"))?;
-    let memory =
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
-    let memory = memory.and_then(|kib| kib.parse().ok()).unwrap_or(0);
-    let parts = ["clusters", "snapshots", "memory"].map(|part| field.home().join(part));
-    let files = parts.iter().map(|part| count_files(part, &field.prefix)).sum();
-    Ok([descriptors.count() as u64, memory, files])
+async fn run_turn(cli: &CampaignCli, names: &Names) -> Outcome<()> {
+    for command in TURN {
+        cli.run(&as_strs(&names.expand(command))).await?;
+    }
+    let mut child = cli.spawn(&as_strs(&names.expand(KILLED_COMMAND)))?;
+    child.kill().await.map_err(Failure::context("cannot kill a command"))?;
+    leftovers::wait_until_gone(cli, &names.copy).await
 }
 
-/// How many files there are below the entries of `dir` whose names begin with `prefix`.
+fn as_strs(strings: &[String]) -> Vec<&str> {
+    strings.iter().map(String::as_str).collect()
+}
+
+/// Measures the cluster's holder, and counts the files of all of the campaign's VMs.
+fn take_sample(cli: &CampaignCli, cluster: &str) -> Outcome<Sample> {
+    let Some(holder) = leftovers::find_process(cluster, Role::Holder) else {
+        return Err(Failure::new(format!("{cluster} has no holder")));
+    };
+    let descriptors = std::fs::read_dir(format!("/proc/{holder}/fd"))
+        .map_err(Failure::context("cannot count the holder's descriptors"))?;
+    let status = std::fs::read_to_string(format!("/proc/{holder}/status"))
+        .map_err(Failure::context("cannot read the holder's memory"))?;
+    let memory_kib = anonymous_memory_kib(&status).unwrap_or(0);
+
+    let mut files = 0;
+    for subdir in STATE_SUBDIRS {
+        files += count_files(&cli.state_dir().join(subdir), &cli.prefix);
+    }
+    Ok([descriptors.count() as u64, memory_kib, files])
+}
+
+/// Parses a line such as `RssAnon: 1234 kB` in `/proc/PID/status`.
+fn anonymous_memory_kib(status: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    value.split_whitespace().next()?.parse().ok()
+}
+
+/// Counts the entries of `dir` whose names begin with `prefix`, and everything below those entries.
 fn count_files(dir: &Path, prefix: &str) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let own = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    // Below an entry of the campaign, every name counts.
-    own.map(|entry| if entry.path().is_dir() { 1 + count_files(&entry.path(), "") } else { 1 })
-        .sum()
+    let mut count = 0;
+    for entry in leftovers::entries(dir) {
+        if entry.file_name().to_string_lossy().starts_with(prefix) {
+            count += 1;
+            if entry.path().is_dir() {
+                count += count_files(&entry.path(), "");
+            }
+        }
+    }
+    count
 }
 
+/// Prints how each metric has developed. Returns true if none has grown too much.
 fn check_growth(samples: &[Sample]) -> Outcome<bool> {
     let quarter = samples.len() / 4;
     if quarter == 0 {
         return Err(Failure::new("there were fewer than four turns, which show no growth"));
     }
-    let median = |part: &[Sample], what: usize| {
-        let mut values: Vec<u64> = part.iter().map(|sample| sample[what]).collect();
-        values.sort_unstable();
-        values[values.len() / 2]
-    };
-    let mut steady = true;
-    for (what, (name, most)) in GROWTH.into_iter().enumerate() {
-        let before = median(&samples[quarter..2 * quarter], what);
-        let after = median(&samples[samples.len() - quarter..], what);
-        let grew = after > before + most;
-        print_line(&format!(
-            "{name}: {before}, then {after}{}",
-            if grew { ": this grows" } else { "" }
-        ))?;
-        steady &= !grew;
+    // The first quarter is the warm-up, in which growth is normal. Medians keep single outliers from counting as a
+    // leak.
+    let early_samples = &samples[quarter..2 * quarter];
+    let late_samples = &samples[samples.len() - quarter..];
+
+    let mut is_steady = true;
+    for (index, metric) in METRICS.iter().enumerate() {
+        let early = median(early_samples, index);
+        let late = median(late_samples, index);
+        let has_grown = late > early + metric.growth_max;
+        let remark = if has_grown { ": this grows" } else { "" };
+        print_line(&format!("{}: {early}, then {late}{remark}", metric.name))?;
+        is_steady &= !has_grown;
     }
-    Ok(steady)
+    Ok(is_steady)
+}
+
+fn median(samples: &[Sample], metric_index: usize) -> u64 {
+    let mut values: Vec<u64> = samples.iter().map(|sample| sample[metric_index]).collect();
+    values.sort_unstable();
+    values[values.len() / 2]
 }
 
 #[cfg(test)]

@@ -1,5 +1,10 @@
-//! Owns refreshing the catalog of published images. It writes the file completely or not at all. It must not change
-//! anything except snapshots, URLs and checksums.
+//! `cargo xtask catalog`: updates the library's `catalog.json` to the newest published cloud images.
+//!
+//! Debian and Ubuntu publish their images in dated directories, which this module calls *snapshots* (they are unrelated
+//! to VM snapshots). The catalog pins each distribution to one snapshot, with a URL and a checksum for each
+//! architecture. Only these three fields are ever changed, and no image is downloaded.
+//!
+//! `publisher` finds a newer snapshot by reading index pages and checksum lists, which `site` fetches.
 
 mod publisher;
 mod site;
@@ -12,9 +17,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use self::publisher::Release;
+use self::publisher::PublishedSnapshot;
 use self::site::Site;
 use crate::failure::{Failure, Outcome};
+use crate::fs;
 
 const CATALOG: &str = "crates/fleetbox/src/engine/images/catalog.json";
 
@@ -32,10 +38,10 @@ pub(crate) struct Args {
     mirror: Option<String>,
 }
 
-/// The entries by alias, in the file's order.
+/// The entries by alias. The file is sorted in the same way.
 type Catalog = BTreeMap<String, Entry>;
 
-/// One distribution. It has all fields of the file, so that rewriting the file loses nothing.
+/// One distribution. Unknown fields are refused, because rewriting the file would lose them.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
@@ -46,6 +52,7 @@ struct Entry {
     arm64: Pinned,
 }
 
+/// The image file for one architecture.
 #[derive(Debug, Deserialize, Serialize)]
 struct Pinned {
     url: String,
@@ -53,12 +60,20 @@ struct Pinned {
     checksum: Checksum,
 }
 
-/// A checksum as its publisher lists it.
+/// A checksum, with the algorithm that its publisher uses.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Checksum {
     Sha256(String),
     Sha512(String),
+}
+
+impl Entry {
+    fn pin(&mut self, snapshot: PublishedSnapshot) {
+        self.snapshot = snapshot.name;
+        self.amd64 = snapshot.amd64;
+        self.arm64 = snapshot.arm64;
+    }
 }
 
 /// Refreshes the catalog. Returns false if `--check` finds newer images.
@@ -67,63 +82,51 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
 }
 
 fn refresh(file: &Path, args: &Args, out: &mut impl Write) -> Outcome<bool> {
-    let text = std::fs::read_to_string(file).map_err(Failure::io("read", file))?;
-    let mut catalog: Catalog = serde_json::from_str(&text)
+    let mut catalog: Catalog = serde_json::from_str(&fs::read_text(file)?)
         .map_err(Failure::context(format!("cannot read {}", file.display())))?;
     let site = Site::new(args.mirror.as_deref())?;
-    let mut current = true;
-    for (alias, entry) in select_entries(&mut catalog, &args.aliases)? {
-        let urls = [&entry.amd64, &entry.arm64].map(|pinned| pinned.url.as_str());
-        let said = match publisher::find_newer(&site, &entry.snapshot, urls)? {
-            None => format!("{alias}: unchanged"),
-            Some(release) => {
-                current = false;
-                let said = format!("{alias}: {} → {}", entry.snapshot, release.snapshot);
-                if !args.check {
-                    entry.pin(release);
-                }
-                said
-            }
-        };
-        writeln!(out, "{said}").map_err(Failure::context("cannot print"))?;
+    check_aliases(&catalog, &args.aliases)?;
+
+    let mut has_changed = false;
+    for (alias, entry) in &mut catalog {
+        if !args.aliases.is_empty() && !args.aliases.contains(alias) {
+            continue;
+        }
+        let mut status = "unchanged".to_owned();
+        if let Some(newer) = publisher::find_newer(&site, entry)? {
+            status = format!("{} → {}", entry.snapshot, newer.name);
+            entry.pin(newer);
+            has_changed = true;
+        }
+        writeln!(out, "{alias}: {status}").map_err(Failure::context("cannot print"))?;
     }
-    if !current && !args.check {
-        write(file, &to_json(&catalog)?).map_err(Failure::io("write", file))?;
+
+    if args.check {
+        return Ok(!has_changed);
     }
-    Ok(current || !args.check)
+    if has_changed {
+        replace_atomically(file, &to_json(&catalog)?).map_err(Failure::io("write", file))?;
+    }
+    Ok(true)
 }
 
-/// The requested entries, in the file's order.
-fn select_entries<'a>(
-    catalog: &'a mut Catalog,
-    aliases: &[String],
-) -> Outcome<Vec<(&'a String, &'a mut Entry)>> {
+fn check_aliases(catalog: &Catalog, aliases: &[String]) -> Outcome<()> {
     if let Some(unknown) = aliases.iter().find(|alias| !catalog.contains_key(*alias)) {
         let known: Vec<&str> = catalog.keys().map(String::as_str).collect();
         return Err(Failure::new(format!("cannot find {unknown} in the catalog"))
             .hint(format!("it has {}", known.join(", "))));
     }
-    let all = catalog.iter_mut();
-    Ok(all.filter(|(alias, _)| aliases.is_empty() || aliases.contains(alias)).collect())
+    Ok(())
 }
 
-impl Entry {
-    fn pin(&mut self, release: Release) {
-        for (pinned, file) in [&mut self.amd64, &mut self.arm64].into_iter().zip(release.files) {
-            *pinned = file;
-        }
-        self.snapshot = release.snapshot;
-    }
-}
-
-/// The catalog as the text of its file.
 fn to_json(catalog: &Catalog) -> Outcome<String> {
     let text = serde_json::to_string_pretty(catalog)
-        .map_err(Failure::context("cannot write the catalog down"))?;
+        .map_err(Failure::context("cannot serialize the catalog"))?;
     Ok(text + "\n")
 }
 
-fn write(file: &Path, text: &str) -> std::io::Result<()> {
+/// Replaces the file's content completely or not at all, and keeps its permissions.
+fn replace_atomically(file: &Path, text: &str) -> std::io::Result<()> {
     let permissions = file.metadata()?.permissions();
     let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(".")))?;
     new.write_all(text.as_bytes())?;

@@ -1,20 +1,24 @@
-//! Owns the structure of the publishers' sites: how dated snapshots are named and listed, and where their checksums
-//! are. It must not change the catalog.
+//! Finds the newest complete snapshot of a distribution on Debian's or Ubuntu's image site.
+//!
+//! Both sites have an index page that links to one directory for each snapshot. Such a directory contains the images
+//! and a list of their checksums. The sites differ in how they name snapshots and in their checksum algorithm.
 
 use super::site::Site;
-use super::{Checksum, Pinned};
+use super::{Checksum, Entry, Pinned};
 use crate::failure::{Failure, Outcome};
 
-/// A publisher, which decides how snapshots are named.
+/// The length of a date such as `20260601`.
+const DATE_DIGITS: usize = 8;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Publisher {
-    /// Its snapshots are named like `20260601-2496`, and have only SHA512SUMS.
+    /// Its snapshots are named like `20260601-2496`.
     Debian,
-    /// Its snapshots are named like `release-20260515` or `release-20260515.1`, and have SHA256SUMS.
+    /// Its snapshots are named like `release-20260515` or `release-20260515.1`.
     Ubuntu,
 }
 
-/// The parts of a snapshot's name. A later snapshot is greater.
+/// A snapshot's parsed name. The order of the fields makes a later snapshot compare as greater.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Snapshot {
     publisher: Publisher,
@@ -23,112 +27,119 @@ struct Snapshot {
     name: String,
 }
 
-/// A published snapshot with a file for each requested architecture.
+/// A snapshot that has an image for both architectures.
 #[derive(Debug)]
-pub(super) struct Release {
-    pub snapshot: String,
-    pub files: Vec<Pinned>,
+pub(super) struct PublishedSnapshot {
+    pub name: String,
+    pub amd64: Pinned,
+    pub arm64: Pinned,
 }
 
-/// The newest snapshot after `current` that has all files. `urls` are the files of `current`.
-pub(super) fn find_newer(site: &Site, current: &str, urls: [&str; 2]) -> Outcome<Option<Release>> {
-    let current = Snapshot::parse(current).ok_or_else(|| {
-        Failure::new(format!("cannot understand the snapshot \"{current}\""))
-            .hint("Debian's are like 20260601-2496, Ubuntu's like release-20260515")
-    })?;
-    let Some((base, _)) = urls[0].split_once(&format!("/{}/", current.name)) else {
-        return Err(Failure::new(format!("cannot find {} in {}", current.name, urls[0]))
+/// Returns the newest complete snapshot that is later than the entry's, if there is one.
+pub(super) fn find_newer(site: &Site, entry: &Entry) -> Outcome<Option<PublishedSnapshot>> {
+    let Some(current) = Snapshot::parse(&entry.snapshot) else {
+        return Err(Failure::new(format!("cannot understand the snapshot \"{}\"", entry.snapshot))
+            .hint("Debian's are like 20260601-2496, Ubuntu's like release-20260515"));
+    };
+    let Some((base_url, _)) = entry.amd64.url.split_once(&format!("/{}/", current.name)) else {
+        return Err(Failure::new(format!("cannot find {} in {}", current.name, entry.amd64.url))
             .hint("an entry's URLs lead into the directory of its snapshot"));
     };
-    let listed = site.text(&format!("{base}/"))?.ok_or_else(|| {
-        Failure::new(format!("there is no page {base}/"))
-            .hint("see whether the release was moved to an archive")
-    })?;
-    let mut later: Vec<Snapshot> = links(&listed)
+    let Some(index_page) = site.fetch_text(&format!("{base_url}/"))? else {
+        return Err(Failure::new(format!("there is no page {base_url}/"))
+            .hint("see whether the release was moved to an archive"));
+    };
+
+    let mut candidates: Vec<Snapshot> = linked_directories(&index_page)
         .filter_map(Snapshot::parse)
-        .filter(|s| s.publisher == current.publisher && *s > current)
+        .filter(|snapshot| snapshot.publisher == current.publisher && *snapshot > current)
         .collect();
-    later.sort();
-    for snapshot in later.into_iter().rev() {
-        if let Some(files) = files(site, base, &current, &snapshot, urls)? {
-            return Ok(Some(Release { snapshot: snapshot.name, files }));
+    candidates.sort();
+
+    // The newest snapshot may be incomplete, for example while it is being uploaded. Then the one before it is tried.
+    for candidate in candidates.into_iter().rev() {
+        let list_url =
+            format!("{base_url}/{}/{}", candidate.name, candidate.publisher.checksum_file());
+        let Some(checksums) = site.fetch_text(&list_url)? else { continue };
+
+        // The snapshot's name is part of the directory, and for Debian also of the file name.
+        let pin = |old: &Pinned| {
+            candidate.publisher.pin(old.url.replace(&current.name, &candidate.name), &checksums)
+        };
+        if let Some(amd64) = pin(&entry.amd64)
+            && let Some(arm64) = pin(&entry.arm64)
+        {
+            return Ok(Some(PublishedSnapshot { name: candidate.name, amd64, arm64 }));
         }
     }
     Ok(None)
 }
 
-/// The files of `snapshot`; `None` if it is incomplete, for example because it is still being published.
-fn files(
-    site: &Site,
-    base: &str,
-    current: &Snapshot,
-    snapshot: &Snapshot,
-    urls: [&str; 2],
-) -> Outcome<Option<Vec<Pinned>>> {
-    let publisher = snapshot.publisher;
-    let Some(sums) = site.text(&format!("{base}/{}/{}", snapshot.name, publisher.sums()))? else {
-        return Ok(None);
-    };
-    let file = |url: &str| {
-        let url = url.replace(&current.name, &snapshot.name);
-        let sum = published_sum(&sums, url.rsplit('/').next()?, publisher.sum_digits())?;
-        let checksum = match publisher {
-            Publisher::Debian => Checksum::Sha512(sum),
-            Publisher::Ubuntu => Checksum::Sha256(sum),
-        };
-        Some(Pinned { url, checksum })
-    };
-    Ok(urls.into_iter().map(file).collect())
+/// Returns the names of the directories to which an index page links.
+fn linked_directories(html: &str) -> impl Iterator<Item = &str> {
+    let targets = html.split("href=\"").skip(1).filter_map(|rest| rest.split('"').next());
+    targets.filter_map(|target| target.strip_suffix('/'))
 }
 
-/// The names of the subdirectories to which an index page links.
-fn links(html: &str) -> impl Iterator<Item = &str> {
-    html.split("href=\"").skip(1).filter_map(|rest| rest.split('"').next()?.strip_suffix('/'))
-}
-
-/// The checksum of a file in the output format of sha256sum.
-fn published_sum(sums: &str, name: &str, digits: usize) -> Option<String> {
-    let (sum, _) = sums
-        .lines()
-        .filter_map(|line| line.split_once(char::is_whitespace))
-        .find(|(_, listed)| listed.trim().trim_start_matches('*') == name)?;
-    let fits = sum.len() == digits && sum.bytes().all(|b| b.is_ascii_hexdigit());
-    fits.then(|| sum.to_ascii_lowercase())
+/// Looks up a file in the output of `sha256sum` or `sha512sum`. A checksum without the right number of digits is
+/// ignored.
+fn find_checksum(list: &str, file_name: &str, digits: usize) -> Option<String> {
+    for line in list.lines() {
+        let Some((checksum, listed_name)) = line.split_once(char::is_whitespace) else { continue };
+        // An asterisk before the name means that the file was read in binary mode.
+        if listed_name.trim().trim_start_matches('*') == file_name {
+            let is_valid =
+                checksum.len() == digits && checksum.bytes().all(|b| b.is_ascii_hexdigit());
+            return is_valid.then(|| checksum.to_ascii_lowercase());
+        }
+    }
+    None
 }
 
 impl Publisher {
-    fn sums(self) -> &'static str {
+    /// Debian only publishes SHA-512 checksums.
+    fn checksum_file(self) -> &'static str {
         match self {
             Self::Debian => "SHA512SUMS",
             Self::Ubuntu => "SHA256SUMS",
         }
     }
 
-    fn sum_digits(self) -> usize {
-        match self {
-            Self::Debian => 128,
-            Self::Ubuntu => 64,
-        }
+    /// Pairs the URL with its checksum. Returns `None` if the list of `checksums` lacks the file.
+    fn pin(self, url: String, checksums: &str) -> Option<Pinned> {
+        let file_name = url.rsplit('/').next()?;
+        let checksum = match self {
+            Self::Debian => Checksum::Sha512(find_checksum(checksums, file_name, 128)?),
+            Self::Ubuntu => Checksum::Sha256(find_checksum(checksums, file_name, 64)?),
+        };
+        Some(Pinned { url, checksum })
     }
 }
 
 impl Snapshot {
+    /// Returns `None` for a directory that is not a snapshot, such as `daily` or `latest`.
     fn parse(name: &str) -> Option<Self> {
-        let (publisher, date, serial) = if let Some(rest) = name.strip_prefix("release-") {
+        if let Some(rest) = name.strip_prefix("release-") {
             let (date, serial) = rest.split_once('.').unwrap_or((rest, "0"));
-            (Publisher::Ubuntu, date, serial)
-        } else {
-            let (date, serial) = name.split_once('-')?;
-            (Publisher::Debian, date, serial)
-        };
-        let number = |digits: &str| {
-            digits.bytes().all(|b| b.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
-        };
-        let (8, Some(date), Some(serial)) = (date.len(), number(date), number(serial)) else {
+            return Self::from_parts(Publisher::Ubuntu, date, serial, name);
+        }
+        let (date, serial) = name.split_once('-')?;
+        Self::from_parts(Publisher::Debian, date, serial, name)
+    }
+
+    fn from_parts(publisher: Publisher, date: &str, serial: &str, name: &str) -> Option<Self> {
+        if date.len() != DATE_DIGITS {
             return None;
-        };
+        }
+        let date = parse_digits(date)?;
+        let serial = parse_digits(serial)?;
         Some(Self { publisher, date, serial, name: name.to_owned() })
     }
+}
+
+/// Unlike `str::parse` alone, this refuses a leading plus sign.
+fn parse_digits(text: &str) -> Option<u32> {
+    if text.bytes().all(|b| b.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
 #[cfg(test)]
@@ -144,7 +155,8 @@ mod tests {
         let html = r#"<a href="../">..</a> <a href="release-20260601/">a</a>
             <a href="release-20260515.1/">b</a> <a href="release-20260515.10/">c</a>
             <a href="release-20260515.2/">d</a> <a href="release-20260702.txt">e</a>"#;
-        let mut found: Vec<Snapshot> = links(html).filter_map(Snapshot::parse).collect();
+        let mut found: Vec<Snapshot> =
+            linked_directories(html).filter_map(Snapshot::parse).collect();
         found.sort();
         let names: Vec<&str> =
             found.iter().map(|s| s.name.trim_start_matches("release-")).collect();
@@ -156,10 +168,10 @@ mod tests {
         let sum = "A0".repeat(32);
         let sums = format!("{sum} *a.img\n{sum}  b.raw\nabc  c.raw\n");
         for name in ["a.img", "b.raw"] {
-            assert_eq!(published_sum(&sums, name, 64), Some(sum.to_lowercase()));
+            assert_eq!(find_checksum(&sums, name, 64), Some(sum.to_lowercase()));
         }
         for name in ["c.raw", "img", "d.raw"] {
-            assert_eq!(published_sum(&sums, name, 64), None, "{name}");
+            assert_eq!(find_checksum(&sums, name, 64), None, "{name}");
         }
     }
 }

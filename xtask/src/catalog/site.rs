@@ -1,4 +1,4 @@
-//! Owns downloads over HTTP from the publishers or a mirror. It must not store the files, nor know their content.
+//! Fetches small text files over HTTP, from the publishers' sites or from a mirror of them.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::failure::{Failure, Outcome};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The source of the files.
+/// An HTTP client that redirects all requests to the mirror, if there is one.
 pub(super) struct Site {
     agent: ureq::Agent,
     mirror: Option<String>,
@@ -21,6 +21,7 @@ impl Site {
             return Err(Failure::new(format!("cannot use the mirror {mirror}"))
                 .hint("give a base URL such as http://mirror.example/images"));
         }
+
         #[expect(
             deprecated,
             reason = "ring lacks post-quantum key exchange, which public files do not need; aws-lc is a second library"
@@ -40,25 +41,24 @@ impl Site {
         })
     }
 
-    /// Fetches a page or another small file; `None` if it does not exist.
-    pub(super) fn text(&self, url: &str) -> Outcome<Option<String>> {
-        let url = self.address(url);
-        let body = match self.agent.get(&url).call() {
+    /// Fetches a page or another small file. Returns `None` if it does not exist.
+    pub(super) fn fetch_text(&self, url: &str) -> Outcome<Option<String>> {
+        let url = self.apply_mirror(url);
+        let mut body = match self.agent.get(&url).call() {
+            Ok(response) => response.into_body(),
             Err(ureq::Error::StatusCode(404)) => return Ok(None),
-            answer => answer.map_err(|e| fetch_error(&url, &e))?.into_body(),
+            Err(e) => return Err(fetch_error(&url, &e)),
         };
-        let text = { body }.read_to_string().map_err(|e| fetch_error(&url, &e))?;
+        let text = body.read_to_string().map_err(|e| fetch_error(&url, &e))?;
         Ok(Some(text))
     }
 
-    /// The URL; with a mirror, the mirror's address followed by the URL's path.
-    fn address(&self, url: &str) -> String {
-        match &self.mirror {
-            None => url.to_owned(),
-            Some(mirror) => {
-                format!("{mirror}/{}", url.splitn(4, '/').nth(3).unwrap_or_default())
-            }
-        }
+    /// Replaces the URL's scheme and host with the mirror, if there is one.
+    fn apply_mirror(&self, url: &str) -> String {
+        let Some(mirror) = &self.mirror else { return url.to_owned() };
+        // In `https://host/path`, the path begins after the third slash.
+        let path = url.splitn(4, '/').nth(3).unwrap_or_default();
+        format!("{mirror}/{path}")
     }
 }
 

@@ -47,15 +47,15 @@ struct MockSite {
     _dir: tempfile::TempDir,
     file: PathBuf,
     mirror: String,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl MockSite {
     fn new(pages: Pages) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mirror = format!("http://{}/", listener.local_addr().unwrap());
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let seen = asked.clone();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = requests.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.unwrap();
@@ -68,7 +68,7 @@ impl MockSite {
                     Some(body) => ("200 OK", body),
                     None => ("404 Not Found", &none),
                 };
-                seen.lock().unwrap().push(path);
+                recorded.lock().unwrap().push(path);
                 // The client may have closed the connection; then it reports the error itself.
                 let _ = write!(
                     stream,
@@ -81,7 +81,7 @@ impl MockSite {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("catalog.json");
         std::fs::write(&file, catalog()).unwrap();
-        Self { _dir: dir, file, mirror, asked }
+        Self { _dir: dir, file, mirror, requests }
     }
 
     fn refresh(&self, aliases: &[&str], check: bool) -> (Outcome<bool>, String) {
@@ -95,8 +95,8 @@ impl MockSite {
         (outcome, String::from_utf8(out).unwrap())
     }
 
-    fn asked_for(&self, word: &str) -> bool {
-        self.asked.lock().unwrap().iter().any(|path| path.contains(word))
+    fn was_requested(&self, word: &str) -> bool {
+        self.requests.lock().unwrap().iter().any(|path| path.contains(word))
     }
 
     fn text(&self) -> String {
@@ -158,11 +158,11 @@ fn a_newer_snapshot_is_pinned_and_the_rest_of_the_file_stays() {
         sum("b")
     );
     pages.add("/releases/noble/release-20260518.1/SHA256SUMS", sums);
-    let stage = MockSite::new(pages);
-    let (outcome, said) = stage.refresh(&[], false);
+    let mock = MockSite::new(pages);
+    let (outcome, output) = mock.refresh(&[], false);
     assert!(outcome.unwrap());
     assert_eq!(
-        said,
+        output,
         format!("debian-12: {OLD} → {NEW}\nubuntu-24.04: release-20260518 → release-20260518.1\n")
     );
     let mut expected =
@@ -173,21 +173,21 @@ fn a_newer_snapshot_is_pinned_and_the_rest_of_the_file_stays() {
         let old = format!("sha256\": \"{}", "0".repeat(64));
         expected = expected.replacen(&old, &format!("sha{kind}\": \"{sum}"), 1);
     }
-    assert_eq!(stage.text(), expected);
-    assert!(!stage.asked_for("cloudimg") && !stage.asked_for("generic"));
+    assert_eq!(mock.text(), expected);
+    assert!(!mock.was_requested("cloudimg") && !mock.was_requested("generic"));
 }
 
 #[test]
 fn without_anything_newer_only_the_lists_are_read_and_not_a_byte_changes() {
-    let stage = MockSite::new(pages(&[]));
+    let mock = MockSite::new(pages(&[]));
     for check in [false, true] {
-        let (outcome, said) = stage.refresh(&[], check);
+        let (outcome, output) = mock.refresh(&[], check);
         assert!(outcome.unwrap());
-        assert_eq!(said, "debian-12: unchanged\nubuntu-24.04: unchanged\n");
+        assert_eq!(output, "debian-12: unchanged\nubuntu-24.04: unchanged\n");
     }
-    assert_eq!(stage.text(), catalog());
-    assert_eq!(stage.asked.lock().unwrap()[..2], ["/images/cloud/bookworm/", "/releases/noble/"]);
-    assert_eq!(stage.asked.lock().unwrap().len(), 4);
+    assert_eq!(mock.text(), catalog());
+    assert_eq!(mock.requests.lock().unwrap()[..2], ["/images/cloud/bookworm/", "/releases/noble/"]);
+    assert_eq!(mock.requests.lock().unwrap().len(), 4);
 }
 
 #[test]
@@ -195,29 +195,29 @@ fn an_incomplete_snapshot_is_passed_over() {
     let mut pages = pages(&[NEW, "20260702-2511", "20260703-2512"]);
     pages.debian(NEW, &["amd64", "arm64"]);
     pages.debian("20260702-2511", &["amd64"]);
-    let stage = MockSite::new(pages);
-    let (outcome, said) = stage.refresh(&["debian-12"], false);
+    let mock = MockSite::new(pages);
+    let (outcome, output) = mock.refresh(&["debian-12"], false);
     assert!(outcome.unwrap());
-    assert_eq!(said, format!("debian-12: {OLD} → {NEW}\n"));
+    assert_eq!(output, format!("debian-12: {OLD} → {NEW}\n"));
 }
 
 #[test]
 fn a_check_says_what_is_newer_and_writes_nothing() {
     let mut pages = pages(&[NEW]);
     pages.debian(NEW, &["amd64", "arm64"]);
-    let stage = MockSite::new(pages);
-    let (outcome, said) = stage.refresh(&["debian-12"], true);
+    let mock = MockSite::new(pages);
+    let (outcome, output) = mock.refresh(&["debian-12"], true);
     assert!(!outcome.unwrap());
-    assert_eq!(said, format!("debian-12: {OLD} → {NEW}\n"));
-    assert_eq!(stage.text(), catalog());
-    assert!(!stage.asked_for("generic"));
+    assert_eq!(output, format!("debian-12: {OLD} → {NEW}\n"));
+    assert_eq!(mock.text(), catalog());
+    assert!(!mock.was_requested("generic"));
 }
 
 #[test]
 fn what_cannot_be_asked_for_is_told_with_a_hint() {
-    let stage = MockSite::new(Pages::default());
+    let mock = MockSite::new(Pages::default());
     for (aliases, word) in [(&["debian-99"][..], "ubuntu-24.04"), (&[], "archive")] {
-        let failure = stage.refresh(aliases, false).0.unwrap_err().to_string();
+        let failure = mock.refresh(aliases, false).0.unwrap_err().to_string();
         let (_, hint) = failure.split_once("\nhint: ").unwrap();
         assert!(hint.contains(word), "{failure}");
     }

@@ -1,4 +1,4 @@
-//! Owns signing a program for macOS, and reading back what a Mac would look at before it runs it. It must not build.
+//! Signs a macOS executable, and checks the properties that a Mac needs in order to run it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,44 +8,51 @@ use super::toolchain::{LIBRARIES, Toolchain};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
-/// The library signs its own copies with the same file.
+/// The library signs its own copies of an executable with the same file.
 const ENTITLEMENTS: &str = "crates/fleetbox/src/engine/choose/entitlements.plist";
-/// Every Rust program may link these.
+/// Every Rust program may link these, so [`LIBRARIES`] does not list them.
 const BASE_LIBRARIES: [&str; 3] =
     ["/usr/lib/libSystem.B.dylib", "/usr/lib/libiconv.2.dylib", "/usr/lib/libcharset.1.dylib"];
 
-/// Writes a copy of the program that is signed ad hoc.
+/// Writes a copy of the program with an ad hoc signature, which needs no certificate.
 pub(super) fn sign(tools: &Toolchain, program: &Path, signed: &Path) -> Outcome<()> {
-    let mut sign = tools.command("rcodesign");
-    sign.args(["sign", "--binary-identifier", "fleetbox", "--entitlements-xml-file"]);
-    process::run(sign.arg(tools.root.join(ENTITLEMENTS)).args([program, signed])).map(drop)
+    let mut rcodesign = tools.command("rcodesign");
+    rcodesign.args(["sign", "--binary-identifier", "fleetbox"]);
+    rcodesign.arg("--entitlements-xml-file").arg(tools.root.join(ENTITLEMENTS));
+    process::run(rcodesign.args([program, signed]))?;
+    Ok(())
 }
 
-/// Checks the program's processor, oldest system, libraries and signature.
+/// Checks the program's architecture, minimum macOS version, signature and libraries.
 pub(super) fn verify(tools: &Toolchain, program: &Path, target: &str) -> Outcome<()> {
-    let ask = |tool: &str, words: &[&str]| -> Outcome<String> {
-        let said = process::run(tools.command(tool).args(words).arg(program))?;
-        Ok(String::from_utf8_lossy(&said.stdout).into_owned())
+    let inspect = |tool: &str, options: &[&str]| {
+        process::stdout(tools.command(tool).args(options).arg(program))
     };
-    let headers = ask("llvm-objdump", &["--macho", "--private-headers"])?;
-    let signature = ask("rcodesign", &["print-signature-info"])?;
-    let processor = if target.starts_with("aarch64") { "ARM64" } else { "X86_64" };
-    let wrong = |what: String| Err(Failure::new(format!("{} {what}", program.display())));
-    for (text, wanted) in [
-        (&headers, processor),
-        (&headers, &format!("minos {DEPLOYMENT_TARGET}")),
-        // The hook that makes it a holder or a VMM is in this section.
-        (&headers, "S_MOD_INIT_FUNC_POINTERS"),
-        (&signature, "ADHOC"),
-        (&signature, "<key>com.apple.security.virtualization</key>"),
-    ] {
-        if !text.contains(wanted) {
-            return wrong(format!("lacks \"{wanted}\""));
+    let require = |output: &str, text: &str| {
+        if output.contains(text) {
+            return Ok(());
         }
-    }
-    let used = ask("llvm-objdump", &["--macho", "--dylibs-used"])?;
-    let used = used.lines().skip(1).filter_map(|line| line.split_whitespace().next());
-    let used: BTreeSet<_> = used.filter(|library| !BASE_LIBRARIES.contains(library)).collect();
+        Err(Failure::new(format!("{} lacks \"{text}\"", program.display())))
+    };
+
+    let headers = inspect("llvm-objdump", &["--macho", "--private-headers"])?;
+    require(&headers, if target.starts_with("aarch64") { "ARM64" } else { "X86_64" })?;
+    require(&headers, &format!("minos {DEPLOYMENT_TARGET}"))?;
+    // This section contains the hook that runs before `main` and turns the program into a holder or a VMM.
+    require(&headers, "S_MOD_INIT_FUNC_POINTERS")?;
+
+    let signature = inspect("rcodesign", &["print-signature-info"])?;
+    require(&signature, "ADHOC")?;
+    require(&signature, "<key>com.apple.security.virtualization</key>")?;
+
+    // The first line names the program. Each of the others begins with the path of a library.
+    let listing = inspect("llvm-objdump", &["--macho", "--dylibs-used"])?;
+    let paths = listing.lines().skip(1).filter_map(|line| line.split_whitespace().next());
+    let used: BTreeSet<_> = paths.filter(|path| !BASE_LIBRARIES.contains(path)).collect();
     let expected: BTreeSet<_> = LIBRARIES.lines().filter(|line| line.starts_with('/')).collect();
-    if used == expected { Ok(()) } else { wrong(format!("links {used:?}, not {expected:?}")) }
+    if used != expected {
+        let program = program.display();
+        return Err(Failure::new(format!("{program} links {used:?}, not {expected:?}")));
+    }
+    Ok(())
 }

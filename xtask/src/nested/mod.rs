@@ -1,34 +1,41 @@
-//! Owns running the library's tests on a working KVM, even if the host has none: fleetbox emulates a machine with the
-//! processor's virtualization extension, and guests inside that machine use its `/dev/kvm`. It must not skip anything:
-//! it fails instead.
+//! `cargo xtask nested`: runs fleetbox's tests on KVM, even if the host has no KVM.
+//!
+//! QEMU can emulate a CPU that has the virtualization extension, so a guest on that CPU has a working `/dev/kvm`. This
+//! task uses fleetbox to start such an *outer VM*, and runs the tests inside it. A missing requirement is always an
+//! error, never a skip.
+//!
+//! `cargo` builds the executables, `payload` collects them and the inner guests' image in one directory, and `outer_vm`
+//! boots the VM, copies the payload into it and runs the *task*: a test binary, the CLI or the KVM benchmark.
 
 mod cargo;
-mod payload;
 mod outer_vm;
+mod payload;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::cargo::Executables;
 use self::outer_vm::OuterVm;
 use crate::failure::{Failure, Outcome};
-use crate::{bench, process};
+use crate::{bench, fs, process};
 
-/// The variable with the path of the tested cloud-hypervisor, which is not downloaded here.
+/// The variable with the path of the cloud-hypervisor to test. This task does not download one.
 const CLOUD_HYPERVISOR: &str = "FLEETBOX_CLOUD_HYPERVISOR";
-/// The tests that run by default: the scenarios of every backend.
-const DEFAULT_TESTS: [&str; 1] = ["conformance"];
+/// The tests that run by default: the scenarios that every backend must pass.
+const DEFAULT_TEST_FILTER: &str = "conformance";
 /// The oldest major version of QEMU that emulates the virtualization extension well enough.
 const QEMU_VERSION_MIN: u32 = 11;
-/// How long an interrupted build of an image may take to clean up.
+/// How long an interrupted image build may take to clean up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of `nested`. Exits with 1 if a test fails.
 #[derive(Debug, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub(crate) struct Args {
-    /// Run the measurements of `xtask bench kvm` in the machine instead of tests
+    /// Run `xtask bench kvm` in the VM instead of tests
     #[arg(long)]
     figures: bool,
     /// Run the library's unit tests instead of its integration tests
@@ -37,10 +44,10 @@ pub(crate) struct Args {
     /// Run the `fleetbox` command with the arguments instead of tests
     #[arg(long, conflicts_with_all = ["figures", "units"], requires = "arguments")]
     cli: bool,
-    /// A directory with a qemu-system-x86_64 and its firmware, to use in the machine [default: Debian 13's]
+    /// A directory with a qemu-system-x86_64 and its firmware, to use in the VM [default: Debian 13's]
     #[arg(long, value_name = "DIR")]
     qemu: Option<PathBuf>,
-    /// Allow only this backend in the machine [default: fleetbox chooses]
+    /// Allow only this backend in the VM [default: fleetbox chooses]
     #[arg(long, value_name = "BACKEND")]
     backend: Option<fleetbox::Backend>,
     /// Run as root, with a /dev/kvm that only root may open, as in many containers
@@ -51,131 +58,133 @@ pub(crate) struct Args {
     arguments: Vec<String>,
 }
 
-/// Runs the tests. Returns true if they pass.
+impl Args {
+    fn task_arguments(&self) -> Vec<String> {
+        let mut arguments = Vec::new();
+        if self.figures {
+            arguments.extend(["bench".to_owned(), bench::KVM.to_owned()]);
+        } else if self.arguments.is_empty() {
+            arguments.push(DEFAULT_TEST_FILTER.to_owned());
+        }
+        arguments.extend_from_slice(&self.arguments);
+        arguments
+    }
+}
+
+/// Runs the task in an outer VM. Returns true if it succeeds.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let vmm = vmm()?;
+    let cloud_hypervisor = find_cloud_hypervisor()?;
     if !fleetbox::nested_virt_supported() {
         return Err(Failure::new(
             "KVM cannot work inside guests of this host; `fleetbox doctor` tells why",
         ));
     }
     check_qemu_version()?;
-    let dir = root.join("target/nested");
-    std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
-    let clock = StepLog::start();
+    let work_dir = root.join("target/nested");
+    fs::create_dir(&work_dir)?;
 
-    clock.say("building what is taken into the machine");
-    let built = cargo::build(root, args)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::context("cannot start a runtime"))?;
+    let log = StepLog::start();
+    log.step("building the executables for the VM");
+    let executables = cargo::build(root, args)?;
+
+    let runtime = Runtime::new().map_err(Failure::context("cannot start a runtime"))?;
     let outcome = runtime.block_on(async {
+        // A signal drops the other future, which stops the VM. The signal handlers are installed when their future is
+        // first polled, so `biased` ensures that they exist before anything is created.
         tokio::select! {
-            // Polled first, so that signals are handled before anything is created.
             biased;
-            () = interrupted() => Err(Failure::new("interrupted; the machine is ended")),
-            outcome = boot_and_run(&dir, &built, &vmm, args, &clock) => outcome,
+            () = wait_for_signal() => Err(Failure::new("interrupted; the VM is stopped")),
+            outcome = boot_and_run(&work_dir, &executables, &cloud_hypervisor, args, log) => outcome,
         }
     });
     runtime.shutdown_timeout(CLEANUP_TIMEOUT);
-    clock.say("done");
+    log.step("done");
     outcome
 }
 
-fn arguments(args: &Args) -> Vec<String> {
-    let mut arguments = match (args.figures, args.arguments.is_empty()) {
-        (true, _) => vec!["bench".to_owned(), bench::KVM.to_owned()],
-        (false, true) => DEFAULT_TESTS.map(str::to_owned).to_vec(),
-        (false, false) => Vec::new(),
-    };
-    arguments.extend(args.arguments.iter().cloned());
-    arguments
-}
-
 async fn boot_and_run(
-    dir: &Path,
-    built: &cargo::Executables,
-    vmm: &Path,
+    work_dir: &Path,
+    executables: &Executables,
+    cloud_hypervisor: &Path,
     args: &Args,
-    clock: &StepLog,
+    log: StepLog,
 ) -> Outcome<bool> {
-    let load = payload::pack(dir, built, vmm, clock).await?;
-    outer_vm::ensure_image(clock).await?;
-    clock.say("booting the machine, by emulation");
-    let machine = OuterVm::boot(args, clock).await?;
-    // Dropping the machine ends it at once; nothing else has to be cleaned up.
-    let outcome = run_in_vm(&machine, load.path(), dir, args, clock).await;
+    let payload = payload::pack(work_dir, executables, cloud_hypervisor, log).await?;
+    outer_vm::ensure_image(log).await?;
+    log.step("booting the emulated VM");
+    let vm = OuterVm::boot(args, log).await?;
+
+    let outcome = run_in_vm(&vm, payload.path(), work_dir, args, log).await;
     if !matches!(outcome, Ok(true)) {
-        let kept = machine.save_logs(dir).await;
-        clock.say(&format!("what the machine leaves is in {}", kept.display()));
+        let logs_dir = vm.save_logs(work_dir).await;
+        log.step(&format!("the VM's logs are in {}", logs_dir.display()));
     }
-    machine.end().await?;
+    vm.destroy().await?;
     outcome
 }
 
 async fn run_in_vm(
-    machine: &OuterVm,
-    load: &Path,
-    dir: &Path,
+    vm: &OuterVm,
+    payload: &Path,
+    work_dir: &Path,
     args: &Args,
-    clock: &StepLog,
+    log: StepLog,
 ) -> Outcome<bool> {
-    clock.say("copying the executables and the guests' image into it");
-    machine.copy_payload(load).await?;
-    clock.say("asking it whether KVM works");
-    machine.prepare(clock).await?;
-    clock.say("taking the image in there");
-    machine.import_image().await?;
-    let arguments = arguments(args);
-    clock.say(&format!("running there: {}", arguments.join(" ")));
-    machine
-        .run_task(
-            args.backend,
-            &arguments,
-            &dir.join(format!("output-p{}.log", std::process::id())),
-        )
-        .await
+    log.step("copying the executables and the guests' image into the VM");
+    vm.copy_payload(payload).await?;
+    log.step("checking that KVM works in the VM");
+    vm.enable_kvm().await?;
+    vm.check_with_doctor().await?;
+    log.step("importing the guests' image in the VM");
+    vm.import_image().await?;
+
+    let arguments = args.task_arguments();
+    log.step(&format!("running in the VM: {}", arguments.join(" ")));
+    let output_file = work_dir.join(format!("output-p{}.log", std::process::id()));
+    vm.run_task(args.backend, &arguments, &output_file).await
 }
 
-/// Checks the version of QEMU, because guests inside a machine that an older one emulates crash (`engine/choose/nested.rs` of
-/// the library). If the host has KVM, the version does not matter.
+/// Refuses an old QEMU, because guests crash inside a VM that it emulates (see the library's
+/// `engine/choose/nested.rs`).
 fn check_qemu_version() -> Outcome<()> {
+    // With KVM, the outer VM is not emulated and the version does not matter.
     if Path::new("/sys/module/kvm_intel").exists() || Path::new("/sys/module/kvm_amd").exists() {
         return Ok(());
     }
-    let qemu = std::env::var_os("FLEETBOX_QEMU").filter(|named| !named.is_empty());
-    let said = process::run(
-        process::command(qemu.unwrap_or("qemu-system-x86_64".into())).arg("--version"),
-    )?
-    .stdout;
-    let said = String::from_utf8_lossy(&said);
-    let line = said.lines().next().unwrap_or_default();
-    let major = line.split_once("version ").and_then(|(_, v)| v.split('.').next()?.parse().ok());
-    if major.is_some_and(|major: u32| major >= QEMU_VERSION_MIN) {
+    let qemu = path_from_env("FLEETBOX_QEMU").unwrap_or("qemu-system-x86_64".into());
+    let output = process::stdout(process::command(qemu).arg("--version"))?;
+    let version_line = output.lines().next().unwrap_or_default();
+    if parse_major_version(version_line).is_some_and(|major| major >= QEMU_VERSION_MIN) {
         return Ok(());
     }
-    Err(Failure::new(format!(
-        "{line} crashes guests inside an emulated machine\n\
-         hint: point FLEETBOX_QEMU at QEMU {QEMU_VERSION_MIN} or newer, or use a host with KVM"
+    Err(Failure::new(format!("{version_line} crashes guests inside an emulated VM")).hint(format!(
+        "point FLEETBOX_QEMU at QEMU {QEMU_VERSION_MIN} or newer, or use a host with KVM"
     )))
 }
 
-/// The path of the tested cloud-hypervisor. It is required, because a run without it would not test its backend.
-fn vmm() -> Outcome<PathBuf> {
-    let hint = "hint: set it to a cloud-hypervisor executable";
-    let path = std::env::var_os(CLOUD_HYPERVISOR)
-        .filter(|value| !value.is_empty())
-        .map(PathBuf::from)
-        .ok_or_else(|| Failure::new(format!("{CLOUD_HYPERVISOR} is not set\n{hint}")))?;
-    if path.is_file() {
-        return Ok(path);
-    }
-    let path = path.display();
-    Err(Failure::new(format!("{CLOUD_HYPERVISOR}={path} is not a file\n{hint}")))
+/// Returns 7 for `QEMU emulator version 7.2.22`.
+fn parse_major_version(line: &str) -> Option<u32> {
+    let (_, version) = line.split_once("version ")?;
+    version.split('.').next()?.parse().ok()
 }
 
-async fn interrupted() {
+/// cloud-hypervisor is required, because a run without it would not test its backend.
+fn find_cloud_hypervisor() -> Outcome<PathBuf> {
+    let problem = match path_from_env(CLOUD_HYPERVISOR) {
+        Some(path) if path.is_file() => return Ok(path),
+        Some(path) => format!("{CLOUD_HYPERVISOR}={} is not a file", path.display()),
+        None => format!("{CLOUD_HYPERVISOR} is not set"),
+    };
+    Err(Failure::new(problem).hint("set it to a cloud-hypervisor executable"))
+}
+
+/// An empty variable counts as unset.
+fn path_from_env(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// Waits for SIGINT or SIGTERM.
+async fn wait_for_signal() {
     let Ok(mut terminate) = signal(SignalKind::terminate()) else {
         return std::future::pending().await;
     };
@@ -185,16 +194,19 @@ async fn interrupted() {
     }
 }
 
-/// Prints the current step with the time since the start.
-struct StepLog(Instant);
+/// Prints each step with the time since the start.
+#[derive(Clone, Copy)]
+struct StepLog {
+    began: Instant,
+}
 
 impl StepLog {
     fn start() -> Self {
-        Self(Instant::now())
+        Self { began: Instant::now() }
     }
 
-    #[expect(clippy::print_stderr, reason = "a chore says what it is doing")]
-    fn say(&self, what: &str) {
-        eprintln!("nested: {:>6.1} s: {what}", self.0.elapsed().as_secs_f64());
+    #[expect(clippy::print_stderr, reason = "standard output is for the task's own output")]
+    fn step(self, message: &str) {
+        eprintln!("nested: {:>6.1} s: {message}", self.began.elapsed().as_secs_f64());
     }
 }

@@ -1,5 +1,10 @@
 #!/usr/bin/env bash
-# Makes disk.qcow2 in the working directory, from the facts in the environment (see mod.rs). It needs no loop device.
+# Builds a stand-in image as disk.qcow2 in the working directory. mod.rs describes the variables, and prepends
+# traits.sh.
+#
+# The system is installed into the directory `root`, and the EFI system partition (ESP) is prepared in `esp`. The file
+# systems are then created from these directories and written into the disk at their offsets, so no loop device is
+# needed.
 set -euo pipefail
 umask 022
 : "${SUITE:?}" "${PACKAGES:?}" "${ROOT_OPTIONS:?}" "${ESP_OPTIONS:?}" "${RESOLV_CONF:?}" "${MIRROR:?}" "${LAYOUT:?}" "${TRAITS?}"
@@ -12,7 +17,8 @@ done
 uuid() { cat /proc/sys/kernel/random/uuid; }
 root_partition=$(uuid) esp_partition=$(uuid) root_uuid=$(uuid)
 
-# The partitions, in sectors: GRUB's core for a BIOS, the ESP, and the root, which is the last on the disk and number 1.
+# The first sector of each partition: GRUB's core for a BIOS, the ESP, and the root. The root is partition 1, but comes
+# last.
 bios=2048 esp=8192 root=262144 end=$(((3 << 21) - 2048))
 # Where GRUB finds its files: in the root, or in a partition for /boot between the ESP and the root.
 boot=$root boot_uuid=$root_uuid boot_number=1 grub_dir=/boot/grub boot_line=
@@ -29,6 +35,7 @@ disk.raw15 : start=$esp, size=$((boot - esp)), type=C12A7328-F81F-11D2-BA4B-00A0
 $boot_line
 END
 
+# Install the packages.
 options=(--mode=root --variant=minbase --include="$PACKAGES" --dpkgopt=force-unsafe-io)
 # sid's index expires in a week, and a mirror may be an older snapshot. Its signature is checked all the same.
 [ "$SUITE" != sid ] || options+=('--aptopt=Acquire::Check-Valid-Until "false"')
@@ -36,6 +43,8 @@ mmdebstrap "${options[@]}" "$SUITE" root "$MIRROR"
 
 # put PATH: writes standard input to a file of the image.
 put() { install -D -m 644 /dev/stdin "root$1"; }
+
+# Configure the system like the published image.
 put /etc/fstab <<END
 PARTUUID=$root_partition / $root_type $ROOT_OPTIONS
 PARTUUID=$esp_partition /boot/efi vfat $ESP_OPTIONS
@@ -65,10 +74,11 @@ printf '[Manager]\nDefaultDeviceTimeoutSec=15min\nDefaultTimeoutStartSec=15min\n
 echo LANG=C.UTF-8 >root/etc/default/locale
 printf 'PasswordAuthentication no\nClientAliveInterval 120\n' >>root/etc/ssh/sshd_config
 
-# write_at BYTE: writes standard input into the disk.
+# write_at OFFSET: writes standard input into the disk, at that offset in bytes.
 write_at() { dd of=disk.raw bs=1M seek="$1" oflag=seek_bytes conv=notrunc,sparse status=none; }
 
-# GRUB writes its own menu. There is no device to probe, so a script gives the answers of the finished disk.
+# grub-mkconfig writes the menu, and asks grub-probe about the disk. The disk is not a device here, so a script replaces
+# grub-probe and gives the answers that it would give on the finished disk.
 install_grub() {
     mkdir -p root/boot/grub esp/EFI/debian
     cat >probe <<END
@@ -90,7 +100,8 @@ END
     cp -r root/usr/lib/grub/i386-pc root/usr/lib/grub/x86_64-efi root/boot/grub/
     chroot root grub-mkimage -O i386-pc -p "(,gpt$boot_number)$grub_dir" -o /boot/grub/i386-pc/core.img biosdisk part_gpt ext2
 
-    # The boot sector and the core's first sector each have the number of the sector to load next (GRUB's boot.S, diskboot.S).
+    # Write the BIOS boot code, and patch in the sector to load next (GRUB's boot.S, diskboot.S), in little-endian
+    # order. The boot sector loads the core's first sector, 2048 (0x800). That loads the rest of the core, from 2049.
     head -c 440 root/boot/grub/i386-pc/boot.img | write_at 0
     printf '\x00\x08' | write_at $((0x5c))
     write_at $((bios * 512)) <root/boot/grub/i386-pc/core.img
@@ -118,6 +129,7 @@ options root=UUID=$root_uuid ro no_timer_check console=tty1 console=ttyS0,115200
 END
 }
 
+# Remove what identifies this build, apply the traits, and install the boot loader.
 ln -sfn "$RESOLV_CONF" root/etc/resolv.conf
 truncate -s 0 root/etc/hostname root/etc/machine-id
 rm -f root/etc/ssh/ssh_host_* root/var/lib/dbus/machine-id root/etc/{apt/apt.conf.d,dpkg/dpkg.cfg.d}/99mmdebstrap
@@ -128,6 +140,7 @@ for trait in $TRAITS; do "trait_$trait"; done
 if [ "$LAYOUT" = bls ]; then install_bls; else install_grub; fi
 umount --lazy root/proc root/dev
 
+# Create the file systems. The tools take sizes in KiB, which is half the number of sectors.
 mkfs.vfat -C esp.raw $(((boot - esp) / 2)) >/dev/null
 mcopy -s -i esp.raw esp/* ::
 write_at $((esp * 512)) <esp.raw

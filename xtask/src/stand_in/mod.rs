@@ -1,6 +1,10 @@
-//! Owns stand-ins: images that are built from Debian's packages, and have the packages, partitions, boot loader and
-//! settings of a published one. They stand in for it where it cannot be fetched. This file must not know how a disk is
-//! made; `build.sh` does.
+//! `cargo xtask stand-in`: builds an image that resembles a published cloud image, for hosts that cannot download the
+//! real one.
+//!
+//! A stand-in is made from Debian's packages, with the partitions, boot loader and settings of its model. `rows.json`
+//! describes each model. This file passes one description to `build.sh` as environment variables, and the script makes
+//! the disk. A *trait* is a peculiarity of a distribution that a function in `traits.sh` reproduces, such as Ubuntu's
+//! socket-activated sshd.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,28 +12,30 @@ use std::path::Path;
 use serde::Deserialize;
 
 use crate::failure::{Failure, Outcome};
+use crate::fs;
 use crate::process::{self, print_line};
 
-/// The rows of Debian 12 and 13 are facts from the recipe of Debian's cloud team (`debian-cloud-images`, variant
-/// `genericcloud`). The others have only the traits of their models that fleetbox depends on.
-const ROWS: &str = include_str!("rows.json");
-const BUILD: &str = concat!(include_str!("traits.sh"), include_str!("build.sh"));
+/// The entries for Debian 12 and 13 follow the recipe of Debian's cloud team (`debian-cloud-images`, variant
+/// `genericcloud`). The others only reproduce the traits that matter to fleetbox.
+const FACTS_JSON: &str = include_str!("rows.json");
+const BUILD_SCRIPT: &str = concat!(include_str!("traits.sh"), include_str!("build.sh"));
 
 /// The facts about one published image.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ImageFacts {
+    /// The Debian release to install, such as `bookworm`.
     suite: String,
-    /// The packages besides the required ones. What they only recommend is not installed.
+    /// The packages to install in addition to Debian's required ones. Recommended packages are not installed.
     packages: String,
-    /// The last fields of the lines in fstab.
+    /// The last three fields of the fstab lines for the root file system and the EFI system partition.
     root_options: String,
     esp_options: String,
     /// The target of the link `/etc/resolv.conf`.
     resolv_conf: String,
     /// `one-root` or `separate-boot`, on ext4 with GRUB; or `bls`, on btrfs and for UEFI alone.
     layout: String,
-    /// Names from `traits.sh`.
+    /// The names of functions in `traits.sh`, without `trait_`.
     traits: String,
 }
 
@@ -44,44 +50,49 @@ pub(crate) struct Args {
 
 /// Builds `target/stand-in/NAME.qcow2`, and prints its path.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let row = find_facts(&args.name)?;
+    let facts = find_facts(&args.name)?;
     if std::env::consts::ARCH != "x86_64" || !rustix::process::geteuid().is_root() {
         return Err(Failure::new("a stand-in is built by root, on x86-64")
             .hint("run this with sudo, or in a container"));
     }
-    let dir = root.join("target/stand-in");
-    std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
-    let work = tempfile::tempdir_in(&dir).map_err(Failure::io("make a directory in", &dir))?;
-    // Its mounts end with their namespace, also if the build is killed.
+
+    let out_dir = root.join("target/stand-in");
+    fs::create_dir(&out_dir)?;
+    let work_dir = fs::temp_dir_in(&out_dir)?;
+    // The script mounts file systems. In a namespace of its own, they disappear with it even if it is killed.
     let mut build = process::command("unshare");
-    build.args(["--mount", "bash", "-c", BUILD]).current_dir(work.path()).envs([
-        ("SUITE", &row.suite),
-        ("PACKAGES", &row.packages),
-        ("ROOT_OPTIONS", &row.root_options),
-        ("ESP_OPTIONS", &row.esp_options),
-        ("RESOLV_CONF", &row.resolv_conf),
-        ("LAYOUT", &row.layout),
-        ("TRAITS", &row.traits),
+    build.args(["--mount", "bash", "-c", BUILD_SCRIPT]).current_dir(work_dir.path()).envs([
+        ("SUITE", &facts.suite),
+        ("PACKAGES", &facts.packages),
+        ("ROOT_OPTIONS", &facts.root_options),
+        ("ESP_OPTIONS", &facts.esp_options),
+        ("RESOLV_CONF", &facts.resolv_conf),
+        ("LAYOUT", &facts.layout),
+        ("TRAITS", &facts.traits),
         ("MIRROR", &args.mirror),
     ]);
-    if !build.status().map_err(Failure::context("cannot run unshare"))?.success() {
+    let status = build.status().map_err(Failure::context("cannot run unshare"))?;
+    if !status.success() {
         return Err(Failure::new(format!("cannot build the stand-in of {}", args.name)).hint(
             "it needs: apt-get install mmdebstrap fdisk e2fsprogs btrfs-progs dosfstools mtools qemu-utils",
         ));
     }
-    let image = dir.join(format!("{}.qcow2", args.name));
-    std::fs::rename(work.path().join("disk.qcow2"), &image).map_err(Failure::io("make", &image))?;
-    print_line(&image.display().to_string()).map(|()| true)
+
+    let image = out_dir.join(format!("{}.qcow2", args.name));
+    fs::rename(&work_dir.path().join("disk.qcow2"), &image)?;
+    print_line(&image.display().to_string())?;
+    Ok(true)
 }
 
 fn find_facts(name: &str) -> Outcome<ImageFacts> {
-    let mut rows: BTreeMap<String, ImageFacts> =
-        serde_json::from_str(ROWS).map_err(Failure::context("cannot read rows.json"))?;
-    rows.remove(name).ok_or_else(|| {
-        let known: Vec<&str> = rows.keys().map(String::as_str).collect();
-        Failure::new(format!("there is no stand-in of {name}"))
-            .hint(format!("use one of {}", known.join(", ")))
-    })
+    let mut facts_by_name: BTreeMap<String, ImageFacts> =
+        serde_json::from_str(FACTS_JSON).map_err(Failure::context("cannot read rows.json"))?;
+    if let Some(facts) = facts_by_name.remove(name) {
+        return Ok(facts);
+    }
+    let known: Vec<&str> = facts_by_name.keys().map(String::as_str).collect();
+    Err(Failure::new(format!("there is no stand-in of {name}"))
+        .hint(format!("use one of {}", known.join(", "))))
 }
 
 #[cfg(test)]
