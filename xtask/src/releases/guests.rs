@@ -1,23 +1,29 @@
-//! Records what a release stores when it runs real guests: crash findings, VMs with their own kernel or modules, and the
-//! VMs of a Compose file. The samples contain no disks or memory, but they pin the hash of a QEMU snapshot.
+//! Records what a release stores when it runs real guests: crash findings, VMs with their own kernel or modules, and
+//! the VMs of a Compose file.
+//!
+//! The samples contain no disks or memory. But a snapshot's record has the hash of its QEMU command line, so tests can
+//! check that today's code would still restore it. The guests run in the tests' state directory, which has the images,
+//! so each recording removes its VMs afterwards.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
 
-use super::{files, read, session, write};
+use super::shell;
 use crate::failure::{Failure, Outcome};
-use crate::process::{command, run};
+use crate::{fs, process};
 
 const NEEDS_IMAGES: &str = "it needs the images that `.ci/run` builds";
+
 const COMPOSE_FILE: &str = include_str!("compose.yaml");
 const COMPOSE_CLUSTER: &str = "sample";
 const COMPOSE_VMS: [&str; 2] = ["sample-migrate", "sample-my-db"];
 
-/// A script that writes the files `vmlinuz` and `dummy.ko`.
-pub(super) const KERNEL_FILES: &str = include_str!("kernel_files.sh");
-const KERNEL_VMS: &str = "
+/// Writes the files `vmlinuz` and `dummy.ko`.
+pub(super) const KERNEL_FILES_SCRIPT: &str = include_str!("kernel_files.sh");
+/// Starts a VM that adds a module to its image's kernel and saves it, and starts a VM with a kernel of its own.
+const START_KERNEL_VMS: &str = "
     fleetbox up extended --lean --cpus 1 --modules dummy.ko && fleetbox snapshot save extended extended &&
     fleetbox up custom --lean --cpus 1 --kernel vmlinuz";
 const KERNEL_RECORDS: [&str; 5] = [
@@ -30,9 +36,11 @@ const KERNEL_RECORDS: [&str; 5] = [
 const REMOVE_KERNEL_VMS: &str =
     "fleetbox rm -f extended; fleetbox rm -f custom; fleetbox snapshot rm extended";
 
-const PLAIN_TEST: &[&str] = &["--workload=date > a; mark a", "--check=xargs -r ls"];
-/// The workload ignores a failed flush, and the recovery deletes the log too early.
-const TEST_WITH_MODES: &[&str] = &[
+/// A crash test that fails because its workload marks a file without syncing it.
+const PLAIN_CRASH_TEST: &[&str] = &["--workload=date > a; mark a", "--check=xargs -r ls"];
+/// A crash test with I/O errors and crashes during recovery. Its workload ignores a failed flush, and its recovery
+/// deletes the log too early.
+const CRASH_TEST_WITH_MODES: &[&str] = &[
     "--models=lazy",
     "--subsets=0",
     "--all-findings",
@@ -45,47 +53,57 @@ const TEST_WITH_MODES: &[&str] = &[
     "--check=if [ -e wal ]; then cat wal 1<> f; rm wal; sync .; sync f; fi; while read -r m; do grep new $m; done",
 ];
 
-/// Writes `finding/`, `finding-modes/`, `kernel/` and `compose/` into `out`.
+/// Writes `kernel/`, `finding/`, `finding-modes/` and `compose/` into `out`.
 pub(super) fn record(root: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let release = ReleasedCommand { root, fleetbox };
-    release.record_kernel_vms(&out.join("kernel"))?;
-    release.record_finding(PLAIN_TEST, &out.join("finding"))?;
-    release.record_finding(TEST_WITH_MODES, &out.join("finding-modes"))?;
-    let recorded = release.record_compose(&out.join("compose"));
-    let removed = run(release.command().args(["rm", "-f", COMPOSE_CLUSTER]));
-    recorded.and(removed.map(drop))
+    let recorder = GuestRecorder { root, fleetbox, state_dir: root.join("target/state") };
+    recorder.record_kernel_vms(&out.join("kernel"))?;
+    recorder.record_finding(PLAIN_CRASH_TEST, &out.join("finding"))?;
+    recorder.record_finding(CRASH_TEST_WITH_MODES, &out.join("finding-modes"))?;
+
+    // The cluster is removed even if the recording has failed.
+    let recorded = recorder.record_compose(&out.join("compose"));
+    let removed = process::run(recorder.cli().args(["rm", "-f", COMPOSE_CLUSTER]));
+    recorded?;
+    removed?;
+    Ok(())
 }
 
-/// A release's command, on the state directory of the tests.
-struct ReleasedCommand<'a> {
+struct GuestRecorder<'a> {
+    /// The workspace's directory.
     root: &'a Path,
+    /// The release's CLI.
     fleetbox: &'a Path,
+    state_dir: PathBuf,
 }
 
-impl ReleasedCommand<'_> {
-    fn state(&self) -> PathBuf {
-        self.root.join("target/state")
+impl GuestRecorder<'_> {
+    fn cli(&self) -> Command {
+        let mut cli = process::command(self.fleetbox);
+        self.use_real_guests(&mut cli);
+        cli
     }
 
-    fn command(&self) -> Command {
-        let mut released = command(self.fleetbox);
-        released.env("FLEETBOX_HOME", self.state()).env("FLEETBOX_OFFLINE", "1");
-        released.env("FLEETBOX_BACKEND", "qemu").env("FLEETBOX_EGRESS", "deny");
-        released
+    fn run_script(&self, work: &Path, script: &str) -> Outcome<()> {
+        let mut shell = shell::command(self.fleetbox, work, script);
+        self.use_real_guests(&mut shell);
+        process::run(&mut shell)?;
+        Ok(())
     }
 
-    fn write_portable(&self, path: &Path, text: &str) -> Outcome<()> {
-        write(path, &text.replace(&*self.root.to_string_lossy(), "@DIR@"))
+    fn use_real_guests(&self, command: &mut Command) {
+        command.env("FLEETBOX_HOME", &self.state_dir).env("FLEETBOX_OFFLINE", "1");
+        command.env("FLEETBOX_BACKEND", "qemu").env("FLEETBOX_EGRESS", "deny");
     }
 
-    fn keep_output(&self, program: &mut Command, path: &Path) -> Outcome<()> {
-        self.write_portable(path, &String::from_utf8_lossy(&run(program)?.stdout))
+    /// Writes a sample, without the path of this workspace.
+    fn save(&self, sample: &Path, text: &str) -> Outcome<()> {
+        fs::write(sample, shell::mask_dir(text, self.root))
     }
 
-    /// Keeps the report, the records and the recordings.
-    fn record_finding(&self, options: &[&str], sample: &Path) -> Outcome<()> {
-        let mut test = self.command();
-        test.args(["crash", "test", "--lean", "--cpus=1", "-ojson"]).args(options);
+    /// Runs a crash test that must fail, and saves its report and its finding.
+    fn record_finding(&self, test_options: &[&str], samples: &Path) -> Outcome<()> {
+        let mut test = self.cli();
+        test.args(["crash", "test", "--lean", "--cpus=1", "-ojson"]).args(test_options);
         let output = test.output().map_err(Failure::io("run", self.fleetbox))?;
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let Some(name) = report["finding"]["name"].as_str() else {
@@ -94,72 +112,72 @@ impl ReleasedCommand<'_> {
                 Failure::new(format!("the crash test found nothing: {stderr}")).hint(NEEDS_IMAGES)
             );
         };
+        self.save(&samples.join("report.json"), &format!("{report:#}\n"))?;
 
-        let stored = self.state().join("snapshots").join(name);
-        self.write_portable(&sample.join("report.json"), &format!("{report:#}\n"))?;
+        // A finding is stored as a snapshot, together with the binary recordings of the disk's writes.
+        let finding = self.state_dir.join("snapshots").join(name);
         for file in ["snapshot.json", "finding.json"] {
-            self.write_portable(&sample.join(file), &read(&stored.join(file))?)?;
+            self.save(&samples.join(file), &fs::read_text(&finding.join(file))?)?;
         }
-        for file in
-            files(&stored)?.iter().filter(|file| file.to_string_lossy().starts_with("writes"))
-        {
-            std::fs::copy(stored.join(file), sample.join(file))
-                .map_err(Failure::io("copy", file))?;
+        for file in fs::list_files(&finding)? {
+            if file.to_string_lossy().starts_with("writes") {
+                fs::copy(&finding.join(&file), &samples.join(&file))?;
+            }
         }
-        run(self.command().args(["snapshot", "rm", name])).map(drop)
+
+        process::run(self.cli().args(["snapshot", "rm", name]))?;
+        Ok(())
     }
 
-    /// Keeps the records of a VM that adds a module to the image's kernel, of its snapshot, and of a VM with its own kernel.
-    fn record_kernel_vms(&self, sample: &Path) -> Outcome<()> {
-        let work =
-            tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
-        let shell = |line: &str| {
-            let mut shell = session::shell(self.fleetbox, work.path(), line);
-            shell.env("FLEETBOX_HOME", self.state());
-            run(shell.env("FLEETBOX_BACKEND", "qemu").env("FLEETBOX_EGRESS", "deny")).map(drop)
-        };
-        let keep = |file: &&str| {
-            let text = read(&self.state().join(file))?;
-            let text = text.replace(&*work.path().to_string_lossy(), "@DIR@");
-            self.write_portable(&sample.join("state").join(file), &text)
-        };
-        shell(KERNEL_FILES).map_err(|e| e.hint(NEEDS_IMAGES))?;
-        let recorded = shell(KERNEL_VMS).and_then(|()| KERNEL_RECORDS.iter().try_for_each(keep));
-        let removed = shell(REMOVE_KERNEL_VMS);
+    fn record_kernel_vms(&self, samples: &Path) -> Outcome<()> {
+        let work_dir = shell::work_dir()?;
+        let work = work_dir.path();
+        self.run_script(work, KERNEL_FILES_SCRIPT).map_err(|e| e.hint(NEEDS_IMAGES))?;
+
+        // The VMs are removed even if the recording has failed.
+        let recorded = self.start_kernel_vms_and_save_records(work, samples);
+        let removed = self.run_script(work, REMOVE_KERNEL_VMS);
         recorded.and(removed)
     }
 
-    /// Keeps the inputs of the translation, and for each VM its record and the container's files in the guest.
-    fn record_compose(&self, sample: &Path) -> Outcome<()> {
-        // The archive's path is part of a container's digest, so it must not name this checkout.
-        let work =
-            tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
-        let archive = work.path().join("tools.tar");
-        let built = self.root.join("target/tools/containers/tools.tar");
-        std::fs::copy(&built, &archive)
-            .map_err(Failure::io("copy", &built))
+    fn start_kernel_vms_and_save_records(&self, work: &Path, samples: &Path) -> Outcome<()> {
+        self.run_script(work, START_KERNEL_VMS)?;
+        for record in KERNEL_RECORDS {
+            let text = fs::read_text(&self.state_dir.join(record))?;
+            self.save(&samples.join("state").join(record), &shell::mask_dir(&text, work))?;
+        }
+        Ok(())
+    }
+
+    /// Starts the Compose file, and saves both sides of its translation into VMs.
+    fn record_compose(&self, samples: &Path) -> Outcome<()> {
+        // The path of the image's archive is part of a container's digest, so it must not name this checkout.
+        let work_dir = shell::work_dir()?;
+        let archive = work_dir.path().join("tools.tar");
+        fs::copy(&self.root.join("target/tools/containers/tools.tar"), &archive)
             .map_err(|e| e.hint(NEEDS_IMAGES))?;
-        let file = sample.join("compose.yaml");
-        write(&file, &COMPOSE_FILE.replace("ARCHIVE", &archive.to_string_lossy()))?;
+        let compose_file = samples.join("compose.yaml");
+        fs::write(&compose_file, COMPOSE_FILE.replace("ARCHIVE", &archive.to_string_lossy()))?;
 
-        let mut model = command("docker-compose");
-        model.arg("--file").arg(&file).args(["config", "--format=json"]);
-        self.keep_output(&mut model, &sample.join("model.json"))?;
-        let mut image = command("tar");
-        image.arg("-xOf").arg(&archive).arg("config.json");
-        self.keep_output(&mut image, &sample.join("image.json"))?;
+        // The inputs: Compose's normalized model of the file, and the image's configuration.
+        let mut compose = process::command("docker-compose");
+        compose.arg("--file").arg(&compose_file).args(["config", "--format=json"]);
+        self.save(&samples.join("model.json"), &process::stdout(&mut compose)?)?;
+        let mut tar = process::command("tar");
+        tar.arg("-xOf").arg(&archive).arg("config.json");
+        self.save(&samples.join("image.json"), &process::stdout(&mut tar)?)?;
 
-        run(self.command().args(["up", COMPOSE_CLUSTER, "--compose"]).arg(&file))?;
+        // The results: each VM's record, and the container's files in its guest.
+        process::run(self.cli().args(["up", COMPOSE_CLUSTER, "--compose"]).arg(&compose_file))?;
         for vm in COMPOSE_VMS {
-            let record = Path::new("clusters").join(COMPOSE_CLUSTER).join(vm).join("config.json");
-            self.write_portable(
-                &sample.join("state").join(&record),
-                &read(&self.state().join(&record))?,
-            )?;
+            let record = format!("clusters/{COMPOSE_CLUSTER}/{vm}/config.json");
+            let text = fs::read_text(&self.state_dir.join(&record))?;
+            self.save(&samples.join("state").join(&record), &text)?;
+
             for name in ["digest", "settings"] {
-                let mut cat = self.command();
-                cat.args(["ssh", vm, &format!("sudo cat /var/lib/fleetbox/container/{name}")]);
-                self.keep_output(&mut cat, &sample.join("guests").join(vm).join(name))?;
+                let cat = format!("sudo cat /var/lib/fleetbox/container/{name}");
+                let text = process::stdout(self.cli().args(["ssh", vm, &cat]))?;
+                self.save(&samples.join("guests").join(vm).join(name), &text)?;
             }
         }
         Ok(())

@@ -1,7 +1,18 @@
-//! Owns `releases`: the samples of each release in `releases/`, and holding today's code against them. The tests of the
-//! command and of the wire read the samples, too.
+//! `cargo xtask releases`: keeps today's code compatible with earlier releases.
+//!
+//! `releases/COMMIT/` contains a release's *samples*: its API, its example programs, and what its CLI printed and
+//! stored. They never change, so compatibility can be tested without building the release or having the git history.
+//!
+//! - `add` builds a commit (`checkout`) and records its samples. Each of `words`, `programs`, `session`, `engine`,
+//!   `setup`, `fault_test`, `python` and `guests` records one kind, mostly by running the CLI through `shell`.
+//!   `rustdoc` lists the API.
+//! - `check` assembles each release (`shared_programs`), verifies its `checksums`, compares its `api` and variables
+//!   with today's, compiles its programs, and runs some of them (`running`).
+//!
+//! The other samples are checked by the tests of the library, the CLI and the Python package; see `CONTRIBUTING.md`.
 
 mod api;
+mod checkout;
 mod checksums;
 mod engine;
 mod fault_test;
@@ -13,198 +24,146 @@ mod rustdoc;
 mod session;
 mod setup;
 mod shared_programs;
+mod shell;
 mod words;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
+use self::checkout::Checkout;
+use self::programs::Libraries;
 use self::shared_programs::StoredPrograms;
 use crate::failure::{Failure, Outcome};
-use crate::process::{cargo, command, print_line, run as output};
-
-const COMMAND_BUILD: [&str; 5] =
-    ["--locked", "--package", "fleetbox-cli", "--features", "unstable-fake"];
+use crate::fs;
+use crate::process::{self, print_line};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
-    /// Make a commit a release: build it, and keep samples of what it stores, prints and offers
+    /// Make a commit a release: build it, and record samples of what it stores, prints and offers
     Add { commit: String },
-    /// Build the command of a commit, and print its path
+    /// Build the CLI of a commit, and print its path
     Build { commit: String },
-    /// Check that the samples are unchanged, and that the API, the variables and the programs of each release still work
+    /// Check that the samples are unchanged, and that the API, the variables and the programs of each release still
+    /// work
     Check,
 }
 
 pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
     match task {
-        Task::Add { commit } => add(root, commit).map(|()| true),
+        Task::Add { commit } => add(root, commit)?,
         Task::Build { commit } => {
-            print_line(&command_of(root, commit)?.display().to_string()).map(|()| true)
+            let fleetbox = Checkout::unpack(root, commit)?.build_cli()?;
+            print_line(&fleetbox.display().to_string())?;
         }
-        Task::Check => check(root),
+        Task::Check => return check(root),
     }
-}
-
-/// The command of a commit, as a debug build.
-fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
-    Checkout::unpack(root, commit)?.build()
-}
-
-/// The source of a commit, below `target/releases`. All commits share one build directory.
-struct Checkout {
-    source: PathBuf,
-    target: PathBuf,
-}
-
-impl Checkout {
-    fn unpack(root: &Path, commit: &str) -> Outcome<Self> {
-        if commit.len() < 7 || !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(Failure::new(format!("{commit} is not the id of a commit"))
-                .hint("see `git rev-parse --short HEAD`"));
-        }
-        let all = root.join("target/releases");
-        let source = all.join(commit);
-        if !source.exists() {
-            std::fs::create_dir_all(&all).map_err(Failure::io("make", &all))?;
-            let half = tempfile::tempdir_in(&all).map_err(Failure::io("write to", &all))?;
-            let archive = half.path().join("source.tar");
-            output(command("git").current_dir(root).args(["archive", commit, "-o"]).arg(&archive))
-                .map_err(|e| e.hint("this needs the history: `git fetch --unshallow`"))?;
-            output(command("tar").current_dir(half.path()).arg("-xmf").arg(&archive))?;
-            std::fs::rename(half.keep(), &source).map_err(Failure::io("make", &source))?;
-        }
-        Ok(Self { source, target: all.join("target") })
-    }
-
-    fn cargo(&self, subcommand: &str) -> Outcome<std::process::Command> {
-        // cargo goes by the times of files. If another commit was built since these were unpacked, it would reuse that build.
-        let touch_all = [".", "-type", "f", "-exec", "touch", "{}", "+"];
-        output(command("find").current_dir(&self.source).args(touch_all))?;
-        // In its own directory, cargo would merge this workspace's configuration with the commit's.
-        let mut cargo = cargo(Path::new("/"));
-        cargo.args([subcommand, "--manifest-path"]).arg(self.source.join("Cargo.toml"));
-        cargo.env("CARGO_TARGET_DIR", &self.target).env("CARGO_INCREMENTAL", "0");
-        Ok(cargo)
-    }
-
-    /// Returns the path of the command's debug build. It is kept where another commit's build cannot replace it.
-    fn build(&self) -> Outcome<PathBuf> {
-        let bin = self.source.join("bin");
-        let kept = bin.join("fleetbox");
-        if !kept.exists() {
-            output(self.cargo("build")?.args(COMMAND_BUILD))?;
-            let built = self.target.join("debug/fleetbox");
-            std::fs::create_dir_all(&bin)
-                .and_then(|()| std::fs::rename(built, &kept))
-                .map_err(Failure::io("make", &kept))?;
-        }
-        Ok(kept)
-    }
+    Ok(true)
 }
 
 fn add(root: &Path, commit: &str) -> Outcome<()> {
-    let (checkout, all) = (Checkout::unpack(root, commit)?, root.join("releases"));
-    let dir = all.join(commit);
-    if dir.exists() {
-        return Err(Failure::new(format!("{} exists", dir.display()))
+    let checkout = Checkout::unpack(root, commit)?;
+    let release = root.join("releases").join(commit);
+    if release.exists() {
+        return Err(Failure::new(format!("{} exists", release.display()))
             .hint("the samples of a release never change"));
     }
-    let half =
-        tempfile::tempdir_in(root.join("target")).map_err(Failure::io("write below", root))?;
-    let (out, fleetbox) = (half.path(), checkout.build()?);
-    let listed =
-        rustdoc::list(checkout.cargo("doc")?.args(["--package", "fleetbox"]), &checkout.target)?;
-    write(&out.join(api::FILE), &lines(listed))?;
-    write(&out.join(words::FILE), &lines(words::collect(&fleetbox, &checkout.source)?))?;
+
+    // The samples are collected in a temporary directory, so that a failure leaves no incomplete release.
+    let temp_dir = fs::temp_dir_in(&root.join("target"))?;
+    let out = temp_dir.path();
+    record_samples(root, &checkout, out)?;
+    checksums::record(out)?;
+    StoredPrograms::find(&find_releases(root)?)?.remove_duplicates_from(out)?;
+
+    fs::rename(&temp_dir.keep(), &release)?;
+    print_line(&format!("commit {}", release.display()))
+}
+
+fn record_samples(root: &Path, checkout: &Checkout, out: &Path) -> Outcome<()> {
+    let fleetbox = checkout.build_cli()?;
+    let mut cargo_doc = checkout.cargo("doc")?;
+    cargo_doc.args(["--package", "fleetbox"]);
+    write_lines(&out.join(api::FILE), rustdoc::list_api(&mut cargo_doc, &checkout.target_dir)?)?;
+    write_lines(&out.join(words::FILE), words::collect(&fleetbox, &checkout.source)?)?;
     programs::record(&checkout.source, &out.join(programs::DIR))?;
+
     session::record(&fleetbox, out)?;
     engine::record(root, &fleetbox, out)?;
     setup::record(&fleetbox, out)?;
     fault_test::record(&fleetbox, out)?;
     python::record(root, &checkout.source, &fleetbox, out)?;
     guests::record(root, &fleetbox, out)?;
-    let wire = checkout.source.join("crates/fleetbox/src/control/samples");
-    for file in files(&wire)? {
-        write(&out.join("wire").join(&file), &read(&wire.join(&file))?)?;
+
+    // The release's own tests already have a sample of each message of the holder protocol.
+    let messages = checkout.source.join("crates/fleetbox/src/control/samples");
+    for file in fs::list_files(&messages)? {
+        fs::write(&out.join("wire").join(&file), fs::read_text(&messages.join(&file))?)?;
     }
-    checksums::record(out)?;
-    StoredPrograms::find(&find_releases(root)?)?.remove_duplicates_from(out)?;
-    std::fs::create_dir_all(&all)
-        .and_then(|()| std::fs::rename(half.keep(), &dir))
-        .map_err(Failure::io("make", &dir))?;
-    print_line(&format!("commit {}", dir.display()))
+    Ok(())
 }
 
+/// Prints each release's problems. Returns true if there are releases, and none has a problem.
 fn check(root: &Path) -> Outcome<bool> {
-    let target = std::env::current_exe().map_err(Failure::context("cannot find this program"))?;
-    let target = target.ancestors().nth(2).unwrap_or(root);
-    // These are the features of the lints, so no dependency is compiled again.
-    let today =
-        rustdoc::list(cargo(root).args(["doc", "--workspace", "--all-features", "--lib"]), target)?;
-    let libraries = programs::libraries(root)?;
+    let todays_api = list_todays_api(root)?;
+    let libraries = Libraries::build(root)?;
     let releases = find_releases(root)?;
     let stored_programs = StoredPrograms::find(&releases)?;
-    let mut is_good = !releases.is_empty();
-    let mut directories = Vec::new();
+
+    let mut is_compatible = !releases.is_empty();
+    let mut assembled_releases = Vec::new();
     for release in &releases {
-        let name = release.file_name().unwrap_or_default();
-        let dir = root.join("target/release-samples").join(name);
-        stored_programs.assemble(release, &dir)?;
-        let mut broken = checksums::find_problems(&dir)?;
-        broken.extend(api::find_problems(&dir, &today)?);
-        broken.extend(words::find_problems(&dir, root)?);
-        broken.extend(programs::find_problems(&dir.join(programs::DIR), &libraries)?);
-        is_good &= broken.is_empty();
-        let said = if broken.is_empty() { vec!["ok".to_owned()] } else { broken };
-        said.iter()
-            .try_for_each(|line| print_line(&format!("release {}: {line}", name.display())))?;
-        directories.push(dir);
+        let commit = release.file_name().unwrap_or_default();
+        let samples = root.join("target/release-samples").join(commit);
+        stored_programs.assemble(release, &samples)?;
+
+        let mut problems = checksums::find_problems(&samples)?;
+        problems.extend(api::find_problems(&samples, &todays_api)?);
+        problems.extend(words::find_problems(&samples, root)?);
+        problems.extend(programs::find_problems(&samples.join(programs::DIR), &libraries)?);
+
+        if problems.is_empty() {
+            print_line(&format!("release {}: ok", commit.display()))?;
+        }
+        for problem in &problems {
+            print_line(&format!("release {}: {problem}", commit.display()))?;
+        }
+        is_compatible &= problems.is_empty();
+        assembled_releases.push(samples);
     }
-    let count = running::check(&directories, &libraries)?;
-    print_line(&format!("{count} released programs pass on the fake backend"))?;
-    Ok(is_good)
+
+    let passed = running::run_programs(&assembled_releases, &libraries)?;
+    print_line(&format!("{passed} released programs pass on the fake backend"))?;
+    Ok(is_compatible)
+}
+
+fn list_todays_api(root: &Path) -> Outcome<BTreeSet<String>> {
+    // This program is `TARGET_DIR/debug/xtask`, wherever cargo's target directory is.
+    let xtask = std::env::current_exe().map_err(Failure::context("cannot find this program"))?;
+    let target_dir = xtask.ancestors().nth(2).unwrap_or(root);
+
+    // The lints use the same packages and features, so no dependency is compiled again.
+    let mut cargo_doc = process::cargo(root);
+    cargo_doc.args(["doc", "--workspace", "--all-features", "--lib"]);
+    rustdoc::list_api(&mut cargo_doc, target_dir)
 }
 
 /// Returns the directory of each release's samples.
 fn find_releases(root: &Path) -> Outcome<Vec<PathBuf>> {
-    let all = root.join("releases");
+    let releases_dir = root.join("releases");
     let mut releases = Vec::new();
-    for file in files(&all)? {
+    for file in fs::list_files(&releases_dir)? {
         if file.ends_with(checksums::FILE)
-            && let Some(name) = file.parent()
+            && let Some(commit) = file.parent()
         {
-            releases.push(all.join(name));
+            releases.push(releases_dir.join(commit));
         }
     }
     Ok(releases)
 }
 
-/// The files below a directory, sorted and relative to it. A missing directory has none.
-fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in dir.read_dir().into_iter().flatten() {
-        let entry = entry.map_err(Failure::io("list", dir))?;
-        let name = PathBuf::from(entry.file_name());
-        if entry.path().is_dir() {
-            found.extend(files(&entry.path())?.into_iter().map(|file| name.join(file)));
-        } else {
-            found.push(name);
-        }
-    }
-    found.sort();
-    Ok(found)
-}
-
-fn lines(lines: impl IntoIterator<Item = String>) -> String {
-    lines.into_iter().map(|line| line + "\n").collect()
-}
-
-fn read(path: &Path) -> Outcome<String> {
-    std::fs::read_to_string(path).map_err(Failure::io("read", path))
-}
-
-fn write(path: &Path, text: &str) -> Outcome<()> {
-    let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-    made.and_then(|()| std::fs::write(path, text)).map_err(Failure::io("write", path))
+fn write_lines(path: &Path, lines: impl IntoIterator<Item = String>) -> Outcome<()> {
+    let text: String = lines.into_iter().map(|line| line + "\n").collect();
+    fs::write(path, text)
 }

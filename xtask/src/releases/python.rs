@@ -1,30 +1,33 @@
-//! Records a release's Python package: its signatures, and a suite that uses the marker and the fixtures.
+//! Records a release's Python package: its signatures, and a pytest suite that uses its marker and fixtures.
 //! `python/tests/test_releases.py` checks today's package against both.
 
 use std::path::Path;
 
-use super::{session, write};
-use crate::failure::{Failure, Outcome};
-use crate::process::run;
+use super::shell;
+use crate::failure::Outcome;
+use crate::{fs, process};
 
 const SUITE: &str = include_str!("marker_test.py");
 
-/// Writes `python/` into `out`, once the suite has passed with the release's own package and command.
+/// Writes `python/` into `out`. `source` is the release's source tree, and `root` is today's.
 pub(super) fn record(root: &Path, source: &Path, fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let work = tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
-    // ./check installs pytest beside the linters.
-    let modules = format!(
-        "{}/python:{1}/python/tests:{1}/target/tools/linters",
-        source.display(),
-        root.display()
-    );
+    let work_dir = shell::work_dir()?;
+    // The package comes from the release. Today's tree provides the module `signatures`, and pytest, which `./check`
+    // installs beside the linters.
+    let source = source.display();
+    let root = root.display();
+    let python_path = format!("{source}/python:{root}/python/tests:{root}/target/tools/linters");
     let python = |arguments: &str| {
-        let mut shell = session::shell(fleetbox, work.path(), &format!("python3 -B {arguments}"));
-        run(shell.env("PYTHONPATH", &modules))
+        let mut python =
+            shell::command(fleetbox, work_dir.path(), &format!("python3 -B {arguments}"));
+        process::stdout(python.env("PYTHONPATH", &python_path))
     };
-    write(&work.path().join("marker_test.py"), SUITE)?;
+
+    // The suite only becomes a sample if it passes with the release itself. pytest reports on standard output, which is
+    // redirected so that a failure's report appears in the error.
+    fs::write(&work_dir.path().join("marker_test.py"), SUITE)?;
     python("-m pytest -p fleetbox.plugin >&2")?;
-    let signatures = python("-m signatures")?.stdout;
-    write(&out.join("python/api.json"), &String::from_utf8_lossy(&signatures))?;
-    write(&out.join("python/marker_test.py"), SUITE)
+
+    fs::write(&out.join("python/api.json"), python("-m signatures")?)?;
+    fs::write(&out.join("python/marker_test.py"), SUITE)
 }

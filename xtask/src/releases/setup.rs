@@ -1,13 +1,13 @@
-//! Records the manifest that a release stores for a cached setup.
+//! Records the manifest that a release stores for a cached setup, which lists the setup's inputs.
 
 use std::path::Path;
 
-use super::{files, read, session, write};
+use super::shell;
 use crate::failure::{Failure, Outcome};
-use crate::process::run;
+use crate::fs;
 
-/// The setup depends on its script, a copied directory, a declared file and a variable. It also runs `make`, whose reads
-/// fleetbox cannot see, so the manifest has doubts.
+/// A test whose setup has each kind of input: its script, a copied directory, a declared file and a variable. The setup
+/// also runs `make`, so the manifest also lists a program whose reads fleetbox cannot see.
 const TEST: &str = "
     mkdir -p project/site && cd project && echo text | tee site/file declared && echo all: >Makefile &&
     echo 'make && fleetbox cp site vm:' >install.sh &&
@@ -15,13 +15,15 @@ const TEST: &str = "
 
 /// Writes `setup-manifest.json` into `out`.
 pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
-    let work = tempfile::tempdir_in("/tmp").map_err(Failure::context("cannot make a directory"))?;
-    run(&mut session::shell(fleetbox, work.path(), TEST))?;
-    let setups = work.path().join("home/cache/setups");
-    let manifest = files(&setups)?
+    let work_dir = shell::work_dir()?;
+    let work = work_dir.path();
+    shell::run(fleetbox, work, TEST)?;
+
+    let setups = work.join("home/cache/setups");
+    let manifest = fs::list_files(&setups)?
         .into_iter()
         .find(|file| file.to_string_lossy().ends_with("-inputs.json"))
         .ok_or_else(|| Failure::new("the setup stored no manifest"))?;
-    let text = read(&setups.join(manifest))?;
-    write(&out.join("setup-manifest.json"), &text.replace(&*work.path().to_string_lossy(), "@DIR@"))
+    let text = fs::read_text(&setups.join(manifest))?;
+    fs::write(&out.join("setup-manifest.json"), shell::mask_dir(&text, work))
 }

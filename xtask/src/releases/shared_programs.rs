@@ -1,14 +1,14 @@
 //! Stores each distinct file of the releases' programs only once.
 //!
-//! Most examples and recipes do not change between two releases. A release's `programs/` directory therefore contains only
-//! the files that no earlier release had. Its `SHA256SUMS` still lists all of them, and the checksum identifies the stored
-//! copy. Before a release is checked, its complete directory is assembled from that list.
+//! Most examples and recipes do not change between two releases. A release's `programs/` directory therefore contains
+//! only the files that no earlier release had. Its `SHA256SUMS` still lists all of them, and the checksum identifies
+//! the stored copy. Before a release is checked, its complete directory is assembled from that list.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
-use super::{checksums, files, programs};
+use super::{checksums, programs};
 use crate::failure::{Failure, Outcome};
 use crate::fs;
 
@@ -49,7 +49,7 @@ impl StoredPrograms {
     /// A program whose stored copy was changed or removed is left out, so the comparison of the checksums reports it.
     pub(super) fn assemble(&self, release: &Path, out: &Path) -> Outcome<()> {
         fs::remove_dir_if_exists(out)?;
-        for file in files(release)? {
+        for file in fs::list_files(release)? {
             fs::copy(&release.join(&file), &out.join(&file))?;
         }
 
@@ -66,20 +66,20 @@ impl StoredPrograms {
 
 fn program_paths(release: &Path) -> Outcome<Vec<PathBuf>> {
     let dir = release.join(programs::DIR);
-    Ok(files(&dir)?.iter().map(|file| dir.join(file)).collect())
+    Ok(fs::list_files(&dir)?.iter().map(|file| dir.join(file)).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{find_releases, read, write};
     use super::*;
+    use crate::releases::find_releases;
 
     /// Adds a release with these programs to `root`, as `releases add` does.
     fn add_release(root: &Path, name: &str, programs: &[(&str, &str)]) -> PathBuf {
         let stored = StoredPrograms::find(&find_releases(root).unwrap()).unwrap();
         let release = root.join("releases").join(name);
         for (file, text) in programs {
-            write(&release.join("programs").join(file), text).unwrap();
+            fs::write(&release.join("programs").join(file), text).unwrap();
         }
         checksums::record(&release).unwrap();
         stored.remove_duplicates_from(&release).unwrap();
@@ -99,13 +99,16 @@ mod tests {
         let root = dir.path();
         add_release(root, "old", &[("same.rs", "1"), ("edited.rs", "2"), ("gone.rs", "3")]);
         let new = add_release(root, "new", &[("same.rs", "1"), ("edited.rs", "4")]);
-        assert_eq!(files(&new.join("programs")).unwrap(), [Path::new("edited.rs")]);
+        assert_eq!(fs::list_files(&new.join("programs")).unwrap(), [Path::new("edited.rs")]);
 
         let out = root.join("assembled");
         assert_eq!(count_problems(root, &new, &out), 0);
-        assert_eq!(files(&out.join("programs")).unwrap(), ["edited.rs", "same.rs"].map(Path::new));
-        assert_eq!(read(&out.join("programs/same.rs")).unwrap(), "1");
-        assert_eq!(read(&out.join("programs/edited.rs")).unwrap(), "4");
+        assert_eq!(
+            fs::list_files(&out.join("programs")).unwrap(),
+            ["edited.rs", "same.rs"].map(Path::new)
+        );
+        assert_eq!(fs::read_text(&out.join("programs/same.rs")).unwrap(), "1");
+        assert_eq!(fs::read_text(&out.join("programs/edited.rs")).unwrap(), "4");
     }
 
     #[test]
@@ -114,7 +117,7 @@ mod tests {
         let root = dir.path();
         let old = add_release(root, "old", &[("same.rs", "1")]);
         let new = add_release(root, "new", &[("same.rs", "1")]);
-        write(&old.join("programs/same.rs"), "changed").unwrap();
+        fs::write(&old.join("programs/same.rs"), "changed").unwrap();
 
         let out = root.join("assembled");
         assert_eq!(count_problems(root, &old, &out), 2);
