@@ -1,122 +1,139 @@
-//! Owns finding the imports between the library's modules: it follows each path in the code through re-exports to the
-//! module that defines the item. It must not judge the imports; `layers` does.
+//! Finds which modules of a crate use items of which other modules. `layers` checks its rules against the result.
+//!
+//! Searching for `use` lines would not be enough: a path may appear anywhere in the code, and may reach its item
+//! through re-exports, such as `crate::Vm`. So this works in two passes. The first parses the crate, and records the
+//! names that each module declares and every path that it uses. The second resolves each path to the module that
+//! defines the item. That is a simplified form of Rust's name resolution, which ignores visibility, namespaces and the
+//! names that are declared inside functions.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use proc_macro2::{TokenStream, TokenTree};
 use syn::visit::{self, Visit};
-use syn::{Item, UseTree};
+use syn::{Attribute, Item, UseTree};
 
 use crate::failure::{Failure, Outcome};
+use crate::fs;
 
-/// A module as the list of names from the crate's root.
+/// The names that lead from the crate's root to a module. It is empty for the root.
 type ModulePath = Vec<String>;
+/// The segments of a path as it is written in the code, such as `super::Vm`.
+type WrittenPath = Vec<String>;
+
+/// One module's use of an item that another module defines.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct Import {
+    pub(crate) file: PathBuf,
+    pub(crate) line: usize,
+    /// The module that uses the item, as a path from the crate's root.
+    pub(crate) from: String,
+    /// The module that defines the item, as a path from the crate's root.
+    pub(crate) to: String,
+    /// The path as it is written in the code.
+    pub(crate) path: String,
+}
+
+/// Returns all imports between the modules of the crate that begins at `root_file`. Test code is ignored.
+pub(crate) fn find_in_crate(root_file: &Path) -> Outcome<Vec<Import>> {
+    let root = Module {
+        path: ModulePath::new(),
+        file: root_file.to_owned(),
+        submodule_dir: root_file.parent().unwrap_or(root_file).to_owned(),
+    };
+    let mut parsed = ParsedCrate::default();
+    parsed.add_file(&root)?;
+
+    let mut imports = Vec::new();
+    for PathUse { module, file, line, path } in &parsed.path_uses {
+        if let Some(defining_module) = parsed.resolve(module, path, &mut Visited::new())
+            && defining_module != *module
+        {
+            imports.push(Import {
+                file: file.clone(),
+                line: *line,
+                from: module.join("::"),
+                to: defining_module.join("::"),
+                path: path.join("::"),
+            });
+        }
+    }
+    imports.sort();
+    imports.dedup();
+    Ok(imports)
+}
+
+/// A module that is being parsed.
+struct Module {
+    path: ModulePath,
+    file: PathBuf,
+    /// The directory with the files of its submodules.
+    submodule_dir: PathBuf,
+}
+
+/// The names that one module declares.
+#[derive(Debug, Default)]
+struct Scope {
+    bindings: HashMap<String, Binding>,
+    /// The path before the asterisk of each `use path::*`.
+    globs: Vec<WrittenPath>,
+}
 
 /// What a name in a module refers to.
 #[derive(Debug, Clone)]
 enum Binding {
     /// An item that the module defines.
     Item,
-    /// A submodule.
-    Module,
-    /// What a `use` refers to: a path as seen from the module that has the `use`.
-    Import(Vec<String>),
+    Submodule,
+    /// The target of a `use`. It is relative to the module that contains the `use`.
+    Use(WrittenPath),
 }
 
-/// The names in a module, and the modules from which it imports all names.
-#[derive(Debug, Default)]
-struct Scope {
-    named: HashMap<String, Binding>,
-    globs: Vec<Vec<String>>,
-}
-
-/// A path in a module's code.
+/// An occurrence of a path in a module's code.
 #[derive(Debug)]
 struct PathUse {
-    place: ModulePath,
+    module: ModulePath,
     file: PathBuf,
     line: usize,
-    path: Vec<String>,
+    path: WrittenPath,
 }
 
-/// One import of one module from another.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Import {
-    pub(crate) file: PathBuf,
-    pub(crate) line: usize,
-    /// The module that has the import, as a path from the crate's root.
-    pub(crate) from: String,
-    /// The module that defines the item, as a path from the crate's root.
-    pub(crate) to: String,
-    /// The path as it is in the code.
-    pub(crate) path: String,
-}
+/// The paths that one resolution has tried, each with the module in which it was tried.
+type Visited = HashSet<(ModulePath, WrittenPath)>;
 
-/// The parsed crate.
 #[derive(Debug, Default)]
 struct ParsedCrate {
-    modules: HashMap<ModulePath, Scope>,
-    mentions: Vec<PathUse>,
+    scopes: HashMap<ModulePath, Scope>,
+    path_uses: Vec<PathUse>,
 }
 
-/// All imports between modules of the crate whose root file is `root`. Code for tests is ignored.
-pub(crate) fn find_in_crate(root: &Path) -> Outcome<Vec<Import>> {
-    let mut read = ParsedCrate::default();
-    let directory = root.parent().unwrap_or(root);
-    read.file(root, directory, &Vec::new())?;
-    let mut imports: Vec<Import> = read
-        .mentions
-        .iter()
-        .filter_map(|mention| {
-            let defined = read.definition(&mention.place, &mention.path, &mut HashSet::new())?;
-            Some(Import {
-                file: mention.file.clone(),
-                line: mention.line,
-                from: mention.place.join("::"),
-                to: defined.join("::"),
-                path: mention.path.join("::"),
-            })
-        })
-        .filter(|import| import.from != import.to)
-        .collect();
-    imports.sort();
-    imports.dedup();
-    Ok(imports)
-}
-
+// The first pass: parsing.
 impl ParsedCrate {
-    /// Reads the file of the module `place`. The files of its submodules are in `directory`.
-    fn file(&mut self, file: &Path, directory: &Path, place: &ModulePath) -> Outcome<()> {
-        let text = std::fs::read_to_string(file).map_err(Failure::io("read", file))?;
-        let parsed = syn::parse_file(&text)
-            .map_err(Failure::context(format!("cannot parse {}", file.display())))?;
-        self.items(&parsed.items, file, directory, place)
+    fn add_file(&mut self, module: &Module) -> Outcome<()> {
+        let syntax = syn::parse_file(&fs::read_text(&module.file)?)
+            .map_err(Failure::context(format!("cannot parse {}", module.file.display())))?;
+        self.add_items(module, &syntax.items)
     }
 
-    fn items(
-        &mut self,
-        items: &[Item],
-        file: &Path,
-        directory: &Path,
-        place: &ModulePath,
-    ) -> Outcome<()> {
-        self.modules.entry(place.clone()).or_default();
-        for item in items.iter().filter(|item| !is_for_tests(item) && !is_deprecated_alias(item)) {
-            if let Some(name) = name_of(item) {
-                self.name(place, name, Binding::Item);
+    fn add_items(&mut self, module: &Module, items: &[Item]) -> Outcome<()> {
+        for item in items {
+            if is_for_tests(item) || is_deprecated_alias(item) {
+                continue;
+            }
+            if let Some(name) = defined_name(item) {
+                self.bind(module, name, Binding::Item);
             }
             match item {
-                Item::Mod(module) => self.module(module, file, directory, place)?,
-                Item::Use(of) => {
-                    let line = of.use_token.span.start().line;
-                    self.import(&of.tree, &mut Vec::new(), place, &(file, line));
+                Item::Mod(declaration) => self.add_submodule(module, declaration)?,
+                Item::Use(declaration) => {
+                    let line = declaration.use_token.span.start().line;
+                    self.add_use_tree(module, line, &[], &declaration.tree);
                 }
-                other => {
-                    let mut paths = PathCollector { found: Vec::new() };
-                    paths.visit_item(other);
-                    for (line, path) in paths.found {
-                        self.mention(place, file, line, path);
+                _ => {
+                    let mut collector = PathCollector::default();
+                    collector.visit_item(item);
+                    for FoundPath { line, path } in collector.found {
+                        self.add_path_use(module, line, path);
                     }
                 }
             }
@@ -124,229 +141,249 @@ impl ParsedCrate {
         Ok(())
     }
 
-    fn module(
-        &mut self,
-        of: &syn::ItemMod,
-        file: &Path,
-        directory: &Path,
-        place: &ModulePath,
-    ) -> Outcome<()> {
-        let name = of.ident.to_string();
-        self.name(place, name.clone(), Binding::Module);
-        let (mut inner, below) = (place.clone(), directory.join(&name));
-        inner.push(name.clone());
-        if let Some((_, items)) = &of.content {
-            return self.items(items, file, &below, &inner);
+    fn add_submodule(&mut self, parent: &Module, declaration: &syn::ItemMod) -> Outcome<()> {
+        let name = declaration.ident.to_string();
+        self.bind(parent, name.clone(), Binding::Submodule);
+        let path = with_segment(&parent.path, &declaration.ident);
+        let submodule_dir = parent.submodule_dir.join(&name);
+
+        if let Some((_, items)) = &declaration.content {
+            let inline_module = Module { path, file: parent.file.clone(), submodule_dir };
+            return self.add_items(&inline_module, items);
         }
-        let beside = directory.join(format!("{name}.rs"));
-        let file = if beside.is_file() { beside } else { below.join("mod.rs") };
-        self.file(&file, &below, &inner)
+        let own_file = parent.submodule_dir.join(format!("{name}.rs"));
+        let file = if own_file.is_file() { own_file } else { submodule_dir.join("mod.rs") };
+        self.add_file(&Module { path, file, submodule_dir })
     }
 
-    fn name(&mut self, place: &ModulePath, name: String, named: Binding) {
-        self.modules.entry(place.clone()).or_default().named.entry(name).or_insert(named);
-    }
-
-    fn mention(&mut self, place: &ModulePath, file: &Path, line: usize, path: Vec<String>) {
-        self.mentions.push(PathUse { place: place.clone(), file: file.to_owned(), line, path });
-    }
-
-    fn import(
-        &mut self,
-        tree: &UseTree,
-        before: &mut Vec<String>,
-        place: &ModulePath,
-        at: &(&Path, usize),
-    ) {
+    /// Adds each name that a `use` imports. `prefix` is the part of the path that comes before `tree`.
+    fn add_use_tree(&mut self, module: &Module, line: usize, prefix: &[String], tree: &UseTree) {
         match tree {
-            UseTree::Path(path) => {
-                before.push(path.ident.to_string());
-                self.import(&path.tree, before, place, at);
-                before.pop();
+            UseTree::Path(segment) => {
+                self.add_use_tree(
+                    module,
+                    line,
+                    &with_segment(prefix, &segment.ident),
+                    &segment.tree,
+                );
             }
             UseTree::Group(group) => {
                 for tree in &group.items {
-                    self.import(tree, before, place, at);
+                    self.add_use_tree(module, line, prefix, tree);
                 }
             }
             UseTree::Glob(_) => {
-                self.modules.entry(place.clone()).or_default().globs.push(before.clone());
-                self.mention(place, at.0, at.1, before.clone());
+                self.scope(module).globs.push(prefix.to_vec());
+                self.add_path_use(module, line, prefix.to_vec());
             }
-            UseTree::Name(name) => self.imported(&name.ident, &name.ident, before, place, at),
-            UseTree::Rename(rename) => {
-                self.imported(&rename.ident, &rename.rename, before, place, at);
+            // `use a::b::{self}` imports the module `b` itself.
+            UseTree::Name(syn::UseName { ident })
+            | UseTree::Rename(syn::UseRename { ident, .. })
+                if ident == "self" =>
+            {
+                let name = prefix.last().cloned().unwrap_or_default();
+                self.add_use(module, line, name, prefix.to_vec());
+            }
+            UseTree::Name(syn::UseName { ident }) => {
+                self.add_use(module, line, ident.to_string(), with_segment(prefix, ident));
+            }
+            UseTree::Rename(syn::UseRename { ident, rename, .. }) => {
+                self.add_use(module, line, rename.to_string(), with_segment(prefix, ident));
             }
         }
     }
 
-    fn imported(
-        &mut self,
-        name: &syn::Ident,
-        here: &syn::Ident,
-        before: &[String],
-        place: &ModulePath,
-        at: &(&Path, usize),
-    ) {
-        let mut path = before.to_vec();
-        let mut here = here.to_string();
-        if name == "self" {
-            here = path.last().cloned().unwrap_or_default();
-        } else {
-            path.push(name.to_string());
-        }
-        self.name(place, here, Binding::Import(path.clone()));
-        self.mention(place, at.0, at.1, path);
+    /// A `use` both declares a name and uses a path.
+    fn add_use(&mut self, module: &Module, line: usize, name: String, target: WrittenPath) {
+        self.bind(module, name, Binding::Use(target.clone()));
+        self.add_path_use(module, line, target);
     }
 
-    /// The module that defines the item to which `path` refers in the module `place`; `None` for items of other crates.
-    /// `passed` has the visited names, so that circular imports end.
-    fn definition(
+    fn add_path_use(&mut self, module: &Module, line: usize, path: WrittenPath) {
+        let file = module.file.clone();
+        self.path_uses.push(PathUse { module: module.path.clone(), file, line, path });
+    }
+
+    /// If a name is declared twice, for example for different operating systems, the first declaration counts.
+    fn bind(&mut self, module: &Module, name: String, binding: Binding) {
+        self.scope(module).bindings.entry(name).or_insert(binding);
+    }
+
+    fn scope(&mut self, module: &Module) -> &mut Scope {
+        self.scopes.entry(module.path.clone()).or_default()
+    }
+}
+
+// The second pass: resolution.
+impl ParsedCrate {
+    /// Returns the module that defines the item to which `path` refers in `module`. Returns `None` if the crate does
+    /// not define it, as for an item of another crate or a local variable.
+    fn resolve(
         &self,
-        place: &ModulePath,
+        module: &[String],
         path: &[String],
-        passed: &mut HashSet<(ModulePath, Vec<String>)>,
+        visited: &mut Visited,
     ) -> Option<ModulePath> {
-        if !passed.insert((place.clone(), path.to_vec())) {
+        // Imports can be circular, for example if two modules import all of each other's names.
+        if !visited.insert((module.to_vec(), path.to_vec())) {
             return None;
         }
         let (first, rest) = path.split_first()?;
         match first.as_str() {
-            "crate" => self.below(&Vec::new(), rest, passed),
-            "self" => self.below(place, rest, passed),
+            "crate" => self.look_up(&[], rest, visited),
+            "self" => self.look_up(module, rest, visited),
             "super" => {
-                let above = place[..place.len().checked_sub(1)?].to_vec();
-                // Further `super` may follow.
-                let rest = [&["self".to_owned()], rest].concat();
-                let rest = if rest.get(1).is_some_and(|word| word == "super") {
-                    &rest[1..]
+                let (_, parent) = module.split_last()?;
+                if rest.first().is_some_and(|next| next == "super") {
+                    self.resolve(parent, rest, visited)
                 } else {
-                    &rest[..]
-                };
-                self.definition(&above, rest, passed)
+                    self.look_up(parent, rest, visited)
+                }
             }
-            _ => self.below(place, path, passed),
+            _ => self.look_up(module, path, visited),
         }
     }
 
-    /// The module that defines the item to which `path` refers, where `path` begins with a name in the module `place`.
-    fn below(
+    /// Like [`Self::resolve`], for a path that begins with a name in `module` rather than with a keyword.
+    fn look_up(
         &self,
-        place: &ModulePath,
+        module: &[String],
         path: &[String],
-        passed: &mut HashSet<(ModulePath, Vec<String>)>,
+        visited: &mut Visited,
     ) -> Option<ModulePath> {
-        let Some((first, rest)) = path.split_first() else { return Some(place.clone()) };
-        let names = self.modules.get(place)?;
-        match names.named.get(first) {
-            Some(Binding::Item) => Some(place.clone()),
-            Some(Binding::Module) => {
-                let mut inner = place.clone();
-                inner.push(first.clone());
-                self.below(&inner, rest, passed)
-            }
-            Some(Binding::Import(import)) => {
-                let whole: Vec<String> = import.iter().chain(rest).cloned().collect();
-                self.definition(place, &whole, passed)
-            }
-            None => names.globs.iter().find_map(|glob| {
-                let whole: Vec<String> = glob.iter().chain(path).cloned().collect();
-                self.definition(place, &whole, passed)
-            }),
+        let Some((name, rest)) = path.split_first() else {
+            // The path has ended at this module.
+            return Some(module.to_vec());
+        };
+        let scope = self.scopes.get(module)?;
+        match scope.bindings.get(name) {
+            // The rest of the path names a method or a variant, which belongs to the item.
+            Some(Binding::Item) => Some(module.to_vec()),
+            Some(Binding::Submodule) => self.look_up(&with_segment(module, name), rest, visited),
+            Some(Binding::Use(target)) => self.resolve(module, &[target, rest].concat(), visited),
+            // An undeclared name may come from any of the module's glob imports.
+            None => scope
+                .globs
+                .iter()
+                .find_map(|glob| self.resolve(module, &[glob, path].concat(), visited)),
         }
     }
 }
 
-/// Collects the paths in code, including those in the arguments of macros.
+fn with_segment(path: &[String], segment: &impl ToString) -> Vec<String> {
+    let mut longer = path.to_vec();
+    longer.push(segment.to_string());
+    longer
+}
+
+/// Collects all paths in an item, including the ones in the arguments of macros.
+#[derive(Default)]
 struct PathCollector {
-    found: Vec<(usize, Vec<String>)>,
+    found: Vec<FoundPath>,
+}
+
+struct FoundPath {
+    line: usize,
+    path: WrittenPath,
 }
 
 impl<'ast> Visit<'ast> for PathCollector {
-    fn visit_path(&mut self, path: &'ast syn::Path) {
-        let words = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
-        let line = path.segments.first().map_or(0, |first| first.ident.span().start().line);
-        self.found.push((line, words));
-        visit::visit_path(self, path);
+    fn visit_path(&mut self, syntax: &'ast syn::Path) {
+        let path = syntax.segments.iter().map(|segment| segment.ident.to_string()).collect();
+        let line = syntax.segments.first().map_or(0, |first| first.ident.span().start().line);
+        self.found.push(FoundPath { line, path });
+        visit::visit_path(self, syntax);
     }
 
     // A path in a visibility, such as `pub(in crate::a)`, is not an import.
     fn visit_visibility(&mut self, _: &'ast syn::Visibility) {}
 
-    fn visit_macro(&mut self, of: &'ast syn::Macro) {
-        tokens(of.tokens.clone(), &mut self.found);
-        // `pub(crate)` in a macro is a visibility, too.
-        self.found.retain(|(_, path)| path != &["crate"]);
-        visit::visit_macro(self, of);
+    fn visit_macro(&mut self, invocation: &'ast syn::Macro) {
+        self.scan_tokens(invocation.tokens.clone());
+        // Among a macro's tokens, the `crate` of `pub(crate)` looks like a path.
+        self.found.retain(|found| found.path != ["crate"]);
+        visit::visit_macro(self, invocation);
     }
 }
 
-/// Finds paths in the tokens of a macro, whose grammar is unknown: words with `::` between them.
-fn tokens(stream: TokenStream, found: &mut Vec<(usize, Vec<String>)>) {
-    let (mut path, mut line, mut colons) = (Vec::new(), 0, 0);
-    for token in stream {
-        match token {
-            TokenTree::Ident(word) => {
-                if colons != 2 && !path.is_empty() {
-                    found.push((line, std::mem::take(&mut path)));
+impl PathCollector {
+    /// syn cannot parse a macro's arguments, since their grammar is unknown. So every run of identifiers with `::`
+    /// between them counts as a path.
+    fn scan_tokens(&mut self, tokens: TokenStream) {
+        let mut path = WrittenPath::new();
+        let mut line = 0;
+        // The number of colons directly before the current token.
+        let mut colons = 0;
+        for token in tokens {
+            match token {
+                TokenTree::Punct(punct) if punct.as_char() == ':' => {
+                    colons += 1;
+                    continue;
                 }
-                line = word.span().start().line;
-                path.push(word.to_string());
-                colons = 0;
+                TokenTree::Ident(ident) => {
+                    let continues_path = colons == 2;
+                    if !continues_path && !path.is_empty() {
+                        self.found.push(FoundPath { line, path: std::mem::take(&mut path) });
+                    }
+                    line = ident.span().start().line;
+                    path.push(ident.to_string());
+                }
+                TokenTree::Group(group) => self.scan_tokens(group.stream()),
+                TokenTree::Punct(_) | TokenTree::Literal(_) => {}
             }
-            TokenTree::Punct(sign) if sign.as_char() == ':' => colons += 1,
-            TokenTree::Group(group) => {
-                tokens(group.stream(), found);
-                colons = 0;
-            }
-            _ => colons = 0,
+            colons = 0;
+        }
+        if !path.is_empty() {
+            self.found.push(FoundPath { line, path });
         }
     }
-    if !path.is_empty() {
-        found.push((line, path));
-    }
 }
 
-fn name_of(item: &Item) -> Option<String> {
+/// Returns the name that the item defines. Modules and imports are handled separately.
+fn defined_name(item: &Item) -> Option<String> {
     let ident = match item {
-        Item::Const(of) => &of.ident,
-        Item::Enum(of) => &of.ident,
-        Item::Fn(of) => &of.sig.ident,
-        Item::Macro(of) => of.ident.as_ref()?,
-        Item::Static(of) => &of.ident,
-        Item::Struct(of) => &of.ident,
-        Item::Trait(of) => &of.ident,
-        Item::Type(of) => &of.ident,
-        Item::Union(of) => &of.ident,
+        Item::Const(item) => &item.ident,
+        Item::Enum(item) => &item.ident,
+        Item::Fn(item) => &item.sig.ident,
+        Item::Macro(item) => item.ident.as_ref()?,
+        Item::Static(item) => &item.ident,
+        Item::Struct(item) => &item.ident,
+        Item::Trait(item) => &item.ident,
+        Item::Type(item) => &item.ident,
+        Item::Union(item) => &item.ident,
         _ => return None,
     };
     Some(ident.to_string())
 }
 
-/// Whether the item keeps a path that a release had, wherever its type is now.
+/// Such an alias only keeps a released path working. It has to stay where it is, whichever layer its type has moved to.
 fn is_deprecated_alias(item: &Item) -> bool {
-    matches!(item, Item::Type(alias) if alias.attrs.iter().any(|attr| attr.path().is_ident("deprecated")))
+    let Item::Type(alias) = item else { return false };
+    alias.attrs.iter().any(|attribute| attribute.path().is_ident("deprecated"))
 }
 
-/// Whether the item exists only in tests.
+/// Whether the item is only compiled for tests.
 fn is_for_tests(item: &Item) -> bool {
     let attributes = match item {
-        Item::Const(of) => &of.attrs,
-        Item::Enum(of) => &of.attrs,
-        Item::Fn(of) => &of.attrs,
-        Item::Impl(of) => &of.attrs,
-        Item::Mod(of) => &of.attrs,
-        Item::Static(of) => &of.attrs,
-        Item::Struct(of) => &of.attrs,
-        Item::Type(of) => &of.attrs,
-        Item::Use(of) => &of.attrs,
+        Item::Const(item) => &item.attrs,
+        Item::Enum(item) => &item.attrs,
+        Item::Fn(item) => &item.attrs,
+        Item::Impl(item) => &item.attrs,
+        Item::Mod(item) => &item.attrs,
+        Item::Static(item) => &item.attrs,
+        Item::Struct(item) => &item.attrs,
+        Item::Type(item) => &item.attrs,
+        Item::Use(item) => &item.attrs,
         _ => return false,
     };
-    attributes.iter().any(|attribute| match &attribute.meta {
-        syn::Meta::List(list) if list.path.is_ident("cfg") => {
-            matches!(list.tokens.to_string().as_str(), "test" | "doctest")
-                || list.tokens.to_string().starts_with("all (test")
-        }
-        _ => false,
-    })
+    attributes.iter().any(is_cfg_test)
+}
+
+/// Recognizes `#[cfg(test)]`, `#[cfg(doctest)]` and `#[cfg(all(test, ...))]`.
+fn is_cfg_test(attribute: &Attribute) -> bool {
+    let syn::Meta::List(list) = &attribute.meta else { return false };
+    // Converting tokens to text puts a space before each parenthesis.
+    let condition = list.tokens.to_string();
+    list.path.is_ident("cfg")
+        && (condition == "test" || condition == "doctest" || condition.starts_with("all (test"))
 }

@@ -1,5 +1,8 @@
-//! Checks the library's layering: a module imports only from lower layers, and some directories must be free of import
-//! cycles. `imports` finds the imports.
+//! Checks the library's layering, as part of `tidy` (decision 0031).
+//!
+//! Each top-level module of the library is a layer, and may only import from the layers below it. In addition, the
+//! submodules of some directories must not import each other in a cycle. `imports` finds the imports, and ignores test
+//! code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,8 +10,9 @@ use std::path::Path;
 use crate::failure::Outcome;
 use crate::imports::{self, Import};
 
-/// The top-level modules of the library. Each one is above all modules that it imports from. Code for tests may import
-/// from any module.
+const LIBRARY_ROOT: &str = "crates/fleetbox/src/lib.rs";
+
+/// The library's top-level modules, from the lowest layer to the highest.
 const LAYERS: &[&str] = &[
     "base",
     "guest",
@@ -28,84 +32,114 @@ const LAYERS: &[&str] = &[
     "host",
     "__private",
 ];
-/// Lower layers that a module still must not import, because the holder, engine and caller are separate programs.
-const FORBIDDEN: &[(&str, &[&str])] = &[
-    ("holder", &["ssh"]),
-    ("api", BEHIND_THE_ENGINE),
-    ("container", BEHIND_THE_ENGINE),
-    ("testing", BEHIND_THE_ENGINE),
-];
-const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
-/// The parts of the engine that a caller may import.
+/// The layers that run in the caller's process. The engine may be on another host, so they must not touch its files
+/// directly.
+const CALLER_LAYERS: [&str; 3] = ["api", "container", "testing"];
+const ENGINE_SIDE_LAYERS: [&str; 4] = ["store", "disk", "holder", "engine"];
+/// The only modules on the engine's side that the caller's layers may import from.
 const ENGINE_INTERFACE: [&str; 4] =
     ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
-/// The modules whose direct children must not import each other in a cycle.
+/// The modules whose direct submodules must not import each other in a cycle.
 const WITHOUT_CYCLES: [&str; 6] =
     ["api::", "disk::", "holder::", "engine::launch::", "engine::images::", "testing::"];
 
-/// Finds upward and forbidden imports, modules without a layer, and cycles.
+/// Describes each upward or forbidden import, each module without a layer, and each cycle.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
-    let library = root.join("crates/fleetbox/src/lib.rs");
-    let imports = imports::find_in_crate(&library)?;
-    let cycles = WITHOUT_CYCLES.iter().filter_map(|parent| find_cycle(&imports, parent));
-    Ok(find_layer_violations(&imports, LAYERS, root).into_iter().chain(cycles).collect())
-}
-
-/// Describes the import cycles among the children of `parent`, if any. Items defined in `parent` itself do not count.
-fn find_cycle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
-    let child = |module: &'a str| module.strip_prefix(parent)?.split("::").next();
-    let edges = imports.iter().filter_map(|import| child(&import.from).zip(child(&import.to)));
-    let mut edges: BTreeSet<_> = edges.filter(|(from, to)| from != to).collect();
-    // An edge on a cycle has both a predecessor and a successor. Repeatedly removing all other edges leaves nothing
-    // exactly if the graph is acyclic.
-    loop {
-        let before = edges.clone();
-        edges.retain(|(from, to)| {
-            before.iter().any(|edge| edge.1 == *from) && before.iter().any(|edge| edge.0 == *to)
-        });
-        if edges == before {
-            return (!edges.is_empty())
-                .then(|| format!("{parent}* has a cycle of imports: {edges:?}"));
-        }
-    }
+    let imports = imports::find_in_crate(&root.join(LIBRARY_ROOT))?;
+    let mut violations = find_layer_violations(&imports, LAYERS, root);
+    violations.extend(WITHOUT_CYCLES.iter().filter_map(|parent| find_cycle(&imports, parent)));
+    Ok(violations)
 }
 
 fn find_layer_violations(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
-    let top = |module: &str| module.split("::").next().unwrap_or_default().to_owned();
-    let layer = |module: &str| layers.iter().position(|layer| *layer == module);
+    let height = |layer: &str| layers.iter().position(|listed| *listed == layer);
     let mut violations = Vec::new();
-    let mut unlisted = BTreeSet::new();
+    let mut modules_without_layer = BTreeSet::new();
     for import in imports {
-        let from = top(&import.from);
-        let to = top(&import.to);
-        // The crate's root only exports items, so it may import from any module.
+        let from = first_segment(&import.from);
+        let to = first_segment(&import.to);
+        // An empty name is the crate's root. It only exports items, so it may import from any layer.
         if from.is_empty() || from == to {
             continue;
         }
-        let file = import.file.strip_prefix(root).unwrap_or(&import.file).display();
-        let at = format!("{file}:{}", import.line);
-        let is_forbidden =
-            FORBIDDEN.iter().any(|(side, others)| *side == from && others.contains(&&*to));
-        if is_forbidden && !ENGINE_INTERFACE.contains(&&*import.to) {
-            violations.push(format!("{at}: `{from}` must not import from `{}`", import.to));
+
+        let file = import.file.strip_prefix(root).unwrap_or(&import.file);
+        let location = format!("{}:{}", file.display(), import.line);
+        if is_forbidden(from, &import.to) {
+            violations.push(format!("{location}: `{from}` must not import from `{}`", import.to));
         }
-        match (layer(&from), layer(&to)) {
-            (Some(below), Some(above)) if above > below => violations.push(format!(
-                "{at}: `{}` is of `{}`, a layer above `{from}`",
-                import.path, import.to
-            )),
-            (Some(_), None) if to.is_empty() => {
-                violations
-                    .push(format!("{at}: `{}` is of the root, above all layers", import.path));
+
+        let path = &import.path;
+        match (height(from), height(to)) {
+            (Some(from_height), Some(to_height)) => {
+                if to_height > from_height {
+                    let module = &import.to;
+                    violations.push(format!(
+                        "{location}: `{path}` is defined in `{module}`, a layer above `{from}`"
+                    ));
+                }
             }
-            (None, _) => drop(unlisted.insert(from)),
-            (_, None) => drop(unlisted.insert(to)),
-            _ => {}
+            (Some(_), None) if to.is_empty() => violations
+                .push(format!("{location}: `{path}` is defined in the root, above all layers")),
+            (Some(_), None) => {
+                modules_without_layer.insert(to);
+            }
+            (None, _) => {
+                modules_without_layer.insert(from);
+            }
         }
     }
-    let named = |module| format!("crates/fleetbox/src/lib.rs: `{module}` has no layer");
-    violations.extend(unlisted.into_iter().map(named));
+
+    for module in modules_without_layer {
+        violations.push(format!("{LIBRARY_ROOT}: `{module}` has no layer"));
+    }
     violations
+}
+
+/// Whether the layer `from` must not import from `to_module` even if that is in a lower layer. These rules keep the
+/// holder, the engine and the caller apart, which are separate programs.
+fn is_forbidden(from: &str, to_module: &str) -> bool {
+    let to = first_segment(to_module);
+    if CALLER_LAYERS.contains(&from) {
+        return ENGINE_SIDE_LAYERS.contains(&to) && !ENGINE_INTERFACE.contains(&to_module);
+    }
+    from == "holder" && to == "ssh"
+}
+
+/// Describes the import cycles among the direct submodules of `parent`, if there are any. `parent` ends with `::`.
+/// Imports to and from `parent` itself do not count.
+fn find_cycle(imports: &[Import], parent: &str) -> Option<String> {
+    let mut edges = BTreeSet::new();
+    for import in imports {
+        if let Some(from) = import.from.strip_prefix(parent).map(first_segment)
+            && let Some(to) = import.to.strip_prefix(parent).map(first_segment)
+            && from != to
+        {
+            edges.insert((from, to));
+        }
+    }
+
+    // An edge can only be on a cycle if another edge leads to its start, and another one leaves its end. Removing all
+    // other edges may expose more of them, so this repeats until nothing changes. Edges remain exactly if there is a
+    // cycle.
+    loop {
+        let importers: BTreeSet<&str> = edges.iter().map(|(from, _)| *from).collect();
+        let imported: BTreeSet<&str> = edges.iter().map(|(_, to)| *to).collect();
+        let count_before = edges.len();
+        edges.retain(|(from, to)| imported.contains(from) && importers.contains(to));
+        if edges.len() == count_before {
+            break;
+        }
+    }
+
+    if edges.is_empty() {
+        return None;
+    }
+    Some(format!("{parent}* has a cycle of imports: {edges:?}"))
+}
+
+fn first_segment(module: &str) -> &str {
+    module.split("::").next().unwrap_or_default()
 }
 
 #[cfg(test)]

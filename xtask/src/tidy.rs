@@ -1,26 +1,34 @@
-//! Owns the rules about source that the compiler does not check: headers, lengths, names, and what is allowed in which
-//! file. It must not change anything.
+//! `cargo xtask tidy`: checks the rules about the source that neither the compiler nor clippy can check.
+//!
+//! The rules in this file are plain text searches, so they catch mistakes but prove nothing. Each has a list of the
+//! files to which it applies, or of its exceptions. `layers` checks the imports, and `architecture_doc` checks
+//! `ARCHITECTURE.md`.
 
 use std::collections::BTreeMap;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::failure::{Failure, Outcome};
-use crate::layers;
+use crate::failure::Outcome;
+use crate::process::print_line;
+use crate::source::{CodeLine, LIBRARY_DIR, Source};
+use crate::{architecture_doc, layers};
 
 const LINES_WARN: usize = 500;
 const LINES_MAX: usize = 600;
-/// Words that the names of files must not contain, because they do not say what the file owns.
+/// A file's name must not contain these, because they do not say what the file does.
 const VAGUE_WORDS: [&str; 4] = ["manager", "util", "helper", "handler"];
-const DOCUMENTS: [&str; 5] =
+const REQUIRED_DOCUMENTS: [&str; 5] =
     ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
-/// The only file that may name the library's environment variables.
+
+/// The only file that may name fleetbox's environment variables.
 const VARIABLES_FILE: &str = "crates/fleetbox/src/base/env.rs";
-/// The heading of the table of questions in `ARCHITECTURE.md`.
-const ANSWERS_HEADING: &str = "\n## Ten questions\n";
-/// The directory whose code may be `unsafe` and may read the environment.
+/// The only directory whose code may be `unsafe`. It may also read the environment, and change files by their paths.
 const SYSTEM_DIR: &str = "crates/fleetbox/src/sys/";
-/// The files that choose between operating systems, below the library's source.
+/// What follows the word `unsafe` where it is a keyword.
+const UNSAFE_FOLLOWERS: [&str; 5] = ["{", "fn ", "impl ", "extern ", "trait "];
+
+// The following lists contain files and directories below the library's source directory.
+
+/// The only files that may test `target_os`.
 const TARGET_OS_FILES: [&str; 6] = [
     "holder/backend/mod.rs",
     "holder/mod.rs",
@@ -29,7 +37,7 @@ const TARGET_OS_FILES: [&str; 6] = [
     "holder/net/mod.rs",
     "sys/",
 ];
-/// What other systems have in place of Linux's files, with types of the same names.
+/// These files replace Linux-only files on other systems, so they may define types with the same names.
 const NON_LINUX_FILES: [&str; 5] = [
     "holder/backend/unconfined.rs",
     "holder/no_privileges.rs",
@@ -37,11 +45,9 @@ const NON_LINUX_FILES: [&str; 5] = [
     "holder/net/no_kernel.rs",
     "sys/macos/",
 ];
-/// The words that follow the keyword where it is code.
-const UNSAFE_FOLLOWERS: [&str; 5] = ["{", "fn ", "impl ", "extern ", "trait "];
 
-/// Files that handle text from guests. Their code must not create paths or files of the host from names that are not
-/// literals. Exceptions are in [`GUEST_TEXT_EXCEPTIONS`].
+/// The files that handle text from guests. A guest must never choose a host file (decision 0021), so they must not
+/// build a path from anything but literals, nor create files.
 const HANDLES_GUEST_TEXT: [&str; 11] = [
     "testing/bundle/",
     "base/untrusted/console.rs",
@@ -55,9 +61,10 @@ const HANDLES_GUEST_TEXT: [&str; 11] = [
     "api/vm/evidence.rs",
     "api/wait/",
 ];
-/// The exceptions: files whose names come from the host. `ssh/copy/` takes names from archives and checks them.
+/// The first two only use names that come from the host. `ssh/copy/` takes names from archives, and checks them.
 const GUEST_TEXT_EXCEPTIONS: [&str; 3] =
     ["testing/bundle/place.rs", "testing/bundle/tree.rs", "ssh/copy/"];
+/// Code that builds a path or creates a file. [`makes_path`] also looks for `join`.
 const MAKES_PATHS: [&str; 9] = [
     "PathBuf::from(",
     "with_file_name(",
@@ -69,8 +76,14 @@ const MAKES_PATHS: [&str; 9] = [
     "symlink(",
     ".push(Path",
 ];
-/// Calls that change files by a path, and follow every link in it. The library uses `sys/nofollow.rs` instead, because
-/// it may run as root in the tree of another user.
+/// The file that defines `GuestText`. That type may only be stored and shown, so nothing may give access to its
+/// content.
+const GUEST_TEXT_FILE: &str = "crates/fleetbox/src/base/untrusted/guest_text.rs";
+const GUEST_TEXT_ACCESSORS: [&str; 6] =
+    ["AsRef", "Deref", "Borrow", "fn as_", "fn into_", "pub(crate) Vec"];
+
+/// Calls that change a file by its path, and follow every symbolic link in that path. The library may run as root in a
+/// directory of another user, who could plant such a link. So it must use `sys/nofollow.rs` instead.
 const FOLLOWS_LINKS: [&str; 10] = [
     "File::create",
     "File::options",
@@ -83,303 +96,223 @@ const FOLLOWS_LINKS: [&str; 10] = [
     "fs::set_permissions(",
     "fs::write(",
 ];
-/// The exceptions: code that only tests run, and settings in `/proc`.
+/// These only make such calls in code for tests, or for settings in `/proc`.
 const FOLLOWS_LINKS_EXCEPTIONS: [&str; 4] =
     ["holder/backend/fake/", "disk/qcow2/mod.rs", "holder/net/linux/", "ssh/copy/mod.rs"];
-/// The file that defines the type for text from guests. The type must not offer any way to use the text for other
-/// purposes.
-const GUEST_TEXT_FILE: &str = "crates/fleetbox/src/base/untrusted/guest_text.rs";
-const GUEST_TEXT_ACCESSORS: [&str; 6] =
-    ["AsRef", "Deref", "Borrow", "fn as_", "fn into_", "pub(crate) Vec"];
 
-/// A source file: its path from the workspace's root, and its text.
-struct Source {
-    path: String,
-    text: String,
-}
-
-/// The violations that were found.
+/// Violations fail the task. Warnings are only printed.
 #[derive(Debug, Default)]
 struct Findings {
     violations: Vec<String>,
     warnings: Vec<String>,
 }
 
-/// Checks the tree at `root` and prints every violation. Returns false if there is one.
+/// Checks the workspace at `root` and prints the findings. Returns false if there is a violation.
 pub(crate) fn run(root: &Path) -> Outcome<bool> {
-    let mut sources = Vec::new();
-    for dir in ["crates", "fuzz", "xtask"] {
-        collect(root, &root.join(dir), &mut sources)?;
-    }
+    let sources = Source::read_all(root)?;
     let mut findings = Findings::default();
     for source in &sources {
         check_source(source, &mut findings);
+        // `name.rs` must not have a directory `name/` beside it.
         if root.join(&source.path).with_extension("").is_dir() {
+            let path = &source.path;
             findings
                 .violations
-                .push(format!("{}: a module with a directory is its mod.rs", source.path));
+                .push(format!("{path}: a module with a directory belongs in its mod.rs"));
         }
     }
-    for document in DOCUMENTS {
+    check_expected_files(root, &mut findings);
+    findings.violations.extend(architecture_doc::check(root, &sources));
+    findings.violations.extend(layers::check(root)?);
+    check_type_names(&sources, &mut findings);
+
+    for warning in &findings.warnings {
+        print_line(&format!("warning: {warning}"))?;
+    }
+    for violation in &findings.violations {
+        print_line(&format!("error: {violation}"))?;
+    }
+    print_line(&format!("{} files, {} violations", sources.len(), findings.violations.len()))?;
+    Ok(findings.violations.is_empty())
+}
+
+fn check_expected_files(root: &Path, findings: &mut Findings) {
+    for document in REQUIRED_DOCUMENTS {
         if !root.join(document).is_file() {
             findings.violations.push(format!("{document}: missing"));
         }
     }
-    if let Ok(text) = std::fs::read_to_string(root.join("ARCHITECTURE.md")) {
-        check_mentioned_paths(&text, &sources, root, &mut findings);
-        check_answers(&text, root, &mut findings);
-    }
-    for place in HANDLES_GUEST_TEXT
-        .iter()
-        .chain(&GUEST_TEXT_EXCEPTIONS)
-        .chain(&FOLLOWS_LINKS_EXCEPTIONS)
-        .chain(&TARGET_OS_FILES)
-        .chain(&NON_LINUX_FILES)
-    {
-        if !root.join("crates/fleetbox/src").join(place).exists() {
-            findings.violations.push(format!("xtask/src/tidy.rs: there is no {place}"));
+
+    // Without this check, moving a file would silently take it out of its list.
+    let lists: [&[&str]; 5] = [
+        &HANDLES_GUEST_TEXT,
+        &GUEST_TEXT_EXCEPTIONS,
+        &FOLLOWS_LINKS_EXCEPTIONS,
+        &TARGET_OS_FILES,
+        &NON_LINUX_FILES,
+    ];
+    for path in lists.concat() {
+        if !root.join(LIBRARY_DIR).join(path).exists() {
+            findings.violations.push(format!("xtask/src/tidy.rs: there is no {path}"));
         }
     }
-    findings.violations.extend(layers::check(root)?);
-    check_type_names(&sources, &mut findings);
-    report(&findings, sources.len()).map_err(Failure::context("cannot print the findings"))?;
-    Ok(findings.violations.is_empty())
 }
 
-fn report(findings: &Findings, files: usize) -> std::io::Result<()> {
-    let mut out = std::io::stdout().lock();
-    for warning in &findings.warnings {
-        writeln!(out, "warning: {warning}")?;
-    }
-    for violation in &findings.violations {
-        writeln!(out, "error: {violation}")?;
-    }
-    writeln!(out, "{files} files, {} violations", findings.violations.len())
-}
-
-fn collect(root: &Path, dir: &Path, sources: &mut Vec<Source>) -> Outcome<()> {
-    let mut entries: Vec<PathBuf> = std::fs::read_dir(dir)
-        .and_then(|entries| entries.map(|entry| entry.map(|e| e.path())).collect())
-        .map_err(Failure::io("list", dir))?;
-    entries.sort();
-    for path in entries {
-        if path.is_dir() {
-            if !path.ends_with("target") {
-                collect(root, &path, sources)?;
-            }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let text = std::fs::read_to_string(&path).map_err(Failure::io("read", &path))?;
-            let path = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
-            sources.push(Source { path, text });
-        }
-    }
-    Ok(())
-}
-
+/// Applies the rules that only need one file.
 fn check_source(source: &Source, findings: &mut Findings) {
     let Source { path, text } = source;
-    let mut violation = |what: String| findings.violations.push(format!("{path}{what}"));
+    let Findings { violations, warnings } = findings;
+
     if !text.starts_with("//!") {
-        violation(": does not open with a `//!` comment that says what it does".to_owned());
+        violations
+            .push(format!("{path}: does not open with a `//!` comment that says what it does"));
     }
-    let name = path.rsplit('/').next().unwrap_or(path);
-    if let Some(word) = VAGUE_WORDS.iter().find(|word| name.contains(**word)) {
-        violation(format!(": \"{word}\" in a file's name says nothing about its contents"));
+    let file_name = path.rsplit('/').next().unwrap_or(path);
+    if let Some(word) = VAGUE_WORDS.iter().find(|word| file_name.contains(**word)) {
+        violations
+            .push(format!("{path}: \"{word}\" in a file's name says nothing about its contents"));
     }
-    for (number, line) in code(text) {
-        if !path.starts_with(SYSTEM_DIR) && has_unsafe(line) {
-            violation(format!(":{number}: unsafe code belongs in {SYSTEM_DIR}"));
-        }
-        if line.contains("target_os") && chooses_no_system(path) {
-            violation(format!(
-                ":{number}: only {} may choose a system",
-                TARGET_OS_FILES.join(", ")
-            ));
-        }
-        if path == GUEST_TEXT_FILE && GUEST_TEXT_ACCESSORS.iter().any(|word| line.contains(word)) {
-            violation(format!(":{number}: GuestText is stored and shown, and nothing else"));
-        }
-        if has_guest_text(path) && makes_path(line) {
-            violation(format!(":{number}: a guest's words may be at hand, and this makes a path"));
-        }
-        if follows_links(path, line) {
-            violation(format!(
-                ":{number}: use sys/nofollow.rs, which follows no link of another user"
-            ));
-        }
-        if let Some(what) = variable(path, line) {
-            violation(format!(":{number}: {what} belongs in {VARIABLES_FILE}"));
+
+    for line in source.code_lines() {
+        for problem in check_line(source, line.text) {
+            violations.push(format!("{path}:{}: {problem}", line.number));
         }
     }
-    let lines = text.lines().count();
-    if lines > LINES_MAX {
-        violation(format!(": {lines} lines, {LINES_MAX} at most"));
-    } else if lines > LINES_WARN {
-        findings.warnings.push(format!("{path}: {lines} lines, {LINES_WARN} are plenty"));
+
+    let line_count = text.lines().count();
+    if line_count > LINES_MAX {
+        violations.push(format!("{path}: {line_count} lines, {LINES_MAX} at most"));
+    } else if line_count > LINES_WARN {
+        warnings.push(format!("{path}: {line_count} lines, {LINES_WARN} are plenty"));
     }
 }
 
-fn chooses_no_system(path: &str) -> bool {
-    is_library_code(path) && !is_among(path, &TARGET_OS_FILES)
-}
+/// Describes each rule that a line of code breaks.
+fn check_line(source: &Source, line: &str) -> Vec<String> {
+    let path = source.path.as_str();
+    let is_system_code = path.starts_with(SYSTEM_DIR);
+    let mut problems = Vec::new();
 
-/// Whether the file is one of these of the library, or in one of these directories.
-fn is_among(path: &str, places: &[&str]) -> bool {
-    let inner = path.strip_prefix("crates/fleetbox/src/").unwrap_or(path);
-    places.iter().any(|place| inner.starts_with(place))
-}
+    if !is_system_code && has_unsafe_keyword(line) {
+        problems.push(format!("unsafe code belongs in {SYSTEM_DIR}"));
+    }
+    if path == GUEST_TEXT_FILE && GUEST_TEXT_ACCESSORS.iter().any(|word| line.contains(word)) {
+        problems.push("GuestText may only be stored and shown".to_owned());
+    }
 
-/// Checks that no two types of the library have the same name, so that a name identifies a type.
-fn check_type_names(sources: &[Source], findings: &mut Findings) {
-    let mut homes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let counts = |path: &str| is_library_code(path) && !is_among(path, &NON_LINUX_FILES);
-    for Source { path, text } in sources.iter().filter(|source| counts(&source.path)) {
-        // Associated types are indented, and so are the enums in `words!`.
-        let is_type = |(at, line): &(usize, &str)| {
-            let is_former = *at > 1 && text_line(text, at - 1).starts_with("#[deprecated");
-            !is_former && (text_line(text, *at).starts_with(line) || line.contains("enum "))
-        };
-        for (number, line) in code(text).filter(is_type) {
-            if let Some(name) = type_name(line) {
-                homes.entry(name).or_default().push(format!("{path}:{number}"));
-            }
+    if let Some(file) = source.library_path() {
+        if line.contains("target_os") && !is_listed(file, &TARGET_OS_FILES) {
+            problems.push(format!("only {} may choose a system", TARGET_OS_FILES.join(", ")));
+        }
+        let handles_guest_text =
+            is_listed(file, &HANDLES_GUEST_TEXT) && !is_listed(file, &GUEST_TEXT_EXCEPTIONS);
+        if handles_guest_text && makes_path(line) {
+            problems
+                .push("this file handles text from guests, so it must not make a path".to_owned());
+        }
+        if !is_system_code && !is_listed(file, &FOLLOWS_LINKS_EXCEPTIONS) && follows_links(line) {
+            problems.push("use sys/nofollow.rs, which follows no link of another user".to_owned());
         }
     }
-    for (name, homes) in homes.iter().filter(|(_, homes)| homes.len() > 1) {
-        findings.violations.push(format!("{}: another type is called {name}", homes.join(", ")));
+
+    let may_use_variables = path == VARIABLES_FILE || is_system_code || path.contains("/tests/");
+    if !may_use_variables {
+        if path.starts_with(LIBRARY_DIR) && line.contains("env::var") {
+            problems.push(format!("reading the environment belongs in {VARIABLES_FILE}"));
+        } else if path.starts_with("crates/") && names_variable(line) {
+            problems.push(format!("the name of a variable belongs in {VARIABLES_FILE}"));
+        }
     }
+    problems
 }
 
-fn is_library_code(path: &str) -> bool {
-    let file = path.strip_prefix("crates/fleetbox/src/");
-    file.is_some_and(|file| !file.contains("/tests/") && !file.ends_with("/tests.rs"))
+/// Whether the library's file is in the list, or in one of its directories.
+fn is_listed(file: &str, list: &[&str]) -> bool {
+    list.iter().any(|entry| file.starts_with(entry))
 }
 
-fn text_line(text: &str, number: usize) -> &str {
-    text.lines().nth(number - 1).unwrap_or_default()
-}
-
-/// The name of the type that the line begins to define.
-fn type_name(line: &str) -> Option<&str> {
-    let mut words = line
-        .split_whitespace()
-        .skip_while(|word| word.starts_with("pub") || *word == "in" || word.ends_with(')'));
-    let keyword = words.next()?;
-    let named =
-        words.next().filter(|_| ["struct", "enum", "trait", "type", "union"].contains(&keyword))?;
-    named.split(|c: char| !c.is_alphanumeric() && c != '_').next().filter(|name| !name.is_empty())
-}
-
-/// The lines of code outside of tests, with their numbers.
-fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    text.lines()
-        .enumerate()
-        .take_while(|(_, line)| !line.starts_with("mod tests {"))
-        .map(|(at, line)| (at + 1, line.trim_start()))
-        .filter(|(_, line)| !line.starts_with("//"))
-}
-
-fn has_guest_text(path: &str) -> bool {
-    let Some(file) = path.strip_prefix("crates/fleetbox/src/") else { return false };
-    let is_test = file.contains("/tests/") || file.ends_with("/tests.rs");
-    let among = |files: &[&str]| files.iter().any(|of| file.starts_with(of));
-    !is_test && among(&HANDLES_GUEST_TEXT) && !among(&GUEST_TEXT_EXCEPTIONS)
-}
-
-/// Whether the line creates a path or file from a name that is not a literal. `join` on threads has no argument, and
-/// `join` on text has a literal one, so those are ignored.
-fn makes_path(line: &str) -> bool {
-    let joins = line.split(".join(").skip(1).any(|rest| !rest.starts_with(['"', '\'', ')']));
-    joins || MAKES_PATHS.iter().any(|makes| line.contains(makes))
-}
-
-/// Whether the line changes a file by a path, in code that root may run in the tree of another user.
-fn follows_links(path: &str, line: &str) -> bool {
-    let Some(file) = path.strip_prefix("crates/fleetbox/src/") else { return false };
-    let is_plain = path.starts_with(SYSTEM_DIR)
-        || FOLLOWS_LINKS_EXCEPTIONS.iter().any(|p| file.starts_with(p));
-    // The words are also the end of longer names, such as `PendingFile::create`.
-    let calls = |call: &&str| {
-        line.match_indices(*call).any(|(at, _)| !line[..at].ends_with(char::is_alphanumeric))
-    };
-    !is_plain && is_library_code(path) && FOLLOWS_LINKS.iter().any(calls)
-}
-
-fn has_unsafe(line: &str) -> bool {
-    line.match_indices("unsafe ").any(|(at, word)| {
-        let rest = line[at + word.len()..].trim_start();
+/// The word alone is not enough, because it also occurs in strings and trailing comments.
+fn has_unsafe_keyword(line: &str) -> bool {
+    line.match_indices("unsafe ").any(|(start, keyword)| {
+        let rest = line[start + keyword.len()..].trim_start();
         UNSAFE_FOLLOWERS.iter().any(|follower| rest.starts_with(follower))
     })
 }
 
-/// The environment variable whose name is a literal in this line. A variable in a longer text, such as a hint, does not
-/// count.
-fn variable(path: &str, line: &str) -> Option<&'static str> {
-    let library = path.starts_with("crates/fleetbox/src/");
-    if path == VARIABLES_FILE || path.starts_with(SYSTEM_DIR) || path.contains("/tests/") {
-        return None;
-    }
-    if library && line.contains("env::var") {
-        return Some("reading the environment");
-    }
-    let is_name = |literal: &str| {
-        literal.strip_prefix("FLEETBOX_").is_some_and(|rest| {
-            !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_uppercase() || b == b'_')
-        })
-    };
-    let names_one = path.starts_with("crates/") && line.split('"').skip(1).step_by(2).any(is_name);
-    names_one.then_some("the name of a variable")
+/// Whether the line creates a file, or builds a path from something that is not a literal.
+fn makes_path(line: &str) -> bool {
+    // A `join` with a literal is harmless, whether it joins a path or text. One without an argument joins a thread.
+    let joins_variable =
+        line.split(".join(").skip(1).any(|rest| !rest.starts_with(['"', '\'', ')']));
+    joins_variable || MAKES_PATHS.iter().any(|code| line.contains(code))
 }
 
-/// Checks that every file in `ARCHITECTURE.md` exists. The map may name a file by the last part of its path.
-fn check_mentioned_paths(text: &str, sources: &[Source], root: &Path, findings: &mut Findings) {
-    for quoted in text.split('`').skip(1).step_by(2) {
-        if !is_path(quoted) {
-            continue;
-        }
-        let tail = format!("/{quoted}");
-        let dir = format!("/{quoted}{}", if quoted.ends_with('/') { "" } else { "/" });
-        let exists = root.join(quoted).exists()
-            || sources.iter().any(|s| s.path.ends_with(&tail) || s.path.contains(&dir));
-        if !exists {
-            findings.violations.push(format!("ARCHITECTURE.md: there is no {quoted}"));
+fn follows_links(line: &str) -> bool {
+    for call in FOLLOWS_LINKS {
+        for (start, _) in line.match_indices(call) {
+            // The same text also ends longer names, such as `PendingFile::create`.
+            if !line[..start].ends_with(char::is_alphanumeric) {
+                return true;
+            }
         }
     }
+    false
 }
 
-/// Checks the last table of `ARCHITECTURE.md`: each answer names a file and a word in that file, both in backticks.
-fn check_answers(text: &str, root: &Path, findings: &mut Findings) {
-    let Some((_, table)) = text.split_once(ANSWERS_HEADING) else { return };
-    // Skips the table's header and the line of dashes.
-    for row in table.lines().filter(|line| line.starts_with('|')).skip(2) {
-        let mut quoted = row.split('`').skip(1).step_by(2);
-        let mut violation =
-            |what: String| findings.violations.push(format!("ARCHITECTURE.md: {what}"));
-        match (quoted.next(), quoted.next()) {
-            (Some(file), Some(word)) => match std::fs::read_to_string(root.join(file)) {
-                Ok(text) if has_word(&text, word) => {}
-                Ok(_) => violation(format!("{file} does not have the word {word}")),
-                Err(e) => violation(format!("an answer names {file}: {e}")),
-            },
-            _ => violation(format!("an answer without a file and a word: {row}")),
-        }
-    }
-}
-
-/// Whether `text` contains `word` as a whole word.
-fn has_word(text: &str, word: &str) -> bool {
-    let is_part = |c: char| c.is_alphanumeric() || c == '_';
-    text.match_indices(word).any(|(at, _)| {
-        let (before, after) = (&text[..at], &text[at + word.len()..]);
-        !before.ends_with(is_part) && !after.starts_with(is_part)
+/// Whether a whole string literal is the name of one of fleetbox's variables. A name inside a longer text, such as a
+/// hint, is fine.
+fn names_variable(line: &str) -> bool {
+    let mut literals = line.split('"').skip(1).step_by(2);
+    literals.any(|literal| {
+        let Some(rest) = literal.strip_prefix("FLEETBOX_") else { return false };
+        !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_uppercase() || b == b'_')
     })
 }
 
-/// Whether the text is a path: a `.rs` or `.md` file, or a directory with a slash in it.
-fn is_path(quoted: &str) -> bool {
-    let plain = quoted.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b));
-    let file = Path::new(quoted).extension().is_some_and(|e| e == "rs" || e == "md");
-    plain && !quoted.starts_with(['/', '.', '~']) && (file || quoted.contains('/'))
+/// Checks that no two types of the library have the same name, so that a name alone identifies a type.
+fn check_type_names(sources: &[Source], findings: &mut Findings) {
+    let mut locations_by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for source in sources {
+        if source.library_path().is_none_or(|file| is_listed(file, &NON_LINUX_FILES)) {
+            continue;
+        }
+        for line in source.code_lines() {
+            if let Some(name) = defined_type(&line) {
+                let location = format!("{}:{}", source.path, line.number);
+                locations_by_name.entry(name).or_default().push(location);
+            }
+        }
+    }
+
+    for (name, locations) in locations_by_name {
+        if locations.len() > 1 {
+            let locations = locations.join(", ");
+            findings.violations.push(format!("{locations}: another type is called {name}"));
+        }
+    }
+}
+
+/// Returns the name of the type whose definition begins on this line.
+fn defined_type<'a>(line: &CodeLine<'a>) -> Option<&'a str> {
+    // A deprecated alias keeps a released name, which may belong to another type by now.
+    if line.previous.starts_with("#[deprecated") {
+        return None;
+    }
+    // Indented definitions are skipped, because associated types such as `type Output` repeat. Enums still count,
+    // because the library defines many of them inside its `words!` macro.
+    if line.is_indented && !line.text.contains("enum ") {
+        return None;
+    }
+
+    let is_visibility =
+        |word: &&str| word.starts_with("pub") || *word == "in" || word.ends_with(')');
+    let mut words = line.text.split_whitespace().skip_while(is_visibility);
+    if !matches!(words.next()?, "struct" | "enum" | "trait" | "type" | "union") {
+        return None;
+    }
+    // The name may be followed by generics, a parenthesis or a semicolon.
+    let name = words.next()?.split(|c: char| !c.is_alphanumeric() && c != '_').next()?;
+    if name.is_empty() { None } else { Some(name) }
 }
 
 #[cfg(test)]
@@ -499,42 +432,5 @@ mod tests {
         assert_eq!(violations(&[one, ("b.rs", "struct Planned;\n// struct Plan;")]), 0);
         assert_eq!(violations(&[one, ("a/tests.rs", "struct Plan;")]), 0);
         assert_eq!(violations(&[one, ("b.rs", "mod tests {\nstruct Plan;\n}")]), 0);
-    }
-
-    #[test]
-    fn the_map_names_only_what_exists() {
-        let root = tempfile::tempdir().unwrap();
-        std::fs::create_dir(root.path().join("docs")).unwrap();
-        let sources = [Source {
-            path: "crates/fleetbox/src/holder/net/plan.rs".to_owned(),
-            text: String::new(),
-        }];
-        let mut findings = Findings::default();
-        let map = "`docs/`, `net/`, `net/plan.rs`, `plan.rs`, `Vm`, `/proc/self`, `web-1`: there. \
-                   `lost.rs`, `gone/`, `net/away.rs`: not.";
-        check_mentioned_paths(map, &sources, root.path(), &mut findings);
-        assert_eq!(findings.violations.len(), 3, "{findings:?}");
-    }
-
-    #[test]
-    fn an_answer_names_a_file_and_a_word_that_is_in_it() {
-        let root = tempfile::tempdir().unwrap();
-        std::fs::write(root.path().join("place.rs"), "pub fn place_of() {}\nfn place() {}\n")
-            .unwrap();
-        let table = "`x` above\n## Ten questions\n\n| question | answer |\n|---|---|\n";
-        for (answer, expected) in [
-            ("`place.rs` `place`", 0),
-            ("`place.rs` `place_of`, see `nowhere.rs`", 0),
-            ("`place.rs` `lace`", 1),
-            ("`place.rs` `place_`", 1),
-            ("`lost.rs` `place`", 1),
-            ("`place.rs`", 1),
-            ("nobody knows", 1),
-        ] {
-            let mut findings = Findings::default();
-            let text = format!("{table}| Where is it? | {answer} |\n");
-            check_answers(&text, root.path(), &mut findings);
-            assert_eq!(findings.violations.len(), expected, "{answer}: {findings:?}");
-        }
     }
 }
