@@ -1,8 +1,8 @@
 //! Checks the library's layering, as part of `tidy` (decision 0031).
 //!
 //! Each top-level module of the library is a layer, and may only import from the layers below it. In addition, the
-//! submodules of some directories must not import each other in a cycle. `imports` finds the imports, and ignores test
-//! code.
+//! submodules of some directories of the library and the CLI must not import each other in a cycle. `imports` finds the
+//! imports, and ignores test code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,6 +11,7 @@ use crate::failure::Outcome;
 use crate::imports::{self, Import};
 
 const LIBRARY_ROOT: &str = "crates/fleetbox/src/lib.rs";
+const CLI_ROOT: &str = "crates/fleetbox-cli/src/main.rs";
 
 /// The library's top-level modules, from the lowest layer to the highest.
 const LAYERS: &[&str] = &[
@@ -39,15 +40,37 @@ const ENGINE_SIDE_LAYERS: [&str; 4] = ["store", "disk", "holder", "engine"];
 /// The only modules on the engine's side that the caller's layers may import from.
 const ENGINE_INTERFACE: [&str; 4] =
     ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
-/// The modules whose direct submodules must not import each other in a cycle.
-const WITHOUT_CYCLES: [&str; 6] =
-    ["api::", "disk::", "holder::", "engine::launch::", "engine::images::", "testing::"];
+/// The library's modules whose direct submodules must not import each other in a cycle. A rule only looks one level
+/// deep, so `api::` does not cover the cycles within `api::inputs::`.
+const LIBRARY_WITHOUT_CYCLES: &[&str] = &[
+    "api::",
+    "api::health::",
+    "api::inputs::",
+    "disk::",
+    "holder::",
+    "engine::launch::",
+    "engine::images::",
+    "testing::",
+];
+/// The same for the CLI, which has no layers.
+const CLI_WITHOUT_CYCLES: &[&str] = &["args::"];
 
 /// Describes each upward or forbidden import, each module without a layer, and each cycle.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
-    let imports = imports::find_in_crate(&root.join(LIBRARY_ROOT))?;
-    let mut violations = find_layer_violations(&imports, LAYERS, root);
-    violations.extend(WITHOUT_CYCLES.iter().filter_map(|parent| find_cycle(&imports, parent)));
+    let library_imports = imports::find_in_crate(&root.join(LIBRARY_ROOT))?;
+    let mut violations = find_layer_violations(&library_imports, LAYERS, root);
+    for parent in LIBRARY_WITHOUT_CYCLES {
+        if let Some(cycle) = find_cycle(&library_imports, parent) {
+            violations.push(format!("{LIBRARY_ROOT}: {cycle}"));
+        }
+    }
+
+    let cli_imports = imports::find_in_crate(&root.join(CLI_ROOT))?;
+    for parent in CLI_WITHOUT_CYCLES {
+        if let Some(cycle) = find_cycle(&cli_imports, parent) {
+            violations.push(format!("{CLI_ROOT}: {cycle}"));
+        }
+    }
     Ok(violations)
 }
 
@@ -211,5 +234,28 @@ mod tests {
             );
             assert_eq!(find_cycle(&imports(&[("lib.rs", &text)]), "x::").is_some(), is_cycle);
         }
+    }
+
+    #[test]
+    fn cycles_are_found_in_the_inputs_the_health_check_and_the_arguments_of_the_cli() {
+        let violations = |back_import: &str| {
+            let pair =
+                format!("mod a {{ struct A(super::b::B); }} mod b {{ {back_import} struct B; }}");
+            let root = tempfile::tempdir().unwrap();
+            let library = format!("mod api {{ mod health {{ {pair} }} mod inputs {{ {pair} }} }}");
+            crate::fs::write(&root.path().join(LIBRARY_ROOT), library).unwrap();
+            let cli = format!("mod args {{ {pair} }} mod commands {{ {pair} }}");
+            crate::fs::write(&root.path().join(CLI_ROOT), cli).unwrap();
+            check(root.path()).unwrap()
+        };
+        assert_eq!(violations(""), [""; 0]);
+
+        let cycle = r#"* has a cycle of imports: {("a", "b"), ("b", "a")}"#;
+        let expected = [
+            format!("{LIBRARY_ROOT}: api::health::{cycle}"),
+            format!("{LIBRARY_ROOT}: api::inputs::{cycle}"),
+            format!("{CLI_ROOT}: args::{cycle}"),
+        ];
+        assert_eq!(violations("use super::a::A;"), expected);
     }
 }
