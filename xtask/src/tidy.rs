@@ -163,9 +163,8 @@ fn check_source(source: &Source, findings: &mut Findings) {
     let Source { path, text } = source;
     let Findings { violations, warnings } = findings;
 
-    if !text.starts_with("//!") {
-        violations
-            .push(format!("{path}: does not open with a `//!` comment that says what it does"));
+    if let Some(problem) = check_opening_comment(text) {
+        violations.push(format!("{path}: {problem}"));
     }
     let file_name = path.rsplit('/').next().unwrap_or(path);
     if let Some(word) = VAGUE_WORDS.iter().find(|word| file_name.contains(**word)) {
@@ -185,6 +184,18 @@ fn check_source(source: &Source, findings: &mut Findings) {
     } else if line_count > LINES_WARN {
         warnings.push(format!("{path}: {line_count} lines, {LINES_WARN} are plenty"));
     }
+}
+
+/// Every file must begin with a `//!` comment that says what it does. "Owns ..." only names a topic.
+fn check_opening_comment(text: &str) -> Option<&'static str> {
+    let Some(comment) = text.strip_prefix("//!") else {
+        return Some("does not open with a `//!` comment that says what it does");
+    };
+    let first_word = comment.split(|c: char| !c.is_alphanumeric()).find(|word| !word.is_empty());
+    if first_word == Some("Owns") {
+        return Some("the opening comment starts with \"Owns\"; say what the file does instead");
+    }
+    None
 }
 
 /// Describes each rule that a line of code breaks.
@@ -332,8 +343,16 @@ mod tests {
 
     #[test]
     fn a_header_is_required() {
-        assert_eq!(count("crates/a/src/x.rs", "//! Owns x.\n"), 0);
+        assert_eq!(count("crates/a/src/x.rs", "//! Parses x.\n"), 0);
         assert_eq!(count("crates/a/src/x.rs", "use y;\n//! late\n"), 1);
+    }
+
+    #[test]
+    fn an_opening_comment_must_not_start_with_owns() {
+        assert_eq!(count("crates/a/src/x.rs", "//! Owns x.\n"), 1);
+        assert_eq!(count("crates/a/src/x.rs", "//!\n//! Owns `x`.\n"), 1);
+        assert_eq!(count("crates/a/src/x.rs", "//! Ownership of x.\n"), 0);
+        assert_eq!(count("crates/a/src/x.rs", "//! Parses x.\n//! Owns its buffer.\n"), 0);
     }
 
     #[test]
