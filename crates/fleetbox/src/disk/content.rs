@@ -26,10 +26,10 @@ pub(crate) enum Packing {
     Zstd,
 }
 
-/// So many of the first [`FILES`] may hold a disk.
-const CONTAINERS: usize = 17;
+/// So many of the first [`FILE_SIGNATURES`] may hold a disk.
+const DISK_CONTAINER_COUNT: usize = 17;
 /// The marks of files that are no raw disks, each with its place.
-const FILES: [(usize, &[u8], Content); 21] = [
+const FILE_SIGNATURES: [(usize, &[u8], Content); 21] = [
     (0, &qcow2::MAGIC, Content::Qcow2),
     (0, b"\x1f\x8b", Content::Packed(Packing::Gzip)),
     (0, b"\xfd7zXZ\0", Content::Packed(Packing::Xz)),
@@ -54,7 +54,7 @@ const FILES: [(usize, &[u8], Content); 21] = [
 ];
 
 /// The marks of boot sectors, partition tables and file systems, each with its place.
-const DISKS: [(usize, &[u8]); 14] = [
+const DISK_SIGNATURES: [(usize, &[u8]); 14] = [
     // An MBR, the protective one of a GPT, FAT and NTFS.
     (0x1fe, b"\x55\xaa"),
     (0x200, b"EFI PART"),
@@ -80,10 +80,10 @@ impl Content {
     pub(crate) fn of(head: &[u8]) -> Self {
         let has =
             |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
-        if let Some((.., content)) = FILES.iter().find(|(at, mark, _)| has(*at, mark)) {
+        if let Some((.., content)) = FILE_SIGNATURES.iter().find(|(at, mark, _)| has(*at, mark)) {
             return *content;
         }
-        if DISKS.iter().any(|(at, mark)| has(*at, mark)) {
+        if DISK_SIGNATURES.iter().any(|(at, mark)| has(*at, mark)) {
             return Self::Raw;
         }
         let text = head.trim_ascii_start();
@@ -113,7 +113,9 @@ pub(crate) fn foreign_container(head: &[u8]) -> Option<&'static str> {
             Some("an OVA archive")
         }
         Content::Other(what)
-            if FILES[..CONTAINERS].iter().any(|(.., known)| *known == Content::Other(what)) =>
+            if FILE_SIGNATURES[..DISK_CONTAINER_COUNT]
+                .iter()
+                .any(|(.., known)| *known == Content::Other(what)) =>
         {
             Some(what)
         }
@@ -141,10 +143,10 @@ mod tests {
             head.resize(HEAD_BYTES, 0);
             Content::of(&head)
         };
-        for (place, mark) in DISKS {
+        for (place, mark) in DISK_SIGNATURES {
             assert_eq!(at(place, mark), Content::Raw, "{mark:?}");
         }
-        for (place, mark, content) in FILES {
+        for (place, mark, content) in FILE_SIGNATURES {
             assert_eq!(at(place, mark), content, "{mark:?}");
         }
         for (head, name) in [

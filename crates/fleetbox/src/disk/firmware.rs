@@ -20,7 +20,7 @@ use crate::sys::packages::HostPackage;
 
 /// The directories with descriptions of QEMU's firmwares. Of several descriptions with one name the first counts
 /// (QEMU's `docs/interop/firmware.json`). The last two directories are those of local builds and of Homebrew.
-const DESCRIPTIONS: [&str; 4] = [
+const DESCRIPTOR_DIRS: [&str; 4] = [
     "/etc/qemu/firmware",
     "/usr/share/qemu/firmware",
     "/usr/local/share/qemu/firmware",
@@ -28,7 +28,7 @@ const DESCRIPTIONS: [&str; 4] = [
 ];
 
 /// The places of packaged firmwares for cloud-hypervisor, under the names of its releases and of EDK II's.
-const FOR_CLOUD_HYPERVISOR: [&str; 4] = [
+const CLOUD_HYPERVISOR_PATHS: [&str; 4] = [
     "/usr/share/cloud-hypervisor/CLOUDHV.fd",
     "/usr/share/cloud-hypervisor/CLOUDHV_EFI.fd",
     "/usr/share/cloud-hypervisor/hypervisor-fw",
@@ -36,7 +36,7 @@ const FOR_CLOUD_HYPERVISOR: [&str; 4] = [
 ];
 
 /// Features that only Secure Boot wants: they need more of a VM than it has, or refuse unknown boot loaders.
-const UNWANTED: [&str; 2] = ["requires-smm", "enrolled-keys"];
+const SECURE_BOOT_FEATURES: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
 /// The firmware of that kind for guests of `arch`. `vmm` may have been installed with one.
 ///
@@ -54,22 +54,24 @@ pub(crate) fn find(
         FirmwareKind::BuiltIn => {
             Ok(FirmwareFiles { code: PathBuf::new(), variables: None, format: String::new() })
         }
-        FirmwareKind::Described => described(&DESCRIPTIONS.map(Path::new), arch, firmware)
-            .or_else(|| described(&[&beside(vmm)?], arch, firmware))
-            .ok_or_else(|| {
-                let keys =
-                    if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
-                Error::new(
-                    ErrorKind::BackendUnavailable,
-                    format!("cannot find UEFI firmware{keys} for {arch}"),
-                )
-                .hint(HostPackage::Uefi(arch).hint())
-            }),
+        FirmwareKind::Described => {
+            find_by_descriptors(&DESCRIPTOR_DIRS.map(Path::new), arch, firmware)
+                .or_else(|| find_by_descriptors(&[&descriptor_dir_of(vmm)?], arch, firmware))
+                .ok_or_else(|| {
+                    let keys =
+                        if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
+                    Error::new(
+                        ErrorKind::BackendUnavailable,
+                        format!("cannot find UEFI firmware{keys} for {arch}"),
+                    )
+                    .hint(HostPackage::Uefi(arch).hint())
+                })
+        }
     }
 }
 
 /// The directory with descriptions in the prefix of that QEMU.
-fn beside(qemu: &Path) -> Option<PathBuf> {
+fn descriptor_dir_of(qemu: &Path) -> Option<PathBuf> {
     Some(qemu.canonicalize().ok()?.parent()?.parent()?.join("share/qemu/firmware"))
 }
 
@@ -84,7 +86,7 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
         return Err(Error::new(ErrorKind::InvalidSetting, message)
             .hint("set the variable to the path of a firmware file, or unset it"));
     }
-    let installed = FOR_CLOUD_HYPERVISOR.iter().map(PathBuf::from).find(|path| path.is_file());
+    let installed = CLOUD_HYPERVISOR_PATHS.iter().map(PathBuf::from).find(|path| path.is_file());
     installed.map(only).ok_or_else(|| {
         Error::new(ErrorKind::BackendUnavailable, "cannot find firmware for cloud-hypervisor").hint(
             format!(
@@ -113,7 +115,7 @@ pub(crate) fn of_machine(mut files: FirmwareFiles, member: &MemberPaths) -> Resu
 }
 
 /// The first usable firmware, in the order of the descriptions' names.
-fn described(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
+fn find_by_descriptors(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
     let mut descriptions: BTreeMap<OsString, PathBuf> = BTreeMap::new();
     for dir in dirs {
         let Ok(entries) = std::fs::read_dir(dir) else { continue };
@@ -124,11 +126,11 @@ fn described(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareF
     }
     descriptions.values().find_map(|path| {
         // An empty file hides others of its name. Descriptions that cannot be parsed are for other VMs.
-        usable(&json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
+        match_descriptor(&json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
     })
 }
 
-fn usable(description: &Value, arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
+fn match_descriptor(description: &Value, arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
     // These are the machine types of `backend/qemu/args.rs`; a version follows them.
     let machine = match arch {
         Arch::X86_64 => "pc-q35-",
@@ -141,7 +143,7 @@ fn usable(description: &Value, arch: Arch, firmware: Firmware) -> Option<Firmwar
         Firmware::SecureBoot => {
             has(&description["features"], &|feature| feature == "enrolled-keys")
         }
-        _ => !has(&description["features"], &|feature| UNWANTED.contains(&feature)),
+        _ => !has(&description["features"], &|feature| SECURE_BOOT_FEATURES.contains(&feature)),
     };
     let mapping = &description["mapping"];
     let fits = has(&description["interface-types"], &|kind| kind == "uefi")
@@ -190,7 +192,7 @@ mod tests {
     #[test]
     fn the_first_that_will_do_is_taken() {
         let dir = tempfile::tempdir().unwrap();
-        let find = |arch| described(&[dir.path()], arch, Firmware::Uefi);
+        let find = |arch| find_by_descriptors(&[dir.path()], arch, Firmware::Uefi);
         assert_eq!(find(Arch::X86_64), None);
         describe(dir.path(), "10-secure.json", "pc-q35-*", "requires-smm");
         describe(dir.path(), "20-old.json", "pc-i440fx-*", "amd-sev");
@@ -210,7 +212,10 @@ mod tests {
         let (system, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         describe(system.path(), "60-x.json", "pc-q35-*", "amd-sev");
         std::fs::write(own.path().join("60-x.json"), "").unwrap();
-        assert_eq!(described(&[own.path(), system.path()], Arch::X86_64, Firmware::Uefi), None);
-        assert!(described(&[system.path()], Arch::X86_64, Firmware::Uefi).is_some());
+        assert_eq!(
+            find_by_descriptors(&[own.path(), system.path()], Arch::X86_64, Firmware::Uefi),
+            None
+        );
+        assert!(find_by_descriptors(&[system.path()], Arch::X86_64, Firmware::Uefi).is_some());
     }
 }

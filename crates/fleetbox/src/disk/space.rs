@@ -57,7 +57,7 @@ pub(crate) fn check_room(
     if needed_bytes <= free_bytes {
         return Ok(());
     }
-    Err(too_little(action, needed_bytes, free_bytes))
+    Err(no_space_error(action, needed_bytes, free_bytes))
 }
 
 /// The bytes that an ordinary user may still write on the file system of the open file `fd`.
@@ -67,7 +67,7 @@ pub(crate) fn free_bytes_of(fd: impl AsFd, path: &Path) -> Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-fn too_little(action: &str, needed_bytes: u64, free_bytes: u64) -> Error {
+fn no_space_error(action: &str, needed_bytes: u64, free_bytes: u64) -> Error {
     Error::new(
         ErrorKind::NoSpace,
         format!("{} MiB are needed to {action}, but only {} MiB are free", needed_bytes >> 20, free_bytes >> 20),

@@ -23,7 +23,7 @@ const ENTRIES_MAX: u64 = 200_000;
 const MARKS_BYTES_MAX: usize = 1 << 20;
 
 /// Four numbers and a text.
-fn sector(numbers: [u64; 4], text: &str) -> Vec<u8> {
+fn encode_sector(numbers: [u64; 4], text: &str) -> Vec<u8> {
     let mut sector = [numbers.map(u64::to_le_bytes).as_flattened(), text.as_bytes()].concat();
     sector.resize(SECTOR_BYTES as usize, 0);
     sector
@@ -40,7 +40,8 @@ pub(crate) struct WriteLogger {
 
 impl WriteLogger {
     pub(crate) fn new(mut file: File, bytes_max: u64) -> Result<Self> {
-        file.write_all(&sector([MAGIC, VERSION, 0, SECTOR_BYTES], "")).map_err(unwritten)?;
+        file.write_all(&encode_sector([MAGIC, VERSION, 0, SECTOR_BYTES], ""))
+            .map_err(write_failed)?;
         Ok(Self { file, entries: 0, bytes: SECTOR_BYTES, bytes_max, marks_bytes: 0 })
     }
 
@@ -58,7 +59,7 @@ impl WriteLogger {
         };
         let range = event.range();
         if !(range.start | range.end).is_multiple_of(SECTOR_BYTES) || text.len() > MARK_BYTES_MAX {
-            return Err(unwritten(io::ErrorKind::InvalidInput.into()));
+            return Err(write_failed(io::ErrorKind::InvalidInput.into()));
         }
         self.entries += 1;
         self.bytes += SECTOR_BYTES + data.len() as u64;
@@ -85,19 +86,20 @@ impl WriteLogger {
             text.len() as u64,
         ];
         self.file
-            .write_all(&sector(numbers, text))
+            .write_all(&encode_sector(numbers, text))
             .and_then(|()| self.file.write_all(data))
-            .map_err(unwritten)
+            .map_err(write_failed)
     }
 }
 
-fn unwritten(source: io::Error) -> Error {
+fn write_failed(source: io::Error) -> Error {
     Error::io("write", Path::new("the recording"), source)
 }
 
 /// Completes the header of a recording that has ended.
 pub(crate) fn finish(file: &File, entries: u64) -> Result<()> {
-    file.write_all_at(&sector([MAGIC, VERSION, entries, SECTOR_BYTES], ""), 0).map_err(unwritten)
+    file.write_all_at(&encode_sector([MAGIC, VERSION, entries, SECTOR_BYTES], ""), 0)
+        .map_err(write_failed)
 }
 
 /// A complete recording of a [`WriteLogger`].
@@ -106,7 +108,7 @@ pub(crate) struct WriteLog {
     /// All but the last mark.
     pub events: Vec<DiskEvent>,
     /// Where the data of each event is.
-    places: Vec<u64>,
+    data_offsets: Vec<u64>,
 }
 
 impl WriteLog {
@@ -134,7 +136,7 @@ impl WriteLog {
         let ([MAGIC, VERSION, entries @ ..=ENTRIES_MAX, SECTOR_BYTES], _) = read(0)? else {
             return Err(damaged());
         };
-        let (mut events, mut places, mut at) = (Vec::new(), Vec::new(), SECTOR_BYTES);
+        let (mut events, mut data_offsets, mut at) = (Vec::new(), Vec::new(), SECTOR_BYTES);
         for _ in 0..entries {
             let ([first, sectors, flags, text_bytes], sector) = read(at)?;
             let offset = first.checked_mul(SECTOR_BYTES).ok_or_else(damaged)?;
@@ -149,16 +151,18 @@ impl WriteLog {
                 MARK => DiskEvent::Mark(String::from_utf8_lossy(text).into_owned()),
                 _ => return Err(damaged()),
             });
-            places.push(at + SECTOR_BYTES);
+            data_offsets.push(at + SECTOR_BYTES);
             at += SECTOR_BYTES + if flags == DISCARD { 0 } else { bytes.into() };
         }
         events.pop_if(|last| last.mark() == Some(END_MARK)).ok_or_else(damaged)?;
-        Ok(Self { file, events, places })
+        Ok(Self { file, events, data_offsets })
     }
 
     /// Reads what a write has put at that offset of the disk.
     pub(crate) fn read(&self, event: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file
-            .read_exact_at(into, self.places[event] + (offset - self.events[event].range().start))
+        self.file.read_exact_at(
+            into,
+            self.data_offsets[event] + (offset - self.events[event].range().start),
+        )
     }
 }

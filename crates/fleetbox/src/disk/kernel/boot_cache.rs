@@ -49,8 +49,8 @@ fn append_caches(mut initrd: Vec<u8>, booted: &dyn ImageDisk) -> Result<Option<V
         return Ok(None);
     }
     let budget = ReadBudget::new();
-    let Some((root, _)) = find::root(booted, &budget) else { return Ok(None) };
-    let Some(archive) = pack(&root)? else { return Ok(None) };
+    let Some((root, _)) = find::open_root(booted, &budget) else { return Ok(None) };
+    let Some(archive) = archive_caches(&root)? else { return Ok(None) };
     initrd.resize(initrd.len().next_multiple_of(4), 0);
     initrd.extend(initramfs::cpio(&[
         (HOOK, 0o100_644, guest::boot::BOOT_CACHE.text.as_bytes()),
@@ -61,13 +61,15 @@ fn append_caches(mut initrd: Vec<u8>, booted: &dyn ImageDisk) -> Result<Option<V
 }
 
 /// A tar archive of the caches, unless there are none.
-fn pack(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
+fn archive_caches(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut entry_count = 0;
     for location in LOCATIONS {
         let mut directories = vec![location.root.to_owned()];
         while let Some(directory) = directories.pop() {
-            for name in root.names(&directory).iter().filter(|name| *name != "." && *name != "..") {
+            for name in
+                root.list_dir(&directory).iter().filter(|name| *name != "." && *name != "..")
+            {
                 entry_count += 1;
                 if entry_count > ENTRIES_MAX {
                     let message = format!("the boot caches have more than {ENTRIES_MAX} files");
@@ -75,7 +77,7 @@ fn pack(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
                 }
                 let path = format!("{directory}/{name}");
                 if path.contains(location.marker) {
-                    append(&mut archive, root, &path)?;
+                    append_entry(&mut archive, root, &path)?;
                 }
                 if root.inode(&path, false).is_some_and(|it| it.kind == InodeKind::Directory) {
                     directories.push(path);
@@ -83,7 +85,7 @@ fn pack(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
             }
         }
     }
-    if let Some(damage) = root.damage() {
+    if let Some(damage) = root.take_error() {
         return Err(damage);
     }
     if archive.get_ref().is_empty() {
@@ -93,7 +95,11 @@ fn pack(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
 }
 
 /// Appends a file or a directory. Neither program makes anything else.
-fn append(archive: &mut tar::Builder<Vec<u8>>, root: &ImageVolume<'_>, path: &str) -> Result<()> {
+fn append_entry(
+    archive: &mut tar::Builder<Vec<u8>>,
+    root: &ImageVolume<'_>,
+    path: &str,
+) -> Result<()> {
     let Some(inode) = root.inode(path, false) else { return Ok(()) };
     let mut header = tar::Header::new_ustar();
     let mut content = Vec::new();
@@ -103,7 +109,7 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, root: &ImageVolume<'_>, path: &st
             let room = ARCHIVE_BYTES_MAX.saturating_sub(archive.get_ref().len() as u64);
             content = root.read(path, room)?;
         }
-        InodeKind::Link | InodeKind::Other => return Ok(()),
+        InodeKind::Symlink | InodeKind::Other => return Ok(()),
     }
     header.set_size(content.len() as u64);
     header.set_mode(inode.permissions.into());

@@ -64,19 +64,20 @@ pub(super) fn scan_with(
 ) -> Result<ModuleInfos> {
     let mut infos = ModuleInfos::new();
     let mut bytes = 0;
-    for path in files.iter().filter(|path| modules::name(path).is_some()) {
+    for path in files.iter().filter(|path| modules::name_from_path(path).is_some()) {
         cancel.check()?;
         let refused = |problem| Error::refused(format!("{path} {problem}"), "rebuild or remove it");
-        let code = modules::unpacked(read(path)?);
-        let build = modules::build(path, &code).ok_or_else(|| refused("is not a kernel module"))?;
+        let code = modules::decompress(read(path)?);
+        let build = modules::identify_build(path, &code)
+            .ok_or_else(|| refused("is not a kernel module"))?;
         let mut info = ModuleInfo { build, ..ModuleInfo::default() };
-        for (key, value) in modules::info(&code).unwrap_or_default() {
+        for (key, value) in modules::read_modinfo(&code).unwrap_or_default() {
             bytes += value.len() + size_of::<String>() * value.split(',').count();
             if bytes > INFO_BYTES_MAX {
                 return Err(refused("has too many aliases or dependencies"));
             }
             match key {
-                "depends" => info.needs.extend(value.split(',').map(normal)),
+                "depends" => info.needs.extend(value.split(',').map(normalize_alias)),
                 "alias" => info.aliases.push(value.to_owned()),
                 "softdep" => info.soft_dependencies.push(value.to_owned()),
                 _ => {}
@@ -94,8 +95,8 @@ pub(super) fn write(dir: &Path, infos: &ModuleInfos) -> Result<()> {
     let mut soft = String::new();
     let mut nodes = String::new();
     for (path, info) in infos {
-        let Some(name) = modules::name(path) else { continue };
-        aliases.extend(info.aliases.iter().map(|alias| (normal(alias), name.clone())));
+        let Some(name) = modules::name_from_path(path) else { continue };
+        aliases.extend(info.aliases.iter().map(|alias| (normalize_alias(alias), name.clone())));
         for dependency in &info.soft_dependencies {
             _ = writeln!(soft, "softdep {name} {dependency}");
         }
@@ -106,7 +107,7 @@ pub(super) fn write(dir: &Path, infos: &ModuleInfos) -> Result<()> {
     }
     let lines = known.iter().map(|(name, (path, _))| {
         let mut needed = Vec::new();
-        load_order(&known, name, &mut BTreeSet::new(), &mut needed);
+        collect_load_order(&known, name, &mut BTreeSet::new(), &mut needed);
         (
             name.clone(),
             needed.iter().rev().skip(1).fold(format!("{path}:"), |line, path| line + " " + path),
@@ -116,18 +117,18 @@ pub(super) fn write(dir: &Path, infos: &ModuleInfos) -> Result<()> {
     let built_in = optional::read(&dir.join("modules.builtin"))?.unwrap_or_default();
     let built_in = String::from_utf8_lossy(&built_in)
         .lines()
-        .filter_map(|path| Some((modules::name(path)?, String::new())))
+        .filter_map(|path| Some((modules::name_from_path(path)?, String::new())))
         .collect();
     let text = lines.iter().flat_map(|(_, line)| [line, "\n"]).collect::<String>();
     for (name, content) in [
         ("dep", text.into()),
         ("softdep", soft.into()),
         ("devname", nodes.into()),
-        ("dep.bin", index(lines)),
-        ("alias.bin", index(aliases)),
-        ("builtin.bin", index(built_in)),
-        ("symbols.bin", index(Vec::new())),
-        ("builtin.alias.bin", index(Vec::new())),
+        ("dep.bin", build_index(lines)),
+        ("alias.bin", build_index(aliases)),
+        ("builtin.bin", build_index(built_in)),
+        ("symbols.bin", build_index(Vec::new())),
+        ("builtin.alias.bin", build_index(Vec::new())),
     ] {
         write_atomic(&dir.join(format!("modules.{name}")), &content)?;
     }
@@ -135,7 +136,7 @@ pub(super) fn write(dir: &Path, infos: &ModuleInfos) -> Result<()> {
 }
 
 /// Adds the paths of all that the module needs, and then its own.
-fn load_order<'a>(
+fn collect_load_order<'a>(
     known: &'a BTreeMap<String, (&str, Vec<String>)>,
     name: &'a str,
     seen: &mut BTreeSet<&'a str>,
@@ -147,14 +148,14 @@ fn load_order<'a>(
         && seen.insert(name)
     {
         for needed in needs {
-            load_order(known, needed, seen, order);
+            collect_load_order(known, needed, seen, order);
         }
         order.push(path);
     }
 }
 
 /// A hyphen counts as an underscore, except in a range such as `[0-9]`.
-fn normal(alias: &str) -> String {
+fn normalize_alias(alias: &str) -> String {
     let mut in_range = false;
     alias
         .chars()
@@ -166,17 +167,17 @@ fn normal(alias: &str) -> String {
 }
 
 /// A radix tree in version 2.1 of the format that kmod's `libkmod-index.c` describes.
-fn index(mut rows: IndexRows) -> Vec<u8> {
+fn build_index(mut rows: IndexRows) -> Vec<u8> {
     rows.retain(|(key, _)| key.is_ascii() && key.len() <= 1000);
     rows.order_by(|a, b| a.0.cmp(&b.0));
     let mut file = [0xb007_f457_u32, 0x2_0001, 0].map(u32::to_be_bytes).concat();
-    let root = node(&mut file, &rows, 0);
+    let root = write_node(&mut file, &rows, 0);
     file[8..12].copy_from_slice(&root.to_be_bytes());
     file
 }
 
 /// Appends the node of sorted rows whose first `depth` bytes are equal. Returns its offset, with a flag for each of its parts.
-fn node(file: &mut Vec<u8>, rows: &[(String, String)], depth: usize) -> u32 {
+fn write_node(file: &mut Vec<u8>, rows: &[(String, String)], depth: usize) -> u32 {
     let [first, last] = [rows.first(), rows.last()]
         .map(|row| row.map_or(&[][..], |row| &row.0.as_bytes()[depth..]));
     let prefix = &first[..first.iter().zip(last).take_while(|(a, b)| a == b).count()];
@@ -185,7 +186,7 @@ fn node(file: &mut Vec<u8>, rows: &[(String, String)], depth: usize) -> u32 {
     let next = |row: &(String, String)| row.0.as_bytes()[end];
     let children: BTreeMap<_, _> = longer
         .chunk_by(|a, b| next(a) == next(b))
-        .map(|rows| (next(&rows[0]), node(file, rows, end + 1)))
+        .map(|rows| (next(&rows[0]), write_node(file, rows, end + 1)))
         .collect();
     let mut offset = file.len() as u32 | 1 << 31;
     file.extend([prefix, &[0]].concat());

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::disk::qcow2::DiskChain;
 
 /// How long extracting an image's kernel may take: a second or two, and more on a slow disk or a busy host.
-const IMAGE_KERNEL: Duration = Duration::from_mins(5);
+const READ_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A disk that an image can be read from at any offset.
 pub(crate) trait ImageDisk {
@@ -42,7 +42,7 @@ impl ImageDisk for DiskChain {
 
 /// The reason why something on a disk cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadFault {
+pub(super) enum DiskReadError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("it is damaged: {0}")]
@@ -50,15 +50,15 @@ pub(super) enum ReadFault {
     #[error("it uses {0}, which fleetbox cannot read")]
     Unsupported(&'static str),
     #[error("reading it takes more {0} than kernel extraction allows")]
-    TooMuch(&'static str),
+    OverBudget(&'static str),
 }
 
-impl ReadFault {
+impl DiskReadError {
     /// Whether another try may succeed, so that the fault tells nothing about the image.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Io(error) => error.kind() != io::ErrorKind::UnexpectedEof,
-            Self::TooMuch(what) => *what == TIME,
+            Self::OverBudget(what) => *what == TIME,
             Self::Damaged(_) | Self::Unsupported(_) => false,
         }
     }
@@ -70,10 +70,10 @@ const TIME: &str = "time";
 /// how often, so even a small image could keep a reader busy for ever.
 #[derive(Debug)]
 pub(super) struct ReadBudget {
-    left_bytes: Cell<u64>,
-    left_records: Cell<usize>,
-    end: Instant,
-    is_spent: Cell<bool>,
+    remaining_bytes: Cell<u64>,
+    remaining_records: Cell<usize>,
+    deadline: Instant,
+    is_exhausted: Cell<bool>,
 }
 
 impl ReadBudget {
@@ -86,36 +86,37 @@ impl ReadBudget {
 
     pub(super) fn new() -> Self {
         Self {
-            left_bytes: Cell::new(Self::READ_BYTES),
-            left_records: Cell::new(Self::RECORDS),
-            end: Instant::now() + IMAGE_KERNEL,
-            is_spent: Cell::new(false),
+            remaining_bytes: Cell::new(Self::READ_BYTES),
+            remaining_records: Cell::new(Self::RECORDS),
+            deadline: Instant::now() + READ_TIMEOUT,
+            is_exhausted: Cell::new(false),
         }
     }
 
     /// Pays for one step that reads that number of bytes, which may be 0.
-    pub(super) fn step(&self, bytes: usize) -> Result<(), ReadFault> {
+    pub(super) fn charge_step(&self, bytes: usize) -> Result<(), DiskReadError> {
         let cost = Self::STEP_BYTES.saturating_add(bytes as u64);
-        if self.is_spent.get() || cost > self.left_bytes.get() {
-            return Err(self.spent("steps"));
+        if self.is_exhausted.get() || cost > self.remaining_bytes.get() {
+            return Err(self.exhaust("steps"));
         }
-        self.left_bytes.set(self.left_bytes.get() - cost);
-        if Instant::now() > self.end {
-            return Err(self.spent(TIME));
+        self.remaining_bytes.set(self.remaining_bytes.get() - cost);
+        if Instant::now() > self.deadline {
+            return Err(self.exhaust(TIME));
         }
         Ok(())
     }
 
     /// Pays for one record that is kept in memory.
-    pub(super) fn keep_record(&self) -> Result<(), ReadFault> {
-        let left = self.left_records.get().checked_sub(1).ok_or_else(|| self.spent("memory"))?;
-        self.left_records.set(left);
+    pub(super) fn charge_record(&self) -> Result<(), DiskReadError> {
+        let left =
+            self.remaining_records.get().checked_sub(1).ok_or_else(|| self.exhaust("memory"))?;
+        self.remaining_records.set(left);
         Ok(())
     }
 
-    fn spent(&self, what: &'static str) -> ReadFault {
-        self.is_spent.set(true);
-        ReadFault::TooMuch(what)
+    fn exhaust(&self, what: &'static str) -> DiskReadError {
+        self.is_exhausted.set(true);
+        DiskReadError::OverBudget(what)
     }
 }
 
@@ -129,11 +130,11 @@ pub(super) struct DiskRange<'a> {
 }
 
 impl DiskRange<'_> {
-    pub(super) fn read(&self, bytes: &mut [u8], at: u64) -> Result<(), ReadFault> {
-        self.budget.step(bytes.len())?;
+    pub(super) fn read(&self, bytes: &mut [u8], at: u64) -> Result<(), DiskReadError> {
+        self.budget.charge_step(bytes.len())?;
         let end = at.checked_add(bytes.len() as u64);
         if end.is_none_or(|end| end > self.length_bytes) {
-            return Err(ReadFault::Damaged("it refers to an offset beyond its end"));
+            return Err(DiskReadError::Damaged("it refers to an offset beyond its end"));
         }
         Ok(self.disk.read_exact_at(bytes, self.offset_bytes.saturating_add(at))?)
     }

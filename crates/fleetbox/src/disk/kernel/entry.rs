@@ -12,7 +12,7 @@ pub(super) struct BootEntry {
 }
 
 /// Reads an entry of the boot loader specification (`loader/entries/*.conf`).
-pub(super) fn from_bls(text: &str) -> Option<BootEntry> {
+pub(super) fn parse_bls(text: &str) -> Option<BootEntry> {
     let mut entry = BootEntry::default();
     for line in text.lines() {
         let Some((key, value)) = line.trim().split_once(char::is_whitespace) else { continue };
@@ -36,7 +36,7 @@ fn unquote(word: &str) -> String {
 
 /// The image's arguments that still make sense. Consoles and the root are decided here, the variables of the boot
 /// loader have no value without it, and a quiet kernel hides why it did not boot.
-pub(super) fn kept_args(args: &[String]) -> Vec<String> {
+pub(super) fn filter_args(args: &[String]) -> Vec<String> {
     const DROPPED: &[&str] = &["quiet", "splash", "ro", "rw", "nosplash"];
     const DROPPED_KEYS: &[&str] = &[
         "console",
@@ -79,7 +79,7 @@ pub(super) fn fstab_has_root(fstab: &str) -> bool {
 pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
     loop {
-        let order = match (leading_number(&mut a), leading_number(&mut b)) {
+        let order = match (take_number(&mut a), take_number(&mut b)) {
             (Some(x), Some(y)) => x.len().cmp(&y.len()).then_with(|| x.cmp(y)),
             (x, y) if x.is_some() || y.is_some() => x.is_some().cmp(&y.is_some()),
             _ => match (a.split_first(), b.split_first()) {
@@ -101,7 +101,7 @@ pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
 }
 
 /// Takes a run of digits from the front of the text, and returns it without leading zeros.
-fn leading_number<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_number<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (digits, rest) = text.split_at(length);
     *text = rest;
@@ -118,23 +118,23 @@ mod tests {
         let args = "root=PARTUUID=abc ro console=tty0 console=ttyS0,115200 earlyprintk=ttyS0 consoleblank=0 quiet ds=ec2 cloud-init=disabled";
         let mut args: Vec<String> = args.split(' ').map(str::to_owned).collect();
         args.push("dyndbg=file a.c +p".to_owned());
-        assert_eq!(kept_args(&args), ["consoleblank=0", "\"dyndbg=file a.c +p\""]);
+        assert_eq!(filter_args(&args), ["consoleblank=0", "\"dyndbg=file a.c +p\""]);
     }
 
     #[test]
     fn a_boot_loader_entry_reads() {
         let text = "title Fedora\nversion 6\nlinux /vmlinuz-6\ninitrd /initramfs-6.img $tuned\noptions root=UUID=1 ro rootflags=x $kernelopts\n";
-        let entry = from_bls(text).unwrap();
+        let entry = parse_bls(text).unwrap();
         assert_eq!(entry.kernel, "/vmlinuz-6");
         assert_eq!(entry.initrd.as_deref(), Some("/initramfs-6.img"));
-        assert_eq!(kept_args(&entry.args), ["rootflags=x"]);
-        assert_eq!(from_bls("title nothing"), None);
+        assert_eq!(filter_args(&entry.args), ["rootflags=x"]);
+        assert_eq!(parse_bls("title nothing"), None);
     }
 
     #[test]
     fn control_bytes_never_reach_the_command_line() {
         let args = ["a\u{1b}b", "ok=1", "x\ny", "", "ä"].map(str::to_owned);
-        assert_eq!(kept_args(&args), ["ok=1"]);
+        assert_eq!(filter_args(&args), ["ok=1"]);
     }
 
     #[test]

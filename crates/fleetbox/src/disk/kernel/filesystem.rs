@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 
-use super::disk::{DiskRange, ReadFault};
+use super::disk::{DiskRange, DiskReadError};
 use super::ext4::{Ext4, Inode, InodeKind};
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -17,11 +17,11 @@ const MAGICS: [(u64, &[u8], &str); 3] =
 pub(super) const EXT4: &str = "ext4";
 
 /// The name of the file system in a partition, if it is one of [`MAGICS`].
-pub(super) fn kind_of(stretch: &DiskRange<'_>) -> Option<&'static str> {
+pub(super) fn detect_file_system(range: &DiskRange<'_>) -> Option<&'static str> {
     let found = MAGICS.into_iter().find(|(offset, magic, _)| {
         let mut bytes = vec![0; magic.len()];
         // An unreadable partition has no magic number.
-        stretch.read(&mut bytes, *offset).is_ok() && bytes == *magic
+        range.read(&mut bytes, *offset).is_ok() && bytes == *magic
     });
     found.map(|(.., name)| name)
 }
@@ -32,9 +32,9 @@ pub(super) fn unreadable(part: &str, disk: &str) -> Error {
         .hint("the image may be incomplete; fetch or build it again")
 }
 
-fn unreadable_ext4(disk: &str, fault: ReadFault) -> Error {
+fn unreadable_ext4(disk: &str, fault: DiskReadError) -> Error {
     let error = unreadable("the ext4 file system", disk);
-    if fault.is_passing() {
+    if fault.is_transient() {
         return Error::new(ErrorKind::Io, error.message()).source(fault);
     }
     error.source(fault)
@@ -46,13 +46,13 @@ pub(super) struct ImageVolume<'a> {
     /// The disk, as messages name it.
     disk: String,
     /// The first reason why something was skipped.
-    damage: RefCell<Option<ReadFault>>,
+    first_error: RefCell<Option<DiskReadError>>,
 }
 
 impl<'a> ImageVolume<'a> {
-    pub(super) fn open(stretch: DiskRange<'a>, disk: &str) -> Result<Self> {
-        let ext4 = Ext4::open(stretch).map_err(|fault| unreadable_ext4(disk, fault))?;
-        Ok(Self { ext4, disk: disk.to_owned(), damage: RefCell::default() })
+    pub(super) fn open(range: DiskRange<'a>, disk: &str) -> Result<Self> {
+        let ext4 = Ext4::open(range).map_err(|fault| unreadable_ext4(disk, fault))?;
+        Ok(Self { ext4, disk: disk.to_owned(), first_error: RefCell::default() })
     }
 
     /// The file system's UUID, for `root=UUID=…`.
@@ -61,18 +61,18 @@ impl<'a> ImageVolume<'a> {
     }
 
     /// The reason why something was skipped as if it did not exist; `None` if nothing was.
-    pub(super) fn damage(&self) -> Option<Error> {
-        let fault = self.damage.borrow_mut().take()?;
+    pub(super) fn take_error(&self) -> Option<Error> {
+        let fault = self.first_error.borrow_mut().take()?;
         Some(unreadable_ext4(&self.disk, fault))
     }
 
     /// Skips an unreadable part and notes the reason. An image may boot although something in it is damaged.
-    fn passed_over<T>(&self, found: std::result::Result<T, ReadFault>) -> Option<T> {
-        found.map_err(|fault| _ = self.damage.borrow_mut().get_or_insert(fault)).ok()
+    fn ok_or_record<T>(&self, found: std::result::Result<T, DiskReadError>) -> Option<T> {
+        found.map_err(|fault| _ = self.first_error.borrow_mut().get_or_insert(fault)).ok()
     }
 
     pub(super) fn inode(&self, path: &str, follows: bool) -> Option<Inode> {
-        let found = self.passed_over(self.ext4.find(path.as_bytes(), follows))?;
+        let found = self.ok_or_record(self.ext4.resolve_path(path.as_bytes(), follows))?;
         found.map(|found| found.inode)
     }
 
@@ -91,32 +91,32 @@ impl<'a> ImageVolume<'a> {
 
     /// The path after all symbolic links were followed.
     pub(super) fn resolve(&self, path: &str) -> Option<String> {
-        let found = self.passed_over(self.ext4.find(path.as_bytes(), true))??;
+        let found = self.ok_or_record(self.ext4.resolve_path(path.as_bytes(), true))??;
         String::from_utf8(found.path).ok()
     }
 
     /// The names in a directory. There are none if it is missing.
-    pub(super) fn names(&self, dir: &str) -> Vec<String> {
+    pub(super) fn list_dir(&self, dir: &str) -> Vec<String> {
         let mut names = Vec::new();
         let Some(inode) = self.inode(dir, true) else { return names };
-        let shown = self.ext4.visit(&inode, |name, _| {
+        let shown = self.ext4.for_each_entry(&inode, |name, _| {
             names.extend(std::str::from_utf8(name).ok().map(str::to_owned));
             names.len() < ENTRIES_MAX
         });
         // The names that were read before a fault are valid.
-        self.passed_over(shown);
+        self.ok_or_record(shown);
         names
     }
 
     /// The content of a small text file; `None` if it is missing, too large or unreadable.
-    pub(super) fn text(&self, path: &str) -> Option<String> {
+    pub(super) fn read_text(&self, path: &str) -> Option<String> {
         let inode = self.inode(path, true).filter(|inode| inode.kind == InodeKind::File)?;
         let length = usize::try_from(inode.length_bytes.min(TEXT_BYTES_MAX + 1)).ok()?;
         if length as u64 > TEXT_BYTES_MAX {
             return None;
         }
         let mut bytes = vec![0; length];
-        self.passed_over(self.ext4.read_at(&inode, 0, &mut bytes))?;
+        self.ok_or_record(self.ext4.read_at(&inode, 0, &mut bytes))?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -143,7 +143,8 @@ impl<'a> ImageVolume<'a> {
         mut put: impl FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
         let failed = || unreadable(&path.escape_debug().to_string(), &self.disk);
-        let found = self.ext4.find(path.as_bytes(), true).map_err(|e| failed().source(e))?;
+        let found =
+            self.ext4.resolve_path(path.as_bytes(), true).map_err(|e| failed().source(e))?;
         let Some(inode) = found.map(|found| found.inode).filter(|i| i.kind == InodeKind::File)
         else {
             return Err(failed().because("it is not a file"));

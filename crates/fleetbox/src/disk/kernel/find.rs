@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::disk::{DiskRange, ImageDisk, ReadBudget};
 use super::entry::{self, BootEntry};
-use super::filesystem::{EXT4, ImageVolume, kind_of, unreadable};
+use super::filesystem::{EXT4, ImageVolume, detect_file_system, unreadable};
 use super::grub::GrubMenu;
 use super::partition::{self, Partition};
 use super::unbootable;
@@ -14,17 +14,17 @@ use crate::base::error::{Error, Result};
 
 /// The boot files that were found. Their paths are on the file system `boot`.
 pub(super) struct FoundBoot<'a> {
-    pub boot: ImageVolume<'a>,
+    pub volume: ImageVolume<'a>,
     pub kernel: String,
     pub initrd: Option<String>,
     /// The root device and the image's own arguments.
     pub cmdline: String,
     /// The first thing that the system lacks and that fleetbox needs in it, as "has no …".
-    pub lacks: Option<String>,
+    pub login_obstacle: Option<String>,
 }
 
 /// The programs without which nobody could log in to a guest, and the places of each.
-const NEEDED: [(&str, &[&str]); 3] = [
+const REQUIRED_PROGRAMS: [(&str, &[&str]); 3] = [
     ("cloud-init", &["/usr/bin/cloud-init", "/usr/local/bin/cloud-init"]),
     ("Python 3", &["/usr/bin/python3", "/usr/local/bin/python3", "/usr/libexec/platform-python"]),
     ("bash", &["/bin/bash", "/usr/bin/bash"]),
@@ -34,15 +34,15 @@ impl FoundBoot<'_> {
     /// A text that differs if the kernel or the initrd was changed or replaced.
     pub(super) fn stamp(&self) -> String {
         let files = [Some(&self.kernel), self.initrd.as_ref()].into_iter().flatten();
-        files.map(|path| self.boot.stamp(path)).collect::<Vec<_>>().join(", ")
+        files.map(|path| self.volume.stamp(path)).collect::<Vec<_>>().join(", ")
     }
 }
 
-pub(super) fn partitions(disk: &dyn ImageDisk, image: &str) -> Result<Vec<Partition>> {
+pub(super) fn read_partitions(disk: &dyn ImageDisk, image: &str) -> Result<Vec<Partition>> {
     partition::read(disk).map_err(|e| unreadable("the partition table", image).source(e))
 }
 
-pub(super) fn find<'a>(
+pub(super) fn find_boot<'a>(
     disk: &'a dyn ImageDisk,
     budget: &'a ReadBudget,
     partitions: &[Partition],
@@ -51,9 +51,9 @@ pub(super) fn find<'a>(
     let (mut systems, mut foreign, mut damage) = (Vec::new(), None, None);
     for partition in partitions {
         let Partition { offset_bytes, length_bytes, .. } = *partition;
-        let stretch = DiskRange { disk, offset_bytes, length_bytes, budget };
-        match kind_of(&stretch) {
-            Some(EXT4) => match ImageVolume::open(stretch, image) {
+        let range = DiskRange { disk, offset_bytes, length_bytes, budget };
+        match detect_file_system(&range) {
+            Some(EXT4) => match ImageVolume::open(range, image) {
                 Ok(file_system) => systems.push((file_system, partition)),
                 Err(error) => damage = Some(error),
             },
@@ -61,31 +61,31 @@ pub(super) fn find<'a>(
         }
     }
     let Some(root) = systems.iter().position(|(file_system, _)| is_root(file_system)) else {
-        let damage = damage.or_else(|| systems.iter().find_map(|(system, _)| system.damage()));
-        return Err(damage.unwrap_or_else(|| rootless(image, foreign)));
+        let damage = damage.or_else(|| systems.iter().find_map(|(system, _)| system.take_error()));
+        return Err(damage.unwrap_or_else(|| no_root_error(image, foreign)));
     };
     // The root comes first. Its /boot is empty if /boot is a partition of its own.
     systems[..=root].rotate_right(1);
     let root_args = root_args(&systems[0].0, systems[0].1);
-    let lacks = lacking(&systems[0].0);
+    let login_obstacle = find_login_obstacle(&systems[0].0);
     for (file_system, _) in systems {
-        if let Some(entry) = choose(&file_system) {
+        if let Some(entry) = choose_entry(&file_system) {
             let mut args = vec![root_args];
-            args.extend(entry::kept_args(&entry.args));
+            args.extend(entry::filter_args(&entry.args));
             return Ok(FoundBoot {
-                cmdline: bounded(args.join(" "), image)?,
-                boot: file_system,
+                cmdline: check_length(args.join(" "), image)?,
+                volume: file_system,
                 kernel: entry.kernel,
                 initrd: entry.initrd,
-                lacks,
+                login_obstacle,
             });
         }
-        damage = damage.or_else(|| file_system.damage());
+        damage = damage.or_else(|| file_system.take_error());
     }
     Err(damage.unwrap_or_else(|| unbootable(image, "has no kernel in /boot")))
 }
 
-fn rootless(image: &str, foreign: Option<&str>) -> Error {
+fn no_root_error(image: &str, foreign: Option<&str>) -> Error {
     match foreign {
         Some(name) => {
             let what = format!("has its root on {name}, from which fleetbox cannot read a kernel");
@@ -96,7 +96,7 @@ fn rootless(image: &str, foreign: Option<&str>) -> Error {
 }
 
 /// A kernel accepts 2048 bytes (`COMMAND_LINE_SIZE`) and cuts off the rest. The backend needs some of them.
-fn bounded(cmdline: String, image: &str) -> Result<String> {
+fn check_length(cmdline: String, image: &str) -> Result<String> {
     const BYTES_MAX: usize = 1536;
     if cmdline.len() > BYTES_MAX {
         return Err(unbootable(
@@ -111,16 +111,17 @@ fn bounded(cmdline: String, image: &str) -> Result<String> {
 }
 
 /// A root without the usual programs has them elsewhere, for example on another partition, and is not judged.
-fn lacking(root: &ImageVolume<'_>) -> Option<String> {
+fn find_login_obstacle(root: &ImageVolume<'_>) -> Option<String> {
     // In newer versions the units themselves look for this file, and no kernel argument overrides it.
     let unit = "/usr/lib/systemd/system/cloud-init-local.service";
     if root.exists("/etc/cloud/cloud-init.disabled")
-        && root.text(unit).is_some_and(|text| text.contains("cloud-init.disabled"))
+        && root.read_text(unit).is_some_and(|text| text.contains("cloud-init.disabled"))
     {
         return Some("disables cloud-init with /etc/cloud/cloud-init.disabled".to_owned());
     }
     let has_any = |places: &[&str]| places.iter().any(|path| root.exists(path));
-    let missing = NEEDED.iter().find(|(_, places)| !has_any(places)).map(|(name, _)| *name);
+    let missing =
+        REQUIRED_PROGRAMS.iter().find(|(_, places)| !has_any(places)).map(|(name, _)| *name);
     let missing =
         missing.filter(|_| has_any(&["/usr/bin/ls", "/bin/ls"]) && has_any(&["/usr/bin/env"]));
     missing.map(|name| format!("has no {name}"))
@@ -140,17 +141,17 @@ fn root_args(root: &ImageVolume<'_>, partition: &Partition) -> String {
         None => format!("UUID={}", root.uuid()),
     };
     // The root is read-only at first if systemd checks and remounts it, which needs an fstab entry.
-    let fstab = root.text("/etc/fstab").unwrap_or_default();
+    let fstab = root.read_text("/etc/fstab").unwrap_or_default();
     let mode = if entry::fstab_has_root(&fstab) { "ro" } else { "rw" };
     format!("root={device} {mode}")
 }
 
 /// How this file system is booted, by its configuration or else by its file names. The returned paths exist on it.
-fn choose(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
+fn choose_entry(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
     let menus = grub_menus(file_system);
-    let mut chosen = menus.iter().filter_map(GrubMenu::entry);
+    let mut chosen = menus.iter().filter_map(GrubMenu::default_entry);
     chosen
-        .find_map(|entry| located(file_system, entry.clone()))
+        .find_map(|entry| locate_files(file_system, entry.clone()))
         .or_else(|| bls_entry(file_system, &menus))
         .or_else(|| linked_kernel(file_system))
         .or_else(|| newest_kernel(file_system))
@@ -160,9 +161,9 @@ fn choose(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
 fn grub_menus(file_system: &ImageVolume<'_>) -> Vec<GrubMenu> {
     let dirs = ["/boot/grub", "/boot/grub2", "/grub", "/grub2"].into_iter();
     let menus = dirs.filter_map(|dir| {
-        let config = file_system.text(&format!("{dir}/grub.cfg"))?;
-        let saved = file_system.text(&format!("{dir}/grubenv")).unwrap_or_default();
-        Some(GrubMenu::read(&config, &saved))
+        let config = file_system.read_text(&format!("{dir}/grub.cfg"))?;
+        let saved = file_system.read_text(&format!("{dir}/grubenv")).unwrap_or_default();
+        Some(GrubMenu::parse(&config, &saved))
     });
     menus.collect()
 }
@@ -173,20 +174,20 @@ fn bls_entry(file_system: &ImageVolume<'_>, menus: &[GrubMenu]) -> Option<BootEn
         menus.iter().any(|menu| name.strip_suffix(".conf") == Some(menu.default.as_str()))
     };
     ["/boot/loader/entries", "/loader/entries"].iter().find_map(|dir| {
-        let mut names = file_system.names(dir);
+        let mut names = file_system.list_dir(dir);
         names.retain(|name| Path::new(name).extension().is_some_and(|e| e == "conf"));
         names.order_by(|a, b| entry::compare_versions(b, a));
         names.order_by_key(|name| !is_default(name));
         names
             .iter()
-            .filter_map(|name| entry::from_bls(&file_system.text(&format!("{dir}/{name}"))?))
-            .find_map(|entry| located(file_system, entry))
+            .filter_map(|name| entry::parse_bls(&file_system.read_text(&format!("{dir}/{name}"))?))
+            .find_map(|entry| locate_files(file_system, entry))
     })
 }
 
 /// Finds the files of an entry. A boot loader's paths begin at the file system that has /boot, wherever that is
 /// mounted.
-fn located(file_system: &ImageVolume<'_>, entry: BootEntry) -> Option<BootEntry> {
+fn locate_files(file_system: &ImageVolume<'_>, entry: BootEntry) -> Option<BootEntry> {
     let locate = |path: &str| {
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         let below_boot = format!("/boot{path}");
@@ -209,7 +210,7 @@ fn linked_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
 
 fn newest_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
     ["/boot", ""].iter().find_map(|dir| {
-        let mut names = file_system.names(if dir.is_empty() { "/" } else { dir });
+        let mut names = file_system.list_dir(if dir.is_empty() { "/" } else { dir });
         names.retain(|name| {
             (name.starts_with("vmlinuz-")
                 || name.starts_with("vmlinux-")
@@ -241,7 +242,7 @@ fn with_initrd(file_system: &ImageVolume<'_>, kernel: String) -> BootEntry {
 }
 
 /// The root, and its device in the guest.
-pub(super) fn root<'a>(
+pub(super) fn open_root<'a>(
     disk: &'a dyn ImageDisk,
     budget: &'a ReadBudget,
 ) -> Option<(ImageVolume<'a>, String)> {

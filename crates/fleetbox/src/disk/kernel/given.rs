@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use memchr::memmem;
 
 use super::modules;
-use super::packed::{self, number};
-use super::stage::cache::cached;
+use super::packed::{self, read_le};
+use super::stage::cache::cached_dir;
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
@@ -27,7 +27,7 @@ use crate::sys::nofollow;
 /// The most bytes of a file that is read. A vmlinux with debugging information is that large.
 const BYTES_MAX: u64 = 2 << 30;
 /// Without these options a guest finds no disk, no seed or no network.
-const NEEDED: [&str; 7] =
+const REQUIRED_OPTIONS: [&str; 7] =
     ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "VFAT_FS", "DEVTMPFS", "UNIX", "INET"];
 /// A kernel needs one of these for the root.
 const ROOT_FILE_SYSTEMS: [&str; 3] = ["EXT4_FS", "XFS_FS", "BTRFS_FS"];
@@ -67,23 +67,23 @@ pub(crate) fn copy(
             Error::refused(format!("the kernel {} {problem}", path.display()), hint)
         };
         let hint = format!("specify a complete bzImage, vmlinux or Image for {}", spec.arch);
-        let kernel = packed::unpacked(read(path)?).map_err(|why| refused(&why, &hint))?;
-        check_form(&kernel, spec.arch).map_err(|why| refused(&why, &hint))?;
+        let kernel = packed::unpack_kernel(read(path)?).map_err(|why| refused(&why, &hint))?;
+        check_format(&kernel, spec.arch).map_err(|why| refused(&why, &hint))?;
         // An emulated guest takes seconds to unpack itself.
         let unpacked =
-            if spec.kernel.lean { bootable_vmlinux(state, path, &kernel)? } else { None };
+            if spec.kernel.lean { cache_bootable_vmlinux(state, path, &kernel)? } else { None };
         let configuration = match &unpacked {
             // The drivers of an initramfs are checked when it is made.
             _ if initramfs.is_some() => None,
-            Some(file) => configuration(&read(file)?),
-            None => configuration(vmlinux(&kernel).as_ref().unwrap_or(&kernel)),
+            Some(file) => embedded_config(&read(file)?),
+            None => embedded_config(extract_vmlinux(&kernel).as_ref().unwrap_or(&kernel)),
         };
-        let lacking = configuration.map(|text| lacking(&text, &spec.kernel));
+        let lacking = configuration.map(|text| missing_options(&text, &spec.kernel));
         if let Some(lacking) = lacking.filter(|lacking| !lacking.is_empty()) {
             let hint = "build these options into the kernel, or also provide its modules";
             return Err(refused(&format!("lacks CONFIG_{}", lacking.join(", CONFIG_")), hint));
         }
-        write_atomic(&paths.release(), release(&kernel).unwrap_or_default())?;
+        write_atomic(&paths.release(), find_release(&kernel).unwrap_or_default())?;
         match unpacked {
             // The cache may be on another file system.
             Some(file) if nofollow::hard_link(&file, &paths.kernel()).is_ok() => {}
@@ -99,20 +99,23 @@ pub(crate) fn copy(
 }
 
 /// Reads a file that may be an empty list.
-pub(super) fn read_listed(path: &Path) -> Result<Vec<u8>> {
+pub(super) fn read_allowing_empty(path: &Path) -> Result<Vec<u8>> {
     if path.metadata().is_ok_and(|file| file.len() == 0) { Ok(Vec::new()) } else { read(path) }
 }
 
 pub(crate) fn release_of(kernel: &Path) -> Result<String> {
-    let kernel = packed::unpacked(read(kernel)?).unwrap_or_default();
-    Ok(String::from_utf8_lossy(release(&kernel).unwrap_or_default()).replace('/', "_"))
+    let kernel = packed::unpack_kernel(read(kernel)?).unwrap_or_default();
+    Ok(String::from_utf8_lossy(find_release(&kernel).unwrap_or_default()).replace('/', "_"))
 }
 
 pub(super) fn build_ids_of(kernel: &Path) -> Result<Vec<String>> {
     const IDS_MAX: usize = 100;
-    let kernel = packed::unpacked(read(kernel)?).unwrap_or_default();
-    let flat =
-        if bz_code(&kernel).is_some() { vmlinux(&kernel).unwrap_or_default() } else { kernel };
+    let kernel = packed::unpack_kernel(read(kernel)?).unwrap_or_default();
+    let flat = if protected_mode_offset(&kernel).is_some() {
+        extract_vmlinux(&kernel).unwrap_or_default()
+    } else {
+        kernel
+    };
     Ok(build_ids(&flat).take(IDS_MAX).collect())
 }
 
@@ -128,45 +131,46 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
 }
 
 /// Where the 32-bit code of a bzImage begins. `None` for other files.
-fn bz_code(kernel: &[u8]) -> Option<usize> {
-    (kernel.get(0x202..0x206)? == b"HdrS").then_some((number(kernel, 0x1f1, 1)? + 1) * 512)
+fn protected_mode_offset(kernel: &[u8]) -> Option<usize> {
+    (kernel.get(0x202..0x206)? == b"HdrS").then_some((read_le(kernel, 0x1f1, 1)? + 1) * 512)
 }
 
 /// The kernel's architecture, and the length that its header promises.
-fn form(kernel: &[u8]) -> Option<(Arch, usize)> {
-    if let Some(code) = bz_code(kernel) {
+fn parse_header(kernel: &[u8]) -> Option<(Arch, usize)> {
+    if let Some(code) = protected_mode_offset(kernel) {
         // The length is rounded up to 16 bytes.
-        return Some((Arch::X86_64, code + number(kernel, 0x1f4, 4)? * 16 - 15));
+        return Some((Arch::X86_64, code + read_le(kernel, 0x1f4, 4)? * 16 - 15));
     }
     if kernel.starts_with(ELF) {
-        let arch = match number(kernel, 18, 2)? {
+        let arch = match read_le(kernel, 18, 2)? {
             62 => Arch::X86_64,
             183 => Arch::Aarch64,
             _ => return None,
         };
-        let sections = number(kernel, 58, 2)? * number(kernel, 60, 2)?;
-        return Some((arch, number(kernel, 40, 8)?.saturating_add(sections)));
+        let sections = read_le(kernel, 58, 2)? * read_le(kernel, 60, 2)?;
+        return Some((arch, read_le(kernel, 40, 8)?.saturating_add(sections)));
     }
-    (kernel.get(56..60)? == b"ARM\x64").then(|| (Arch::Aarch64, pe_bytes(kernel).unwrap_or(0)))
+    (kernel.get(56..60)? == b"ARM\x64").then(|| (Arch::Aarch64, pe_file_bytes(kernel).unwrap_or(0)))
 }
 
 /// Where the last section of a kernel with an EFI stub ends (Microsoft's "PE Format"). Its own header has no length.
-fn pe_bytes(kernel: &[u8]) -> Option<usize> {
-    let header = number(kernel, 60, 4).filter(|_| kernel.starts_with(b"MZ"))?;
-    let last = number(kernel, header + 6, 2)?.checked_sub(1)?;
-    let section = header + 24 + number(kernel, header + 20, 2)? + last * 40;
-    Some(number(kernel, section + 16, 4)? + number(kernel, section + 20, 4)?)
+fn pe_file_bytes(kernel: &[u8]) -> Option<usize> {
+    let header = read_le(kernel, 60, 4).filter(|_| kernel.starts_with(b"MZ"))?;
+    let last = read_le(kernel, header + 6, 2)?.checked_sub(1)?;
+    let section = header + 24 + read_le(kernel, header + 20, 2)? + last * 40;
+    Some(read_le(kernel, section + 16, 4)? + read_le(kernel, section + 20, 4)?)
 }
 
 /// Whether a bzImage lacks `XLF_KERNEL_64`, which the boot protocol has since version 2.12.
 fn is_32_bit(kernel: &[u8]) -> bool {
-    let has_flags = bz_code(kernel).is_some() && number(kernel, 0x206, 2) >= Some(0x20c);
+    let has_flags =
+        protected_mode_offset(kernel).is_some() && read_le(kernel, 0x206, 2) >= Some(0x20c);
     has_flags && kernel.get(0x236).is_some_and(|flags| flags & 1 == 0)
 }
 
 /// The error reads on after "the kernel".
-fn check_form(kernel: &[u8], wanted: Arch) -> Result<(), String> {
-    match form(kernel) {
+fn check_format(kernel: &[u8], wanted: Arch) -> Result<(), String> {
+    match parse_header(kernel) {
         None => Err("is not in a known format".to_owned()),
         Some((arch, _)) if arch != wanted => Err(format!("is for {arch}, not for {wanted}")),
         Some((Arch::Aarch64, _)) if kernel.starts_with(ELF) => {
@@ -179,14 +183,14 @@ fn check_form(kernel: &[u8], wanted: Arch) -> Result<(), String> {
 }
 
 /// What `uname -r` prints under this kernel.
-fn release(kernel: &[u8]) -> Option<&[u8]> {
-    match bz_code(kernel) {
-        Some(_) => first_word(kernel.get(number(kernel, 0x20e, 2)? + 0x200..)?),
-        None => first_word(after(kernel, b"Linux version ")?),
+fn find_release(kernel: &[u8]) -> Option<&[u8]> {
+    match protected_mode_offset(kernel) {
+        Some(_) => first_word(kernel.get(read_le(kernel, 0x20e, 2)? + 0x200..)?),
+        None => first_word(bytes_after(kernel, b"Linux version ")?),
     }
 }
 
-fn after<'a>(bytes: &'a [u8], mark: &[u8]) -> Option<&'a [u8]> {
+fn bytes_after<'a>(bytes: &'a [u8], mark: &[u8]) -> Option<&'a [u8]> {
     bytes.get(memmem::find(bytes, mark)? + mark.len()..)
 }
 
@@ -195,12 +199,12 @@ fn first_word(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// The kernel's `.config`, if it was built with `CONFIG_IKCONFIG` (its `kernel/configs.c`).
-fn configuration(kernel: &[u8]) -> Option<String> {
-    String::from_utf8(packed::by_magic(after(kernel, b"IKCFG_ST")?)?).ok()
+fn embedded_config(kernel: &[u8]) -> Option<String> {
+    String::from_utf8(packed::decompress_stream(bytes_after(kernel, b"IKCFG_ST")?)?).ok()
 }
 
 /// The needed options that a configuration lacks. Only an initrd loads modules early enough.
-fn lacking(configuration: &str, kernel: &KernelSpec) -> Vec<&'static str> {
+fn missing_options(configuration: &str, kernel: &KernelSpec) -> Vec<&'static str> {
     let is =
         |option: &str, value: char| configuration.contains(&format!("\nCONFIG_{option}={value}\n"));
     let has = |option: &str| {
@@ -209,14 +213,14 @@ fn lacking(configuration: &str, kernel: &KernelSpec) -> Vec<&'static str> {
             || kernel.lean && option == "VFAT_FS"
     };
     let root = (!ROOT_FILE_SYSTEMS.into_iter().any(has)).then_some(ROOT_FILE_SYSTEMS[0]);
-    NEEDED.into_iter().filter(|option| !has(option)).chain(root).collect()
+    REQUIRED_OPTIONS.into_iter().filter(|option| !has(option)).chain(root).collect()
 }
 
 /// Refuses a module of another release. `given` is the caller's package or directory that contains it.
 pub(super) fn check_module(given: &Path, module: &Path, ours: &str) -> Result<()> {
     let hint = "use modules that were built for this kernel";
-    let module = modules::unpacked(read(module).map_err(|e| e.hint(hint))?);
-    match after(&module, b"vermagic=").and_then(first_word) {
+    let module = modules::decompress(read(module).map_err(|e| e.hint(hint))?);
+    match bytes_after(&module, b"vermagic=").and_then(first_word) {
         Some(theirs) if !ours.is_empty() && theirs != ours.as_bytes() => {
             let (given, theirs) = (given.display(), theirs.escape_ascii());
             Err(Error::refused(
@@ -230,23 +234,26 @@ pub(super) fn check_module(given: &Path, module: &Path, ours: &str) -> Result<()
 
 /// A file with the kernel inside a bzImage, if a VMM can start that directly. Unpacking takes longer than a lean boot
 /// on KVM does, so the file is cached by the content of its `source`.
-fn bootable_vmlinux(state: &Paths, source: &Path, kernel: &[u8]) -> Result<Option<PathBuf>> {
+fn cache_bootable_vmlinux(state: &Paths, source: &Path, kernel: &[u8]) -> Result<Option<PathBuf>> {
     const NAME: &str = "vmlinux";
-    if bz_code(kernel).is_none() {
+    if protected_mode_offset(kernel).is_none() {
         return Ok(None);
     }
     make_private_dir(&state.modules())?;
-    let dir = cached(state, &[source, NAME.as_ref()], &hex(&Sha256::digest(kernel)), |dir| {
+    let dir = cached_dir(state, &[source, NAME.as_ref()], &hex(&Sha256::digest(kernel)), |dir| {
         let has = |flat: &[u8], text| memmem::find(flat, text).is_some();
-        let flat = vmlinux(kernel).filter(|flat| has(flat, PVH_NOTE) && !has(flat, KASAN_BANNER));
+        let flat =
+            extract_vmlinux(kernel).filter(|flat| has(flat, PVH_NOTE) && !has(flat, KASAN_BANNER));
         flat.map_or(Ok(()), |flat| write_atomic(&dir.join(NAME), &flat))
     })?;
     Ok(Some(dir.join(NAME)).filter(|file| file.exists()))
 }
 
 /// The kernel inside a bzImage.
-fn vmlinux(kernel: &[u8]) -> Option<Vec<u8>> {
-    packed::by_magic(kernel.get(bz_code(kernel)? + number(kernel, 0x248, 4)?..)?)
+fn extract_vmlinux(kernel: &[u8]) -> Option<Vec<u8>> {
+    packed::decompress_stream(
+        kernel.get(protected_mode_offset(kernel)? + read_le(kernel, 0x248, 4)?..)?,
+    )
 }
 
 #[cfg(test)]
@@ -292,14 +299,15 @@ mod tests {
             let flat = [PVH_NOTE, build].concat();
             let kernel =
                 [&bz_image(&[], 'y')[..1024], &zstd::encode_all(&flat[..], 1).unwrap()].concat();
-            let file = bootable_vmlinux(&state, "/bzImage".as_ref(), &kernel).unwrap().unwrap();
+            let file =
+                cache_bootable_vmlinux(&state, "/bzImage".as_ref(), &kernel).unwrap().unwrap();
             assert_eq!(read(&file).unwrap(), flat);
         }
     }
 
     #[test]
     fn what_is_wrong_with_a_kernel_is_named() {
-        let all = [&NEEDED[..], &["XFS_FS"]].concat();
+        let all = [&REQUIRED_OPTIONS[..], &["XFS_FS"]].concat();
         let (good, x86) = (bz_image(&all, 'y'), Arch::X86_64);
         let mut narrow = good.clone();
         (narrow[0x206], narrow[0x207]) = (0xf, 2);
@@ -317,7 +325,12 @@ mod tests {
             (&arm, Arch::Aarch64, "x", "fine"),
             (&arm[..500], Arch::Aarch64, "x", "is truncated"),
             (b"text", x86, "x", "is not in a known format"),
-            (&bz_image(&NEEDED[1..], 'y'), x86, "x", "lacks CONFIG_VIRTIO_PCI, CONFIG_EXT4_FS"),
+            (
+                &bz_image(&REQUIRED_OPTIONS[1..], 'y'),
+                x86,
+                "x",
+                "lacks CONFIG_VIRTIO_PCI, CONFIG_EXT4_FS",
+            ),
             (&bz_image(&all, 'm'), x86, "x", "CONFIG_INET, CONFIG_EXT4_FS"),
         ] {
             let outcome = outcome(kernel, arch, module);

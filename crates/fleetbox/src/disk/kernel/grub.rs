@@ -14,7 +14,7 @@ const EXPANDED_BYTES_MAX: usize = 1 << 20;
 /// How deep in submenus the default is looked for.
 const SUBMENUS_MAX: usize = 8;
 /// Saved variables that count for one boot only. GRUB removes them when it reads them, which is not possible here.
-const FOR_ONE_BOOT: [&str; 2] = ["next_entry", "prev_saved_entry"];
+const ONE_BOOT_VARIABLES: [&str; 2] = ["next_entry", "prev_saved_entry"];
 
 /// GRUB's menu, and the name, title, number or path of its default.
 #[derive(Debug, Default)]
@@ -30,20 +30,20 @@ struct MenuItem {
     title: String,
     id: String,
     /// `None` for a submenu, and for an entry that starts no Linux.
-    boots: Option<BootEntry>,
+    boot_entry: Option<BootEntry>,
 }
 
 impl GrubMenu {
-    pub(super) fn read(config: &str, saved: &str) -> Self {
+    pub(super) fn parse(config: &str, saved: &str) -> Self {
         let mut script = GrubScript { rest: config, saved, ..GrubScript::default() };
         let mut menu = Self::default();
         // The blocks around the command: an item of the menu, or `None` for a function and for what is skipped.
         let mut blocks: Vec<Option<usize>> = Vec::new();
-        while let Some(command) = script.command() {
+        while let Some(command) = script.next_command() {
             let words: Vec<&str> = command.iter().map(String::as_str).collect();
             match words.as_slice() {
                 ["}"] => drop(blocks.pop()),
-                ["menuentry" | "submenu", about @ .., "{"] if !script.skips() => {
+                ["menuentry" | "submenu", about @ .., "{"] if !script.is_skipping() => {
                     let parent = blocks.last().copied().flatten();
                     menu.items.push(MenuItem::new(parent, about));
                     blocks.push(Some(menu.items.len() - 1));
@@ -51,7 +51,7 @@ impl GrubMenu {
                 [.., "{"] => blocks.push(None),
                 [command, arguments @ ..] => match blocks.last() {
                     None => script.run(command, arguments),
-                    Some(Some(item)) => menu.items[*item].boot(command, arguments),
+                    Some(Some(item)) => menu.items[*item].apply_command(command, arguments),
                     Some(None) => {}
                 },
                 [] => {}
@@ -62,7 +62,7 @@ impl GrubMenu {
     }
 
     /// The default, or the first entry with a kernel if the default starts no Linux.
-    pub(super) fn entry(&self) -> Option<&BootEntry> {
+    pub(super) fn default_entry(&self) -> Option<&BootEntry> {
         let (mut parent, mut path) = (None, self.default.as_str());
         for _ in 0..SUBMENUS_MAX {
             let (wanted, below) = path.split_once('>').unwrap_or((path, ""));
@@ -71,12 +71,12 @@ impl GrubMenu {
             let named = here().find(|(_, item)| !wanted.is_empty() && is_wanted(item));
             let numbered = || here().nth(wanted.parse().ok()?);
             let Some((at, item)) = named.or_else(numbered).or_else(|| here().next()) else { break };
-            if item.boots.is_some() {
-                return item.boots.as_ref();
+            if item.boot_entry.is_some() {
+                return item.boot_entry.as_ref();
             }
             (parent, path) = (Some(at), below);
         }
-        self.items.iter().find_map(|item| item.boots.as_ref())
+        self.items.iter().find_map(|item| item.boot_entry.as_ref())
     }
 }
 
@@ -84,15 +84,15 @@ impl MenuItem {
     fn new(parent: Option<usize>, about: &[&str]) -> Self {
         let id = about.iter().skip_while(|word| **word != "--id").nth(1);
         let [title, id] = [about.first(), id].map(|word| word.copied().unwrap_or_default().into());
-        Self { parent, title, id, boots: None }
+        Self { parent, title, id, boot_entry: None }
     }
 
     /// Takes the kernel or the initrd from a command of the entry.
-    fn boot(&mut self, command: &str, arguments: &[&str]) {
-        match (command, &mut self.boots) {
+    fn apply_command(&mut self, command: &str, arguments: &[&str]) {
+        match (command, &mut self.boot_entry) {
             ("linux" | "linuxefi" | "linux16", None) => {
                 let mut words = arguments.iter().map(|word| (*word).to_owned());
-                self.boots = words.next().map(|kernel| BootEntry {
+                self.boot_entry = words.next().map(|kernel| BootEntry {
                     kernel,
                     initrd: None,
                     args: words.collect(),
@@ -120,38 +120,38 @@ struct GrubScript<'a> {
 
 struct IfBlock {
     /// Whether the commands of this branch are run.
-    holds: bool,
+    is_active: bool,
     /// Whether this branch or one before it is run.
-    is_settled: bool,
+    branch_taken: bool,
 }
 
 impl GrubScript<'_> {
-    fn skips(&self) -> bool {
-        self.conditions.iter().any(|condition| !condition.holds)
+    fn is_skipping(&self) -> bool {
+        self.conditions.iter().any(|condition| !condition.is_active)
     }
 
     fn run(&mut self, command: &str, arguments: &[&str]) {
         match (command, arguments) {
             ("then", [command, rest @ ..]) => self.run(command, rest),
             ("if", test) => {
-                let holds = self.test(test);
-                self.conditions.push(IfBlock { holds, is_settled: holds });
+                let is_active = self.evaluate(test);
+                self.conditions.push(IfBlock { is_active, branch_taken: is_active });
             }
             ("elif" | "else", rest) => {
-                let holds = command == "else" || self.test(rest);
+                let is_active = command == "else" || self.evaluate(rest);
                 if let Some(condition) = self.conditions.last_mut() {
-                    condition.holds = holds && !condition.is_settled;
-                    condition.is_settled |= holds;
+                    condition.is_active = is_active && !condition.branch_taken;
+                    condition.branch_taken |= is_active;
                 }
                 if let ("else", [command, rest @ ..]) = (command, rest) {
                     self.run(command, rest);
                 }
             }
             ("fi", _) => drop(self.conditions.pop()),
-            _ if self.skips() => {}
+            _ if self.is_skipping() => {}
             ("load_env", [] | ["-f", _]) => {
                 let saved = self.saved.lines().filter_map(|line| line.split_once('='));
-                let lasting = saved.filter(|(name, _)| !FOR_ONE_BOOT.contains(name));
+                let lasting = saved.filter(|(name, _)| !ONE_BOOT_VARIABLES.contains(name));
                 self.variables.extend(lasting.map(|(name, value)| (name.into(), value.into())));
             }
             _ => {
@@ -164,10 +164,10 @@ impl GrubScript<'_> {
     }
 
     /// Whether a condition holds. A command that only GRUB can run counts as failed.
-    fn test(&self, words: &[&str]) -> bool {
+    fn evaluate(&self, words: &[&str]) -> bool {
         match words {
             ["[", words @ .., "]"] | ["test", words @ ..] => match words {
-                ["!", words @ ..] => !self.test(&[&["test"], words].concat()),
+                ["!", words @ ..] => !self.evaluate(&[&["test"], words].concat()),
                 ["-s" | "-f" | "-e", file] => file.ends_with("/grubenv") && !self.saved.is_empty(),
                 ["-z", word] => word.is_empty(),
                 ["-n", word] | [word] => !word.is_empty(),
@@ -181,7 +181,7 @@ impl GrubScript<'_> {
 
     /// The words of the next command, with variables replaced. An opening brace ends a command, and a closing brace is
     /// a command of its own.
-    fn command(&mut self) -> Option<Vec<String>> {
+    fn next_command(&mut self) -> Option<Vec<String>> {
         let mut words = Vec::new();
         loop {
             self.rest = self.rest.trim_start_matches([' ', '\t', '\r']);
@@ -197,7 +197,7 @@ impl GrubScript<'_> {
                 }
                 Some('}') if !words.is_empty() => return Some(words),
                 Some(first) => {
-                    words.extend(self.word());
+                    words.extend(self.next_word());
                     if matches!(first, '{' | '}') {
                         return Some(words);
                     }
@@ -207,7 +207,7 @@ impl GrubScript<'_> {
     }
 
     /// The next word. There is none if it consists of variables without a value.
-    fn word(&mut self) -> Option<String> {
+    fn next_word(&mut self) -> Option<String> {
         let (mut word, mut quote, mut was_quoted) = (String::new(), None, false);
         let mut chars = self.rest.chars();
         while let Some(next) = chars.next() {
@@ -218,7 +218,7 @@ impl GrubScript<'_> {
             match (next, quote) {
                 ('\'' | '"', None) => (quote, was_quoted) = (Some(next), true),
                 (_, Some(open)) if next == open => quote = None,
-                ('$', None | Some('"')) => word += &self.variable(),
+                ('$', None | Some('"')) => word += &self.expand_variable(),
                 ('\\', None | Some('"')) => {
                     word.extend(chars.next());
                     self.rest = chars.as_str();
@@ -231,7 +231,7 @@ impl GrubScript<'_> {
     }
 
     /// The value of the variable whose name comes next, perhaps in braces.
-    fn variable(&mut self) -> String {
+    fn expand_variable(&mut self) -> String {
         let (name, rest) = if let Some(rest) = self.rest.strip_prefix('{') {
             rest.split_once('}').unwrap_or((rest, ""))
         } else {
@@ -253,8 +253,8 @@ mod tests {
 
     /// What GRUB boots with this configuration, as "kernel, initrd, arguments".
     fn booted(config: &str, saved: &str) -> String {
-        let menu = GrubMenu::read(config, saved);
-        let entry = menu.entry().cloned().unwrap_or_default();
+        let menu = GrubMenu::parse(config, saved);
+        let entry = menu.default_entry().cloned().unwrap_or_default();
         format!("{}, {}, {}", entry.kernel, entry.initrd.unwrap_or_default(), entry.args.join(" "))
     }
 

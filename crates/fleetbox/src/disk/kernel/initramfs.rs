@@ -87,16 +87,16 @@ pub(crate) enum ImageOverride {
 struct InitProgram {
     is_arm: bool,
     data: Vec<u8>,
-    list: Vec<u64>,
+    syscall_table: Vec<u64>,
 }
 
 impl InitProgram {
     fn new(arch: Arch) -> Self {
-        Self { is_arm: arch == Arch::Aarch64, data: Vec::new(), list: Vec::new() }
+        Self { is_arm: arch == Arch::Aarch64, data: Vec::new(), syscall_table: Vec::new() }
     }
 
     /// Returns the address of the bytes, which a zero follows.
-    fn put(&mut self, bytes: impl AsRef<[u8]>) -> u64 {
+    fn add_data(&mut self, bytes: impl AsRef<[u8]>) -> u64 {
         let address = BASE + HEADERS_BYTES + self.data.len() as u64;
         self.data.extend_from_slice(bytes.as_ref());
         self.data.resize((self.data.len() + 1).next_multiple_of(8), 0);
@@ -104,32 +104,32 @@ impl InitProgram {
     }
 
     fn call(&mut self, number: [u64; 2], arguments: &[u64]) -> &mut Self {
-        self.list.push(number[usize::from(self.is_arm)]);
-        self.list.extend(arguments.iter().chain(&[0; 6]).take(6));
+        self.syscall_table.push(number[usize::from(self.is_arm)]);
+        self.syscall_table.extend(arguments.iter().chain(&[0; 6]).take(6));
         self
     }
 
     /// If the last call fails, the program says so, and ends if that is fatal. The kernel then panics, and
     /// loses what the tty has not sent.
-    fn or_say(&mut self, what: &str, is_fatal: bool) {
-        self.list.pop();
-        self.list.push(ROW_BYTES * if is_fatal { 3 } else { 1 });
+    fn on_failure(&mut self, what: &str, is_fatal: bool) {
+        self.syscall_table.pop();
+        self.syscall_table.push(ROW_BYTES * if is_fatal { 3 } else { 1 });
         let line = format!("fleetbox init{}: {what}\n", if is_fatal { "" } else { " warns" });
-        let text = self.put(&line);
+        let text = self.add_data(&line);
         self.call(WRITE, &[1, text, line.len() as u64]);
         if is_fatal {
             self.call(IOCTL, &[1, TCSBRK, 1]).call(EXIT, &[1]);
         }
     }
 
-    fn file(self) -> Vec<u8> {
+    fn into_elf(self) -> Vec<u8> {
         let (machine, mut code) = if self.is_arm {
             (183, LOOP_ARM.map(u32::to_le_bytes).concat())
         } else {
             (62, LOOP_X86.concat())
         };
         code.resize(LOOP_BYTES, 0);
-        code.extend(self.list.iter().flat_map(|word| word.to_le_bytes()));
+        code.extend(self.syscall_table.iter().flat_map(|word| word.to_le_bytes()));
         let entry = HEADERS_BYTES + self.data.len() as u64;
         let length = entry + code.len() as u64;
         let head = [
@@ -164,7 +164,7 @@ pub(crate) fn for_kernel(
     overrides: &[ImageOverride],
 ) -> Result<Option<Vec<u8>>> {
     let budget = super::disk::ReadBudget::new();
-    let (system, device) = find::root(image, &budget).unzip();
+    let (system, device) = find::open_root(image, &budget).unzip();
     let modules = match (given, system) {
         (Some(given), _) => given,
         (None, Some(system)) => {
@@ -172,7 +172,7 @@ pub(crate) fn for_kernel(
             if !system.is_file(&format!("{dir}/modules.dep")) {
                 return Ok(None);
             }
-            modules::early(spec, |path| system.read(&format!("{dir}/{path}"), 64 << 20))?
+            modules::select_early(spec, |path| system.read(&format!("{dir}/{path}"), 64 << 20))?
         }
         (None, None) => return Ok(None),
     };
@@ -184,11 +184,11 @@ pub(crate) fn for_kernel(
         .filter(|device| device.starts_with("/dev/"));
     Ok(device
         .filter(|_| !modules.is_empty() || !overrides.is_empty() || spec.kernel.file.is_none())
-        .map(|device| make(spec, device, &modules, overrides)))
+        .map(|device| build_archive(spec, device, &modules, overrides)))
 }
 
 /// `device` has the root.
-fn make(
+fn build_archive(
     spec: &VmSpec,
     device: &str,
     modules: &EarlyModules,
@@ -196,10 +196,10 @@ fn make(
 ) -> Vec<u8> {
     let (mut init, kernel) = (InitProgram::new(spec.arch), &spec.kernel);
     for module in modules {
-        let parameters = init.put(kernel.module_parameters(&module.name));
-        let code = init.put(&module.code);
+        let parameters = init.add_data(kernel.module_parameters(&module.name));
+        let code = init.add_data(&module.code);
         init.call(INIT_MODULE, &[code, module.code.len() as u64, parameters])
-            .or_say(&format!("the kernel refuses the module {}", module.name), false);
+            .on_failure(&format!("the kernel refuses the module {}", module.name), false);
     }
     let (kind, next) = (
         kernel.root_type(),
@@ -219,21 +219,22 @@ fn make(
         next,
     ];
     let [devtmpfs, dev, root, root_dev, own, here, top, disk, system, options, program] =
-        texts.map(|text| init.put(text));
-    init.call(MOUNT, &[devtmpfs, dev, devtmpfs]).or_say("the kernel lacks CONFIG_DEVTMPFS", true);
-    init.call(MOUNT, &[disk, root, system, 0, options]).or_say(
+        texts.map(|text| init.add_data(text));
+    init.call(MOUNT, &[devtmpfs, dev, devtmpfs])
+        .on_failure("the kernel lacks CONFIG_DEVTMPFS", true);
+    init.call(MOUNT, &[disk, root, system, 0, options]).on_failure(
         &format!("cannot mount {device}: it needs virtio_pci, virtio_blk and {kind}"),
         true,
     );
     let mut archive = mount_overrides(&mut init, overrides);
     init.call(MOUNT, &[dev, root_dev, 0, MS_MOVE]).call(UNLINKAT, &[0, own]).call(CHDIR, &[root]);
     init.call(MOUNT, &[here, top, 0, MS_MOVE]).call(CHROOT, &[here]);
-    init.call(EXECVE, &[program]).or_say(&format!("cannot run {next}"), true);
+    init.call(EXECVE, &[program]).on_failure(&format!("cannot run {next}"), true);
     archive.extend(cpio(&[
         ("dev", 0o40_755, &[]),
         ("dev/console", 0o20_600, &[]),
         ("root", 0o40_700, &[]),
-        ("init", 0o100_755, &init.file()),
+        ("init", 0o100_755, &init.into_elf()),
         ("TRAILER!!!", 0, &[]),
     ]));
     archive
@@ -245,18 +246,18 @@ fn mount_overrides(init: &mut InitProgram, overrides: &[ImageOverride]) -> Vec<u
     let mut entries = Vec::new();
     for (number, it) in overrides.iter().enumerate() {
         let (ImageOverride::File { path, .. } | ImageOverride::EmptyDirectory(path)) = it;
-        let target = init.put(format!("/root{path}"));
+        let target = init.add_data(format!("/root{path}"));
         if let ImageOverride::File { code, .. } = it {
             // kmod recognizes compression by the content, so this may cover a `.ko.xz`.
             let name = format!("{number}.ko");
             entries.extend(cpio(&[(&name, 0o100_444, code)]));
-            let source = init.put(name);
+            let source = init.add_data(name);
             init.call(MOUNT, &[source, target, 0, MS_BIND]);
         } else {
-            let ramfs = init.put("ramfs");
+            let ramfs = init.add_data("ramfs");
             init.call(MOUNT, &[ramfs, target, ramfs]);
         }
-        init.or_say(&format!("cannot cover {path}"), false);
+        init.on_failure(&format!("cannot cover {path}"), false);
     }
     entries
 }
@@ -287,11 +288,12 @@ mod tests {
                 continue;
             }
             let (mut init, dir) = (InitProgram::new(arch), tempfile::tempdir().unwrap());
-            let [there, absent, shell] = ["/usr", "/absent", "/bin/sh"].map(|text| init.put(text));
-            init.call(CHDIR, &[there]).or_say("one", true);
-            init.call(CHDIR, &[absent]).or_say("two", false);
-            init.call(EXECVE, &[shell]).or_say("three", true);
-            std::fs::write(dir.path().join("made"), init.file()).unwrap();
+            let [there, absent, shell] =
+                ["/usr", "/absent", "/bin/sh"].map(|text| init.add_data(text));
+            init.call(CHDIR, &[there]).on_failure("one", true);
+            init.call(CHDIR, &[absent]).on_failure("two", false);
+            init.call(EXECVE, &[shell]).on_failure("three", true);
+            std::fs::write(dir.path().join("made"), init.into_elf()).unwrap();
             let mut run = std::process::Command::new("sh");
             run.args([
                 "-c",

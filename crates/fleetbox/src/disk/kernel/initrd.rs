@@ -15,7 +15,7 @@ const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The unpacked initrd, if it is one gzip or zstd stream of a cpio archive, possibly after an uncompressed archive with
 /// microcode. Anything else is left to the guest's kernel.
-pub(super) fn unpacked(initrd: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn decompress(initrd: &[u8]) -> Option<Vec<u8>> {
     let packed_at = if is_cpio(initrd) { end_of_cpio(initrd)? } else { 0 };
     let (early, packed) = initrd.split_at_checked(packed_at)?;
     // The kernel accepts several archives one after another if each begins at a multiple of four.
@@ -23,12 +23,12 @@ pub(super) fn unpacked(initrd: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let mut content = early.to_vec();
-    inflate(packed, &mut content)?;
+    append_decompressed(packed, &mut content)?;
     is_cpio(&content[early.len()..]).then_some(content)
 }
 
 /// Appends the unpacked data, if everything together has no more than [`BYTES_MAX`].
-fn inflate(packed: &[u8], content: &mut Vec<u8>) -> Option<()> {
+fn append_decompressed(packed: &[u8], content: &mut Vec<u8>) -> Option<()> {
     let decoder: Box<dyn Read> = if packed.starts_with(&GZIP) {
         Packing::Gzip.unpacked(packed).ok()?
     } else if packed.starts_with(&ZSTD) {
@@ -105,11 +105,11 @@ mod tests {
         let archive = cpio("init", &[7; 10_000]);
         let zstd = zstd::encode_all(&archive[..], 3).unwrap();
         for packed in [gzip(&archive), zstd] {
-            assert_eq!(unpacked(&packed).unwrap(), archive);
+            assert_eq!(decompress(&packed).unwrap(), archive);
             let mut early = cpio("kernel/x86/microcode", &[1, 2, 3]);
             early.resize(early.len().next_multiple_of(512), 0);
             let both = [&early[..], &packed].concat();
-            assert_eq!(unpacked(&both).unwrap(), [&early[..], &archive].concat());
+            assert_eq!(decompress(&both).unwrap(), [&early[..], &archive].concat());
         }
     }
 
@@ -117,7 +117,7 @@ mod tests {
     fn every_gzip_member_is_unpacked() {
         let archives = [cpio("init", b"x"), cpio("more", b"y")];
         let packed = [gzip(&archives[0]), gzip(&archives[1])].concat();
-        assert_eq!(unpacked(&packed).unwrap(), archives.concat());
+        assert_eq!(decompress(&packed).unwrap(), archives.concat());
     }
 
     #[test]
@@ -137,13 +137,13 @@ mod tests {
             &[&packed[..], &archive].concat(),
         ];
         for (i, case) in cases.into_iter().enumerate() {
-            assert_eq!(unpacked(case), None, "case {i}");
+            assert_eq!(decompress(case), None, "case {i}");
         }
         for at in 0..packed.len() {
             let mut damaged = [&archive[..], &packed].concat();
             damaged[at] ^= 0xff;
             // The archive may be unpacked or not, but there must be no panic.
-            let _ = unpacked(&damaged);
+            let _ = decompress(&damaged);
         }
     }
 }

@@ -50,9 +50,9 @@ use partition::Partition;
 
 const RECORD_VERSION: u32 = 2;
 /// The files of a directory with a kernel.
-const RECORD: &str = "boot.json";
-const KERNEL: &str = "vmlinuz";
-const INITRD: &str = "initrd";
+const RECORD_FILE: &str = "boot.json";
+const KERNEL_FILE: &str = "vmlinuz";
+const INITRD_FILE: &str = "initrd";
 /// The maximum size of a kernel, packed or unpacked, in bytes. A kernel is held in memory as a whole.
 const KERNEL_BYTES_MAX: u64 = 128 << 20;
 /// The maximum size of an initrd in the image, in bytes. Only an initrd that can be unpacked is held in memory.
@@ -103,7 +103,7 @@ pub(crate) async fn extract(
         return Ok(BootSource::Nothing);
     }
     let dir = paths.kernels().join(&image.digest);
-    if let Some(source) = cached(&dir) {
+    if let Some(source) = cached_source(&dir) {
         return Ok(source);
     }
     make_private_dir(&paths.kernels())?;
@@ -115,52 +115,54 @@ pub(crate) async fn extract(
         ));
     })
     .await?;
-    if let Some(source) = cached(&dir) {
+    if let Some(source) = cached_source(&dir) {
         return Ok(source);
     }
     progress.begin(Stage::Prepare);
     let (paths, image) = (paths.clone(), image.clone());
     work::run("extract a kernel", move |_| {
         let _held = held;
-        of_image(&paths, &dir, &image)
+        extract_from_image(&paths, &dir, &image)
     })
     .await
 }
 
 /// The kernel that [`extract`] has taken out of the image with that digest.
 pub(crate) fn extracted(paths: &Paths, digest: &str) -> PathBuf {
-    paths.kernels().join(digest).join(KERNEL)
+    paths.kernels().join(digest).join(KERNEL_FILE)
 }
 
 /// The record of a directory whose files are complete.
-fn record(dir: &Path) -> Option<KernelRecord> {
-    let record: KernelRecord = optional::read_json(&dir.join(RECORD))?;
+fn read_record(dir: &Path) -> Option<KernelRecord> {
+    let record: KernelRecord = optional::read_json(&dir.join(RECORD_FILE))?;
     let is_whole = record.loader.is_some()
-        || dir.join(KERNEL).is_file() && (!record.has_initrd || dir.join(INITRD).is_file());
+        || dir.join(KERNEL_FILE).is_file()
+            && (!record.has_initrd || dir.join(INITRD_FILE).is_file());
     let is_whole = is_whole && moved::truncated_file(dir, &record.file_sizes).is_none();
     (record.version == RECORD_VERSION && is_whole).then_some(record)
 }
 
-fn cached(dir: &Path) -> Option<BootSource> {
-    let record = record(dir)?;
+fn cached_source(dir: &Path) -> Option<BootSource> {
+    let record = read_record(dir)?;
     Some(match record.loader {
         Some(why) => BootSource::Loader { why },
-        None => BootSource::Kernel(BootFiles::of(dir, record.has_initrd, record.cmdline)),
+        None => BootSource::Kernel(BootFiles::in_dir(dir, record.has_initrd, record.cmdline)),
     })
 }
 
-fn of_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<BootSource> {
+fn extract_from_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<BootSource> {
     let disk = DiskChain::open(paths.root(), &image.path, &image.layers)?;
     let (name, budget) = (format!("the image {}", image.reference), ReadBudget::new());
-    let partitions = find::partitions(&disk, &name)?;
-    let taken =
-        find::find(&disk, &budget, &partitions, &name).and_then(|found| match found.lacks {
-            Some(lacks) => Err(closed(&name, &lacks)),
-            None => take_out(&found, &name, image.arch, dir),
-        });
+    let partitions = find::read_partitions(&disk, &name)?;
+    let taken = find::find_boot(&disk, &budget, &partitions, &name).and_then(|found| {
+        match found.login_obstacle {
+            Some(login_obstacle) => Err(cannot_log_in(&name, &login_obstacle)),
+            None => extract_files(&found, &name, image.arch, dir),
+        }
+    });
     match taken {
         // The image's own boot loader may be able to boot it.
-        Err(e) if has_loader(&e, &partitions) => keep(dir, |_| {
+        Err(e) if may_boot_with_loader(&e, &partitions) => write_cache_dir(dir, |_| {
             let loader = Some(e.message().to_owned());
             let (stamp, cmdline) = (String::new(), String::new());
             let version = RECORD_VERSION;
@@ -175,13 +177,13 @@ fn of_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<BootSource
         })?,
         taken => taken?,
     }
-    cached(dir).ok_or_else(|| {
+    cached_source(dir).ok_or_else(|| {
         Error::new(ErrorKind::Internal, format!("the kernel in {} is incomplete", dir.display()))
     })
 }
 
 /// Whether a disk from which no kernel can be read may have a boot loader of its own.
-fn has_loader(error: &Error, partitions: &[Partition]) -> bool {
+fn may_boot_with_loader(error: &Error, partitions: &[Partition]) -> bool {
     matches!(error.kind(), ErrorKind::ImageWithoutKernel | ErrorKind::ImageUnreadable)
         && partitions.iter().any(|partition| partition.is_efi)
 }
@@ -196,7 +198,7 @@ pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmwar
         disk.read(&mut code, 0)?;
         code != [0; 440]
     } else {
-        find::partitions(&disk, &name)?.iter().any(|partition| partition.is_efi)
+        find::read_partitions(&disk, &name)?.iter().any(|partition| partition.is_efi)
     };
     if has_loader {
         return Ok(());
@@ -220,13 +222,13 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
     let member = MemberPaths::at(plan.disk.parent().unwrap_or(&plan.disk).to_owned());
     let overlays = std::iter::once(&plan.disk).chain(&plan.layers);
     let disk = DiskChain::open(&plan.state_dir, &plan.image, overlays)?;
-    if disk.is_as_its_base() {
+    if disk.is_unmodified() {
         return Ok(None);
     }
     let (name, budget) = (format!("the disk of {}", plan.vm), ReadBudget::new());
-    let partitions = find::partitions(&disk, &name)?;
-    let found = match find::find(&disk, &budget, &partitions, &name) {
-        Err(e) if has_loader(&e, &partitions) => {
+    let partitions = find::read_partitions(&disk, &name)?;
+    let found = match find::find_boot(&disk, &budget, &partitions, &name) {
+        Err(e) if may_boot_with_loader(&e, &partitions) => {
             let kind = plan.backend.capabilities().firmware;
             let files = firmware::find(kind, &plan.program, plan.arch, Firmware::Uefi)
                 .map_err(|lacking| lacking.source(e))?;
@@ -235,15 +237,15 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
         found => found?,
     };
     let (stamp, own) = (found.stamp(), member.own_kernel());
-    let has_it = |dir: &&Path| record(dir).is_some_and(|record| record.stamp == stamp);
+    let has_it = |dir: &&Path| read_record(dir).is_some_and(|record| record.stamp == stamp);
     let mut places = kernel.parent().into_iter().chain([own.as_path()]);
     let dir = if let Some(dir) = places.find(has_it) {
         dir
     } else {
-        take_out(&found, &name, plan.arch, &own)?;
+        extract_files(&found, &name, plan.arch, &own)?;
         &own
     };
-    let files = BootFiles::of(dir, found.initrd.is_some(), found.cmdline);
+    let files = BootFiles::in_dir(dir, found.initrd.is_some(), found.cmdline);
     let new = command_line(&files.cmdline, &plan.kernel_args, plan.backend, plan.arch, plan.accel);
     let is_same = (&files.kernel, &files.initrd, &new) == (kernel, initrd, cmdline);
     let BootFiles { kernel, initrd, .. } = files;
@@ -251,17 +253,21 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
 }
 
 impl BootFiles {
-    fn of(dir: &Path, has_initrd: bool, cmdline: String) -> Self {
-        Self { kernel: dir.join(KERNEL), initrd: has_initrd.then(|| dir.join(INITRD)), cmdline }
+    fn in_dir(dir: &Path, has_initrd: bool, cmdline: String) -> Self {
+        Self {
+            kernel: dir.join(KERNEL_FILE),
+            initrd: has_initrd.then(|| dir.join(INITRD_FILE)),
+            cmdline,
+        }
     }
 }
 
 /// Takes the kernel and the initrd out of the disk into `dir`.
-fn take_out(found: &FoundBoot<'_>, disk: &str, arch: Arch, dir: &Path) -> Result<()> {
-    keep(dir, |new| {
-        write_kernel(found, disk, arch, &new.join(KERNEL))?;
+fn extract_files(found: &FoundBoot<'_>, disk: &str, arch: Arch, dir: &Path) -> Result<()> {
+    write_cache_dir(dir, |new| {
+        write_kernel(found, disk, arch, &new.join(KERNEL_FILE))?;
         if let Some(initrd) = &found.initrd {
-            write_initrd(found, initrd, &new.join(INITRD))?;
+            write_initrd(found, initrd, &new.join(INITRD_FILE))?;
         }
         Ok(KernelRecord {
             version: RECORD_VERSION,
@@ -275,11 +281,11 @@ fn take_out(found: &FoundBoot<'_>, disk: &str, arch: Arch, dir: &Path) -> Result
 }
 
 /// Makes the directory under a temporary name, and renames it when `fill` has made it complete.
-fn keep(dir: &Path, fill: impl FnOnce(&Path) -> Result<KernelRecord>) -> Result<()> {
+fn write_cache_dir(dir: &Path, fill: impl FnOnce(&Path) -> Result<KernelRecord>) -> Result<()> {
     let parent = dir.parent().unwrap_or(dir);
     let new = half_made_dir(parent)?;
     let record = fill(new.path())?;
-    write_json(&new.path().join(RECORD), &record)?;
+    write_json(&new.path().join(RECORD_FILE), &record)?;
     optional::remove_dir(dir)?;
     nofollow::rename(new.path(), dir).map_err(|e| Error::io("write", parent, e))?;
     new.keep();
@@ -291,7 +297,7 @@ fn keep(dir: &Path, fill: impl FnOnce(&Path) -> Result<KernelRecord>) -> Result<
 pub(crate) fn share(paths: &Paths, of: &str, to: &str) -> Result<()> {
     let (kernels, target) = (paths.kernels(), paths.kernels().join(to));
     let from = kernels.join(of);
-    if cached(&target).is_some() || cached(&from).is_none() {
+    if cached_source(&target).is_some() || cached_source(&from).is_none() {
         return Ok(());
     }
     let io = |e| Error::io("write", &kernels, e);
@@ -311,20 +317,20 @@ pub(crate) fn share(paths: &Paths, of: &str, to: &str) -> Result<()> {
 }
 
 fn write_initrd(found: &FoundBoot<'_>, initrd: &str, path: &Path) -> Result<()> {
-    if found.boot.length_bytes(initrd) > initrd::BYTES_MAX as u64 {
+    if found.volume.length_bytes(initrd) > initrd::BYTES_MAX as u64 {
         let io = |e| Error::io("write", path, e);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let mut file = nofollow::open_file(path, flags).map_err(io)?;
-        found.boot.copy(initrd, INITRD_BYTES_MAX, |piece| file.write_all(piece).map_err(io))?;
+        found.volume.copy(initrd, INITRD_BYTES_MAX, |piece| file.write_all(piece).map_err(io))?;
         return file.sync_data().map_err(io);
     }
-    let packed = found.boot.read(initrd, initrd::BYTES_MAX as u64)?;
-    let content = initrd::unpacked(&packed).unwrap_or(packed);
+    let packed = found.volume.read(initrd, initrd::BYTES_MAX as u64)?;
+    let content = initrd::decompress(&packed).unwrap_or(packed);
     write_atomic(path, &content)
 }
 
 fn write_kernel(found: &FoundBoot<'_>, disk: &str, arch: Arch, path: &Path) -> Result<()> {
-    let kernel = packed::unpacked(found.boot.read(&found.kernel, KERNEL_BYTES_MAX)?)
+    let kernel = packed::unpack_kernel(found.volume.read(&found.kernel, KERNEL_BYTES_MAX)?)
         .map_err(|why| unbootable(disk, &format!("has a kernel that {why}")))?;
     // The offsets are from the kernel's Documentation: arch/x86/boot.rst and arch/arm64/booting.rst.
     let is_bootable = match arch {
@@ -341,10 +347,10 @@ fn write_kernel(found: &FoundBoot<'_>, disk: &str, arch: Arch, path: &Path) -> R
 }
 
 /// The error of an image whose guests nobody could log in to.
-fn closed(disk: &str, lacks: &str) -> Error {
+fn cannot_log_in(disk: &str, login_obstacle: &str) -> Error {
     Error::new(
         ErrorKind::BootFailed,
-        format!("{disk} {lacks}, so fleetbox would be unable to log in"),
+        format!("{disk} {login_obstacle}, so fleetbox would be unable to log in"),
     )
     .hint("use a cloud image, or modify this image")
 }
@@ -360,14 +366,14 @@ fn unbootable(disk: &str, what: &str) -> Error {
 pub(crate) fn fuzz_image(data: &[u8]) {
     const FILE_BYTES_MAX: u64 = 1 << 20;
     let (disk, budget) = (crate::sys::memory_file::sparse_file(data), ReadBudget::new());
-    if let Ok(partitions) = find::partitions(&disk, "fuzz")
-        && let Ok(found) = find::find(&disk, &budget, &partitions, "fuzz")
+    if let Ok(partitions) = find::read_partitions(&disk, "fuzz")
+        && let Ok(found) = find::find_boot(&disk, &budget, &partitions, "fuzz")
     {
         assert!(found.cmdline.chars().all(|c| c == ' ' || c.is_ascii_graphic()));
         for path in [Some(found.kernel), found.initrd].into_iter().flatten() {
-            if let Ok(bytes) = found.boot.read(&path, FILE_BYTES_MAX) {
+            if let Ok(bytes) = found.volume.read(&path, FILE_BYTES_MAX) {
                 assert!(bytes.len() as u64 <= FILE_BYTES_MAX);
-                initrd::unpacked(&bytes);
+                initrd::decompress(&bytes);
             }
         }
     }
@@ -376,14 +382,14 @@ pub(crate) fn fuzz_image(data: &[u8]) {
 /// Reads the texts and archives of an image.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz_boot_files(data: &[u8]) {
-    if let Some(archive) = initrd::unpacked(data) {
+    if let Some(archive) = initrd::decompress(data) {
         assert!(archive.len() <= data.len() + (128 << 20));
     }
-    drop(packed::unpacked(data.to_vec()));
+    drop(packed::unpack_kernel(data.to_vec()));
     let text = String::from_utf8_lossy(data);
-    let grub = grub::GrubMenu::read(&text, &text).entry().cloned();
-    for entry in [grub, entry::from_bls(&text)].into_iter().flatten() {
-        let kept = entry::kept_args(&entry.args);
+    let grub = grub::GrubMenu::parse(&text, &text).default_entry().cloned();
+    for entry in [grub, entry::parse_bls(&text)].into_iter().flatten() {
+        let kept = entry::filter_args(&entry.args);
         // An argument with a space is in quotes.
         assert!(kept.iter().all(|arg| arg.chars().all(|c| c == ' ' || c.is_ascii_graphic())));
     }

@@ -54,13 +54,13 @@ impl fmt::Display for Dependency {
 }
 
 impl ControlFile {
-    pub(super) fn of(package: &Path) -> Result<Self> {
+    pub(super) fn from_package(package: &Path) -> Result<Self> {
         let file = HostFile::open(package)?.file;
         Self::read(file).map_err(|e| unreadable(package, e))
     }
 
     fn read(package: File) -> io::Result<Self> {
-        let archive = member(package, "control.tar")?.take(CONTROL_ARCHIVE_BYTES_MAX);
+        let archive = open_ar_member(package, "control.tar")?.take(CONTROL_ARCHIVE_BYTES_MAX);
         for entry in tar::Archive::new(archive).entries()? {
             let entry = entry?;
             if matches!(&*entry.path_bytes(), b"control" | b"./control") {
@@ -109,7 +109,7 @@ fn unreadable(package: &Path, source: io::Error) -> Error {
 /// Writes [`KERNEL`] and the directory [`MODULES`] into `dir`. Returns the files in the latter.
 pub(super) fn unpack(package: &Path, dir: &Path, cancel: &Cancel) -> Result<Vec<String>> {
     let unreadable = |e| unreadable(package, e);
-    let data = member(HostFile::open(package)?.file, "data.tar").map_err(unreadable)?;
+    let data = open_ar_member(HostFile::open(package)?.file, "data.tar").map_err(unreadable)?;
     let mut archive = tar::Archive::new(data.take(BYTES_MAX));
     let mut files = Vec::new();
     for entry in archive.entries().map_err(unreadable)? {
@@ -144,7 +144,7 @@ pub(super) fn unpack(package: &Path, dir: &Path, cancel: &Cancel) -> Result<Vec<
 }
 
 /// The unpacked member of that name. A member of ar has a header of 60 bytes, and is padded to an even length.
-fn member(mut file: File, name: &str) -> io::Result<Box<dyn Read>> {
+fn open_ar_member(mut file: File, name: &str) -> io::Result<Box<dyn Read>> {
     file.read_exact(&mut [0; 8])?;
     loop {
         let mut head = [0; 60];

@@ -8,19 +8,20 @@ use super::KERNEL_BYTES_MAX;
 use crate::base::error::Result;
 
 /// The kernel inside the file, or the file itself if it is not packed. The error reads on after "a kernel that".
-pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
+pub(super) fn unpack_kernel(file: Vec<u8>) -> Result<Vec<u8>, String> {
     // Ubuntu's stub only adds device trees. One with an initrd is more than a kernel.
-    let inner = section(&file, *b".linux\0\0").filter(|_| section(&file, *b".initrd\0").is_none());
+    let inner =
+        pe_section(&file, *b".linux\0\0").filter(|_| pe_section(&file, *b".initrd\0").is_none());
     let file = inner.map(<[u8]>::to_vec).unwrap_or(file);
     let (method, payload) = if file.starts_with(&[0x1f, 0x8b]) {
         (&b"gzip"[..], &file[..])
     } else if file.starts_with(b"MZ") && file.get(4..8) == Some(b"zimg") {
-        zboot(&file).ok_or("is truncated")?
+        parse_zboot(&file).ok_or("is truncated")?
     } else {
         return Ok(file);
     };
     let kernel = match method {
-        b"gzip" | b"zstd" | b"zstd22" => by_magic(payload),
+        b"gzip" | b"zstd" | b"zstd22" => decompress_stream(payload),
         other => {
             return Err(format!(
                 "is compressed with \"{}\", not gzip or zstd",
@@ -32,25 +33,25 @@ pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
 }
 
 /// Unpacks the stream of gzip, xz or zstd with which the bytes begin. The kernel's build puts more behind such streams.
-pub(super) fn by_magic(bytes: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn decompress_stream(bytes: &[u8]) -> Option<Vec<u8>> {
     match bytes {
-        [0x1f, 0x8b, ..] => bounded(flate2::bufread::GzDecoder::new(bytes)),
+        [0x1f, 0x8b, ..] => read_bounded(flate2::bufread::GzDecoder::new(bytes)),
         [0xfd, b'7', b'z', ..] => {
             let memory_kib = (2 * KERNEL_BYTES_MAX / 1024) as u32;
             let own =
-                |bytes| bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib));
+                |bytes| read_bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib));
             crate::sys::filter::by_program("xz -d --single-stream --memlimit=256MiB", bytes)
-                .map_or_else(own, bounded)
+                .map_or_else(own, read_bounded)
         }
         [0x28, 0xb5, 0x2f, ..] => {
-            bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
+            read_bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
         }
         _ => None,
     }
 }
 
 /// The content of a section of a PE file (Microsoft's "PE Format").
-fn section(file: &[u8], name: [u8; 8]) -> Option<&[u8]> {
+fn pe_section(file: &[u8], name: [u8; 8]) -> Option<&[u8]> {
     let number =
         |of: &[u8], at: usize| Some(u32::from_le_bytes(*of.get(at..)?.first_chunk()?) as usize);
     let header = file.get(number(file, 0x3c)?..)?;
@@ -65,20 +66,20 @@ fn section(file: &[u8], name: [u8; 8]) -> Option<&[u8]> {
 }
 
 /// The name of a zboot image's compression, and its packed kernel.
-fn zboot(file: &[u8]) -> Option<(&[u8], &[u8])> {
+fn parse_zboot(file: &[u8]) -> Option<(&[u8], &[u8])> {
     let number = |at: usize| Some(u32::from_le_bytes(*file.get(at..)?.first_chunk()?) as usize);
     let method = file.get(24..56)?.split(|byte| *byte == 0).next()?;
     Some((method, file.get(number(8)?..)?.get(..number(12)?)?))
 }
 
-fn bounded(decoder: impl Read) -> Option<Vec<u8>> {
+fn read_bounded(decoder: impl Read) -> Option<Vec<u8>> {
     let mut kernel = Vec::new();
     decoder.take(KERNEL_BYTES_MAX + 1).read_to_end(&mut kernel).ok()?;
     (kernel.len() as u64 <= KERNEL_BYTES_MAX).then_some(kernel)
 }
 
 /// The little-endian number of so many bytes at that offset.
-pub(super) fn number(kernel: &[u8], at: usize, bytes: usize) -> Option<usize> {
+pub(super) fn read_le(kernel: &[u8], at: usize, bytes: usize) -> Option<usize> {
     Some(
         kernel.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
     )
@@ -100,17 +101,17 @@ mod tests {
 
     #[test]
     fn each_way_of_packing_gives_the_kernel() {
-        let gzip =
-            bounded(flate2::read::GzEncoder::new(KERNEL, flate2::Compression::fast())).unwrap();
+        let gzip = read_bounded(flate2::read::GzEncoder::new(KERNEL, flate2::Compression::fast()))
+            .unwrap();
         let zstd = [zstd::encode_all(KERNEL, 1).unwrap(), vec![13, 0, 0, 0]].concat();
         for file in [KERNEL.to_vec(), image("gzip", &gzip), image("zstd22", &zstd), gzip] {
-            assert_eq!(unpacked(file).unwrap(), KERNEL);
+            assert_eq!(unpack_kernel(file).unwrap(), KERNEL);
         }
     }
 
     #[test]
     fn what_cannot_be_unpacked_is_named() {
-        let why = |file| unpacked(file).unwrap_err();
+        let why = |file| unpack_kernel(file).unwrap_err();
         assert_eq!(
             why(image("lzo\x1b", b"x")),
             "is compressed with \"lzo\\x1b\", not gzip or zstd"
@@ -131,7 +132,7 @@ mod tests {
             return crate::base::skip::skipped("there is no objcopy that writes PE files");
         }
         let stub = std::fs::read(dir.path().join("stub")).unwrap();
-        assert_eq!(unpacked(stub[..400].to_vec()).unwrap(), stub[..400]);
-        assert_eq!(unpacked(stub).unwrap(), KERNEL);
+        assert_eq!(unpack_kernel(stub[..400].to_vec()).unwrap(), stub[..400]);
+        assert_eq!(unpack_kernel(stub).unwrap(), KERNEL);
     }
 }

@@ -33,9 +33,10 @@ pub(super) fn read(disk: &dyn ImageDisk) -> std::io::Result<Vec<Partition>> {
     }
     disk.read_exact_at(&mut sectors, 0)?;
     let (mbr, header) = sectors.split_at(512);
-    let mut found = if header.starts_with(b"EFI PART") { gpt(disk, header)? } else { Vec::new() };
+    let mut found =
+        if header.starts_with(b"EFI PART") { parse_gpt(disk, header)? } else { Vec::new() };
     if found.is_empty() && mbr[510..] == [0x55, 0xaa] {
-        found = self::mbr(mbr);
+        found = parse_mbr(mbr);
     }
     if found.is_empty() {
         found.push(Partition {
@@ -56,7 +57,7 @@ pub(super) fn read(disk: &dyn ImageDisk) -> std::io::Result<Vec<Partition>> {
     Ok(found)
 }
 
-fn gpt(disk: &dyn ImageDisk, header: &[u8]) -> std::io::Result<Vec<Partition>> {
+fn parse_gpt(disk: &dyn ImageDisk, header: &[u8]) -> std::io::Result<Vec<Partition>> {
     let (entries, entry_bytes) = (le32(header, 80), le32(header, 84));
     if entries > GPT_ENTRIES_MAX || !GPT_ENTRY_BYTES.contains(&entry_bytes) {
         return Ok(Vec::new());
@@ -73,21 +74,21 @@ fn gpt(disk: &dyn ImageDisk, header: &[u8]) -> std::io::Result<Vec<Partition>> {
                 number,
                 offset_bytes: first.saturating_mul(SECTOR_BYTES),
                 length_bytes: sectors.saturating_mul(SECTOR_BYTES),
-                uuid: Some(guid(&entry[16..32])),
-                is_efi: guid(&entry[..16]) == EFI_SYSTEM,
+                uuid: Some(format_guid(&entry[16..32])),
+                is_efi: format_guid(&entry[..16]) == EFI_SYSTEM,
             }
         })
         .collect())
 }
 
 /// The text form of a GUID.
-fn guid(bytes: &[u8]) -> String {
+fn format_guid(bytes: &[u8]) -> String {
     let mut guid = [0; 16];
     guid.copy_from_slice(bytes);
     Uuid(guid).mixed().to_string()
 }
 
-fn mbr(sector: &[u8]) -> Vec<Partition> {
+fn parse_mbr(sector: &[u8]) -> Vec<Partition> {
     const EMPTY: u8 = 0;
     const EXTENDED: [u8; 3] = [0x05, 0x0f, 0x85];
     const PROTECTIVE: u8 = 0xee;

@@ -72,13 +72,13 @@ fn fuzzing_begins_with_images_whose_kernel_is_found() {
     ] {
         let disk = crate::sys::memory_file::sparse_file(&std::fs::read(seeds.join(seed)).unwrap());
         let budget = ReadBudget::new();
-        let partitions = find::partitions(&disk, seed).unwrap();
+        let partitions = find::read_partitions(&disk, seed).unwrap();
         assert_eq!(partitions[0].uuid.is_some(), ["mbr", "gpt"].contains(&seed), "{seed}");
-        let found =
-            find::find(&disk, &budget, &partitions, seed).unwrap_or_else(|e| panic!("{seed}: {e}"));
+        let found = find::find_boot(&disk, &budget, &partitions, seed)
+            .unwrap_or_else(|e| panic!("{seed}: {e}"));
         assert_eq!((&*found.kernel, found.initrd.as_deref()), (kernel, Some(initrd)), "{seed}");
-        let packed = found.boot.read(initrd, 1 << 20).unwrap();
-        assert!(initrd::unpacked(&packed).is_some(), "{seed}");
+        let packed = found.volume.read(initrd, 1 << 20).unwrap();
+        assert!(initrd::decompress(&packed).is_some(), "{seed}");
     }
 }
 

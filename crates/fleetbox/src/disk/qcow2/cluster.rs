@@ -10,8 +10,8 @@ use crate::base::error::Result;
 use crate::sys::host_library::HostDecoder;
 
 /// Decompresses clusters. Each thread has its own and uses its buffers again.
-pub(super) struct Inflater {
-    engine: ClusterDecoder,
+pub(super) struct ClusterDecompressor {
+    bundled: ClusterDecoder,
     host: Option<HostDecoder>,
     input: Vec<u8>,
 }
@@ -21,9 +21,9 @@ enum ClusterDecoder {
     Zstd(zstd_safe::DCtx<'static>),
 }
 
-impl Inflater {
+impl ClusterDecompressor {
     pub(super) fn new(compression: Compression) -> Self {
-        let (engine, host) = match compression {
+        let (bundled, host) = match compression {
             Compression::Deflate => {
                 (ClusterDecoder::Deflate(Decompress::new(false)), HostDecoder::deflate())
             }
@@ -31,11 +31,11 @@ impl Inflater {
                 (ClusterDecoder::Zstd(zstd_safe::DCtx::create()), HostDecoder::zstd())
             }
         };
-        Self { engine, host, input: Vec::new() }
+        Self { bundled, host, input: Vec::new() }
     }
 
     /// Fills `cluster` from the stream at `offset`. A stream that does not fill exactly one cluster is damaged.
-    pub(super) fn inflate(
+    pub(super) fn decompress(
         &mut self,
         source: &QcowSource<'_>,
         (offset, length): (u64, usize),
@@ -45,15 +45,15 @@ impl Inflater {
         let rest = source.length_bytes.saturating_sub(offset);
         self.input = vec![0; length.min(usize::try_from(rest).unwrap_or(usize::MAX))];
         source.read_at(&mut self.input, offset)?;
-        let is_zstd = matches!(self.engine, ClusterDecoder::Zstd(_));
-        let mut decode = |input: &[u8], output: &mut [u8]| match (&mut self.host, &mut self.engine)
+        let is_zstd = matches!(self.bundled, ClusterDecoder::Zstd(_));
+        let mut decode = |input: &[u8], output: &mut [u8]| match (&mut self.host, &mut self.bundled)
         {
             (Some(host), _) => host.decode(input, output),
-            (None, ClusterDecoder::Deflate(own)) => deflate_stream(own, input, output),
+            (None, ClusterDecoder::Deflate(own)) => decode_deflate(own, input, output),
             (None, ClusterDecoder::Zstd(own)) => own.decompress(output, input).ok(),
         };
         let filled = if is_zstd {
-            zstd_frames(decode, &self.input, cluster)
+            decode_zstd_frames(decode, &self.input, cluster)
         } else {
             decode(&self.input, cluster).unwrap_or(0)
         };
@@ -65,7 +65,7 @@ impl Inflater {
 }
 
 /// Returns the number of bytes written, or `None` if the stream is damaged or does not fit.
-fn deflate_stream(decoder: &mut Decompress, input: &[u8], cluster: &mut [u8]) -> Option<usize> {
+fn decode_deflate(decoder: &mut Decompress, input: &[u8], cluster: &mut [u8]) -> Option<usize> {
     decoder.reset(false);
     let status = decoder.decompress(input, cluster, FlushDecompress::Finish).ok()?;
     (status == Status::StreamEnd).then(|| decoder.total_out() as usize)
@@ -73,7 +73,7 @@ fn deflate_stream(decoder: &mut Decompress, input: &[u8], cluster: &mut [u8]) ->
 
 /// Decompresses one frame after another until the cluster is full, and returns the number of bytes written. The input
 /// is padded to a sector, so the end of the data is found by the length of each frame.
-fn zstd_frames(
+fn decode_zstd_frames(
     mut decode: impl FnMut(&[u8], &mut [u8]) -> Option<usize>,
     input: &[u8],
     cluster: &mut [u8],
@@ -110,9 +110,9 @@ mod tests {
 
         let mut decoder = Decompress::new(false);
         let mut cluster = vec![0; content.len()];
-        assert_eq!(deflate_stream(&mut decoder, &stream[..stream.len() / 2], &mut cluster), None);
-        assert_eq!(deflate_stream(&mut decoder, &padded, &mut cluster[..4000]), None);
-        assert_eq!(deflate_stream(&mut decoder, &padded, &mut cluster), Some(content.len()));
+        assert_eq!(decode_deflate(&mut decoder, &stream[..stream.len() / 2], &mut cluster), None);
+        assert_eq!(decode_deflate(&mut decoder, &padded, &mut cluster[..4000]), None);
+        assert_eq!(decode_deflate(&mut decoder, &padded, &mut cluster), Some(content.len()));
         assert_eq!(cluster, content);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Mutex, mpsc};
 use rustix::fs::OFlags;
 
 use super::QcowSource;
-use super::cluster::Inflater;
+use super::cluster::ClusterDecompressor;
 use super::header::QcowHeader;
 use super::table::{self, ClusterMapping};
 use crate::base::error::{Error, Result};
@@ -36,24 +36,24 @@ pub(crate) fn convert(
 ) -> Result<()> {
     let file = File::open(path).map_err(|e| Error::io("open the image", path, e))?;
     let source = QcowSource::new(&file, path)?;
-    write_over(&source, &QcowHeader::read(&source)?, raw, progress, cancel)
+    apply_image(&source, &QcowHeader::read_standalone(&source)?, raw, progress, cancel)
 }
 
 /// The size of the disk in an open qcow2 file that names no other file.
 pub(crate) fn disk_bytes(file: &File, path: &Path) -> Result<u64> {
-    Ok(QcowHeader::read(&QcowSource::new(file, path)?)?.disk_bytes())
+    Ok(QcowHeader::read_standalone(&QcowSource::new(file, path)?)?.disk_bytes())
 }
 
 /// Like [`convert`], for a file that is open.
 pub(crate) fn convert_open(file: &File, path: &Path, raw: &File, cancel: &Cancel) -> Result<()> {
     let source = QcowSource::new(file, path)?;
-    write_over(&source, &QcowHeader::read(&source)?, raw, |_, _| {}, cancel)
+    apply_image(&source, &QcowHeader::read_standalone(&source)?, raw, |_, _| {}, cancel)
 }
 
 /// Like [`convert`], but reads the files that the image is based on, too, if they are in its directory. The caller trusts
 /// whoever made the image.
 pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<()> {
-    let mut chain = vec![(path.to_owned(), open_beside(path)?)];
+    let mut chain = vec![(path.to_owned(), open_without_symlink(path)?)];
     while let Some((path, file)) = chain.last() {
         let source = QcowSource::new(file, path)?;
         if !source.is_qcow2()? {
@@ -64,7 +64,7 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
             return Err(source.damaged("its chain of backing files is too long"));
         }
         let next = path.with_file_name(source.backing_name(backing)?);
-        let file = open_beside(&next)?;
+        let file = open_without_symlink(&next)?;
         chain.push((next, file));
     }
     for (path, file) in chain.iter().rev() {
@@ -72,7 +72,7 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
         if source.is_qcow2()? {
             let header = QcowHeader::read_overlay(&source)?;
             space::check_disk_bytes(header.size_bytes, path)?;
-            write_over(&source, &header, raw, |_, _| {}, cancel)?;
+            apply_image(&source, &header, raw, |_, _| {}, cancel)?;
         } else {
             space::check_disk_bytes(source.length_bytes, path)?;
             sparse::copy_into(file, path, raw, |_, _| cancel.check())?;
@@ -82,13 +82,13 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
 }
 
 /// Opens a file of an image's directory, but no link, which could lead out of the directory.
-fn open_beside(path: &Path) -> Result<File> {
+fn open_without_symlink(path: &Path) -> Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     nofollow::open_strange_file(path, flags).map_err(|e| Error::io("open the image", path, e))
 }
 
 /// Writes what the image has over the content of `raw`.
-fn write_over(
+fn apply_image(
     source: &QcowSource<'_>,
     header: &QcowHeader,
     raw: &File,
@@ -99,7 +99,7 @@ fn write_over(
     let total_bytes = table::mapped_bytes(source, header, &l1, || cancel.check())?;
     let action = format!("unpack the image {}", source.path.display());
     space::check_room(raw, source.path, &action, total_bytes)?;
-    raw.set_len(header.disk_bytes()).map_err(|e| source.unwritable(e))?;
+    raw.set_len(header.disk_bytes()).map_err(|e| source.write_failed(e))?;
 
     let entries = header.l2_entries();
     let clusters = (CHUNK_BYTES >> header.cluster_bits).clamp(1, entries);
@@ -114,7 +114,7 @@ fn write_over(
         for _ in 0..threads {
             let (sender, chunks) = (sender.clone(), &chunks);
             scope.spawn(move || {
-                let mut inflater = Inflater::new(header.compression);
+                let mut inflater = ClusterDecompressor::new(header.compression);
                 let mut buffer = vec![0; clusters << header.cluster_bits];
                 loop {
                     // The lock is released before the work begins.
@@ -153,37 +153,37 @@ impl Chunk {
         &self,
         source: &QcowSource<'_>,
         header: &QcowHeader,
-        inflater: &mut Inflater,
+        inflater: &mut ClusterDecompressor,
         buffer: &mut [u8],
         raw: &File,
     ) -> Result<u64> {
-        let pieces = table::read_pieces(source, header, self.l2_offset, self.first, self.clusters)?;
+        let pieces = table::read_l2(source, header, self.l2_offset, self.first, self.clusters)?;
         let first = (self.table * header.l2_entries() + self.first) as u64;
         let (mut next, mut data_bytes) = (first << header.cluster_bits, 0);
         // Neighbours on the disk are mostly neighbours in the file, so one read gets them all.
-        for run in pieces.chunk_by(table::Piece::is_before) {
+        for run in pieces.chunk_by(table::MappedRange::continues_into) {
             let clusters = &mut buffer[..run.iter().map(|piece| piece.bytes).sum()];
             let begin = next;
             next += clusters.len() as u64;
             // The last cluster may reach beyond the end of the disk.
             let end = next.min(header.disk_bytes()).max(begin);
             match run[0].mapping {
-                ClusterMapping::Absent => continue,
+                ClusterMapping::Unallocated => continue,
                 // An image can have any number of zeros without taking room, so they must not take room here, either.
                 ClusterMapping::Zero => {
-                    sparse::clear(raw, begin, end).map_err(|e| source.unwritable(e))?;
+                    sparse::clear(raw, begin, end).map_err(|e| source.write_failed(e))?;
                     continue;
                 }
                 ClusterMapping::Plain { offset } => {
                     source.read_clusters(clusters, offset, header.cluster_bytes())?;
                 }
                 ClusterMapping::Compressed { offset, length } => {
-                    inflater.inflate(source, (offset, length), clusters)?;
+                    inflater.decompress(source, (offset, length), clusters)?;
                 }
             }
             data_bytes += clusters.len() as u64;
             sparse::write(raw, &clusters[..(end - begin) as usize], begin)
-                .map_err(|e| source.unwritable(e))?;
+                .map_err(|e| source.write_failed(e))?;
         }
         Ok(data_bytes)
     }

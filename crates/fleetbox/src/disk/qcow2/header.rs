@@ -9,7 +9,7 @@ const SIZE_BYTES_MAX: u64 = 64 << 40;
 /// QEMU's own bound (`QCOW_MAX_L1_SIZE`), so no image it makes is refused.
 const L1_BYTES_MAX: u64 = 32 << 20;
 /// The smallest clusters that can have parts: a part is at least a sector.
-const PARTED_CLUSTER_BITS_MIN: u32 = 14;
+const EXTENDED_L2_CLUSTER_BITS_MIN: u32 = 14;
 const HEADER_V2_BYTES: usize = 72;
 const HEADER_V3_BYTES: usize = 104;
 
@@ -28,7 +28,7 @@ pub(super) enum Compression {
 
 /// The place of the backing file's name in the image.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Backing {
+pub(super) struct BackingFileName {
     pub name_offset: u64,
     pub name_bytes: u32,
 }
@@ -38,9 +38,9 @@ pub(super) struct QcowHeader {
     /// Whether the lowest bit of a table entry means "reads as zeros", as it does since version 3.
     pub has_zero_flag: bool,
     /// Whether each cluster has 32 parts, which the second-level tables map one by one.
-    pub has_parts: bool,
+    pub has_subclusters: bool,
     /// The file that has the clusters which are missing in this one, if there is one.
-    pub backing: Option<Backing>,
+    pub backing: Option<BackingFileName>,
     pub cluster_bits: u32,
     pub size_bytes: u64,
     pub l1_offset: u64,
@@ -51,7 +51,7 @@ pub(super) struct QcowHeader {
 
 impl QcowHeader {
     /// Reads the header of an image without a backing file.
-    pub(super) fn read(source: &QcowSource<'_>) -> Result<Self> {
+    pub(super) fn read_standalone(source: &QcowSource<'_>) -> Result<Self> {
         let header = Self::read_overlay(source)?;
         space::check_disk_bytes(header.size_bytes, source.path)?;
         if header.backing.is_some() {
@@ -86,7 +86,7 @@ impl QcowHeader {
             );
         }
         let compression = if has_zero_flag {
-            compression(source, &bytes[..present])?
+            check_v3_features(source, &bytes[..present])?
         } else {
             Compression::Deflate
         };
@@ -98,19 +98,22 @@ impl QcowHeader {
         if !l1_offset.is_multiple_of(1 << cluster_bits) {
             return Err(source.damaged("its L1 table is not aligned to a cluster"));
         }
-        let has_parts = has_zero_flag && be64(&bytes, 72) & INCOMPATIBLE_EXTENDED_L2 != 0;
-        if has_parts && cluster_bits < PARTED_CLUSTER_BITS_MIN {
+        let has_subclusters = has_zero_flag && be64(&bytes, 72) & INCOMPATIBLE_EXTENDED_L2 != 0;
+        if has_subclusters && cluster_bits < EXTENDED_L2_CLUSTER_BITS_MIN {
             return Err(source.damaged("its clusters are too small for subclusters"));
         }
-        let l1_entries = size_bytes.div_ceil(1 << (2 * cluster_bits - 3 - u32::from(has_parts)));
+        let l1_entries =
+            size_bytes.div_ceil(1 << (2 * cluster_bits - 3 - u32::from(has_subclusters)));
         if l1_entries > u64::from(be32(&bytes, 36)) || l1_entries * 8 > L1_BYTES_MAX {
             return Err(source.damaged("its L1 table does not match its disk size"));
         }
         Ok(Self {
             has_zero_flag,
-            has_parts,
-            backing: (be64(&bytes, 8) != 0)
-                .then(|| Backing { name_offset: be64(&bytes, 8), name_bytes: be32(&bytes, 16) }),
+            has_subclusters,
+            backing: (be64(&bytes, 8) != 0).then(|| BackingFileName {
+                name_offset: be64(&bytes, 8),
+                name_bytes: be32(&bytes, 16),
+            }),
             cluster_bits,
             size_bytes,
             l1_offset,
@@ -130,12 +133,12 @@ impl QcowHeader {
 
     /// Entries in one second-level table: a cluster of 8-byte numbers, or of pairs of them.
     pub(super) fn l2_entries(&self) -> usize {
-        1 << (self.cluster_bits - 3 - u32::from(self.has_parts))
+        1 << (self.cluster_bits - 3 - u32::from(self.has_subclusters))
     }
 }
 
 /// Checks the feature bits of a version 3 header and returns its compression. `bytes` may end before the header does.
-fn compression(source: &QcowSource<'_>, bytes: &[u8]) -> Result<Compression> {
+fn check_v3_features(source: &QcowSource<'_>, bytes: &[u8]) -> Result<Compression> {
     if bytes.len() < HEADER_V3_BYTES {
         return Err(source.damaged("its header is truncated"));
     }

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use self::header::Backing;
+use self::header::BackingFileName;
 use crate::base::error::{Error, ErrorKind, Result};
 pub(crate) use chain::{DiskChain, WritableChain};
 pub(crate) use convert::{convert, convert_chain, convert_open, disk_bytes};
@@ -61,7 +61,7 @@ impl<'a> QcowSource<'a> {
     }
 
     /// The name of the backing file, which must be in the image's own directory.
-    fn backing_name(&self, backing: Backing) -> Result<String> {
+    fn backing_name(&self, backing: BackingFileName) -> Result<String> {
         // The format allows no longer name.
         let mut name = vec![0; backing.name_bytes.min(1023) as usize];
         self.read_at(&mut name, backing.name_offset)?;
@@ -75,7 +75,7 @@ impl<'a> QcowSource<'a> {
         Ok(name)
     }
 
-    fn unwritable(&self, error: std::io::Error) -> Error {
+    fn write_failed(&self, error: std::io::Error) -> Error {
         Error::io("unpack the image", self.path, error)
     }
 

@@ -10,13 +10,13 @@ const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 const FLAG_COMPRESSED: u64 = 1 << 62;
 const FLAG_ZERO: u64 = 1;
 /// The number of parts of a cluster, where clusters have parts.
-const PARTS: usize = 32;
+const SUBCLUSTERS: usize = 32;
 
 /// Where the content of one cluster of the disk is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClusterMapping {
     /// The file does not have the cluster: it reads as the backing image does, or as zeros without one.
-    Absent,
+    Unallocated,
     /// The cluster reads as zeros.
     Zero,
     Plain {
@@ -31,19 +31,19 @@ pub(super) enum ClusterMapping {
 
 /// A cluster of the disk, or a part of one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Piece {
+pub(super) struct MappedRange {
     pub mapping: ClusterMapping,
     pub bytes: usize,
 }
 
-impl Piece {
+impl MappedRange {
     /// Whether the next piece of the disk follows this one in the file, or both have no data.
-    pub(super) fn is_before(&self, next: &Self) -> bool {
+    pub(super) fn continues_into(&self, next: &Self) -> bool {
         match (self.mapping, next.mapping) {
             (ClusterMapping::Plain { offset }, ClusterMapping::Plain { offset: next }) => {
                 offset.checked_add(self.bytes as u64) == Some(next)
             }
-            (ClusterMapping::Absent, ClusterMapping::Absent)
+            (ClusterMapping::Unallocated, ClusterMapping::Unallocated)
             | (ClusterMapping::Zero, ClusterMapping::Zero) => true,
             _ => false,
         }
@@ -70,27 +70,28 @@ pub(super) fn read_l1(source: &QcowSource<'_>, header: &QcowHeader) -> Result<Ve
 }
 
 /// Reads the pieces of `count` clusters from the second-level table at `l2_offset`, beginning with entry `first`.
-pub(super) fn read_pieces(
+pub(super) fn read_l2(
     source: &QcowSource<'_>,
     header: &QcowHeader,
     l2_offset: u64,
     first: usize,
     count: usize,
-) -> Result<Vec<Piece>> {
-    let numbers = 1 + usize::from(header.has_parts);
+) -> Result<Vec<MappedRange>> {
+    let numbers = 1 + usize::from(header.has_subclusters);
     let begin = l2_offset.saturating_add((first * numbers * 8) as u64);
     let entries = read_entries(source, begin, count * numbers)?;
     let mut pieces = Vec::with_capacity(count);
     for entry in entries.chunks_exact(numbers) {
-        let mapping = mapping(source, header, entry[0])?;
+        let mapping = parse_l2_entry(source, header, entry[0])?;
         match (entry.get(1), mapping) {
-            (Some(parts), ClusterMapping::Absent | ClusterMapping::Plain { .. }) => {
-                for part in 0..PARTS {
-                    let mapping = part_mapping(source, header, mapping, *parts, part)?;
-                    pieces.push(Piece { mapping, bytes: header.cluster_bytes() / PARTS });
+            (Some(parts), ClusterMapping::Unallocated | ClusterMapping::Plain { .. }) => {
+                for part in 0..SUBCLUSTERS {
+                    let mapping = subcluster_mapping(source, header, mapping, *parts, part)?;
+                    pieces
+                        .push(MappedRange { mapping, bytes: header.cluster_bytes() / SUBCLUSTERS });
                 }
             }
-            _ => pieces.push(Piece { mapping, bytes: header.cluster_bytes() }),
+            _ => pieces.push(MappedRange { mapping, bytes: header.cluster_bytes() }),
         }
     }
     Ok(pieces)
@@ -98,19 +99,19 @@ pub(super) fn read_pieces(
 
 /// Where one part of a cluster is. `parts` has a bit for each part with data, and 32 bits further one for each part that
 /// reads as zeros.
-fn part_mapping(
+fn subcluster_mapping(
     source: &QcowSource<'_>,
     header: &QcowHeader,
     cluster: ClusterMapping,
     parts: u64,
     part: usize,
 ) -> Result<ClusterMapping> {
-    let (has_data, is_zero) = (parts >> part & 1 != 0, parts >> (part + PARTS) & 1 != 0);
+    let (has_data, is_zero) = (parts >> part & 1 != 0, parts >> (part + SUBCLUSTERS) & 1 != 0);
     match cluster {
         _ if is_zero && !has_data => Ok(ClusterMapping::Zero),
-        _ if !has_data => Ok(ClusterMapping::Absent),
+        _ if !has_data => Ok(ClusterMapping::Unallocated),
         ClusterMapping::Plain { offset } if !is_zero => {
-            let begin = part * (header.cluster_bytes() / PARTS);
+            let begin = part * (header.cluster_bytes() / SUBCLUSTERS);
             Ok(ClusterMapping::Plain { offset: offset + begin as u64 })
         }
         _ => Err(source.damaged("a subcluster has contradictory flags")),
@@ -134,9 +135,9 @@ pub(super) fn mapped_bytes(
     });
     for (l2_offset, first) in stretches {
         look()?;
-        for piece in read_pieces(source, header, l2_offset, first, count)? {
+        for piece in read_l2(source, header, l2_offset, first, count)? {
             match piece.mapping {
-                ClusterMapping::Absent | ClusterMapping::Zero => {}
+                ClusterMapping::Unallocated | ClusterMapping::Zero => {}
                 ClusterMapping::Plain { .. } => plain_bytes += piece.bytes as u64,
                 ClusterMapping::Compressed { .. } => compressed += 1,
             }
@@ -176,7 +177,11 @@ fn read_entries(source: &QcowSource<'_>, offset: u64, count: usize) -> Result<Ve
     Ok(entries.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
 }
 
-fn mapping(source: &QcowSource<'_>, header: &QcowHeader, entry: u64) -> Result<ClusterMapping> {
+fn parse_l2_entry(
+    source: &QcowSource<'_>,
+    header: &QcowHeader,
+    entry: u64,
+) -> Result<ClusterMapping> {
     if entry & FLAG_COMPRESSED != 0 {
         // The larger the clusters are, the more bits count sectors, and the fewer hold the offset.
         let offset_bits = 62 - (header.cluster_bits - 8);
@@ -189,11 +194,11 @@ fn mapping(source: &QcowSource<'_>, header: &QcowHeader, entry: u64) -> Result<C
         return Ok(ClusterMapping::Compressed { offset, length });
     }
     let offset = entry & OFFSET_MASK;
-    if header.has_zero_flag && !header.has_parts && entry & FLAG_ZERO != 0 {
+    if header.has_zero_flag && !header.has_subclusters && entry & FLAG_ZERO != 0 {
         return Ok(ClusterMapping::Zero);
     }
     if offset == 0 {
-        return Ok(ClusterMapping::Absent);
+        return Ok(ClusterMapping::Unallocated);
     }
     if !offset.is_multiple_of(header.cluster_bytes() as u64) {
         return Err(source.damaged("a cluster offset is invalid"));

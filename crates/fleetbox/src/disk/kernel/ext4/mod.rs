@@ -11,28 +11,28 @@ mod journal;
 
 use std::time::Duration;
 
-use self::journal::Replayed;
-use super::disk::{DiskRange, ReadFault, le16, le32};
+use self::journal::JournalOverlay;
+use super::disk::{DiskRange, DiskReadError, le16, le32};
 use crate::base::text::hex;
 use crate::sys::random::Uuid;
 
-const SUPERBLOCK_AT: u64 = 1024;
+const SUPERBLOCK_OFFSET: u64 = 1024;
 const SUPERBLOCK_BYTES: usize = 1024;
-const HAS_JOURNAL: u32 = 0x4;
-const NEEDS_RECOVERY: u32 = 0x4;
-const IS_64BIT: u32 = 0x80;
+const COMPAT_HAS_JOURNAL: u32 = 0x4;
+const INCOMPAT_RECOVER: u32 = 0x4;
+const INCOMPAT_64BIT: u32 = 0x80;
 /// The incompatible features that do not concern a reader or are supported here: kinds of files in directories,
 /// recovery, extents, 64 bits, multiple mount protection, flexible groups, attributes in inodes, checksum seeds, large
 /// directories, inline data, encryption and case folding (of single inodes).
-const READABLE: u32 =
+const INCOMPAT_SUPPORTED: u32 =
     0x2 | 0x4 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x2000 | 0x4000 | 0x8000 | 0x3_0000;
-const LARGE_DIRECTORIES: u32 = 0x4000;
-const ROOT: u32 = 2;
-const INODE_BYTES: usize = 128;
+const INCOMPAT_LARGEDIR: u32 = 0x4000;
+const ROOT_INODE: u32 = 2;
+const GOOD_OLD_INODE_BYTES: usize = 128;
 /// The length of an inode up to the nanoseconds of its modification time.
 const PRECISE_INODE_BYTES: usize = 0x8c;
-const ENCRYPTED: u32 = 0x800;
-const INLINE_DATA: u32 = 0x1000_0000;
+const ENCRYPT_FL: u32 = 0x800;
+const INLINE_DATA_FL: u32 = 0x1000_0000;
 /// For holes. A debug build copies and compares slices at full speed, but runs `fill` and `all` one byte at a time.
 static ZEROS: [u8; 4096] = [0; 4096];
 
@@ -41,7 +41,7 @@ static ZEROS: [u8; 4096] = [0; 4096];
 pub(super) enum InodeKind {
     File,
     Directory,
-    Link,
+    Symlink,
     Other,
 }
 
@@ -56,165 +56,180 @@ pub(super) struct Inode {
     pub modified: Duration,
     number: u32,
     /// The time of the last change, in seconds since 1970.
-    changed: u32,
+    ctime_seconds: u32,
     flags: u32,
     /// The map of the inode's blocks, or the target of a short link.
-    map: [u8; 60],
+    i_block: [u8; 60],
 }
 
 impl Inode {
     /// A text that differs if the file was changed or replaced.
     pub(super) fn stamp(&self) -> String {
-        format!("{} {} {} {}", self.number, self.length_bytes, self.changed, hex(&self.map))
+        format!(
+            "{} {} {} {}",
+            self.number,
+            self.length_bytes,
+            self.ctime_seconds,
+            hex(&self.i_block)
+        )
     }
 }
 
 /// One file system.
 pub(super) struct Ext4<'a> {
-    stretch: DiskRange<'a>,
+    range: DiskRange<'a>,
     block_bytes: usize,
     /// The block with the first group's descriptor.
-    descriptors: u64,
+    descriptor_table_block: u64,
     descriptor_bytes: u64,
     inode_bytes: u64,
-    inodes: u32,
+    inode_count: u32,
     inodes_per_group: u32,
-    incompatible: u32,
+    incompatible_features: u32,
     /// For `root=UUID=…`.
     pub(super) uuid: Uuid,
-    replayed: Replayed,
+    journal: JournalOverlay,
 }
 
 impl<'a> Ext4<'a> {
-    pub(super) fn open(stretch: DiskRange<'a>) -> Result<Self, ReadFault> {
+    pub(super) fn open(range: DiskRange<'a>) -> Result<Self, DiskReadError> {
         let mut bytes = [0; SUPERBLOCK_BYTES];
-        stretch.read(&mut bytes, SUPERBLOCK_AT)?;
-        let mut ext4 = Self::of_superblock(stretch, &bytes)?;
-        if ext4.incompatible & NEEDS_RECOVERY != 0 && le32(&bytes, 0x5c) & HAS_JOURNAL != 0 {
-            ext4.replayed = journal::replay(&ext4, le32(&bytes, 0xe0))?;
+        range.read(&mut bytes, SUPERBLOCK_OFFSET)?;
+        let mut ext4 = Self::from_superblock(range, &bytes)?;
+        if ext4.incompatible_features & INCOMPAT_RECOVER != 0
+            && le32(&bytes, 0x5c) & COMPAT_HAS_JOURNAL != 0
+        {
+            ext4.journal = journal::replay(&ext4, le32(&bytes, 0xe0))?;
         }
         Ok(ext4)
     }
 
-    fn of_superblock(
-        stretch: DiskRange<'a>,
+    fn from_superblock(
+        range: DiskRange<'a>,
         bytes: &[u8; SUPERBLOCK_BYTES],
-    ) -> Result<Self, ReadFault> {
+    ) -> Result<Self, DiskReadError> {
         if le16(bytes, 0x38) != 0xef53 {
-            return Err(ReadFault::Damaged("its superblock lacks the ext4 magic number"));
+            return Err(DiskReadError::Damaged("its superblock lacks the ext4 magic number"));
         }
-        let incompatible = le32(bytes, 0x60);
-        if incompatible & !READABLE != 0 {
-            return Err(ReadFault::Unsupported("an unknown feature"));
+        let incompatible_features = le32(bytes, 0x60);
+        if incompatible_features & !INCOMPAT_SUPPORTED != 0 {
+            return Err(DiskReadError::Unsupported("an unknown feature"));
         }
         // Blocks have from 1 KiB to 64 KiB.
         let log_block_bytes = le32(bytes, 0x18);
         if log_block_bytes > 6 {
-            return Err(ReadFault::Damaged("its block size is invalid"));
+            return Err(DiskReadError::Damaged("its block size is invalid"));
         }
         let block_bytes = 1024_usize << log_block_bytes;
         let is_old = le32(bytes, 0x4c) == 0;
-        let inode_bytes = if is_old { INODE_BYTES } else { usize::from(le16(bytes, 0x58)) };
-        let descriptor_bytes = match incompatible & IS_64BIT {
+        let inode_bytes =
+            if is_old { GOOD_OLD_INODE_BYTES } else { usize::from(le16(bytes, 0x58)) };
+        let descriptor_bytes = match incompatible_features & INCOMPAT_64BIT {
             0 => 32,
             _ => usize::from(le16(bytes, 0xfe)),
         };
         let is_size =
             |size: usize, min| size.is_power_of_two() && (min..=block_bytes).contains(&size);
         // With such sizes no inode or descriptor lies in two blocks.
-        if !is_size(inode_bytes, INODE_BYTES) || !is_size(descriptor_bytes, 32) {
-            return Err(ReadFault::Damaged("its inode size or descriptor size is invalid"));
+        if !is_size(inode_bytes, GOOD_OLD_INODE_BYTES) || !is_size(descriptor_bytes, 32) {
+            return Err(DiskReadError::Damaged("its inode size or descriptor size is invalid"));
         }
         let mut uuid = Uuid([0; 16]);
         uuid.0.copy_from_slice(&bytes[0x68..0x78]);
         let ext4 = Self {
-            stretch,
+            range,
             block_bytes,
-            descriptors: u64::from(le32(bytes, 0x14)) + 1,
+            descriptor_table_block: u64::from(le32(bytes, 0x14)) + 1,
             descriptor_bytes: descriptor_bytes as u64,
             inode_bytes: inode_bytes as u64,
-            inodes: le32(bytes, 0),
+            inode_count: le32(bytes, 0),
             inodes_per_group: le32(bytes, 0x28),
-            incompatible,
+            incompatible_features,
             uuid,
-            replayed: Replayed::default(),
+            journal: JournalOverlay::default(),
         };
-        ext4.check_counts(bytes)?;
+        ext4.check_geometry(bytes)?;
         Ok(ext4)
     }
 
     /// Compares the counts that the kernel compares when it mounts a file system (`ext4_check_geometry`).
-    fn check_counts(&self, bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<(), ReadFault> {
-        let high = if self.incompatible & IS_64BIT == 0 { 0 } else { le32(bytes, 0x150) };
+    fn check_geometry(&self, bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<(), DiskReadError> {
+        let high =
+            if self.incompatible_features & INCOMPAT_64BIT == 0 { 0 } else { le32(bytes, 0x150) };
         let blocks = u64::from(high) << 32 | u64::from(le32(bytes, 4));
-        if blocks.checked_mul(self.block_bytes as u64).is_none_or(|b| b > self.stretch.length_bytes)
-        {
-            return Err(ReadFault::Damaged("it claims more blocks than fit in its partition"));
+        if blocks.checked_mul(self.block_bytes as u64).is_none_or(|b| b > self.range.length_bytes) {
+            return Err(DiskReadError::Damaged("it claims more blocks than fit in its partition"));
         }
-        let blocks = blocks.saturating_sub(self.descriptors - 1);
+        let blocks = blocks.saturating_sub(self.descriptor_table_block - 1);
         let per_group = u64::from(le32(bytes, 0x20));
         let groups = blocks.checked_div(per_group).unwrap_or(0)
             + u64::from(blocks.checked_rem(per_group).unwrap_or(0) != 0);
-        if groups.checked_mul(u64::from(self.inodes_per_group)) != Some(u64::from(self.inodes)) {
-            return Err(ReadFault::Damaged("its inode count does not match its block groups"));
+        if groups.checked_mul(u64::from(self.inodes_per_group)) != Some(u64::from(self.inode_count))
+        {
+            return Err(DiskReadError::Damaged("its inode count does not match its block groups"));
         }
         Ok(())
     }
 
-    fn inode(&self, number: u32) -> Result<Inode, ReadFault> {
-        if number == 0 || number > self.inodes {
-            return Err(ReadFault::Damaged("it refers to an inode that does not exist"));
+    fn read_inode(&self, number: u32) -> Result<Inode, DiskReadError> {
+        if number == 0 || number > self.inode_count {
+            return Err(DiskReadError::Damaged("it refers to an inode that does not exist"));
         }
         let (group, index) =
             ((number - 1) / self.inodes_per_group, (number - 1) % self.inodes_per_group);
         let mut descriptor = [0; 64];
         let descriptor = &mut descriptor[..self.descriptor_bytes.min(64) as usize];
-        self.read_item(self.descriptors, self.descriptor_bytes * u64::from(group), descriptor)?;
+        self.read_table_entry(
+            self.descriptor_table_block,
+            self.descriptor_bytes * u64::from(group),
+            descriptor,
+        )?;
         let high = if descriptor.len() < 64 { 0 } else { le32(descriptor, 0x28) };
         let table = u64::from(high) << 32 | u64::from(le32(descriptor, 8));
         let mut bytes = [0; PRECISE_INODE_BYTES];
         let stored = &mut bytes[..PRECISE_INODE_BYTES.min(self.inode_bytes as usize)];
-        self.read_item(table, self.inode_bytes * u64::from(index), stored)?;
-        let is_precise = INODE_BYTES + usize::from(le16(&bytes, 0x80)) >= PRECISE_INODE_BYTES;
+        self.read_table_entry(table, self.inode_bytes * u64::from(index), stored)?;
+        let is_precise =
+            GOOD_OLD_INODE_BYTES + usize::from(le16(&bytes, 0x80)) >= PRECISE_INODE_BYTES;
         let nanoseconds = if is_precise { le32(&bytes, 0x88) >> 2 } else { 0 };
         let kind = match le16(&bytes, 0) & 0xf000 {
             0x8000 => InodeKind::File,
             0x4000 => InodeKind::Directory,
-            0xa000 => InodeKind::Link,
+            0xa000 => InodeKind::Symlink,
             _ => InodeKind::Other,
         };
         // In other inodes the upper half means something else.
         let is_long = kind == InodeKind::File
-            || kind == InodeKind::Directory && self.incompatible & LARGE_DIRECTORIES != 0;
+            || kind == InodeKind::Directory && self.incompatible_features & INCOMPAT_LARGEDIR != 0;
         let high = if is_long { le32(&bytes, 0x6c) } else { 0 };
-        let mut map = [0; 60];
-        map.copy_from_slice(&bytes[0x28..0x64]);
+        let mut i_block = [0; 60];
+        i_block.copy_from_slice(&bytes[0x28..0x64]);
         Ok(Inode {
             kind,
             length_bytes: u64::from(high) << 32 | u64::from(le32(&bytes, 4)),
             permissions: le16(&bytes, 0) & 0o777,
             modified: Duration::new(le32(&bytes, 0x10).into(), nanoseconds),
             number,
-            changed: le32(&bytes, 0x0c),
+            ctime_seconds: le32(&bytes, 0x0c),
             flags: le32(&bytes, 0x20),
-            map,
+            i_block,
         })
     }
 
     /// Reads one of a table's items, which begins `at` bytes after the table's first block.
-    fn read_item(&self, table: u64, at: u64, bytes: &mut [u8]) -> Result<(), ReadFault> {
+    fn read_table_entry(&self, table: u64, at: u64, bytes: &mut [u8]) -> Result<(), DiskReadError> {
         let block_bytes = self.block_bytes as u64;
         let block = table.saturating_add(at / block_bytes);
         self.read_block(block, (at % block_bytes) as usize, bytes)
     }
 
     /// Reads bytes within one block, with the content that the journal has for it.
-    fn read_block(&self, block: u64, within: usize, bytes: &mut [u8]) -> Result<(), ReadFault> {
-        let (block, is_escaped) = self.replayed.place(block);
+    fn read_block(&self, block: u64, within: usize, bytes: &mut [u8]) -> Result<(), DiskReadError> {
+        let (block, is_escaped) = self.journal.locate(block);
         let at = block.saturating_mul(self.block_bytes as u64);
-        self.stretch.read(bytes, at.saturating_add(within as u64))?;
+        self.range.read(bytes, at.saturating_add(within as u64))?;
         if is_escaped {
-            journal::put_magic_back(within, bytes);
+            journal::restore_magic(within, bytes);
         }
         Ok(())
     }
@@ -225,12 +240,12 @@ impl<'a> Ext4<'a> {
         inode: &Inode,
         from: u64,
         bytes: &mut [u8],
-    ) -> Result<usize, ReadFault> {
-        if inode.flags & ENCRYPTED != 0 {
-            return Err(ReadFault::Unsupported("encrypted files"));
+    ) -> Result<usize, DiskReadError> {
+        if inode.flags & ENCRYPT_FL != 0 {
+            return Err(DiskReadError::Unsupported("encrypted files"));
         }
-        if inode.flags & INLINE_DATA != 0 {
-            return Err(ReadFault::Unsupported("inline data"));
+        if inode.flags & INLINE_DATA_FL != 0 {
+            return Err(DiskReadError::Unsupported("inline data"));
         }
         let rest = usize::try_from(inode.length_bytes.saturating_sub(from)).unwrap_or(usize::MAX);
         let wanted = rest.min(bytes.len());
@@ -239,14 +254,14 @@ impl<'a> Ext4<'a> {
             let at = from + done as u64;
             let (block, within) = (at / self.block_bytes as u64, at % self.block_bytes as u64);
             let within = within as usize;
-            let run = self.run_at(inode, block)?;
+            let run = self.map_block(inode, block)?;
             let run_bytes =
                 usize::try_from(run.blocks).unwrap_or(usize::MAX).saturating_mul(self.block_bytes);
             let length = (wanted - done).min(run_bytes - within);
             let piece = &mut bytes[done..done + length];
             match run.first {
                 None => {
-                    self.stretch.budget.step(length)?;
+                    self.range.budget.charge_step(length)?;
                     for part in piece.chunks_mut(ZEROS.len()) {
                         part.copy_from_slice(&ZEROS[..part.len()]);
                     }
@@ -259,9 +274,9 @@ impl<'a> Ext4<'a> {
     }
 
     /// Reads neighbouring blocks in one step, unless the journal has some of them.
-    fn read_run(&self, first: u64, within: usize, bytes: &mut [u8]) -> Result<(), ReadFault> {
+    fn read_run(&self, first: u64, within: usize, bytes: &mut [u8]) -> Result<(), DiskReadError> {
         let blocks = (within + bytes.len()).div_ceil(self.block_bytes) as u64;
-        if !self.replayed.has_any(first, blocks) {
+        if !self.journal.contains_any(first, blocks) {
             return self.read_block(first, within, bytes);
         }
         let (mut block, mut within, mut rest) = (first, within, bytes);

@@ -109,23 +109,23 @@ fn tool(name: &str) -> Command {
     Command::new(if path.exists() { path } else { name.into() })
 }
 
-fn on<T>(disk: &dyn ImageDisk, act: impl FnOnce(Result<Ext4<'_>, ReadFault>) -> T) -> T {
+fn on<T>(disk: &dyn ImageDisk, act: impl FnOnce(Result<Ext4<'_>, DiskReadError>) -> T) -> T {
     let budget = ReadBudget::new();
     let length_bytes = disk.length_bytes().unwrap();
     act(Ext4::open(DiskRange { disk, offset_bytes: 0, length_bytes, budget: &budget }))
 }
 
-fn content(ext4: &Ext4<'_>, path: &str) -> Result<Option<Vec<u8>>, ReadFault> {
-    let Some(found) = ext4.find(path.as_bytes(), true)? else { return Ok(None) };
+fn content(ext4: &Ext4<'_>, path: &str) -> Result<Option<Vec<u8>>, DiskReadError> {
+    let Some(found) = ext4.resolve_path(path.as_bytes(), true)? else { return Ok(None) };
     let mut content = vec![0; usize::try_from(found.inode.length_bytes).unwrap()];
     assert_eq!(ext4.read_at(&found.inode, 0, &mut content)?, content.len());
     Ok(Some(content))
 }
 
-fn names(ext4: &Ext4<'_>, path: &str) -> Result<Vec<String>, ReadFault> {
-    let dir = ext4.find(path.as_bytes(), true)?.unwrap();
+fn names(ext4: &Ext4<'_>, path: &str) -> Result<Vec<String>, DiskReadError> {
+    let dir = ext4.resolve_path(path.as_bytes(), true)?.unwrap();
     let mut names = Vec::new();
-    ext4.visit(&dir.inode, |name, _| {
+    ext4.for_each_entry(&dir.inode, |name, _| {
         names.push(String::from_utf8_lossy(name).into_owned());
         true
     })?;
@@ -184,10 +184,13 @@ fn every_kind_that_mke2fs_makes_reads_as_what_it_was_made_of() {
                 }
                 for path in ["many/short", "long", "/dir/./short", "dir/../small", "../small"] {
                     assert_eq!(content(ext4, path).unwrap().unwrap(), b"text\n", "{path}");
-                    assert_eq!(ext4.find(path.as_bytes(), true).unwrap().unwrap().path, b"/small");
+                    assert_eq!(
+                        ext4.resolve_path(path.as_bytes(), true).unwrap().unwrap().path,
+                        b"/small"
+                    );
                 }
-                let long = ext4.find(b"long", false).unwrap().unwrap();
-                assert_eq!((long.inode.kind, &long.path[..]), (InodeKind::Link, &b"/long"[..]));
+                let long = ext4.resolve_path(b"long", false).unwrap().unwrap();
+                assert_eq!((long.inode.kind, &long.path[..]), (InodeKind::Symlink, &b"/long"[..]));
                 for path in ["none", "small/below", "many/none"] {
                     assert!(content(ext4, path).unwrap().is_none(), "{path}");
                 }
@@ -241,7 +244,11 @@ fn what_the_journal_has_is_read_in_its_place() {
 }
 
 /// Changes the image with debugfs, sets a map of blocks if one is given, and then reads the whole image.
-fn outcome_of(lab: &Lab, requests: &[&str], map: Option<(&str, &[u32])>) -> Result<(), ReadFault> {
+fn outcome_of(
+    lab: &Lab,
+    requests: &[&str],
+    map: Option<(&str, &[u32])>,
+) -> Result<(), DiskReadError> {
     lab.make(&["-t", "ext4", "-b", "1024", "-O", "^metadata_csum,^dir_index"]);
     let requests: Vec<String> = requests.iter().map(|request| (*request).to_owned()).collect();
     lab.debugfs(&requests);
@@ -355,7 +362,7 @@ fn no_bit_of_a_small_one_makes_it_panic() {
         on(&disk, |ext4| {
             let Ok(ext4) = ext4 else { return };
             for path in ["/file", "/link", "/dir"] {
-                let Ok(Some(found)) = ext4.find(path.as_bytes(), true) else { continue };
+                let Ok(Some(found)) = ext4.resolve_path(path.as_bytes(), true) else { continue };
                 // The file may be read or refused.
                 drop(ext4.read_at(&found.inode, 0, &mut [0; 4096]));
                 drop(names(&ext4, path));

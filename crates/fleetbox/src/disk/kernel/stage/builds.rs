@@ -13,7 +13,7 @@ use crate::model::given_code::{GivenKernel, GivenModule, ModuleBuild, StockModul
 use crate::store::paths::Paths;
 
 /// `file` is the kernel that was found in `source`.
-pub(super) fn of_kernel(paths: &Paths, source: &Path, file: &Path) -> Result<GivenKernel> {
+pub(super) fn identify_kernel(paths: &Paths, source: &Path, file: &Path) -> Result<GivenKernel> {
     cached_value(paths, source, "kernel.json", &HostFile::open(file)?.stamp, || {
         Ok(GivenKernel {
             path: source.to_owned(),
@@ -25,7 +25,7 @@ pub(super) fn of_kernel(paths: &Paths, source: &Path, file: &Path) -> Result<Giv
 }
 
 /// The modules that the guest gets from these sets. The caller has added the sets from `first_added` on.
-pub(super) fn of_sets(
+pub(super) fn identify_modules(
     paths: &Paths,
     sets: &[ModuleSet],
     first_added: usize,
@@ -35,7 +35,9 @@ pub(super) fn of_sets(
     for (index, set) in sets.iter().enumerate() {
         refuse_outdated_installation(set)?;
         let mut later: Vec<GivenModule> =
-            cached_value(paths, &set.source, "builds.json", &set.stamp()?, || of_set(set, cancel))?;
+            cached_value(paths, &set.source, "builds.json", &set.stamp()?, || {
+                identify_set(set, cancel)
+            })?;
         let names: BTreeSet<_> = later.iter().map(|module| &module.build.name).collect();
         let replaced: Vec<_> = all.extract_if(.., |it| names.contains(&it.build.name)).collect();
         for module in &mut later {
@@ -51,7 +53,7 @@ pub(super) fn of_sets(
     Ok(all)
 }
 
-fn of_set(set: &ModuleSet, cancel: &Cancel) -> Result<Vec<GivenModule>> {
+fn identify_set(set: &ModuleSet, cancel: &Cancel) -> Result<Vec<GivenModule>> {
     if set.kind == SetKind::Package {
         let builds = set.infos(cancel)?.into_values().map(|info| info.build);
         let packaged = |build| GivenModule { path: set.source.clone(), build, ..<_>::default() };
@@ -61,11 +63,11 @@ fn of_set(set: &ModuleSet, cancel: &Cancel) -> Result<Vec<GivenModule>> {
     let mut by_file_name = BTreeMap::<String, GivenModule>::new();
     for file in set.files.iter().filter(|file| !overridden.contains(*file)) {
         cancel.check()?;
-        let Some(name) = modules::name(file) else { continue };
+        let Some(name) = modules::name_from_path(file) else { continue };
         let path = set.dir.join(file);
         // An installed directory may contain dangling links, which never load.
         let Ok(HostFile { stamp, .. }) = HostFile::open(&path) else { continue };
-        let Some(build) = of_module(&path) else { continue };
+        let Some(build) = identify_module(&path) else { continue };
         if let Some(other) = by_file_name.get(&name) {
             refuse_two_builds(&other.path, &path)?;
         }
@@ -80,7 +82,7 @@ fn overridden_by_depmod(set: &ModuleSet) -> Result<BTreeSet<String>> {
     if set.kind != SetKind::Installed {
         return Ok(BTreeSet::new());
     }
-    let index = given::read_listed(&set.dir.join("modules.dep"))?;
+    let index = given::read_allowing_empty(&set.dir.join("modules.dep"))?;
     let listed: BTreeSet<_> = listed_files(&index).into_iter().collect();
     let is_overridden = |file: &&String| file.starts_with("kernel/") && !listed.contains(*file);
     Ok(set.files.iter().filter(is_overridden).cloned().collect())
@@ -98,8 +100,12 @@ fn refuse_outdated_installation(set: &ModuleSet) -> Result<()> {
         return Ok(());
     }
     for entry in set.source.read_dir().into_iter().flatten().flatten() {
-        let Some(name) = modules::name(&entry.file_name().to_string_lossy()) else { continue };
-        for file in set.files.iter().filter(|file| modules::name(file).as_ref() == Some(&name)) {
+        let Some(name) = modules::name_from_path(&entry.file_name().to_string_lossy()) else {
+            continue;
+        };
+        for file in
+            set.files.iter().filter(|file| modules::name_from_path(file).as_ref() == Some(&name))
+        {
             refuse_two_builds(&entry.path(), &set.dir.join(file))?;
         }
     }
@@ -108,8 +114,8 @@ fn refuse_outdated_installation(set: &ModuleSet) -> Result<()> {
 
 /// A stripped, signed or compressed copy keeps its build ID.
 fn refuse_two_builds(one: &Path, other: &Path) -> Result<()> {
-    let id = |path| of_module(path).and_then(|build| build.id);
-    let code = |path| given::read(path).map(modules::unpacked);
+    let id = |path| identify_module(path).and_then(|build| build.id);
+    let code = |path| given::read(path).map(modules::decompress);
     if id(one).is_some_and(|it| Some(it) == id(other)) || code(one)? == code(other)? {
         return Ok(());
     }
@@ -119,14 +125,14 @@ fn refuse_two_builds(one: &Path, other: &Path) -> Result<()> {
     ))
 }
 
-fn of_module(path: &Path) -> Option<ModuleBuild> {
-    modules::build(path.to_str()?, &modules::unpacked(given::read(path).ok()?))
+fn identify_module(path: &Path) -> Option<ModuleBuild> {
+    modules::identify_build(path.to_str()?, &modules::decompress(given::read(path).ok()?))
 }
 
 /// The build that the module's file has now, if that is another one. A file that is gone has none.
-pub(super) fn rebuilt(module: &GivenModule) -> Option<ModuleBuild> {
+pub(super) fn find_rebuild(module: &GivenModule) -> Option<ModuleBuild> {
     if *module.stamp.as_ref()? == HostFile::open(&module.path).ok()?.stamp {
         return None;
     }
-    of_module(&module.path).filter(|build| build.id.is_none() || *build != module.build)
+    identify_module(&module.path).filter(|build| build.id.is_none() || *build != module.build)
 }

@@ -17,12 +17,12 @@ use crate::store::whole::{half_made_dir, write_json};
 use crate::sys::nofollow;
 
 /// Raise this when the content of a directory changes, so that those of an earlier release are made again.
-const LAYOUT: u32 = 3;
+const LAYOUT_VERSION: u32 = 3;
 /// How long a directory stays after its source has changed.
 const OUTDATED_KEPT_FOR: Duration = Duration::from_mins(30);
 
 /// The directory for these sources. `fill` makes it, unless there is one with the same stamp.
-pub(in crate::disk::kernel) fn cached(
+pub(in crate::disk::kernel) fn cached_dir(
     paths: &Paths,
     sources: &[&Path],
     stamp: &str,
@@ -30,7 +30,7 @@ pub(in crate::disk::kernel) fn cached(
 ) -> Result<PathBuf> {
     let hash = |text: String| hex(&Sha256::digest(text)[..12]);
     let family = hash(format!("{sources:?}"));
-    let version = hash(format!("{LAYOUT} {stamp}"));
+    let version = hash(format!("{LAYOUT_VERSION} {stamp}"));
     let dir = paths.modules().join(format!("{family}-{version}"));
     if !dir.exists() {
         remove_unused(paths, Some(&family))?;
@@ -55,7 +55,7 @@ pub(super) fn cached_value<T: Serialize + DeserializeOwned>(
     compute: impl Fn() -> Result<T>,
 ) -> Result<T> {
     let fill = |dir: &Path| write_json(&dir.join(kind), &compute()?);
-    let dir = cached(paths, &[source, kind.as_ref()], stamp, fill)?;
+    let dir = cached_dir(paths, &[source, kind.as_ref()], stamp, fill)?;
     optional::read_json(&dir.join(kind)).map_or_else(compute, Ok)
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-use super::cache::{cached, cached_value};
+use super::cache::{cached_dir, cached_value};
 use super::module_set::BUILT_IN;
 use super::{StagedKernel, builds, merge};
 use crate::base::error::{Error, Result};
@@ -60,7 +60,7 @@ impl StagedKernel {
         };
         let disk = DiskChain::open(paths.root(), &image.path, &image.layers)?;
         let budget = ReadBudget::new();
-        let stock = find::root(&disk, &budget).and_then(|(root, _)| {
+        let stock = find::open_root(&disk, &budget).and_then(|(root, _)| {
             let dir = root.resolve(&format!("/lib/modules/{release}"))?;
             let is_indexed = root.is_file(&format!("{dir}/modules.dep"));
             is_indexed.then_some(ImageModules { root, dir, image, paths, cancel })
@@ -75,20 +75,24 @@ impl StagedKernel {
 
         make_private_dir(&paths.modules())?;
         if spec.kernel.extends_image {
-            let dir = stock.extended(source, &self.added, &release)?;
+            let dir = stock.build_extension(source, &self.added, &release)?;
             let read = |path: &str| {
                 let is_ours = self.added.keys().any(|file| path == format!("{ADDED_DIR}/{file}"));
                 if is_ours || path == "modules.dep" {
-                    given::read_listed(&dir.join(path))
+                    given::read_allowing_empty(&dir.join(path))
                 } else {
                     stock.read(path)
                 }
             };
-            self.early =
-                spec.kernel.initrd.is_none().then(|| modules::early(spec, read)).transpose()?;
+            self.early = spec
+                .kernel
+                .initrd
+                .is_none()
+                .then(|| modules::select_early(spec, read))
+                .transpose()?;
             self.modules = Some(dir);
         }
-        let replaced = self.note_stock_copies(&stock)?;
+        let replaced = self.record_stock_copies(&stock)?;
         if needs_overrides {
             self.overrides = self.overrides_for(&stock, &replaced, spec)?;
         }
@@ -96,7 +100,7 @@ impl StagedKernel {
     }
 
     /// Returns the relative paths of the image's modules for which the caller has another build.
-    fn note_stock_copies(&mut self, stock: &ImageModules<'_>) -> Result<BTreeSet<String>> {
+    fn record_stock_copies(&mut self, stock: &ImageModules<'_>) -> Result<BTreeSet<String>> {
         let infos = stock.infos()?;
         let by_name: BTreeMap<_, _> = infos.iter().map(|row| (&row.1.build.name, row)).collect();
         let mut replaced = BTreeSet::new();
@@ -118,11 +122,11 @@ impl StagedKernel {
         spec: &VmSpec,
     ) -> Result<Vec<ImageOverride>> {
         let added: BTreeMap<_, _> =
-            self.added.iter().map(|(file, path)| (modules::name(file), path)).collect();
+            self.added.iter().map(|(file, path)| (modules::name_from_path(file), path)).collect();
         let mut overrides = Vec::new();
         let mut bytes = 0;
         for path in replaced {
-            let Some(own) = added.get(&modules::name(path)) else {
+            let Some(own) = added.get(&modules::name_from_path(path)) else {
                 if spec.kernel.extends_image {
                     // The caller's file has another name, so only a test that asks for that name gets it.
                     continue;
@@ -130,7 +134,7 @@ impl StagedKernel {
                 // The kernel's own modules differ from the image's, so it boots as another release would.
                 return Ok(vec![ImageOverride::EmptyDirectory(stock.dir.clone())]);
             };
-            let code = modules::unpacked(given::read(own)?);
+            let code = modules::decompress(given::read(own)?);
             bytes += code.len();
             if bytes > modules::BYTES_MAX {
                 return Err(Error::refused(
@@ -146,7 +150,7 @@ impl StagedKernel {
 
 impl ImageModules<'_> {
     fn read(&self, path: &str) -> Result<Vec<u8>> {
-        let is_index = modules::name(path).is_none();
+        let is_index = modules::name_from_path(path).is_none();
         let bytes_max = if is_index { INDEX_BYTES_MAX } else { modules::BYTES_MAX as u64 };
         self.root.read(&format!("{}/{path}", self.dir), bytes_max)
     }
@@ -167,7 +171,7 @@ impl ImageModules<'_> {
     }
 
     /// A directory with the added modules, and with indexes that cover the image's modules too.
-    fn extended(
+    fn build_extension(
         &self,
         source: &Path,
         added: &BTreeMap<String, PathBuf>,
@@ -177,8 +181,8 @@ impl ImageModules<'_> {
         for (file, path) in added {
             _ = writeln!(stamp, "{file} {} {}", path.display(), HostFile::open(path)?.stamp);
         }
-        cached(self.paths, &[source, &self.image.path], &stamp, |dir| {
-            let names = added.keys().filter_map(|file| modules::name(file)).collect();
+        cached_dir(self.paths, &[source, &self.image.path], &stamp, |dir| {
+            let names = added.keys().filter_map(|file| modules::name_from_path(file)).collect();
             let built_in = self.read(BUILT_IN)?;
             merge::refuse_built_in(source, &names, &built_in)?;
             write_atomic(&dir.join(BUILT_IN), &built_in)?;
@@ -192,7 +196,9 @@ impl ImageModules<'_> {
                 files.push(file);
             }
             let mut infos = self.infos()?;
-            infos.retain(|path, _| modules::name(path).is_some_and(|name| !names.contains(&name)));
+            infos.retain(|path, _| {
+                modules::name_from_path(path).is_some_and(|name| !names.contains(&name))
+            });
             infos.extend(depmod::scan(dir, &files, self.cancel)?);
             depmod::write(dir, &infos)
         })

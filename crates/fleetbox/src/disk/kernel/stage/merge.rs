@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::cache::cached;
+use super::cache::cached_dir;
 use super::module_set::{BUILT_IN, ModuleSet, SetKind};
 use crate::base::error::{Error, Result};
 use crate::base::work::Cancel;
@@ -16,7 +16,7 @@ use crate::sys::nofollow;
 
 /// The directory with the modules of all sets, their indexes and the kernel configuration. A module of a later set replaces
 /// an earlier one of the same name.
-pub(super) fn merged(
+pub(super) fn merge_sets(
     paths: &Paths,
     sets: &[ModuleSet],
     config: Option<&[u8]>,
@@ -31,7 +31,7 @@ pub(super) fn merged(
     let sources: Vec<_> = sets.iter().map(|set| set.source.as_path()).collect();
     let mut stamp = sets.iter().map(ModuleSet::stamp).collect::<Result<String>>()?;
     stamp += &String::from_utf8_lossy(config.unwrap_or_default());
-    cached(paths, &sources, &stamp, |dir| {
+    cached_dir(paths, &sources, &stamp, |dir| {
         match indexed {
             Some(only) => mirror(only, dir, cancel)?,
             None => combine(sets, dir, cancel)?,
@@ -61,18 +61,22 @@ fn combine(sets: &[ModuleSet], dir: &Path, cancel: &Cancel) -> Result<()> {
     let mut files = BTreeMap::<String, PathBuf>::new();
     let mut infos = ModuleInfos::new();
     for (place, set) in sets.iter().enumerate() {
-        let names: BTreeSet<_> = set.files.iter().filter_map(|path| modules::name(path)).collect();
+        let names: BTreeSet<_> =
+            set.files.iter().filter_map(|path| modules::name_from_path(path)).collect();
         if let Some(list) = files.get(BUILT_IN) {
-            refuse_built_in(&set.source, &names, &given::read_listed(list)?)?;
+            refuse_built_in(&set.source, &names, &given::read_allowing_empty(list)?)?;
         }
-        let stays = |path: &str| modules::name(path).is_none_or(|name| !names.contains(&name));
+        let stays =
+            |path: &str| modules::name_from_path(path).is_none_or(|name| !names.contains(&name));
         files.retain(|path, _| stays(path));
         infos.retain(|path, _| stays(path));
 
         // `make modules_install` puts out-of-tree modules into this directory, too.
         let is_addition = place > 0 && set.kind != SetKind::Package;
         let prefix = if is_addition && set.kind == SetKind::Unindexed { "updates/" } else { "" };
-        for file in set.files.iter().filter(|file| !is_addition || modules::name(file).is_some()) {
+        for file in
+            set.files.iter().filter(|file| !is_addition || modules::name_from_path(file).is_some())
+        {
             files.insert(format!("{prefix}{file}"), set.dir.join(file));
         }
         for (file, info) in set.infos(cancel)? {
@@ -90,7 +94,8 @@ fn combine(sets: &[ModuleSet], dir: &Path, cancel: &Cancel) -> Result<()> {
 /// modprobe reports success for a built-in driver, so a test would pass without ever running the caller's module.
 pub(super) fn refuse_built_in(source: &Path, names: &BTreeSet<String>, list: &[u8]) -> Result<()> {
     let list = String::from_utf8_lossy(list);
-    let Some(name) = list.lines().filter_map(modules::name).find(|it| names.contains(it)) else {
+    let Some(name) = list.lines().filter_map(modules::name_from_path).find(|it| names.contains(it))
+    else {
         return Ok(());
     };
     Err(Error::refused(

@@ -92,7 +92,7 @@ impl StagedKernel {
 fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result<StagedKernel> {
     let packages = packages_of(source)?;
     let file = find_kernel(paths, source, &packages, spec.arch, cancel)?;
-    let kernel = builds::of_kernel(paths, source, &file)?;
+    let kernel = builds::identify_kernel(paths, source, &file)?;
     let release = kernel.release.clone();
     let mut code = GivenCode { kernel: Some(kernel), ..GivenCode::default() };
     // A package or a tree is its own source of modules, unless the caller names another.
@@ -102,28 +102,28 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
     let mut missing = packages.missing.clone();
     let mut sets = Vec::new();
     for package in &packages.found {
-        sets.push(ModuleSet::of_package(paths, &package.path, cancel)?);
+        sets.push(ModuleSet::from_package(paths, &package.path, cancel)?);
     }
     if named == source && source.join("modules.order").exists() {
-        sets.push(ModuleSet::of_directory(source, &release)?);
+        sets.push(ModuleSet::from_directory(source, &release)?);
     } else if source.is_dir() {
         sets.push(ModuleSet::built_so_far(source)?);
     }
 
     let mut added = Vec::new();
-    if let Some(module) = ModuleSet::of_file(named).filter(|_| named.is_file()) {
+    if let Some(module) = ModuleSet::from_file(named).filter(|_| named.is_file()) {
         added.push(module);
     } else if named.is_file() {
-        let more = Packages::around(named)?;
+        let more = Packages::with_siblings(named)?;
         for package in &more.found {
             if packages.found.iter().all(|known| known.path != package.path) {
-                added.push(ModuleSet::of_package(paths, &package.path, cancel)?);
+                added.push(ModuleSet::from_package(paths, &package.path, cancel)?);
             }
         }
         missing.extend(more.missing.iter().filter(|it| !packages.missing.contains(it)).cloned());
         missing.retain(|part| !packages.contains(&part.name) && !more.contains(&part.name));
     } else if named != source {
-        added.push(ModuleSet::of_directory(named, &release)?);
+        added.push(ModuleSet::from_directory(named, &release)?);
     }
     let config = sets.iter().chain(&added).find_map(|set| set.config().transpose()).transpose()?;
     if added.iter().any(ModuleSet::is_complete) {
@@ -140,8 +140,8 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
         }
     }
 
-    code.modules = builds::of_sets(paths, &sets, first_added, cancel)?;
-    let dir = merge::merged(paths, &sets, config.as_deref(), cancel)?;
+    code.modules = builds::identify_modules(paths, &sets, first_added, cancel)?;
+    let dir = merge::merge_sets(paths, &sets, config.as_deref(), cancel)?;
     let advice = (!missing.is_empty()).then(|| split::download_hint(&missing));
     let early = early_modules(spec, &dir, &packages).map_err(|error| match &advice {
         Some(advice) => error.hint(advice.clone()),
@@ -161,13 +161,13 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
 
 /// The drive of these modules stays empty until [`StagedKernel::fit_to_image`].
 fn stage_without_kernel(paths: &Paths, source: &Path, cancel: &Cancel) -> Result<StagedKernel> {
-    let set = match ModuleSet::of_file(source) {
-        _ if source.is_dir() => ModuleSet::of_directory(source, ANY_RELEASE)?,
+    let set = match ModuleSet::from_file(source) {
+        _ if source.is_dir() => ModuleSet::from_directory(source, ANY_RELEASE)?,
         Some(module) => module,
-        None => ModuleSet::of_package(paths, source, cancel)?,
+        None => ModuleSet::from_package(paths, source, cancel)?,
     };
     let sets = [set];
-    let modules = builds::of_sets(paths, &sets, 0, cancel)?;
+    let modules = builds::identify_modules(paths, &sets, 0, cancel)?;
     let added = files_by_name(sets.iter());
     if added.is_empty() {
         return Err(module_set::no_modules(source));
@@ -183,7 +183,7 @@ fn stage_without_kernel(paths: &Paths, source: &Path, cancel: &Cancel) -> Result
 fn files_by_name<'a>(sets: impl Iterator<Item = &'a ModuleSet>) -> BTreeMap<String, PathBuf> {
     let mut files = BTreeMap::new();
     for set in sets {
-        for path in set.files.iter().filter(|path| modules::name(path).is_some()) {
+        for path in set.files.iter().filter(|path| modules::name_from_path(path).is_some()) {
             let name = path.rsplit('/').next().unwrap_or(path);
             files.insert(name.to_owned(), set.dir.join(path));
         }
@@ -196,20 +196,20 @@ pub(crate) fn note_rebuilds(paths: &Paths, code: &mut GivenCode, arch: Arch, can
     if let Some(kernel) = &mut code.kernel {
         let read_again = || {
             let file = find_kernel(paths, &kernel.path, &packages_of(&kernel.path)?, arch, cancel)?;
-            builds::of_kernel(paths, &kernel.path, &file)
+            builds::identify_kernel(paths, &kernel.path, &file)
         };
         if let Ok(Ok(now)) = user::as_invoking(read_again) {
             kernel.is_rebuilt = !now.build_ids.is_empty() && now.build_ids != kernel.build_ids;
         }
     }
     for module in &mut code.modules {
-        module.rebuilt = builds::rebuilt(module);
+        module.rebuilt = builds::find_rebuild(module);
     }
 }
 
 fn packages_of(source: &Path) -> Result<Packages> {
     let is_packaged = is_package(source) && !source.is_dir();
-    if is_packaged { Packages::around(source) } else { Ok(Packages::default()) }
+    if is_packaged { Packages::with_siblings(source) } else { Ok(Packages::default()) }
 }
 
 fn find_kernel(
@@ -232,7 +232,7 @@ fn early_modules(spec: &VmSpec, dir: &Path, packages: &Packages) -> Result<Optio
     if spec.kernel.initrd.is_some() {
         return Ok(None);
     }
-    let early = modules::early(spec, |path| given::read_listed(&dir.join(path)))?;
+    let early = modules::select_early(spec, |path| given::read_allowing_empty(&dir.join(path)))?;
     if early.is_empty() && packages.needs_modules_to_boot() && !dir.join(BUILT_IN).exists() {
         return Err(Error::refused(
             "the kernel cannot boot without its modules",
@@ -261,7 +261,7 @@ fn kernel_in_packages(
     cancel: &Cancel,
 ) -> Result<PathBuf> {
     for found in packages.found.iter().rev() {
-        let file = module_set::unpacked(paths, &found.path, cancel)?.join(package::KERNEL);
+        let file = module_set::unpack_package(paths, &found.path, cancel)?.join(package::KERNEL);
         if file.exists() {
             return Ok(file);
         }

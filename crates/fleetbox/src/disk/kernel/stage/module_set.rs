@@ -5,7 +5,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::cache::cached;
+use super::cache::cached_dir;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::disk::host_file::HostFile;
@@ -19,7 +19,7 @@ use crate::store::whole::{make_private_dir, write_json};
 pub(super) const BUILT_IN: &str = "modules.builtin";
 /// Keeps what a package's modules say about themselves. Without it, each rebuild of one added module would have to
 /// decompress thousands of others.
-const INFOS: &str = "modules.json";
+const INFOS_FILE: &str = "modules.json";
 
 pub(super) struct ModuleSet {
     /// The caller's package or directory.
@@ -40,13 +40,13 @@ pub(super) enum SetKind {
 }
 
 /// The cached directory with the content of a package.
-pub(super) fn unpacked(paths: &Paths, source: &Path, cancel: &Cancel) -> Result<PathBuf> {
-    cached(paths, &[source], &HostFile::open(source)?.stamp, |dir| {
+pub(super) fn unpack_package(paths: &Paths, source: &Path, cancel: &Cancel) -> Result<PathBuf> {
+    cached_dir(paths, &[source], &HostFile::open(source)?.stamp, |dir| {
         let modules = dir.join(package::MODULES);
         make_private_dir(&modules)?;
         let files = package::unpack(source, dir, cancel)?;
         let infos = depmod::scan(&modules, &files, cancel)?;
-        write_json(&dir.join(INFOS), &infos)?;
+        write_json(&dir.join(INFOS_FILE), &infos)?;
         depmod::write(&modules, &infos)
     })
 }
@@ -62,14 +62,15 @@ impl ModuleSet {
         Self { source: source.to_owned(), dir: dir.to_owned(), files, kind }
     }
 
-    pub(super) fn of_package(paths: &Paths, source: &Path, cancel: &Cancel) -> Result<Self> {
-        let dir = unpacked(paths, source, cancel)?.join(package::MODULES);
-        Ok(Self::new(source, &dir, list(&dir)?, SetKind::Package))
+    pub(super) fn from_package(paths: &Paths, source: &Path, cancel: &Cancel) -> Result<Self> {
+        let dir = unpack_package(paths, source, cancel)?.join(package::MODULES);
+        Ok(Self::new(source, &dir, list_files(&dir)?, SetKind::Package))
     }
 
     /// `None` if the file's name is not a module's.
-    pub(super) fn of_file(source: &Path) -> Option<Self> {
-        let file = source.file_name()?.to_str().filter(|file| modules::name(file).is_some())?;
+    pub(super) fn from_file(source: &Path) -> Option<Self> {
+        let file =
+            source.file_name()?.to_str().filter(|file| modules::name_from_path(file).is_some())?;
         Some(Self {
             source: source.to_owned(),
             dir: source.parent()?.to_owned(),
@@ -78,18 +79,18 @@ impl ModuleSet {
         })
     }
 
-    pub(super) fn of_directory(source: &Path, release: &str) -> Result<Self> {
+    pub(super) fn from_directory(source: &Path, release: &str) -> Result<Self> {
         let inner =
             ["lib/modules", "usr/lib/modules", ""].map(|prefix| source.join(prefix).join(release));
         let dir = inner.iter().find(|dir| dir.is_dir()).map_or(source, PathBuf::as_path);
         if dir.join("modules.dep").exists() {
-            return Ok(Self::new(source, dir, list(dir)?, SetKind::Installed));
+            return Ok(Self::new(source, dir, list_files(dir)?, SetKind::Installed));
         }
         if dir.join(".config").exists() {
             return Ok(Self::new(source, dir, built_modules(dir)?, SetKind::Unindexed));
         }
-        let mut files = list(dir)?;
-        files.retain(|path| modules::name(path).is_some());
+        let mut files = list_files(dir)?;
+        files.retain(|path| modules::name_from_path(path).is_some());
         if files.is_empty() {
             return Err(no_modules(dir));
         }
@@ -105,7 +106,7 @@ impl ModuleSet {
     }
 
     pub(super) fn first_module(&self) -> Option<PathBuf> {
-        let first = self.files.iter().find(|path| modules::name(path).is_some())?;
+        let first = self.files.iter().find(|path| modules::name_from_path(path).is_some())?;
         Some(self.dir.join(first))
     }
 
@@ -141,7 +142,7 @@ impl ModuleSet {
 
     pub(super) fn infos(&self, cancel: &Cancel) -> Result<ModuleInfos> {
         if self.kind == SetKind::Package
-            && let Some(infos) = optional::read_json(&self.dir.with_file_name(INFOS))
+            && let Some(infos) = optional::read_json(&self.dir.with_file_name(INFOS_FILE))
         {
             return Ok(infos);
         }
@@ -178,7 +179,7 @@ pub(super) fn no_modules(source: &Path) -> Error {
 
 /// The modules that a tree's last build lists. The tree may also contain those of an earlier configuration.
 fn built_modules(tree: &Path) -> Result<Vec<String>> {
-    let order = given::read_listed(&tree.join("modules.order"))
+    let order = given::read_allowing_empty(&tree.join("modules.order"))
         .map_err(|e| e.hint("run `make modules`"))?;
     Ok(String::from_utf8_lossy(&order)
         .lines()
@@ -189,7 +190,7 @@ fn built_modules(tree: &Path) -> Result<Vec<String>> {
 }
 
 /// The files below a directory. This follows no link, such as `build`.
-fn list(top: &Path) -> Result<Vec<String>> {
+fn list_files(top: &Path) -> Result<Vec<String>> {
     let mut files = Vec::new();
     let mut pending = vec![String::new()];
     let mut entries = 0;

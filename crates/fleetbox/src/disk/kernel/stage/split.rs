@@ -27,11 +27,11 @@ pub(super) struct Package {
 }
 
 impl Packages {
-    pub(super) fn around(path: &Path) -> Result<Self> {
-        let named = Package { path: path.to_owned(), control: ControlFile::of(path)? };
+    pub(super) fn with_siblings(path: &Path) -> Result<Self> {
+        let named = Package { path: path.to_owned(), control: ControlFile::from_package(path)? };
         let mut packages = Self::default();
         for part in other_parts(&named.control) {
-            match find_beside(&named, &part)? {
+            match find_sibling(&named, &part)? {
                 Some(package) => packages.found.push(package),
                 None => packages.missing.push(part),
             }
@@ -83,7 +83,7 @@ fn other_parts(control: &ControlFile) -> Vec<Dependency> {
 
 /// Looks among the files called `NAME_VERSION_ARCH.deb` or `NAME.deb`. The directory may hold several builds of one
 /// release, so the control file decides.
-fn find_beside(named: &Package, wanted: &Dependency) -> Result<Option<Package>> {
+fn find_sibling(named: &Package, wanted: &Dependency) -> Result<Option<Package>> {
     let dir = named.path.parent().unwrap_or(Path::new("/"));
     let unlisted = |e| Error::io("list", dir, e);
     let version = wanted.version.as_ref().unwrap_or(&named.control.version);
@@ -95,7 +95,7 @@ fn find_beside(named: &Package, wanted: &Dependency) -> Result<Option<Package>> 
         if stem.and_then(|stem| stem.split('_').next()) != Some(&wanted.name) {
             continue;
         }
-        let control = ControlFile::of(&entry.path())?;
+        let control = ControlFile::from_package(&entry.path())?;
         if control.name != wanted.name || control.architecture != named.control.architecture {
             continue;
         }

@@ -11,9 +11,9 @@ use rustix::fs::OFlags;
 
 pub(crate) use self::write::WritableChain;
 use super::QcowSource;
-use super::cluster::Inflater;
+use super::cluster::ClusterDecompressor;
 use super::header::QcowHeader;
-use super::table::{self, ClusterMapping, Piece};
+use super::table::{self, ClusterMapping, MappedRange};
 use crate::base::error::{Error, Result};
 use crate::sys::nofollow;
 
@@ -32,7 +32,7 @@ struct Overlay {
     path: PathBuf,
     header: QcowHeader,
     /// The places of the second-level tables.
-    tables: Vec<u64>,
+    l1_table: Vec<u64>,
 }
 
 impl DiskChain {
@@ -63,8 +63,8 @@ impl DiskChain {
     }
 
     /// Whether no overlay has any data.
-    pub(crate) fn is_as_its_base(&self) -> bool {
-        self.overlays.iter().flat_map(|overlay| &overlay.tables).all(|table| *table == 0)
+    pub(crate) fn is_unmodified(&self) -> bool {
+        self.overlays.iter().flat_map(|overlay| &overlay.l1_table).all(|table| *table == 0)
     }
 
     /// Whether one of the `upper` topmost overlays has the disk's offset `at`, and for how many bytes that holds at least.
@@ -73,7 +73,7 @@ impl DiskChain {
         for overlay in self.overlays.iter().take(upper) {
             let (piece, within) = overlay.find(at)?;
             length = length.min((piece.bytes - within) as u64);
-            if piece.mapping != ClusterMapping::Absent {
+            if piece.mapping != ClusterMapping::Unallocated {
                 return Ok((true, length));
             }
         }
@@ -89,7 +89,7 @@ impl DiskChain {
                 let (piece, within) = overlay.find(at)?;
                 // Smaller pieces above decide how much of this layer's piece counts.
                 length = length.min(piece.bytes - within);
-                if piece.mapping != ClusterMapping::Absent {
+                if piece.mapping != ClusterMapping::Unallocated {
                     from = Some((overlay, piece, within));
                     break;
                 }
@@ -126,21 +126,21 @@ impl Overlay {
             nofollow::open_file(path, OFlags::RDONLY).map_err(|e| Error::io("open", path, e))?;
         let source = QcowSource::new(&file, path)?;
         let header = QcowHeader::read_overlay(&source)?;
-        let tables = table::read_l1(&source, &header)?;
-        Ok(Self { file, path: path.to_owned(), header, tables })
+        let l1_table = table::read_l1(&source, &header)?;
+        Ok(Self { file, path: path.to_owned(), header, l1_table })
     }
 
     /// The piece that has the disk's offset `at`, and where in the piece that is.
-    fn find(&self, at: u64) -> Result<(Piece, usize)> {
+    fn find(&self, at: u64) -> Result<(MappedRange, usize)> {
         let cluster_bytes = self.header.cluster_bytes();
         let (cluster, mut within) =
             (at >> self.header.cluster_bits, (at % cluster_bytes as u64) as usize);
         let entries = self.header.l2_entries() as u64;
-        let table = usize::try_from(cluster / entries).ok().and_then(|n| self.tables.get(n));
+        let table = usize::try_from(cluster / entries).ok().and_then(|n| self.l1_table.get(n));
         if let Some(table) = table.copied().filter(|table| *table != 0) {
             let source = QcowSource::new(&self.file, &self.path)?;
             let entry = (cluster % entries) as usize;
-            for piece in table::read_pieces(&source, &self.header, table, entry, 1)? {
+            for piece in table::read_l2(&source, &self.header, table, entry, 1)? {
                 if within < piece.bytes {
                     return Ok((piece, within));
                 }
@@ -150,18 +150,18 @@ impl Overlay {
             // Nothing of what the table would map is there.
             let bytes = cluster_bytes * self.header.l2_entries();
             return Ok((
-                Piece { mapping: ClusterMapping::Absent, bytes },
+                MappedRange { mapping: ClusterMapping::Unallocated, bytes },
                 (at % bytes as u64) as usize,
             ));
         }
-        Ok((Piece { mapping: ClusterMapping::Absent, bytes: cluster_bytes }, within))
+        Ok((MappedRange { mapping: ClusterMapping::Unallocated, bytes: cluster_bytes }, within))
     }
 
     /// Reads a part of the piece, beginning `within` it.
-    fn read(&self, piece: Piece, within: usize, bytes: &mut [u8]) -> Result<()> {
+    fn read(&self, piece: MappedRange, within: usize, bytes: &mut [u8]) -> Result<()> {
         let source = QcowSource::new(&self.file, &self.path)?;
         match piece.mapping {
-            ClusterMapping::Absent | ClusterMapping::Zero => bytes.fill(0),
+            ClusterMapping::Unallocated | ClusterMapping::Zero => bytes.fill(0),
             // QEMU does not pad the file: its last cluster may end early and reads as zeros from there.
             ClusterMapping::Plain { offset } => {
                 let offset = offset.saturating_add(within as u64);
@@ -172,8 +172,8 @@ impl Overlay {
             }
             ClusterMapping::Compressed { offset, length } => {
                 let mut cluster = vec![0; piece.bytes];
-                let mut inflater = Inflater::new(self.header.compression);
-                inflater.inflate(&source, (offset, length), &mut cluster)?;
+                let mut inflater = ClusterDecompressor::new(self.header.compression);
+                inflater.decompress(&source, (offset, length), &mut cluster)?;
                 bytes.copy_from_slice(&cluster[within..within + bytes.len()]);
             }
         }

@@ -15,10 +15,10 @@ use super::{ClusterMapping, DiskChain};
 
 /// The shape of the overlays that fleetbox makes: clusters of 64 KiB, and reference counts of 2^4 bits.
 const CLUSTER_BITS: u32 = 16;
-const COUNT_ORDER: u32 = 4;
+const REFCOUNT_ORDER: u32 = 4;
 const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
-const ENTRIES_PER_TABLE: u64 = CLUSTER_BYTES / 8;
-const COUNTS_PER_BLOCK: u64 = CLUSTER_BYTES / 2;
+const L2_ENTRIES: u64 = CLUSTER_BYTES / 8;
+const REFCOUNTS_PER_BLOCK: u64 = CLUSTER_BYTES / 2;
 /// Marks the entry of a cluster that nothing else refers to.
 const FLAG_COPIED: u64 = 1 << 63;
 const FLAG_ZERO: u64 = 1;
@@ -28,11 +28,11 @@ pub(crate) struct WritableChain {
     chain: DiskChain,
     file: File,
     /// The place of the table that lists the blocks of reference counts.
-    counts: Range<u64>,
+    refcount_table: Range<u64>,
     /// The offset of the next new cluster.
     end: u64,
     /// The offsets of the clusters that the tables do not name yet, by their number on the disk.
-    unnamed: BTreeMap<u64, u64>,
+    pending_mappings: BTreeMap<u64, u64>,
     syncs: bool,
 }
 
@@ -44,14 +44,17 @@ impl WritableChain {
         let shape = [4, 20, 60, 96].map(|at| be32(&header, at));
         let has_features = header[72..96] != [0; 24];
         // The numbers are the version, the size of clusters, the number of inner snapshots and the size of counts.
-        if chain.overlays.is_empty() || shape != [3, CLUSTER_BITS, 0, COUNT_ORDER] || has_features {
+        if chain.overlays.is_empty()
+            || shape != [3, CLUSTER_BITS, 0, REFCOUNT_ORDER]
+            || has_features
+        {
             return Err(damaged("another program has changed the format of the overlay"));
         }
         let (table, table_bytes) =
             (be64(&header, 48), u64::from(be32(&header, 56)) * CLUSTER_BYTES);
-        let counts = table..table.saturating_add(table_bytes);
+        let refcount_table = table..table.saturating_add(table_bytes);
         let end = file.metadata()?.len().next_multiple_of(CLUSTER_BYTES);
-        Ok(Self { chain, file, counts, end, unnamed: BTreeMap::new(), syncs })
+        Ok(Self { chain, file, refcount_table, end, pending_mappings: BTreeMap::new(), syncs })
     }
 
     pub(crate) fn length_bytes(&self) -> u64 {
@@ -65,9 +68,9 @@ impl WritableChain {
 
     pub(crate) fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
         self.check_range(at, bytes.len())?;
-        for (at, part) in parts(at, bytes.len()) {
+        for (at, part) in split_at_clusters(at, bytes.len()) {
             let bytes = &mut bytes[part];
-            match self.unnamed.get(&(at / CLUSTER_BYTES)) {
+            match self.pending_mappings.get(&(at / CLUSTER_BYTES)) {
                 Some(offset) => self.file.read_exact_at(bytes, offset + at % CLUSTER_BYTES)?,
                 None => self.chain.read(bytes, at).map_err(io::Error::other)?,
             }
@@ -83,9 +86,9 @@ impl WritableChain {
     /// Others see the write only after [`WritableChain::name_clusters`], so that many writes share one sync.
     pub(crate) fn write_unnamed(&mut self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.check_range(at, bytes.len())?;
-        for (at, part) in parts(at, bytes.len()) {
+        for (at, part) in split_at_clusters(at, bytes.len()) {
             let (bytes, within) = (&bytes[part], at % CLUSTER_BYTES);
-            if let Some(offset) = self.own_cluster(at)? {
+            if let Some(offset) = self.writable_cluster(at)? {
                 self.file.write_all_at(bytes, offset + within)?;
                 continue;
             }
@@ -94,8 +97,8 @@ impl WritableChain {
                 self.chain.read(&mut cluster, at - within).map_err(io::Error::other)?;
             }
             cluster[within as usize..][..bytes.len()].copy_from_slice(bytes);
-            let offset = self.add_cluster(&cluster)?;
-            self.unnamed.insert(at / CLUSTER_BYTES, offset);
+            let offset = self.append_cluster(&cluster)?;
+            self.pending_mappings.insert(at / CLUSTER_BYTES, offset);
         }
         Ok(())
     }
@@ -115,10 +118,9 @@ impl WritableChain {
             let (number, length) =
                 (at / CLUSTER_BYTES, (range.end - at).min(CLUSTER_BYTES - at % CLUSTER_BYTES));
             if length == CLUSTER_BYTES {
-                let place =
-                    self.table(number / ENTRIES_PER_TABLE)? + number % ENTRIES_PER_TABLE * 8;
-                let kept = Some(self.get(place)?).filter(|entry| entry & FLAG_COPIED != 0);
-                self.put(place, kept.unwrap_or(0) | FLAG_ZERO)?;
+                let place = self.ensure_l2_table(number / L2_ENTRIES)? + number % L2_ENTRIES * 8;
+                let kept = Some(self.read_entry(place)?).filter(|entry| entry & FLAG_COPIED != 0);
+                self.write_entry(place, kept.unwrap_or(0) | FLAG_ZERO)?;
             } else {
                 self.write_at(&vec![0; length as usize], at)?;
             }
@@ -129,67 +131,74 @@ impl WritableChain {
 
     /// Names the new clusters in the tables. After an error it can be called again.
     pub(crate) fn name_clusters(&mut self) -> io::Result<()> {
-        if !self.unnamed.is_empty() {
+        if !self.pending_mappings.is_empty() {
             self.sync()?;
         }
-        while let Some((&cluster, &offset)) = self.unnamed.first_key_value() {
-            let table = self.table(cluster / ENTRIES_PER_TABLE)?;
-            self.put(table + cluster % ENTRIES_PER_TABLE * 8, offset | FLAG_COPIED)?;
-            self.unnamed.remove(&cluster);
+        while let Some((&cluster, &offset)) = self.pending_mappings.first_key_value() {
+            let table = self.ensure_l2_table(cluster / L2_ENTRIES)?;
+            self.write_entry(table + cluster % L2_ENTRIES * 8, offset | FLAG_COPIED)?;
+            self.pending_mappings.remove(&cluster);
         }
         Ok(())
     }
 
     /// The offset of the overlay's own cluster for that place of the disk, if it has one that can be changed.
-    fn own_cluster(&mut self, at: u64) -> io::Result<Option<u64>> {
+    fn writable_cluster(&mut self, at: u64) -> io::Result<Option<u64>> {
         let number = at / CLUSTER_BYTES;
-        if let Some(offset) = self.unnamed.get(&number) {
+        if let Some(offset) = self.pending_mappings.get(&number) {
             return Ok(Some(*offset));
         }
         let (piece, _) = self.chain.overlays[0].find(at).map_err(io::Error::other)?;
         match piece.mapping {
-            ClusterMapping::Plain { offset } => self.checked(offset).map(Some),
+            ClusterMapping::Plain { offset } => self.check_cluster_offset(offset).map(Some),
             // QEMU may keep the cluster of a place that it marks as zeros.
             ClusterMapping::Zero => {
-                let table = self.table(number / ENTRIES_PER_TABLE)?;
+                let table = self.ensure_l2_table(number / L2_ENTRIES)?;
                 let kept =
-                    self.get(table + number % ENTRIES_PER_TABLE * 8)? & !(FLAG_COPIED | FLAG_ZERO);
+                    self.read_entry(table + number % L2_ENTRIES * 8)? & !(FLAG_COPIED | FLAG_ZERO);
                 if kept == 0 {
                     return Ok(None);
                 }
-                self.file.write_all_at(&vec![0; CLUSTER_BYTES as usize], self.checked(kept)?)?;
-                self.unnamed.insert(number, kept);
+                self.file.write_all_at(
+                    &vec![0; CLUSTER_BYTES as usize],
+                    self.check_cluster_offset(kept)?,
+                )?;
+                self.pending_mappings.insert(number, kept);
                 Ok(Some(kept))
             }
-            ClusterMapping::Absent | ClusterMapping::Compressed { .. } => Ok(None),
+            ClusterMapping::Unallocated | ClusterMapping::Compressed { .. } => Ok(None),
         }
     }
 
     /// The offset of the second-level table with that number. A missing table is made.
-    fn table(&mut self, number: u64) -> io::Result<u64> {
-        let known = self.chain.overlays[0].tables[number as usize];
+    fn ensure_l2_table(&mut self, number: u64) -> io::Result<u64> {
+        let known = self.chain.overlays[0].l1_table[number as usize];
         if known != 0 {
-            return self.checked(known);
+            return self.check_cluster_offset(known);
         }
-        let table = self.add_cluster(&vec![0; CLUSTER_BYTES as usize])?;
+        let table = self.append_cluster(&vec![0; CLUSTER_BYTES as usize])?;
         self.sync()?;
-        self.put(self.chain.overlays[0].header.l1_offset + number * 8, table | FLAG_COPIED)?;
-        self.chain.overlays[0].tables[number as usize] = table;
+        self.write_entry(
+            self.chain.overlays[0].header.l1_offset + number * 8,
+            table | FLAG_COPIED,
+        )?;
+        self.chain.overlays[0].l1_table[number as usize] = table;
         Ok(table)
     }
 
     /// Adds a cluster with that content to the file, and returns its offset.
-    fn add_cluster(&mut self, content: &[u8]) -> io::Result<u64> {
+    fn append_cluster(&mut self, content: &[u8]) -> io::Result<u64> {
         loop {
             let (offset, number) = (self.end, self.end / CLUSTER_BYTES);
-            let entry = self.counts.start.saturating_add(number / COUNTS_PER_BLOCK * 8);
-            if !self.counts.contains(&entry) {
+            let entry = self.refcount_table.start.saturating_add(number / REFCOUNTS_PER_BLOCK * 8);
+            if !self.refcount_table.contains(&entry) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            let (block, count) = (self.get(entry)?, number % COUNTS_PER_BLOCK * 2);
+            let (block, count) = (self.read_entry(entry)?, number % REFCOUNTS_PER_BLOCK * 2);
             if block != 0 {
                 self.file.write_all_at(content, offset)?;
-                self.file.write_all_at(&1u16.to_be_bytes(), self.checked(block)? + count)?;
+                self.file
+                    .write_all_at(&1u16.to_be_bytes(), self.check_cluster_offset(block)? + count)?;
                 self.end += CLUSTER_BYTES;
                 return Ok(offset);
             }
@@ -198,13 +207,13 @@ impl WritableChain {
             block[count as usize + 1] = 1;
             self.file.write_all_at(&block, offset)?;
             self.sync()?;
-            self.put(entry, offset)?;
+            self.write_entry(entry, offset)?;
             self.end += CLUSTER_BYTES;
         }
     }
 
     /// The offset that a table names, if a cluster of the file begins there.
-    fn checked(&self, offset: u64) -> io::Result<u64> {
+    fn check_cluster_offset(&self, offset: u64) -> io::Result<u64> {
         let is_cluster = offset < self.end && offset.is_multiple_of(CLUSTER_BYTES);
         if is_cluster {
             Ok(offset)
@@ -213,13 +222,13 @@ impl WritableChain {
         }
     }
 
-    fn get(&self, offset: u64) -> io::Result<u64> {
+    fn read_entry(&self, offset: u64) -> io::Result<u64> {
         let mut entry = [0; 8];
         self.file.read_exact_at(&mut entry, offset)?;
         Ok(u64::from_be_bytes(entry))
     }
 
-    fn put(&self, offset: u64, entry: u64) -> io::Result<()> {
+    fn write_entry(&self, offset: u64, entry: u64) -> io::Result<()> {
         self.file.write_all_at(&entry.to_be_bytes(), offset)
     }
 
@@ -230,7 +239,7 @@ impl WritableChain {
 }
 
 /// Splits a request at the borders of clusters: each part's place on the disk, and in the request's bytes.
-fn parts(begin: u64, length: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+fn split_at_clusters(begin: u64, length: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = begin + done as u64;
