@@ -1,5 +1,10 @@
-//! Owns getting the bytes of one cluster: reading them as they are, or decompressing them to exactly one cluster. It
-//! must not write anything.
+//! Decompresses the compressed clusters of a qcow2 image.
+//!
+//! Each cluster is compressed on its own, with deflate or zstd. Its L2 entry gives the stream's length only in whole
+//! sectors, so the input usually ends with unrelated bytes. The stream must expand to exactly one cluster.
+//!
+//! The host's libdeflate or libzstd is preferred where [`HostDecoder`] offers it, because it is faster than the decoder
+//! that is compiled into fleetbox, especially in a debug build.
 
 use flate2::{Decompress, FlushDecompress, Status};
 use zstd::zstd_safe;
@@ -9,8 +14,9 @@ use super::header::Compression;
 use crate::base::error::Result;
 use crate::sys::host_library::HostDecoder;
 
-/// Decompresses clusters. Each thread has its own and uses its buffers again.
+/// Decoder state that one thread reuses from cluster to cluster.
 pub(super) struct ClusterDecompressor {
+    /// Used if there is no `host` decoder.
     bundled: ClusterDecoder,
     host: Option<HostDecoder>,
     input: Vec<u8>,
@@ -23,73 +29,91 @@ enum ClusterDecoder {
 
 impl ClusterDecompressor {
     pub(super) fn new(compression: Compression) -> Self {
-        let (bundled, host) = match compression {
-            Compression::Deflate => {
-                (ClusterDecoder::Deflate(Decompress::new(false)), HostDecoder::deflate())
-            }
-            Compression::Zstd => {
-                (ClusterDecoder::Zstd(zstd_safe::DCtx::create()), HostDecoder::zstd())
-            }
-        };
-        Self { bundled, host, input: Vec::new() }
+        match compression {
+            Compression::Deflate => Self {
+                // qcow2 stores deflate streams without a zlib header.
+                bundled: ClusterDecoder::Deflate(Decompress::new(false)),
+                host: HostDecoder::deflate(),
+                input: Vec::new(),
+            },
+            Compression::Zstd => Self {
+                bundled: ClusterDecoder::Zstd(zstd_safe::DCtx::create()),
+                host: HostDecoder::zstd(),
+                input: Vec::new(),
+            },
+        }
     }
 
-    /// Fills `cluster` from the stream at `offset`. A stream that does not fill exactly one cluster is damaged.
+    /// Fills `cluster` from the compressed stream that starts at the file offset `offset` and ends within `length`
+    /// bytes.
     pub(super) fn decompress(
         &mut self,
         source: &QcowSource<'_>,
-        (offset, length): (u64, usize),
+        offset: u64,
+        length: usize,
         cluster: &mut [u8],
     ) -> Result<()> {
-        // `length` is at most 2^(cluster_bits - 8) sectors, twice a cluster.
-        let rest = source.length_bytes.saturating_sub(offset);
-        self.input = vec![0; length.min(usize::try_from(rest).unwrap_or(usize::MAX))];
+        // An L2 entry cannot express a length of more than two clusters, which bounds this allocation. The stream's
+        // last sector may be cut short by the end of the file.
+        self.input = vec![0; length.min(source.bytes_from(offset))];
         source.read_at(&mut self.input, offset)?;
+
         let is_zstd = matches!(self.bundled, ClusterDecoder::Zstd(_));
-        let mut decode = |input: &[u8], output: &mut [u8]| match (&mut self.host, &mut self.bundled)
-        {
-            (Some(host), _) => host.decode(input, output),
-            (None, ClusterDecoder::Deflate(own)) => decode_deflate(own, input, output),
-            (None, ClusterDecoder::Zstd(own)) => own.decompress(output, input).ok(),
+        let mut decode = |input: &[u8], output: &mut [u8]| match &mut self.host {
+            Some(host) => host.decode(input, output),
+            None => self.bundled.decode(input, output),
         };
-        let filled = if is_zstd {
+        let filled_bytes = if is_zstd {
             decode_zstd_frames(decode, &self.input, cluster)
         } else {
             decode(&self.input, cluster).unwrap_or(0)
         };
-        if filled == cluster.len() {
-            return Ok(());
+
+        if filled_bytes != cluster.len() {
+            return Err(source.damaged("compressed data does not decompress to a cluster"));
         }
-        Err(source.damaged("compressed data does not decompress to a cluster"))
+        Ok(())
     }
 }
 
-/// Returns the number of bytes written, or `None` if the stream is damaged or does not fit.
+impl ClusterDecoder {
+    /// Returns the number of bytes written, or `None` if the input is damaged or does not fit into `output`.
+    fn decode(&mut self, input: &[u8], output: &mut [u8]) -> Option<usize> {
+        match self {
+            Self::Deflate(decoder) => decode_deflate(decoder, input, output),
+            Self::Zstd(decoder) => decoder.decompress(output, input).ok(),
+        }
+    }
+}
+
+/// Decodes one deflate stream, and ignores any input after its end.
 fn decode_deflate(decoder: &mut Decompress, input: &[u8], cluster: &mut [u8]) -> Option<usize> {
     decoder.reset(false);
     let status = decoder.decompress(input, cluster, FlushDecompress::Finish).ok()?;
     (status == Status::StreamEnd).then(|| decoder.total_out() as usize)
 }
 
-/// Decompresses one frame after another until the cluster is full, and returns the number of bytes written. The input
-/// is padded to a sector, so the end of the data is found by the length of each frame.
+/// Decodes zstd frames until the cluster is full or a frame is invalid. Returns the number of bytes written.
+///
+/// Given the whole input, zstd would take the bytes after the last frame for another frame, and fail. So each frame is
+/// measured first, and passed to `decode` alone.
 fn decode_zstd_frames(
     mut decode: impl FnMut(&[u8], &mut [u8]) -> Option<usize>,
-    input: &[u8],
+    mut input: &[u8],
     cluster: &mut [u8],
 ) -> usize {
-    let (mut read, mut filled) = (0, 0);
-    while filled < cluster.len() {
-        let Ok(frame) = zstd_safe::find_frame_compressed_size(&input[read..]) else { break };
-        let frame_end = read.saturating_add(frame);
-        let Some(bytes) = input.get(read..frame_end).filter(|bytes| !bytes.is_empty()) else {
+    let mut filled_bytes = 0;
+    while filled_bytes < cluster.len() {
+        let Ok(frame_bytes) = zstd_safe::find_frame_compressed_size(input) else { break };
+        if frame_bytes == 0 || frame_bytes > input.len() {
             break;
-        };
-        let Some(written) = decode(bytes, &mut cluster[filled..]) else { break };
-        read = frame_end;
-        filled += written;
+        }
+        let (frame, rest) = input.split_at(frame_bytes);
+        let Some(written_bytes) = decode(frame, &mut cluster[filled_bytes..]) else { break };
+        filled_bytes += written_bytes;
+        input = rest;
     }
-    filled
+    filled_bytes
 }
 
 #[cfg(test)]

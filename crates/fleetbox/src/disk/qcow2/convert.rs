@@ -1,5 +1,8 @@
-//! Owns writing the disk of a qcow2 file into a sparse raw file, on all cores and with bounded memory: into an empty
-//! file, or over the disk that the qcow2 file is an overlay of. It must not decide where the files are.
+//! Converts a qcow2 image into a sparse raw file, so that it can be the base of VMs' disks.
+//!
+//! The image's tables are validated before any of its data is written. The disk is then split into chunks, which
+//! several threads read, decompress and write. Each thread holds one chunk at a time, so memory use is bounded. An
+//! image with backing files is converted from the bottom up, with each file written over the result of those below it.
 
 use std::fs::File;
 use std::path::Path;
@@ -10,24 +13,25 @@ use rustix::fs::OFlags;
 use super::QcowSource;
 use super::cluster::ClusterDecompressor;
 use super::header::QcowHeader;
-use super::table::{self, ClusterMapping};
+use super::table::{self, ClusterMapping, MappedRange};
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::work::Cancel;
 use crate::disk::{space, sparse};
 use crate::sys::nofollow;
 
-/// The bytes that one thread works on at a time, unless a single cluster is larger: large enough for few system
-/// calls, small enough to share the work out evenly.
+/// The size of a [`Chunk`], unless a single cluster is larger. It is large enough to need few system calls, and small
+/// enough to spread the work evenly.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The most files that one disk may consist of.
+/// The maximum length of a chain of backing files, including the image itself. This also stops a chain that loops.
 const CHAIN_FILES_MAX: usize = 32;
 /// More threads than this only compete for the disk.
 const THREADS_MAX: usize = 8;
 
-/// Writes the disk in the file at `path` into the empty file `raw`, which gets the disk's length, and holes where the
-/// disk is zero. `progress` gets the bytes done so far and the total. After an error `raw` is half written, and the
-/// caller discards it.
+/// Converts the image at `path` into the empty file `raw`, leaving holes where the disk is zero. An image with a
+/// backing file is refused.
+///
+/// `progress` receives the bytes done so far and the total. After an error, the caller must discard `raw`.
 pub(crate) fn convert(
     path: &Path,
     raw: &File,
@@ -36,23 +40,27 @@ pub(crate) fn convert(
 ) -> Result<()> {
     let file = File::open(path).map_err(|e| Error::io("open the image", path, e))?;
     let source = QcowSource::new(&file, path)?;
-    apply_image(&source, &QcowHeader::read_standalone(&source)?, raw, progress, cancel)
+    let header = QcowHeader::read_standalone(&source)?;
+    apply_image(&source, &header, raw, progress, cancel)
 }
 
-/// The size of the disk in an open qcow2 file that names no other file.
-pub(crate) fn disk_bytes(file: &File, path: &Path) -> Result<u64> {
-    Ok(QcowHeader::read_standalone(&QcowSource::new(file, path)?)?.disk_bytes())
-}
-
-/// Like [`convert`], for a file that is open.
+/// Like [`convert`], for a file that is already open.
 pub(crate) fn convert_open(file: &File, path: &Path, raw: &File, cancel: &Cancel) -> Result<()> {
     let source = QcowSource::new(file, path)?;
-    apply_image(&source, &QcowHeader::read_standalone(&source)?, raw, |_, _| {}, cancel)
+    let header = QcowHeader::read_standalone(&source)?;
+    apply_image(&source, &header, raw, |_, _| {}, cancel)
 }
 
-/// Like [`convert`], but reads the files that the image is based on, too, if they are in its directory. The caller trusts
-/// whoever made the image.
+/// The length of the raw file that [`convert_open`] would write.
+pub(crate) fn disk_bytes(file: &File, path: &Path) -> Result<u64> {
+    let source = QcowSource::new(file, path)?;
+    Ok(QcowHeader::read_standalone(&source)?.disk_bytes())
+}
+
+/// Like [`convert`], but follows backing files within the image's directory. The image can thereby read any file in
+/// that directory, so the caller must trust its author.
 pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<()> {
+    // Open the files from the top down. The last one is raw, or a qcow2 image without a backing file.
     let mut chain = vec![(path.to_owned(), open_without_symlink(path)?)];
     while let Some((path, file)) = chain.last() {
         let source = QcowSource::new(file, path)?;
@@ -63,10 +71,12 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
         if chain.len() >= CHAIN_FILES_MAX {
             return Err(source.damaged("its chain of backing files is too long"));
         }
-        let next = path.with_file_name(source.backing_name(backing)?);
-        let file = open_without_symlink(&next)?;
-        chain.push((next, file));
+        let backing_path = path.with_file_name(source.backing_name(backing)?);
+        let backing_file = open_without_symlink(&backing_path)?;
+        chain.push((backing_path, backing_file));
     }
+
+    // Write them from the bottom up, so that each overlay overwrites the data below it.
     for (path, file) in chain.iter().rev() {
         let source = QcowSource::new(file, path)?;
         if source.is_qcow2()? {
@@ -81,13 +91,13 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
     Ok(())
 }
 
-/// Opens a file of an image's directory, but no link, which could lead out of the directory.
+/// Opens one file of a chain. Links are refused, because they could lead out of the image's directory.
 fn open_without_symlink(path: &Path) -> Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     nofollow::open_strange_file(path, flags).map_err(|e| Error::io("open the image", path, e))
 }
 
-/// Writes what the image has over the content of `raw`.
+/// Writes the image's clusters to `raw`. Where the image is unallocated, `raw` keeps its content.
 fn apply_image(
     source: &QcowSource<'_>,
     header: &QcowHeader,
@@ -95,94 +105,114 @@ fn apply_image(
     mut progress: impl FnMut(u64, u64),
     cancel: &Cancel,
 ) -> Result<()> {
-    let l1 = table::read_l1(source, header)?;
-    let total_bytes = table::mapped_bytes(source, header, &l1, || cancel.check())?;
+    let l1_table = table::read_l1(source, header)?;
+    let total_bytes = table::mapped_bytes(source, header, &l1_table, || cancel.check())?;
     let action = format!("unpack the image {}", source.path.display());
     space::check_room(raw, source.path, &action, total_bytes)?;
     raw.set_len(header.disk_bytes()).map_err(|e| source.write_failed(e))?;
 
-    let entries = header.l2_entries();
-    let clusters = (CHUNK_BYTES >> header.cluster_bits).clamp(1, entries);
-    let tables = l1.into_iter().enumerate().filter(|(_, l2_offset)| *l2_offset != 0);
-    let chunks = Mutex::new(tables.flat_map(|(table, l2_offset)| {
-        let firsts = (0..entries).step_by(clusters);
-        firsts.map(move |first| Chunk { table, l2_offset, first, clusters })
-    }));
+    let l2_entries = header.l2_entries();
+    let clusters_per_chunk = (CHUNK_BYTES >> header.cluster_bits).clamp(1, l2_entries);
+    let queue = Mutex::new(split_into_chunks(l1_table, l2_entries, clusters_per_chunk));
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
-    let (sender, done) = mpsc::channel();
+
+    // The workers take chunks from the queue and send each result to this thread, which reports the progress.
+    let (sender, results) = mpsc::channel();
     std::thread::scope(|scope| {
         for _ in 0..threads {
-            let (sender, chunks) = (sender.clone(), &chunks);
+            let sender = sender.clone();
+            let queue = &queue;
             scope.spawn(move || {
-                let mut inflater = ClusterDecompressor::new(header.compression);
-                let mut buffer = vec![0; clusters << header.cluster_bits];
+                let mut decompressor = ClusterDecompressor::new(header.compression);
+                let mut buffer = vec![0; clusters_per_chunk << header.cluster_bits];
                 loop {
-                    // The lock is released before the work begins.
-                    let Some(chunk) = unpoisoned(chunks).next() else { return };
-                    let written = cancel.check().and_then(|()| {
-                        chunk.write(source, header, &mut inflater, &mut buffer, raw)
+                    // Unlike `while let`, this releases the lock before the work begins.
+                    let Some(chunk) = unpoisoned(queue).next() else { return };
+                    let result = cancel.check().and_then(|()| {
+                        chunk.write(source, header, &mut decompressor, &mut buffer, raw)
                     });
-                    // The receiver is gone after an error of another thread.
-                    if sender.send(written).is_err() {
+                    if sender.send(result).is_err() {
                         return;
                     }
                 }
             });
         }
         drop(sender);
+
+        // Returning on the first error drops the receiver. Each worker then stops when its next send fails.
         let mut done_bytes = 0;
-        for written in done {
-            done_bytes += written?;
+        for result in results {
+            done_bytes += result?;
             progress(done_bytes, total_bytes);
         }
         Ok(())
     })
 }
 
-/// Neighbouring clusters of the disk, of one second-level table.
+/// Lazily lists the chunks of all allocated L2 tables, in disk order.
+fn split_into_chunks(
+    l1_table: Vec<u64>,
+    l2_entries: usize,
+    clusters: usize,
+) -> impl Iterator<Item = Chunk> {
+    let l2_tables = l1_table.into_iter().enumerate().filter(|(_, l2_offset)| *l2_offset != 0);
+    l2_tables.flat_map(move |(l1_index, l2_offset)| {
+        let starts = (0..l2_entries).step_by(clusters);
+        starts.map(move |first_entry| Chunk { l1_index, l2_offset, first_entry, clusters })
+    })
+}
+
+/// A unit of work: consecutive clusters of the disk that belong to one L2 table.
 struct Chunk {
-    table: usize,
+    l1_index: usize,
     l2_offset: u64,
-    first: usize,
+    /// The index of the first cluster in the L2 table.
+    first_entry: usize,
     clusters: usize,
 }
 
 impl Chunk {
-    /// Writes the clusters that the image has, and returns the bytes of those with data.
+    /// Writes this chunk to `raw`. Returns the number of bytes in its plain and compressed clusters.
     fn write(
         &self,
         source: &QcowSource<'_>,
         header: &QcowHeader,
-        inflater: &mut ClusterDecompressor,
+        decompressor: &mut ClusterDecompressor,
         buffer: &mut [u8],
         raw: &File,
     ) -> Result<u64> {
-        let pieces = table::read_l2(source, header, self.l2_offset, self.first, self.clusters)?;
-        let first = (self.table * header.l2_entries() + self.first) as u64;
-        let (mut next, mut data_bytes) = (first << header.cluster_bits, 0);
-        // Neighbours on the disk are mostly neighbours in the file, so one read gets them all.
-        for run in pieces.chunk_by(table::MappedRange::continues_into) {
-            let clusters = &mut buffer[..run.iter().map(|piece| piece.bytes).sum()];
-            let begin = next;
-            next += clusters.len() as u64;
-            // The last cluster may reach beyond the end of the disk.
-            let end = next.min(header.disk_bytes()).max(begin);
+        let ranges =
+            table::read_l2(source, header, self.l2_offset, self.first_entry, self.clusters)?;
+        let first_cluster = (self.l1_index * header.l2_entries() + self.first_entry) as u64;
+        let mut disk_offset = first_cluster << header.cluster_bits;
+        let mut data_bytes = 0;
+
+        // Clusters that are adjacent on the disk are usually adjacent in the file, so one read gets a whole run.
+        for run in ranges.chunk_by(MappedRange::continues_into) {
+            let run_bytes: usize = run.iter().map(|range| range.bytes).sum();
+            let data = &mut buffer[..run_bytes];
+            let start = disk_offset;
+            disk_offset += run_bytes as u64;
+            // The last clusters may reach beyond the end of the disk.
+            let end = disk_offset.min(header.disk_bytes()).max(start);
+
             match run[0].mapping {
                 ClusterMapping::Unallocated => continue,
-                // An image can have any number of zeros without taking room, so they must not take room here, either.
                 ClusterMapping::Zero => {
-                    sparse::clear(raw, begin, end).map_err(|e| source.write_failed(e))?;
+                    // A tiny image can declare any amount of zeros, so writing them all could fill the host's disk.
+                    // Only overwrite data that a backing file has put there.
+                    sparse::clear(raw, start, end).map_err(|e| source.write_failed(e))?;
                     continue;
                 }
                 ClusterMapping::Plain { offset } => {
-                    source.read_clusters(clusters, offset, header.cluster_bytes())?;
+                    source.read_clusters(data, offset, header.cluster_bytes())?;
                 }
                 ClusterMapping::Compressed { offset, length } => {
-                    inflater.decompress(source, (offset, length), clusters)?;
+                    decompressor.decompress(source, offset, length, data)?;
                 }
             }
-            data_bytes += clusters.len() as u64;
-            sparse::write(raw, &clusters[..(end - begin) as usize], begin)
+            data_bytes += run_bytes as u64;
+            sparse::write(raw, &data[..(end - start) as usize], start)
                 .map_err(|e| source.write_failed(e))?;
         }
         Ok(data_bytes)

@@ -1,4 +1,4 @@
-//! Tests of conversions against qemu-img, and of images made to do harm.
+//! Tests that converting a qcow2 image gives the same disk as qemu-img, and that damaged or hostile images are refused.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -99,7 +99,8 @@ fn a_disk_that_needs_another_file_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let base = dir.path().join("base.qcow2");
     let top = dir.path().join("top.qcow2");
-    let (base_text, top_text) = (base.to_str().unwrap(), top.to_str().unwrap());
+    let base_text = base.to_str().unwrap();
+    let top_text = top.to_str().unwrap();
     if !qemu_img(&["create", "-f", "qcow2", base_text, "4M"]) {
         crate::base::skip::missing("qemu-img");
         return;
@@ -196,7 +197,8 @@ fn an_overlay_of_zeros_writes_next_to_nothing() {
         put(&mut image, (2 << 16) + entry * 8, &1u64.to_be_bytes());
     }
     let dir = tempfile::tempdir().unwrap();
-    let (base, overlay) = (dir.path().join("base"), dir.path().join("overlay"));
+    let base = dir.path().join("base");
+    let overlay = dir.path().join("overlay");
     std::fs::write(&base, vec![9; 100_000]).unwrap();
     std::fs::write(&overlay, image).unwrap();
     let raw = tempfile::tempfile_in(dir.path()).unwrap();
@@ -330,7 +332,8 @@ fn flipped_bits_never_panic() {
     let path = dir.path().join("c.qcow2");
     for kind in ["zlib", "zstd"] {
         let options = format!("compression_type={kind},cluster_size=4k");
-        let (raw, out) = (raw.to_str().unwrap(), path.to_str().unwrap());
+        let raw = raw.to_str().unwrap();
+        let out = path.to_str().unwrap();
         if qemu_img(&["convert", "-c", "-f", "raw", "-O", "qcow2", "-o", &options, raw, out]) {
             images.push(std::fs::read(&path).unwrap());
         }
