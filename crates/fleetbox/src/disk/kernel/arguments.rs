@@ -1,16 +1,21 @@
-//! Owns the arguments that fleetbox adds to a guest kernel's command line. `docs/src/guest-differences.md` lists each.
+//! Builds a guest kernel's command line from the console, the image's arguments, fleetbox's own, and the caller's.
+//!
+//! fleetbox's arguments make cloud-init read the seed, shorten the boot, and work around problems of emulation. Each
+//! one makes the guest differ from a stock boot, so `docs/src/guest-differences.md` must list it. The caller can remove
+//! most of them with `fleetbox.omit=NAME`.
 
 use crate::model::kernel::omitted_arguments;
 use crate::model::machine::{Accel, Backend};
 use crate::model::spec::Arch;
 
-/// Kernel arguments that every guest gets. The arguments after cloud-init's make the boot shorter, and no test misses what
-/// they leave out. They were chosen by the VMM's processor time until the first login of an emulated Debian 12, with one boot each on a busy
-/// host: 50.6 s without arguments, 47.5 s with these, 41.3 s with [`EMULATED_BOOT_ARGS`], too. `audit=0`, `nokaslr` and
-/// `loglevel=4` showed no gain.
+/// The arguments for every guest. Those after cloud-init's skip boot steps that no test needs.
+///
+/// They were chosen by the CPU time that the VMM used until the first login to an emulated Debian 12, with one boot
+/// each on a busy host: 50.6 s without them, 47.5 s with them, and 41.3 s with [`EMULATED_BOOT_ARGS`] as well.
+/// `audit=0`, `nokaslr` and `loglevel=4` showed no gain.
 const BOOT_ARGS: [&str; 6] = [
-    // cloud-init runs and reads the seed, whatever the image's own settings are. Its versions know the source of the
-    // configuration by different names.
+    // Make cloud-init run and read the seed, whatever the image's own settings are. Different versions of cloud-init
+    // need different arguments to select the data source.
     "cloud-init=enabled",
     "ci.di.policy=search",
     // For versions before 23.2. Newer ones deprecate `ci.ds=`, and a deprecation makes `cloud-init status` exit with 2.
@@ -18,68 +23,78 @@ const BOOT_ARGS: [&str; 6] = [
     "ds=nocloud",
     // The disk is new, or its journal is replayed when it is mounted. A check would read the whole disk for nothing.
     "fsck.mode=skip",
-    // This service looks for old LVM snapshots of e2scrub, which a cloud image does not have.
+    // This service looks for LVM snapshots that e2scrub has left behind, and a cloud image has none.
     "systemd.mask=e2scrub_reap.service",
 ];
 
-/// Additional kernel arguments of an emulated guest.
+/// Additional arguments for an emulated guest.
 const EMULATED_BOOT_ARGS: [&str; 2] = [
-    // On a starved host udev needs more than 90 s to find the devices of fstab. systemd reads this from version 254 on.
+    // On an overloaded host, udev needs more than 90 s to find the devices in fstab. This needs systemd 254 or later.
     "systemd.default_device_timeout_sec=5min",
-    // An emulated processor does not speculate, so protecting the guest's processes from each other's speculation only
-    // costs time.
+    // An emulated CPU does not speculate, so mitigations against speculative execution only cost time.
     "mitigations=off",
 ];
 
-/// Additional kernel arguments of an emulated x86 guest.
+/// Additional arguments for an emulated x86 guest.
 const EMULATED_X86_BOOT_ARGS: [&str; 2] = [
-    // Early in its boot the kernel waits for some timer ticks, measured by its processor's own time, and panics if none
-    // comes: "IO-APIC + timer doesn't work" (`check_timer` in its `io_apic.c`). This happened to an emulated guest on a
-    // host with two cores and four other guests. Under KVM the kernel skips the check by itself.
+    // Early in the boot, the kernel waits a fixed number of CPU cycles for timer ticks, and panics with "IO-APIC +
+    // timer doesn't work" if none arrives (`check_timer` in its `io_apic.c`). This can happen under emulation, for
+    // example on a two-core host with four other guests. Under KVM, the kernel skips the check by itself.
     "no_timer_check",
-    // The kernel would distrust the processor's counter and keep its time by one that wraps within seconds. If the guest
-    // then stands still for that long, it loses time, and the clock of Linux 6.12 may run in a circle for ever.
+    // Otherwise the kernel distrusts the CPU's time stamp counter, and keeps time with a counter that wraps within
+    // seconds. A guest that stalls for that long loses time, and the clock of Linux 6.12 may go in circles forever.
     "tsc=reliable",
 ];
 
 /// Unlike x86, arm64 does not log a process that dies of a fault by default, so no health check would see the crash.
 const LOG_CRASHES: &str = "sysctl.debug.exception-trace=1";
 
-/// The whole command line of a guest whose disk asks for the arguments `own`. `added` is its end, which contains
-/// the caller's arguments and begins with a space unless it is empty.
+/// Returns the whole command line. `image_args` come from the guest's disk. `added_args` end the line and contain the
+/// caller's arguments; they start with a space unless they are empty.
 pub(crate) fn command_line(
-    own: &str,
-    added: &str,
+    image_args: &str,
+    added_args: &str,
     backend: Backend,
     arch: Arch,
     accel: Accel,
 ) -> String {
-    let console = match arch {
-        // Debian's initrd lacks the driver of hvc0, and fails without any console. hvc0 takes over when the guest loads the
-        // driver from its root file system.
-        _ if backend.capabilities().virtio_console => "tty0 console=hvc0",
-        Arch::X86_64 => "ttyS0",
-        Arch::Aarch64 => "ttyAMA0",
+    let console = if backend.capabilities().virtio_console {
+        // Debian's initrd lacks the driver for hvc0, and fails if there is no console at all. So the boot starts on
+        // tty0, and hvc0 takes over when the guest loads the driver from its root file system.
+        "tty0 console=hvc0"
+    } else {
+        match arch {
+            Arch::X86_64 => "ttyS0",
+            Arch::Aarch64 => "ttyAMA0",
+        }
     };
-    let mut words = BOOT_ARGS.to_vec();
+
+    let mut own_args = BOOT_ARGS.to_vec();
     if arch == Arch::Aarch64 {
-        words.push(LOG_CRASHES);
+        own_args.push(LOG_CRASHES);
     }
     if accel == Accel::Tcg {
-        words.extend(EMULATED_BOOT_ARGS);
-        // QEMU translates a library's code again for each address at which a process maps it.
-        words.extend(crate::base::env::without_aslr().then_some("norandmaps"));
+        own_args.extend(EMULATED_BOOT_ARGS);
+        if crate::base::env::without_aslr() {
+            // QEMU translates a library's code again for each address at which a process maps it.
+            own_args.push("norandmaps");
+        }
         if arch == Arch::X86_64 {
-            words.extend(EMULATED_X86_BOOT_ARGS);
+            own_args.extend(EMULATED_X86_BOOT_ARGS);
         }
     }
-    let mut omitted: Vec<_> = omitted_arguments(added).collect();
-    // The last value of an argument usually wins, but Debian's initrd skips the check if any value says so.
-    omitted.extend(added.split(' ').map(name_of).filter(|name| *name == "fsck.mode"));
-    words.retain(|word| !omitted.contains(&name_of(word)));
-    format!("console={console} {own} {}{added}", words.join(" "))
+
+    let mut omitted: Vec<&str> = omitted_arguments(added_args).collect();
+    // The caller's arguments usually win because they come last. But Debian's initrd skips fsck if any `fsck.mode` says
+    // so, which means that ours has to go.
+    if added_args.split(' ').any(|argument| name_of(argument) == "fsck.mode") {
+        omitted.push("fsck.mode");
+    }
+    own_args.retain(|argument| !omitted.contains(&name_of(argument)));
+    format!("console={console} {image_args} {}{added_args}", own_args.join(" "))
 }
 
+/// The part of an argument before its `=`.
 fn name_of(argument: &str) -> &str {
     argument.split_once('=').map_or(argument, |(name, _)| name)
 }

@@ -1,9 +1,12 @@
-//! Hands a first boot the files that an earlier first boot of the same image has compiled: AppArmor's profile cache and
-//! netplan's bytecode.
+//! Speeds up a first boot by giving it the caches that an earlier first boot of the same image has compiled: AppArmor's
+//! profile cache and netplan's Python bytecode.
 //!
-//! They are read from the earlier boot's disk and travel in the initrd, which the guest discards. They keep their modes
-//! and modification times, by which their readers decide whether they are current. So the guest ends up with the same
-//! files as if it had compiled them.
+//! AppArmor runs before cloud-init could write any file, and the host cannot modify an ext4 file system. So the caches
+//! are read from the earlier boot's disk and appended to the initrd, as a tar archive with a hook script that unpacks
+//! it onto the root. The guest then discards the initrd.
+//!
+//! The files keep their modes and modification times, by which their readers decide whether they are current. The guest
+//! therefore ends up with the same files as if it had compiled them.
 
 use std::io;
 
@@ -12,15 +15,17 @@ use memchr::memmem;
 use super::disk::{ImageDisk, ReadBudget};
 use super::ext4::InodeKind;
 use super::filesystem::ImageVolume;
-use super::{find, initramfs};
+use super::find;
+use super::initramfs::{self, CPIO_TRAILER, S_IFREG};
+use super::initrd::CPIO_ALIGNMENT;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::qcow2::DiskChain;
 use crate::guest;
 
-/// A directory with caches in it.
+/// A directory tree that contains caches.
 struct CacheLocation {
     root: &'static str,
-    /// Only paths that contain this are caches.
+    /// Only paths that contain this text are caches.
     marker: &'static str,
 }
 
@@ -28,65 +33,79 @@ const LOCATIONS: [CacheLocation; 2] = [
     CacheLocation { root: "/var/cache/apparmor", marker: "" },
     CacheLocation { root: "/usr/share/netplan", marker: "/__pycache__" },
 ];
-/// A guest has written the disk, so the walk is bounded.
+// A guest has written the disk, so it is untrusted and the walk is bounded.
 const ENTRIES_MAX: usize = 2000;
 const ARCHIVE_BYTES_MAX: u64 = 16 << 20;
 
+/// The path of the hook in the initrd. initramfs-tools sources this file after each of its own scripts.
 const HOOK: &str = "conf/param.conf";
+/// The path at which the hook expects the caches.
 const ARCHIVE: &str = "fleetbox-boot-cache.tar";
 
-/// The image's unpacked `initrd`, followed by the caches on the disk of a finished first boot. Returns `None` if there
-/// are none, or if the initrd could not install them.
+/// Appends the caches on the disk `booted`, whose first boot has finished, to the image's decompressed `initrd`.
+/// Returns `None` if there are no caches, or if this initrd would not run the hook.
 pub(crate) fn initrd_with_caches(initrd: Vec<u8>, booted: &DiskChain) -> Result<Option<Vec<u8>>> {
     append_caches(initrd, booted)
 }
 
 fn append_caches(mut initrd: Vec<u8>, booted: &dyn ImageDisk) -> Result<Option<Vec<u8>>> {
-    // In a cpio archive, a NUL ends each name.
-    let has_file = |name: &str| memmem::find(&initrd, format!("{name}\0").as_bytes()).is_some();
-    let is_initramfs_tools = initrd.starts_with(b"0707") && has_file("scripts/init-bottom/ORDER");
-    if !is_initramfs_tools || has_file(HOOK) {
+    if !can_add_hook(&initrd) {
         return Ok(None);
     }
     let budget = ReadBudget::new();
     let Some((root, _)) = find::open_root(booted, &budget) else { return Ok(None) };
     let Some(archive) = archive_caches(&root)? else { return Ok(None) };
-    initrd.resize(initrd.len().next_multiple_of(4), 0);
+
+    // The kernel unpacks concatenated cpio archives into one file system, if each starts at an aligned offset.
+    initrd.resize(initrd.len().next_multiple_of(CPIO_ALIGNMENT), 0);
     initrd.extend(initramfs::cpio(&[
-        (HOOK, 0o100_644, guest::boot::BOOT_CACHE.text.as_bytes()),
-        (ARCHIVE, 0o100_600, &archive),
-        ("TRAILER!!!", 0, &[]),
+        (HOOK, S_IFREG | 0o644, guest::boot::BOOT_CACHE.text.as_bytes()),
+        (ARCHIVE, S_IFREG | 0o600, &archive),
+        (CPIO_TRAILER, 0, &[]),
     ]));
     Ok(Some(initrd))
 }
 
-/// A tar archive of the caches, unless there are none.
+/// Whether this is an uncompressed initrd from initramfs-tools, without a hook of its own that ours would overwrite.
+fn can_add_hook(initrd: &[u8]) -> bool {
+    // A cpio archive stores each path as plain text with a final NUL, so a byte search finds it.
+    let has_file = |path: &str| memmem::find(initrd, format!("{path}\0").as_bytes()).is_some();
+    let is_cpio = initrd.starts_with(b"0707");
+    is_cpio && has_file("scripts/init-bottom/ORDER") && !has_file(HOOK)
+}
+
+/// Returns a tar archive of the caches, or `None` if there are none.
 fn archive_caches(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut entry_count = 0;
     for location in LOCATIONS {
-        let mut directories = vec![location.root.to_owned()];
-        while let Some(directory) = directories.pop() {
-            for name in
-                root.list_dir(&directory).iter().filter(|name| *name != "." && *name != "..")
-            {
+        let mut pending_dirs = vec![location.root.to_owned()];
+        while let Some(dir) = pending_dirs.pop() {
+            for name in root.list_dir(&dir) {
+                if name == "." || name == ".." {
+                    continue;
+                }
                 entry_count += 1;
                 if entry_count > ENTRIES_MAX {
                     let message = format!("the boot caches have more than {ENTRIES_MAX} files");
                     return Err(Error::new(ErrorKind::ImageUnreadable, message));
                 }
-                let path = format!("{directory}/{name}");
+
+                let path = format!("{dir}/{name}");
                 if path.contains(location.marker) {
                     append_entry(&mut archive, root, &path)?;
                 }
-                if root.inode(&path, false).is_some_and(|it| it.kind == InodeKind::Directory) {
-                    directories.push(path);
+                if root.inode(&path, false).is_some_and(|inode| inode.kind == InodeKind::Directory)
+                {
+                    pending_dirs.push(path);
                 }
             }
         }
     }
-    if let Some(damage) = root.take_error() {
-        return Err(damage);
+
+    // The walk skips whatever it cannot read, so ask whether the archive is complete.
+    if let Some(error) = root.take_error() {
+        return Err(error);
     }
     if archive.get_ref().is_empty() {
         return Ok(None);
@@ -94,7 +113,7 @@ fn archive_caches(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
     Ok(Some(archive.into_inner()?))
 }
 
-/// Appends a file or a directory. Neither program makes anything else.
+/// Appends a file or a directory. Anything else is skipped, because neither AppArmor nor Python creates it.
 fn append_entry(
     archive: &mut tar::Builder<Vec<u8>>,
     root: &ImageVolume<'_>,
@@ -106,8 +125,8 @@ fn append_entry(
     match inode.kind {
         InodeKind::Directory => header.set_entry_type(tar::EntryType::Directory),
         InodeKind::File => {
-            let room = ARCHIVE_BYTES_MAX.saturating_sub(archive.get_ref().len() as u64);
-            content = root.read(path, room)?;
+            let room_bytes = ARCHIVE_BYTES_MAX.saturating_sub(archive.get_ref().len() as u64);
+            content = root.read(path, room_bytes)?;
         }
         InodeKind::Symlink | InodeKind::Other => return Ok(()),
     }
@@ -116,10 +135,13 @@ fn append_entry(
     header.set_uid(0);
     header.set_gid(0);
     header.set_mtime(inode.modified.as_secs());
-    // AppArmor ignores a cache that is even a nanosecond older than its profile.
+
+    // AppArmor ignores a cache that is even a nanosecond older than its profile. A tar header only holds whole seconds,
+    // so the exact time goes into a pax extension.
     let modified = format!("{}.{:09}", inode.modified.as_secs(), inode.modified.subsec_nanos());
     archive.append_pax_extensions([("mtime", modified.as_bytes())])?;
-    Ok(archive.append_data(&mut header, &path[1..], io::Cursor::new(content))?)
+    let relative_path = &path[1..];
+    Ok(archive.append_data(&mut header, relative_path, io::Cursor::new(content))?)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
-//! Owns the disk that an image is read from, and the limits for reading it: bytes, steps, time and memory. It must not
-//! know partitions or file systems.
+//! Bounded access to an untrusted disk, for the readers of partition tables and file systems.
+//!
+//! A disk's own data decides how much of it is read, and how often, so even a small image could keep a reader busy
+//! forever. A file system is therefore read through a [`DiskRange`], which confines it to its partition and charges
+//! each read to a [`ReadBudget`]. All readers of one disk share that budget of bytes, time and memory.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -9,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use crate::disk::qcow2::DiskChain;
 
-/// How long extracting an image's kernel may take: a second or two, and more on a slow disk or a busy host.
+/// The time limit for reading one disk. Extracting a kernel takes a second or two, and more on a slow or busy host.
 const READ_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// A disk that an image can be read from at any offset.
+/// A virtual disk that can be read at any offset: a raw file, or a chain of overlays.
 pub(crate) trait ImageDisk {
     fn length_bytes(&self) -> io::Result<u64>;
 
-    /// Fills `bytes`, or fails if the disk ends before.
-    fn read_exact_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()>;
+    /// Fills `buffer`. Beyond the end of the disk, a file fails and a chain reads zeros.
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
 impl ImageDisk for File {
@@ -25,8 +28,8 @@ impl ImageDisk for File {
         Ok(self.metadata()?.len())
     }
 
-    fn read_exact_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
-        FileExt::read_exact_at(self, bytes, at)
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        FileExt::read_exact_at(self, buffer, offset)
     }
 }
 
@@ -35,12 +38,12 @@ impl ImageDisk for DiskChain {
         Ok(DiskChain::length_bytes(self))
     }
 
-    fn read_exact_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
-        self.read(bytes, at).map_err(io::Error::other)
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read(buffer, offset).map_err(io::Error::other)
     }
 }
 
-/// The reason why something on a disk cannot be read.
+/// Why something on a disk cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiskReadError {
     #[error("{0}")]
@@ -49,25 +52,26 @@ pub(super) enum DiskReadError {
     Damaged(&'static str),
     #[error("it uses {0}, which fleetbox cannot read")]
     Unsupported(&'static str),
+    /// Names the resource that ran out.
     #[error("reading it takes more {0} than kernel extraction allows")]
     OverBudget(&'static str),
 }
 
 impl DiskReadError {
-    /// Whether another try may succeed, so that the fault tells nothing about the image.
+    /// Whether a retry might succeed. Such an error is the host's fault, and says nothing about the image.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Io(error) => error.kind() != io::ErrorKind::UnexpectedEof,
-            Self::OverBudget(what) => *what == TIME,
+            Self::OverBudget(resource) => *resource == TIME,
             Self::Damaged(_) | Self::Unsupported(_) => false,
         }
     }
 }
 
+/// The only resource whose use depends on the host as well as on the image.
 const TIME: &str = "time";
 
-/// The remaining budget for reading one image. An image's own data decides how much of it is read, in which order and
-/// how often, so even a small image could keep a reader busy for ever.
+/// How much work may still be spent on one disk. Once any limit is exceeded, every further step fails.
 #[derive(Debug)]
 pub(super) struct ReadBudget {
     remaining_bytes: Cell<u64>,
@@ -77,11 +81,11 @@ pub(super) struct ReadBudget {
 }
 
 impl ReadBudget {
-    /// This is enough for a kernel and an initrd of the maximum size, read in the smallest blocks.
+    /// Enough for a kernel and an initrd of the maximum size, even if they are read in the smallest blocks.
     const READ_BYTES: u64 = 8 << 30;
-    /// The cost of a step in addition to the bytes that it reads. The budget allows two million steps.
+    /// What a step costs in addition to the bytes it reads. This limits a reader to two million steps, however small.
     const STEP_BYTES: u64 = 4096;
-    /// The maximum number of journal records. Each takes some dozens of bytes of memory.
+    /// The maximum number of journal records. Each takes a few dozen bytes of memory.
     const RECORDS: usize = 1 << 20;
 
     pub(super) fn new() -> Self {
@@ -93,7 +97,7 @@ impl ReadBudget {
         }
     }
 
-    /// Pays for one step that reads that number of bytes, which may be 0.
+    /// Charges for one *step*, which is a read or a lookup. `bytes` may be 0.
     pub(super) fn charge_step(&self, bytes: usize) -> Result<(), DiskReadError> {
         let cost = Self::STEP_BYTES.saturating_add(bytes as u64);
         if self.is_exhausted.get() || cost > self.remaining_bytes.get() {
@@ -106,21 +110,22 @@ impl ReadBudget {
         Ok(())
     }
 
-    /// Pays for one record that is kept in memory.
+    /// Charges for one journal record that is kept in memory.
     pub(super) fn charge_record(&self) -> Result<(), DiskReadError> {
-        let left =
-            self.remaining_records.get().checked_sub(1).ok_or_else(|| self.exhaust("memory"))?;
-        self.remaining_records.set(left);
+        let Some(remaining) = self.remaining_records.get().checked_sub(1) else {
+            return Err(self.exhaust("memory"));
+        };
+        self.remaining_records.set(remaining);
         Ok(())
     }
 
-    fn exhaust(&self, what: &'static str) -> DiskReadError {
+    fn exhaust(&self, resource: &'static str) -> DiskReadError {
         self.is_exhausted.set(true);
-        DiskReadError::OverBudget(what)
+        DiskReadError::OverBudget(resource)
     }
 }
 
-/// A part of a disk. Nothing outside of it can be read.
+/// A part of a disk, usually a partition. Nothing outside it can be read.
 #[derive(Clone, Copy)]
 pub(super) struct DiskRange<'a> {
     pub disk: &'a dyn ImageDisk,
@@ -130,29 +135,32 @@ pub(super) struct DiskRange<'a> {
 }
 
 impl DiskRange<'_> {
-    pub(super) fn read(&self, bytes: &mut [u8], at: u64) -> Result<(), DiskReadError> {
-        self.budget.charge_step(bytes.len())?;
-        let end = at.checked_add(bytes.len() as u64);
+    /// Fills `buffer`. `offset` is relative to the start of the range.
+    pub(super) fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), DiskReadError> {
+        self.budget.charge_step(buffer.len())?;
+        let end = offset.checked_add(buffer.len() as u64);
         if end.is_none_or(|end| end > self.length_bytes) {
             return Err(DiskReadError::Damaged("it refers to an offset beyond its end"));
         }
-        Ok(self.disk.read_exact_at(bytes, self.offset_bytes.saturating_add(at))?)
+        Ok(self.disk.read_exact_at(buffer, self.offset_bytes.saturating_add(offset))?)
     }
 }
 
-/// All these functions expect `at` within `bytes`: callers pass constants and slices of known length.
-pub(super) fn le16(bytes: &[u8], at: usize) -> u16 {
-    bytes[at..at + 2].iter().rev().fold(0, |n, b| n << 8 | u16::from(*b))
+// These read a little-endian or big-endian field. They panic if it is outside `bytes`, so they are only for constant
+// offsets in structures of a known length.
+
+pub(super) fn le16(bytes: &[u8], offset: usize) -> u16 {
+    bytes[offset..offset + 2].iter().rev().fold(0, |value, byte| value << 8 | u16::from(*byte))
 }
 
-pub(super) fn le32(bytes: &[u8], at: usize) -> u32 {
-    bytes[at..at + 4].iter().rev().fold(0, |n, b| n << 8 | u32::from(*b))
+pub(super) fn le32(bytes: &[u8], offset: usize) -> u32 {
+    bytes[offset..offset + 4].iter().rev().fold(0, |value, byte| value << 8 | u32::from(*byte))
 }
 
-pub(super) fn le64(bytes: &[u8], at: usize) -> u64 {
-    u64::from(le32(bytes, at)) | u64::from(le32(bytes, at + 4)) << 32
+pub(super) fn le64(bytes: &[u8], offset: usize) -> u64 {
+    u64::from(le32(bytes, offset)) | u64::from(le32(bytes, offset + 4)) << 32
 }
 
-pub(super) fn be32(bytes: &[u8], at: usize) -> u32 {
-    le32(bytes, at).swap_bytes()
+pub(super) fn be32(bytes: &[u8], offset: usize) -> u32 {
+    le32(bytes, offset).swap_bytes()
 }

@@ -1,9 +1,9 @@
-//! Owns reading the small text files that tell how an image boots (boot loader entries, fstab), which of the image's
-//! arguments its kernel gets, and the order of versions. It must not touch a file system.
+//! Boot entries, and the text processing that goes into choosing one: parsing Boot Loader Specification files and
+//! `fstab`, filtering kernel arguments, and ordering kernel versions. Nothing here does I/O.
 
 use std::cmp::Ordering;
 
-/// One way to boot, as the image describes it. The paths are those that the image names.
+/// A kernel with its initrd and arguments. The paths refer to files in the image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct BootEntry {
     pub kernel: String,
@@ -11,15 +11,16 @@ pub(super) struct BootEntry {
     pub args: Vec<String>,
 }
 
-/// Reads an entry of the boot loader specification (`loader/entries/*.conf`).
+/// Parses a Boot Loader Specification entry (`loader/entries/*.conf`), which has a key and a value on each line.
+/// Returns `None` if it names no kernel.
 pub(super) fn parse_bls(text: &str) -> Option<BootEntry> {
     let mut entry = BootEntry::default();
     for line in text.lines() {
         let Some((key, value)) = line.trim().split_once(char::is_whitespace) else { continue };
         match key {
             "linux" => entry.kernel = unquote(value.trim()),
-            // Fedora's entries end with variables that only the boot loader has.
             "initrd" => {
+                // Use the last file. Fedora appends GRUB variables, which have no value here.
                 let mut files = value.split_whitespace().filter(|word| !word.starts_with('$'));
                 entry.initrd = files.next_back().map(unquote);
             }
@@ -27,47 +28,58 @@ pub(super) fn parse_bls(text: &str) -> Option<BootEntry> {
             _ => {}
         }
     }
-    (!entry.kernel.is_empty()).then_some(entry)
+    if entry.kernel.is_empty() { None } else { Some(entry) }
 }
 
 fn unquote(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '"' | '\'')).collect()
 }
 
-/// The image's arguments that still make sense. Consoles and the root are decided here, the variables of the boot
-/// loader have no value without it, and a quiet kernel hides why it did not boot.
+/// Returns the image's kernel arguments that also apply when fleetbox boots the kernel directly.
 pub(super) fn filter_args(args: &[String]) -> Vec<String> {
-    const DROPPED: &[&str] = &["quiet", "splash", "ro", "rw", "nosplash"];
+    let mut kept = Vec::new();
+    for arg in args.iter().filter(|arg| is_kept(arg)) {
+        // The kernel splits its command line at spaces that are not in quotes.
+        kept.push(if arg.contains(' ') { format!("\"{arg}\"") } else { arg.clone() });
+    }
+    kept
+}
+
+fn is_kept(arg: &str) -> bool {
+    /// fleetbox chooses how the root is mounted, and a quiet kernel would hide why it failed to boot.
+    const DROPPED_FLAGS: &[&str] = &["ro", "rw", "quiet", "splash", "nosplash"];
+    /// These are dropped whatever their value is.
     const DROPPED_KEYS: &[&str] = &[
+        // fleetbox chooses the console and what is logged there.
         "console",
         "earlyprintk",
         "earlycon",
+        "vt.handoff",
+        "loglevel",
+        // It also chooses what is booted.
         "root",
         "BOOT_IMAGE",
-        // Without cloud-init and its seed nobody could log in to the guest.
+        "initrd",
+        "init",
+        // Nobody could log in to the guest unless cloud-init runs and reads fleetbox's seed.
         "cloud-init",
         "ci.datasource",
         "ci.di.policy",
         "ci.ds",
         "ds",
         "network-config",
-        "initrd",
-        "init",
-        "vt.handoff",
-        "loglevel",
     ];
-    let kept = args.iter().filter(|arg| {
-        let key = arg.split('=').next().unwrap_or_default();
-        !DROPPED.contains(&arg.as_str())
-            && !DROPPED_KEYS.contains(&key)
-            && !arg.is_empty()
-            && arg.chars().all(|c| (c.is_ascii_graphic() || c == ' ') && !matches!(c, '$' | '"'))
-    });
-    // The kernel splits its command line at spaces that are not in quotes.
-    kept.map(|arg| if arg.contains(' ') { format!("\"{arg}\"") } else { arg.clone() }).collect()
+    let key = arg.split_once('=').map_or(arg, |(key, _)| key);
+    if arg.is_empty() || DROPPED_FLAGS.contains(&arg) || DROPPED_KEYS.contains(&key) {
+        return false;
+    }
+
+    // A `$` starts a variable that only the boot loader could expand, and a `"` would break the quoting.
+    let is_printable = arg.chars().all(|c| c.is_ascii_graphic() || c == ' ');
+    is_printable && !arg.contains(['$', '"'])
 }
 
-/// Whether fstab mounts the root. Then systemd makes it writable.
+/// Whether `fstab` has an entry for `/`. If so, systemd remounts the root writable.
 pub(super) fn fstab_has_root(fstab: &str) -> bool {
     fstab
         .lines()
@@ -75,38 +87,46 @@ pub(super) fn fstab_has_root(fstab: &str) -> bool {
         .any(|line| line.split_whitespace().nth(1) == Some("/"))
 }
 
-/// Orders versions as people do: runs of digits by their number, everything else by character.
+/// Compares names that contain versions, so that `6.1.0-10` comes after `6.1.0-9`. Runs of digits are compared as
+/// numbers, and everything else byte by byte.
 pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
-    let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
-    loop {
+    let mut a = a.as_bytes();
+    let mut b = b.as_bytes();
+    while !a.is_empty() || !b.is_empty() {
         let order = match (take_number(&mut a), take_number(&mut b)) {
+            // A number may be too long for any integer type. Without leading zeros, the longer one is the larger.
             (Some(x), Some(y)) => x.len().cmp(&y.len()).then_with(|| x.cmp(y)),
-            (x, y) if x.is_some() || y.is_some() => x.is_some().cmp(&y.is_some()),
-            _ => match (a.split_first(), b.split_first()) {
-                (None, None) => return Ordering::Equal,
-                (Some((x, rest_a)), Some((y, rest_b))) => {
-                    (a, b) = (rest_a, rest_b);
-                    // A tilde comes before everything, even the end (deb-version(7)).
-                    (*x != b'~', x).cmp(&(*y != b'~', y))
-                }
-                (Some((b'~', _)), None) => Ordering::Less,
-                (None, Some((b'~', _))) => Ordering::Greater,
-                (x, y) => x.is_some().cmp(&y.is_some()),
-            },
+            (Some(_), None) => Ordering::Greater,
+            (None, Some(_)) => Ordering::Less,
+            (None, None) => take_byte_rank(&mut a).cmp(&take_byte_rank(&mut b)),
         };
         if order != Ordering::Equal {
             return order;
         }
     }
+    Ordering::Equal
 }
 
-/// Takes a run of digits from the front of the text, and returns it without leading zeros.
+/// Removes a run of digits from the front of `text`, and returns it without leading zeros.
 fn take_number<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if length == 0 {
+        return None;
+    }
     let (digits, rest) = text.split_at(length);
     *text = rest;
-    let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
-    (length > 0).then(|| &digits[zeros..])
+    let leading_zeros = digits.iter().take_while(|digit| **digit == b'0').count();
+    Some(&digits[leading_zeros..])
+}
+
+/// Removes one byte from the front of `text`, and returns its position in the sort order. A tilde sorts even before the
+/// end of the text, so that `9~rc1` comes before `9` (deb-version(7)).
+fn take_byte_rank(text: &mut &[u8]) -> i16 {
+    const TILDE: i16 = -2;
+    const END: i16 = -1;
+    let Some((&byte, rest)) = text.split_first() else { return END };
+    *text = rest;
+    if byte == b'~' { TILDE } else { i16::from(byte) }
 }
 
 #[cfg(test)]

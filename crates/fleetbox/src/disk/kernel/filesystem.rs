@@ -1,5 +1,8 @@
-//! Owns reading files from one partition's file system, with a limit on every read.
-//! It must not know which files matter.
+//! Reads files by path from one partition of an untrusted disk, with a size limit on every read.
+//!
+//! [`ImageVolume`] wraps the ext4 reader for code that probes many paths, such as the search for a kernel. An image may
+//! boot even though part of it is damaged, so a probe treats an unreadable file as missing. The first such error is
+//! kept, and the caller reports it if the whole search fails. Only `read` and `copy` return errors directly.
 
 use std::cell::RefCell;
 
@@ -8,51 +11,55 @@ use super::ext4::{Ext4, Inode, InodeKind};
 use crate::base::error::{Error, ErrorKind, Result};
 
 const TEXT_BYTES_MAX: u64 = 1 << 20;
+/// A directory listing is cut off after this many names.
 const ENTRIES_MAX: usize = 10_000;
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// The magic numbers of file systems, with their offsets and names.
+pub(super) const EXT4: &str = "ext4";
+/// The offset, magic number and name of each known file system. Only ext4 can be read. The others are recognized so
+/// that an error can name them.
 const MAGICS: [(u64, &[u8], &str); 3] =
     [(1080, &[0x53, 0xef], EXT4), (0, b"XFSB", "xfs"), (0x1_0040, b"_BHRfS_M", "btrfs")];
-pub(super) const EXT4: &str = "ext4";
 
-/// The name of the file system in a partition, if it is one of [`MAGICS`].
+/// Returns the name of the file system in a partition, or `None` if it is unknown or unreadable.
 pub(super) fn detect_file_system(range: &DiskRange<'_>) -> Option<&'static str> {
-    let found = MAGICS.into_iter().find(|(offset, magic, _)| {
+    for (offset, magic, name) in MAGICS {
         let mut bytes = vec![0; magic.len()];
-        // An unreadable partition has no magic number.
-        range.read(&mut bytes, *offset).is_ok() && bytes == *magic
-    });
-    found.map(|(.., name)| name)
+        if range.read(&mut bytes, offset).is_ok() && bytes == magic {
+            return Some(name);
+        }
+    }
+    None
 }
 
-/// The error for a part of the disk that cannot be read.
-pub(super) fn unreadable(part: &str, disk: &str) -> Error {
-    Error::new(ErrorKind::ImageUnreadable, format!("cannot read {part} of {disk}"))
+/// The error for a `part` of a disk that cannot be read.
+pub(super) fn unreadable(part: &str, disk_name: &str) -> Error {
+    Error::new(ErrorKind::ImageUnreadable, format!("cannot read {part} of {disk_name}"))
         .hint("the image may be incomplete; fetch or build it again")
 }
 
-fn unreadable_ext4(disk: &str, fault: DiskReadError) -> Error {
-    let error = unreadable("the ext4 file system", disk);
-    if fault.is_transient() {
-        return Error::new(ErrorKind::Io, error.message()).source(fault);
+fn unreadable_ext4(disk_name: &str, cause: DiskReadError) -> Error {
+    let error = unreadable("the ext4 file system", disk_name);
+    // `ImageUnreadable` can be cached as a fact about the image, so a passing problem of the host gets another kind.
+    if cause.is_transient() {
+        return Error::new(ErrorKind::Io, error.message()).source(cause);
     }
-    error.source(fault)
+    error.source(cause)
 }
 
 /// One ext4 file system of a disk.
 pub(super) struct ImageVolume<'a> {
     ext4: Ext4<'a>,
-    /// The disk, as messages name it.
-    disk: String,
-    /// The first reason why something was skipped.
+    /// How error messages refer to the disk, such as "the image debian-12".
+    disk_name: String,
+    /// The first error that a probe has swallowed.
     first_error: RefCell<Option<DiskReadError>>,
 }
 
 impl<'a> ImageVolume<'a> {
-    pub(super) fn open(range: DiskRange<'a>, disk: &str) -> Result<Self> {
-        let ext4 = Ext4::open(range).map_err(|fault| unreadable_ext4(disk, fault))?;
-        Ok(Self { ext4, disk: disk.to_owned(), first_error: RefCell::default() })
+    pub(super) fn open(range: DiskRange<'a>, disk_name: &str) -> Result<Self> {
+        let ext4 = Ext4::open(range).map_err(|cause| unreadable_ext4(disk_name, cause))?;
+        Ok(Self { ext4, disk_name: disk_name.to_owned(), first_error: RefCell::default() })
     }
 
     /// The file system's UUID, for `root=UUID=…`.
@@ -60,111 +67,121 @@ impl<'a> ImageVolume<'a> {
         self.ext4.uuid.to_string()
     }
 
-    /// The reason why something was skipped as if it did not exist; `None` if nothing was.
+    /// Takes the first error that made a probe treat a file as missing.
     pub(super) fn take_error(&self) -> Option<Error> {
-        let fault = self.first_error.borrow_mut().take()?;
-        Some(unreadable_ext4(&self.disk, fault))
+        let cause = self.first_error.borrow_mut().take()?;
+        Some(unreadable_ext4(&self.disk_name, cause))
     }
 
-    /// Skips an unreadable part and notes the reason. An image may boot although something in it is damaged.
-    fn ok_or_record<T>(&self, found: std::result::Result<T, DiskReadError>) -> Option<T> {
-        found.map_err(|fault| _ = self.first_error.borrow_mut().get_or_insert(fault)).ok()
+    /// Like `Result::ok`, but keeps the first error for [`Self::take_error`].
+    fn ok_or_record<T>(&self, result: Result<T, DiskReadError>) -> Option<T> {
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.first_error.borrow_mut().get_or_insert(error);
+                None
+            }
+        }
     }
 
-    pub(super) fn inode(&self, path: &str, follows: bool) -> Option<Inode> {
-        let found = self.ok_or_record(self.ext4.resolve_path(path.as_bytes(), follows))?;
+    /// Returns the inode at `path`. `follow_link` says whether a symbolic link at the end of the path is followed.
+    pub(super) fn inode(&self, path: &str, follow_link: bool) -> Option<Inode> {
+        let found = self.ok_or_record(self.ext4.resolve_path(path.as_bytes(), follow_link))?;
         found.map(|found| found.inode)
     }
 
+    /// Whether `path` is a regular file, or a link to one.
     pub(super) fn is_file(&self, path: &str) -> bool {
         self.inode(path, true).is_some_and(|inode| inode.kind == InodeKind::File)
     }
 
+    /// Whether `path` exists. A dangling link counts.
     pub(super) fn exists(&self, path: &str) -> bool {
         self.inode(path, false).is_some()
     }
 
-    /// A text that differs if the file was changed or replaced.
+    /// The size that a file claims to have, or 0 if it is missing.
+    pub(super) fn length_bytes(&self, path: &str) -> u64 {
+        self.inode(path, true).map_or(0, |inode| inode.length_bytes)
+    }
+
+    /// A fingerprint that changes when the file is modified or replaced. It is empty if the file is missing.
     pub(super) fn stamp(&self, path: &str) -> String {
         self.inode(path, true).map_or_default(|inode| inode.stamp())
     }
 
-    /// The path after all symbolic links were followed.
+    /// Returns `path` with all symbolic links resolved.
     pub(super) fn resolve(&self, path: &str) -> Option<String> {
         let found = self.ok_or_record(self.ext4.resolve_path(path.as_bytes(), true))??;
         String::from_utf8(found.path).ok()
     }
 
-    /// The names in a directory. There are none if it is missing.
+    /// Returns the UTF-8 names in a directory, including `.` and `..`. A missing directory has none.
     pub(super) fn list_dir(&self, dir: &str) -> Vec<String> {
         let mut names = Vec::new();
         let Some(inode) = self.inode(dir, true) else { return names };
-        let shown = self.ext4.for_each_entry(&inode, |name, _| {
-            names.extend(std::str::from_utf8(name).ok().map(str::to_owned));
+        let result = self.ext4.for_each_entry(&inode, |name, _| {
+            if let Ok(name) = std::str::from_utf8(name) {
+                names.push(name.to_owned());
+            }
             names.len() < ENTRIES_MAX
         });
-        // The names that were read before a fault are valid.
-        self.ok_or_record(shown);
+        // The names that were read before an error are still valid.
+        self.ok_or_record(result);
         names
     }
 
-    /// The content of a small text file; `None` if it is missing, too large or unreadable.
+    /// Reads a small text file. Returns `None` if it is missing, too large or unreadable.
     pub(super) fn read_text(&self, path: &str) -> Option<String> {
-        let inode = self.inode(path, true).filter(|inode| inode.kind == InodeKind::File)?;
-        let length = usize::try_from(inode.length_bytes.min(TEXT_BYTES_MAX + 1)).ok()?;
-        if length as u64 > TEXT_BYTES_MAX {
+        let inode = self.inode(path, true)?;
+        if inode.kind != InodeKind::File || inode.length_bytes > TEXT_BYTES_MAX {
             return None;
         }
-        let mut bytes = vec![0; length];
+        let mut bytes = vec![0; inode.length_bytes as usize];
         self.ok_or_record(self.ext4.read_at(&inode, 0, &mut bytes))?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Reads a whole file, unless it is larger than `bytes_max`.
+    /// Reads a whole file into memory. A file larger than `bytes_max` is an error.
     pub(super) fn read(&self, path: &str, bytes_max: u64) -> Result<Vec<u8>> {
+        // The inode only claims its length, so the vector grows as data is read rather than being allocated up front.
         let mut content = Vec::new();
-        self.copy(path, bytes_max, |piece| {
-            content.extend_from_slice(piece);
+        self.copy(path, bytes_max, |chunk| {
+            content.extend_from_slice(chunk);
             Ok(())
         })?;
         Ok(content)
     }
 
-    /// The length that a file claims to have, in bytes.
-    pub(super) fn length_bytes(&self, path: &str) -> u64 {
-        self.inode(path, true).map_or(0, |inode| inode.length_bytes)
-    }
-
-    /// Passes a whole file to `put`, piece by piece, unless the file is larger than `bytes_max`.
+    /// Passes a whole file to `write`, one chunk at a time. A file larger than `bytes_max` is an error.
     pub(super) fn copy(
         &self,
         path: &str,
         bytes_max: u64,
-        mut put: impl FnMut(&[u8]) -> Result<()>,
+        mut write: impl FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
-        let failed = || unreadable(&path.escape_debug().to_string(), &self.disk);
+        let failed = || unreadable(&path.escape_debug().to_string(), &self.disk_name);
         let found =
             self.ext4.resolve_path(path.as_bytes(), true).map_err(|e| failed().source(e))?;
-        let Some(inode) = found.map(|found| found.inode).filter(|i| i.kind == InodeKind::File)
-        else {
-            return Err(failed().because("it is not a file"));
+        let inode = match found {
+            Some(found) if found.inode.kind == InodeKind::File => found.inode,
+            _ => return Err(failed().because("it is not a file")),
         };
-        let length_bytes = inode.length_bytes;
-        if length_bytes > bytes_max {
+        if inode.length_bytes > bytes_max {
             return Err(failed().because(&format!(
                 "its size is {} MiB, but the maximum is {}",
-                length_bytes >> 20,
+                inode.length_bytes >> 20,
                 bytes_max >> 20
             )));
         }
-        let mut piece = vec![0; PIECE_BYTES];
-        let mut done = 0;
-        // The inode only claims this length, so memory is only taken for data that is really there.
-        while done < length_bytes {
-            let read =
-                self.ext4.read_at(&inode, done, &mut piece).map_err(|e| failed().source(e))?;
-            put(&piece[..read])?;
-            done += read as u64;
+
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut offset = 0;
+        while offset < inode.length_bytes {
+            let read_bytes =
+                self.ext4.read_at(&inode, offset, &mut chunk).map_err(|e| failed().source(e))?;
+            write(&chunk[..read_bytes])?;
+            offset += read_bytes as u64;
         }
         Ok(())
     }

@@ -1,5 +1,15 @@
-//! Owns finding the root, the kernel, its initrd and its arguments in an image.
-//! It must not write anything.
+//! Works out what a disk's boot loader would boot: the root partition, the kernel, its initrd and its arguments.
+//!
+//! The root is the first ext4 partition that looks like an operating system. The kernel is searched for there first,
+//! and then on the other partitions, because `/boot` may be a partition of its own. On each one, these sources are
+//! tried in order:
+//!
+//! 1. The default entry of GRUB's menu.
+//! 2. The entries of the Boot Loader Specification (BLS), which are files in `loader/entries`.
+//! 3. A `vmlinuz` link.
+//! 4. The kernel with the highest version in its file name.
+//!
+//! Nothing here writes to the disk or reads the kernel's content.
 
 use std::path::Path;
 
@@ -12,18 +22,19 @@ use super::unbootable;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 
-/// The boot files that were found. Their paths are on the file system `boot`.
+/// What a disk boots.
 pub(super) struct FoundBoot<'a> {
+    /// The file system that contains `kernel` and `initrd`.
     pub volume: ImageVolume<'a>,
     pub kernel: String,
     pub initrd: Option<String>,
-    /// The root device and the image's own arguments.
+    /// The root device, followed by the image's own arguments.
     pub cmdline: String,
-    /// The first thing that the system lacks and that fleetbox needs in it, as "has no …".
+    /// Why fleetbox could not log in to this system, as a phrase such as "has no bash".
     pub login_obstacle: Option<String>,
 }
 
-/// The programs without which nobody could log in to a guest, and the places of each.
+/// The programs that fleetbox needs in order to log in to a guest, each with its possible paths.
 const REQUIRED_PROGRAMS: [(&str, &[&str]); 3] = [
     ("cloud-init", &["/usr/bin/cloud-init", "/usr/local/bin/cloud-init"]),
     ("Python 3", &["/usr/bin/python3", "/usr/local/bin/python3", "/usr/libexec/platform-python"]),
@@ -31,232 +42,275 @@ const REQUIRED_PROGRAMS: [(&str, &[&str]); 3] = [
 ];
 
 impl FoundBoot<'_> {
-    /// A text that differs if the kernel or the initrd was changed or replaced.
+    /// A fingerprint that changes when the kernel or the initrd is modified or replaced.
     pub(super) fn stamp(&self) -> String {
-        let files = [Some(&self.kernel), self.initrd.as_ref()].into_iter().flatten();
-        files.map(|path| self.volume.stamp(path)).collect::<Vec<_>>().join(", ")
+        let kernel_stamp = self.volume.stamp(&self.kernel);
+        match &self.initrd {
+            Some(initrd) => format!("{kernel_stamp}, {}", self.volume.stamp(initrd)),
+            None => kernel_stamp,
+        }
     }
 }
 
-pub(super) fn read_partitions(disk: &dyn ImageDisk, image: &str) -> Result<Vec<Partition>> {
-    partition::read(disk).map_err(|e| unreadable("the partition table", image).source(e))
+/// `disk_name` is how error messages refer to the disk, here and below.
+pub(super) fn read_partitions(disk: &dyn ImageDisk, disk_name: &str) -> Result<Vec<Partition>> {
+    partition::read(disk).map_err(|e| unreadable("the partition table", disk_name).source(e))
 }
 
+/// Finds the root and the kernel among `partitions`.
+///
+/// A damaged partition or file is skipped, because the disk may boot without it. If nothing is found, the damage is the
+/// likely cause, so it is reported instead of a missing root or kernel.
 pub(super) fn find_boot<'a>(
     disk: &'a dyn ImageDisk,
     budget: &'a ReadBudget,
     partitions: &[Partition],
-    image: &str,
+    disk_name: &str,
 ) -> Result<FoundBoot<'a>> {
-    let (mut systems, mut foreign, mut damage) = (Vec::new(), None, None);
+    let mut volumes = Vec::new();
+    let mut unsupported_file_system = None;
+    let mut read_error = None;
     for partition in partitions {
-        let Partition { offset_bytes, length_bytes, .. } = *partition;
-        let range = DiskRange { disk, offset_bytes, length_bytes, budget };
+        let range = partition_range(disk, budget, partition);
         match detect_file_system(&range) {
-            Some(EXT4) => match ImageVolume::open(range, image) {
-                Ok(file_system) => systems.push((file_system, partition)),
-                Err(error) => damage = Some(error),
+            Some(EXT4) => match ImageVolume::open(range, disk_name) {
+                Ok(volume) => volumes.push((volume, partition)),
+                Err(error) => read_error = Some(error),
             },
-            other => foreign = other.or(foreign),
+            Some(other) => unsupported_file_system = Some(other),
+            None => {}
         }
     }
-    let Some(root) = systems.iter().position(|(file_system, _)| is_root(file_system)) else {
-        let damage = damage.or_else(|| systems.iter().find_map(|(system, _)| system.take_error()));
-        return Err(damage.unwrap_or_else(|| no_root_error(image, foreign)));
+
+    let Some(root_index) = volumes.iter().position(|(volume, _)| is_root(volume)) else {
+        let read_error =
+            read_error.or_else(|| volumes.iter().find_map(|(volume, _)| volume.take_error()));
+        return Err(read_error.unwrap_or_else(|| no_root_error(disk_name, unsupported_file_system)));
     };
-    // The root comes first. Its /boot is empty if /boot is a partition of its own.
-    systems[..=root].rotate_right(1);
-    let root_args = root_args(&systems[0].0, systems[0].1);
-    let login_obstacle = find_login_obstacle(&systems[0].0);
-    for (file_system, _) in systems {
-        if let Some(entry) = choose_entry(&file_system) {
+    let (root, root_partition) = &volumes[root_index];
+    let root_args = root_args(root, root_partition);
+    let login_obstacle = find_login_obstacle(root);
+
+    // Search the root first. If /boot is a separate partition, the root's /boot is empty and the search moves on.
+    volumes[..=root_index].rotate_right(1);
+    for (volume, _) in volumes {
+        if let Some(entry) = choose_entry(&volume) {
             let mut args = vec![root_args];
             args.extend(entry::filter_args(&entry.args));
-            return Ok(FoundBoot {
-                cmdline: check_length(args.join(" "), image)?,
-                volume: file_system,
-                kernel: entry.kernel,
-                initrd: entry.initrd,
-                login_obstacle,
-            });
+            let cmdline = args.join(" ");
+            check_length(&cmdline, disk_name)?;
+            let BootEntry { kernel, initrd, .. } = entry;
+            return Ok(FoundBoot { volume, kernel, initrd, cmdline, login_obstacle });
         }
-        damage = damage.or_else(|| file_system.take_error());
+        read_error = read_error.or_else(|| volume.take_error());
     }
-    Err(damage.unwrap_or_else(|| unbootable(image, "has no kernel in /boot")))
+    Err(read_error.unwrap_or_else(|| unbootable(disk_name, "has no kernel in /boot")))
 }
 
-fn no_root_error(image: &str, foreign: Option<&str>) -> Error {
-    match foreign {
+/// Opens the root file system, and returns it with its device path in the guest. Any error counts as "no root".
+pub(super) fn open_root<'a>(
+    disk: &'a dyn ImageDisk,
+    budget: &'a ReadBudget,
+) -> Option<(ImageVolume<'a>, String)> {
+    for partition in partition::read(disk).ok()? {
+        let range = partition_range(disk, budget, &partition);
+        let Ok(volume) = ImageVolume::open(range, "the image") else { continue };
+        if is_root(&volume) {
+            let device = match partition.number {
+                0 => "/dev/vda".to_owned(),
+                number => format!("/dev/vda{number}"),
+            };
+            return Some((volume, device));
+        }
+    }
+    None
+}
+
+fn partition_range<'a>(
+    disk: &'a dyn ImageDisk,
+    budget: &'a ReadBudget,
+    partition: &Partition,
+) -> DiskRange<'a> {
+    let Partition { offset_bytes, length_bytes, .. } = *partition;
+    DiskRange { disk, offset_bytes, length_bytes, budget }
+}
+
+fn is_root(volume: &ImageVolume<'_>) -> bool {
+    ["/etc/fstab", "/etc/os-release", "/sbin/init", "/usr/lib/os-release"]
+        .iter()
+        .any(|path| volume.exists(path))
+}
+
+fn no_root_error(disk_name: &str, unsupported_file_system: Option<&str>) -> Error {
+    match unsupported_file_system {
         Some(name) => {
-            let what = format!("has its root on {name}, from which fleetbox cannot read a kernel");
-            unbootable(image, &what)
+            let problem =
+                format!("has its root on {name}, from which fleetbox cannot read a kernel");
+            unbootable(disk_name, &problem)
         }
-        None => unbootable(image, "has no ext4 partition that contains an operating system"),
+        None => unbootable(disk_name, "has no ext4 partition that contains an operating system"),
     }
 }
 
-/// A kernel accepts 2048 bytes (`COMMAND_LINE_SIZE`) and cuts off the rest. The backend needs some of them.
-fn check_length(cmdline: String, image: &str) -> Result<String> {
+/// Refuses a command line that would get truncated. The kernel accepts 2048 bytes (`COMMAND_LINE_SIZE`), and some of
+/// them must be left for the arguments that fleetbox adds.
+fn check_length(cmdline: &str, disk_name: &str) -> Result<()> {
     const BYTES_MAX: usize = 1536;
-    if cmdline.len() > BYTES_MAX {
-        return Err(unbootable(
-            image,
-            &format!(
-                "has {} bytes of kernel arguments, but the maximum is {BYTES_MAX}",
-                cmdline.len()
-            ),
-        ));
+    let bytes = cmdline.len();
+    if bytes > BYTES_MAX {
+        let problem =
+            format!("has {bytes} bytes of kernel arguments, but the maximum is {BYTES_MAX}");
+        return Err(unbootable(disk_name, &problem));
     }
-    Ok(cmdline)
+    Ok(())
 }
 
-/// A root without the usual programs has them elsewhere, for example on another partition, and is not judged.
+/// Looks for a reason why fleetbox could not log in, so that such an image is refused before it boots.
 fn find_login_obstacle(root: &ImageVolume<'_>) -> Option<String> {
-    // In newer versions the units themselves look for this file, and no kernel argument overrides it.
+    // `cloud-init=enabled` on the command line overrides this file in older versions of cloud-init. In newer ones, the
+    // systemd units check for the file themselves, and nothing overrides that.
     let unit = "/usr/lib/systemd/system/cloud-init-local.service";
     if root.exists("/etc/cloud/cloud-init.disabled")
         && root.read_text(unit).is_some_and(|text| text.contains("cloud-init.disabled"))
     {
         return Some("disables cloud-init with /etc/cloud/cloud-init.disabled".to_owned());
     }
-    let has_any = |places: &[&str]| places.iter().any(|path| root.exists(path));
-    let missing =
-        REQUIRED_PROGRAMS.iter().find(|(_, places)| !has_any(places)).map(|(name, _)| *name);
-    let missing =
-        missing.filter(|_| has_any(&["/usr/bin/ls", "/bin/ls"]) && has_any(&["/usr/bin/env"]));
-    missing.map(|name| format!("has no {name}"))
+
+    let has_any = |paths: &[&str]| paths.iter().any(|path| root.exists(path));
+    let (missing, _) = REQUIRED_PROGRAMS.into_iter().find(|(_, paths)| !has_any(paths))?;
+    // If even `ls` or `env` is missing, the programs are somewhere else, such as on a separate /usr partition.
+    let has_basic_programs = has_any(&["/usr/bin/ls", "/bin/ls"]) && root.exists("/usr/bin/env");
+    if !has_basic_programs {
+        return None;
+    }
+    Some(format!("has no {missing}"))
 }
 
-fn is_root(file_system: &ImageVolume<'_>) -> bool {
-    ["/etc/fstab", "/etc/os-release", "/sbin/init", "/usr/lib/os-release"]
-        .iter()
-        .any(|path| file_system.exists(path))
-}
-
-/// The kernel arguments for the root. The partition's UUID is best: it needs no help from an initrd, and names the
-/// partition that was really found. The name in fstab may be a label that two disks share.
+/// The kernel arguments that select the root file system.
 fn root_args(root: &ImageVolume<'_>, partition: &Partition) -> String {
+    // The kernel can resolve a partition's UUID without an initrd, and it identifies the partition that was really
+    // found. The name in fstab, in contrast, may be a label that two disks share.
     let device = match &partition.uuid {
         Some(uuid) => format!("PARTUUID={uuid}"),
         None => format!("UUID={}", root.uuid()),
     };
-    // The root is read-only at first if systemd checks and remounts it, which needs an fstab entry.
+    // systemd only checks a read-only root and remounts it writable if fstab lists it.
     let fstab = root.read_text("/etc/fstab").unwrap_or_default();
     let mode = if entry::fstab_has_root(&fstab) { "ro" } else { "rw" };
     format!("root={device} {mode}")
 }
 
-/// How this file system is booted, by its configuration or else by its file names. The returned paths exist on it.
-fn choose_entry(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
-    let menus = grub_menus(file_system);
-    let mut chosen = menus.iter().filter_map(GrubMenu::default_entry);
-    chosen
-        .find_map(|entry| locate_files(file_system, entry.clone()))
-        .or_else(|| bls_entry(file_system, &menus))
-        .or_else(|| linked_kernel(file_system))
-        .or_else(|| newest_kernel(file_system))
+/// Chooses what to boot from this file system. The returned paths exist on it.
+fn choose_entry(volume: &ImageVolume<'_>) -> Option<BootEntry> {
+    let menus = grub_menus(volume);
+    grub_entry(volume, &menus)
+        .or_else(|| bls_entry(volume, &menus))
+        .or_else(|| linked_kernel(volume))
+        .or_else(|| newest_kernel(volume))
 }
 
-/// GRUB's menus, in the places of Debian's and of others' GRUB, and where /boot is a partition of its own.
-fn grub_menus(file_system: &ImageVolume<'_>) -> Vec<GrubMenu> {
-    let dirs = ["/boot/grub", "/boot/grub2", "/grub", "/grub2"].into_iter();
-    let menus = dirs.filter_map(|dir| {
-        let config = file_system.read_text(&format!("{dir}/grub.cfg"))?;
-        let saved = file_system.read_text(&format!("{dir}/grubenv")).unwrap_or_default();
-        Some(GrubMenu::parse(&config, &saved))
-    });
-    menus.collect()
+fn grub_menus(volume: &ImageVolume<'_>) -> Vec<GrubMenu> {
+    let mut menus = Vec::new();
+    // Debian calls the directory `grub`, and others `grub2`. On a separate /boot partition it is at the top.
+    for dir in ["/boot/grub", "/boot/grub2", "/grub", "/grub2"] {
+        let Some(config) = volume.read_text(&format!("{dir}/grub.cfg")) else { continue };
+        let grubenv = volume.read_text(&format!("{dir}/grubenv")).unwrap_or_default();
+        menus.push(GrubMenu::parse(&config, &grubenv));
+    }
+    menus
 }
 
-/// An entry of the boot loader specification: the one that GRUB's default names, or that of the newest kernel.
-fn bls_entry(file_system: &ImageVolume<'_>, menus: &[GrubMenu]) -> Option<BootEntry> {
-    let is_default = |name: &String| {
+/// The default entry of the first menu whose files exist.
+fn grub_entry(volume: &ImageVolume<'_>, menus: &[GrubMenu]) -> Option<BootEntry> {
+    let mut defaults = menus.iter().filter_map(GrubMenu::default_entry);
+    defaults.find_map(|entry| locate_files(volume, entry.clone()))
+}
+
+/// The BLS entry that GRUB's `default` names, or else the one with the highest version whose files exist.
+fn bls_entry(volume: &ImageVolume<'_>, menus: &[GrubMenu]) -> Option<BootEntry> {
+    let is_default = |name: &str| {
         menus.iter().any(|menu| name.strip_suffix(".conf") == Some(menu.default.as_str()))
     };
-    ["/boot/loader/entries", "/loader/entries"].iter().find_map(|dir| {
-        let mut names = file_system.list_dir(dir);
-        names.retain(|name| Path::new(name).extension().is_some_and(|e| e == "conf"));
+    for dir in ["/boot/loader/entries", "/loader/entries"] {
+        let mut names = volume.list_dir(dir);
+        names.retain(|name| Path::new(name).extension().is_some_and(|suffix| suffix == "conf"));
+        // The second sort is stable, so it moves the default to the front and leaves the others newest first.
         names.order_by(|a, b| entry::compare_versions(b, a));
         names.order_by_key(|name| !is_default(name));
-        names
-            .iter()
-            .filter_map(|name| entry::parse_bls(&file_system.read_text(&format!("{dir}/{name}"))?))
-            .find_map(|entry| locate_files(file_system, entry))
-    })
+
+        for name in names {
+            if let Some(text) = volume.read_text(&format!("{dir}/{name}"))
+                && let Some(entry) = entry::parse_bls(&text)
+                && let Some(located) = locate_files(volume, entry)
+            {
+                return Some(located);
+            }
+        }
+    }
+    None
 }
 
-/// Finds the files of an entry. A boot loader's paths begin at the file system that has /boot, wherever that is
-/// mounted.
-fn locate_files(file_system: &ImageVolume<'_>, entry: BootEntry) -> Option<BootEntry> {
-    let locate = |path: &str| {
-        let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-        let below_boot = format!("/boot{path}");
-        [path, below_boot].into_iter().find(|path| file_system.is_file(path))
-    };
-    let kernel = locate(&entry.kernel)?;
+/// Replaces an entry's paths with the paths of its files on this volume. Returns `None` if a file is missing.
+fn locate_files(volume: &ImageVolume<'_>, entry: BootEntry) -> Option<BootEntry> {
+    let kernel = locate_file(volume, &entry.kernel)?;
     let initrd = match &entry.initrd {
-        Some(initrd) => Some(locate(initrd)?),
+        Some(initrd) => Some(locate_file(volume, initrd)?),
         None => None,
     };
     Some(BootEntry { kernel, initrd, args: entry.args })
 }
 
-fn linked_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
-    ["/vmlinuz", "/boot/vmlinuz"].iter().find_map(|link| {
-        let kernel = file_system.resolve(link).filter(|path| file_system.is_file(path))?;
-        Some(with_initrd(file_system, kernel))
-    })
+/// A boot loader's path may be relative to the root or to `/boot`, depending on the partitions, so this tries both.
+fn locate_file(volume: &ImageVolume<'_>, path: &str) -> Option<String> {
+    let absolute = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+    let below_boot = format!("/boot{absolute}");
+    [absolute, below_boot].into_iter().find(|path| volume.is_file(path))
 }
 
-fn newest_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
-    ["/boot", ""].iter().find_map(|dir| {
-        let mut names = file_system.list_dir(if dir.is_empty() { "/" } else { dir });
-        names.retain(|name| {
-            (name.starts_with("vmlinuz-")
-                || name.starts_with("vmlinux-")
-                || name.starts_with("Image-"))
-                && !name.contains("rescue")
-        });
+/// The kernel that a `vmlinuz` link points to.
+fn linked_kernel(volume: &ImageVolume<'_>) -> Option<BootEntry> {
+    for link in ["/vmlinuz", "/boot/vmlinuz"] {
+        if let Some(kernel) = volume.resolve(link)
+            && volume.is_file(&kernel)
+        {
+            return Some(with_initrd(volume, kernel));
+        }
+    }
+    None
+}
+
+/// The kernel with the highest version in `/boot`, or else at the top of the volume.
+fn newest_kernel(volume: &ImageVolume<'_>) -> Option<BootEntry> {
+    for dir in ["/boot/", "/"] {
+        let mut names = volume.list_dir(dir);
+        names.retain(|name| is_kernel_name(name));
         names.order_by(|a, b| entry::compare_versions(b, a));
-        let kernel = names
-            .into_iter()
-            .map(|name| format!("{dir}/{name}"))
-            .find(|path| file_system.is_file(path))?;
-        Some(with_initrd(file_system, kernel))
-    })
+        for name in names {
+            let kernel = format!("{dir}{name}");
+            if volume.is_file(&kernel) {
+                return Some(with_initrd(volume, kernel));
+            }
+        }
+    }
+    None
 }
 
-/// Adds the initrd whose version is the kernel's.
-fn with_initrd(file_system: &ImageVolume<'_>, kernel: String) -> BootEntry {
+fn is_kernel_name(name: &str) -> bool {
+    let has_prefix =
+        ["vmlinuz-", "vmlinux-", "Image-"].iter().any(|prefix| name.starts_with(prefix));
+    has_prefix && !name.contains("rescue")
+}
+
+/// Makes an entry from a kernel and the initrd with the same version, under any of the distributions' naming schemes.
+fn with_initrd(volume: &ImageVolume<'_>, kernel: String) -> BootEntry {
     let (dir, name) = kernel.rsplit_once('/').unwrap_or(("", &kernel));
     let version = name.split_once('-').map_or("", |(_, version)| version);
-    let initrd = [
+    let candidates = [
         format!("{dir}/initrd.img-{version}"),
         format!("{dir}/initramfs-{version}.img"),
         format!("{dir}/initrd-{version}"),
         format!("{dir}/initrd.img"),
-    ]
-    .into_iter()
-    .find(|path| file_system.is_file(path));
+    ];
+    let initrd = candidates.into_iter().find(|path| volume.is_file(path));
     BootEntry { kernel, initrd, args: Vec::new() }
-}
-
-/// The root, and its device in the guest.
-pub(super) fn open_root<'a>(
-    disk: &'a dyn ImageDisk,
-    budget: &'a ReadBudget,
-) -> Option<(ImageVolume<'a>, String)> {
-    partition::read(disk).ok()?.into_iter().find_map(
-        |Partition { number, offset_bytes, length_bytes, .. }| {
-            let system = ImageVolume::open(
-                DiskRange { disk, offset_bytes, length_bytes, budget },
-                "the image",
-            )
-            .ok();
-            Some((
-                system.filter(is_root)?,
-                if number == 0 { "/dev/vda".to_owned() } else { format!("/dev/vda{number}") },
-            ))
-        },
-    )
 }

@@ -1,102 +1,152 @@
-//! Owns GRUB's configuration (grub.cfg) and its saved variables (grubenv): which entry of its menu GRUB boots when nobody
-//! chooses one. It must not touch a file system.
+//! Works out which menu entry GRUB would boot if nobody pressed a key.
 //!
-//! The configuration is a script. Its variables, conditions and menus are followed as far as the default depends on
-//! them. Within a menu entry the first kernel counts, whatever the conditions there are.
+//! `grub.cfg` is a script in a shell-like language. It typically loads saved variables from the file `grubenv`,
+//! computes the variable `default` from them, and declares the menu:
+//!
+//! ```text
+//! if [ -s $prefix/grubenv ]; then load_env; fi
+//! set default="${saved_entry}"
+//! menuentry 'Debian' --id debian {
+//!     linux /boot/vmlinuz-6.1 root=UUID=1234 ro
+//!     initrd /boot/initrd.img-6.1
+//! }
+//! submenu 'Advanced options' { menuentry ... }
+//! ```
+//!
+//! Finding the default therefore takes a small interpreter. It handles only variables, `if`, `load_env` and the menu,
+//! and ignores every other command. Within a menu entry, conditions are not evaluated and the first kernel counts. The
+//! script is untrusted, and nothing here does I/O.
 
 use std::collections::HashMap;
 
 use super::entry::BootEntry;
 
-/// The most bytes that all variables together add to a script. Otherwise a variable that contains itself twice, again
-/// and again, would fill the memory.
+/// The limit on the total length of all variable expansions. Without it, repeating `a=$a$a` would exhaust the memory.
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
-/// How deep in submenus the default is looked for.
+/// The deepest level of submenus in which the default is looked for.
 const SUBMENUS_MAX: usize = 8;
-/// Saved variables that count for one boot only. GRUB removes them when it reads them, which is not possible here.
+/// Saved variables that select an entry for one boot only, as `grub-reboot` does. GRUB clears them on the disk after
+/// use. fleetbox never writes to the disk, so it ignores them rather than apply them at every boot.
 const ONE_BOOT_VARIABLES: [&str; 2] = ["next_entry", "prev_saved_entry"];
 
-/// GRUB's menu, and the name, title, number or path of its default.
+/// The result of running `grub.cfg`.
 #[derive(Debug, Default)]
 pub(super) struct GrubMenu {
+    /// The entries and submenus of all levels, in the order of the script.
     items: Vec<MenuItem>,
+    /// The variable `default`: an item's ID, title or index, or a path of those through submenus, such as `1>2`.
     pub default: String,
 }
 
+/// A `menuentry` or a `submenu`.
 #[derive(Debug)]
 struct MenuItem {
-    /// The submenu that the item is in.
+    /// The index of the enclosing submenu in `GrubMenu::items`.
     parent: Option<usize>,
     title: String,
     id: String,
-    /// `None` for a submenu, and for an entry that starts no Linux.
+    /// `None` for a submenu, and for an entry that does not boot Linux.
     boot_entry: Option<BootEntry>,
 }
 
+/// An open pair of braces.
+#[derive(Clone, Copy)]
+enum GrubBlock {
+    /// The body of the menu item with this index.
+    Item(usize),
+    /// A function, or a menu item in a branch that is not taken.
+    Ignored,
+}
+
 impl GrubMenu {
-    pub(super) fn parse(config: &str, saved: &str) -> Self {
-        let mut script = GrubScript { rest: config, saved, ..GrubScript::default() };
+    /// Runs the script `config`. `grubenv` is the content of that file, or empty if it does not exist.
+    pub(super) fn parse(config: &str, grubenv: &str) -> Self {
+        let mut script = GrubScript { rest: config, grubenv, ..GrubScript::default() };
         let mut menu = Self::default();
-        // The blocks around the command: an item of the menu, or `None` for a function and for what is skipped.
-        let mut blocks: Vec<Option<usize>> = Vec::new();
+        let mut open_blocks: Vec<GrubBlock> = Vec::new();
+
         while let Some(command) = script.next_command() {
             let words: Vec<&str> = command.iter().map(String::as_str).collect();
+            let enclosing = open_blocks.last().copied();
             match words.as_slice() {
-                ["}"] => drop(blocks.pop()),
-                ["menuentry" | "submenu", about @ .., "{"] if !script.is_skipping() => {
-                    let parent = blocks.last().copied().flatten();
-                    menu.items.push(MenuItem::new(parent, about));
-                    blocks.push(Some(menu.items.len() - 1));
+                ["}"] => {
+                    open_blocks.pop();
                 }
-                [.., "{"] => blocks.push(None),
-                [command, arguments @ ..] => match blocks.last() {
-                    None => script.run(command, arguments),
-                    Some(Some(item)) => menu.items[*item].apply_command(command, arguments),
-                    Some(None) => {}
+                ["menuentry" | "submenu", arguments @ .., "{"] if !script.is_skipping() => {
+                    let parent = match enclosing {
+                        Some(GrubBlock::Item(index)) => Some(index),
+                        Some(GrubBlock::Ignored) | None => None,
+                    };
+                    open_blocks.push(GrubBlock::Item(menu.items.len()));
+                    menu.items.push(MenuItem::new(parent, arguments));
+                }
+                [.., "{"] => open_blocks.push(GrubBlock::Ignored),
+                // Only commands at the top level are run. GRUB runs the others later, if at all.
+                [name, arguments @ ..] => match enclosing {
+                    None => script.run(name, arguments),
+                    Some(GrubBlock::Item(index)) => {
+                        menu.items[index].apply_command(name, arguments)
+                    }
+                    Some(GrubBlock::Ignored) => {}
                 },
                 [] => {}
             }
         }
+
         menu.default = script.variables.remove("default").unwrap_or_default();
         menu
     }
 
-    /// The default, or the first entry with a kernel if the default starts no Linux.
+    /// Returns the default entry. If that does not boot Linux, returns the first entry that does.
     pub(super) fn default_entry(&self) -> Option<&BootEntry> {
-        let (mut parent, mut path) = (None, self.default.as_str());
+        // Follow the path in `default`, one submenu per iteration.
+        let mut parent = None;
+        let mut path = self.default.as_str();
         for _ in 0..SUBMENUS_MAX {
-            let (wanted, below) = path.split_once('>').unwrap_or((path, ""));
-            let here = || self.items.iter().enumerate().filter(|(_, item)| item.parent == parent);
-            let is_wanted = |item: &MenuItem| item.id == wanted || item.title == wanted;
-            let named = here().find(|(_, item)| !wanted.is_empty() && is_wanted(item));
-            let numbered = || here().nth(wanted.parse().ok()?);
-            let Some((at, item)) = named.or_else(numbered).or_else(|| here().next()) else { break };
-            if item.boot_entry.is_some() {
-                return item.boot_entry.as_ref();
+            let (selector, rest) = path.split_once('>').unwrap_or((path, ""));
+            let Some(index) = self.select_item(parent, selector) else { break };
+            if let Some(entry) = &self.items[index].boot_entry {
+                return Some(entry);
             }
-            (parent, path) = (Some(at), below);
+            parent = Some(index);
+            path = rest;
         }
         self.items.iter().find_map(|item| item.boot_entry.as_ref())
+    }
+
+    /// Finds the child of `parent` that `selector` names by ID, title or position. Falls back to the first child.
+    fn select_item(&self, parent: Option<usize>, selector: &str) -> Option<usize> {
+        let children: Vec<usize> =
+            (0..self.items.len()).filter(|index| self.items[*index].parent == parent).collect();
+
+        if let Some(index) = children.iter().find(|index| self.items[**index].is_named(selector)) {
+            return Some(*index);
+        }
+        let position: usize = selector.parse().unwrap_or(0);
+        children.get(position).or(children.first()).copied()
     }
 }
 
 impl MenuItem {
-    fn new(parent: Option<usize>, about: &[&str]) -> Self {
-        let id = about.iter().skip_while(|word| **word != "--id").nth(1);
-        let [title, id] = [about.first(), id].map(|word| word.copied().unwrap_or_default().into());
-        Self { parent, title, id, boot_entry: None }
+    /// `arguments` are the words between `menuentry` or `submenu` and the opening brace.
+    fn new(parent: Option<usize>, arguments: &[&str]) -> Self {
+        let title = arguments.first().copied().unwrap_or_default();
+        let mut from_id_option = arguments.iter().copied().skip_while(|word| *word != "--id");
+        let id = from_id_option.nth(1).unwrap_or_default();
+        Self { parent, title: title.to_owned(), id: id.to_owned(), boot_entry: None }
     }
 
-    /// Takes the kernel or the initrd from a command of the entry.
+    fn is_named(&self, name: &str) -> bool {
+        !name.is_empty() && (self.id == name || self.title == name)
+    }
+
+    /// Records the first `linux` command in the entry's body, and the first `initrd` command after it.
     fn apply_command(&mut self, command: &str, arguments: &[&str]) {
         match (command, &mut self.boot_entry) {
             ("linux" | "linuxefi" | "linux16", None) => {
                 let mut words = arguments.iter().map(|word| (*word).to_owned());
-                self.boot_entry = words.next().map(|kernel| BootEntry {
-                    kernel,
-                    initrd: None,
-                    args: words.collect(),
-                });
+                let Some(kernel) = words.next() else { return };
+                self.boot_entry = Some(BootEntry { kernel, initrd: None, args: words.collect() });
             }
             // If there are several files, the last one is the initrd, and the others are early microcode.
             ("initrd" | "initrdefi" | "initrd16", Some(entry)) if entry.initrd.is_none() => {
@@ -107,141 +157,181 @@ impl MenuItem {
     }
 }
 
-/// A script that is run from front to back.
+/// The tokenizer and interpreter. They share their state, because splitting a command into words expands variables
+/// that earlier commands have set.
 #[derive(Default)]
 struct GrubScript<'a> {
+    /// The part of the script that has not been read yet.
     rest: &'a str,
-    saved: &'a str,
+    grubenv: &'a str,
     variables: HashMap<String, String>,
     expanded_bytes: usize,
-    /// The conditions around the command.
+    /// The open `if` statements, the innermost last.
     conditions: Vec<IfBlock>,
 }
 
 struct IfBlock {
-    /// Whether the commands of this branch are run.
+    /// Whether the current branch is being run.
     is_active: bool,
-    /// Whether this branch or one before it is run.
+    /// Whether the current branch or an earlier one was chosen, so that all later ones are skipped.
     branch_taken: bool,
 }
 
 impl GrubScript<'_> {
+    /// Whether the current command is in a branch that is not taken.
     fn is_skipping(&self) -> bool {
         self.conditions.iter().any(|condition| !condition.is_active)
     }
 
+    /// Runs one top-level command. The keywords of `if` are tracked even in a skipped branch, to keep the nesting
+    /// right.
     fn run(&mut self, command: &str, arguments: &[&str]) {
         match (command, arguments) {
+            // `then` and `else` can be followed by a command on the same line.
             ("then", [command, rest @ ..]) => self.run(command, rest),
-            ("if", test) => {
-                let is_active = self.evaluate(test);
-                self.conditions.push(IfBlock { is_active, branch_taken: is_active });
-            }
-            ("elif" | "else", rest) => {
-                let is_active = command == "else" || self.evaluate(rest);
-                if let Some(condition) = self.conditions.last_mut() {
-                    condition.is_active = is_active && !condition.branch_taken;
-                    condition.branch_taken |= is_active;
-                }
-                if let ("else", [command, rest @ ..]) = (command, rest) {
+            ("else", _) => {
+                self.enter_next_branch(true);
+                if let [command, rest @ ..] = arguments {
                     self.run(command, rest);
                 }
             }
-            ("fi", _) => drop(self.conditions.pop()),
-            _ if self.is_skipping() => {}
-            ("load_env", [] | ["-f", _]) => {
-                let saved = self.saved.lines().filter_map(|line| line.split_once('='));
-                let lasting = saved.filter(|(name, _)| !ONE_BOOT_VARIABLES.contains(name));
-                self.variables.extend(lasting.map(|(name, value)| (name.into(), value.into())));
+            ("if", condition) => {
+                let is_active = self.evaluate(condition);
+                self.conditions.push(IfBlock { is_active, branch_taken: is_active });
             }
-            _ => {
-                let assignment = if command == "set" { arguments.first() } else { Some(&command) };
-                if let Some((name, value)) = assignment.and_then(|word| word.split_once('=')) {
-                    self.variables.insert(name.to_owned(), value.to_owned());
-                }
+            ("elif", condition) => self.enter_next_branch(self.evaluate(condition)),
+            ("fi", _) => {
+                self.conditions.pop();
+            }
+            _ if self.is_skipping() => {}
+            ("load_env", [] | ["-f", _]) => self.load_env(),
+            ("set", [assignment, ..]) => self.assign(assignment),
+            // `set` is optional.
+            _ => self.assign(command),
+        }
+    }
+
+    /// Moves the innermost `if` on to its next branch, which runs if its condition holds and no earlier branch ran.
+    fn enter_next_branch(&mut self, condition_holds: bool) {
+        if let Some(block) = self.conditions.last_mut() {
+            block.is_active = condition_holds && !block.branch_taken;
+            block.branch_taken |= condition_holds;
+        }
+    }
+
+    /// Sets the variables in `grubenv`, which has one `name=value` per line.
+    fn load_env(&mut self) {
+        for line in self.grubenv.lines() {
+            if let Some((name, value)) = line.split_once('=')
+                && !ONE_BOOT_VARIABLES.contains(&name)
+            {
+                self.variables.insert(name.to_owned(), value.to_owned());
             }
         }
     }
 
-    /// Whether a condition holds. A command that only GRUB can run counts as failed.
-    fn evaluate(&self, words: &[&str]) -> bool {
-        match words {
-            ["[", words @ .., "]"] | ["test", words @ ..] => match words {
-                ["!", words @ ..] => !self.evaluate(&[&["test"], words].concat()),
-                ["-s" | "-f" | "-e", file] => file.ends_with("/grubenv") && !self.saved.is_empty(),
-                ["-z", word] => word.is_empty(),
-                ["-n", word] | [word] => !word.is_empty(),
-                [one, "=" | "==", other] => one == other,
-                [one, "!=", other] => one != other,
-                _ => false,
-            },
+    /// Sets a variable if `word` has the form `name=value`.
+    fn assign(&mut self, word: &str) {
+        if let Some((name, value)) = word.split_once('=') {
+            self.variables.insert(name.to_owned(), value.to_owned());
+        }
+    }
+
+    /// Evaluates the condition of an `if`. Any command other than a test, such as `loadfont`, counts as failed.
+    fn evaluate(&self, condition: &[&str]) -> bool {
+        let (["[", operands @ .., "]"] | ["test", operands @ ..]) = condition else { return false };
+        match operands {
+            ["!", negated @ ..] => !self.evaluate(&[&["test"], negated].concat()),
+            // The only file that is known to exist is grubenv.
+            ["-s" | "-f" | "-e", file] => file.ends_with("/grubenv") && !self.grubenv.is_empty(),
+            ["-z", word] => word.is_empty(),
+            ["-n", word] | [word] => !word.is_empty(),
+            [left, "=" | "==", right] => left == right,
+            [left, "!=", right] => left != right,
             _ => false,
         }
     }
 
-    /// The words of the next command, with variables replaced. An opening brace ends a command, and a closing brace is
-    /// a command of its own.
+    /// Reads the words of the next command, with variables expanded. Returns `None` at the end of the script.
+    ///
+    /// A command ends at a newline or `;`, or after `{`. A `}` is a command of its own.
     fn next_command(&mut self) -> Option<Vec<String>> {
         let mut words = Vec::new();
         loop {
             self.rest = self.rest.trim_start_matches([' ', '\t', '\r']);
-            match self.rest.chars().next() {
-                None => return (!words.is_empty()).then_some(words),
-                Some('#') => self.rest = self.rest.find('\n').map_or("", |end| &self.rest[end..]),
-                // GRUB knows no other white space. It ends a word here, too, so that the reader never stands still.
-                Some(end) if end == ';' || end.is_whitespace() => {
-                    self.rest = &self.rest[end.len_utf8()..];
-                    if !words.is_empty() {
-                        return Some(words);
-                    }
+            let Some(next) = self.rest.chars().next() else {
+                return if words.is_empty() { None } else { Some(words) };
+            };
+
+            if next == '#' {
+                // Skip the comment, but leave its newline to end the command.
+                let line_end = self.rest.find('\n').unwrap_or(self.rest.len());
+                self.rest = &self.rest[line_end..];
+            } else if next == ';' || next.is_whitespace() {
+                // GRUB knows no whitespace but the above and the newline. However, `next_word` stops at any Unicode
+                // whitespace without consuming it, so this must consume it, or the loop would never advance.
+                self.rest = &self.rest[next.len_utf8()..];
+                if !words.is_empty() {
+                    return Some(words);
                 }
-                Some('}') if !words.is_empty() => return Some(words),
-                Some(first) => {
-                    words.extend(self.next_word());
-                    if matches!(first, '{' | '}') {
-                        return Some(words);
-                    }
+            } else if next == '}' && !words.is_empty() {
+                return Some(words);
+            } else {
+                words.extend(self.next_word());
+                if matches!(next, '{' | '}') {
+                    return Some(words);
                 }
             }
         }
     }
 
-    /// The next word. There is none if it consists of variables without a value.
+    /// Reads one word, with the quoting rules of a shell. As in a shell, an unquoted word that expands to nothing is
+    /// dropped, and gives `None`.
     fn next_word(&mut self) -> Option<String> {
-        let (mut word, mut quote, mut was_quoted) = (String::new(), None, false);
-        let mut chars = self.rest.chars();
-        while let Some(next) = chars.next() {
-            if quote.is_none() && (next.is_whitespace() || next == ';') {
+        let mut word = String::new();
+        let mut open_quote: Option<char> = None;
+        let mut was_quoted = false;
+
+        while let Some(next) = self.rest.chars().next() {
+            if open_quote.is_none() && (next.is_whitespace() || next == ';') {
                 break;
             }
-            self.rest = chars.as_str();
-            match (next, quote) {
-                ('\'' | '"', None) => (quote, was_quoted) = (Some(next), true),
-                (_, Some(open)) if next == open => quote = None,
+            self.rest = &self.rest[next.len_utf8()..];
+            match (next, open_quote) {
+                ('\'' | '"', None) => {
+                    open_quote = Some(next);
+                    was_quoted = true;
+                }
+                (_, Some(quote)) if next == quote => open_quote = None,
+                // Within single quotes, `$` and `\` are ordinary characters.
                 ('$', None | Some('"')) => word += &self.expand_variable(),
                 ('\\', None | Some('"')) => {
+                    let mut chars = self.rest.chars();
                     word.extend(chars.next());
                     self.rest = chars.as_str();
                 }
                 _ => word.push(next),
             }
-            chars = self.rest.chars();
         }
-        (was_quoted || !word.is_empty()).then_some(word)
+        if word.is_empty() && !was_quoted { None } else { Some(word) }
     }
 
-    /// The value of the variable whose name comes next, perhaps in braces.
+    /// Reads the `name` or `{name}` after a `$`, and returns the variable's value.
     fn expand_variable(&mut self) -> String {
         let (name, rest) = if let Some(rest) = self.rest.strip_prefix('{') {
             rest.split_once('}').unwrap_or((rest, ""))
         } else {
-            let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-            self.rest.split_at(self.rest.find(|c| !is_name(c)).unwrap_or(self.rest.len()))
+            let name_end = self.rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+            self.rest.split_at(name_end.unwrap_or(self.rest.len()))
         };
         self.rest = rest;
-        // GRUB has a variable with this value for each of its features.
-        let value = if name.starts_with("feature_") { Some("y") } else { None };
-        let value = value.or(self.variables.get(name).map(String::as_str)).unwrap_or_default();
+
+        // GRUB predefines `feature_*` variables as "y", and generated scripts test them before they use `--id`.
+        let value = if name.starts_with("feature_") {
+            "y"
+        } else {
+            self.variables.get(name).map_or("", String::as_str)
+        };
         self.expanded_bytes += value.len();
         if self.expanded_bytes > EXPANDED_BYTES_MAX { String::new() } else { value.to_owned() }
     }
@@ -342,8 +432,8 @@ fi"#;
     fn entries_on_one_line_and_in_submenus_are_read() {
         let pinned = include_str!("testdata/pinned.cfg");
         assert!(booted(pinned, "").starts_with("/boot/vmlinuz-6.1.0-50-cloud-amd64, "));
-        let (config, saved) =
-            (include_str!("testdata/saved.cfg"), include_str!("testdata/grubenv"));
+        let config = include_str!("testdata/saved.cfg");
+        let saved = include_str!("testdata/grubenv");
         assert_eq!(booted(config, saved), "/vmlinuz-1, /initrd-1, root=LABEL=cloudimg-rootfs ro");
         assert!(booted(config, "").starts_with("/vmlinuz-2, "));
     }

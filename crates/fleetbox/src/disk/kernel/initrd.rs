@@ -1,76 +1,99 @@
-//! Owns unpacking an initrd on the host, once per image, so that guests need not do it at every boot. That would take
-//! an emulated guest a second. It must not look into the archive.
+//! Decompresses an image's initrd on the host, once, so that guests need not do it at every boot. That would take an
+//! emulated guest a second.
+//!
+//! An initrd is a series of cpio archives, each of which may be compressed. The kernel unpacks them all into its first
+//! root file system (its `early-userspace/buffer-format.rst`). Usually there is one compressed archive, sometimes after
+//! an uncompressed *early* archive with CPU microcode. Any other layout is left to the guest's kernel.
+//!
+//! In cpio's "newc" format, each entry has a header of ASCII hex fields, a name and the content. The name and the
+//! content are padded to a multiple of four bytes, and an entry named `TRAILER!!!` ends the archive.
 
 use std::io::Read;
 
 use crate::disk::content::Packing;
 
-/// The maximum size of an unpacked initrd, in bytes. A larger one stays packed: a guest has an unpacked initrd in its
-/// memory twice for a moment, and small guests must still boot. This also limits the memory that is taken here.
+/// The maximum size of a decompressed initrd. A larger one stays compressed, because a guest briefly holds two copies
+/// of an uncompressed initrd, and small guests must still boot. This also limits the memory that is used here.
 pub(super) const BYTES_MAX: usize = 128 << 20;
-/// The maximum window of a zstd stream: 32 MiB, more than any tool that makes initrds uses.
+/// Limits the window of a zstd stream to 32 MiB, which is more than any initrd tool uses.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;
-const GZIP: [u8; 3] = [0x1f, 0x8b, 8];
-const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 8];
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// The unpacked initrd, if it is one gzip or zstd stream of a cpio archive, possibly after an uncompressed archive with
-/// microcode. Anything else is left to the guest's kernel.
+pub(super) const CPIO_ALIGNMENT: usize = 4;
+const CPIO_MAGIC_BYTES: usize = 6;
+const CPIO_FIELD_BYTES: usize = 8;
+const CPIO_HEADER_BYTES: usize = 110;
+// The indexes of fields after the magic number.
+const C_FILESIZE: usize = 6;
+const C_NAMESIZE: usize = 11;
+
+/// Returns the initrd with its main archive decompressed, or `None` if it should be booted as it is.
 pub(super) fn decompress(initrd: &[u8]) -> Option<Vec<u8>> {
-    let packed_at = if is_cpio(initrd) { end_of_cpio(initrd)? } else { 0 };
-    let (early, packed) = initrd.split_at_checked(packed_at)?;
-    // The kernel accepts several archives one after another if each begins at a multiple of four.
-    if !early.len().is_multiple_of(4) {
+    let early_bytes = if is_cpio(initrd) { end_of_cpio(initrd)? } else { 0 };
+    let (early, compressed) = initrd.split_at_checked(early_bytes)?;
+    // The kernel only finds an uncompressed archive at an aligned offset.
+    if !early_bytes.is_multiple_of(CPIO_ALIGNMENT) {
         return None;
     }
+
     let mut content = early.to_vec();
-    append_decompressed(packed, &mut content)?;
-    is_cpio(&content[early.len()..]).then_some(content)
+    append_decompressed(compressed, &mut content)?;
+    if is_cpio(&content[early_bytes..]) { Some(content) } else { None }
 }
 
-/// Appends the unpacked data, if everything together has no more than [`BYTES_MAX`].
-fn append_decompressed(packed: &[u8], content: &mut Vec<u8>) -> Option<()> {
-    let decoder: Box<dyn Read> = if packed.starts_with(&GZIP) {
-        Packing::Gzip.unpacked(packed).ok()?
-    } else if packed.starts_with(&ZSTD) {
-        let mut decoder = zstd::stream::read::Decoder::with_buffer(packed).ok()?;
+/// Decompresses gzip or zstd data onto the end of `content`. Returns `None` for any other data, or if the result
+/// exceeds [`BYTES_MAX`].
+fn append_decompressed(compressed: &[u8], content: &mut Vec<u8>) -> Option<()> {
+    let decoder: Box<dyn Read> = if compressed.starts_with(&GZIP_MAGIC) {
+        Packing::Gzip.unpacked(compressed).ok()?
+    } else if compressed.starts_with(&ZSTD_MAGIC) {
+        let mut decoder = zstd::stream::read::Decoder::with_buffer(compressed).ok()?;
         decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).ok()?;
         Box::new(decoder)
     } else {
         return None;
     };
-    let room = BYTES_MAX.saturating_sub(content.len());
-    decoder.take(room as u64 + 1).read_to_end(content).ok()?;
+
+    // Read one byte more than fits, to tell a stream that is too large from one that fits exactly.
+    let room_bytes = BYTES_MAX.saturating_sub(content.len());
+    decoder.take(room_bytes as u64 + 1).read_to_end(content).ok()?;
     (content.len() <= BYTES_MAX).then_some(())
 }
 
-/// The two magic numbers of the format "newc", without and with checksums.
+/// Whether `bytes` start with a "newc" header, without or with checksums.
 fn is_cpio(bytes: &[u8]) -> bool {
     bytes.starts_with(b"070701") || bytes.starts_with(b"070702")
 }
 
-/// The offset at which the data after the archive and its padding begins.
+/// Skips the archive at the start of `bytes` and the zeros after it, and returns the offset of what follows. Returns
+/// `None` if the archive is damaged or nothing follows.
 fn end_of_cpio(bytes: &[u8]) -> Option<usize> {
-    const HEADER_BYTES: usize = 110;
-    let mut at = 0usize;
+    // An archive does not state its length, so walk its entries up to the trailer.
+    let mut offset = 0usize;
     loop {
-        let header = bytes.get(at..at.checked_add(HEADER_BYTES)?)?;
+        let name_start = offset.checked_add(CPIO_HEADER_BYTES)?;
+        let header = bytes.get(offset..name_start)?;
         if !is_cpio(header) {
             return None;
         }
-        let field = |index: usize| {
-            let digits = std::str::from_utf8(header.get(6 + index * 8..14 + index * 8)?).ok()?;
-            usize::from_str_radix(digits, 16).ok()
-        };
-        let (file_bytes, name_bytes) = (field(6)?, field(11)?);
-        let name_at = at + HEADER_BYTES;
-        let name = bytes.get(name_at..name_at.checked_add(name_bytes)?)?;
-        let content_at = name_at.checked_add(name_bytes)?.checked_next_multiple_of(4)?;
-        at = content_at.checked_add(file_bytes)?.checked_next_multiple_of(4)?;
+        let name_end = name_start.checked_add(cpio_field(header, C_NAMESIZE)?)?;
+        let name = bytes.get(name_start..name_end)?;
+        let content_start = name_end.checked_next_multiple_of(CPIO_ALIGNMENT)?;
+        let content_end = content_start.checked_add(cpio_field(header, C_FILESIZE)?)?;
+        offset = content_end.checked_next_multiple_of(CPIO_ALIGNMENT)?;
+
         if name == b"TRAILER!!!\0" {
-            let rest = bytes.get(at..)?;
-            return Some(at + rest.iter().position(|byte| *byte != 0)?);
+            let padding_bytes = bytes.get(offset..)?.iter().position(|byte| *byte != 0)?;
+            return Some(offset + padding_bytes);
         }
     }
+}
+
+fn cpio_field(header: &[u8], index: usize) -> Option<usize> {
+    let start = CPIO_MAGIC_BYTES + index * CPIO_FIELD_BYTES;
+    let digits = std::str::from_utf8(header.get(start..start + CPIO_FIELD_BYTES)?).ok()?;
+    usize::from_str_radix(digits, 16).ok()
 }
 
 #[cfg(test)]

@@ -1,88 +1,106 @@
-//! Owns unpacking kernels for Arm, which cannot unpack themselves without a firmware: gzip files, and EFI zboot images
-//! (the kernel's `drivers/firmware/efi/libstub/zboot-header.S`), also inside an EFI stub. It must not judge the kernel
-//! inside.
+//! Decompresses kernels, and the compressed streams found in kernels and modules.
+//!
+//! An x86 kernel decompresses itself, but an arm64 kernel relies on a boot loader or firmware for that. fleetbox boots
+//! without either, so it removes these wrappers on the host:
+//!
+//! - gzip around the whole file.
+//! - *EFI zboot*: a small EFI program with the compressed kernel as its payload. See the kernel's
+//!   `drivers/firmware/efi/libstub/zboot-header.S`.
+//! - An EFI stub with a kernel, which may be in one of these forms, in its `.linux` section.
+//!
+//! The output's size is limited. Whether it is a valid kernel is for the caller to check.
 
 use std::io::Read;
 
 use super::KERNEL_BYTES_MAX;
+use super::executable::{DOS_MAGIC, pe_section, read_le};
 use crate::base::error::Result;
+use crate::sys::filter::by_program;
 
-/// The kernel inside the file, or the file itself if it is not packed. The error reads on after "a kernel that".
-pub(super) fn unpack_kernel(file: Vec<u8>) -> Result<Vec<u8>, String> {
-    // Ubuntu's stub only adds device trees. One with an initrd is more than a kernel.
-    let inner =
-        pe_section(&file, *b".linux\0\0").filter(|_| pe_section(&file, *b".initrd\0").is_none());
-    let file = inner.map(<[u8]>::to_vec).unwrap_or(file);
-    let (method, payload) = if file.starts_with(&[0x1f, 0x8b]) {
-        (&b"gzip"[..], &file[..])
-    } else if file.starts_with(b"MZ") && file.get(4..8) == Some(b"zimg") {
-        parse_zboot(&file).ok_or("is truncated")?
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+// The first three bytes of these formats' magic numbers.
+const XZ_MAGIC: &[u8] = &[0xfd, b'7', b'z'];
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f];
+
+// Offsets in a zboot header.
+const ZBOOT_IMAGE_TYPE: std::ops::Range<usize> = 4..8;
+const ZBOOT_PAYLOAD_OFFSET: usize = 8;
+const ZBOOT_PAYLOAD_SIZE: usize = 12;
+const ZBOOT_COMPRESSION_TYPE: std::ops::Range<usize> = 24..56;
+
+struct ZbootPayload<'a> {
+    /// The name of the algorithm, such as `gzip`.
+    compression: &'a [u8],
+    data: &'a [u8],
+}
+
+/// Returns the kernel inside `file`, or `file` itself if it has no wrapper. The error completes the sentence "the
+/// kernel …".
+pub(super) fn unpack_kernel(mut file: Vec<u8>) -> Result<Vec<u8>, String> {
+    if let Some(kernel) = kernel_in_efi_stub(&file) {
+        file = kernel.to_vec();
+    }
+
+    let compressed = if file.starts_with(GZIP_MAGIC) {
+        file.as_slice()
+    } else if file.starts_with(DOS_MAGIC) && file.get(ZBOOT_IMAGE_TYPE) == Some(b"zimg") {
+        let payload = parse_zboot(&file).ok_or("is truncated")?;
+        if !matches!(payload.compression, b"gzip" | b"zstd" | b"zstd22") {
+            let name = payload.compression.escape_ascii();
+            return Err(format!("is compressed with \"{name}\", not gzip or zstd"));
+        }
+        payload.data
     } else {
         return Ok(file);
     };
-    let kernel = match method {
-        b"gzip" | b"zstd" | b"zstd22" => decompress_stream(payload),
-        other => {
-            return Err(format!(
-                "is compressed with \"{}\", not gzip or zstd",
-                other.escape_ascii()
-            ));
-        }
-    };
-    kernel.ok_or_else(|| "cannot be decompressed".to_owned())
+    decompress_stream(compressed).ok_or_else(|| "cannot be decompressed".to_owned())
 }
 
-/// Unpacks the stream of gzip, xz or zstd with which the bytes begin. The kernel's build puts more behind such streams.
-pub(super) fn decompress_stream(bytes: &[u8]) -> Option<Vec<u8>> {
-    match bytes {
-        [0x1f, 0x8b, ..] => read_bounded(flate2::bufread::GzDecoder::new(bytes)),
-        [0xfd, b'7', b'z', ..] => {
-            let memory_kib = (2 * KERNEL_BYTES_MAX / 1024) as u32;
-            let own =
-                |bytes| read_bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib));
-            crate::sys::filter::by_program("xz -d --single-stream --memlimit=256MiB", bytes)
-                .map_or_else(own, read_bounded)
-        }
-        [0x28, 0xb5, 0x2f, ..] => {
-            read_bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
-        }
-        _ => None,
-    }
-}
-
-/// The content of a section of a PE file (Microsoft's "PE Format").
-fn pe_section(file: &[u8], name: [u8; 8]) -> Option<&[u8]> {
-    let number =
-        |of: &[u8], at: usize| Some(u32::from_le_bytes(*of.get(at..)?.first_chunk()?) as usize);
-    let header = file.get(number(file, 0x3c)?..)?;
-    if !file.starts_with(b"MZ") || !header.starts_with(b"PE\0\0") {
+/// Returns the kernel in an EFI stub, unless the stub also contains an initrd. Ubuntu's stub only adds device trees, so
+/// it can be left out. A stub with an initrd is more than a kernel.
+fn kernel_in_efi_stub(file: &[u8]) -> Option<&[u8]> {
+    if pe_section(file, *b".initrd\0").is_some() {
         return None;
     }
-    let (count, optional_bytes) = (number(header, 6)? & 0xffff, number(header, 20)? & 0xffff);
-    let (rows, _) = header.get(24 + optional_bytes..)?.as_chunks::<40>();
-    let row = rows.iter().take(count).find(|row| row.starts_with(&name))?;
-    // Its size in the file is rounded up, and that in memory may have room for the kernel's variables.
-    file.get(number(row, 20)?..)?.get(..number(row, 8)?.min(number(row, 16)?))
+    pe_section(file, *b".linux\0\0")
 }
 
-/// The name of a zboot image's compression, and its packed kernel.
-fn parse_zboot(file: &[u8]) -> Option<(&[u8], &[u8])> {
-    let number = |at: usize| Some(u32::from_le_bytes(*file.get(at..)?.first_chunk()?) as usize);
-    let method = file.get(24..56)?.split(|byte| *byte == 0).next()?;
-    Some((method, file.get(number(8)?..)?.get(..number(12)?)?))
+fn parse_zboot(file: &[u8]) -> Option<ZbootPayload<'_>> {
+    let compression = file.get(ZBOOT_COMPRESSION_TYPE)?.split(|byte| *byte == 0).next()?;
+    let offset = read_le(file, ZBOOT_PAYLOAD_OFFSET, 4)?;
+    let size = read_le(file, ZBOOT_PAYLOAD_SIZE, 4)?;
+    let data = file.get(offset..)?.get(..size)?;
+    Some(ZbootPayload { compression, data })
 }
 
+/// Decompresses the gzip, xz or zstd stream at the start of `bytes`. Returns `None` if there is none, or if it is
+/// damaged or too large.
+///
+/// The kernel's build appends other data to such streams, so each decoder is told to stop after the first stream.
+pub(super) fn decompress_stream(bytes: &[u8]) -> Option<Vec<u8>> {
+    const XZ_MEMORY_KIB_MAX: u32 = (2 * KERNEL_BYTES_MAX / 1024) as u32;
+    if bytes.starts_with(GZIP_MAGIC) {
+        read_bounded(flate2::bufread::GzDecoder::new(bytes))
+    } else if bytes.starts_with(XZ_MAGIC) {
+        // A debug build uses the host's faster `xz` if there is one. Otherwise `by_program` hands the input back.
+        match by_program("xz -d --single-stream --memlimit=256MiB", bytes) {
+            Ok(output) => read_bounded(output),
+            Err(input) => {
+                read_bounded(lzma_rust2::XzReader::new_mem_limit(input, false, XZ_MEMORY_KIB_MAX))
+            }
+        }
+    } else if bytes.starts_with(ZSTD_MAGIC) {
+        read_bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
+    } else {
+        None
+    }
+}
+
+/// Reads everything from `decoder`. Returns `None` after an error, or if there is more than [`KERNEL_BYTES_MAX`].
 fn read_bounded(decoder: impl Read) -> Option<Vec<u8>> {
-    let mut kernel = Vec::new();
-    decoder.take(KERNEL_BYTES_MAX + 1).read_to_end(&mut kernel).ok()?;
-    (kernel.len() as u64 <= KERNEL_BYTES_MAX).then_some(kernel)
-}
-
-/// The little-endian number of so many bytes at that offset.
-pub(super) fn read_le(kernel: &[u8], at: usize, bytes: usize) -> Option<usize> {
-    Some(
-        kernel.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
-    )
+    let mut output = Vec::new();
+    decoder.take(KERNEL_BYTES_MAX + 1).read_to_end(&mut output).ok()?;
+    (output.len() as u64 <= KERNEL_BYTES_MAX).then_some(output)
 }
 
 #[cfg(test)]
@@ -124,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_kernel_is_taken_out_of_a_stub_that_binutils_has_made() {
-        let (dir, zstd) = (tempfile::tempdir().unwrap(), zstd::encode_all(KERNEL, 1).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let zstd = zstd::encode_all(KERNEL, 1).unwrap();
         std::fs::write(dir.path().join("kernel"), image("zstd", &zstd)).unwrap();
         let wrap = "objcopy -I binary -O pei-x86-64 --add-section .linux=kernel kernel stub";
         let made = std::process::Command::new("sh").args(["-c", wrap]).current_dir(&dir).output();

@@ -1,87 +1,140 @@
-//! Owns the partition table of an image: GPT, MBR or none. The `gpt` crate panics on odd entry sizes and believes any
-//! number of entries, so the tables of untrusted images are read here. It must not know file systems.
+//! Reads the partition table of an untrusted disk.
+//!
+//! There are two formats, and both locate partitions by sector number (*LBA*):
+//!
+//! - An *MBR* fills sector 0, and has four entries.
+//! - A *GPT* has a header in sector 1, which points to an array of entries. Sector 0 then holds a *protective* MBR,
+//!   with one placeholder entry for the whole disk. The UEFI specification describes both.
+//!
+//! The `gpt` crate is not used, because it panics on unusual entry sizes and trusts any number of entries.
 
 use super::disk::{ImageDisk, le32, le64};
 use crate::sys::random::Uuid;
 
 const SECTOR_BYTES: u64 = 512;
-/// The standard asks for 128 entries of 128 bytes. A table with more entries than this is not valid.
+
+/// The layout of a GPT.
+mod gpt {
+    pub const SIGNATURE: &[u8] = b"EFI PART";
+    // Offsets in the header.
+    pub const PARTITION_ENTRY_LBA: usize = 72;
+    pub const NUMBER_OF_PARTITION_ENTRIES: usize = 80;
+    pub const SIZE_OF_PARTITION_ENTRY: usize = 84;
+    // Offsets in an entry.
+    pub const PARTITION_TYPE_GUID: std::ops::Range<usize> = 0..16;
+    pub const UNIQUE_PARTITION_GUID: std::ops::Range<usize> = 16..32;
+    pub const STARTING_LBA: usize = 32;
+    pub const ENDING_LBA: usize = 40;
+    /// The type GUID of an EFI system partition.
+    pub const TYPE_EFI_SYSTEM: &str = "c12a7328-f81f-11d2-ba4b-00a0c93ec93b";
+}
+
+/// The layout of an MBR.
+mod mbr {
+    // Offsets in the sector.
+    pub const DISK_SIGNATURE: usize = 440;
+    pub const PARTITION_RECORDS: usize = 446;
+    pub const SIGNATURE: usize = 510;
+    pub const SIGNATURE_VALUE: [u8; 2] = [0x55, 0xaa];
+    // Offsets in an entry.
+    pub const OS_TYPE: usize = 4;
+    pub const STARTING_LBA: usize = 8;
+    pub const SIZE_IN_LBA: usize = 12;
+    pub const ENTRY_BYTES: usize = 16;
+
+    pub const TYPE_EMPTY: u8 = 0;
+    /// Containers for further, logical partitions, which are not read.
+    pub const TYPES_EXTENDED: [u8; 3] = [0x05, 0x0f, 0x85];
+    pub const TYPE_PROTECTIVE: u8 = 0xee;
+    pub const TYPE_EFI_SYSTEM: u8 = 0xef;
+}
+
+/// A GPT normally has 128 entries of 128 bytes. One beyond these limits is ignored, which bounds the allocation.
 const GPT_ENTRIES_MAX: u32 = 1024;
 const GPT_ENTRY_BYTES: std::ops::RangeInclusive<u32> = 128..=1024;
-/// The type of an EFI system partition (UEFI specification, "GPT Partition Entry Array").
-const EFI_SYSTEM: &str = "c12a7328-f81f-11d2-ba4b-00a0c93ec93b";
 
-/// A partition, and the name by which the kernel finds it.
+/// A partition, and the names by which the guest's kernel finds it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Partition {
-    /// The number in the name of its device; 0 if the disk has no table.
+    /// The number in its device name, such as 1 for `/dev/vda1`. It is 0 if the disk has no table.
     pub number: usize,
     pub offset_bytes: u64,
     pub length_bytes: u64,
-    /// The value for `root=PARTUUID=…`; `None` if the disk has no table.
+    /// The value for `root=PARTUUID=…`, or `None` if the disk has no table.
     pub uuid: Option<String>,
-    /// Whether this is an EFI system partition, in which a firmware finds boot loaders.
+    /// Whether this is an EFI system partition, where UEFI firmware looks for boot loaders.
     pub is_efi: bool,
 }
 
-/// The partitions in the table's order. A disk without a table counts as one partition.
+/// Returns the partitions in table order, without any that are empty or reach beyond the disk. A disk without a table
+/// counts as one partition.
 pub(super) fn read(disk: &dyn ImageDisk) -> std::io::Result<Vec<Partition>> {
-    let length_bytes = disk.length_bytes()?;
-    let mut sectors = [0; 1024];
-    if length_bytes < 1024 {
+    let disk_bytes = disk.length_bytes()?;
+    if disk_bytes < 2 * SECTOR_BYTES {
         return Ok(Vec::new());
     }
+    let mut sectors = [0; 2 * SECTOR_BYTES as usize];
     disk.read_exact_at(&mut sectors, 0)?;
-    let (mbr, header) = sectors.split_at(512);
-    let mut found =
-        if header.starts_with(b"EFI PART") { parse_gpt(disk, header)? } else { Vec::new() };
-    if found.is_empty() && mbr[510..] == [0x55, 0xaa] {
-        found = parse_mbr(mbr);
+    let (boot_sector, gpt_header) = sectors.split_at(SECTOR_BYTES as usize);
+
+    // Try the GPT first, because a disk with a GPT also has an MBR.
+    let mut partitions = Vec::new();
+    if gpt_header.starts_with(gpt::SIGNATURE) {
+        partitions = parse_gpt(disk, gpt_header)?;
     }
-    if found.is_empty() {
-        found.push(Partition {
+    if partitions.is_empty() && boot_sector[mbr::SIGNATURE..] == mbr::SIGNATURE_VALUE {
+        partitions = parse_mbr(boot_sector);
+    }
+    if partitions.is_empty() {
+        partitions.push(Partition {
             number: 0,
             offset_bytes: 0,
-            length_bytes,
+            length_bytes: disk_bytes,
             uuid: None,
             is_efi: false,
         });
     }
-    found.retain(|partition| {
-        partition.length_bytes > 0
-            && partition
-                .offset_bytes
-                .checked_add(partition.length_bytes)
-                .is_some_and(|end| end <= length_bytes)
+
+    partitions.retain(|partition| {
+        let end = partition.offset_bytes.checked_add(partition.length_bytes);
+        partition.length_bytes > 0 && end.is_some_and(|end| end <= disk_bytes)
     });
-    Ok(found)
+    Ok(partitions)
 }
 
 fn parse_gpt(disk: &dyn ImageDisk, header: &[u8]) -> std::io::Result<Vec<Partition>> {
-    let (entries, entry_bytes) = (le32(header, 80), le32(header, 84));
-    if entries > GPT_ENTRIES_MAX || !GPT_ENTRY_BYTES.contains(&entry_bytes) {
+    let entry_count = le32(header, gpt::NUMBER_OF_PARTITION_ENTRIES);
+    let entry_bytes = le32(header, gpt::SIZE_OF_PARTITION_ENTRY);
+    if entry_count > GPT_ENTRIES_MAX || !GPT_ENTRY_BYTES.contains(&entry_bytes) {
         return Ok(Vec::new());
     }
-    let mut table = vec![0; (entries * entry_bytes) as usize];
-    disk.read_exact_at(&mut table, le64(header, 72).saturating_mul(SECTOR_BYTES))?;
-    let used =
-        table.chunks_exact(entry_bytes as usize).zip(1..).filter(|(e, _)| e[..16] != [0; 16]);
-    Ok(used
-        .map(|(entry, number)| {
-            let (first, last) = (le64(entry, 32), le64(entry, 40));
-            let sectors = last.checked_sub(first).and_then(|n| n.checked_add(1)).unwrap_or(0);
-            Partition {
-                number,
-                offset_bytes: first.saturating_mul(SECTOR_BYTES),
-                length_bytes: sectors.saturating_mul(SECTOR_BYTES),
-                uuid: Some(format_guid(&entry[16..32])),
-                is_efi: format_guid(&entry[..16]) == EFI_SYSTEM,
-            }
-        })
-        .collect())
+    let table_offset = le64(header, gpt::PARTITION_ENTRY_LBA).saturating_mul(SECTOR_BYTES);
+    let mut table = vec![0; (entry_count * entry_bytes) as usize];
+    disk.read_exact_at(&mut table, table_offset)?;
+
+    let mut partitions = Vec::new();
+    for (index, entry) in table.chunks_exact(entry_bytes as usize).enumerate() {
+        let type_guid = &entry[gpt::PARTITION_TYPE_GUID];
+        let is_unused = type_guid.iter().all(|byte| *byte == 0);
+        if is_unused {
+            continue;
+        }
+        // The range is inclusive. If it is reversed or overflows, the partition counts as empty.
+        let first_lba = le64(entry, gpt::STARTING_LBA);
+        let last_lba = le64(entry, gpt::ENDING_LBA);
+        let sectors = last_lba.checked_sub(first_lba).and_then(|span| span.checked_add(1));
+        partitions.push(Partition {
+            number: index + 1,
+            offset_bytes: first_lba.saturating_mul(SECTOR_BYTES),
+            length_bytes: sectors.unwrap_or(0).saturating_mul(SECTOR_BYTES),
+            uuid: Some(format_guid(&entry[gpt::UNIQUE_PARTITION_GUID])),
+            is_efi: format_guid(type_guid) == gpt::TYPE_EFI_SYSTEM,
+        });
+    }
+    Ok(partitions)
 }
 
-/// The text form of a GUID.
+/// Formats 16 bytes as a GUID. A GPT stores the first three fields in little-endian order.
 fn format_guid(bytes: &[u8]) -> String {
     let mut guid = [0; 16];
     guid.copy_from_slice(bytes);
@@ -89,25 +142,30 @@ fn format_guid(bytes: &[u8]) -> String {
 }
 
 fn parse_mbr(sector: &[u8]) -> Vec<Partition> {
-    const EMPTY: u8 = 0;
-    const EXTENDED: [u8; 3] = [0x05, 0x0f, 0x85];
-    const PROTECTIVE: u8 = 0xee;
-    const EFI: u8 = 0xef;
-    let signature = le32(sector, 440);
-    let entries = sector[446..510].as_chunks::<16>().0.iter().enumerate();
-    entries
-        .filter(|(_, entry)| {
-            let kind = entry[4];
-            kind != EMPTY && kind != PROTECTIVE && !EXTENDED.contains(&kind)
-        })
-        .map(|(i, entry)| Partition {
-            number: i + 1,
-            offset_bytes: u64::from(le32(entry, 8)) * SECTOR_BYTES,
-            length_bytes: u64::from(le32(entry, 12)) * SECTOR_BYTES,
-            uuid: Some(format!("{signature:08x}-{:02x}", i + 1)),
-            is_efi: entry[4] == EFI,
-        })
-        .collect()
+    let disk_signature = le32(sector, mbr::DISK_SIGNATURE);
+    let table = &sector[mbr::PARTITION_RECORDS..mbr::SIGNATURE];
+    let (entries, _) = table.as_chunks::<{ mbr::ENTRY_BYTES }>();
+
+    let mut partitions = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        let os_type = entry[mbr::OS_TYPE];
+        if os_type == mbr::TYPE_EMPTY
+            || os_type == mbr::TYPE_PROTECTIVE
+            || mbr::TYPES_EXTENDED.contains(&os_type)
+        {
+            continue;
+        }
+        let number = index + 1;
+        partitions.push(Partition {
+            number,
+            offset_bytes: u64::from(le32(entry, mbr::STARTING_LBA)) * SECTOR_BYTES,
+            length_bytes: u64::from(le32(entry, mbr::SIZE_IN_LBA)) * SECTOR_BYTES,
+            // An MBR has no UUIDs, so Linux makes one up from the disk's signature and the partition's number.
+            uuid: Some(format!("{disk_signature:08x}-{number:02x}")),
+            is_efi: os_type == mbr::TYPE_EFI_SYSTEM,
+        });
+    }
+    partitions
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests of finding kernels in file systems that mke2fs makes, and of refusing other images.
+//! Tests extracting kernels from file systems made by mke2fs, and refusing images that cannot boot.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -300,7 +300,8 @@ async fn a_large_initrd_is_copied_and_one_that_is_too_large_refused() {
 
 /// Puts files into a copy of the image, and makes an overlay of the differences. `None` if a tool is missing.
 fn changed_overlay(image: &Path, overlay: &Path, files: &[(&str, &[u8])]) -> Option<()> {
-    let (changed, source) = (overlay.with_extension("raw"), overlay.with_extension("file"));
+    let changed = overlay.with_extension("raw");
+    let source = overlay.with_extension("file");
     std::fs::copy(image, &changed).unwrap();
     let debugfs = ["/usr/sbin/debugfs", "/sbin/debugfs"].iter().find(|p| Path::new(p).exists())?;
     for (path, content) in files {

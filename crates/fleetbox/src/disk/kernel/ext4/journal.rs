@@ -1,211 +1,280 @@
-//! Owns finding the blocks that a journal has and its file system does not have yet, as on the disk of a VM that
-//! was cut off. It must not write them back.
+//! Replays an ext4 journal in memory, so that a file system that was not unmounted cleanly reads correctly.
 //!
-//! The journal is a ring of transactions. Each has descriptors with their blocks after them, revocations, and a commit.
-//! A transaction without a commit does not count. A later copy of a block replaces earlier ones, and a revoked block is
-//! read from its place in the file system (`Documentation/filesystems/ext4/journal.rst`).
+//! ext4 writes a changed block to its journal first, and to its real location later. On the disk of a VM that was reset
+//! or lost power, the journal may hold the only current copy. The disk is never written here. Instead, [`replay`]
+//! returns a map that redirects reads to those copies.
+//!
+//! The journal (jbd2, see the kernel's `Documentation/filesystems/ext4/journal.rst`) is a file with a superblock and a
+//! ring buffer of transactions. Its numbers are big-endian. A transaction consists of:
+//!
+//! - *Descriptor blocks*, each followed by copies of file system blocks. One *tag* per copy says which block it
+//!   replaces. A later copy of a block supersedes an earlier one.
+//! - *Revoke blocks*, which list blocks whose copies are no longer valid.
+//! - A *commit block*. Without it, the transaction is incomplete and does not count.
 
 use std::collections::BTreeMap;
 
 use super::super::disk::{DiskReadError, be32};
-use super::{Ext4, Inode, InodeKind};
+use super::{Ext4, Inode, InodeKind, join_halves};
 
-const MAGIC: u32 = 0xc03b_3998;
+// Every block of the journal except the copies starts with this header.
+const H_MAGIC: usize = 0;
+const H_BLOCKTYPE: usize = 4;
+const H_SEQUENCE: usize = 8;
 const HEADER_BYTES: usize = 12;
+const MAGIC: u32 = 0xc03b_3998;
+
+// The values of `h_blocktype`.
 const DESCRIPTOR_BLOCK: u32 = 1;
 const COMMIT_BLOCK: u32 = 2;
 const SUPERBLOCK_V2: u32 = 4;
 const REVOKE_BLOCK: u32 = 5;
-/// The incompatible features that are supported: revocations, 64 bits, and two kinds of checksums. Commits that
-/// overtake their blocks, and fast commits, are not supported.
-const INCOMPAT_SUPPORTED: u32 = 0x1 | INCOMPAT_64BIT | INCOMPAT_CSUM_V2 | INCOMPAT_CSUM_V3;
+
+// Offsets in the journal's superblock.
+const S_BLOCKSIZE: usize = 12;
+const S_MAXLEN: usize = 16;
+const S_FIRST: usize = 20;
+const S_SEQUENCE: usize = 24;
+const S_START: usize = 28;
+const S_FEATURE_INCOMPAT: usize = 40;
+
+const INCOMPAT_REVOKE: u32 = 0x1;
 const INCOMPAT_64BIT: u32 = 0x2;
 const INCOMPAT_CSUM_V2: u32 = 0x8;
 const INCOMPAT_CSUM_V3: u32 = 0x10;
+/// Asynchronous commits and fast commits are not supported.
+const INCOMPAT_SUPPORTED: u32 =
+    INCOMPAT_REVOKE | INCOMPAT_64BIT | INCOMPAT_CSUM_V2 | INCOMPAT_CSUM_V3;
+
+// Offsets in a tag, and its flags.
+const T_BLOCKNR: usize = 0;
+const T_FLAGS: usize = 4;
+const T_BLOCKNR_HIGH: usize = 8;
 const FLAG_ESCAPE: u32 = 0x1;
 const FLAG_SAME_UUID: u32 = 0x2;
 const FLAG_LAST_TAG: u32 = 0x8;
+/// A UUID follows each tag that lacks [`FLAG_SAME_UUID`].
+const UUID_BYTES: usize = 16;
 
-/// The blocks whose content is in the journal.
+/// Maps each block that the journal replaces to its latest committed copy.
 #[derive(Debug, Default)]
 pub(super) struct JournalOverlay(BTreeMap<u64, JournalBlock>);
 
-/// Where a block's content is. An escaped block began like the journal's own blocks, so its beginning was replaced.
+/// Where the current content of a block is stored.
 #[derive(Debug, Clone, Copy)]
-struct JournalBlock {
-    block: u64,
-    is_escaped: bool,
+pub(super) struct JournalBlock {
+    /// A block number in the file system.
+    pub block: u64,
+    /// Whether the content must be repaired with [`restore_magic`].
+    pub is_escaped: bool,
 }
 
 impl JournalOverlay {
-    /// Where to read the block, and whether its beginning was replaced.
-    pub(super) fn locate(&self, block: u64) -> (u64, bool) {
-        self.0.get(&block).map_or((block, false), |copy| (copy.block, copy.is_escaped))
+    /// Returns the journal's copy of `block`, or the block itself if there is none.
+    pub(super) fn locate(&self, block: u64) -> JournalBlock {
+        self.0.get(&block).copied().unwrap_or(JournalBlock { block, is_escaped: false })
     }
 
-    pub(super) fn contains_any(&self, first: u64, blocks: u64) -> bool {
-        self.0.range(first..first.saturating_add(blocks)).next().is_some()
+    /// Whether the journal replaces any of `count` consecutive blocks.
+    pub(super) fn contains_any(&self, first: u64, count: u64) -> bool {
+        self.0.range(first..first.saturating_add(count)).next().is_some()
     }
 }
 
-/// Restores the beginning of an escaped block in `bytes`, which begin at the offset `within` of the block.
-pub(super) fn restore_magic(within: usize, bytes: &mut [u8]) {
+/// Undoes the escaping of a copy. `bytes` were read from `offset_in_block` on.
+///
+/// A block that happens to start with the journal's magic number could be mistaken for a header. The kernel therefore
+/// zeroes those four bytes in the copy, and sets [`FLAG_ESCAPE`] in its tag.
+pub(super) fn restore_magic(offset_in_block: usize, bytes: &mut [u8]) {
     let magic = MAGIC.to_be_bytes();
-    for (byte, was) in bytes.iter_mut().zip(magic.get(within..).unwrap_or_default()) {
-        *byte = *was;
+    let rest_of_magic = magic.get(offset_in_block..).unwrap_or_default();
+    for (byte, original) in bytes.iter_mut().zip(rest_of_magic) {
+        *byte = *original;
     }
 }
 
-/// Finds the blocks that the journal in this inode has.
-pub(super) fn replay(ext4: &Ext4<'_>, inode: u32) -> Result<JournalOverlay, DiskReadError> {
-    let inode = ext4.read_inode(inode)?;
+/// Reads the journal in the given inode, and returns the blocks that its committed transactions replace.
+pub(super) fn replay(ext4: &Ext4<'_>, inode_number: u32) -> Result<JournalOverlay, DiskReadError> {
+    let inode = ext4.read_inode(inode_number)?;
     if inode.kind != InodeKind::File {
         return Err(DiskReadError::Damaged("its journal is not a file"));
     }
     match JournalReader::open(ext4, inode)? {
-        Some(log) => log.read(),
-        // The journal is empty.
+        Some(reader) => reader.read(),
         None => Ok(JournalOverlay::default()),
     }
 }
 
+/// A cursor in the ring buffer. Positions are block numbers within the journal file.
 struct JournalReader<'a> {
     ext4: &'a Ext4<'a>,
     inode: Inode,
     features: u32,
-    first: u32,
-    end: u32,
-    /// The block that is read next, and the number of blocks that may still be read.
+    ring: std::ops::Range<u32>,
+    /// The block to read next.
     position: u32,
+    /// Limits the reader to one lap around the ring.
     remaining_blocks: u32,
+    /// The sequence number that the current transaction's headers must have.
     sequence: u32,
 }
 
-/// The blocks of one transaction.
+/// The changes of a transaction whose commit block has not been reached yet.
 #[derive(Default)]
 struct Transaction {
-    blocks: Vec<(u64, JournalBlock)>,
+    /// Each replaced block, with its copy.
+    copies: Vec<(u64, JournalBlock)>,
     revoked: Vec<u64>,
 }
 
 impl<'a> JournalReader<'a> {
+    /// Parses the journal's superblock. Returns `None` if the journal is empty.
     fn open(ext4: &'a Ext4<'a>, inode: Inode) -> Result<Option<Self>, DiskReadError> {
         let mut bytes = [0; 1024];
         ext4.read_at(&inode, 0, &mut bytes)?;
-        let (block_bytes, end, first) = (be32(&bytes, 12), be32(&bytes, 16), be32(&bytes, 20));
-        let start = be32(&bytes, 28);
-        let is_new = be32(&bytes, 4) == SUPERBLOCK_V2;
-        if be32(&bytes, 0) != MAGIC || block_bytes as usize != ext4.block_bytes {
+        let block_bytes = be32(&bytes, S_BLOCKSIZE) as usize;
+        if be32(&bytes, H_MAGIC) != MAGIC || block_bytes != ext4.block_bytes {
             return Err(DiskReadError::Damaged("its journal header is invalid"));
         }
+        let start = be32(&bytes, S_START);
         if start == 0 {
             return Ok(None);
         }
-        let features = if is_new { be32(&bytes, 40) } else { 0 };
+
+        let has_features = be32(&bytes, H_BLOCKTYPE) == SUPERBLOCK_V2;
+        let features = if has_features { be32(&bytes, S_FEATURE_INCOMPAT) } else { 0 };
         if features & !INCOMPAT_SUPPORTED != 0 {
             return Err(DiskReadError::Unsupported("a journal with an unknown feature"));
         }
-        if first == 0 || !(first..end).contains(&start) {
+        // Block 0 is the superblock, so it cannot be part of the ring.
+        let ring = be32(&bytes, S_FIRST)..be32(&bytes, S_MAXLEN);
+        if ring.start == 0 || !ring.contains(&start) {
             return Err(DiskReadError::Damaged("its journal starts at an invalid block"));
         }
-        let (remaining_blocks, sequence) = (end - first, be32(&bytes, 24));
-        Ok(Some(Self {
-            ext4,
-            inode,
-            features,
-            first,
-            end,
-            position: start,
-            remaining_blocks,
-            sequence,
-        }))
+
+        let remaining_blocks = ring.end - ring.start;
+        let sequence = be32(&bytes, S_SEQUENCE);
+        Ok(Some(Self { ext4, inode, features, ring, position: start, remaining_blocks, sequence }))
     }
 
     fn read(mut self) -> Result<JournalOverlay, DiskReadError> {
-        let mut replayed = BTreeMap::new();
-        let mut open = Transaction::default();
+        let mut overlay = BTreeMap::new();
+        let mut transaction = Transaction::default();
         let mut block = vec![0; self.ext4.block_bytes];
         while self.remaining_blocks > 0 {
-            let place = self.advance()?;
-            self.ext4.read_block(place, 0, &mut block)?;
-            if be32(&block, 0) != MAGIC || be32(&block, 8) != self.sequence {
+            let block_number = self.advance()?;
+            self.ext4.read_block(block_number, 0, &mut block)?;
+            // The log has no end marker. It ends at the first block that does not continue it, such as one left over
+            // from an earlier lap. An unfinished transaction is dropped.
+            if be32(&block, H_MAGIC) != MAGIC || be32(&block, H_SEQUENCE) != self.sequence {
                 break;
             }
-            match be32(&block, 4) {
-                DESCRIPTOR_BLOCK => self.read_descriptor(&block, &mut open)?,
-                REVOKE_BLOCK => self.read_revocations(&block, &mut open)?,
+
+            match be32(&block, H_BLOCKTYPE) {
+                DESCRIPTOR_BLOCK => self.read_descriptor(&block, &mut transaction)?,
+                REVOKE_BLOCK => self.read_revocations(&block, &mut transaction)?,
                 COMMIT_BLOCK => {
-                    let done = std::mem::take(&mut open);
-                    replayed.extend(done.blocks);
-                    // A revocation applies to this transaction and to all before it.
-                    for block in done.revoked {
-                        replayed.remove(&block);
+                    // A revocation cancels the copies of its own transaction as well as earlier ones, so apply it last.
+                    let committed = std::mem::take(&mut transaction);
+                    overlay.extend(committed.copies);
+                    for revoked in committed.revoked {
+                        overlay.remove(&revoked);
                     }
                     self.sequence = self.sequence.wrapping_add(1);
                 }
                 _ => break,
             }
         }
-        Ok(JournalOverlay(replayed))
+        Ok(JournalOverlay(overlay))
     }
 
-    /// Where the next block of the journal is.
+    /// Moves past the next block of the ring, and returns its block number in the file system.
     fn advance(&mut self) -> Result<u64, DiskReadError> {
-        self.remaining_blocks = self
-            .remaining_blocks
-            .checked_sub(1)
-            .ok_or(DiskReadError::Damaged("its journal has no end"))?;
+        let remaining = self.remaining_blocks.checked_sub(1);
+        self.remaining_blocks =
+            remaining.ok_or(DiskReadError::Damaged("its journal has no end"))?;
         let run = self.ext4.map_block(&self.inode, u64::from(self.position))?;
-        self.position = if self.position + 1 < self.end { self.position + 1 } else { self.first };
+
+        self.position += 1;
+        if self.position == self.ring.end {
+            self.position = self.ring.start;
+        }
         run.first.ok_or(DiskReadError::Damaged("its journal has holes"))
     }
 
+    /// Adds a descriptor block's tags to the transaction, and moves past the copies that follow it without reading
+    /// them.
     fn read_descriptor(
         &mut self,
         block: &[u8],
-        open: &mut Transaction,
+        transaction: &mut Transaction,
     ) -> Result<(), DiskReadError> {
-        let is_64bit = self.features & INCOMPAT_64BIT != 0;
-        let has_new_tags = self.features & INCOMPAT_CSUM_V3 != 0;
-        // This is `journal_tag_bytes` of the kernel's fs/jbd2.
-        let tag_bytes = if has_new_tags {
-            16
-        } else {
-            8 + 4 * usize::from(is_64bit) + 2 * usize::from(self.features & INCOMPAT_CSUM_V2 != 0)
-        };
         let mut rest = &block[HEADER_BYTES..block.len() - self.tail_bytes()];
-        while let Some((tag, after)) = rest.split_at_checked(tag_bytes) {
-            let flags = be32(tag, 4) & if has_new_tags { u32::MAX } else { 0xffff };
-            let high = if is_64bit { be32(tag, 8) } else { 0 };
-            let target = u64::from(high) << 32 | u64::from(be32(tag, 0));
+        while let Some((tag, after_tag)) = rest.split_at_checked(self.tag_bytes()) {
+            // In the older tag format, the upper half of this word is a checksum.
+            let word = be32(tag, T_FLAGS);
+            let flags = if self.has_feature(INCOMPAT_CSUM_V3) { word } else { word & 0xffff };
+            let high = if self.has_feature(INCOMPAT_64BIT) { be32(tag, T_BLOCKNR_HIGH) } else { 0 };
+            let replaced_block = join_halves(high, be32(tag, T_BLOCKNR));
+
             let copy =
                 JournalBlock { block: self.advance()?, is_escaped: flags & FLAG_ESCAPE != 0 };
             self.ext4.range.budget.charge_record()?;
-            open.blocks.push((target, copy));
+            transaction.copies.push((replaced_block, copy));
+
             if flags & FLAG_LAST_TAG != 0 {
                 break;
             }
-            let uuid_bytes = if flags & FLAG_SAME_UUID == 0 { 16 } else { 0 };
-            rest = after.get(uuid_bytes..).unwrap_or_default();
+            let uuid_bytes = if flags & FLAG_SAME_UUID == 0 { UUID_BYTES } else { 0 };
+            rest = after_tag.get(uuid_bytes..).unwrap_or_default();
         }
         Ok(())
     }
 
-    fn read_revocations(&self, block: &[u8], open: &mut Transaction) -> Result<(), DiskReadError> {
-        const BEGIN: usize = HEADER_BYTES + 4;
-        let end = be32(block, HEADER_BYTES) as usize;
-        let numbers =
-            block.get(BEGIN..end.min(block.len() - self.tail_bytes())).unwrap_or_default();
-        let number_bytes = if self.features & INCOMPAT_64BIT != 0 { 8 } else { 4 };
+    /// Adds the block numbers in a revoke block to the transaction.
+    fn read_revocations(
+        &self,
+        block: &[u8],
+        transaction: &mut Transaction,
+    ) -> Result<(), DiskReadError> {
+        // The header is followed by `r_count`, the number of bytes of the block that are in use, and then the numbers.
+        const R_COUNT: usize = HEADER_BYTES;
+        const R_BLOCKS: usize = R_COUNT + 4;
+        let used_bytes = be32(block, R_COUNT) as usize;
+        let end = used_bytes.min(block.len() - self.tail_bytes());
+        let numbers = block.get(R_BLOCKS..end).unwrap_or_default();
+
+        let number_bytes = if self.has_feature(INCOMPAT_64BIT) { 8 } else { 4 };
         for number in numbers.chunks_exact(number_bytes) {
             self.ext4.range.budget.charge_record()?;
-            open.revoked.push(number.iter().fold(0, |n, byte| n << 8 | u64::from(*byte)));
+            let revoked: u64 = number.iter().fold(0, |value, byte| value << 8 | u64::from(*byte));
+            transaction.revoked.push(revoked);
         }
         Ok(())
     }
 
-    /// The size of the checksum at the end of the journal's own blocks.
+    /// Whether the journal uses any of the features in `mask`.
+    fn has_feature(&self, mask: u32) -> bool {
+        self.features & mask != 0
+    }
+
+    /// The size of a tag, as `journal_tag_bytes` in the kernel's `fs/jbd2` computes it.
+    fn tag_bytes(&self) -> usize {
+        if self.has_feature(INCOMPAT_CSUM_V3) {
+            return 16;
+        }
+        let mut bytes = 8;
+        if self.has_feature(INCOMPAT_64BIT) {
+            bytes += 4;
+        }
+        if self.has_feature(INCOMPAT_CSUM_V2) {
+            bytes += 2;
+        }
+        bytes
+    }
+
+    /// The size of the checksum at the end of a descriptor or revoke block.
     fn tail_bytes(&self) -> usize {
-        if self.features & (INCOMPAT_CSUM_V2 | INCOMPAT_CSUM_V3) == 0 { 0 } else { 4 }
+        if self.has_feature(INCOMPAT_CSUM_V2 | INCOMPAT_CSUM_V3) { 4 } else { 0 }
     }
 }

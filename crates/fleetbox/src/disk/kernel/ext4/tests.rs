@@ -1,4 +1,4 @@
-//! Tests of reading file systems that mke2fs and debugfs make, and of images that try to lead the reader astray.
+//! Tests the ext4 reader on file systems made by mke2fs and debugfs, including deliberately corrupted ones.
 
 use std::collections::BTreeMap;
 use std::io;

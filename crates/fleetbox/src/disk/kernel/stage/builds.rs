@@ -1,4 +1,8 @@
-//! Finds out which builds the caller's files contain, and refuses a directory that leaves open which of two should load.
+//! Identifies the builds of the caller's kernel and modules, so that the health check can verify that the guest runs
+//! them.
+//!
+//! A *build* is identified by its GNU build ID, a hash that the linker embeds. A test must never silently run stale
+//! code, so a source is refused if it contains two different builds of one module and it is unclear which should load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,7 +16,7 @@ use crate::disk::kernel::{given, modules};
 use crate::model::given_code::{GivenKernel, GivenModule, ModuleBuild, StockModule};
 use crate::store::paths::Paths;
 
-/// `file` is the kernel that was found in `source`.
+/// Identifies the kernel `file`, which was found in the caller's `source`.
 pub(super) fn identify_kernel(paths: &Paths, source: &Path, file: &Path) -> Result<GivenKernel> {
     cached_value(paths, source, "kernel.json", &HostFile::open(file)?.stamp, || {
         Ok(GivenKernel {
@@ -24,23 +28,27 @@ pub(super) fn identify_kernel(paths: &Paths, source: &Path, file: &Path) -> Resu
     })
 }
 
-/// The modules that the guest gets from these sets. The caller has added the sets from `first_added` on.
+/// Identifies the modules that the guest gets once `sets` are merged. The sets from index `first_added` on are the
+/// caller's additions to the kernel's own modules.
 pub(super) fn identify_modules(
     paths: &Paths,
     sets: &[ModuleSet],
     first_added: usize,
     cancel: &Cancel,
 ) -> Result<Vec<GivenModule>> {
-    let mut all: Vec<GivenModule> = Vec::new();
+    let mut merged: Vec<GivenModule> = Vec::new();
     for (index, set) in sets.iter().enumerate() {
         refuse_outdated_installation(set)?;
-        let mut later: Vec<GivenModule> =
-            cached_value(paths, &set.source, "builds.json", &set.stamp()?, || {
-                identify_set(set, cancel)
-            })?;
-        let names: BTreeSet<_> = later.iter().map(|module| &module.build.name).collect();
-        let replaced: Vec<_> = all.extract_if(.., |it| names.contains(&it.build.name)).collect();
-        for module in &mut later {
+        let stamp = set.stamp()?;
+        let mut in_set: Vec<GivenModule> =
+            cached_value(paths, &set.source, "builds.json", &stamp, || identify_set(set, cancel))?;
+
+        // This set replaces earlier modules with the same names. Each replacement remembers that *stock* build, so that
+        // the health check can name it if the guest loads it after all.
+        let names: BTreeSet<_> = in_set.iter().map(|module| &module.build.name).collect();
+        let replaced: Vec<_> =
+            merged.extract_if(.., |earlier| names.contains(&earlier.build.name)).collect();
+        for module in &mut in_set {
             module.is_added = index >= first_added;
             let stock = replaced.iter().find(|stock| stock.build.name == module.build.name);
             module.stock = stock.map(|stock| StockModule {
@@ -48,19 +56,22 @@ pub(super) fn identify_modules(
                 build_id: stock.build.id.clone(),
             });
         }
-        all.append(&mut later);
+        merged.append(&mut in_set);
     }
-    Ok(all)
+    Ok(merged)
 }
 
 fn identify_set(set: &ModuleSet, cancel: &Cancel) -> Result<Vec<GivenModule>> {
+    // A package's modules were already scanned when it was unpacked.
     if set.kind == SetKind::Package {
         let builds = set.infos(cancel)?.into_values().map(|info| info.build);
-        let packaged = |build| GivenModule { path: set.source.clone(), build, ..<_>::default() };
-        return Ok(builds.map(packaged).collect());
+        let to_module =
+            |build| GivenModule { path: set.source.clone(), build, ..GivenModule::default() };
+        return Ok(builds.map(to_module).collect());
     }
+
     let overridden = overridden_by_depmod(set)?;
-    let mut by_file_name = BTreeMap::<String, GivenModule>::new();
+    let mut by_name = BTreeMap::<String, GivenModule>::new();
     for file in set.files.iter().filter(|file| !overridden.contains(*file)) {
         cancel.check()?;
         let Some(name) = modules::name_from_path(file) else { continue };
@@ -68,16 +79,20 @@ fn identify_set(set: &ModuleSet, cancel: &Cancel) -> Result<Vec<GivenModule>> {
         // An installed directory may contain dangling links, which never load.
         let Ok(HostFile { stamp, .. }) = HostFile::open(&path) else { continue };
         let Some(build) = identify_module(&path) else { continue };
-        if let Some(other) = by_file_name.get(&name) {
+
+        if let Some(other) = by_name.get(&name) {
             refuse_two_builds(&other.path, &path)?;
         }
-        by_file_name
-            .insert(name, GivenModule { path, stamp: Some(stamp), build, ..<_>::default() });
+        let module = GivenModule { path, stamp: Some(stamp), build, ..GivenModule::default() };
+        by_name.insert(name, module);
     }
-    Ok(by_file_name.into_values().collect())
+    Ok(by_name.into_values().collect())
 }
 
-/// The in-tree modules of an installed directory that its index leaves out, as it does for one with an update.
+/// Returns the in-tree modules of an installed directory that its `modules.dep` leaves out.
+///
+/// depmod omits a module in `kernel/` if there is an update for it elsewhere. Such a pair is not ambiguous, because
+/// only the update can load.
 fn overridden_by_depmod(set: &ModuleSet) -> Result<BTreeSet<String>> {
     if set.kind != SetKind::Installed {
         return Ok(BTreeSet::new());
@@ -88,37 +103,51 @@ fn overridden_by_depmod(set: &ModuleSet) -> Result<BTreeSet<String>> {
     Ok(set.files.iter().filter(is_overridden).cloned().collect())
 }
 
-/// The relative paths in a `modules.dep`.
+/// Returns the relative path of each module in a `modules.dep`, which is the part of its line before the colon.
 pub(super) fn listed_files(index: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(index);
-    text.lines().filter_map(|line| Some(line.split_once(':')?.0.to_owned())).collect()
+    let rows = text.lines().filter_map(|line| line.split_once(':'));
+    rows.map(|(path, _)| path.to_owned()).collect()
 }
 
-/// A build directory may contain its own `lib/modules`, which is then used even if `make` has built a newer module since.
+/// Refuses a build directory whose installed modules differ from the ones built in it.
+///
+/// If the caller's directory contains a `lib/modules`, the set is taken from there. That copy is stale if `make` has
+/// since built a newer module at the top of the directory.
 fn refuse_outdated_installation(set: &ModuleSet) -> Result<()> {
-    if set.kind == SetKind::Package || !set.dir.starts_with(&set.source) || set.dir == set.source {
+    let is_in_subdirectory = set.dir.starts_with(&set.source) && set.dir != set.source;
+    if set.kind == SetKind::Package || !is_in_subdirectory {
         return Ok(());
     }
-    for entry in set.source.read_dir().into_iter().flatten().flatten() {
-        let Some(name) = modules::name_from_path(&entry.file_name().to_string_lossy()) else {
-            continue;
-        };
-        for file in
-            set.files.iter().filter(|file| modules::name_from_path(file).as_ref() == Some(&name))
-        {
-            refuse_two_builds(&entry.path(), &set.dir.join(file))?;
+    let Ok(entries) = set.source.read_dir() else { return Ok(()) };
+
+    for built in entries.flatten() {
+        let file_name = built.file_name();
+        let Some(name) = modules::name_from_path(&file_name.to_string_lossy()) else { continue };
+        for installed in &set.files {
+            if modules::name_from_path(installed).as_ref() == Some(&name) {
+                refuse_two_builds(&built.path(), &set.dir.join(installed))?;
+            }
         }
     }
     Ok(())
 }
 
-/// A stripped, signed or compressed copy keeps its build ID.
+/// Refuses two files of one module, unless they are the same build.
 fn refuse_two_builds(one: &Path, other: &Path) -> Result<()> {
-    let id = |path| identify_module(path).and_then(|build| build.id);
-    let code = |path| given::read(path).map(modules::decompress);
-    if id(one).is_some_and(|it| Some(it) == id(other)) || code(one)? == code(other)? {
+    // A stripped or signed copy has different bytes, but keeps its build ID.
+    let build_id = |path| identify_module(path).and_then(|build| build.id);
+    if let Some(id) = build_id(one)
+        && build_id(other) == Some(id)
+    {
         return Ok(());
     }
+    // Modules without an ID can only be compared by content.
+    let content = |path| given::read(path).map(modules::decompress);
+    if content(one)? == content(other)? {
+        return Ok(());
+    }
+
     Err(Error::refused(
         format!("{} and {} are different builds of one module", one.display(), other.display()),
         "remove one of them, or specify a directory that contains only the other",
@@ -126,13 +155,21 @@ fn refuse_two_builds(one: &Path, other: &Path) -> Result<()> {
 }
 
 fn identify_module(path: &Path) -> Option<ModuleBuild> {
-    modules::identify_build(path.to_str()?, &modules::decompress(given::read(path).ok()?))
+    let path_text = path.to_str()?;
+    let code = modules::decompress(given::read(path).ok()?);
+    modules::identify_build(path_text, &code)
 }
 
-/// The build that the module's file has now, if that is another one. A file that is gone has none.
+/// Returns the new build if the module's file was rebuilt since it was staged. A file that is gone does not count, nor
+/// does a module from a package.
 pub(super) fn find_rebuild(module: &GivenModule) -> Option<ModuleBuild> {
-    if *module.stamp.as_ref()? == HostFile::open(&module.path).ok()?.stamp {
+    let staged_stamp = module.stamp.as_ref()?;
+    if HostFile::open(&module.path).ok()?.stamp == *staged_stamp {
         return None;
     }
-    identify_module(&module.path).filter(|build| build.id.is_none() || *build != module.build)
+
+    // The file was touched, but may still be the same build. Without an ID there is no telling, so it counts as new.
+    let current = identify_module(&module.path)?;
+    let is_same_build = current.id.is_some() && current == module.build;
+    if is_same_build { None } else { Some(current) }
 }

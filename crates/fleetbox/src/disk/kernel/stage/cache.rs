@@ -1,6 +1,11 @@
-//! Owns the cache of unpacked packages and merged modules.
+//! Caches the results of staging, such as unpacked packages and merged modules, in the state directory.
+//!
+//! Each result is a directory named `FAMILY-VERSION`. The *family* is a hash of the source paths. The *version* is a
+//! hash of their *stamp*, a text that changes whenever the sources do. A directory is never modified, so a changed
+//! source simply gets a new one. A directory's access time records its last use, and decides when it is removed.
 
-use std::fs::File;
+use std::fs::{File, FileTimes};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -16,67 +21,75 @@ use crate::store::paths::Paths;
 use crate::store::whole::{half_made_dir, write_json};
 use crate::sys::nofollow;
 
-/// Raise this when the content of a directory changes, so that those of an earlier release are made again.
+/// Increment this when the content of the directories changes, so that an earlier release's directories are not used.
 const LAYOUT_VERSION: u32 = 3;
-/// How long a directory stays after its source has changed.
+/// How long after its last use a directory is kept if its source has changed.
 const OUTDATED_KEPT_FOR: Duration = Duration::from_mins(30);
 
-/// The directory for these sources. `fill` makes it, unless there is one with the same stamp.
+/// Returns the directory for these sources and this stamp. If it does not exist yet, `fill` writes its content.
 pub(in crate::disk::kernel) fn cached_dir(
     paths: &Paths,
     sources: &[&Path],
     stamp: &str,
     fill: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
-    let hash = |text: String| hex(&Sha256::digest(text)[..12]);
-    let family = hash(format!("{sources:?}"));
-    let version = hash(format!("{LAYOUT_VERSION} {stamp}"));
+    let short_hash = |text: String| hex(&Sha256::digest(text)[..12]);
+    let family = short_hash(format!("{sources:?}"));
+    let version = short_hash(format!("{LAYOUT_VERSION} {stamp}"));
     let dir = paths.modules().join(format!("{family}-{version}"));
+
     if !dir.exists() {
         remove_unused(paths, Some(&family))?;
-        let new = half_made_dir(&paths.modules())?;
-        fill(new.path())?;
-        // Another process may have been faster.
-        if nofollow::rename(new.path(), &dir).is_ok() {
-            new.keep();
+        let new_dir = half_made_dir(&paths.modules())?;
+        fill(new_dir.path())?;
+        // There is no lock. If another process was faster, the rename fails and its directory is used. After any other
+        // failure the directory is missing, which `mark_used` reports.
+        if nofollow::rename(new_dir.path(), &dir).is_ok() {
+            new_dir.keep();
         }
     }
-    let used = File::open(&dir)
-        .and_then(|dir| dir.set_times(std::fs::FileTimes::new().set_accessed(SystemTime::now())));
-    used.map_err(|e| Error::io("create", &dir, e)).map(|()| dir)
+    mark_used(&dir).map_err(|e| Error::io("create", &dir, e))?;
+    Ok(dir)
 }
 
-/// The same for a value. `kind` tells the values of one source apart.
+fn mark_used(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.set_times(FileTimes::new().set_accessed(SystemTime::now()))
+}
+
+/// Like [`cached_dir`], for a value that is stored as JSON. `file_name` tells the values of one source apart.
 pub(super) fn cached_value<T: Serialize + DeserializeOwned>(
     paths: &Paths,
     source: &Path,
-    kind: &str,
+    file_name: &str,
     stamp: &str,
     compute: impl Fn() -> Result<T>,
 ) -> Result<T> {
-    let fill = |dir: &Path| write_json(&dir.join(kind), &compute()?);
-    let dir = cached_dir(paths, &[source, kind.as_ref()], stamp, fill)?;
-    optional::read_json(&dir.join(kind)).map_or_else(compute, Ok)
+    let fill = |dir: &Path| write_json(&dir.join(file_name), &compute()?);
+    let dir = cached_dir(paths, &[source, file_name.as_ref()], stamp, fill)?;
+    match optional::read_json(&dir.join(file_name)) {
+        Some(value) => Ok(value),
+        // The cached file is unreadable, so do without it.
+        None => compute(),
+    }
 }
 
-/// The source of the family `outdated` has changed.
-pub(crate) fn remove_unused(paths: &Paths, outdated: Option<&str>) -> Result<Vec<PathBuf>> {
+/// Removes the directories that have not been used for a long time, and returns their paths. The directories of
+/// `outdated_family`, whose source has changed, expire much sooner.
+pub(crate) fn remove_unused(paths: &Paths, outdated_family: Option<&str>) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for name in optional::subdirectories(&paths.modules())? {
-        let kept = if outdated.is_some_and(|family| name.starts_with(family)) {
-            OUTDATED_KEPT_FOR
-        } else {
-            expiry::UNUSED_LIMIT
-        };
+        let is_outdated = outdated_family.is_some_and(|family| name.starts_with(family));
+        let kept_for = if is_outdated { OUTDATED_KEPT_FOR } else { expiry::UNUSED_LIMIT };
         let dir = paths.modules().join(name);
-        if dir
-            .metadata()
-            .and_then(|it| it.accessed())
-            .is_ok_and(|used| used.elapsed().is_ok_and(|age| age > kept))
-        {
+        if time_since_last_use(&dir).is_some_and(|age| age > kept_for) {
             optional::remove_whole_dir(&dir)?;
             removed.push(dir);
         }
     }
     Ok(removed)
+}
+
+fn time_since_last_use(dir: &Path) -> Option<Duration> {
+    let last_use = dir.metadata().ok()?.accessed().ok()?;
+    last_use.elapsed().ok()
 }

@@ -1,4 +1,8 @@
-//! Owns listing the modules of one source: a package, a build tree or a directory. It must not change the source.
+//! Lists the kernel modules in one of the caller's sources: a package, a build tree, a directory or a single file.
+//!
+//! Each becomes a [`ModuleSet`], a directory with a list of files in it, so that later steps can treat them alike. A
+//! directory is recognized by what it contains: `modules.dep` if depmod has indexed it, and `.config` if it is a kernel
+//! build tree, whose `modules.order` lists the modules. The source is never modified.
 
 use std::fmt::Write;
 use std::io::Read;
@@ -16,14 +20,16 @@ use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_json};
 
+/// Lists the drivers that are compiled into the kernel. Only a build of the whole kernel writes it.
 pub(super) const BUILT_IN: &str = "modules.builtin";
-/// Keeps what a package's modules say about themselves. Without it, each rebuild of one added module would have to
-/// decompress thousands of others.
+/// Caches the metadata of a package's modules. Without it, each rebuild of one added module would have to decompress
+/// thousands of others to index them again.
 const INFOS_FILE: &str = "modules.json";
 
 pub(super) struct ModuleSet {
-    /// The caller's package or directory.
+    /// The path that the caller gave.
     pub source: PathBuf,
+    /// Where the modules are: in the cache for a package, and otherwise in or beside `source`.
     pub dir: PathBuf,
     /// The modules and the files that go with them, relative to `dir` and sorted.
     pub files: Vec<String>,
@@ -32,6 +38,7 @@ pub(super) struct ModuleSet {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SetKind {
+    /// A package, which was indexed when it was unpacked.
     Package,
     /// A directory that depmod has indexed.
     Installed,
@@ -39,7 +46,7 @@ pub(super) enum SetKind {
     Unindexed,
 }
 
-/// The cached directory with the content of a package.
+/// Unpacks and indexes a package, unless that is cached. Returns the directory that [`package::unpack`] has filled.
 pub(super) fn unpack_package(paths: &Paths, source: &Path, cancel: &Cancel) -> Result<PathBuf> {
     cached_dir(paths, &[source], &HostFile::open(source)?.stamp, |dir| {
         let modules = dir.join(package::MODULES);
@@ -53,9 +60,14 @@ pub(super) fn unpack_package(paths: &Paths, source: &Path, cancel: &Cancel) -> R
 
 impl ModuleSet {
     fn new(source: &Path, dir: &Path, mut files: Vec<String>, kind: SetKind) -> Self {
+        // For this kind, `files` contains only modules. Add the lists of built-in drivers, unless they are missing or
+        // empty.
         if kind == SetKind::Unindexed {
-            let lists = [BUILT_IN, "modules.builtin.modinfo"].map(str::to_owned);
-            files.extend(lists.into_iter().filter(|it| HostFile::open(&dir.join(it)).is_ok()));
+            for list in [BUILT_IN, "modules.builtin.modinfo"] {
+                if HostFile::open(&dir.join(list)).is_ok() {
+                    files.push(list.to_owned());
+                }
+            }
         }
         files.sort();
         files.dedup();
@@ -67,7 +79,7 @@ impl ModuleSet {
         Ok(Self::new(source, &dir, list_files(&dir)?, SetKind::Package))
     }
 
-    /// `None` if the file's name is not a module's.
+    /// A set with a single module. Returns `None` if the file is not named like a module.
     pub(super) fn from_file(source: &Path) -> Option<Self> {
         let file =
             source.file_name()?.to_str().filter(|file| modules::name_from_path(file).is_some())?;
@@ -79,16 +91,20 @@ impl ModuleSet {
         })
     }
 
+    /// The modules for `release` in an installed directory, a build tree, or a directory of loose `.ko` files.
     pub(super) fn from_directory(source: &Path, release: &str) -> Result<Self> {
-        let inner =
+        // The caller may name the module directory itself, its parent, or the root of an installation.
+        let candidates =
             ["lib/modules", "usr/lib/modules", ""].map(|prefix| source.join(prefix).join(release));
-        let dir = inner.iter().find(|dir| dir.is_dir()).map_or(source, PathBuf::as_path);
+        let dir = candidates.iter().find(|dir| dir.is_dir()).map_or(source, PathBuf::as_path);
+
         if dir.join("modules.dep").exists() {
             return Ok(Self::new(source, dir, list_files(dir)?, SetKind::Installed));
         }
         if dir.join(".config").exists() {
             return Ok(Self::new(source, dir, built_modules(dir)?, SetKind::Unindexed));
         }
+
         let mut files = list_files(dir)?;
         files.retain(|path| modules::name_from_path(path).is_some());
         if files.is_empty() {
@@ -110,7 +126,8 @@ impl ModuleSet {
         Some(self.dir.join(first))
     }
 
-    /// Whether these are all modules of a kernel. An out-of-tree build writes no list of built-in modules.
+    /// Whether this set holds all the modules of a kernel, rather than a few additions. The list of built-in drivers
+    /// tells them apart, because an out-of-tree build does not write one.
     pub(super) fn is_complete(&self) -> bool {
         self.first_module().is_some()
             && self.files.iter().any(|file| file == BUILT_IN)
@@ -126,8 +143,11 @@ impl ModuleSet {
             let mut text = Vec::new();
             let mut file = HostFile::open(&path)?.file.take(CONFIG_BYTES_MAX + 1);
             file.read_to_end(&mut text).map_err(|e| Error::io("read", &path, e))?;
-            // The caller has not named this file, so no unrelated file of that name may reach the guest.
-            if !text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"CONFIG_")) {
+
+            // The caller did not ask for this file, and an unrelated one with the same name could hold secrets. It only
+            // goes to the guest if it looks like a kernel configuration.
+            let mut lines = text.split(|byte| *byte == b'\n');
+            if !lines.any(|line| line.starts_with(b"CONFIG_")) {
                 continue;
             }
             if text.len() as u64 > CONFIG_BYTES_MAX {
@@ -140,6 +160,7 @@ impl ModuleSet {
         Ok(None)
     }
 
+    /// The metadata of the modules, for indexing them.
     pub(super) fn infos(&self, cancel: &Cancel) -> Result<ModuleInfos> {
         if self.kind == SetKind::Package
             && let Some(infos) = optional::read_json(&self.dir.with_file_name(INFOS_FILE))
@@ -155,16 +176,22 @@ impl ModuleSet {
         for file in &self.files {
             let path = self.dir.join(file);
             match self.kind {
-                // The name of its directory already depends on the package's stamp.
+                // The name of the cache directory, on the first line, already depends on the package's stamp.
                 SetKind::Package => break,
                 SetKind::Unindexed => {
                     _ = writeln!(stamp, "{file} {}", HostFile::open(&path)?.stamp);
                 }
-                // Here there are also empty files and dangling links.
+                // An installed directory also contains empty files and dangling links, which `HostFile` refuses.
                 SetKind::Installed => {
-                    let found = path.symlink_metadata().map_err(|e| Error::io("find", &path, e))?;
-                    let modified = found.modified()?;
-                    _ = writeln!(stamp, "{file} {} {} {modified:?}", found.ino(), found.len());
+                    let metadata =
+                        path.symlink_metadata().map_err(|e| Error::io("find", &path, e))?;
+                    let modified = metadata.modified()?;
+                    _ = writeln!(
+                        stamp,
+                        "{file} {} {} {modified:?}",
+                        metadata.ino(),
+                        metadata.len()
+                    );
                 }
             }
         }
@@ -177,37 +204,46 @@ pub(super) fn no_modules(source: &Path) -> Error {
         .hint("specify a directory with .ko files, a build tree or a package")
 }
 
-/// The modules that a tree's last build lists. The tree may also contain those of an earlier configuration.
+/// Returns the modules of a tree's last build, from `modules.order`. Searching the tree instead would also find modules
+/// left over from an earlier configuration.
 fn built_modules(tree: &Path) -> Result<Vec<String>> {
     let order = given::read_allowing_empty(&tree.join("modules.order"))
         .map_err(|e| e.hint("run `make modules`"))?;
-    Ok(String::from_utf8_lossy(&order)
-        .lines()
-        .filter(|line| !line.starts_with('/') && !line.contains(".."))
-        // Since Linux 6.2 the list has the names of objects.
-        .map(|line| Path::new(line).with_extension("ko").display().to_string())
-        .collect())
+
+    let mut files = Vec::new();
+    for line in String::from_utf8_lossy(&order).lines() {
+        let may_leave_tree = line.starts_with('/') || line.contains("..");
+        if !may_leave_tree {
+            // Since Linux 6.2, the list names each module's `.o` file rather than its `.ko`.
+            files.push(Path::new(line).with_extension("ko").display().to_string());
+        }
+    }
+    Ok(files)
 }
 
-/// The files below a directory. This follows no link, such as `build`.
+/// Returns the relative paths of all files below `top`. Symbolic links are listed but not followed, because an
+/// installed directory has a `build` link to the whole kernel tree.
 fn list_files(top: &Path) -> Result<Vec<String>> {
+    const ENTRIES_MAX: usize = 10 * package::FILES_MAX;
     let mut files = Vec::new();
+    // The directories still to be listed, each as a prefix that is empty or ends with a slash.
     let mut pending = vec![String::new()];
-    let mut entries = 0;
-    while let Some(below) = pending.pop() {
-        let dir = top.join(&below);
-        let unlisted = |e| Error::io("list", &dir, e);
-        for entry in dir.read_dir().map_err(unlisted)? {
-            let entry = entry.map_err(unlisted)?;
-            entries += 1;
-            if entries > 10 * package::FILES_MAX {
-                let message = format!("{} contains too many files", top.display());
+    let mut entry_count = 0;
+
+    while let Some(prefix) = pending.pop() {
+        let dir = top.join(&prefix);
+        let list_failed = |e| Error::io("list", &dir, e);
+        for entry in dir.read_dir().map_err(list_failed)? {
+            let entry = entry.map_err(list_failed)?;
+            entry_count += 1;
+            if entry_count > ENTRIES_MAX {
                 return Err(Error::refused(
-                    message,
+                    format!("{} contains too many files", top.display()),
                     "specify the directory that contains the modules",
                 ));
             }
-            let path = format!("{below}{}", entry.file_name().display());
+
+            let path = format!("{prefix}{}", entry.file_name().display());
             if entry.file_type()?.is_dir() {
                 pending.push(path + "/");
             } else {

@@ -1,7 +1,8 @@
-//! Owns finding the other packages of a kernel that is split into several.
+//! Finds the other packages of a kernel that is split into several, so that the caller only has to name one.
 //!
 //! Since Linux 6.19, Debian's `linux-image-RELEASE` is empty. It depends on `linux-binary-RELEASE` (the kernel),
-//! `linux-modules-RELEASE` and `linux-base-RELEASE` (the configuration and the list of built-in modules).
+//! `linux-modules-RELEASE` and `linux-base-RELEASE` (the configuration and the list of built-in modules). These
+//! *siblings* are looked for in the directory of the named package. Nothing is downloaded.
 
 use std::path::{Path, PathBuf};
 
@@ -12,12 +13,12 @@ const BINARY: &str = "linux-binary-";
 const MODULES: &str = "linux-modules-";
 const BASE: &str = "linux-base-";
 
-/// A package, and the other parts of its kernel.
+/// A package and its siblings.
 #[derive(Default)]
 pub(super) struct Packages {
     /// The package that the caller named comes last, so that its files win.
     pub found: Vec<Package>,
-    /// The parts that are not in the same directory.
+    /// The siblings that are not in the same directory.
     pub missing: Vec<Dependency>,
 }
 
@@ -30,10 +31,10 @@ impl Packages {
     pub(super) fn with_siblings(path: &Path) -> Result<Self> {
         let named = Package { path: path.to_owned(), control: ControlFile::from_package(path)? };
         let mut packages = Self::default();
-        for part in other_parts(&named.control) {
-            match find_sibling(&named, &part)? {
+        for sibling in expected_siblings(&named.control) {
+            match find_sibling(&named, &sibling)? {
                 Some(package) => packages.found.push(package),
-                None => packages.missing.push(part),
+                None => packages.missing.push(sibling),
             }
         }
         packages.found.push(named);
@@ -44,8 +45,9 @@ impl Packages {
         self.found.iter().any(|package| package.control.name == name)
     }
 
+    /// Whether the package with the kernel itself is missing.
     pub(super) fn lacks_binary(&self) -> bool {
-        self.missing.iter().any(|part| part.name.starts_with(BINARY))
+        self.missing.iter().any(|sibling| sibling.name.starts_with(BINARY))
     }
 
     /// Whether the kernel is one of Debian's split ones, whose disk drivers are modules.
@@ -54,7 +56,7 @@ impl Packages {
     }
 }
 
-/// Tells how to supply missing packages.
+/// A hint that tells the user how to get the missing packages.
 pub(super) fn download_hint(missing: &[Dependency]) -> String {
     let names: Vec<_> = missing.iter().map(Dependency::to_string).collect();
     format!(
@@ -63,47 +65,66 @@ pub(super) fn download_hint(missing: &[Dependency]) -> String {
     )
 }
 
-fn other_parts(control: &ControlFile) -> Vec<Dependency> {
-    let dependency = |prefix: &str| {
-        // A name without a release, such as linux-base-amd64, belongs to a metapackage.
-        let is_release = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit());
-        control.depends.iter().find(|it| it.name.strip_prefix(prefix).is_some_and(is_release))
-    };
-    let mut parts: Vec<_> =
-        [BASE, BINARY, MODULES].into_iter().filter_map(dependency).cloned().collect();
-    // The binary package does not depend on its modules.
+/// The siblings that a package needs, according to its control file.
+fn expected_siblings(control: &ControlFile) -> Vec<Dependency> {
+    let mut siblings = Vec::new();
+    for prefix in [BASE, BINARY, MODULES] {
+        siblings.extend(find_dependency(control, prefix).cloned());
+    }
+
+    // The binary package does not depend on its modules, so derive their package's name from its own.
     if let Some(release) = control.name.strip_prefix(BINARY)
-        && dependency(MODULES).is_none()
+        && find_dependency(control, MODULES).is_none()
     {
         let name = format!("{MODULES}{}", release.trim_start_matches("unsigned-"));
-        parts.push(Dependency { name, version: Some(control.version.clone()) });
+        siblings.push(Dependency { name, version: Some(control.version.clone()) });
     }
-    parts
+    siblings
 }
 
-/// Looks among the files called `NAME_VERSION_ARCH.deb` or `NAME.deb`. The directory may hold several builds of one
-/// release, so the control file decides.
+/// Finds the dependency whose name is `prefix` followed by a release. A name without a release, such as
+/// `linux-base-amd64`, belongs to a metapackage.
+fn find_dependency<'a>(control: &'a ControlFile, prefix: &str) -> Option<&'a Dependency> {
+    control.depends.iter().find(|dependency| {
+        let suffix = dependency.name.strip_prefix(prefix).unwrap_or_default();
+        suffix.starts_with(|c: char| c.is_ascii_digit())
+    })
+}
+
+/// Looks for the package `wanted` in the directory of `named`.
+///
+/// The candidates are the files called `NAME_VERSION_ARCH.deb` or `NAME.deb`. The directory may hold several builds of
+/// one release, whose modules must not be mixed, so each candidate's control file decides.
 fn find_sibling(named: &Package, wanted: &Dependency) -> Result<Option<Package>> {
     let dir = named.path.parent().unwrap_or(Path::new("/"));
-    let unlisted = |e| Error::io("list", dir, e);
-    let version = wanted.version.as_ref().unwrap_or(&named.control.version);
-    let mut other_version = None;
-    for entry in dir.read_dir().map_err(unlisted)? {
-        let entry = entry.map_err(unlisted)?;
+    let list_failed = |e| Error::io("list", dir, e);
+    let preferred_version = wanted.version.as_ref().unwrap_or(&named.control.version);
+
+    let mut fallback = None;
+    for entry in dir.read_dir().map_err(list_failed)? {
+        let entry = entry.map_err(list_failed)?;
         let file_name = entry.file_name();
-        let stem = file_name.to_str().and_then(|name| name.strip_suffix(".deb"));
-        if stem.and_then(|stem| stem.split('_').next()) != Some(&wanted.name) {
+        if file_name.to_str().and_then(package_name) != Some(wanted.name.as_str()) {
             continue;
         }
         let control = ControlFile::from_package(&entry.path())?;
         if control.name != wanted.name || control.architecture != named.control.architecture {
             continue;
         }
+
         let package = Package { path: entry.path(), control };
-        if package.control.version == *version {
+        if package.control.version == *preferred_version {
             return Ok(Some(package));
         }
-        other_version = Some(package);
+        // Another version will only do if the dependency does not ask for an exact one.
+        if wanted.version.is_none() {
+            fallback = Some(package);
+        }
     }
-    Ok(other_version.filter(|_| wanted.version.is_none()))
+    Ok(fallback)
+}
+
+/// The `NAME` in `NAME_VERSION_ARCH.deb` or `NAME.deb`.
+fn package_name(file_name: &str) -> Option<&str> {
+    file_name.strip_suffix(".deb")?.split('_').next()
 }

@@ -1,4 +1,4 @@
-//! Owns the tests of staging, on packages and modules that only have the right form.
+//! Tests staging with minimal fake packages, build trees and modules.
 
 use std::fs;
 
