@@ -1,20 +1,23 @@
-//! Owns telling what a file is by its first bytes: a disk, a packed disk, or something else that has a name. It must not
-//! trust a file's name, nor read more than the first bytes.
+//! Identifies a file by the *signatures*, or magic numbers, in its first bytes. Its name is never trusted.
+//!
+//! The result decides how an image is unpacked. Unusable formats are recognized too, so that an error can say that a
+//! download is, for example, an HTML page or a VMDK disk. Nothing here does I/O.
 
 use super::qcow2;
 
-/// The number of first bytes that tell what a file is. The last mark is that of btrfs.
+/// How many bytes are needed to identify a file. The signature of btrfs is the furthest in.
 pub(crate) const HEAD_BYTES: usize = 0x1_0048;
 
-/// What a file is.
+/// The format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// A raw disk: it has a boot sector, a partition table or a file system.
+    /// A raw disk: it starts with a boot sector, a partition table or a file system.
     Raw,
     Qcow2,
+    /// A compressed file, which may contain anything.
     Packed(Packing),
     Tar,
-    /// No disk that can be used; the text completes "the file is …".
+    /// Not a usable disk. The text completes the sentence "the file is …".
     Other(&'static str),
 }
 
@@ -26,10 +29,8 @@ pub(crate) enum Packing {
     Zstd,
 }
 
-/// So many of the first [`FILE_SIGNATURES`] may hold a disk.
-const DISK_CONTAINER_COUNT: usize = 17;
-/// The marks of files that are no raw disks, each with its place.
-const FILE_SIGNATURES: [(usize, &[u8], Content); 21] = [
+/// The offsets and signatures of *containers*: formats that may have a disk inside, but are not raw disks.
+const CONTAINER_SIGNATURES: [(usize, &[u8], Content); 17] = [
     (0, &qcow2::MAGIC, Content::Qcow2),
     (0, b"\x1f\x8b", Content::Packed(Packing::Gzip)),
     (0, b"\xfd7zXZ\0", Content::Packed(Packing::Xz)),
@@ -47,79 +48,93 @@ const FILE_SIGNATURES: [(usize, &[u8], Content); 21] = [
     (0, b"conectix", Content::Other("a VHD disk")),
     (0, b"WithoutFreeSpace", Content::Other("a Parallels disk")),
     (0, b"WithouFreSpacExt", Content::Other("a Parallels disk")),
+];
+
+/// The same for formats that have nothing to do with disks.
+const UNRELATED_SIGNATURES: [(usize, &[u8], Content); 4] = [
     (0, b"\x7fELF", Content::Other("an executable")),
     (0, b"!<arch>\n", Content::Other("an archive or a Debian package")),
     (0, b"%PDF-", Content::Other("a PDF document")),
     (0, b"<?xml", Content::Other("an XML document")),
 ];
 
-/// The marks of boot sectors, partition tables and file systems, each with its place.
+/// A raw disk has no signature of its own, so it is recognized by what it contains.
 const DISK_SIGNATURES: [(usize, &[u8]); 14] = [
-    // An MBR, the protective one of a GPT, FAT and NTFS.
-    (0x1fe, b"\x55\xaa"),
-    (0x200, b"EFI PART"),
-    (0x1000, b"EFI PART"),
-    // ext2 to ext4, XFS, btrfs, F2FS.
-    (0x438, b"\x53\xef"),
-    (0, b"XFSB"),
-    (0x1_0040, b"_BHRfS_M"),
-    (0x400, b"\x10\x20\xf5\xf2"),
-    // ISO 9660, squashfs, EROFS.
-    (0x8001, b"CD001"),
-    (0, b"hsqs"),
-    (0x400, b"\xe2\xe1\xf5\xe0"),
-    // LVM, LUKS, Linux's software RAID, bcachefs.
-    (0x200, b"LABELONE"),
-    (0, b"LUKS\xba\xbe"),
-    (0x1000, b"\xfc\x4e\x2b\xa9"),
-    (0x1018, b"\xc6\x85\x73\xf6\x4e\x1a\x45\xca"),
+    (0x1fe, b"\x55\xaa"),                          // a boot sector: MBR, FAT or NTFS
+    (0x200, b"EFI PART"),                          // GPT
+    (0x1000, b"EFI PART"),                         // GPT with 4 KiB sectors
+    (0x438, b"\x53\xef"),                          // ext2, ext3 or ext4
+    (0, b"XFSB"),                                  // XFS
+    (0x1_0040, b"_BHRfS_M"),                       // btrfs
+    (0x400, b"\x10\x20\xf5\xf2"),                  // F2FS
+    (0x8001, b"CD001"),                            // ISO 9660
+    (0, b"hsqs"),                                  // squashfs
+    (0x400, b"\xe2\xe1\xf5\xe0"),                  // EROFS
+    (0x200, b"LABELONE"),                          // LVM
+    (0, b"LUKS\xba\xbe"),                          // LUKS
+    (0x1000, b"\xfc\x4e\x2b\xa9"),                 // Linux software RAID
+    (0x1018, b"\xc6\x85\x73\xf6\x4e\x1a\x45\xca"), // bcachefs
 ];
 
 impl Content {
-    /// What a file with these first bytes is. `head` has [`HEAD_BYTES`], or the whole file if that is shorter.
+    /// Identifies a file. `head` is its first [`HEAD_BYTES`], or the whole file if that is shorter.
     pub(crate) fn of(head: &[u8]) -> Self {
-        let has =
-            |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
-        if let Some((.., content)) = FILE_SIGNATURES.iter().find(|(at, mark, _)| has(*at, mark)) {
-            return *content;
+        let has_signature = |offset: usize, signature: &[u8]| {
+            head.get(offset..).is_some_and(|rest| rest.starts_with(signature))
+        };
+        // Try file formats first. Their content could contain one of the short disk signatures as well.
+        for (offset, signature, content) in
+            CONTAINER_SIGNATURES.into_iter().chain(UNRELATED_SIGNATURES)
+        {
+            if has_signature(offset, signature) {
+                return content;
+            }
         }
-        if DISK_SIGNATURES.iter().any(|(at, mark)| has(*at, mark)) {
+        if DISK_SIGNATURES.into_iter().any(|(offset, signature)| has_signature(offset, signature)) {
             return Self::Raw;
         }
-        let text = head.trim_ascii_start();
-        let text = text[..text.len().min(14)].to_ascii_lowercase();
-        Self::Other(if text.starts_with(b"<!doctype html") || text.starts_with(b"<html") {
-            "an HTML page"
-        } else if head.is_empty() {
-            "an empty file"
-        } else if head.iter().all(|byte| *byte == 0) {
-            "an empty disk"
-        } else if head.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace()) {
-            "a text file"
-        } else {
-            "unrecognized data (no partition table and no known file system)"
-        })
+        Self::Other(describe_unknown(head))
     }
 }
 
-/// The name of the format that a file with these first bytes has, if it may hold a disk and is not qcow2.
+/// Describes a file that has no known signature.
+fn describe_unknown(head: &[u8]) -> &'static str {
+    const HTML_DOCTYPE: &[u8] = b"<!doctype html";
+    let text = head.trim_ascii_start();
+    let start = text[..text.len().min(HTML_DOCTYPE.len())].to_ascii_lowercase();
+
+    if start.starts_with(HTML_DOCTYPE) || start.starts_with(b"<html") {
+        "an HTML page"
+    } else if head.is_empty() {
+        "an empty file"
+    } else if head.iter().all(|byte| *byte == 0) {
+        "an empty disk"
+    } else if head.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace()) {
+        "a text file"
+    } else {
+        "unrecognized data (no partition table and no known file system)"
+    }
+}
+
+/// Names the format of a file that is a container other than qcow2. Attaching such a file as a raw disk is probably a
+/// mistake, because the guest would see the container instead of the disk inside.
 pub(crate) fn foreign_container(head: &[u8]) -> Option<&'static str> {
-    match Content::of(head) {
+    let content = Content::of(head);
+    match content {
+        Content::Raw | Content::Qcow2 => None,
         Content::Packed(Packing::Gzip) => Some("a gzip file"),
         Content::Packed(Packing::Xz) => Some("an xz file"),
         Content::Packed(Packing::Zstd) => Some("a zstd file"),
-        // A guest may read any other tar archive straight from its device.
-        Content::Tar if head.split(|byte| *byte == 0).next()?.ends_with(b".ovf") => {
-            Some("an OVA archive")
+        Content::Tar => {
+            // An OVA is a tar archive whose first file is an `.ovf`. Any other archive is allowed, because a guest may
+            // read it straight from the device.
+            let first_name = head.split(|byte| *byte == 0).next()?;
+            first_name.ends_with(b".ovf").then_some("an OVA archive")
         }
-        Content::Other(what)
-            if FILE_SIGNATURES[..DISK_CONTAINER_COUNT]
-                .iter()
-                .any(|(.., known)| *known == Content::Other(what)) =>
-        {
-            Some(what)
+        Content::Other(description) => {
+            let is_container = CONTAINER_SIGNATURES.iter().any(|(.., known)| *known == content);
+            is_container.then_some(description)
         }
-        _ => None,
     }
 }
 
@@ -146,7 +161,7 @@ mod tests {
         for (place, mark) in DISK_SIGNATURES {
             assert_eq!(at(place, mark), Content::Raw, "{mark:?}");
         }
-        for (place, mark, content) in FILE_SIGNATURES {
+        for (place, mark, content) in CONTAINER_SIGNATURES.into_iter().chain(UNRELATED_SIGNATURES) {
             assert_eq!(at(place, mark), content, "{mark:?}");
         }
         for (head, name) in [

@@ -1,5 +1,9 @@
-//! Owns finding a UEFI firmware on this host, for images that only their own boot loader can boot. It
-//! must not decide which images those are.
+//! Finds a UEFI firmware on the host, for VMs that boot through their image's own boot loader.
+//!
+//! A firmware usually consists of two files: its read-only *code*, and a template for its *variables*, of which each VM
+//! gets a writable copy. Distributions install these under different names. For QEMU they also install JSON
+//! *descriptors* (QEMU's `docs/interop/firmware.json`), which list each firmware's files, machine types and features,
+//! so no path has to be guessed. cloud-hypervisor has no descriptors, and the `vz` backend has a firmware built in.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,8 +22,7 @@ use crate::store::paths::MemberPaths;
 use crate::store::whole::write_atomic;
 use crate::sys::packages::HostPackage;
 
-/// The directories with descriptions of QEMU's firmwares. Of several descriptions with one name the first counts
-/// (QEMU's `docs/interop/firmware.json`). The last two directories are those of local builds and of Homebrew.
+/// The directories with descriptors, in order of priority. The last two are for local builds and for Homebrew.
 const DESCRIPTOR_DIRS: [&str; 4] = [
     "/etc/qemu/firmware",
     "/usr/share/qemu/firmware",
@@ -27,7 +30,7 @@ const DESCRIPTOR_DIRS: [&str; 4] = [
     "/opt/homebrew/share/qemu/firmware",
 ];
 
-/// The places of packaged firmwares for cloud-hypervisor, under the names of its releases and of EDK II's.
+/// Where packages install a firmware for cloud-hypervisor, under the file names of its own releases and of EDK II's.
 const CLOUD_HYPERVISOR_PATHS: [&str; 4] = [
     "/usr/share/cloud-hypervisor/CLOUDHV.fd",
     "/usr/share/cloud-hypervisor/CLOUDHV_EFI.fd",
@@ -35,10 +38,12 @@ const CLOUD_HYPERVISOR_PATHS: [&str; 4] = [
     "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
 ];
 
-/// Features that only Secure Boot wants: they need more of a VM than it has, or refuse unknown boot loaders.
+/// Features that rule a firmware out unless Secure Boot is requested. The first needs a CPU mode that an ordinary VM
+/// does not enable, and the second makes the firmware refuse unknown boot loaders.
 const SECURE_BOOT_FEATURES: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
-/// The firmware of that kind for guests of `arch`. `vmm` may have been installed with one.
+/// Finds a firmware for guests of `arch`. `kind` says which sort the backend uses, and `vmm` is the path of its
+/// program.
 ///
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::InvalidSetting`] if the environment names a file
@@ -54,40 +59,48 @@ pub(crate) fn find(
         FirmwareKind::BuiltIn => {
             Ok(FirmwareFiles { code: PathBuf::new(), variables: None, format: String::new() })
         }
-        FirmwareKind::Described => {
-            find_by_descriptors(&DESCRIPTOR_DIRS.map(Path::new), arch, firmware)
-                .or_else(|| find_by_descriptors(&[&descriptor_dir_of(vmm)?], arch, firmware))
-                .ok_or_else(|| {
-                    let keys =
-                        if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
-                    Error::new(
-                        ErrorKind::BackendUnavailable,
-                        format!("cannot find UEFI firmware{keys} for {arch}"),
-                    )
-                    .hint(HostPackage::Uefi(arch).hint())
-                })
-        }
+        FirmwareKind::Described => for_qemu(vmm, arch, firmware),
     }
 }
 
-/// The directory with descriptions in the prefix of that QEMU.
+fn for_qemu(qemu: &Path, arch: Arch, firmware: Firmware) -> Result<FirmwareFiles> {
+    if let Some(files) = find_by_descriptors(&DESCRIPTOR_DIRS.map(Path::new), arch, firmware) {
+        return Ok(files);
+    }
+    // A QEMU that is installed somewhere else may have brought its own firmware.
+    if let Some(dir) = descriptor_dir_of(qemu)
+        && let Some(files) = find_by_descriptors(&[dir.as_path()], arch, firmware)
+    {
+        return Ok(files);
+    }
+
+    let keys = if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
+    let message = format!("cannot find UEFI firmware{keys} for {arch}");
+    Err(Error::new(ErrorKind::BackendUnavailable, message).hint(HostPackage::Uefi(arch).hint()))
+}
+
+/// Returns `PREFIX/share/qemu/firmware` for a program in `PREFIX/bin`.
 fn descriptor_dir_of(qemu: &Path) -> Option<PathBuf> {
-    Some(qemu.canonicalize().ok()?.parent()?.parent()?.join("share/qemu/firmware"))
+    let program = qemu.canonicalize().ok()?;
+    let prefix = program.parent()?.parent()?;
+    Some(prefix.join("share/qemu/firmware"))
 }
 
 fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
-    let only = |code| FirmwareFiles { code, variables: None, format: "raw".to_owned() };
+    let without_variables =
+        |code| FirmwareFiles { code, variables: None, format: "raw".to_owned() };
     if let Some(named) = env::path(env::CLOUD_HYPERVISOR_FIRMWARE) {
         if named.is_file() {
-            return Ok(only(named));
+            return Ok(without_variables(named));
         }
         let message =
             format!("{}={} is not a file", env::CLOUD_HYPERVISOR_FIRMWARE, named.display());
         return Err(Error::new(ErrorKind::InvalidSetting, message)
             .hint("set the variable to the path of a firmware file, or unset it"));
     }
+
     let installed = CLOUD_HYPERVISOR_PATHS.iter().map(PathBuf::from).find(|path| path.is_file());
-    installed.map(only).ok_or_else(|| {
+    installed.map(without_variables).ok_or_else(|| {
         Error::new(ErrorKind::BackendUnavailable, "cannot find firmware for cloud-hypervisor").hint(
             format!(
                 "set {} to the path of EDK II's CLOUDHV.fd or of hypervisor-fw, or use qemu",
@@ -97,72 +110,98 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
     })
 }
 
-/// The same firmware with the VM's own copy of the variables. It is made at the first boot: the guest's boot loader
-/// may store there what it needs at the next one.
+/// Points `files` at the VM's own variables file. The template is only copied for the first boot, because the guest's
+/// boot loader may store settings there that it needs at the next one.
 pub(crate) fn of_machine(mut files: FirmwareFiles, member: &MemberPaths) -> Result<FirmwareFiles> {
-    if files.code.as_os_str().is_empty() {
-        // The VMM makes the file.
-        files.variables = Some(member.firmware_variables());
-    } else if let Some(template) = &mut files.variables {
-        let own = member.firmware_variables();
-        if !own.exists() {
-            let content = std::fs::read(&*template).map_err(|e| Error::io("read", template, e))?;
-            write_atomic(&own, &content)?;
+    let own_variables = member.firmware_variables();
+    let is_built_in = files.code.as_os_str().is_empty();
+    if is_built_in {
+        // There is no template. The VMM creates the file.
+        files.variables = Some(own_variables);
+    } else if let Some(template) = &files.variables {
+        if !own_variables.exists() {
+            let content = std::fs::read(template).map_err(|e| Error::io("read", template, e))?;
+            write_atomic(&own_variables, &content)?;
         }
-        *template = own;
+        files.variables = Some(own_variables);
     }
     Ok(files)
 }
 
-/// The first usable firmware, in the order of the descriptions' names.
+/// Returns the first suitable firmware, in the order of the descriptors' file names.
 fn find_by_descriptors(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
-    let mut descriptions: BTreeMap<OsString, PathBuf> = BTreeMap::new();
+    // A file hides those with the same name in later directories. An administrator can use an empty file to disable a
+    // firmware that way.
+    let mut descriptors: BTreeMap<OsString, PathBuf> = BTreeMap::new();
     for dir in dirs {
         let Ok(entries) = std::fs::read_dir(dir) else { continue };
-        for entry in entries.flatten().filter(|e| e.path().extension().is_some_and(|x| x == "json"))
-        {
-            descriptions.entry(entry.file_name()).or_insert_with(|| entry.path());
+        for entry in entries.flatten() {
+            let path = entry.path();
+            if path.extension().is_some_and(|extension| extension == "json") {
+                descriptors.entry(entry.file_name()).or_insert(path);
+            }
         }
     }
-    descriptions.values().find_map(|path| {
-        // An empty file hides others of its name. Descriptions that cannot be parsed are for other VMs.
-        match_descriptor(&json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
+
+    // A file that cannot be read or parsed is skipped.
+    descriptors.values().find_map(|path| {
+        let content = std::fs::read(path).ok()?;
+        let descriptor: Value = json::from_slice(&content).ok()?;
+        match_descriptor(&descriptor, arch, firmware)
     })
 }
 
-fn match_descriptor(description: &Value, arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
-    // These are the machine types of `backend/qemu/args.rs`; a version follows them.
-    let machine = match arch {
+/// Returns the files of the firmware in `descriptor`, if it suits the VM and is fully installed.
+fn match_descriptor(descriptor: &Value, arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
+    let is_uefi = strings(&descriptor["interface-types"]).any(|interface| interface == "uefi");
+    let mut features = strings(&descriptor["features"]);
+    let has_right_features = if firmware == Firmware::SecureBoot {
+        features.any(|feature| feature == "enrolled-keys")
+    } else {
+        !features.any(|feature| SECURE_BOOT_FEATURES.contains(&feature))
+    };
+    let has_target = descriptor["targets"].as_array()?.iter().any(|target| is_target(target, arch));
+    if !is_uefi || !has_right_features || !has_target {
+        return None;
+    }
+
+    // The code and the variables are attached as two flash devices, with one format for both.
+    let mapping = &descriptor["mapping"];
+    let code = &mapping["executable"];
+    let variables = &mapping["nvram-template"];
+    let format = code["format"].as_str()?;
+    let is_supported = mapping["device"] == "flash"
+        && matches!(format, "raw" | "qcow2")
+        && variables["format"] == format;
+    if !is_supported {
+        return None;
+    }
+    Some(FirmwareFiles {
+        code: existing_file(code)?,
+        variables: Some(existing_file(variables)?),
+        format: format.to_owned(),
+    })
+}
+
+/// Whether an item of `targets` covers the QEMU machine type that fleetbox uses for `arch`.
+fn is_target(target: &Value, arch: Arch) -> bool {
+    // These are the machine types of `holder/backend/qemu/args/`. A descriptor appends a version pattern to them.
+    let machine_type = match arch {
         Arch::X86_64 => "pc-q35-",
         Arch::Aarch64 => "virt-",
     };
-    let has = |words: &Value, is_it: &dyn Fn(&str) -> bool| {
-        words.as_array().into_iter().flatten().filter_map(Value::as_str).any(is_it)
-    };
-    let has_features = match firmware {
-        Firmware::SecureBoot => {
-            has(&description["features"], &|feature| feature == "enrolled-keys")
-        }
-        _ => !has(&description["features"], &|feature| SECURE_BOOT_FEATURES.contains(&feature)),
-    };
-    let mapping = &description["mapping"];
-    let fits = has(&description["interface-types"], &|kind| kind == "uefi")
-        && mapping["device"] == "flash"
-        && has_features
-        && description["targets"].as_array()?.iter().any(|target| {
-            target["architecture"] == arch.as_str()
-                && has(&target["machines"], &|pattern| pattern.starts_with(machine))
-        });
-    let (code, variables) = (&mapping["executable"], &mapping["nvram-template"]);
-    let file = |flash: &Value| {
-        Some(PathBuf::from(flash["filename"].as_str()?)).filter(|path| path.is_file())
-    };
-    let format = code["format"].as_str().filter(|format| ["raw", "qcow2"].contains(format))?;
-    (fits && variables["format"] == format).then_some(FirmwareFiles {
-        code: file(code)?,
-        variables: Some(file(variables)?),
-        format: format.to_owned(),
-    })
+    target["architecture"] == arch.as_str()
+        && strings(&target["machines"]).any(|pattern| pattern.starts_with(machine_type))
+}
+
+/// The strings in a JSON array. Any other value has none.
+fn strings(array: &Value) -> impl Iterator<Item = &str> {
+    array.as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+fn existing_file(flash: &Value) -> Option<PathBuf> {
+    let path = PathBuf::from(flash["filename"].as_str()?);
+    path.is_file().then_some(path)
 }
 
 #[cfg(test)]
@@ -209,7 +248,8 @@ mod tests {
 
     #[test]
     fn an_empty_description_hides_another_of_its_name() {
-        let (system, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let system = tempfile::tempdir().unwrap();
+        let own = tempfile::tempdir().unwrap();
         describe(system.path(), "60-x.json", "pc-q35-*", "amd-sev");
         std::fs::write(own.path().join("60-x.json"), "").unwrap();
         assert_eq!(

@@ -1,5 +1,7 @@
-//! Owns opening and copying the files of the host that a caller names for a VM. Under sudo they are read with the
-//! rights of the invoking user.
+//! Opens, hashes and copies a file on the host that the caller names for a VM, such as a kernel or an extra disk.
+//!
+//! Under sudo, the file is opened with the rights of the invoking user, so that fleetbox reads nothing that this user
+//! could not. It is opened once, and the checks and the copy all use that descriptor.
 
 use std::fs::File;
 use std::io;
@@ -12,40 +14,45 @@ use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::disk::{content, qcow2, sparse};
-use crate::sys::{fd, nofollow, user};
+use crate::sys::{fd, holes, nofollow, user};
 
-/// A regular file that is not empty.
+/// An open regular file that is not empty.
 pub(crate) struct HostFile<'a> {
     pub file: File,
     path: &'a Path,
-    /// The size of its copy.
+    /// The size that its copy will have. For a qcow2 disk, this is the size of the virtual disk.
     pub size_bytes: u64,
     is_qcow2: bool,
-    /// A text that differs once the file was changed or replaced.
+    /// A fingerprint that changes when the file is modified or replaced.
     pub stamp: String,
 }
 
 impl<'a> HostFile<'a> {
     pub(crate) fn open(path: &'a Path) -> Result<Self> {
-        let refused =
-            |kind, problem| Error::new(kind, format!("the file {} {problem}", path.display()));
-        let invalid = |problem| refused(ErrorKind::InvalidPath, problem).hint("check the path");
+        let invalid = |problem: &str| {
+            let message = format!("the file {} {problem}", path.display());
+            Error::new(ErrorKind::InvalidPath, message).hint("check the path")
+        };
         let open = || -> io::Result<_> {
-            // A pipe in the file's place would make open(2) wait.
+            // Without `NONBLOCK`, open(2) would wait if the path is a named pipe.
             let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
             let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
             Ok((file.metadata()?, file))
         };
         let opened = user::as_invoking(open).flatten();
         let (metadata, file) = opened.map_err(|e| invalid("cannot be opened").source(e))?;
+
         if path.to_str().is_none() {
             return Err(invalid("has a path that is not valid UTF-8"));
-        } else if !metadata.is_file() {
+        }
+        if !metadata.is_file() {
             return Err(invalid("is not a regular file"));
-        } else if metadata.len() == 0 {
-            return Err(invalid("is empty"));
         }
         let size_bytes = metadata.len();
+        if size_bytes == 0 {
+            return Err(invalid("is empty"));
+        }
+
         let stamp = format!(
             "{} {size_bytes} {}.{}",
             metadata.ino(),
@@ -55,44 +62,50 @@ impl<'a> HostFile<'a> {
         Ok(Self { file, path, size_bytes, is_qcow2: false, stamp })
     }
 
-    /// Opens a raw or qcow2 disk, whose copy is raw.
+    /// Opens a raw or qcow2 disk. [`Self::copy`] converts a qcow2 disk to raw. Other disk formats are refused, because
+    /// they would be mistaken for raw disks.
     pub(crate) fn open_disk(path: &'a Path) -> Result<Self> {
-        let opened = Self::open(path)?;
-        let mut head = vec![0; opened.size_bytes.min(512) as usize];
-        opened.file.read_exact_at(&mut head, 0).map_err(|e| Error::io("read", path, e))?;
-        if let Some(what) = content::foreign_container(&head) {
-            let message = format!("the file {} is {what}, not a raw or qcow2 disk", path.display());
+        /// The signatures of all container formats are within the first sector.
+        const HEAD_BYTES: u64 = 512;
+        let mut disk = Self::open(path)?;
+        let mut head = vec![0; disk.size_bytes.min(HEAD_BYTES) as usize];
+        disk.file.read_exact_at(&mut head, 0).map_err(|e| Error::io("read", path, e))?;
+
+        if let Some(container) = content::foreign_container(&head) {
             return Err(Error::refused(
-                message,
+                format!("the file {} is {container}, not a raw or qcow2 disk", path.display()),
                 "unpack it, or convert it if you trust its source: `qemu-img convert -O raw`",
             ));
-        } else if head.starts_with(&qcow2::MAGIC) {
-            return Ok(Self {
-                size_bytes: qcow2::disk_bytes(&opened.file, path)?,
-                is_qcow2: true,
-                ..opened
-            });
         }
-        Ok(opened)
+        if head.starts_with(&qcow2::MAGIC) {
+            disk.size_bytes = qcow2::disk_bytes(&disk.file, path)?;
+            disk.is_qcow2 = true;
+        }
+        Ok(disk)
     }
 
-    /// A digest of the content. Holes are not read, and count the same as zeros.
+    /// Hashes the file's content, without reading its holes.
+    ///
+    /// The result must not depend on whether zeros are stored or are holes. So the file is divided into chunks at fixed
+    /// offsets, and the hash covers its length and each chunk that is not all zeros, together with that chunk's offset.
     pub(crate) fn digest(&self, cancel: &Cancel) -> Result<String> {
         const CHUNK_BYTES: u64 = 1 << 20;
-        let io = |e| Error::io("read", self.path, e);
-        let size_bytes = self.file.metadata().map_err(io)?.len();
+        let read_failed = |e| Error::io("read", self.path, e);
+        let file_bytes = self.file.metadata().map_err(read_failed)?.len();
         let zeros = vec![0; CHUNK_BYTES as usize];
         let mut buffer = zeros.clone();
         let mut hash = Sha256::new();
-        hash.update(size_bytes.to_le_bytes());
+        hash.update(file_bytes.to_le_bytes());
+
         let mut offset = 0;
-        while offset < size_bytes
-            && let Some(data) = crate::sys::holes::next_part(&self.file, offset).map_err(io)?
+        while offset < file_bytes
+            && let Some(data) = holes::next_part(&self.file, offset).map_err(read_failed)?
         {
             cancel.check()?;
+            // Jump to the chunk in which the next data starts.
             offset = data.start - data.start % CHUNK_BYTES;
-            let chunk = &mut buffer[..size_bytes.saturating_sub(offset).min(CHUNK_BYTES) as usize];
-            self.file.read_exact_at(chunk, offset).map_err(io)?;
+            let chunk = &mut buffer[..file_bytes.saturating_sub(offset).min(CHUNK_BYTES) as usize];
+            self.file.read_exact_at(chunk, offset).map_err(read_failed)?;
             if *chunk != zeros[..chunk.len()] {
                 hash.update(offset.to_le_bytes());
                 hash.update(&*chunk);
@@ -102,9 +115,9 @@ impl<'a> HostFile<'a> {
         Ok(crate::base::text::hex(&hash.finalize()))
     }
 
-    /// Refuses a file that a VMM has locked: its copy might be inconsistent.
+    /// Refuses a file that a VMM has locked, because a copy of a disk in use might be inconsistent.
     pub(crate) fn check_unused(&self) -> Result<()> {
-        // A file system may have no locks at all.
+        // Some file systems do not support locks, so an error counts as "not locked".
         if !fd::is_locked(&self.file).unwrap_or(false) {
             return Ok(());
         }
@@ -112,17 +125,17 @@ impl<'a> HostFile<'a> {
         Err(Error::new(ErrorKind::Conflict, message).hint("first stop the VM that is using it"))
     }
 
-    /// Copies the file with its holes, and syncs the copy.
+    /// Writes a sparse copy to the new file `to`, and syncs it.
     pub(crate) fn copy(&self, to: &Path, cancel: &Cancel) -> Result<()> {
-        let io = |e| Error::io("write", to, e);
-        let copy =
-            nofollow::open_file(to, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL).map_err(io)?;
+        let write_failed = |e| Error::io("write", to, e);
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+        let target = nofollow::open_file(to, flags).map_err(write_failed)?;
         if self.is_qcow2 {
-            qcow2::convert_open(&self.file, self.path, &copy, cancel)?;
+            qcow2::convert_open(&self.file, self.path, &target, cancel)?;
         } else {
-            sparse::copy_into(&self.file, self.path, &copy, |_, _| cancel.check())?;
+            sparse::copy_into(&self.file, self.path, &target, |_, _| cancel.check())?;
         }
-        copy.sync_all().map_err(io)
+        target.sync_all().map_err(write_failed)
     }
 }
 

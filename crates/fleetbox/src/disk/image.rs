@@ -1,4 +1,7 @@
-//! Owns [`CachedImage`], the files of an image that a VM can be based on.
+//! Defines [`CachedImage`], the files of an image that is ready to be the base of a VM's disk.
+//!
+//! Another process may remove an image at any time, unless a VM's record refers to it. A start protects the image until
+//! it has written that record, by holding a shared lock on a file beside it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,43 +11,50 @@ use crate::model::spec::Arch;
 use crate::store::lock::{self, FileShare};
 use crate::store::paths::Paths;
 
-/// The extension of the file in which starts that use an image have shares.
+/// The extension of the lock file beside an image.
 pub(crate) const IN_USE: &str = "use";
 
-/// A raw disk that can back a VM's disk.
+/// A raw disk file, and the qcow2 layers on top of it if the image is derived from another.
 #[derive(Debug, Clone)]
 pub(crate) struct CachedImage {
+    /// How the user refers to the image, for messages.
     pub reference: String,
-    /// The raw file. It must only be opened for reading. The path is empty for VMs that boot no image.
+    /// The raw file, which must only be opened for reading. The path is empty for VMs that boot no image.
     pub path: PathBuf,
-    /// The identity of the content, 64 hex digits: the sha256 of the fetched file; for a local file, a hash of its
-    /// path, size, times and inode; for a derived image, a value that each build of its last layer makes new.
+    /// Identifies the content, with 64 hex digits. For a download, this is the file's SHA-256. For a local file, it is
+    /// a hash of the path, size, times and inode. A derived image gets a new value whenever its last layer is built.
     pub digest: String,
     /// The size of the disk that the guest sees.
     pub size_bytes: u64,
     pub arch: Arch,
-    /// The layers of a derived image above the raw file, the topmost first. Other images have none.
+    /// The layers of a derived image, from the top down. Other images have none.
     pub layers: Vec<PathBuf>,
-    /// Keeps other processes from removing the image before the record of a VM names it.
+    /// The shared lock that keeps other processes from removing the image.
     pub _in_use: Option<Arc<FileShare>>,
 }
 
 impl CachedImage {
-    /// The image with a share in it; `None` if it was removed meanwhile. A file of the user is not shared.
+    /// Locks the image against removal. Returns `None` if it has already been removed.
     pub(crate) fn shared(self, paths: &Paths) -> Result<Option<Self>> {
+        // A user's own file is outside the cache, and is not locked.
         if self.path.parent() != Some(&paths.images()) {
             return Ok(Some(self));
         }
+
+        // Look for the file only after taking the lock, because it could be removed until then.
         let share = lock::share(&self.path.with_extension(IN_USE))?;
-        Ok(self.path.exists().then(|| Self { _in_use: Some(Arc::new(share)), ..self }))
+        if !self.path.exists() {
+            return Ok(None);
+        }
+        Ok(Some(Self { _in_use: Some(Arc::new(share)), ..self }))
     }
 
-    /// Whether there is no disk, because the image is for VMs that boot none.
+    /// Whether this is the placeholder for VMs that boot no image.
     pub(crate) fn is_without_disk(&self) -> bool {
         self.path.as_os_str().is_empty()
     }
 
-    /// The names of the layers' files, without their directory.
+    /// The file names of the layers, without their directory.
     pub(crate) fn layer_names(&self) -> Vec<String> {
         let names = self.layers.iter().map(|layer| layer.file_name().unwrap_or_default());
         names.map(|name| name.to_string_lossy().into_owned()).collect()

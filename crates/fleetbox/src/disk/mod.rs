@@ -1,4 +1,16 @@
-//! Owns the formats of disks and of what is on them, which both an engine and a holder read.
+//! The formats of disks and of what is stored on them. Both the engine and the holder use this layer.
+//!
+//! An image passes through these modules on its way to a guest:
+//!
+//! 1. `content` identifies a downloaded or imported file by its first bytes, and `decode` decompresses it.
+//! 2. `qcow2` or `sparse` writes it out as a sparse raw file, within the limits of `space`. `image` describes the
+//!    result.
+//! 3. `kernel` extracts the kernel that the VMM boots. If it cannot, `firmware` finds a UEFI firmware to run the
+//!    image's own boot loader.
+//!
+//! The other modules deal with a VM's additional files. `host_file` opens and copies those that the caller names.
+//! `fixture` packs a host directory into an ext4 drive, `seed` reads the cloud-init seed back, and `write_log` stores
+//! the disk writes that a crash test records.
 
 pub(crate) mod content;
 mod decode;

@@ -1,6 +1,10 @@
-//! Owns reading back what fleetbox has written into a seed of cloud-init.
+//! Reads fleetbox's own settings, such as the SSH host key, back from a VM's cloud-init seed.
+//!
+//! The seed is a FAT file system with a file `user-data`. fleetbox's cloud-config in it is one header line followed by
+//! JSON. It is either the whole file, or one part of a MIME message that also contains the caller's user data. A lean
+//! VM has a shell script in place of the file system. The engine writes both forms, in `engine::prepare::seed`.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 
 use serde_json::Value;
@@ -8,38 +12,45 @@ use serde_json::Value;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::user_data::mime::MimeEntity;
 
-/// The file name of the part that has all of fleetbox's own cloud-config.
+/// The file name of the MIME part that contains fleetbox's own cloud-config.
 pub(crate) const OWN_PART: &str = "fleetbox";
 
 pub(crate) const USER_DATA: &str = "user-data";
 
-/// The seed of a lean VM is a script. The rest of this first line is its user data.
+/// A lean seed starts with this comment. The rest of the line is the cloud-config as JSON.
 pub(crate) const LEAN_HEAD: &str = "# lean ";
 
-/// Reads fleetbox's own user data from a guest's seed.
-pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
+/// Reads fleetbox's own cloud-config from the seed at `path`.
+pub(crate) fn read_user_data(path: &Path) -> io::Result<Value> {
     let seed = std::fs::read(path)?;
     if let Some(rest) = seed.strip_prefix(LEAN_HEAD.as_bytes()) {
-        return Ok(serde_json::from_slice(
-            rest.split(|byte| *byte == b'\n').next().unwrap_or(rest),
-        )?);
+        let first_line = rest.split(|byte| *byte == b'\n').next().unwrap_or(rest);
+        return Ok(serde_json::from_slice(first_line)?);
     }
-    let volume = fatfs::FileSystem::new(std::io::Cursor::new(seed), fatfs::FsOptions::new())?;
+
+    let volume = fatfs::FileSystem::new(io::Cursor::new(seed), fatfs::FsOptions::new())?;
     let mut text = String::new();
     volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
     let parts = MimeEntity::of(&text).parts().unwrap_or_default();
     if let Some(own) = parts.iter().rfind(|part| part.filename() == Some(OWN_PART)) {
-        text = String::from_utf8_lossy(&own.content().map_err(std::io::Error::other)?).into_owned();
+        text = String::from_utf8_lossy(&own.content().map_err(io::Error::other)?).into_owned();
     }
-    let read =
-        |text: &str| serde_json::from_str(text.split_once('\n').map_or("", |(_, json)| json));
-    let whole: Value = read(&text)?;
-    // Release 0d87953 wrote an archive, whose first part is fleetbox's own.
-    let first = whole[0]["content"].as_str().map(read);
-    Ok(first.transpose()?.unwrap_or(whole))
+
+    let config = parse_after_header(&text)?;
+    // Release 0d87953 wrote a cloud-config archive instead, which is a list of parts with fleetbox's own first.
+    if let Some(first_part) = config[0]["content"].as_str() {
+        return parse_after_header(first_part);
+    }
+    Ok(config)
 }
 
-/// Reads the guest's private host key from its seed.
+/// Parses the JSON that follows a header line such as `#cloud-config`.
+fn parse_after_header(text: &str) -> io::Result<Value> {
+    let json = text.split_once('\n').map_or("", |(_, json)| json);
+    Ok(serde_json::from_str(json)?)
+}
+
+/// Reads the guest's private SSH host key from the seed at `path`.
 pub(crate) fn host_key_private_openssh(path: &Path) -> Result<String> {
     let config = read_user_data(path).map_err(|e| Error::io("read the seed", path, e))?;
     host_key_private(&config).ok_or_else(|| {
@@ -48,7 +59,7 @@ pub(crate) fn host_key_private_openssh(path: &Path) -> Result<String> {
     })
 }
 
-/// The guest's private host key in its user data.
+/// Finds the private SSH host key in a cloud-config. Its name depends on its type, as in `ed25519_private`.
 pub(crate) fn host_key_private(config: &Value) -> Option<String> {
     let keys = config["ssh_keys"].as_object()?;
     let (_, key) = keys.iter().find(|(name, _)| name.ends_with("_private"))?;

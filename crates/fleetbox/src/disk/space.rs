@@ -1,19 +1,21 @@
-//! Owns the size limits of images, and the check whether a disk has room for what is about to be written. It must not
-//! write.
+//! Size limits for images, and a check for free space on the host.
+//!
+//! A file of a few megabytes can claim a disk of any size, and decompress to most of it. Code that downloads or unpacks
+//! data calls these checks as it goes, so that a bad image gives an error instead of filling the host's disk.
 
 use std::os::fd::AsFd;
 use std::path::Path;
 
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// The largest disk that an image may have, in bytes. A small file can claim any size.
+/// The largest virtual disk that an image may contain.
 pub(crate) const DISK_BYTES_MAX: u64 = 2 << 40;
-/// The maximum of data in an unpacked image, holes aside, and the maximum size of a fetched file, in bytes.
+/// The limit on the data in an unpacked image, not counting holes. It also limits the size of a download.
 pub(crate) const DATA_BYTES_MAX: u64 = 128 << 30;
-/// The space that stays free on a disk, in bytes: the host and the growing disks of guests need it.
+/// The space that must stay free, for the host itself and for the growing disks of running guests.
 pub(crate) const LEFT_FREE_BYTES: u64 = 512 << 20;
 
-/// Refuses an image whose disk is too large, before the image is unpacked.
+/// Refuses an image whose virtual disk is larger than [`DISK_BYTES_MAX`].
 pub(crate) fn check_disk_bytes(size_bytes: u64, path: &Path) -> Result<()> {
     if size_bytes <= DISK_BYTES_MAX {
         return Ok(());
@@ -32,7 +34,7 @@ pub(crate) fn check_disk_bytes(size_bytes: u64, path: &Path) -> Result<()> {
     ))
 }
 
-/// Refuses an image that unpacks to more data than an image may have.
+/// Refuses an image that unpacks to more than [`DATA_BYTES_MAX`].
 pub(crate) fn check_data_bytes(data_bytes: u64, path: &Path) -> Result<()> {
     if data_bytes <= DATA_BYTES_MAX {
         return Ok(());
@@ -45,7 +47,8 @@ pub(crate) fn check_data_bytes(data_bytes: u64, path: &Path) -> Result<()> {
     Err(Error::new(ErrorKind::ImageUnreadable, message).hint("use an image with less data"))
 }
 
-/// Refuses to write `needed_bytes` to the file system of `fd` if that leaves too little space.
+/// Fails if writing `needed_bytes` to the file system of `fd` would leave less than [`LEFT_FREE_BYTES`]. `action`
+/// completes the error message "… MiB are needed to …".
 pub(crate) fn check_room(
     fd: impl AsFd,
     path: &Path,
@@ -60,7 +63,7 @@ pub(crate) fn check_room(
     Err(no_space_error(action, needed_bytes, free_bytes))
 }
 
-/// The bytes that an ordinary user may still write on the file system of the open file `fd`.
+/// The space that is available to an ordinary user on the file system of `fd`. `path` is only for the error message.
 pub(crate) fn free_bytes_of(fd: impl AsFd, path: &Path) -> Result<u64> {
     let stat = rustix::fs::fstatvfs(fd)
         .map_err(|e| Error::io("check the free space in", path, e.into()))?;
