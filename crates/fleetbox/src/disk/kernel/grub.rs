@@ -83,9 +83,9 @@ impl GrubMenu {
                 [.., "{"] => open_blocks.push(GrubBlock::Ignored),
                 // Only commands at the top level are run. GRUB runs the others later, if at all.
                 [name, arguments @ ..] => match enclosing {
-                    None => script.run(name, arguments),
+                    None => script.run(&words),
                     Some(GrubBlock::Item(index)) => {
-                        menu.items[index].apply_command(name, arguments)
+                        menu.items[index].apply_command(name, arguments);
                     }
                     Some(GrubBlock::Ignored) => {}
                 },
@@ -185,16 +185,18 @@ impl GrubScript<'_> {
 
     /// Runs one top-level command. The keywords of `if` are tracked even in a skipped branch, to keep the nesting
     /// right.
-    fn run(&mut self, command: &str, arguments: &[&str]) {
-        match (command, arguments) {
-            // `then` and `else` can be followed by a command on the same line.
-            ("then", [command, rest @ ..]) => self.run(command, rest),
-            ("else", _) => {
+    fn run(&mut self, mut words: &[&str]) {
+        // `then` and `else` can be followed by a command on the same line. A hostile script can repeat them, so
+        // recursion would overflow the stack.
+        while let [keyword @ ("then" | "else"), rest @ ..] = words {
+            if *keyword == "else" {
                 self.enter_next_branch(true);
-                if let [command, rest @ ..] = arguments {
-                    self.run(command, rest);
-                }
             }
+            words = rest;
+        }
+
+        let [command, arguments @ ..] = words else { return };
+        match (*command, arguments) {
             ("if", condition) => {
                 let is_active = self.evaluate(condition);
                 self.conditions.push(IfBlock { is_active, branch_taken: is_active });
@@ -240,8 +242,8 @@ impl GrubScript<'_> {
     /// Evaluates the condition of an `if`. Any command other than a test, such as `loadfont`, counts as failed.
     fn evaluate(&self, condition: &[&str]) -> bool {
         let (["[", operands @ .., "]"] | ["test", operands @ ..]) = condition else { return false };
-        match operands {
-            ["!", negated @ ..] => !self.evaluate(&[&["test"], negated].concat()),
+        let negations = operands.iter().take_while(|word| **word == "!").count();
+        let holds = match &operands[negations..] {
             // The only file that is known to exist is grubenv.
             ["-s" | "-f" | "-e", file] => file.ends_with("/grubenv") && !self.grubenv.is_empty(),
             ["-z", word] => word.is_empty(),
@@ -249,7 +251,8 @@ impl GrubScript<'_> {
             [left, "=" | "==", right] => left == right,
             [left, "!=", right] => left != right,
             _ => false,
-        }
+        };
+        if negations.is_multiple_of(2) { holds } else { !holds }
     }
 
     /// Reads the words of the next command, with variables expanded. Returns `None` at the end of the script.
@@ -436,6 +439,18 @@ fi"#;
         let saved = include_str!("testdata/grubenv");
         assert_eq!(booted(config, saved), "/vmlinuz-1, /initrd-1, root=LABEL=cloudimg-rootfs ro");
         assert!(booted(config, "").starts_with("/vmlinuz-2, "));
+    }
+
+    #[test]
+    fn a_long_chain_of_keywords_does_not_overflow_the_stack() {
+        let menu = "menuentry a {\nlinux /a\n}\nmenuentry b {\nlinux /b\n}\n";
+        let thens = "then ".repeat(200_000);
+        assert_eq!(booted(&format!("if [ x ]; {thens} default=1; fi\n{menu}"), ""), "/b, , ");
+        let nots = "! ".repeat(400_001);
+        assert_eq!(
+            booted(&format!("if [ {nots} -z x ]; then default=1; fi\n{menu}"), ""),
+            "/b, , "
+        );
     }
 
     #[test]
