@@ -39,7 +39,10 @@ pub(super) fn unreadable(part: &str, disk_name: &str) -> Error {
 }
 
 fn unreadable_ext4(disk_name: &str, cause: DiskReadError) -> Error {
-    let error = unreadable("the ext4 file system", disk_name);
+    with_cause(unreadable("the ext4 file system", disk_name), cause)
+}
+
+fn with_cause(error: Error, cause: DiskReadError) -> Error {
     // `ImageUnreadable` can be cached as a fact about the image, so a passing problem of the host gets another kind.
     if cause.is_transient() {
         return Error::new(ErrorKind::Io, error.message()).source(cause);
@@ -162,7 +165,7 @@ impl<'a> ImageVolume<'a> {
     ) -> Result<()> {
         let failed = || unreadable(&path.escape_debug().to_string(), &self.disk_name);
         let found =
-            self.ext4.resolve_path(path.as_bytes(), true).map_err(|e| failed().source(e))?;
+            self.ext4.resolve_path(path.as_bytes(), true).map_err(|e| with_cause(failed(), e))?;
         let inode = match found {
             Some(found) if found.inode.kind == InodeKind::File => found.inode,
             _ => return Err(failed().because("it is not a file")),
@@ -178,8 +181,10 @@ impl<'a> ImageVolume<'a> {
         let mut chunk = vec![0; CHUNK_BYTES];
         let mut offset = 0;
         while offset < inode.length_bytes {
-            let read_bytes =
-                self.ext4.read_at(&inode, offset, &mut chunk).map_err(|e| failed().source(e))?;
+            let read_bytes = self
+                .ext4
+                .read_at(&inode, offset, &mut chunk)
+                .map_err(|e| with_cause(failed(), e))?;
             write(&chunk[..read_bytes])?;
             offset += read_bytes as u64;
         }

@@ -371,3 +371,40 @@ fn no_bit_of_a_small_one_makes_it_panic() {
         disk[at] = byte;
     }
 }
+
+/// A disk whose reads fail once `is_broken` is set.
+struct FailingDisk {
+    content: Vec<u8>,
+    is_broken: std::cell::Cell<bool>,
+}
+
+impl ImageDisk for FailingDisk {
+    fn length_bytes(&self) -> io::Result<u64> {
+        self.content.length_bytes()
+    }
+
+    fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        if self.is_broken.get() {
+            return Err(io::Error::other("the host's disk failed"));
+        }
+        self.content.read_exact_at(bytes, offset)
+    }
+}
+
+#[test]
+fn a_read_error_of_the_host_is_not_blamed_on_the_image() {
+    let Some(lab) = Lab::new() else { return };
+    lab.put("vmlinuz", b"kernel");
+    lab.make(&["-t", "ext4"]);
+    let disk =
+        FailingDisk { content: std::fs::read(lab.image()).unwrap(), is_broken: false.into() };
+    let budget = ReadBudget::new();
+    let length_bytes = disk.length_bytes().unwrap();
+    let range = DiskRange { disk: &disk, offset_bytes: 0, length_bytes, budget: &budget };
+    let volume = super::super::filesystem::ImageVolume::open(range, "the image").unwrap();
+    assert_eq!(volume.read("/vmlinuz", 100).unwrap(), b"kernel");
+
+    disk.is_broken.set(true);
+    let error = volume.read("/vmlinuz", 100).unwrap_err();
+    assert_eq!(error.kind(), crate::ErrorKind::Io, "{}", error.report());
+}
