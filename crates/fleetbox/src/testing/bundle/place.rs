@@ -32,6 +32,8 @@ const BUNDLE_MARKER: &str = ".fleetbox-bundle";
 /// Starts the temporary name of a bundle. The leading dot hides it from [`BundleDir::list_bundles`].
 const UNFINISHED_PREFIX: &str = ".half-";
 const NAME_CHARS_MAX: usize = 150;
+/// The longest file name that Linux allows.
+const NAME_BYTES_MAX: usize = 255;
 
 /// The open directory of one test's bundles, which is known to belong to this user.
 #[derive(Debug)]
@@ -217,7 +219,8 @@ fn dir_name(test: &str) -> String {
         .map(|c| if c.is_alphanumeric() || "._-".contains(c) { c } else { '_' })
         .take(NAME_CHARS_MAX)
         .collect();
-    let name = name.trim_matches('.').to_owned();
+    let name = name.trim_matches('.');
+    let name = name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
     if name.is_empty() { "test".to_owned() } else { name }
 }
 
@@ -237,6 +240,11 @@ mod tests {
         assert_eq!(dir_name("it::attribute::boots"), "it.attribute.boots");
         assert_eq!(dir_name("../../etc"), "_.._etc");
         assert_eq!(dir_name("::"), "test");
+        assert_eq!(
+            dir_name(&"試".repeat(100)),
+            "試".repeat(85),
+            "a file name has at most 255 bytes"
+        );
         assert_eq!(dir_name(&"x".repeat(1000)).len(), NAME_CHARS_MAX);
     }
 
