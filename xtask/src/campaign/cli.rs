@@ -101,7 +101,10 @@ pub(super) async fn wait_for_exit(child: Child, arguments: &[&str]) -> Outcome<O
 }
 
 fn user_state_dir() -> Outcome<PathBuf> {
-    if let Some(dir) = std::env::var_os("FLEETBOX_HOME") {
+    // The alias `cargo xtask` sets the variable to an empty value, which fleetbox treats as unset.
+    if let Some(dir) = std::env::var_os("FLEETBOX_HOME")
+        && !dir.is_empty()
+    {
         return Ok(dir.into());
     }
     match std::env::home_dir() {
