@@ -14,7 +14,7 @@ use crate::store::lock::{self, Lock};
 use crate::store::paths::Paths;
 
 /// The VM's record, its holder, and the lock that keeps others from changing the record.
-async fn to_change(paths: &Paths, vm: &VmId) -> Result<(VmRecord, Client, Lock)> {
+async fn lock_for_change(paths: &Paths, vm: &VmId) -> Result<(VmRecord, Client, Lock)> {
     let cluster = paths.cluster(&vm.cluster);
     let lock = lock::lock(&cluster.lock(), || ()).await?;
     let record =
@@ -23,7 +23,7 @@ async fn to_change(paths: &Paths, vm: &VmId) -> Result<(VmRecord, Client, Lock)>
 }
 
 pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Result<()> {
-    let (mut record, client, _lock) = to_change(sources.paths, vm).await?;
+    let (mut record, client, _lock) = lock_for_change(sources.paths, vm).await?;
     let others =
         record.placed_disks.iter().map(|placed| &placed.disk).filter(|other| *other != disk);
     disk::check(&others.chain([disk]).cloned().collect::<Vec<_>>())?;
@@ -46,7 +46,7 @@ pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Resu
 }
 
 pub(super) async fn detach(paths: &Paths, vm: &VmId, name: &Name) -> Result<()> {
-    let (mut record, client, _lock) = to_change(paths, vm).await?;
+    let (mut record, client, _lock) = lock_for_change(paths, vm).await?;
     client.act(&vm.name, MemberAction::DetachDisk { name: name.clone() }).await?;
     let disks = record.placed_disks.iter_mut();
     disks.filter(|placed| placed.name == *name).for_each(|placed| placed.slots.clear());
@@ -54,7 +54,7 @@ pub(super) async fn detach(paths: &Paths, vm: &VmId, name: &Name) -> Result<()> 
 }
 
 pub(super) async fn grow(paths: &Paths, vm: &VmId, disk_gib: u32) -> Result<()> {
-    let (mut record, client, _lock) = to_change(paths, vm).await?;
+    let (mut record, client, _lock) = lock_for_change(paths, vm).await?;
     let now_gib = record.spec.disk_gib;
     if !(now_gib..=DISK_GIB_MAX).contains(&disk_gib) {
         let message = format!("a {now_gib} GiB disk cannot grow to {disk_gib} GiB");

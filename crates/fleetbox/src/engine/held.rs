@@ -41,7 +41,7 @@ impl WatchedHold {
     /// Releases the hold, and returns when the holder has noticed that or is gone. A holder that hangs is waited for no
     /// longer than for an answer.
     pub(crate) async fn let_go(self) {
-        let noted = tokio::time::timeout(timeouts::HOLDER_REPLY, noted(&self.socket));
+        let noted = tokio::time::timeout(timeouts::HOLDER_REPLY, release_and_wait(&self.socket));
         match noted.await {
             Ok(Ok(())) => {}
             Ok(Err(e)) => log::debug!("cannot release a VM: {e}"),
@@ -53,7 +53,7 @@ impl WatchedHold {
 /// Closes this side of the connection, and waits until the holder has closed the other side, which it does once it has
 /// forgotten the hold. The watching task reads from the same connection, but the end of a connection is seen by all
 /// readers.
-async fn noted(socket: &OwnedFd) -> io::Result<()> {
+async fn release_and_wait(socket: &OwnedFd) -> io::Result<()> {
     rustix::net::shutdown(socket, rustix::net::Shutdown::Write)?;
     let socket = std::os::unix::net::UnixStream::from(socket.try_clone()?);
     socket.set_nonblocking(true)?;
@@ -76,13 +76,13 @@ pub(crate) struct FoundWatch {
     session: OnceLock<WeakSession>,
     watched: tokio::sync::Mutex<Option<WatchedHold>>,
     /// Whether the VM that was watched has ended.
-    over: Arc<AtomicBool>,
+    has_ended: Arc<AtomicBool>,
 }
 
 impl FoundWatch {
     pub(crate) fn new(client: Client, vm: Name) -> Self {
         let (session, watched) = (OnceLock::new(), tokio::sync::Mutex::default());
-        Self { client, vm, session, watched, over: Arc::default() }
+        Self { client, vm, session, watched, has_ended: Arc::default() }
     }
 
     /// Sets whose connections are cut off; to be called once.
@@ -100,23 +100,23 @@ impl FoundWatch {
 
     async fn try_begin(&self) -> Result<()> {
         let mut watched = self.watched.lock().await;
-        if watched.is_some() && !self.over.load(Ordering::Relaxed) {
+        if watched.is_some() && !self.has_ended.load(Ordering::Relaxed) {
             return Ok(());
         }
         let Some(session) = self.session.get().cloned() else { return Ok(()) };
         // This keeps the holder, which tells the end of the VM, but not the VM.
         let hold = self.client.hold(None).await?;
         let socket = hold.socket()?;
-        self.over.store(false, Ordering::Relaxed);
+        self.has_ended.store(false, Ordering::Relaxed);
         let _context = background::runtime().enter();
-        task::spawn(watch(hold.moved()?, self.vm.clone(), session, Some(self.over.clone())));
+        task::spawn(watch(hold.moved()?, self.vm.clone(), session, Some(self.has_ended.clone())));
         *watched = Some(WatchedHold { socket, task: None });
         Ok(())
     }
 }
 
 /// Watches the VM until the hold is released. With `over`, it releases the hold itself when the VM ends.
-async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<AtomicBool>>) {
+async fn watch(mut hold: Hold, vm: Name, session: WeakSession, has_ended: Option<Arc<AtomicBool>>) {
     loop {
         let mut lost = None;
         let why = match hold.next().await {
@@ -130,9 +130,9 @@ async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<
         // Without a session there are no connections to cut off.
         let Some(session) = session.upgrade() else { return };
         // A VM that is kept may be started again under the same hold.
-        let is_last = why.is_none() || over.is_some();
-        if let Some(over) = &over {
-            over.store(true, Ordering::Relaxed);
+        let is_last = why.is_none() || has_ended.is_some();
+        if let Some(has_ended) = &has_ended {
+            has_ended.store(true, Ordering::Relaxed);
             if let Ok(socket) = hold.socket() {
                 drop(WatchedHold { socket, task: None });
             }

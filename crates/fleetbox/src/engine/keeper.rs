@@ -22,7 +22,7 @@ use crate::store::{lock, optional};
 use crate::sys::socket_path::SocketPath;
 use crate::sys::{sleep, user};
 
-const IDLE: Duration = Duration::from_mins(5);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 impl Engine {
     /// A VM that is made again has another host key, and so another keeper. So has another build of the command.
@@ -111,7 +111,7 @@ impl Engine {
                         }
                         continue;
                     }
-                    () = tokio::time::sleep_until(used + IDLE), if commands.is_empty() => return Ok(()),
+                    () = tokio::time::sleep_until(used + IDLE_TIMEOUT), if commands.is_empty() => return Ok(()),
                 };
                 // After a sleep of the host, a new login sets the guest's clock.
                 if sleep::slept_s() - slept_before_s >= sleep::NOTICED_S_MIN && commands.is_empty()

@@ -18,17 +18,17 @@ const INSTALLATION_COMMENT: &str = "fleetbox";
 /// not be reached any more.
 pub(crate) fn installation_key(paths: &Paths, kind: KeyKind) -> Result<Arc<KeyPair>> {
     let path = paths.key(kind.name());
-    if let Some(pair) = read(kind, &path)? {
-        return complete(&path, pair);
+    if let Some(pair) = read_private_key(kind, &path)? {
+        return restore_public_key(&path, pair);
     }
     make_private_dir(&paths.keys())?;
     let _lock = crate::store::lock::lock_briefly(&paths.key_lock())?;
-    if let Some(pair) = read(kind, &path)? {
-        return complete(&path, pair);
+    if let Some(pair) = read_private_key(kind, &path)? {
+        return restore_public_key(&path, pair);
     }
     let pair = KeyPair::generate(kind, INSTALLATION_COMMENT)?;
     write_atomic(&path, pair.private_openssh().as_bytes())?;
-    complete(&path, pair)
+    restore_public_key(&path, pair)
 }
 
 /// The public key that this installation logs in to the VM with.
@@ -37,7 +37,7 @@ pub(crate) fn login_key(root: &Path, vm: &VmRecord) -> Result<String> {
 }
 
 /// Writes the public key if a process died after it wrote the private key.
-fn complete(path: &Path, pair: KeyPair) -> Result<Arc<KeyPair>> {
+fn restore_public_key(path: &Path, pair: KeyPair) -> Result<Arc<KeyPair>> {
     let public = path.with_extension("pub");
     if !public.exists() {
         write_atomic(&public, format!("{}\n", pair.public_openssh()).as_bytes())?;
@@ -45,13 +45,13 @@ fn complete(path: &Path, pair: KeyPair) -> Result<Arc<KeyPair>> {
     Ok(Arc::new(pair))
 }
 
-fn read(kind: KeyKind, path: &Path) -> Result<Option<KeyPair>> {
+fn read_private_key(kind: KeyKind, path: &Path) -> Result<Option<KeyPair>> {
     let Some(bytes) = optional::read(path)? else { return Ok(None) };
-    let text = String::from_utf8(bytes).map_err(|e| unusable(path, e))?;
-    KeyPair::parse(kind, &text).map(Some).map_err(|e| unusable(path, e))
+    let text = String::from_utf8(bytes).map_err(|e| unusable_key(path, e))?;
+    KeyPair::parse(kind, &text).map(Some).map_err(|e| unusable_key(path, e))
 }
 
-fn unusable(path: &Path, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+fn unusable_key(path: &Path, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     Error::new(ErrorKind::StateRoot, format!("cannot use the private key {}", path.display()))
         .hint("restore the file: VMs created with this key are unreachable without it. If you no longer need \
             them, delete the file and fleetbox will generate a new key")

@@ -45,18 +45,19 @@ pub(super) fn find(paths: &Paths, name: &Name) -> Result<VmRecord> {
 
 /// The VM with this name, or else the members of the cluster with this name.
 pub(super) fn resolve(paths: &Paths, name: &Name) -> Result<Vec<VmRecord>> {
-    let vms = place::find(paths, name)?.map_or_else(|| readable(paths, name), |vm| Ok(vec![vm]))?;
+    let vms = place::find(paths, name)?
+        .map_or_else(|| readable_members(paths, name), |vm| Ok(vec![vm]))?;
     if vms.is_empty() { Err(place::not_found(paths, name)) } else { Ok(vms) }
 }
 
 pub(super) fn members(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
-    let vms = Some(readable(paths, cluster)?).filter(|vms| !vms.is_empty());
+    let vms = Some(readable_members(paths, cluster)?).filter(|vms| !vms.is_empty());
     vms.ok_or_else(|| no_cluster(cluster, &record::clusters(paths).unwrap_or_default()))
 }
 
 /// The members of a cluster in the order of their addresses. The list is empty if there is no such cluster. A member whose
 /// record cannot be read is left out with a warning; if there is no other, that is the error.
-fn readable(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
+fn readable_members(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
     let cluster = paths.cluster(cluster);
     let read = record::members(&cluster)?;
     let has_others = read.iter().any(Result::is_ok);
@@ -85,7 +86,7 @@ pub(super) fn cluster_of(paths: &Paths, names: &[Name]) -> Result<Name> {
         (None, None) => return Err(crate::model::request::nobody()),
     };
     if placed.iter().any(|(_, other)| *other != cluster) {
-        return Err(apart(&placed));
+        return Err(different_clusters(&placed));
     }
     Ok(cluster)
 }
@@ -99,7 +100,7 @@ fn no_cluster(name: &Name, clusters: &[Name]) -> Error {
 }
 
 /// The error for VMs that are in different clusters.
-fn apart(placed: &[(&Name, Name)]) -> Error {
+fn different_clusters(placed: &[(&Name, Name)]) -> Error {
     let places: Vec<String> =
         placed.iter().map(|(vm, cluster)| format!("{vm} is in {cluster}")).collect();
     Error::new(

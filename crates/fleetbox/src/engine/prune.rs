@@ -11,7 +11,7 @@ use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{memory, optional, record};
 
 /// The age from which the files of a probe of the host are left over: a probe takes well under a second.
-const PROBE_LEFT: Duration = Duration::from_mins(1);
+const PROBE_AGE_MAX: Duration = Duration::from_mins(1);
 
 pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = memory::sweep(paths)?;
@@ -27,7 +27,7 @@ pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
     for entry in optional::entries(paths.root())? {
         let is_probe = entry.file_name().to_string_lossy().starts_with(".probe-");
-        if is_probe && optional::is_older(&entry.path(), PROBE_LEFT) {
+        if is_probe && optional::is_older(&entry.path(), PROBE_AGE_MAX) {
             removed.extend(cleanup::sweep_if_free(&ClusterPaths::at(entry.path()))?);
         }
     }

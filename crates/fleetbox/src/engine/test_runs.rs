@@ -18,7 +18,7 @@ use crate::store::whole::{make_private_dir, write_json};
 use crate::store::{expiry, lock, optional};
 
 /// How long a memo stays after it was written.
-const MEMO_LEFT: Duration = Duration::from_hours(30 * 24);
+const MEMO_AGE_MAX: Duration = Duration::from_hours(30 * 24);
 /// The pauses between looks at whether a test may leave its breakpoint.
 const BREAKPOINT_POLL: Backoff = Backoff::from_millis(10, 200);
 
@@ -77,7 +77,7 @@ impl Engine {
         let directory = Paths::from_env()?.open()?.setup_memos();
         make_private_dir(&directory)?;
         for entry in optional::entries(&directory)? {
-            if optional::is_older(&entry.path(), MEMO_LEFT) {
+            if optional::is_older(&entry.path(), MEMO_AGE_MAX) {
                 optional::remove_file(&entry.path())?;
             }
         }

@@ -13,7 +13,7 @@ use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::{optional, record};
 
 impl UnusableEntry {
-    fn at(kind: UnusableKind, name: String, path: &Path, error: Error) -> Self {
+    fn new(kind: UnusableKind, name: String, path: &Path, error: Error) -> Self {
         let modified = path.metadata().and_then(|metadata| metadata.modified());
         Self {
             kind,
@@ -34,7 +34,7 @@ pub(super) fn all(paths: &Paths) -> Result<Vec<UnusableEntry>> {
         let cluster = paths.cluster(&name);
         for error in record::members(&cluster)?.into_iter().filter_map(Result::err) {
             let vm = Name::new(error.vm_name().unwrap_or_default())?;
-            let vm = UnusableEntry::at(
+            let vm = UnusableEntry::new(
                 UnusableKind::Vm,
                 vm.to_string(),
                 cluster.member(&vm).dir(),
@@ -52,14 +52,14 @@ pub(super) fn all(paths: &Paths) -> Result<Vec<UnusableEntry>> {
                 let last_used = snapshot::last_used(&saved);
                 found.push(UnusableEntry {
                     last_used,
-                    ..UnusableEntry::at(kind, name, saved.dir(), error)
+                    ..UnusableEntry::new(kind, name, saved.dir(), error)
                 });
             }
         }
     }
     for image in images::all_unusable(paths) {
         let name = without_credentials(&image.reference).into_owned();
-        let unusable = UnusableEntry::at(UnusableKind::Image, name, &image.record, image.error);
+        let unusable = UnusableEntry::new(UnusableKind::Image, name, &image.record, image.error);
         found.push(UnusableEntry { alias: image.alias, disk_bytes: image.disk_bytes, ..unusable });
     }
     Ok(found)

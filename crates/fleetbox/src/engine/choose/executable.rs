@@ -11,10 +11,10 @@ use crate::sys::which::which;
 
 /// How long a VMM may take to print its version. It does that at once, but a file that is not a VMM may do
 /// anything.
-const VMM_VERSION: Duration = Duration::from_secs(10);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pauses before a program that was just written is run again. Running it fails with "text file busy" until every
 /// child that inherited the descriptor has closed it.
-const VMM_BUSY_POLL: Backoff = Backoff::from_millis(5, 1_000);
+const FILE_BUSY_POLL: Backoff = Backoff::from_millis(5, 1_000);
 pub(super) const NOEXEC: &str = "its file system is mounted with noexec";
 
 /// The program on PATH. If none of that name can be run, the first that cannot: it is installed all the same.
@@ -41,7 +41,7 @@ pub(super) fn check(program: &Path) -> Result<(), String> {
 /// What the program prints for `--version`.
 pub(super) async fn version_text(program: &Path) -> Result<String, String> {
     check(program)?;
-    match tokio::time::timeout(VMM_VERSION, ask_version(program)).await {
+    match tokio::time::timeout(VERSION_TIMEOUT, ask_version(program)).await {
         Ok(Ok(output)) if output.stdout.is_empty() && !output.status.success() => {
             // This is where the loader names a missing library.
             let errors = String::from_utf8_lossy(&output.stderr);
@@ -54,7 +54,7 @@ pub(super) async fn version_text(program: &Path) -> Result<String, String> {
 }
 
 async fn ask_version(program: &Path) -> std::io::Result<std::process::Output> {
-    let mut backoff = VMM_BUSY_POLL;
+    let mut backoff = FILE_BUSY_POLL;
     loop {
         let mut command = tokio::process::Command::new(program);
         command.arg("--version").stdin(std::process::Stdio::null()).kill_on_drop(true);

@@ -15,10 +15,10 @@ const MODULES: [&str; 2] = ["kvm_intel", "kvm_amd"];
 /// processor in the outer guest. With two processors the outer guest's kernel crashed or hung within minutes under
 /// 7.2, 10.0 and 11.1: it received kicks from the other processor while they were held off, or waited for kicks that
 /// never came.
-const SOUND_QEMU: u32 = 11;
+const RELIABLE_QEMU_MAJOR: u32 = 11;
 
 /// How guests that have KVM run on this host.
-pub(crate) fn of_this_host() -> Result<Accel> {
+pub(crate) fn host_accel() -> Result<Accel> {
     let (accel, _) = select::accel(Arch::host());
     let backend = if vz::is_native(Arch::host()) { Backend::Vz } else { Backend::Qemu };
     check(backend, accel, Arch::host()).map(|()| accel)
@@ -40,13 +40,13 @@ pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
         return Some(why.to_owned());
     }
     // A QEMU that does not run is reported later, when it has to run the guest.
-    doubt(program, qemu::version(program).await.ok()?)
+    old_qemu_warning(program, qemu::version(program).await.ok()?)
 }
 
-fn doubt(program: &Path, Version { major, .. }: Version) -> Option<String> {
-    (major < SOUND_QEMU).then(|| {
+fn old_qemu_warning(program: &Path, Version { major, .. }: Version) -> Option<String> {
+    (major < RELIABLE_QEMU_MAJOR).then(|| {
         format!(
-            "{} is older than QEMU {SOUND_QEMU}: it may hang or crash when running nested guests",
+            "{} is older than QEMU {RELIABLE_QEMU_MAJOR}: it may hang or crash when running nested guests",
             program.display()
         )
     })
@@ -73,7 +73,7 @@ fn check_at(modules: &Path, accel: Accel, arch: Arch) -> Result<()> {
             "guests on an Intel Mac do not support nested KVM",
             "disable nested virtualization, or use a Linux host",
         ),
-        (Arch::X86_64, Accel::Kvm) => match loaded(modules) {
+        (Arch::X86_64, Accel::Kvm) => match loaded_module(modules) {
             Some((_, true)) => Ok(()),
             Some((module, false)) => refuse(
                 &format!("the host's {module} module does not allow nested KVM"),
@@ -90,7 +90,7 @@ fn check_at(modules: &Path, accel: Accel, arch: Arch) -> Result<()> {
 }
 
 /// The loaded module and whether it allows nesting. Intel's module prints a letter, AMD's a digit.
-fn loaded(modules: &Path) -> Option<(&'static str, bool)> {
+fn loaded_module(modules: &Path) -> Option<(&'static str, bool)> {
     MODULES.into_iter().find_map(|module| {
         let text = std::fs::read_to_string(modules.join(module).join("parameters/nested")).ok()?;
         Some((module, matches!(text.trim(), "Y" | "y" | "1")))
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn an_old_qemu_is_doubted() {
-        let doubted = |version| doubt(Path::new("/q"), version).is_some();
+        let doubted = |version| old_qemu_warning(Path::new("/q"), version).is_some();
         assert!(doubted(Version::new(7, 2, 0)));
         assert!(doubted(Version::new(10, 0, 0)));
         assert!(!doubted(Version::new(11, 1, 0)));

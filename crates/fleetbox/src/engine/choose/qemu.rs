@@ -15,7 +15,7 @@ use crate::sys::packages::HostPackage;
 /// Enterprise Linux has only this QEMU, for guests of the host's architecture.
 const QEMU_KVM: &str = "/usr/libexec/qemu-kvm";
 /// The first version with `-netdev dgram`, which a switch needs.
-const OLDEST: Version = Version::new(7, 2, 0);
+const VERSION_MIN: Version = Version::new(7, 2, 0);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version {
@@ -60,12 +60,12 @@ pub(crate) fn program(arch: Arch) -> Result<PathBuf> {
     let beside = named.map(|named| named.with_file_name(&name)).filter(|file| file.is_file());
     let packaged = || Some(PathBuf::from(QEMU_KVM)).filter(|file| is_native && file.is_file());
     let found = beside.or_else(|| executable::installed(&name)).or_else(packaged);
-    let found = found.ok_or_else(|| absent(&name, arch))?;
+    let found = found.ok_or_else(|| not_installed(&name, arch))?;
     executable::check(&found).map_err(|why| cannot_run(&found, &why))?;
     Ok(found)
 }
 
-fn absent(name: &str, arch: Arch) -> Error {
+fn not_installed(name: &str, arch: Arch) -> Error {
     let named = if arch == Arch::host() {
         format!(", or point {} at it", env::QEMU)
     } else {
@@ -78,7 +78,10 @@ fn absent(name: &str, arch: Arch) -> Error {
 fn cannot_run(program: &Path, why: &str) -> Error {
     Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display()))
         .because(why)
-        .hint(format!("install a working QEMU {OLDEST} or newer, or point {} at one", env::QEMU))
+        .hint(format!(
+            "install a working QEMU {VERSION_MIN} or newer, or point {} at one",
+            env::QEMU
+        ))
 }
 
 /// Asks the program for its version, and remembers an answer.
@@ -88,7 +91,7 @@ pub(crate) async fn version(program: &Path) -> Result<Version> {
         return Ok(*version);
     }
     let said = executable::version_text(program).await.map_err(|why| cannot_run(program, &why))?;
-    let Some(version) = parse(&said) else {
+    let Some(version) = parse_version(&said) else {
         let first_line = said.lines().next().unwrap_or_default();
         let shown: String = first_line.chars().take(100).collect();
         let why = format!("it does not report a QEMU version: --version prints {shown:?}");
@@ -99,17 +102,17 @@ pub(crate) async fn version(program: &Path) -> Result<Version> {
 }
 
 /// Refuses a QEMU that reports too old a version. One that reports none fails when it is started, in its own words.
-pub(crate) async fn check_age(program: &Path) -> Result<()> {
+pub(crate) async fn check_min_version(program: &Path) -> Result<()> {
     match version(program).await {
-        Ok(version) if version < OLDEST => {
-            Err(cannot_run(program, &format!("it is QEMU {version}, older than {OLDEST}")))
+        Ok(version) if version < VERSION_MIN => {
+            Err(cannot_run(program, &format!("it is QEMU {version}, older than {VERSION_MIN}")))
         }
         _ => Ok(()),
     }
 }
 
 /// The version in a text such as `QEMU emulator version 7.2.22 (Debian …)`.
-fn parse(said: &str) -> Option<Version> {
+fn parse_version(said: &str) -> Option<Version> {
     let (_, rest) = said.split_once("QEMU emulator version ")?;
     let mut numbers = rest.split(|c: char| !c.is_ascii_digit()).map_while(|it| it.parse().ok());
     Some(Version::new(numbers.next()?, numbers.next()?, numbers.next().unwrap_or(0)))

@@ -8,7 +8,7 @@ use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::engine::choose::network::best_kind;
-use crate::engine::choose::program::{self, Want};
+use crate::engine::choose::program::{self, Necessity};
 use crate::engine::choose::{qemu, vz};
 use crate::holder::backend::fake_is_off;
 use crate::model::machine::{Accel, Backend, Capability, NetworkKind};
@@ -67,7 +67,7 @@ pub(crate) async fn choose(
 ) -> Result<Choice> {
     check_needs(wanted, arch, needs)?;
     let network = wanted.network.unwrap_or_else(best_kind);
-    let chosen = match (only(wanted)?, wanted.recorded) {
+    let chosen = match (required_backend(wanted)?, wanted.recorded) {
         (None, None) if vz::is_native(arch) && qemu::program(arch).is_err() => {
             return choose_vz(paths, wanted, arch).await;
         }
@@ -79,15 +79,15 @@ pub(crate) async fn choose(
                 .hint("use qemu, or a host with /dev/net/tun and FLEETBOX_NETWORK=kernel"))
         }
         (None, None) if vz::is_native(arch) => {
-            let next = lacking(Backend::Vz, needs).is_none().then_some(Backend::Vz);
+            let next = first_unmet_need(Backend::Vz, needs).is_none().then_some(Backend::Vz);
             qemu(arch).map(|chosen| Choice { next, ..chosen })
         }
         (None, Some(Backend::CloudHypervisor) | None) if network == NetworkKind::Switch => {
             qemu(arch).map_err(|error| with_namespace_hint(error, arch))
         }
         (Some(Backend::CloudHypervisor), _) => {
-            kvm_for(arch)?;
-            let chosen = choose_cloud_hypervisor(paths, Want::Only, progress).await?;
+            check_kvm(arch)?;
+            let chosen = choose_cloud_hypervisor(paths, Necessity::Required, progress).await?;
             Ok(Choice { only: true, ..chosen })
         }
         // On aarch64, cloud-hypervisor 53 saves the interrupt controller state of vCPU 0 for every vCPU, so forks can lose interrupts.
@@ -101,7 +101,7 @@ pub(crate) async fn choose(
 
 /// With KVM but without namespaces, as on a stock Ubuntu 24.04, installing QEMU is not the only fix.
 fn with_namespace_hint(error: Error, arch: Arch) -> Error {
-    if kvm_for(arch).is_err() {
+    if check_kvm(arch).is_err() {
         return error;
     }
     let hint = format!(
@@ -121,14 +121,14 @@ pub(crate) async fn instead(paths: &Paths, failed: &Choice, arch: Arch) -> Optio
 
 async fn on_network(choice: Choice, network: NetworkKind) -> Result<Choice> {
     if choice.backend == Backend::Qemu && network == NetworkKind::Switch {
-        qemu::check_age(&choice.program).await?;
+        qemu::check_min_version(&choice.program).await?;
     }
     Ok(Choice { network, ..choice })
 }
 
 /// The first need that the backend does not meet. A backend without guests meets all: it is for tests of coordination,
 /// and has no disks.
-fn lacking(backend: Backend, needs: &BTreeSet<Capability>) -> Option<Capability> {
+fn first_unmet_need(backend: Backend, needs: &BTreeSet<Capability>) -> Option<Capability> {
     let able = backend.capabilities();
     needs.iter().copied().find(|need| able.guest && !able.has(*need))
 }
@@ -143,13 +143,13 @@ pub(crate) fn check_needs(
     arch: Arch,
     needs: &BTreeSet<Capability>,
 ) -> Result<()> {
-    let Some(named) = only(wanted)? else {
+    let Some(named) = required_backend(wanted)? else {
         let other = if vz::is_native(arch) { Backend::Vz } else { Backend::CloudHypervisor };
-        let Some(need) = lacking(other, needs) else { return Ok(()) };
+        let Some(need) = first_unmet_need(other, needs) else { return Ok(()) };
         let found = qemu::program(arch).map(drop);
         return found.map_err(|e| e.within(format!("only QEMU supports {need}")));
     };
-    let Some(need) = lacking(named, needs) else { return Ok(()) };
+    let Some(need) = first_unmet_need(named, needs) else { return Ok(()) };
     Err(if env::os(env::BACKEND).is_some() {
         let message =
             format!("FLEETBOX_BACKEND={named} selects a backend that does not support {need}");
@@ -162,7 +162,7 @@ pub(crate) fn check_needs(
 
 /// The backend that the environment, the caller or the record names.
 pub(crate) fn named(wanted: WantedBackend) -> Result<Option<Backend>> {
-    Ok(only(wanted)?.or(wanted.recorded))
+    Ok(required_backend(wanted)?.or(wanted.recorded))
 }
 
 /// The backend that the options ask for without naming it. On a Mac only the system's own framework has a route from the
@@ -172,7 +172,7 @@ pub(crate) fn implied(spec: &VmSpec, host_routable: bool) -> Option<Backend> {
 }
 
 /// The only backend that may be used, if there is one.
-fn only(wanted: WantedBackend) -> Result<Option<Backend>> {
+fn required_backend(wanted: WantedBackend) -> Result<Option<Backend>> {
     let named = env::text(env::BACKEND)?.map(|word| word.parse::<Backend>()).transpose()?;
     // No other backend has a VM's NIC for the host, or reads the variables of that firmware.
     let bound = wanted.recorded.filter(|backend| *backend == Backend::Vz);
@@ -181,7 +181,7 @@ fn only(wanted: WantedBackend) -> Result<Option<Backend>> {
 
 /// The best backend that has what is needed.
 fn preferred(has_kvm: bool, needs: &BTreeSet<Capability>) -> Backend {
-    let fits = has_kvm && lacking(Backend::CloudHypervisor, needs).is_none();
+    let fits = has_kvm && first_unmet_need(Backend::CloudHypervisor, needs).is_none();
     if fits { Backend::CloudHypervisor } else { Backend::Qemu }
 }
 
@@ -191,32 +191,38 @@ async fn best(
     needs: &BTreeSet<Capability>,
     progress: &ProgressSink,
 ) -> Result<Choice> {
-    if preferred(kvm_for(arch).is_ok(), needs) == Backend::Qemu {
+    if preferred(check_kvm(arch).is_ok(), needs) == Backend::Qemu {
         return qemu(arch);
     }
-    let want = if qemu::program(arch).is_ok() { Want::Rather } else { Want::Only };
-    match choose_cloud_hypervisor(paths, want, progress).await {
+    let necessity =
+        if qemu::program(arch).is_ok() { Necessity::Optional } else { Necessity::Required };
+    match choose_cloud_hypervisor(paths, necessity, progress).await {
         // A QEMU that is installed and cannot be run is the greater fault.
-        Err(e) if e.kind() == ErrorKind::Offline && want == Want::Only => Err(qemu::program(arch)
-            .err()
-            .filter(|e| e.kind() != ErrorKind::BackendUnavailable)
-            .unwrap_or(e)),
-        Err(e) if want == Want::Rather && e.kind() != ErrorKind::InvalidSetting => {
+        Err(e) if e.kind() == ErrorKind::Offline && necessity == Necessity::Required => {
+            Err(qemu::program(arch)
+                .err()
+                .filter(|e| e.kind() != ErrorKind::BackendUnavailable)
+                .unwrap_or(e))
+        }
+        Err(e) if necessity == Necessity::Optional && e.kind() != ErrorKind::InvalidSetting => {
             let qemu = qemu(arch)?;
             let why = format!("using QEMU because cloud-hypervisor is not available: {}", e.line());
             let note = Some(qemu.note.map_or(why.clone(), |note| format!("{why}; {note}")));
             Ok(Choice { note, ..qemu })
         }
-        chosen => Ok(Choice { next: (want == Want::Rather).then_some(Backend::Qemu), ..chosen? }),
+        chosen => Ok(Choice {
+            next: (necessity == Necessity::Optional).then_some(Backend::Qemu),
+            ..chosen?
+        }),
     }
 }
 
 async fn choose_cloud_hypervisor(
     paths: &Paths,
-    want: Want,
+    necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<Choice> {
-    let program = program::cloud_hypervisor(paths, want, progress).await?;
+    let program = program::cloud_hypervisor(paths, necessity, progress).await?;
     Ok(Choice::of(Backend::CloudHypervisor, program, Accel::Kvm))
 }
 
@@ -263,7 +269,7 @@ pub(crate) fn accel(arch: Arch) -> (Accel, Option<String>) {
 }
 
 /// Checks what cloud-hypervisor needs.
-fn kvm_for(arch: Arch) -> Result<()> {
+fn check_kvm(arch: Arch) -> Result<()> {
     let refused = |why: &str| Error::new(ErrorKind::BackendUnavailable, why);
     if arch != Arch::host() {
         let message = format!("cloud-hypervisor does not emulate {arch}");
@@ -343,7 +349,7 @@ mod tests {
             Arch::X86_64 => Arch::Aarch64,
             Arch::Aarch64 => Arch::X86_64,
         };
-        let error = kvm_for(other).unwrap_err();
+        let error = check_kvm(other).unwrap_err();
         assert!(error.report().contains(&format!("does not emulate {other}")), "{error:?}");
     }
 }

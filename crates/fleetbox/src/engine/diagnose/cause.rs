@@ -4,12 +4,12 @@
 use crate::base::outcome::boot::BootCause;
 
 /// The most characters of a line that are shown.
-pub(super) const LINE_CHARS: usize = 300;
+pub(super) const LINE_CHARS_MAX: usize = 300;
 
 /// The texts that show a cause. A line must contain all parts of an entry. If a console shows several causes, the first
 /// one in this list counts. The texts are from the kernel (`init/do_mounts.c`, `mm/oom_kill.c`, `kernel/panic.c`),
 /// initramfs-tools' `scripts/local`, dracut, EDK II, shim, GRUB, systemd's units and cloud-init's log lines.
-const SIGNS: &[(BootCause, &[&str])] = &[
+const CAUSE_PATTERNS: &[(BootCause, &[&str])] = &[
     (BootCause::SecureBoot, &["error: ", "bad shim", "signature"]),
     (BootCause::SecureBoot, &["BdsDxe: failed to load", "Access Denied"]),
     (BootCause::SecureBoot, &["Verification failed: (0x1A) Security Violation"]),
@@ -55,27 +55,28 @@ const SIGNS: &[(BootCause, &[&str])] = &[
 
 /// A cause and the line that shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ShownCause {
+pub(crate) struct CauseEvidence {
     pub cause: BootCause,
     pub line: String,
 }
 
 /// The causes that the line shows, the most likely one first.
 fn causes(line: &str) -> impl Iterator<Item = BootCause> {
-    let shown = SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| line.contains(part)));
+    let shown =
+        CAUSE_PATTERNS.iter().filter(|(_, parts)| parts.iter().all(|part| line.contains(part)));
     shown.map(|(cause, _)| *cause)
 }
 
 /// Keeps the line that shows the most likely cause so far.
 #[derive(Debug, Default)]
-pub(super) struct Suspicion {
-    shown: Option<ShownCause>,
+pub(super) struct CauseTracker {
+    shown: Option<CauseEvidence>,
     is_over: bool,
     has_emergency_shell: bool,
 }
 
-impl Suspicion {
-    pub(super) fn look(&mut self, line: &str) {
+impl CauseTracker {
+    pub(super) fn scan_line(&mut self, line: &str) {
         let Some(cause) = causes(line).next() else { return };
         // None of these ever continues, whatever its own cause is.
         let ends = |cause| {
@@ -83,14 +84,14 @@ impl Suspicion {
         };
         self.is_over |= causes(line).any(ends);
         self.has_emergency_shell |= causes(line).any(|cause| cause == BootCause::EmergencyShell);
-        let rank = |cause: BootCause| SIGNS.iter().position(|(known, _)| *known == cause);
+        let rank = |cause: BootCause| CAUSE_PATTERNS.iter().position(|(known, _)| *known == cause);
         if self.shown.as_ref().is_none_or(|known| rank(cause) < rank(known.cause)) {
-            let line = line.trim().chars().take(LINE_CHARS).collect();
-            self.shown = Some(ShownCause { cause, line });
+            let line = line.trim().chars().take(LINE_CHARS_MAX).collect();
+            self.shown = Some(CauseEvidence { cause, line });
         }
     }
 
-    pub(super) fn shown(&self) -> Option<&ShownCause> {
+    pub(super) fn shown(&self) -> Option<&CauseEvidence> {
         self.shown.as_ref()
     }
 
@@ -110,11 +111,11 @@ mod tests {
     use super::*;
 
     fn cause(lines: &[&str]) -> Option<BootCause> {
-        let mut suspicion = Suspicion::default();
+        let mut tracker = CauseTracker::default();
         for line in lines {
-            suspicion.look(line);
+            tracker.scan_line(line);
         }
-        suspicion.shown().map(|shown| shown.cause)
+        tracker.shown().map(|shown| shown.cause)
     }
 
     #[test]
@@ -151,9 +152,9 @@ mod tests {
     #[test]
     fn only_what_cannot_mend_itself_ends_a_boot() {
         let is_over = |line: &str| {
-            let mut suspicion = Suspicion::default();
-            suspicion.look(line);
-            suspicion.is_over()
+            let mut tracker = CauseTracker::default();
+            tracker.scan_line(line);
+            tracker.is_over()
         };
         assert!(is_over("Kernel panic - not syncing: System is deadlocked on memory"));
         assert!(is_over("(initramfs) "));

@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::cause::{ShownCause, Suspicion};
-use super::marks::{self, LastWord};
+use super::cause::{CauseEvidence, CauseTracker};
+use super::marks::{self, BootEndMessage};
 use crate::base::outcome::boot::{BootCause, BootStage};
 use crate::base::progress::Stage;
 use crate::base::untrusted::console::LineCutter;
@@ -24,17 +24,17 @@ pub(crate) struct Follower {
     lines: LineCutter,
     stage: Stage,
     seen: Vec<BootStage>,
-    suspicion: Suspicion,
+    tracker: CauseTracker,
     /// The message that ended this boot, if one was seen.
-    last_word: Option<LastWord>,
+    end_message: Option<BootEndMessage>,
     /// Set if the boot ended without a word of cloud-init, which says something in each boot.
-    unconfigured: Option<ShownCause>,
+    missing_cloud_init: Option<CauseEvidence>,
     /// When the console last had something new.
-    heard: Instant,
+    last_output: Instant,
     /// The number of lines that show progress.
-    steps: u64,
+    progress_lines: u64,
     /// Whether the lines are still those of the boot before.
-    is_early: bool,
+    in_previous_boot: bool,
     /// Whether the guest has booted before. It does not need cloud-init then, and a test may have removed it.
     is_reboot: bool,
 }
@@ -48,12 +48,12 @@ impl Follower {
             lines: LineCutter::default(),
             stage: Stage::Firmware,
             seen: Vec::new(),
-            suspicion: Suspicion::default(),
-            last_word: None,
-            unconfigured: None,
-            heard: Instant::now(),
-            steps: 0,
-            is_early: false,
+            tracker: CauseTracker::default(),
+            end_message: None,
+            missing_cloud_init: None,
+            last_output: Instant::now(),
+            progress_lines: 0,
+            in_previous_boot: false,
             is_reboot: false,
         }
     }
@@ -62,7 +62,7 @@ impl Follower {
     pub(crate) fn of_next_boot(path: PathBuf) -> Self {
         Self {
             offset: path.metadata().map_or(0, |file| file.len()),
-            is_early: true,
+            in_previous_boot: true,
             is_reboot: true,
             ..Self::new(path)
         }
@@ -80,23 +80,23 @@ impl Follower {
 
     /// The likely cause of a failure. A guest that nothing configured has neither an address nor a working sshd, so these
     /// two are no causes then.
-    pub(crate) fn shown(&self) -> Option<&ShownCause> {
-        match self.suspicion.shown() {
+    pub(crate) fn shown(&self) -> Option<&CauseEvidence> {
+        match self.tracker.shown() {
             Some(shown) if !matches!(shown.cause, BootCause::NoAddress | BootCause::SshDown) => {
                 Some(shown)
             }
-            shown => self.unconfigured.as_ref().or(shown),
+            shown => self.missing_cloud_init.as_ref().or(shown),
         }
     }
 
     /// Whether the console shows that the boot can no longer succeed.
     pub(crate) fn is_over(&self) -> bool {
-        self.suspicion.is_over()
+        self.tracker.is_over()
     }
 
     /// Whether the boot has ended and the console has been silent for this time.
     pub(crate) fn rests_for(&self, time: Duration) -> bool {
-        self.has_finished() && self.heard.elapsed() >= time
+        self.has_finished() && self.last_output.elapsed() >= time
     }
 
     /// Whether the boot has ended, or waits in an emergency shell, and the console has been silent for this time. A
@@ -104,16 +104,16 @@ impl Follower {
     pub(crate) fn has_stalled_for(&self, time: Duration) -> bool {
         // The boot before may still have been ending when its guest was told to reboot.
         let has_begun = self.seen.iter().any(|seen| seen.stage == Stage::Kernel);
-        let has_ended = self.suspicion.has_emergency_shell() || self.has_finished();
-        has_begun && has_ended && self.heard.elapsed() >= time
+        let has_ended = self.tracker.has_emergency_shell() || self.has_finished();
+        has_begun && has_ended && self.last_output.elapsed() >= time
     }
 
     /// Whether the boot has ended, successfully or not.
     pub(crate) fn has_finished(&self) -> bool {
-        match self.last_word {
+        match self.end_message {
             None => false,
-            Some(LastWord::CloudInit) => true,
-            Some(LastWord::Login) => !self.runs_cloud_init(),
+            Some(BootEndMessage::CloudInit) => true,
+            Some(BootEndMessage::Login) => !self.runs_cloud_init(),
         }
     }
 
@@ -122,8 +122,8 @@ impl Follower {
         self.seen.iter().any(|seen| stages.contains(&seen.stage))
     }
 
-    pub(super) fn steps(&self) -> u64 {
-        self.steps
+    pub(super) fn progress_lines(&self) -> u64 {
+        self.progress_lines
     }
 
     pub(crate) fn has_read_nothing(&self) -> bool {
@@ -135,66 +135,70 @@ impl Follower {
         let before = self.stage;
         let bytes = logs::from(&self.path, &mut self.offset, READ_BYTES_MAX)?;
         if !bytes.is_empty() {
-            self.heard = Instant::now();
+            self.last_output = Instant::now();
         }
-        self.take(&bytes);
+        self.feed(&bytes);
         // A prompt has no end of line, so the unfinished line is checked, too.
         let prompt = self.lines.unfinished();
-        self.suspicion.look(&prompt);
-        self.note_end(&prompt);
+        self.tracker.scan_line(&prompt);
+        self.check_for_end(&prompt);
         Ok((self.stage != before).then_some(self.stage))
     }
 
-    fn take(&mut self, bytes: &[u8]) {
+    fn feed(&mut self, bytes: &[u8]) {
         let mut lines = std::mem::take(&mut self.lines);
-        lines.take(bytes, |line| self.line(line));
+        lines.take(bytes, |line| self.process_line(line));
         self.lines = lines;
     }
 
-    fn note_end(&mut self, line: &str) {
-        let word = marks::last_word(line);
-        self.last_word = self.last_word.max(word);
-        if word == Some(LastWord::Login) && !self.runs_cloud_init() && !self.is_reboot {
+    fn check_for_end(&mut self, line: &str) {
+        let word = marks::end_message(line);
+        self.end_message = self.end_message.max(word);
+        if word == Some(BootEndMessage::Login) && !self.runs_cloud_init() && !self.is_reboot {
             let (cause, line) = (BootCause::NoCloudInit, line.trim().to_owned());
-            self.unconfigured = Some(ShownCause { cause, line });
+            self.missing_cloud_init = Some(CauseEvidence { cause, line });
         }
     }
 
-    fn line(&mut self, line: &str) {
+    fn process_line(&mut self, line: &str) {
         // systemd also speaks while it shuts down.
-        self.is_early =
-            self.is_early && marks::mark(line).is_none_or(|mark| mark.stage == Stage::Init);
-        if self.is_early {
+        self.in_previous_boot =
+            self.in_previous_boot && marks::mark(line).is_none_or(|mark| mark.stage == Stage::Init);
+        if self.in_previous_boot {
             return;
         }
         // systemd repeats one of these while it waits for a job, with the time in parentheses.
         let is_waiting =
             ["A start job is running", " running ("].iter().any(|it| line.contains(it));
-        self.steps += u64::from(!is_waiting && !line.trim().is_empty());
-        self.suspicion.look(line);
-        self.note_end(line);
+        self.progress_lines += u64::from(!is_waiting && !line.trim().is_empty());
+        self.tracker.scan_line(line);
+        self.check_for_end(line);
         let Some(mark) = marks::mark(line) else { return };
         if mark.stage == Stage::Kernel {
             // The guest boots again.
-            self.last_word = None;
+            self.end_message = None;
         }
         if matches!(mark.stage, Stage::Kernel | Stage::CloudInitLocal | Stage::CloudInit) {
-            self.unconfigured = None;
+            self.missing_cloud_init = None;
         }
         if self.seen.iter().any(|seen| seen.stage == mark.stage) {
             return;
         }
         self.stage = self.stage.max(mark.stage);
         let since_power_on = Some(self.began.elapsed());
-        self.seen.push(BootStage { stage: mark.stage, guest_clock: mark.guest, since_power_on });
+        self.seen.push(BootStage {
+            stage: mark.stage,
+            guest_clock: mark.guest_clock,
+            since_power_on,
+        });
     }
 }
 
 /// The stages and the cause that a whole console shows, without the host's times.
-pub(super) fn read(console: &[u8]) -> (Vec<BootStage>, Option<ShownCause>) {
+pub(super) fn read(console: &[u8]) -> (Vec<BootStage>, Option<CauseEvidence>) {
     let mut follower = Follower::new(PathBuf::new());
-    follower.take(console);
-    follower.take(b"\n");
+    follower.feed(console);
+    follower.feed(b"\n");
     let shown = follower.shown().cloned();
     let mut seen = follower.seen;
     for stage in &mut seen {
@@ -210,9 +214,9 @@ pub(super) fn fuzz(console: &[u8]) {
     let mut follower = Follower::new(PathBuf::new());
     let piece_bytes = usize::from(console.first().copied().unwrap_or(0)) + 1;
     for piece in console.chunks(piece_bytes) {
-        follower.take(piece);
+        follower.feed(piece);
     }
-    follower.take(b"\n");
+    follower.feed(b"\n");
     let stages =
         |seen: &[BootStage]| seen.iter().map(|s| (s.stage, s.guest_clock)).collect::<Vec<_>>();
     assert_eq!(stages(&follower.seen), stages(&whole));
@@ -222,7 +226,7 @@ pub(super) fn fuzz(console: &[u8]) {
     kinds.sort_unstable();
     kinds.dedup();
     assert_eq!(kinds.len(), whole.len());
-    assert!(shown.is_none_or(|shown| shown.line.chars().count() <= super::cause::LINE_CHARS));
+    assert!(shown.is_none_or(|shown| shown.line.chars().count() <= super::cause::LINE_CHARS_MAX));
 }
 
 #[cfg(test)]

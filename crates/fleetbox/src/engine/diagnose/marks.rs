@@ -43,19 +43,19 @@ const MARKS: &[(&str, Stage)] = &[
 pub(super) struct StageMark {
     pub stage: Stage,
     /// The time since the start of the guest's kernel, if the line has it.
-    pub guest: Option<Duration>,
+    pub guest_clock: Option<Duration>,
 }
 
 /// The latest stage that the line shows.
 pub(super) fn mark(line: &str) -> Option<StageMark> {
     let stage =
         MARKS.iter().rev().find(|(text, _)| line.contains(text)).map(|(_, stage)| *stage)?;
-    Some(StageMark { stage, guest: time(line) })
+    Some(StageMark { stage, guest_clock: guest_time(line) })
 }
 
 /// The messages that end a boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LastWord {
+pub(super) enum BootEndMessage {
     /// The console's login prompt (agetty(8)). It may appear while cloud-init is still running.
     Login,
     /// The message at the end of cloud-init's last stage (`cloudinit/cmd/main.py`).
@@ -63,27 +63,27 @@ pub(super) enum LastWord {
 }
 
 /// The message that ends a boot, if the line is one. A prompt without an end of line counts as a line.
-pub(super) fn last_word(line: &str) -> Option<LastWord> {
+pub(super) fn end_message(line: &str) -> Option<BootEndMessage> {
     if line.contains("Cloud-init v. ") && line.contains(" finished at ") {
-        return Some(LastWord::CloudInit);
+        return Some(BootEndMessage::CloudInit);
     }
     // The kernel also writes to the console of the prompt, behind it and in the same line.
     let (_, behind) = line.split_once(" login: ")?;
-    let is_prompt = behind.is_empty() || behind.starts_with('[') && time(behind).is_some();
-    is_prompt.then_some(LastWord::Login)
+    let is_prompt = behind.is_empty() || behind.starts_with('[') && guest_time(behind).is_some();
+    is_prompt.then_some(BootEndMessage::Login)
 }
 
 /// The time in the kernel's form `[ 1.234567] …`, or in cloud-init's form `… Up 15.02 seconds.`
-fn time(line: &str) -> Option<Duration> {
+fn guest_time(line: &str) -> Option<Duration> {
     let kernel = || {
         let inner = line.trim_start().strip_prefix('[')?.split_once(']')?.0;
-        seconds(inner.trim())
+        parse_seconds(inner.trim())
     };
-    let cloud_init = || seconds(line.rsplit_once("Up ")?.1.split_once(" seconds")?.0);
+    let cloud_init = || parse_seconds(line.rsplit_once("Up ")?.1.split_once(" seconds")?.0);
     kernel().or_else(cloud_init)
 }
 
-fn seconds(text: &str) -> Option<Duration> {
+fn parse_seconds(text: &str) -> Option<Duration> {
     let number: f64 = text.parse().ok()?;
     Duration::try_from_secs_f64(number).ok()
 }
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn lines_of_a_boot_prove_its_stages() {
         let ms = Duration::from_millis;
-        for (line, stage, guest) in [
+        for (line, stage, guest_clock) in [
             ("SeaBIOS (version 1.16.2-debian-1.16.2-1)", Stage::Firmware, None),
             ("[    0.000000] Linux version 6.1.0-26-cloud-amd64", Stage::Kernel, Some(ms(0))),
             ("[    2.250000] Run /init as init process", Stage::Initrd, Some(ms(2250))),
@@ -122,7 +122,7 @@ mod tests {
             ("[  OK  ] Started ssh.service - OpenBSD Secure Shell server.", Stage::Ssh, None),
             ("[  OK  ] Reached target network.target - Network.", Stage::Network, None),
         ] {
-            assert_eq!(mark(line), Some(StageMark { stage, guest }), "{line}");
+            assert_eq!(mark(line), Some(StageMark { stage, guest_clock }), "{line}");
         }
         assert_eq!(mark("[    1.0] random: crng init done"), None);
     }
@@ -130,11 +130,11 @@ mod tests {
     #[test]
     fn a_boots_last_words_are_known() {
         let end = "[ 9.1] cloud-init[9]: Cloud-init v. 22.4.2 finished at Mon, 01 Jan 2024. Up 9.1 seconds";
-        assert_eq!(last_word(end), Some(LastWord::CloudInit));
+        assert_eq!(end_message(end), Some(BootEndMessage::CloudInit));
         for prompt in
             ["node-1 login: ", "node-1 login: [   40.497131] kvm: Nested Paging enabled\r"]
         {
-            assert_eq!(last_word(prompt), Some(LastWord::Login), "{prompt}");
+            assert_eq!(end_message(prompt), Some(BootEndMessage::Login), "{prompt}");
         }
         for line in [
             "Cloud-init v. 22.4.2 running 'init'",
@@ -142,7 +142,7 @@ mod tests {
             "login: ",
             "finished at last",
         ] {
-            assert_eq!(last_word(line), None, "{line}");
+            assert_eq!(end_message(line), None, "{line}");
         }
     }
 
@@ -151,7 +151,7 @@ mod tests {
         for line in
             ["[ -1.0] Linux version 6", "[1e300] Linux version 6", "[ nan ] Linux version 6"]
         {
-            assert_eq!(mark(line).unwrap().guest, None, "{line}");
+            assert_eq!(mark(line).unwrap().guest_clock, None, "{line}");
         }
     }
 }

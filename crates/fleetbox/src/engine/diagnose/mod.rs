@@ -23,7 +23,7 @@ use crate::store::logs;
 pub(super) fn report(console: &Path) -> Result<BootReport> {
     // The messages of a boot are far shorter.
     let bytes = logs::end(console, 4 << 20).map_err(|e| Error::io("read", console, e))?;
-    let (stages, shown) = follow::read(this_boot(&bytes));
+    let (stages, shown) = follow::read(last_boot(&bytes));
     let (cause, line) = shown.map(|shown| (shown.cause, shown.line)).unzip();
     Ok(BootReport::failed(stages, cause, line.as_deref()))
 }
@@ -69,7 +69,7 @@ pub(super) async fn follow_reboot(
 }
 
 /// The part of the console that belongs to the last boot: a guest that rebooted has several boots on one console.
-fn this_boot(console: &[u8]) -> &[u8] {
+fn last_boot(console: &[u8]) -> &[u8] {
     const FIRST: &[u8] = b"Linux version ";
     let begin = console.windows(FIRST.len()).rposition(|window| window == FIRST);
     let line = |at: usize| console[..at].iter().rposition(|b| *b == b'\n').map_or(0, |end| end + 1);
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn of_several_boots_on_a_console_the_last_counts() {
         let console = b"[ 0.0] Linux version 6\n[ 1.0] systemd[1]: x\n[ 0.0] Linux version 6\nrest";
-        assert_eq!(this_boot(console), b"[ 0.0] Linux version 6\nrest");
-        assert_eq!(this_boot(b"no boot"), b"no boot");
+        assert_eq!(last_boot(console), b"[ 0.0] Linux version 6\nrest");
+        assert_eq!(last_boot(b"no boot"), b"no boot");
     }
 
     #[test]

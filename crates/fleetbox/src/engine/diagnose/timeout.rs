@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::follow::Follower;
 
 /// A default timeout is divided into so many spans. After it, each span with progress earns another.
-const SPANS: u32 = 3;
+const INTERVALS: u32 = 3;
 /// A guest that writes for ever is given up after so many spans.
-const SPANS_MAX: u32 = 4 * SPANS;
+const INTERVALS_MAX: u32 = 4 * INTERVALS;
 
 /// How long a boot may take.
 #[derive(Debug, Clone, Copy)]
@@ -29,24 +29,24 @@ impl BootTimeout {
     /// Waits until the boot that writes to the console is to be given up. Returns the time that it has had.
     pub(crate) async fn passed(self, console: &Path) -> Duration {
         let span = match self {
-            Self::Default(time) => time / SPANS,
+            Self::Default(time) => time / INTERVALS,
             Self::Set(time) => {
                 tokio::time::sleep(time).await;
                 return time;
             }
         };
         let mut follower = Follower::new(console.to_owned());
-        for spans in 1..=SPANS_MAX {
+        for spans in 1..=INTERVALS_MAX {
             tokio::time::sleep(span).await;
-            let before = follower.steps();
+            let before = follower.progress_lines();
             if let Err(e) = follower.advance() {
                 log::debug!("the console cannot be read: {e}");
             }
-            if spans >= SPANS && follower.steps() == before {
+            if spans >= INTERVALS && follower.progress_lines() == before {
                 return span * spans;
             }
         }
-        span * SPANS_MAX
+        span * INTERVALS_MAX
     }
 }
 

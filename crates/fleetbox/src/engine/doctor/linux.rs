@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Probe, lacking, start_vmm};
+use super::{Probe, failed_check, start_vmm};
 use crate::base::env;
 use crate::base::error::Result;
 use crate::engine::choose::network::{best_kind, named_kind};
@@ -25,7 +25,7 @@ pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> Vec<Check> {
         Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor(paths, probe).await),
     ];
     if logout_kills_processes().await {
-        let problem = lacking(
+        let problem = failed_check(
             "systemd-logind kills VMs when you log out of the session that started them (KillUserProcesses=yes)",
             "add your user to KillExcludeUsers in /etc/systemd/logind.conf",
         );
@@ -58,7 +58,7 @@ fn network() -> Result<String> {
         NetworkKind::Switch if env::os(env::NETWORK).is_some() => {
             Ok("guest traffic uses a switch in the holder, as set by FLEETBOX_NETWORK".to_owned())
         }
-        NetworkKind::Switch => Err(lacking(
+        NetworkKind::Switch => Err(failed_check(
             "guest traffic uses a switch in the holder, which is slower, needs QEMU, and cannot make VMs routable",
             &namespace_fix().unwrap_or(
                 "allow namespaces and /dev/net/tun to use the kernel network".to_owned(),
@@ -102,27 +102,28 @@ pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<
         "VMMs can access the files of the user who runs them"
     };
     let fix = "allow mount namespaces for the user who runs fleetbox; in a container, use `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`";
-    Err(lacking(format!("{detail}: {why}"), namespace_fix().as_deref().unwrap_or(fix)))
+    Err(failed_check(format!("{detail}: {why}"), namespace_fix().as_deref().unwrap_or(fix)))
 }
 
 fn tun() -> Result<String> {
     let path = tun::PATH;
     match tun::open() {
         Ok(_) => Ok(format!("{path} can be opened")),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(lacking(
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(failed_check(
             format!("{path} does not exist"),
             "run `sudo modprobe tun`, or start the container with `--device /dev/net/tun`",
         )),
-        Err(e) => {
-            Err(lacking(format!("cannot open {path}: {e}"), "run `sudo chmod 666 /dev/net/tun`"))
-        }
+        Err(e) => Err(failed_check(
+            format!("cannot open {path}: {e}"),
+            "run `sudo chmod 666 /dev/net/tun`",
+        )),
     }
 }
 
 fn kvm() -> Result<String> {
     hypervisor::probe()
         .map(|()| "/dev/kvm can run guests".to_owned())
-        .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
+        .map_err(|why| failed_check(format!("{why}; guests are emulated"), why.hint()))
 }
 
 /// Whether cloud-hypervisor starts. If it is not installed, a start downloads it.
@@ -133,13 +134,13 @@ async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String
     if named_kind(None)?.unwrap_or_else(best_kind) == NetworkKind::Switch {
         return Ok("not used: it needs the kernel network".to_owned());
     }
-    match program::at_hand(&paths.open()?) {
+    match program::find_without_download(&paths.open()?) {
         Some(program) => {
             let version = program::version_of(&program).await?;
             start_vmm(probe, Choice::of(Backend::CloudHypervisor, program, Accel::Kvm), version)
                 .await
         }
-        None if env::offline() => Err(lacking(
+        None if env::offline() => Err(failed_check(
             "not installed, and FLEETBOX_OFFLINE prevents downloading it; QEMU is used instead",
             "install it, or point FLEETBOX_CLOUD_HYPERVISOR at it",
         )),

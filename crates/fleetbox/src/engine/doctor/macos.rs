@@ -1,6 +1,6 @@
 //! Owns the checks of what only Macs have. It must leave nothing behind but the signed VMM.
 
-use super::lacking;
+use super::failed_check;
 use crate::base::error::Result;
 use crate::engine::choose::vz;
 use crate::model::check::{Check, Verdict};
@@ -22,15 +22,15 @@ pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Che
             Ok(format!("macOS {release}, {}", hypervisor::processor())),
         ),
         Check::of("network", Verdict::Limited, Ok(NETWORK.to_owned())),
-        Check::of("hypervisor", Verdict::Limited, processor()),
+        Check::of("hypervisor", Verdict::Limited, hardware_virtualization()),
         Check::of("vz", Verdict::Limited, framework(paths).await),
     ]
 }
 
-fn processor() -> Result<String> {
+fn hardware_virtualization() -> Result<String> {
     hypervisor::probe()
         .map(|()| "hardware virtualization is available".to_owned())
-        .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
+        .map_err(|why| failed_check(format!("{why}; guests are emulated"), why.hint()))
 }
 
 async fn framework(paths: &Paths) -> Result<String> {
@@ -39,7 +39,7 @@ async fn framework(paths: &Paths) -> Result<String> {
 }
 
 pub(super) fn confinement(_unconfined: Option<String>, _landlock: bool) -> Result<String> {
-    Err(lacking(
+    Err(failed_check(
         "QEMU has the same file and network access as the user who runs it",
         "run untrusted guests with `--backend vz`, which macOS confines",
     ))

@@ -31,7 +31,7 @@ const FREE_GIB_WANTED: u64 = 10;
 const STARTS: &str = "starts";
 
 /// The error of a check that failed.
-fn lacking(detail: impl Into<String>, fix: &str) -> Error {
+fn failed_check(detail: impl Into<String>, fix: &str) -> Error {
     Error::new(ErrorKind::HostUnsupported, detail).hint(fix)
 }
 
@@ -104,7 +104,7 @@ fn disk_space(paths: &Paths) -> Result<String> {
     let detail = format!("{free_gib} GiB free at {}", existing.display());
     if free_gib < FREE_GIB_WANTED {
         let fix = "free some space, remove unused images with `fleetbox image rm`, or set FLEETBOX_HOME to a larger disk";
-        return Err(lacking(detail, fix));
+        return Err(failed_check(detail, fix));
     }
     Ok(detail)
 }
@@ -118,7 +118,7 @@ fn senders(filters: bool, network: NetworkKind) -> Result<String> {
         };
         return Ok(format!("{who} drops guest frames with a spoofed source address"));
     }
-    Err(lacking(
+    Err(failed_check(
         "the kernel lacks nftables support for bridges, so a relay in front of each guest drops frames with a \
          spoofed source address; guest networking is slower, and foreign senders cannot be allowed",
         "run `sudo modprobe nf_tables`, or use a kernel with CONFIG_NF_TABLES_BRIDGE",
@@ -132,7 +132,7 @@ async fn check_qemu(probe: Option<&Probe>, otherwise: Verdict) -> Check {
         let program = choice.program.clone();
         let version = qemu::version(&program).await?;
         let (started, age) =
-            (start_vmm(probe, choice, version).await, qemu::check_age(&program).await);
+            (start_vmm(probe, choice, version).await, qemu::check_min_version(&program).await);
         Ok(match (started, age) {
             (started, Ok(())) => Check::of("qemu", otherwise, started),
             // It runs guests on the kernel's network only.
@@ -163,7 +163,7 @@ fn other_qemu() -> Result<String> {
 
 /// Whether KVM works inside guests.
 fn nested_virt() -> Result<String> {
-    let how = match nested::of_this_host()? {
+    let how = match nested::host_accel()? {
         Accel::Kvm => "using the host's KVM",
         Accel::Hvf => "using Virtualization.framework",
         Accel::Tcg => "using emulation",
@@ -177,7 +177,7 @@ fn build_tools() -> Result<String> {
     if missing.is_empty() {
         return Ok("mmdebstrap and mke2fs are installed".to_owned());
     }
-    Err(lacking(
+    Err(failed_check(
         format!("`fleetbox image build` needs {}", missing.join(" and ")),
         &HostPackage::ImageTools.hint(),
     ))
@@ -186,7 +186,7 @@ fn build_tools() -> Result<String> {
 /// Why the host lacks the feature; `None` if it has it.
 pub fn unmet(requirement: Requirement) -> Option<String> {
     match requirement {
-        Requirement::Nested if nested::of_this_host().is_ok() => None,
+        Requirement::Nested if nested::host_accel().is_ok() => None,
         Requirement::Nested => Some("KVM does not work inside guests here".to_owned()),
         // This file exists if the kernel has packet sockets (packet(7)).
         Requirement::Netem if Path::new("/proc/net/packet").exists() => None,

@@ -33,7 +33,7 @@ use crate::sys::{holes, nofollow};
 
 const CHUNK_BYTES: u64 = 256 << 10;
 /// A transfer that is cut after this many bytes is kept, and the next one goes on from there.
-const RESUMED_FROM_BYTES: u64 = 16 << 20;
+const RESUMABLE_BYTES_MIN: u64 = 16 << 20;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BlobId {
@@ -42,7 +42,7 @@ pub(super) struct BlobId {
 }
 
 /// Calls `take` with the offset and the bytes of each chunk from `at` on.
-fn each_chunk(
+fn for_each_chunk(
     file: &File,
     mut at: u64,
     length: u64,
@@ -70,7 +70,7 @@ pub(super) async fn identify(file: &File) -> Result<BlobId> {
     work::run("hash a file", move |cancel| {
         let mut digest = Sha256::new();
         digest.update(length.to_be_bytes());
-        each_chunk(&file, 0, length, |at, chunk| {
+        for_each_chunk(&file, 0, length, |at, chunk| {
             digest.update(at.to_be_bytes());
             digest.update(chunk);
             cancel.check()
@@ -80,7 +80,7 @@ pub(super) async fn identify(file: &File) -> Result<BlobId> {
     .await
 }
 
-pub(super) fn packed(at: u64, chunk: &[u8]) -> Result<Vec<u8>> {
+pub(super) fn encode_chunk(at: u64, chunk: &[u8]) -> Result<Vec<u8>> {
     Ok([&at.to_be_bytes()[..], &zstd::bulk::compress(chunk, -1)?].concat())
 }
 
@@ -91,13 +91,13 @@ pub(super) async fn send(
     id: &BlobId,
     listeners: &Listeners,
 ) -> Result<()> {
-    link.tell_to(listeners);
+    link.set_connect_listener(listeners);
     let OpenStream { mut reader, mut writer } = link.open("blob", id).await?;
     let Some(from) = parse(&link.answer(&mut reader, listeners).await?)? else { return Ok(()) };
     let (length, (chunks, mut ready)) = (id.length, tokio::sync::mpsc::channel(4));
     let packing = work::run("pack a file", move |cancel| {
-        each_chunk(&file, from, length, |at, chunk| {
-            drop(chunks.blocking_send((at, packed(at, chunk)?)));
+        for_each_chunk(&file, from, length, |at, chunk| {
+            drop(chunks.blocking_send((at, encode_chunk(at, chunk)?)));
             cancel.check()
         })
     });
@@ -125,7 +125,7 @@ struct PartialBlob {
 
 impl Drop for PartialBlob {
     fn drop(&mut self) {
-        if self.path.metadata().is_ok_and(|file| file.len() < RESUMED_FROM_BYTES) {
+        if self.path.metadata().is_ok_and(|file| file.len() < RESUMABLE_BYTES_MIN) {
             drop(optional::remove_file(&self.path));
         }
     }
@@ -160,7 +160,7 @@ pub(super) async fn receive(
             file.metadata().map_err(failed)?.len().min(length) / CHUNK_BYTES * CHUNK_BYTES;
         writer.data(next.to_string().as_bytes()).await?;
         while let Some(chunk) = reader.next().await? {
-            let (at, chunk) = unpacked(&chunk)
+            let (at, chunk) = decode_chunk(&chunk)
                 .filter(|(at, chunk)| {
                     *at >= next && at.saturating_add(chunk.len() as u64) <= length
                 })
@@ -186,7 +186,7 @@ pub(super) async fn receive(
     writer.data(b"null").await
 }
 
-fn unpacked(part: &StreamPart) -> Option<(u64, Vec<u8>)> {
+fn decode_chunk(part: &StreamPart) -> Option<(u64, Vec<u8>)> {
     let StreamPart::Data(data) = part else { return None };
     let (at, frame) = data.split_first_chunk()?;
     Some((u64::from_be_bytes(*at), zstd::bulk::decompress(frame, CHUNK_BYTES as usize).ok()?))

@@ -2,7 +2,7 @@
 
 use tokio::io::AsyncWriteExt;
 
-use super::stream::{ServerWord, StreamPart};
+use super::stream::{ServerMessage, StreamPart};
 use super::{link, serve};
 use crate::base::codec::parse;
 use crate::base::error::ErrorKind;
@@ -16,7 +16,7 @@ pub(crate) fn dispatcher(data: &[u8]) {
     let root = tempfile::tempdir().expect("a directory");
     let paths = Paths::at(&root.path().join("state")).expect("a path");
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
-    let served = serve::serve(theirs, paths, stays_inside);
+    let served = serve::serve(theirs, paths, is_safe_to_run);
     let caller = async {
         let Some(kind) = ["call", "holder", "blob"].get(usize::from(kind % 4)) else {
             drop(ours.write_all(data).await);
@@ -31,7 +31,7 @@ pub(crate) fn dispatcher(data: &[u8]) {
             while let Ok(Some(part)) = stream.reader.next().await {
                 match part {
                     StreamPart::Message(text) => {
-                        if let ServerWord::Failed(error) = parse(&text).expect("a message") {
+                        if let ServerMessage::Failed(error) = parse(&text).expect("a message") {
                             return assert_ne!(error.kind(), ErrorKind::Internal, "{error:?}");
                         }
                     }
@@ -54,7 +54,7 @@ pub(crate) fn dispatcher(data: &[u8]) {
     );
 }
 
-fn stays_inside(call: &EngineCall) -> bool {
+fn is_safe_to_run(call: &EngineCall) -> bool {
     const RUN: &str = "greet unusable list find record resolve members cluster_of destroy keep_disk detach_disk grow_disk log \
     log_length console_tail boot_report timeline save snapshot snapshots snapshot_used snapshot_bytes remove_snapshot images \
     remove_image check_image_name take_layer finish_image setup_note write_setup_note leave_breakpoint";

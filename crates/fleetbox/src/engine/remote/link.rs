@@ -19,7 +19,7 @@ use super::pod::PodRoute;
 use super::ports::LinkPorts;
 use super::resume::{Resumable, SessionHello};
 use super::route::HostRoute;
-use super::stream::{self, ServerWord, StreamPart, StreamReader, StreamWriter, broken};
+use super::stream::{self, ServerMessage, StreamPart, StreamReader, StreamWriter, broken};
 use super::transport::runtime;
 use crate::base::codec::{garbled, parse_reply};
 use crate::base::env;
@@ -32,7 +32,7 @@ use crate::engine::answer::Leased;
 use crate::model::caller::CallerSpec;
 use crate::model::spec::Name;
 
-const GRACE: Duration = Duration::from_secs(30);
+const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 
 pub(in crate::engine) struct HostLink {
     pub(in crate::engine) address: String,
@@ -43,7 +43,7 @@ pub(in crate::engine) struct HostLink {
     pub(super) ports: Mutex<LinkPorts>,
     current: Mutex<Option<watch::Receiver<LinkState>>>,
     /// The specs with files that this process has named for VMs. A later boot reads the files again.
-    pub(super) named: Mutex<BTreeMap<Name, Arc<CallerSpec>>>,
+    pub(super) caller_specs: Mutex<BTreeMap<Name, Arc<CallerSpec>>>,
 }
 
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl HostLink {
             progress: Mutex::default(),
             ports: Mutex::default(),
             current: Mutex::default(),
-            named: Mutex::default(),
+            caller_specs: Mutex::default(),
         };
         unpoisoned(&LINKS).entry(new.name()).or_insert_with(|| Arc::new(new)).clone()
     }
@@ -92,7 +92,7 @@ impl HostLink {
     }
 
     /// The next connection tells them what it waits for.
-    pub(super) fn tell_to(&self, listeners: &Listeners) {
+    pub(super) fn set_connect_listener(&self, listeners: &Listeners) {
         if !self.is_up() {
             *unpoisoned(&self.progress) = listeners.of(0);
         }
@@ -104,10 +104,10 @@ impl HostLink {
         call: &impl Serialize,
         listeners: &Listeners,
     ) -> Result<Leased<T>> {
-        self.tell_to(listeners);
+        self.set_connect_listener(listeners);
         let mut stream = self.open("call", call).await?;
         let answer = self.answer(&mut stream.reader, listeners).await?;
-        Ok(Leased::new(parse_reply(&answer).map_err(|e| self.about(e))?, stream))
+        Ok(Leased::new(parse_reply(&answer).map_err(|e| self.with_host_context(e))?, stream))
     }
 
     /// Opens a stream of that kind with its first message.
@@ -130,7 +130,7 @@ impl HostLink {
             let mut stream = open(requests, kind).await?;
             stream.writer.message(first).await.map(|()| stream)
         };
-        self.explained(opened.await).await
+        self.explain_failure(opened.await).await
     }
 
     /// Passes on the events of a stream until its answer comes.
@@ -147,17 +147,21 @@ impl HostLink {
                     None => None,
                 };
                 match said {
-                    Some(ServerWord::Event(place, event)) => tell(&listeners.of(place), event),
-                    Some(ServerWord::Failed(error)) => return Ok(Err(self.located(error))),
+                    Some(ServerMessage::Event(place, event)) => {
+                        forward_event(&listeners.of(place), event)
+                    }
+                    Some(ServerMessage::Failed(error)) => {
+                        return Ok(Err(self.with_host_in_hint(error)));
+                    }
                     _ => return Err(garbled("a response is missing")),
                 }
             }
         };
-        self.explained(answered.await).await?
+        self.explain_failure(answered.await).await?
     }
 
     /// Replaces the error of a stream by that of its connection, which knows the cause.
-    pub(super) async fn explained<T>(&self, result: Result<T>) -> Result<T> {
+    pub(super) async fn explain_failure<T>(&self, result: Result<T>) -> Result<T> {
         let error = match result {
             Ok(done) => return Ok(done),
             Err(error) => error,
@@ -172,12 +176,12 @@ impl HostLink {
         });
         match down.await {
             Ok(Some(LinkState::Down(error))) => Err((*error).into()),
-            _ => Err(self.about(error)),
+            _ => Err(self.with_host_context(error)),
         }
     }
 
     /// Says on which host a problem of the host is to be mended. The message stays that of a local engine.
-    fn located(&self, error: Error) -> Error {
+    fn with_host_in_hint(&self, error: Error) -> Error {
         if error.kind().blame() != Blame::Host {
             return error;
         }
@@ -187,7 +191,7 @@ impl HostLink {
         error.hint(hint)
     }
 
-    fn about(&self, error: Error) -> Error {
+    fn with_host_context(&self, error: Error) -> Error {
         let error = error.within(format!("cannot use the host {self}"));
         if error.hint_text().is_some() {
             error
@@ -205,7 +209,9 @@ impl HostLink {
             self.activity.restart_clock();
             task::spawn_on(runtime(), async move {
                 let Err(error) = link.run(&state).await;
-                state.send_replace(LinkState::Down(Box::new((&link.about(error)).into())));
+                state.send_replace(LinkState::Down(Box::new(
+                    (&link.with_host_context(error)).into(),
+                )));
             });
             watched
         };
@@ -218,7 +224,9 @@ impl HostLink {
         let hello = SessionHello {
             id: getrandom::u64().map_err(std::io::Error::from)?,
             resumes: false,
-            grace: grace.unwrap_or(GRACE).clamp(Duration::from_secs(1), Duration::from_hours(24)),
+            grace: grace
+                .unwrap_or(DEFAULT_GRACE)
+                .clamp(Duration::from_secs(1), Duration::from_hours(24)),
         };
         let first = self.connect(hello, &progress).await?;
         drop(progress);
@@ -245,8 +253,8 @@ pub(super) async fn drive(
 ) -> Result<!> {
     let mut settings = h2::client::Builder::new();
     settings
-        .initial_window_size(stream::WINDOW_BYTES)
-        .initial_connection_window_size(stream::WINDOWS_BYTES)
+        .initial_window_size(stream::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(stream::CONNECTION_WINDOW_BYTES)
         .max_frame_size(stream::FRAME_BYTES)
         .max_header_list_size(1024)
         .enable_push(false)
@@ -263,11 +271,11 @@ pub(super) async fn open(requests: SendRequest<Bytes>, kind: &str) -> Result<Ope
         .map_err(std::io::Error::other)?;
     let sent = requests.ready().await.and_then(|mut ready| ready.send_request(request, false));
     let (response, body) = sent.map_err(broken)?;
-    Ok(OpenStream { reader: StreamReader::of_response(response), writer: StreamWriter(body) })
+    Ok(OpenStream { reader: StreamReader::for_response(response), writer: StreamWriter(body) })
 }
 
 /// Passes an event on. A note is also logged.
-fn tell(sink: &ProgressSink, event: Progress) {
+fn forward_event(sink: &ProgressSink, event: Progress) {
     match event {
         Progress::Note(text) => sink.note(text),
         event => sink.send(event),

@@ -11,7 +11,7 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{self, ServerWord, StreamReader, StreamWriter};
+use super::stream::{self, ServerMessage, StreamReader, StreamWriter};
 use super::transport;
 use crate::base::codec::{garbled, parse_reply};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -40,28 +40,28 @@ struct EngineKeeper {
     host_key: String,
     agent: AgentState,
     watch: Option<Arc<FoundWatch>>,
-    login: Mutex<Option<FarLogin>>,
+    login: Mutex<Option<RemoteLogin>>,
 }
 
-struct FarLogin {
+struct RemoteLogin {
     number: u64,
     /// Why the caller has ended it.
-    end: Arc<SetOnce<String>>,
+    logout_reason: Arc<SetOnce<String>>,
     /// Has its stream.
     task: JoinHandle<Result<()>>,
 }
 
-impl FarLogin {
+impl RemoteLogin {
     fn new(number: u64, stream: impl Future<Output = Result<OpenStream>> + Send + 'static) -> Self {
         let task = transport::runtime().spawn(async {
             stream.await?.reader.ended().await;
             Ok(())
         });
-        Self { number, end: Arc::default(), task }
+        Self { number, logout_reason: Arc::default(), task }
     }
 }
 
-impl Drop for FarLogin {
+impl Drop for RemoteLogin {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -79,7 +79,7 @@ pub(in crate::engine) fn session(
 pub(in crate::engine) async fn take_over(link: &Arc<HostLink>, vm: &Launched) -> Result<Session> {
     let keeper = EngineKeeper::new(link, &vm.record, None);
     let stream = keeper.open("login", vm.login).await?;
-    *unpoisoned(&keeper.login) = Some(FarLogin::new(vm.login, async { Ok(stream) }));
+    *unpoisoned(&keeper.login) = Some(RemoteLogin::new(vm.login, async { Ok(stream) }));
     Ok(Session::far(vm.record.label().to_string(), keeper))
 }
 
@@ -112,17 +112,17 @@ impl FarKeeper for EngineKeeper {
             if let Some(watch) = &self.watch {
                 watch.begin().await;
             }
-            let (number, end) = {
+            let (number, logout_reason) = {
                 let next = numbered::draw()?;
                 let mut login = unpoisoned(&self.login);
                 login.take_if(|login| login.task.is_finished());
                 let login =
-                    login.get_or_insert_with(|| FarLogin::new(next, self.open("login", next)));
-                (login.number, login.end.clone())
+                    login.get_or_insert_with(|| RemoteLogin::new(next, self.open("login", next)));
+                (login.number, login.logout_reason.clone())
             };
             let OpenStream { reader, writer } = self.open("command", number).await?;
             Ok::<KeptWire, _>((
-                Box::new(FarReader { reader, link: self.link.clone(), end }),
+                Box::new(RemoteCommandReader { reader, link: self.link.clone(), logout_reason }),
                 Box::new(writer),
             ))
         })
@@ -134,28 +134,28 @@ impl FarKeeper for EngineKeeper {
 
     fn log_out(&self, why: &str) {
         if let Some(login) = unpoisoned(&self.login).take() {
-            drop(login.end.set(why.to_owned()));
+            drop(login.logout_reason.set(why.to_owned()));
         }
     }
 }
 
-struct FarReader {
+struct RemoteCommandReader {
     reader: StreamReader,
     link: Arc<HostLink>,
-    end: Arc<SetOnce<String>>,
+    logout_reason: Arc<SetOnce<String>>,
 }
 
-impl KeptReader for FarReader {
+impl KeptReader for RemoteCommandReader {
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
         Box::pin(async move {
             let part = tokio::select! {
                 biased;
                 part = self.reader.receive() => part,
-                why = self.end.wait() => return Err(Error::new(ErrorKind::ConnectionLost, why)),
+                why = self.logout_reason.wait() => return Err(Error::new(ErrorKind::ConnectionLost, why)),
             };
-            let part = self.link.explained(part).await?;
+            let part = self.link.explain_failure(part).await?;
             if part.0 == stream::MESSAGE
-                && let ServerWord::Failed(error) = parse_reply(&part.1)?
+                && let ServerMessage::Failed(error) = parse_reply(&part.1)?
             {
                 return Err(error);
             }
@@ -177,7 +177,7 @@ impl KeptWriter for StreamWriter {
 }
 
 /// Whichever stream comes first makes the session.
-async fn named(paths: &Paths, reader: &mut StreamReader) -> Result<Session> {
+async fn read_login_session(paths: &Paths, reader: &mut StreamReader) -> Result<Session> {
     let LoginOpening { number, vm, host_key } = reader.message().await?;
     numbered::get_or_add(number, || {
         let record = VmRecord::read(&paths.member(&vm))?
@@ -188,7 +188,7 @@ async fn named(paths: &Paths, reader: &mut StreamReader) -> Result<Session> {
 }
 
 pub(super) async fn serve_login(paths: &Paths, reader: &mut StreamReader) -> Result<()> {
-    let session = named(paths, reader).await?;
+    let session = read_login_session(paths, reader).await?;
     reader.ended().await;
     session.close();
     Ok(())
@@ -199,7 +199,7 @@ pub(super) async fn serve_command(
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
 ) -> Result<()> {
-    kept::serve(&named(paths, reader).await?, reader, writer).await?;
+    kept::serve(&read_login_session(paths, reader).await?, reader, writer).await?;
     // A stream that is dropped here is reset, and the caller may still have output to read.
     reader.ended().await;
     Ok(())

@@ -29,9 +29,9 @@ use crate::store::paths::Paths;
 
 /// The most connections to a lent port at once, and the most sources of datagrams.
 const FLOWS_MAX: usize = 256;
-const AWAY_POLL: Duration = Duration::from_millis(200);
+const RESTART_POLL: Duration = Duration::from_millis(200);
 /// The connections to lent ports that wait for their streams, by their source ports.
-static ARRIVED: Mutex<BTreeMap<u16, TcpStream>> = Mutex::new(BTreeMap::new());
+static PENDING_CONNECTIONS: Mutex<BTreeMap<u16, TcpStream>> = Mutex::new(BTreeMap::new());
 
 #[derive(Serialize, Deserialize)]
 enum EngineSocket {
@@ -84,12 +84,12 @@ impl RemoteEngine {
 }
 
 /// Waits for a member that has ended. After a revert it runs again, and its clients keep their addresses.
-async fn comes_back(client: &Client, vm: &Name) -> bool {
+async fn wait_for_restart(client: &Client, vm: &Name) -> bool {
     while let Ok(Some(status)) = client.find().await {
         if !status.members.iter().any(|member| member.vm == *vm && member.away) {
             return status.running(vm).is_some();
         }
-        tokio::time::sleep(AWAY_POLL).await;
+        tokio::time::sleep(RESTART_POLL).await;
     }
     false
 }
@@ -127,12 +127,12 @@ async fn forward(
                 accepted = listener.accept() => match accepted {
                     Ok((socket, _)) => {
                         let other = target.socket(vm.clone());
-                        task::spawn(join(own.clone(), Some(socket), other));
+                        task::spawn(bridge_sockets(own.clone(), Some(socket), other));
                     }
                     Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
                 },
                 ended = hold.next() => match ended {
-                    Ok(ended) if ended.vm != vm.name || comes_back(&client, &vm.name).await => {}
+                    Ok(ended) if ended.vm != vm.name || wait_for_restart(&client, &vm.name).await => {}
                     _ => return,
                 },
             }
@@ -146,7 +146,7 @@ async fn forward(
 }
 
 /// Joins a socket of this host with one of the engine. Without one, the engine's is reset.
-async fn join(link: Arc<HostLink>, own: Option<TcpStream>, other: EngineSocket) {
+async fn bridge_sockets(link: Arc<HostLink>, own: Option<TcpStream>, other: EngineSocket) {
     let Ok(OpenStream { mut reader, mut writer }) = link.open("socket", &other).await else {
         return;
     };
@@ -164,7 +164,7 @@ pub(super) async fn serve_socket(
 ) -> Result<()> {
     let holder = |vm: &VmId| Client::new(paths.cluster(&vm.cluster).socket());
     let socket = match reader.message().await? {
-        EngineSocket::Arrived(source) => unpoisoned(&ARRIVED)
+        EngineSocket::Arrived(source) => unpoisoned(&PENDING_CONNECTIONS)
             .remove(&source)
             .ok_or_else(|| garbled("no connection is pending"))?,
         EngineSocket::Guest(vm, port) => holder(&vm).connect_tcp(&vm.name, port).await?,
@@ -188,13 +188,13 @@ pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
     let stand_in = parse(&link.answer(&mut reader, &Listeners::default()).await?)?;
     unpoisoned(&link.ports).lent.insert(port, stand_in);
     task::spawn_on(transport::runtime(), async move {
-        drop(lent(&link, port, &mut reader, &mut writer).await);
+        drop(run_lent_port(&link, port, &mut reader, &mut writer).await);
         unpoisoned(&link.ports).lent.remove(&port);
     });
     Ok(())
 }
 
-async fn lent(
+async fn run_lent_port(
     link: &Arc<HostLink>,
     port: u16,
     reader: &mut StreamReader,
@@ -232,7 +232,8 @@ async fn lent(
             Some(StreamPart::Message(source)) => {
                 let (link, other) = (link.clone(), EngineSocket::Arrived(parse(&source)?));
                 connections.spawn(async move {
-                    join(link, TcpStream::connect(&loopbacks[..]).await.ok(), other).await;
+                    bridge_sockets(link, TcpStream::connect(&loopbacks[..]).await.ok(), other)
+                        .await;
                 });
             }
             Some(StreamPart::Data(data)) => {
@@ -265,7 +266,7 @@ pub(super) async fn serve_lent(reader: &mut StreamReader, writer: &mut StreamWri
     loop {
         tokio::select! {
             Ok((connection, source)) = listener.accept() => {
-                unpoisoned(&ARRIVED).insert(source.port(), connection);
+                unpoisoned(&PENDING_CONNECTIONS).insert(source.port(), connection);
                 writer.message(&source.port()).await?;
             }
             Ok((length, source)) = socket.recv_from(&mut datagram) => {

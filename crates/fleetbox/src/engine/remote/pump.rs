@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter};
+use super::stream::{ServerMessage, StreamPart, StreamReader, StreamWriter};
 
 const PIECE_BYTES: usize = 128 << 10;
 
@@ -28,7 +28,7 @@ pub(super) async fn tcp(
             match read {
                 Ok(1..) if writer.data(&piece).await.is_ok() => {}
                 Ok(_) => break,
-                Err(_) => break drop(writer.message(&ServerWord::Reset).await),
+                Err(_) => break drop(writer.message(&ServerMessage::Reset).await),
             }
         }
         writer.end();

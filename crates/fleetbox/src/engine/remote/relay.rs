@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter};
+use super::stream::{ServerMessage, StreamPart, StreamReader, StreamWriter};
 use super::{pump, transport};
 use crate::base::codec::{garbled, parse_reply};
 use crate::base::erased::task;
@@ -42,7 +42,7 @@ pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client 
             // The caller sees either failure as a closed connection.
             let Ok(socket) = UnixStream::from_std(socket) else { return };
             let mut frames = Frames::new(socket);
-            if let Err(error) = stand_in(&link, cluster, &mut frames).await {
+            if let Err(error) = act_as_holder(&link, cluster, &mut frames).await {
                 drop(frames.send(&Reply::Error((&error).into()), None).await);
             }
         });
@@ -51,7 +51,7 @@ pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client 
 }
 
 /// Plays the holder for a caller of this process.
-async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> Result<()> {
+async fn act_as_holder(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> Result<()> {
     let Some(request) = frames.receive().await? else { return Ok(()) };
     let mut file = frames.take_fd().map(|fd| tokio::fs::File::from_std(fd.into()));
     let opening = RelayOpening { cluster, request, has_file: file.is_some() };
@@ -60,7 +60,7 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
     let mut file_bytes = 0;
     loop {
         let part = tokio::select! {
-            part = reader.next() => link.explained(part).await?,
+            part = reader.next() => link.explain_failure(part).await?,
             said = frames.receive::<()>(), if is_open => {
                 is_open = matches!(said, Ok(Some(())));
                 if !is_open {
@@ -71,24 +71,26 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
         };
         let said = match (part, &mut file) {
             (None, _) => return Ok(()),
-            (Some(StreamPart::Message(text)), _) => link.explained(parse_reply(&text)).await?,
+            (Some(StreamPart::Message(text)), _) => {
+                link.explain_failure(parse_reply(&text)).await?
+            }
             (Some(StreamPart::Data(data)), Some(file)) if file_bytes < space::DATA_BYTES_MAX => {
                 file_bytes += data.len() as u64;
                 file.write_all(&data).await?;
                 file.flush().await?;
                 continue;
             }
-            (Some(StreamPart::Data(_)), _) => ServerWord::Reset,
+            (Some(StreamPart::Data(_)), _) => ServerMessage::Reset,
         };
         match said {
-            ServerWord::Line(line, None) => frames.send(&line, None).await?,
-            ServerWord::Line(line, Some(SocketKind::Tcp)) => {
+            ServerMessage::Line(line, None) => frames.send(&line, None).await?,
+            ServerMessage::Line(line, Some(SocketKind::Tcp)) => {
                 let (callers, ours) = fd::stream_pair().await?;
                 callers.set_nodelay(true)?;
                 frames.send(&line, Some(callers.into_std()?.as_fd())).await?;
                 break pump::tcp(ours, &mut reader, &mut writer).await;
             }
-            ServerWord::Line(line, Some(_)) => {
+            ServerMessage::Line(line, Some(_)) => {
                 let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
                 let (callers, ours) = (bind().await?, bind().await?);
                 let address = callers.local_addr()?;
@@ -97,9 +99,9 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
                 let is_gone = || std::net::UdpSocket::bind(address).is_ok();
                 break pump::udp(ours, &mut reader, &mut writer, is_gone).await;
             }
-            ServerWord::Failed(error) => return Err(error),
-            ServerWord::Event(..) | ServerWord::Reset => {
-                return link.explained(Err(garbled("it sent unrequested data"))).await;
+            ServerMessage::Failed(error) => return Err(error),
+            ServerMessage::Event(..) | ServerMessage::Reset => {
+                return link.explain_failure(Err(garbled("it sent unrequested data"))).await;
             }
         }
     }
@@ -139,7 +141,7 @@ pub(super) async fn serve(
         };
         // All that the holder has written to the file comes before its reply.
         if let Some(pipe) = &written
-            && !drain(pipe.get_ref(), writer).await?
+            && !drain_pipe(pipe.get_ref(), writer).await?
         {
             written = None;
         }
@@ -149,16 +151,16 @@ pub(super) async fn serve(
             None => continue,
         };
         let Some(socket) = frames.take_fd().map(socket2::Socket::from) else {
-            writer.message(&ServerWord::Line(line, None)).await?;
+            writer.message(&ServerMessage::Line(line, None)).await?;
             continue;
         };
         drop(frames);
         socket.set_nonblocking(true)?;
         if socket.r#type()? == socket2::Type::STREAM {
-            writer.message(&ServerWord::Line(line, Some(SocketKind::Tcp))).await?;
+            writer.message(&ServerMessage::Line(line, Some(SocketKind::Tcp))).await?;
             pump::tcp(TcpStream::from_std(socket.into())?, reader, writer).await;
         } else {
-            writer.message(&ServerWord::Line(line, Some(SocketKind::Udp))).await?;
+            writer.message(&ServerMessage::Line(line, Some(SocketKind::Udp))).await?;
             pump::udp(UdpSocket::from_std(socket.into())?, reader, writer, || false).await;
         }
         return Ok(());
@@ -166,7 +168,7 @@ pub(super) async fn serve(
 }
 
 /// Sends what is in the pipe, and returns whether more may come.
-async fn drain(pipe: &OwnedFd, writer: &mut StreamWriter) -> Result<bool> {
+async fn drain_pipe(pipe: &OwnedFd, writer: &mut StreamWriter) -> Result<bool> {
     let mut piece = vec![0; 64 << 10];
     loop {
         match rustix::io::read(pipe, &mut piece) {

@@ -57,7 +57,7 @@ impl SessionHello {
 
     pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> Result<Self> {
         let mut bytes = [0; 24];
-        timely(Duration::from_secs(30), io.read_exact(&mut bytes)).await?;
+        within_limit(Duration::from_secs(30), io.read_exact(&mut bytes)).await?;
         let mut words = &bytes[..];
         let id = words.get_u64();
         let resumes = words.get_u64() != 0;
@@ -126,7 +126,7 @@ impl Resumable {
         let (input, mut output) = tokio::io::split(transport);
         let mut input = tokio::io::BufReader::new(input);
         if hello.resumes {
-            timely(hello.grace, output.write_all(&ledger.header(HEARTBEAT))).await?;
+            within_limit(hello.grace, output.write_all(&ledger.header(HEARTBEAT))).await?;
             if ledger.read_header(&mut input, hello.grace).await? != HEARTBEAT {
                 return Ok(());
             }
@@ -202,7 +202,7 @@ impl RecordLedger {
             };
             let mut data = Vec::with_capacity(length).limit(length);
             while data.has_remaining_mut() {
-                if timely(grace, input.read_buf(&mut data)).await? == 0 {
+                if within_limit(grace, input.read_buf(&mut data)).await? == 0 {
                     return Err(TransportLoss::Closed);
                 }
             }
@@ -235,7 +235,7 @@ impl RecordLedger {
         grace: Duration,
     ) -> Result<u32, TransportLoss> {
         let mut header = [0; 12];
-        timely(grace, input.read_exact(&mut header)).await?;
+        within_limit(grace, input.read_exact(&mut header)).await?;
         let mut fields = &header[..];
         let length = fields.get_u32();
         let acknowledged = fields.get_u64();
@@ -261,7 +261,7 @@ pub(super) fn farewell() -> Bytes {
     RecordLedger::default().header(FAREWELL)
 }
 
-async fn timely<T>(
+async fn within_limit<T>(
     limit: Duration,
     work: impl Future<Output = std::io::Result<T>>,
 ) -> Result<T, TransportLoss> {

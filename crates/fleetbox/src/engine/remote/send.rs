@@ -27,7 +27,7 @@ use crate::store::whole::{HalfMade, half_made_dir, write_json};
 use crate::store::{lock, optional};
 
 /// A smaller file is hashed each time.
-const NOTED_FROM_BYTES: u64 = 16 << 20;
+const CACHED_DIGEST_BYTES_MIN: u64 = 16 << 20;
 
 impl RemoteEngine {
     pub(in crate::engine) async fn send_files(
@@ -65,7 +65,7 @@ impl RemoteEngine {
         let has_files =
             |spec: &VmSpec| !spec.fixtures.is_empty() || spec.kernel.files().next().is_some();
         let named = {
-            let mut named = unpoisoned(&link.named);
+            let mut named = unpoisoned(&link.caller_specs);
             if has_files(&request.named) {
                 named.insert(request.name.clone(), request.named.clone());
             } else if !request.given.is_empty() {
@@ -134,7 +134,7 @@ impl RemoteEngine {
 
     pub(in crate::engine) async fn upload(&self, path: &Path) -> Result<FileWord> {
         let link = &self.link;
-        let (file, id) = identified(path).await?;
+        let (file, id) = open_and_identify(path).await?;
         let sent = blob::send(link, file, &id, &self.listeners).await;
         sent.map(|()| id.digest)
             .map_err(|e| e.within(format!("cannot send {} to {link}", path.display())))
@@ -149,7 +149,7 @@ impl RemoteEngine {
             return Ok(reference.to_owned());
         }
         let path = Path::new(reference.trim());
-        let mut digest = identified(path).await?.1.digest;
+        let mut digest = open_and_identify(path).await?.1.digest;
         let engine = Engine::Remote(self.clone());
         if engine.sent_image(digest.clone(), arch).await?.is_none() {
             digest = self.upload(path).await?;
@@ -169,9 +169,9 @@ pub(in crate::engine) fn is_path(reference: &str) -> bool {
 }
 
 /// Opens a file. The digest of a large one is noted, for the next process.
-pub(super) async fn identified(path: &Path) -> Result<(File, BlobId)> {
+pub(super) async fn open_and_identify(path: &Path) -> Result<(File, BlobId)> {
     let HostFile { file, size_bytes, stamp, .. } = HostFile::open(path)?;
-    if size_bytes < NOTED_FROM_BYTES {
+    if size_bytes < CACHED_DIGEST_BYTES_MIN {
         return blob::identify(&file).await.map(|id| (file, id));
     }
     let paths = caller::own_paths()?;

@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken};
+use super::stream::{self, ServerMessage, StreamReader, StreamWriter, broken};
 use super::{blob, login, ports, relay};
 use crate::base::codec::garbled;
 use crate::base::erased::task::TaskSet;
@@ -23,8 +23,8 @@ pub(super) async fn serve(
 ) -> Result<()> {
     let mut settings = h2::server::Builder::new();
     settings
-        .initial_window_size(stream::WINDOW_BYTES)
-        .initial_connection_window_size(stream::WINDOWS_BYTES)
+        .initial_window_size(stream::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(stream::CONNECTION_WINDOW_BYTES)
         .max_frame_size(stream::FRAME_BYTES)
         .max_header_list_size(1024)
         .max_concurrent_streams(stream::STREAMS_MAX)
@@ -41,7 +41,7 @@ pub(super) async fn serve(
             };
             let paths = paths.clone();
             let (head, request) = request.into_parts();
-            let mut reader = StreamReader::of_request(request);
+            let mut reader = StreamReader::for_request(request);
             let mut writer = StreamWriter(body);
             tasks.spawn(async move {
                 let served = match head.uri.path() {
@@ -55,7 +55,7 @@ pub(super) async fn serve(
                     _ => Err(garbled("unknown stream type")),
                 };
                 if let Err(error) = served {
-                    drop(writer.message(&ServerWord::Failed(error)).await);
+                    drop(writer.message(&ServerMessage::Failed(error)).await);
                 }
                 writer.end();
             });
@@ -84,7 +84,7 @@ async fn call(
         if let EngineCall::start_cluster { plan } = &call { plan.requests.len() } else { 1 };
     let sinks = (0..machines).map(|place| {
         let events = events.clone();
-        ProgressSink::new(move |event| drop(events.try_send(ServerWord::Event(place, event))))
+        ProgressSink::new(move |event| drop(events.try_send(ServerMessage::Event(place, event))))
     });
     let engine = LocalEngine { paths, listeners: Listeners(sinks.collect()) };
     let mut work = Box::pin(call.run(&engine));

@@ -48,8 +48,10 @@ pub async fn serve_stdio() -> Result<()> {
         log::warn!("cannot clean up after killed processes: {}", e.report());
     }
     let (resumable, stream) = Resumable::new();
-    let (served, carried) =
-        tokio::join!(serve::serve(stream, paths, |_| true), carry(resumable, io, hello, listener));
+    let (served, carried) = tokio::join!(
+        serve::serve(stream, paths, |_| true),
+        carry_session(resumable, io, hello, listener)
+    );
     drop(optional::remove_file(&path));
     carried.and(served)
 }
@@ -86,7 +88,7 @@ async fn rejoin(
 }
 
 /// A caller may come back before this side has noticed the loss.
-async fn carry(
+async fn carry_session(
     mut stream: Resumable,
     first: impl AsyncRead + AsyncWrite,
     mut hello: SessionHello,

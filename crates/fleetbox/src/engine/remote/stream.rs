@@ -16,15 +16,15 @@ use crate::base::progress::Progress;
 use crate::control::message::SocketKind;
 
 /// The most that a stream has in flight, so that a stalled one holds up no other.
-pub(super) const WINDOW_BYTES: u32 = 2 << 20;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The same for all streams together.
-pub(super) const WINDOWS_BYTES: u32 = 512 << 20;
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 512 << 20;
 pub(super) const FRAME_BYTES: u32 = 256 << 10;
 pub(super) const STREAMS_MAX: u32 = 4096;
 pub(super) const MESSAGE: u8 = b'M';
 const DATA: u8 = b'D';
 /// The bytes of all requests that a server is still receiving.
-static RECEIVING: Semaphore = Semaphore::const_new(8 * PART_BYTES_MAX);
+static RECEIVE_BUDGET: Semaphore = Semaphore::const_new(8 * PART_BYTES_MAX);
 
 pub(super) enum StreamPart {
     Message(Bytes),
@@ -33,7 +33,7 @@ pub(super) enum StreamPart {
 
 /// What a server says on a stream.
 #[derive(Serialize, Deserialize)]
-pub(super) enum ServerWord {
+pub(super) enum ServerMessage {
     /// An event for the listener at that position.
     Event(usize, Progress),
     /// A line of a holder, with the kind of the socket that came with it. The socket's data follows.
@@ -49,27 +49,27 @@ pub(super) struct StreamReader {
     body: Option<RecvStream>,
     buffer: BytesMut,
     is_server: bool,
-    room: Option<SemaphorePermit<'static>>,
+    budget_permit: Option<SemaphorePermit<'static>>,
 }
 
 impl StreamReader {
-    pub(super) fn of_request(body: RecvStream) -> Self {
+    pub(super) fn for_request(body: RecvStream) -> Self {
         Self {
             response: None,
             body: Some(body),
             buffer: BytesMut::new(),
             is_server: true,
-            room: None,
+            budget_permit: None,
         }
     }
 
-    pub(super) fn of_response(response: ResponseFuture) -> Self {
+    pub(super) fn for_response(response: ResponseFuture) -> Self {
         Self {
             response: Some(response),
             body: None,
             buffer: BytesMut::new(),
             is_server: false,
-            room: None,
+            budget_permit: None,
         }
     }
 
@@ -96,11 +96,11 @@ impl StreamReader {
                 if self.buffer.len() >= HEAD_BYTES + length {
                     let part =
                         self.buffer.split_to(HEAD_BYTES + length).freeze().slice(HEAD_BYTES..);
-                    self.room = None;
+                    self.budget_permit = None;
                     return Ok(Some((kind, part)));
                 }
-                if self.is_server && self.room.is_none() {
-                    self.room = RECEIVING.acquire_many(length as u32).await.ok();
+                if self.is_server && self.budget_permit.is_none() {
+                    self.budget_permit = RECEIVE_BUDGET.acquire_many(length as u32).await.ok();
                 }
             }
             let Some(bytes) = body.data().await.transpose().map_err(broken)? else {

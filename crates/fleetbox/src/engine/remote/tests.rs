@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::blob::{self, BlobId};
 use super::link::{self, OpenStream};
-use super::stream::{ServerWord, StreamPart};
+use super::stream::{ServerMessage, StreamPart};
 use super::{greeting, serve};
 use crate::base::codec::PART_BYTES_MAX;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -73,7 +73,7 @@ async fn answer(stream: &mut OpenStream) -> String {
 
 async fn failure(mut stream: OpenStream) -> Error {
     stream.writer.end();
-    let ServerWord::Failed(error) = stream.reader.message().await.unwrap() else {
+    let ServerMessage::Failed(error) = stream.reader.message().await.unwrap() else {
         panic!("no error")
     };
     error
@@ -125,11 +125,11 @@ async fn a_blob_is_kept_only_with_its_digest_and_is_sent_once() {
         (0, &vec![1; 1 << 20], ErrorKind::ProtocolMismatch),
     ] {
         let (mut stream, _) = served.offer(&id).await;
-        stream.writer.data(&blob::packed(at, chunk).unwrap()).await.unwrap();
+        stream.writer.data(&blob::encode_chunk(at, chunk).unwrap()).await.unwrap();
         assert_eq!((failure(stream).await.kind(), served.blobs()), (kind, vec![]));
     }
     let (mut stream, _) = served.offer(&id).await;
-    stream.writer.data(&blob::packed(1 << 30, b"right").unwrap()).await.unwrap();
+    stream.writer.data(&blob::encode_chunk(1 << 30, b"right").unwrap()).await.unwrap();
     stream.writer.end();
     assert_eq!([answer(&mut stream).await, served.offer(&id).await.1], ["null"; 2]);
     assert_eq!(served.blobs(), [id.length]);
@@ -141,7 +141,7 @@ async fn a_cut_leaves_nothing_of_a_short_transfer_and_a_long_one_goes_on() {
         let (served, id) =
             (ServedRoot::new().await, blob::identify(&file_with(at, b"right")).await.unwrap());
         let (mut stream, _) = served.offer(&id).await;
-        stream.writer.data(&blob::packed(at, b"ri").unwrap()).await.unwrap();
+        stream.writer.data(&blob::encode_chunk(at, b"ri").unwrap()).await.unwrap();
         while served.blobs() == [0] {
             tokio::task::yield_now().await;
         }
@@ -149,7 +149,7 @@ async fn a_cut_leaves_nothing_of_a_short_transfer_and_a_long_one_goes_on() {
         assert_eq!(served.blobs().len() as u64, left);
         let (mut stream, offset) = served.offer(&id).await;
         assert_eq!(offset, (at * left).to_string());
-        stream.writer.data(&blob::packed(at, b"right").unwrap()).await.unwrap();
+        stream.writer.data(&blob::encode_chunk(at, b"right").unwrap()).await.unwrap();
         stream.writer.end();
         assert_eq!(answer(&mut stream).await, "null");
     }

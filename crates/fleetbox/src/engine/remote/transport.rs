@@ -20,7 +20,7 @@ use crate::base::{background, env};
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const STDERR_BYTES_MAX: usize = 4096;
 /// How long a child has for its last words after its input has ended.
-const END: Duration = Duration::from_secs(2);
+const STDERR_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) type TransportPipes = Join<ChildStdout, ChildStdin>;
 
@@ -87,7 +87,7 @@ impl TransportChild {
 
     /// Ends the child, whose pipes were dropped, and adds the end of its standard error to the error.
     pub(super) async fn explain(mut self, error: Error) -> Error {
-        drop(tokio::time::timeout(END, &mut self.stderr_reader).await);
+        drop(tokio::time::timeout(STDERR_WAIT, &mut self.stderr_reader).await);
         self.stderr_reader.abort();
         self.kill();
         match String::from_utf8_lossy(&unpoisoned(&self.stderr)).trim() {
@@ -112,10 +112,13 @@ pub(super) async fn run(
     input: &[u8],
     limit: Duration,
 ) -> Result<Vec<u8>> {
-    terminal::attend(command, activity, |child, pipes| finish(child, pipes, input, limit)).await
+    terminal::attend(command, activity, |child, pipes| {
+        run_to_completion(child, pipes, input, limit)
+    })
+    .await
 }
 
-async fn finish(
+async fn run_to_completion(
     mut child: TransportChild,
     pipes: TransportPipes,
     input: &[u8],

@@ -23,7 +23,7 @@ use crate::sys::which::which;
 use crate::sys::{nofollow, user};
 
 /// After a failed fetch of a VMM that QEMU can replace, no start tries to fetch it again for this long.
-const VMM_FETCH_GIVEN_UP: Duration = Duration::from_hours(1);
+const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_hours(1);
 
 mod root;
 
@@ -57,11 +57,11 @@ fn pinned(arch: Arch) -> PinnedProgram {
 
 /// How urgently cloud-hypervisor is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Want {
+pub(crate) enum Necessity {
     /// No other backend can be used.
-    Only,
+    Required,
     /// QEMU can be used instead: there is one attempt to fetch cloud-hypervisor, and not at every start.
-    Rather,
+    Optional,
 }
 
 /// Finds or fetches an executable of a supported version.
@@ -71,11 +71,11 @@ pub(crate) enum Want {
 /// it cannot be fetched.
 pub(crate) async fn cloud_hypervisor(
     paths: &Paths,
-    want: Want,
+    necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
     if let Some(named) = env::path(env::CLOUD_HYPERVISOR) {
-        return match usable(&named).await {
+        return match check_usable(&named).await {
             Ok(_) => Ok(named),
             Err(why) => Err(Error::new(
                 ErrorKind::InvalidSetting,
@@ -87,7 +87,7 @@ pub(crate) async fn cloud_hypervisor(
     }
     let mut unusable = None;
     if let Some(installed) = executable::installed(NAME) {
-        match usable(&installed).await {
+        match check_usable(&installed).await {
             Ok(_) => return Ok(installed),
             Err(why) => {
                 progress.note(format!("ignoring {}: {why}", installed.display()));
@@ -95,7 +95,7 @@ pub(crate) async fn cloud_hypervisor(
             }
         }
     }
-    let fetched = fetched(paths, pinned(Arch::host()), want, progress).await;
+    let fetched = ensure_downloaded(paths, pinned(Arch::host()), necessity, progress).await;
     // That the host is offline must not hide a VMM that is installed.
     fetched
         .map_err(|error| unusable.filter(|_| error.kind() == ErrorKind::Offline).unwrap_or(error))
@@ -103,7 +103,7 @@ pub(crate) async fn cloud_hypervisor(
 
 /// The major version of a program that can be used.
 pub(crate) async fn version_of(program: &Path) -> Result<u32> {
-    usable(program).await.map_err(|why| cannot_run(program, &why))
+    check_usable(program).await.map_err(|why| cannot_run(program, &why))
 }
 
 fn cannot_run(program: &Path, why: &str) -> Error {
@@ -113,8 +113,8 @@ fn cannot_run(program: &Path, why: &str) -> Error {
 }
 
 /// The program that is on this host already. It is not checked.
-pub(crate) fn at_hand(paths: &Paths) -> Option<PathBuf> {
-    let place = root::place(paths).ok();
+pub(crate) fn find_without_download(paths: &Paths) -> Option<PathBuf> {
+    let place = root::download_paths(paths).ok();
     let files = [Some(paths), place.as_ref()].into_iter().flatten();
     let file = files.map(|paths| paths.vmm(&file_name())).find(|file| file.is_file());
     env::path(env::CLOUD_HYPERVISOR)
@@ -128,8 +128,8 @@ fn file_name() -> String {
 }
 
 /// Checks that the file can be used, and returns its version. The error is the reason why not.
-async fn usable(program: &Path) -> std::result::Result<u32, String> {
-    match version(&executable::version_text(program).await?) {
+async fn check_usable(program: &Path) -> std::result::Result<u32, String> {
+    match parse_major_version(&executable::version_text(program).await?) {
         Some(version) if version >= VERSION => Ok(version),
         Some(version) => Err(format!("it is v{version}, older than v{VERSION}.0")),
         None => Err("it is not cloud-hypervisor".to_owned()),
@@ -137,37 +137,37 @@ async fn usable(program: &Path) -> std::result::Result<u32, String> {
 }
 
 /// The major version: 53 for `cloud-hypervisor v53.0` and for `v53.0-12-gabcdef`.
-fn version(said: &str) -> Option<u32> {
+fn parse_major_version(said: &str) -> Option<u32> {
     let rest = said.trim().strip_prefix("cloud-hypervisor v")?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-async fn fetched(
+async fn ensure_downloaded(
     paths: &Paths,
     pinned: PinnedProgram,
-    want: Want,
+    necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
     let theirs = paths.vmm(&file_name());
-    let paths = &root::place(paths)?;
+    let paths = &root::download_paths(paths)?;
     let file = paths.vmm(&file_name());
     if file.ancestors().find(|dir| dir.exists()).is_some_and(files::is_noexec) {
         return Err(cannot_run(&file, executable::NOEXEC));
     }
     if is_ready(&theirs, &file, pinned, progress)? {
-        return let_run(&file).map(|()| file.clone());
+        return make_executable(&file).map(|()| file.clone());
     }
     let settings = Settings::from_env()?;
     if settings.offline {
         let message = format!(
             "{NAME} v{VERSION}.0 is not installed on this host, and FLEETBOX_OFFLINE is set"
         );
-        return Err(Error::new(ErrorKind::Offline, message).hint(ELSEWHERE));
+        return Err(Error::new(ErrorKind::Offline, message).hint(ALTERNATIVES_HINT));
     }
     let given_up = paths.vmm("given-up");
-    if want == Want::Rather && is_recent(&given_up) {
+    if necessity == Necessity::Optional && is_recent(&given_up) {
         let message = format!("a recent attempt to fetch {NAME} failed");
-        return Err(Error::new(ErrorKind::Download, message).hint(ELSEWHERE));
+        return Err(Error::new(ErrorKind::Download, message).hint(ALTERNATIVES_HINT));
     }
     make_private_dir(&paths.vmms())?;
     let waiting = || progress.note(format!("waiting for another process that is fetching {NAME}"));
@@ -187,7 +187,7 @@ async fn fetched(
             url: &url,
             checksum: Some(&checksum),
             allowed_urls: AllowedUrls::Any,
-            if_aged: ELSEWHERE,
+            if_aged: ALTERNATIVES_HINT,
             part: target.with_added_extension("part"),
             part_record: target.with_added_extension("part.json"),
             bytes_max: BYTES_MAX,
@@ -195,9 +195,9 @@ async fn fetched(
             progress: &advance,
             check_head: &|_| Ok(()),
         };
-        match want {
-            Want::Only => with_retries(&transfer, cancel)?,
-            Want::Rather => transfer.run().map_err(|failure| match failure {
+        match necessity {
+            Necessity::Required => with_retries(&transfer, cancel)?,
+            Necessity::Optional => transfer.run().map_err(|failure| match failure {
                 TransferFailure::Transient(error) | TransferFailure::Final(error) => error,
             })?,
         };
@@ -208,10 +208,10 @@ async fn fetched(
     match outcome {
         Ok(()) => Ok(file),
         Err(error) => {
-            if want == Want::Rather {
+            if necessity == Necessity::Optional {
                 write_atomic(&given_up, error.report().as_bytes())?;
             }
-            Err(if error.hint_text().is_none() { error.hint(ELSEWHERE) } else { error })
+            Err(if error.hint_text().is_none() { error.hint(ALTERNATIVES_HINT) } else { error })
         }
     }
 }
@@ -233,7 +233,7 @@ fn is_ready(
     if theirs == file {
         return Ok(false);
     }
-    let taken = root::take_over(theirs, file, pinned.sha256)?;
+    let taken = root::copy_if_published(theirs, file, pinned.sha256)?;
     if !taken && theirs.exists() {
         progress.note(format!(
             "{} does not match the published {NAME} v{VERSION}.0: refusing to run it as root",
@@ -243,12 +243,12 @@ fn is_ready(
     Ok(taken)
 }
 
-const ELSEWHERE: &str =
+const ALTERNATIVES_HINT: &str =
     "install cloud-hypervisor, point FLEETBOX_CLOUD_HYPERVISOR at it, or set FLEETBOX_BACKEND=qemu";
 
 /// Makes a complete file executable and gives it its final name.
 fn install(half: &Path, target: &Path) -> Result<()> {
-    let_run(half)?;
+    make_executable(half)?;
     nofollow::open_file(half, OFlags::RDONLY)
         .and_then(|file| file.sync_all())
         .and_then(|()| nofollow::rename(half, target))
@@ -256,7 +256,7 @@ fn install(half: &Path, target: &Path) -> Result<()> {
 }
 
 /// Lets every user run the file, because root's VMMs run as other users. Its directory is private.
-fn let_run(path: &Path) -> Result<()> {
+fn make_executable(path: &Path) -> Result<()> {
     const MODE: u32 = 0o755;
     if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o777 == MODE) {
         return Ok(());
@@ -269,7 +269,7 @@ fn let_run(path: &Path) -> Result<()> {
 fn is_recent(path: &Path) -> bool {
     let age =
         path.metadata().and_then(|m| m.modified()).map(|at| SystemTime::now().duration_since(at));
-    matches!(age, Ok(Ok(age)) if age < VMM_FETCH_GIVEN_UP)
+    matches!(age, Ok(Ok(age)) if age < DOWNLOAD_RETRY_DELAY)
 }
 
 #[cfg(test)]

@@ -22,8 +22,8 @@ const BYTES_MAX: u64 = 64 << 20;
 
 /// The paths below which this process keeps fetched executables: the state directory, unless the process is root and
 /// others could change the state directory.
-pub(super) fn place(paths: &Paths) -> Result<Paths> {
-    if !user::is_privileged() || is_roots_alone(paths.root()) {
+pub(super) fn download_paths(paths: &Paths) -> Result<Paths> {
+    if !user::is_privileged() || only_root_can_modify(paths.root()) {
         return Ok(paths.clone());
     }
     let refused = |why: &str| {
@@ -36,7 +36,7 @@ pub(super) fn place(paths: &Paths) -> Result<Paths> {
     let home = home.canonicalize().map_err(|e| Error::io("find", &home, e))?;
     let own = Paths::at(&home.join(".fleetbox"))?;
     make_private_dir(own.root())?;
-    if !is_roots_alone(own.root()) {
+    if !only_root_can_modify(own.root()) {
         return Err(refused(&format!("other users can modify {}", own.root().display())));
     }
     Ok(own)
@@ -44,14 +44,14 @@ pub(super) fn place(paths: &Paths) -> Result<Paths> {
 
 /// Whether root alone can change the file and every directory on its path, and none of them is a link. A path that
 /// does not exist yet passes, because root will make it.
-fn is_roots_alone(path: &Path) -> bool {
+fn only_root_can_modify(path: &Path) -> bool {
     path.ancestors().all(|part| match rustix::fs::lstat(part) {
-        Ok(stat) => is_roots(&stat),
+        Ok(stat) => is_protected(&stat),
         Err(e) => e == rustix::io::Errno::NOENT,
     })
 }
 
-fn is_roots(stat: &Stat) -> bool {
+fn is_protected(stat: &Stat) -> bool {
     let mode = Mode::from_raw_mode(stat.st_mode);
     // In a directory with the sticky bit, such as /tmp, other users cannot remove root's files.
     let shared = mode.intersects(Mode::WGRP | Mode::WOTH) && !mode.contains(Mode::SVTX);
@@ -59,14 +59,14 @@ fn is_roots(stat: &Stat) -> bool {
     stat.st_uid == 0 && !shared && !is_link
 }
 
-/// Whether root may run the file: it exists and is the published one. No other user can change it, because [`place`]
+/// Whether root may run the file: it exists and is the published one. No other user can change it, because [`download_paths`]
 /// checked its directory.
 pub(super) fn is_published(file: &Path, sha256: &str) -> bool {
     read(file).is_ok_and(|bytes| digest(&bytes) == sha256)
 }
 
 /// Copies the user's file to root's directory if it is the published one. Returns whether it is.
-pub(super) fn take_over(from: &Path, to: &Path, sha256: &str) -> Result<bool> {
+pub(super) fn copy_if_published(from: &Path, to: &Path, sha256: &str) -> Result<bool> {
     // The user's file may be absent, and may be anything.
     let Ok(bytes) = read(from) else { return Ok(false) };
     if digest(&bytes) != sha256 {
@@ -104,11 +104,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (dir.path().join("theirs"), dir.path().join("cache/monitors/ours"));
         let sha256 = digest(b"published");
-        assert!(!take_over(&from, &to, &sha256).unwrap());
+        assert!(!copy_if_published(&from, &to, &sha256).unwrap());
         std::fs::write(&from, "evil").unwrap();
-        assert!(!take_over(&from, &to, &sha256).unwrap() && !to.exists());
+        assert!(!copy_if_published(&from, &to, &sha256).unwrap() && !to.exists());
         std::fs::write(&from, "published").unwrap();
-        assert!(take_over(&from, &to, &sha256).unwrap());
+        assert!(copy_if_published(&from, &to, &sha256).unwrap());
         assert_eq!(to.metadata().unwrap().permissions().mode() & 0o777, 0o755);
         assert!(is_published(&to, &sha256));
         // The file is changed after the copy.
@@ -126,16 +126,16 @@ mod tests {
         let base = tempfile::tempdir().unwrap();
         let root = base.path().join("home/.fleetbox");
         std::fs::create_dir_all(&root).unwrap();
-        assert!(is_roots_alone(&root) && is_roots_alone(&root.join("not/there")));
+        assert!(only_root_can_modify(&root) && only_root_can_modify(&root.join("not/there")));
         let paths = Paths::at(&root).unwrap();
-        assert_eq!(place(&paths).unwrap().root(), root);
+        assert_eq!(download_paths(&paths).unwrap().root(), root);
         chown(base.path().join("home"), Some(USER), Some(USER)).unwrap();
-        assert!(!is_roots_alone(&root), "a user could rename it");
+        assert!(!only_root_can_modify(&root), "a user could rename it");
         chown(base.path().join("home"), Some(0), Some(0)).unwrap();
         std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o770)).unwrap();
-        assert!(!is_roots_alone(&root), "a group could write to it");
+        assert!(!only_root_can_modify(&root), "a group could write to it");
         std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o700)).unwrap();
         symlink(&root, base.path().join("link")).unwrap();
-        assert!(!is_roots_alone(&base.path().join("link")));
+        assert!(!only_root_can_modify(&base.path().join("link")));
     }
 }

@@ -40,7 +40,7 @@ fn digest() -> &'static str {
 #[tokio::test]
 async fn what_is_no_usable_cloud_hypervisor_is_told_apart() {
     let dir = tempfile::tempdir().unwrap();
-    let why = async |path: PathBuf| usable(&path).await.unwrap_err();
+    let why = async |path: PathBuf| check_usable(&path).await.unwrap_err();
     assert!(why(dir.path().join("none")).await.contains("no such file"));
     let plain = script(dir.path(), "plain", "x", 0o600);
     assert!(why(plain).await.contains("not executable"));
@@ -51,7 +51,7 @@ async fn what_is_no_usable_cloud_hypervisor_is_told_apart() {
     let noise = script(dir.path(), "noise", "\u{7f}nothing a kernel runs", 0o700);
     assert!(why(noise).await.contains("failed to run"));
     let good = script(dir.path(), "good", "#!/bin/sh\necho cloud-hypervisor v54.0-dirty\n", 0o700);
-    usable(&good).await.unwrap();
+    check_usable(&good).await.unwrap();
 }
 
 #[tokio::test]
@@ -60,12 +60,12 @@ async fn the_release_is_fetched_once_checked_and_executable() {
     let paths = Paths::at(home.path()).unwrap();
     let pinned = PinnedProgram { url: serve(), sha256: digest() };
     let sink = ProgressSink::default();
-    let file = fetched(&paths, pinned, Want::Only, &sink).await.unwrap();
-    usable(&file).await.unwrap();
+    let file = ensure_downloaded(&paths, pinned, Necessity::Required, &sink).await.unwrap();
+    check_usable(&file).await.unwrap();
     // The second call uses no server.
     let nowhere = PinnedProgram { url: "http://127.0.0.1:1/x", ..pinned };
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o700)).unwrap();
-    assert_eq!(fetched(&paths, nowhere, Want::Only, &sink).await.unwrap(), file);
+    assert_eq!(ensure_downloaded(&paths, nowhere, Necessity::Required, &sink).await.unwrap(), file);
     let mode = file.metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o005, 0o005, "root's monitor runs as another user");
 }
@@ -75,7 +75,9 @@ async fn a_release_with_another_checksum_leaves_nothing() {
     let home = tempfile::tempdir().unwrap();
     let paths = Paths::at(home.path()).unwrap();
     let pinned = PinnedProgram { url: serve(), sha256: SHA256 };
-    let error = fetched(&paths, pinned, Want::Only, &ProgressSink::default()).await.unwrap_err();
+    let error = ensure_downloaded(&paths, pinned, Necessity::Required, &ProgressSink::default())
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ChecksumMismatch);
     let left: Vec<_> = std::fs::read_dir(paths.vmms()).unwrap().map(|e| e.unwrap()).collect();
     assert!(left.iter().all(|e| e.file_name() == "lock"), "{left:?}");
@@ -87,19 +89,19 @@ async fn where_it_need_not_be_one_failed_fetch_is_enough_for_a_while() {
     let paths = Paths::at(home.path()).unwrap();
     let nowhere = PinnedProgram { url: "http://127.0.0.1:1/x", sha256: SHA256 };
     let sink = ProgressSink::default();
-    let first = fetched(&paths, nowhere, Want::Rather, &sink).await.unwrap_err();
+    let first = ensure_downloaded(&paths, nowhere, Necessity::Optional, &sink).await.unwrap_err();
     assert_eq!(first.kind(), ErrorKind::Download);
     assert!(first.hint_text().unwrap().contains("FLEETBOX_BACKEND=qemu"), "{first:?}");
     // The server answers now, but no request is made.
     let pinned = PinnedProgram { url: serve(), sha256: digest() };
-    let second = fetched(&paths, pinned, Want::Rather, &sink).await.unwrap_err();
+    let second = ensure_downloaded(&paths, pinned, Necessity::Optional, &sink).await.unwrap_err();
     assert!(second.message().contains("a recent attempt to fetch"));
-    fetched(&paths, pinned, Want::Only, &sink).await.unwrap();
+    ensure_downloaded(&paths, pinned, Necessity::Required, &sink).await.unwrap();
 }
 
 #[test]
 fn versions_are_read_in_all_their_forms() {
-    assert_eq!(version("cloud-hypervisor v53.0\n"), Some(53));
-    assert_eq!(version("cloud-hypervisor v53.1-3-gabc-dirty"), Some(53));
-    assert_eq!(version("QEMU emulator version 7.2"), None);
+    assert_eq!(parse_major_version("cloud-hypervisor v53.0\n"), Some(53));
+    assert_eq!(parse_major_version("cloud-hypervisor v53.1-3-gabc-dirty"), Some(53));
+    assert_eq!(parse_major_version("QEMU emulator version 7.2"), None);
 }

@@ -90,7 +90,7 @@ impl PodGroup {
             self.kubectl.activity.restart_clock();
             on_link(async move { group.list_running(demand, &progress).await })
                 .await
-                .map_err(|e| self.about(e))?
+                .map_err(|e| self.with_host_context(e))?
         };
         Ok(pods.iter().map(|pod| self.reach(pod)).collect())
     }
@@ -150,7 +150,7 @@ impl PodGroup {
         let progress = progress.clone();
         let pod = on_link(async move { group.provide(&wanted, demand, &progress).await }).await;
         self.forget_listing();
-        Ok(pod.map_err(|e| self.about(e))?.map(|pod| self.reach(&pod)))
+        Ok(pod.map_err(|e| self.with_host_context(e))?.map(|pod| self.reach(&pod)))
     }
 
     pub(super) fn forget_listing(&self) {
@@ -169,7 +169,7 @@ impl PodGroup {
         }
     }
 
-    fn about(&self, error: Error) -> Error {
+    fn with_host_context(&self, error: Error) -> Error {
         let error = error.within(format!("cannot use the host \"{}\"", self.address));
         if error.hint_text().is_some() {
             return error;

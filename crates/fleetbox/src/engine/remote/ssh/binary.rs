@@ -39,7 +39,7 @@ fn candidates() -> Vec<PathBuf> {
 
 /// The content digest in a binary's name on the host.
 pub(super) async fn digest(path: &Path) -> Result<String> {
-    let (_, id) = send::identified(path).await?;
+    let (_, id) = send::open_and_identify(path).await?;
     Ok(format!("{:.24}", id.digest.0))
 }
 
