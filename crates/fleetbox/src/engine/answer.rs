@@ -1,4 +1,7 @@
-//! Owns the answers of an engine that are no types of `model`. A field that serde skips is a shortcut within one process.
+//! The result types of engine operations, apart from the types in `model`.
+//!
+//! A remote engine sends them as JSON. A field that serde skips is never sent, so it only passes live objects within
+//! one process.
 
 use std::any::Any;
 use std::path::PathBuf;
@@ -12,12 +15,13 @@ use crate::control::client::{Hold, RecordingHold};
 use crate::model::record::VmRecord;
 use crate::ssh::Session;
 
-/// A lock or a share of a memo. It lasts until it is dropped.
+/// An exclusive or shared lock on a setup memo (see `test_runs`). Dropping it releases the lock.
 pub(crate) type MemoGuard = Box<dyn Send>;
 
-/// Keeps what an engine has taken for its caller, such as locks, until it is dropped.
+/// Keeps the resources that an engine acquired for its caller, such as locks, until it is dropped.
 pub(crate) type EngineLease = Option<Box<dyn Any + Send + Sync>>;
 
+/// The result of an operation, and the lease on the resources that the operation acquired.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Leased<T> {
     pub value: T,
@@ -26,24 +30,25 @@ pub(crate) struct Leased<T> {
 }
 
 impl<T> Leased<T> {
-    pub(super) fn new(value: T, kept: impl Any + Send + Sync) -> Self {
-        Self { value, lease: Some(Box::new(kept)) }
+    pub(super) fn new(value: T, resources: impl Any + Send + Sync) -> Self {
+        Self { value, lease: Some(Box::new(resources)) }
     }
 }
 
-/// A VM that runs and answers.
+/// A VM that has started and accepts logins.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Launched {
     pub record: VmRecord,
     pub timings: Timings,
     pub detached: bool,
-    /// The number by which a caller on another host takes over the login.
+    /// Identifies the start's login on the engine, so that a caller on another host can take it over.
     pub login: u64,
-    /// The start's own login and hold.
+    /// The session and hold that the start used. A local caller takes them over directly.
     #[serde(skip)]
     pub live: Option<(Session, Hold)>,
 }
 
+/// A range of bytes from a log.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LogPiece {
     #[serde(with = "crate::base::base64")]
@@ -74,7 +79,7 @@ pub enum UnusableKind {
     Image,
 }
 
-/// The facts of an [`Unusable`](crate::Unusable).
+/// The data behind an [`Unusable`](crate::Unusable).
 #[derive(Serialize, Deserialize)]
 pub(crate) struct UnusableEntry {
     pub kind: UnusableKind,
@@ -84,21 +89,22 @@ pub(crate) struct UnusableEntry {
     pub disk_bytes: u64,
     pub last_used: SystemTime,
     pub error: Error,
-    /// The name by which only it is removed.
+    /// A name that selects only this object for removal.
     pub alias: String,
 }
 
-/// What a host that can run some VMs has for them, the best first.
+/// How well a host suits a set of VMs that it is able to run. The best offer sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum HostOffer {
-    /// One of them, or their cluster.
+    /// The host already has one of the VMs, or their cluster.
     Has,
-    /// A golden snapshot of their shape.
+    /// The host has a golden snapshot that probably fits their configuration.
     Golden,
+    /// The host would have to boot them from scratch.
     Cold,
 }
 
-/// A recording into a file of this process.
+/// A recording of disk writes that is in progress. This process opened the file, and the holder fills it.
 #[derive(Debug)]
 pub(crate) struct FileRecording {
     pub(super) hold: RecordingHold,

@@ -35,15 +35,16 @@ pub fn ci_cache() -> Result<CiCache> {
     // tar fails on a path that does not exist.
     paths.iter().try_for_each(|dir| make_private_dir(dir))?;
 
+    // The key covers what a snapshot depends on: the fleetbox build, the acceleration, the host and the VMMs.
     let arch = Arch::host();
     let (accel, _) = select::accel(arch);
-    let mut facts = vec![BUILD.to_owned(), format!("{accel:?}"), maker::host(accel, arch)];
+    let mut key_parts = vec![BUILD.to_owned(), format!("{accel:?}"), maker::host(accel, arch)];
     // A downloaded VMM is part of the cache, so only installed ones count.
     let qemu = select::emulated(arch).ok().map(|choice| choice.program);
     let cloud_hypervisor = env::path(env::CLOUD_HYPERVISOR).or_else(|| which("cloud-hypervisor"));
     for program in qemu.iter().chain(&cloud_hypervisor) {
-        facts.push(maker::program(program)?);
+        key_parts.push(maker::program(program)?);
     }
-    let digest = hex(&Sha256::digest(facts.join("\n"))[..8]);
+    let digest = hex(&Sha256::digest(key_parts.join("\n"))[..8]);
     Ok(CiCache { key: format!("fleetbox-{}-{arch}-{digest}", std::env::consts::OS), paths })
 }

@@ -1,5 +1,8 @@
-//! Owns the engine's part in deriving an image: which layers exist, and making one of a VM's disk. The caller runs
-//! the steps.
+//! The engine's side of building a derived image from a recipe. The caller runs the recipe's steps in a VM.
+//!
+//! Each step produces a disk *layer*, which is stored under a key that covers this step and all earlier ones. A build
+//! calls [`base`], then [`claim`] to find out where to continue, [`take`] after each step that it runs, and finally
+//! [`finish`].
 
 use std::time::SystemTime;
 
@@ -12,6 +15,7 @@ use super::snapshot;
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
+use crate::base::text::hex;
 use crate::base::work;
 use crate::control::client::Client;
 use crate::control::message::MemberAction;
@@ -26,64 +30,89 @@ use crate::store::lock;
 use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
 
+/// Resolves the image that the first step runs on. The lease keeps it from being removed.
 pub(super) async fn base(
     paths: &Paths,
-    (image, arch): (&str, Arch),
+    (reference, arch): (&str, Arch),
     asked: Option<Backend>,
     progress: &ProgressSink,
 ) -> Result<Leased<BaseImage>> {
     make_private_dir(paths.root())?;
     let backend = select::named(WantedBackend { recorded: None, asked, network: None })?;
-    let image = images::resolve_for(backend, paths, image, arch, progress).await?;
-    let (digest, is_derived) = (image.digest.clone(), !image.layers.is_empty());
-    Ok(Leased::new(BaseImage { digest, size_bytes: image.size_bytes, is_derived }, image))
+    let image = images::resolve_for(backend, paths, reference, arch, progress).await?;
+    let base_image = BaseImage {
+        digest: image.digest.clone(),
+        size_bytes: image.size_bytes,
+        is_derived: !image.layers.is_empty(),
+    };
+    Ok(Leased::new(base_image, image))
 }
 
-/// Locks the layers after the last one that exists. Every process that makes the same layers locks them in the same order.
-/// Returns the index and the digest of that last one.
+/// Locks all layers that still have to be built, and returns the index and digest of the last layer that exists.
+///
+/// Every process locks the layers in the order of the steps, so concurrent builds cannot deadlock.
 pub(super) async fn claim(
     paths: &Paths,
     keys: &[FileWord],
     progress: &ProgressSink,
 ) -> Result<Leased<Option<(usize, String)>>> {
-    let last = || {
-        keys.iter()
-            .enumerate()
-            .rev()
-            .find_map(|(at, key)| Some((at, Layer::find(paths, &key.0)?.digest)))
-    };
-    let mut told = false;
+    let mut has_reported_wait = false;
     loop {
-        let (found, mut locks) = (last(), Vec::new());
-        for FileWord(key) in &keys[found.as_ref().map_or(0, |(at, _)| at + 1)..] {
-            // A layer whose record cannot be read is not replaced.
+        let existing = last_existing_layer(paths, keys);
+        let first_missing = existing.as_ref().map_or(0, |(index, _)| index + 1);
+
+        let mut locks = Vec::new();
+        for FileWord(key) in &keys[first_missing..] {
+            // A layer whose record is unreadable looks missing too. Fail here rather than overwrite it.
             Layer::read(&layer::dir(paths, key))?;
-            let waiting = || {
-                if !std::mem::replace(&mut told, true) {
+            let report_wait = || {
+                if !has_reported_wait {
+                    has_reported_wait = true;
                     progress.note("waiting for another process that is building the same image");
                 }
             };
-            locks.push(lock::lock(&layer::lock_path(paths, key), waiting).await?);
+            locks.push(lock::lock(&layer::lock_path(paths, key), report_wait).await?);
         }
-        if last() == found {
+
+        // Another process may have built or removed layers while this one waited. If so, these are the wrong locks:
+        // release them and start over.
+        if last_existing_layer(paths, keys) == existing {
             layer::remove_half_made(paths)?;
-            return Ok(Leased::new(found, locks));
+            return Ok(Leased::new(existing, locks));
         }
     }
 }
 
-/// Makes a layer of the VM's disk. The caller has claimed it, and has stopped a VM that holds back writes.
+/// The index and digest of the last of these layers that exists.
+fn last_existing_layer(paths: &Paths, keys: &[FileWord]) -> Option<(usize, String)> {
+    for (index, FileWord(key)) in keys.iter().enumerate().rev() {
+        if let Some(layer) = Layer::find(paths, key) {
+            return Some((index, layer.digest));
+        }
+    }
+    None
+}
+
+/// Stores the changes on the VM's disk as a layer, which the caller must have claimed.
+///
+/// If the backend holds back writes, the disk file of a running VM is incomplete, so the caller must stop the VM first.
 pub(super) async fn take(
     paths: &Paths,
     vm: &VmId,
     plan: LayerPlan,
     progress: &ProgressSink,
 ) -> Result<()> {
-    let (member, key) = (paths.member(vm), plan.key.0);
+    let member = paths.member(vm);
+    let key = plan.key.0;
     let record = VmRecord::read(&member)?.ok_or_else(|| Error::not_running(vm.name.as_str()))?;
-    let (dir, top) = (layer::half_made(paths, &key)?, layers::new_name()?);
+
+    // The new layer's directory gets links to all layers below it, so it does not depend on the VM's directory.
+    let dir = layer::half_made(paths, &key)?;
+    let top = layers::new_name()?;
     let below: Vec<_> = record.layers.iter().map(|layer| member.layer(layer)).collect();
     layer::link(&below, &dir)?;
+
+    // A stopped VM's overlay is copied as a file. A running VM's overlay is copied by its VMM.
     let target = dir.join(&top);
     if record.backend.capabilities().holds_back_writes {
         work::run("copy a disk", move |_| sparse::copy(&member.disk(), &target)).await?;
@@ -92,10 +121,12 @@ pub(super) async fn take(
         let client = Client::new(paths.cluster(&vm.cluster).socket());
         client.act(&vm.name, MemberAction::CopyDisk { target }).await?;
     }
+
     let chain = std::iter::once(top.clone()).chain(record.layers).collect();
     let layer = Layer {
         format: layer::FORMAT.newest,
-        digest: crate::base::text::hex(&Sha256::digest(format!("{key} {top}"))),
+        // The same step can produce other files next time, so each build of a layer gets a new digest.
+        digest: hex(&Sha256::digest(format!("{key} {top}"))),
         key,
         parent: plan.parent.map(|parent| parent.0),
         from: plan.from,
@@ -109,19 +140,23 @@ pub(super) async fn take(
         created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
     };
     layer.write(paths)?;
-    plan.kernel_of.iter().try_for_each(|of| kernel::share(paths, &of.0, &layer.digest))?;
+
+    // If the steps left the kernel unchanged, link the files that were already extracted for the earlier image.
+    if let Some(FileWord(earlier_digest)) = &plan.kernel_of {
+        kernel::share(paths, earlier_digest, &layer.digest)?;
+    }
     kernel::extract(paths, &layer.image_in(&dir, &plan.label), progress).await?;
     layer.commit(paths)
 }
 
-/// Describes the image whose last layer has that key, and gives it its name. `None` if the layer was removed.
+/// Names and describes the image whose last layer has this key. Returns `None` if the layer has been removed.
 pub(super) async fn finish(
     paths: &Paths,
     key: &str,
     name: Option<String>,
 ) -> Result<Option<ImageInfo>> {
     // The lock keeps others from removing the layer until it has its name and the cache is within its budget.
-    let _kept = lock::lock(&layer::lock_path(paths, key), || ()).await?;
+    let _lock = lock::lock(&layer::lock_path(paths, key), || ()).await?;
     let Some(layer) = Layer::find(paths, key) else { return Ok(None) };
     layer::touch_key(paths, key)?;
     if let Some(name) = &name {

@@ -1,4 +1,7 @@
-//! Owns changing the disks of a running VM, in its record and in its holder. It must not ask the guest.
+//! Attaches, detaches and grows the disks of a running VM.
+//!
+//! Each change is made in two places: in the VMM, through the holder, and in the VM's record. Nothing here talks to the
+//! guest.
 
 use super::launch::additions::make_disk;
 use super::launch::sources::Sources;
@@ -13,7 +16,8 @@ use crate::model::spec::{DISK_GIB_MAX, Name};
 use crate::store::lock::{self, Lock};
 use crate::store::paths::Paths;
 
-/// The VM's record, its holder, and the lock that keeps others from changing the record.
+/// Takes the cluster lock, so that no other process changes the VM's record. Returns the record, a client for the
+/// holder, and the lock.
 async fn lock_for_change(paths: &Paths, vm: &VmId) -> Result<(VmRecord, Client, Lock)> {
     let cluster = paths.cluster(&vm.cluster);
     let lock = lock::lock(&cluster.lock(), || ()).await?;
@@ -22,51 +26,69 @@ async fn lock_for_change(paths: &Paths, vm: &VmId) -> Result<(VmRecord, Client, 
     Ok((record, Client::new(cluster.socket()), lock))
 }
 
+/// Attaches an extra disk. A disk that the VM has had before is attached with its existing files.
 pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Result<()> {
     let (mut record, client, _lock) = lock_for_change(sources.paths, vm).await?;
-    let others =
-        record.placed_disks.iter().map(|placed| &placed.disk).filter(|other| *other != disk);
-    disk::check(&others.chain([disk]).cloned().collect::<Vec<_>>())?;
-    let known = record.placed_disks.iter().position(|placed| placed.disk == *disk);
-    let slots = match known.map(|place| &record.placed_disks[place]) {
+
+    let mut all_disks = Vec::new();
+    for placed in &record.placed_disks {
+        if placed.disk != *disk {
+            all_disks.push(placed.disk.clone());
+        }
+    }
+    all_disks.push(disk.clone());
+    disk::check(&all_disks)?;
+
+    let known_index = record.placed_disks.iter().position(|placed| placed.disk == *disk);
+    let slots = match known_index.map(|index| &record.placed_disks[index]) {
         Some(placed) if placed.is_attached() => placed.slots.clone(),
         _ => disk::free_slots(disk, &record.placed_disks, record.spec.all_disk_slots())?,
     };
-    let (member, place) = (sources.paths.member(vm), known.unwrap_or(record.placed_disks.len()));
-    if known.is_none() {
+
+    let member = sources.paths.member(vm);
+    let index = known_index.unwrap_or(record.placed_disks.len());
+    if known_index.is_none() {
         let progress = ProgressSink::default();
-        let made = make_disk(sources, (&record, &member), disk.clone(), &progress).await?;
-        record.placed_disks.push(made);
+        let new_disk = make_disk(sources, (&record, &member), disk.clone(), &progress).await?;
+        record.placed_disks.push(new_disk);
     }
-    // The record comes first: if this process dies now, no other disk gets these slots or these files.
-    record.placed_disks[place].slots = slots;
+
+    // Write the record before telling the holder. If this process dies in between, no other disk can be given these
+    // slots or files.
+    record.placed_disks[index].slots = slots;
     record.write(&member)?;
-    let plan = extra_disk::plan(&record.placed_disks[place], &member.added());
+    let plan = extra_disk::plan(&record.placed_disks[index], &member.added());
     client.act(&vm.name, MemberAction::AttachDisk { disk: plan.into() }).await
 }
 
+/// Detaches an extra disk and frees its slots. The disk stays in the record, so it can be attached again.
 pub(super) async fn detach(paths: &Paths, vm: &VmId, name: &Name) -> Result<()> {
     let (mut record, client, _lock) = lock_for_change(paths, vm).await?;
     client.act(&vm.name, MemberAction::DetachDisk { name: name.clone() }).await?;
-    let disks = record.placed_disks.iter_mut();
-    disks.filter(|placed| placed.name == *name).for_each(|placed| placed.slots.clear());
+    for placed in &mut record.placed_disks {
+        if placed.name == *name {
+            placed.slots.clear();
+        }
+    }
     record.write(&paths.member(vm))
 }
 
+/// Grows the VM's root disk.
 pub(super) async fn grow(paths: &Paths, vm: &VmId, disk_gib: u32) -> Result<()> {
     let (mut record, client, _lock) = lock_for_change(paths, vm).await?;
-    let now_gib = record.spec.disk_gib;
-    if !(now_gib..=DISK_GIB_MAX).contains(&disk_gib) {
-        let message = format!("a {now_gib} GiB disk cannot grow to {disk_gib} GiB");
+    let current_gib = record.spec.disk_gib;
+    if !(current_gib..=DISK_GIB_MAX).contains(&disk_gib) {
+        let message = format!("a {current_gib} GiB disk cannot grow to {disk_gib} GiB");
         return Err(Error::refused(
             message,
-            format!("choose a size from {now_gib} to {DISK_GIB_MAX} GiB"),
+            format!("choose a size from {current_gib} to {DISK_GIB_MAX} GiB"),
         ));
     }
     if record.spec.durable {
         let error = Error::new(ErrorKind::Unsupported, "a durable disk cannot grow");
         return Err(error.hint("create the VM with a larger disk"));
     }
+
     client.act(&vm.name, MemberAction::GrowDisk { bytes: u64::from(disk_gib) << 30 }).await?;
     record.spec.disk_gib = disk_gib;
     record.write(&paths.member(vm))

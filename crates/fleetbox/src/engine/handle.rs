@@ -1,4 +1,8 @@
-//! [`Engine`], the handle to exactly one host. Its operations are listed in `calls`; `pool` chooses among several hosts.
+//! [`Engine`], the handle to exactly one host. Its operations are listed in `calls`; `pool` chooses among several
+//! hosts.
+//!
+//! The methods in this file are the ones that cannot simply be forwarded to a remote host, because they involve the
+//! caller's own files, ports or connections.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,7 +32,7 @@ use crate::ssh::keys::KeyKind;
 use crate::ssh::{Session, shell_word};
 use crate::store::paths::Paths;
 
-/// The owner of one state directory. It is cheap to clone.
+/// Manages one state directory, in this process or on a remote host. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) enum Engine {
     Local(LocalEngine),
@@ -40,11 +44,12 @@ impl Engine {
         Self::Local(LocalEngine { paths, listeners: Listeners::default() })
     }
 
+    /// A local engine for the state directory at `root`.
     pub(crate) fn at(root: &Path) -> Result<Self> {
         Paths::at(root).map(Self::local)
     }
 
-    /// The same engine with these receivers for the events of its operations, one for each VM.
+    /// A copy of this engine whose operations report their progress to `sinks`, one sink for each VM.
     pub(crate) fn telling(&self, sinks: impl IntoIterator<Item = ProgressSink>) -> Self {
         let listeners = Listeners(sinks.into_iter().collect());
         let mut engine = self.clone();
@@ -59,6 +64,7 @@ impl Engine {
         self.link().is_some_and(|link| link.route.pod().is_some())
     }
 
+    /// The connection to the host, if it is remote.
     pub(super) fn link(&self) -> Option<&Arc<HostLink>> {
         match self {
             Self::Local(_) => None,
@@ -71,7 +77,7 @@ impl Engine {
         self.link().map(|link| link.name())
     }
 
-    /// A text that differs between any two engines.
+    /// A string that uniquely identifies this engine.
     pub(super) fn identity(&self) -> String {
         match self {
             Self::Local(local) => local.paths.root().display().to_string(),
@@ -79,7 +85,7 @@ impl Engine {
         }
     }
 
-    /// The state directory, for an action that only works locally.
+    /// Returns the state directory, or refuses `action` if the engine is remote.
     pub(crate) fn only_here(&self, action: &str) -> Result<&Paths> {
         match self {
             Self::Local(local) => Ok(&local.paths),
@@ -87,7 +93,8 @@ impl Engine {
         }
     }
 
-    /// What goes before a shell command that is to use this engine. Empty for the default one.
+    /// The variable assignment that makes a shell command use this engine, such as `FLEETBOX_HOST=ssh://lab `. It is
+    /// empty for the default engine.
     pub(crate) fn setting(&self) -> String {
         let root = match self {
             Self::Local(local) => local.paths.root(),
@@ -104,7 +111,7 @@ impl Engine {
         format!("{}={} ", env::HOME, shell_word(&root.to_string_lossy()))
     }
 
-    /// The holder of a cluster.
+    /// A client for the cluster's holder.
     pub(crate) fn client(&self, cluster: &Name) -> Client {
         match self {
             Self::Local(local) => local.client(cluster),
@@ -112,7 +119,7 @@ impl Engine {
         }
     }
 
-    /// The SSH session of a VM; nothing is dialled yet.
+    /// Creates an SSH session for a VM, without connecting yet.
     pub(crate) fn session(
         &self,
         record: &VmRecord,
@@ -127,16 +134,19 @@ impl Engine {
         }
     }
 
-    /// The caller's session and hold for a VM that was just started. The start's lease must still live.
+    /// Gives the caller a session and a hold for a VM that was just started. The start's lease must still be alive.
     pub(crate) async fn take_over(&self, vm: &mut Launched) -> Result<(Session, Hold)> {
         if let Some(live) = vm.live.take() {
             return Ok(live);
         }
+
+        // The start's own session and hold are in the engine's process. Continue its login, and take a new hold.
         let session = match self {
             Self::Local(_) => self.session(&vm.record, None)?,
             Self::Remote(remote) => login::take_over(&remote.link, vm).await?,
         };
-        Ok((session, self.client(&vm.record.cluster).hold(Some(&vm.record.name)).await?))
+        let hold = self.client(&vm.record.cluster).hold(Some(&vm.record.name)).await?;
+        Ok((session, hold))
     }
 
     /// Uploads the files that a request names, if the host is remote. Every start goes through here.
@@ -168,7 +178,8 @@ impl Engine {
         }
     }
 
-    /// The reference by which the engine knows the image. Names and URLs are the engine's own.
+    /// Uploads an image file, if the host is remote, and returns the reference by which the engine knows it. Names and
+    /// URLs are passed on unchanged, for the engine to resolve.
     pub(crate) async fn send_image(
         &self,
         reference: FromCaller<&str>,
@@ -180,8 +191,11 @@ impl Engine {
         }))
     }
 
-    /// Refuses a remote host's image whose reference would be read as a local path, unless it is the `asked` one. Programs pass
-    /// that reference on to `VmBuilder::image`.
+    /// Rejects an image from a remote host if its reference looks like a local path, unless the caller `asked` for that
+    /// path.
+    ///
+    /// Programs pass the reference on to `VmBuilder::image`, which would upload the file. The host could then choose
+    /// which of the caller's files it receives.
     pub(crate) fn checked_image(&self, image: ImageInfo, asked: &str) -> Result<ImageInfo> {
         if self.link().is_some() && image.reference != asked && send::is_path(&image.reference) {
             let message =
@@ -191,7 +205,8 @@ impl Engine {
         Ok(image)
     }
 
-    /// Listens on the caller's host for a port of the guest, until the VM ends. For a remote host, this process listens.
+    /// Forwards `listen` on the caller's host to a guest port, until the VM stops. The holder listens for a local VM,
+    /// and this process listens for a remote one.
     pub(crate) async fn forward(
         &self,
         vm: VmId,
@@ -209,17 +224,17 @@ impl Engine {
         }
     }
 
-    /// The caller's address for the gdb stub that listens at `there`.
-    pub(crate) async fn gdb(&self, vm: VmId, there: SocketAddr) -> Result<SocketAddr> {
+    /// The address at which the caller can reach a gdb stub that listens at `stub_address` on the engine's host.
+    pub(crate) async fn gdb(&self, vm: VmId, stub_address: SocketAddr) -> Result<SocketAddr> {
         match self {
-            Self::Local(_) => Ok(there),
+            Self::Local(_) => Ok(stub_address),
             Self::Remote(remote) => {
                 remote.forward(vm, ForwardTarget::Gdb, (Ipv4Addr::LOCALHOST, 0).into()).await
             }
         }
     }
 
-    /// Records the writes to a disk in a file of the caller.
+    /// Starts recording the writes to a disk, into a file on the caller's host.
     pub(crate) async fn record_here(
         &self,
         vm: &VmId,
@@ -234,6 +249,7 @@ impl Engine {
         Ok(self.only_here("get the path of a console log")?.member(vm).console())
     }
 
+    /// The VM's entry for the OpenSSH client. `fleetbox` is the executable to use as its proxy command.
     pub(crate) fn ssh_config(&self, record: &VmRecord, fleetbox: &Path) -> Result<String> {
         // A local engine creates the key file if it is missing.
         let key = now(self.client_key(KeyKind::of(&record.host_key)))?;
@@ -249,7 +265,8 @@ impl Engine {
     }
 }
 
-// Public handles have these traits, and all that changes in an engine is behind locks.
+// The public handles contain an engine and must implement these traits. All of an engine's mutable state is behind
+// locks.
 impl std::panic::UnwindSafe for Engine {}
 impl std::panic::RefUnwindSafe for Engine {}
 
@@ -275,9 +292,10 @@ impl PartialEq for Engine {
     }
 }
 
-/// Blocks on an operation that only reads or writes files, in or outside of a runtime. A local one is ready at once, and a
-/// remote one is driven by its link's thread.
+/// Blocks on an operation that only reads or writes files. This works both inside and outside a tokio runtime, because
+/// a local operation completes on its first poll, and a remote one is driven by the link thread.
 pub(crate) fn now<T>(operation: impl Future<Output = T>) -> T {
-    // A task that has used up its budget would wait for the runtime, which this thread blocks.
+    // Once a task has used up its cooperative budget, tokio makes it yield to the runtime. This thread is blocking that
+    // runtime, so the task would never continue. `unconstrained` turns the budget off.
     pollster::block_on(tokio::task::unconstrained(operation))
 }

@@ -1,5 +1,9 @@
-//! Owns a handle's hold on its running VM. It cuts off the VM's connections as soon as the VM or its
-//! holder ends, so that no call waits for a guest that is gone. It must not ask the holder for anything.
+//! Watches a running VM on behalf of a handle, and cuts off the handle's connections as soon as the VM or its holder
+//! exits. Otherwise a call could keep waiting for a guest that is gone.
+//!
+//! A *hold* is an open connection to the holder. It keeps the holder alive, and optionally one VM, and the holder
+//! reports on it whenever a VM exits. [`WatchedHold`] serves a handle that keeps its VM running, and [`FoundWatch`]
+//! serves a handle that does not, such as one from `Vm::find`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,8 +17,9 @@ use crate::control::client::{Client, Hold};
 use crate::model::spec::Name;
 use crate::ssh::{Session, WeakSession};
 
-/// A hold that a task watches. Dropping it releases the hold.
+/// A hold whose events a background task reads. Dropping it releases the hold.
 pub(crate) struct WatchedHold {
+    /// A second descriptor of the hold's connection. The task owns the first.
     socket: OwnedFd,
     task: Option<tokio::task::JoinHandle<()>>,
 }
@@ -28,8 +33,8 @@ impl WatchedHold {
         Ok(Self { socket, task: Some(task) })
     }
 
-    /// Releases a hold that another one has replaced. Its task would take that for the holder's end, and cut off the
-    /// connections.
+    /// Releases a hold that another one has replaced. The task is stopped first, because it would mistake the closed
+    /// connection for the holder's exit and cut off the session.
     pub(crate) async fn retire(mut self) {
         if let Some(task) = self.task.take() {
             task.abort();
@@ -38,11 +43,10 @@ impl WatchedHold {
         }
     }
 
-    /// Releases the hold, and returns when the holder has noticed that or is gone. A holder that hangs is waited for no
-    /// longer than for an answer.
+    /// Releases the hold, and waits until the holder has noticed or has exited. If the holder hangs, this gives up
+    /// after the usual reply timeout.
     pub(crate) async fn let_go(self) {
-        let noted = tokio::time::timeout(timeouts::HOLDER_REPLY, release_and_wait(&self.socket));
-        match noted.await {
+        match tokio::time::timeout(timeouts::HOLDER_REPLY, release_and_wait(&self.socket)).await {
             Ok(Ok(())) => {}
             Ok(Err(e)) => log::debug!("cannot release a VM: {e}"),
             Err(_) => log::warn!("the holder did not acknowledge the release of a VM"),
@@ -58,7 +62,7 @@ async fn release_and_wait(socket: &OwnedFd) -> io::Result<()> {
     let socket = std::os::unix::net::UnixStream::from(socket.try_clone()?);
     socket.set_nonblocking(true)?;
     let mut socket = tokio::net::UnixStream::from_std(socket)?;
-    // The events that were still on their way are not needed any more.
+    // Discard any events that are still in flight.
     tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
 }
 
@@ -69,31 +73,37 @@ impl Drop for WatchedHold {
     }
 }
 
-/// Cuts off the connections of a handle that does not keep its VM, when the VM or its holder ends.
+/// Watches a VM for a handle that does not keep it running. The watch only begins when the handle connects to the
+/// guest.
 pub(crate) struct FoundWatch {
     client: Client,
     vm: Name,
     session: OnceLock<WeakSession>,
     watched: tokio::sync::Mutex<Option<WatchedHold>>,
-    /// Whether the VM that was watched has ended.
+    /// Set when the watched VM has stopped, so that the next connection starts a new watch.
     has_ended: Arc<AtomicBool>,
 }
 
 impl FoundWatch {
     pub(crate) fn new(client: Client, vm: Name) -> Self {
-        let (session, watched) = (OnceLock::new(), tokio::sync::Mutex::default());
-        Self { client, vm, session, watched, has_ended: Arc::default() }
+        Self {
+            client,
+            vm,
+            session: OnceLock::new(),
+            watched: tokio::sync::Mutex::default(),
+            has_ended: Arc::default(),
+        }
     }
 
-    /// Sets whose connections are cut off; to be called once.
+    /// Sets the session whose connections are cut off. Only the first call has an effect.
     pub(crate) fn of(&self, session: &Session) {
         let _ = self.session.set(session.downgrade());
     }
 
-    /// Watches the VM, unless that is done already.
+    /// Starts watching the VM, unless it is already being watched.
     pub(crate) async fn begin(&self) {
         if let Err(e) = self.try_begin().await {
-            // If the VM does not run, dialling tells why.
+            // If the VM is not running, the connection attempt that follows reports why.
             log::debug!("{} is not watched: {}", self.vm, e.report());
         }
     }
@@ -104,7 +114,8 @@ impl FoundWatch {
             return Ok(());
         }
         let Some(session) = self.session.get().cloned() else { return Ok(()) };
-        // This keeps the holder, which tells the end of the VM, but not the VM.
+
+        // A hold without a VM name receives the holder's events, but does not keep the VM running.
         let hold = self.client.hold(None).await?;
         let socket = hold.socket()?;
         self.has_ended.store(false, Ordering::Relaxed);
@@ -115,31 +126,34 @@ impl FoundWatch {
     }
 }
 
-/// Watches the VM until the hold is released. With `over`, it releases the hold itself when the VM ends.
+/// Cuts off the session whenever the VM stops, and when the hold's connection ends.
+///
+/// A [`FoundWatch`] passes `has_ended`. The first stop then sets that flag, releases the hold and ends the watch.
 async fn watch(mut hold: Hold, vm: Name, session: WeakSession, has_ended: Option<Arc<AtomicBool>>) {
     loop {
-        let mut lost = None;
-        let why = match hold.next().await {
-            Ok(ended) if ended.vm == vm => Some(ended.why),
+        let event = hold.next().await;
+        let reason = match &event {
+            Ok(ended) if ended.vm == vm => format!("the VM stopped: {}", ended.why),
+            // The holder also reports on the cluster's other members.
             Ok(_) => continue,
-            Err(e) => {
-                lost = (e.kind() == ErrorKind::HostUnreachable).then(|| e.line());
-                None
-            }
+            Err(e) if e.kind() == ErrorKind::HostUnreachable => e.line(),
+            Err(_) => "the VM's holder exited".to_owned(),
         };
         // Without a session there are no connections to cut off.
         let Some(session) = session.upgrade() else { return };
-        // A VM that is kept may be started again under the same hold.
-        let is_last = why.is_none() || has_ended.is_some();
+
         if let Some(has_ended) = &has_ended {
             has_ended.store(true, Ordering::Relaxed);
+            // The `FoundWatch` still has a descriptor of this connection, so dropping `hold` would not release it.
+            // Dropping a `WatchedHold` shuts the connection down.
             if let Ok(socket) = hold.socket() {
                 drop(WatchedHold { socket, task: None });
             }
         }
-        let why = why.map(|why| format!("the VM stopped: {why}")).or(lost);
-        session.cut_off(why.as_deref().unwrap_or("the VM's holder exited"));
-        if is_last {
+        session.cut_off(&reason);
+
+        // A VM that the handle keeps may be started again under the same hold, so only that case continues.
+        if event.is_err() || has_ended.is_some() {
             return;
         }
     }

@@ -1,5 +1,8 @@
-//! Owns the life of a keeper, which keeps the connection to one VM for the command `fleetbox`: its socket, its start
-//! and its end.
+//! Starts, finds and runs keepers.
+//!
+//! Each CLI command is a new process, and would have to log in to the guest again. A *keeper* is a background process
+//! that stays logged in to one VM, and runs commands for later CLI processes, which reach it through a Unix socket. It
+//! exits when it has been idle for a while, or when the VM stops. `ssh::kept` defines the protocol.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -12,9 +15,11 @@ use super::handle::Engine;
 use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::erased::task::TaskSet;
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::text::hex;
+use crate::control::client::Client;
 use crate::model::record::VmRecord;
+use crate::model::spec::Name;
 use crate::ssh::{Session, kept};
 use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
@@ -22,27 +27,31 @@ use crate::store::{lock, optional};
 use crate::sys::socket_path::SocketPath;
 use crate::sys::{sleep, user};
 
+/// A keeper exits after this long without a command.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 impl Engine {
-    /// A VM that is made again has another host key, and so another keeper. So has another build of the command.
+    /// The path of the socket of this VM's keeper.
+    ///
+    /// Its name is a hash of everything that a caller and its keeper must agree on. A recreated VM has a new host key,
+    /// and so gets a new keeper. So does a rebuilt `fleetbox` executable, or another `FLEETBOX_GUEST_SILENCE`.
     fn keeper_socket(&self, record: &VmRecord) -> Result<PathBuf> {
-        let (paths, built) =
-            (Paths::from_env()?.open()?, std::env::current_exe()?.metadata()?.mtime());
-        let key =
-            format!("{} {} {built} {:?}", self.identity(), record.host_key, env::guest_silence()?);
+        let paths = Paths::from_env()?.open()?;
+        let build_time = std::env::current_exe()?.metadata()?.mtime();
+        let guest_silence = env::guest_silence()?;
+        let key = format!("{} {} {build_time} {guest_silence:?}", self.identity(), record.host_key);
         make_private_dir(&paths.keepers())?;
         Ok(paths.keepers().join(hex(&Sha256::digest(key)[..12])))
     }
 
-    /// Makes the session run its commands through a keeper, which `command` starts if there is none.
+    /// Makes the session run its commands through a keeper. If none is running, `command` is spawned to become one.
     pub(crate) fn use_keeper(
         &self,
         record: &VmRecord,
         session: &Session,
         mut command: tokio::process::Command,
     ) -> Result<()> {
-        // Under sudo the socket would be in the tree of another user.
+        // Under sudo, the socket would be in another user's state directory.
         if user::invoking_ids().is_some() {
             return Ok(());
         }
@@ -52,10 +61,11 @@ impl Engine {
         }
         let path = self.keeper_socket(record)?;
         let socket = SocketPath::of(&path)?;
-        // Commands that start together would otherwise each replace the socket, and start a keeper each.
-        let _turn =
+        // Without the lock, commands that start together would each replace the socket and start a keeper.
+        let _lock =
             lock::lock_briefly(&Paths::from_env()?.open()?.keepers().with_extension("lock"))?;
         if UnixStream::connect(socket.path()).is_err() {
+            // The socket is bound here and passed as standard input, so callers can connect before the keeper is ready.
             optional::remove_file(&path)?;
             command
                 .stdin(OwnedFd::from(UnixListener::bind(socket.path())?))
@@ -77,60 +87,58 @@ impl Engine {
         Ok(())
     }
 
-    /// Later commands get a new login.
+    /// Removes the keeper's socket, so that later commands get a new login.
     pub(crate) fn forget_keeper(&self, record: &VmRecord) -> Result<()> {
         optional::remove_file(&self.keeper_socket(record)?)
     }
 
-    /// Serves the listener that is standard input, until it was idle for a while, or the VM ends.
+    /// The keeper's main loop. Serves the listening socket on standard input until the keeper is idle or the VM stops.
     pub(crate) async fn keep(&self, record: &VmRecord, session: &Session) -> Result<()> {
         let path = self.keeper_socket(record)?;
-        let own = path.metadata()?.ino();
+        let own_inode = path.metadata()?.ino();
         let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
-        let (listener, client, mut commands) = (
-            tokio::net::UnixListener::from_std(listener)?,
-            self.client(&record.cluster),
-            TaskSet::new(),
-        );
-        let ended = async {
-            let mut hold = client.hold(None).await?;
-            let runs = client.status().await?.running(&record.name).is_some();
-            while runs && hold.next().await?.vm != record.name {}
-            Ok::<_, Error>(())
-        };
-        let mut used = tokio::time::Instant::now();
-        let served = async {
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        let client = self.client(&record.cluster);
+        let mut commands = TaskSet::new();
+        let mut last_used = tokio::time::Instant::now();
+
+        let serve_until_idle = async {
             loop {
                 let slept_before_s = sleep::slept_s();
+                let idle_deadline = last_used + IDLE_TIMEOUT;
                 let caller = tokio::select! {
                     accepted = listener.accept() => accepted?.0,
-                    Some(done) = commands.join_next() => {
-                        if !matches!(done, Ok(false)) {
-                            used = tokio::time::Instant::now();
+                    Some(served) = commands.join_next() => {
+                        // A caller that only checked whether the keeper is alive does not count as a use.
+                        let was_liveness_check = matches!(served, Ok(false));
+                        if !was_liveness_check {
+                            last_used = tokio::time::Instant::now();
                         }
                         continue;
                     }
-                    () = tokio::time::sleep_until(used + IDLE_TIMEOUT), if commands.is_empty() => return Ok(()),
+                    () = tokio::time::sleep_until(idle_deadline), if commands.is_empty() => return Ok(()),
                 };
-                // After a sleep of the host, a new login sets the guest's clock.
-                if sleep::slept_s() - slept_before_s >= sleep::NOTICED_S_MIN && commands.is_empty()
-                {
+
+                // If the host was suspended, the guest's clock is behind. A new login corrects it.
+                let host_has_slept = sleep::slept_s() - slept_before_s >= sleep::NOTICED_S_MIN;
+                if host_has_slept && commands.is_empty() {
                     session.reset();
                 }
-                if caller
-                    .peer_cred()
-                    .is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
-                {
+
+                let own_uid = rustix::process::geteuid().as_raw();
+                if caller.peer_cred().is_ok_and(|peer| peer.uid() == own_uid) {
                     commands.spawn(kept::socket::serve(session.clone(), caller));
                 }
             }
         };
-        let outcome = tokio::select! {
-            ended = ended => ended,
-            served = served => served,
+        let outcome: Result<()> = tokio::select! {
+            stopped = wait_for_vm_stop(&client, &record.name) => stopped,
+            idle = serve_until_idle => idle,
         };
-        if path.metadata().is_ok_and(|socket| socket.ino() == own) {
+
+        // After `forget_keeper`, the path may belong to a newer keeper, whose socket must stay.
+        if path.metadata().is_ok_and(|socket| socket.ino() == own_inode) {
             optional::remove_file(&path)?;
         }
         commands.join_all().await;
@@ -138,15 +146,28 @@ impl Engine {
     }
 }
 
-/// Removes the sockets of keepers that were killed.
+/// Returns when the VM is not running.
+async fn wait_for_vm_stop(client: &Client, vm: &Name) -> Result<()> {
+    // Subscribe to the holder's events before asking for the status, so that a stop in between is not missed.
+    let mut hold = client.hold(None).await?;
+    let is_running = client.status().await?.running(vm).is_some();
+    if is_running {
+        while hold.next().await?.vm != *vm {}
+    }
+    Ok(())
+}
+
+/// Removes the sockets of keepers that were killed, and returns their paths.
 pub(super) fn remove_dead(paths: &Paths) -> Result<Vec<PathBuf>> {
-    let is_dead = |path: &PathBuf| {
-        SocketPath::of(path).is_ok_and(|socket| UnixStream::connect(socket.path()).is_err())
-    };
-    let dead: Vec<_> = optional::entries(&paths.keepers())?
-        .into_iter()
-        .map(|entry| entry.path())
-        .filter(is_dead)
-        .collect();
-    dead.iter().try_for_each(|path| optional::remove_file(path)).map(|()| dead)
+    let mut dead = Vec::new();
+    for entry in optional::entries(&paths.keepers())? {
+        let path = entry.path();
+        if SocketPath::of(&path).is_ok_and(|socket| UnixStream::connect(socket.path()).is_err()) {
+            dead.push(path);
+        }
+    }
+    for path in &dead {
+        optional::remove_file(path)?;
+    }
+    Ok(dead)
 }

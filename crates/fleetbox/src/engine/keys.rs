@@ -1,4 +1,6 @@
-//! Owns the key pairs of this installation on disk. It must never touch `~/.ssh`, and never replace a key that it cannot read.
+//! Stores the SSH keys with which fleetbox logs in to its guests.
+//!
+//! A state directory has one *installation key* of each key type, shared by all its VMs. `~/.ssh` is never touched.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,19 +15,23 @@ use crate::store::whole::{make_private_dir, write_atomic};
 /// The comment of the installation's key, which appears in a guest's `authorized_keys`.
 const INSTALLATION_COMMENT: &str = "fleetbox";
 
-/// The key pair of this installation for guests with this kind of keys. It is made at the first use. Several processes may call this at once; all get
-/// the same pair. If the file exists but cannot be read, that is an error: with a new key, the existing guests could
-/// not be reached any more.
+/// Returns the installation key of this type, and generates it on first use. Concurrent processes all get the same key.
+///
+/// A key file that exists but cannot be read is an error. It is never replaced, because existing guests would not
+/// accept a new key.
 pub(crate) fn installation_key(paths: &Paths, kind: KeyKind) -> Result<Arc<KeyPair>> {
     let path = paths.key(kind.name());
     if let Some(pair) = read_private_key(kind, &path)? {
         return restore_public_key(&path, pair);
     }
+
+    // Look again under the lock, because another process may have generated the key in the meantime.
     make_private_dir(&paths.keys())?;
     let _lock = crate::store::lock::lock_briefly(&paths.key_lock())?;
     if let Some(pair) = read_private_key(kind, &path)? {
         return restore_public_key(&path, pair);
     }
+
     let pair = KeyPair::generate(kind, INSTALLATION_COMMENT)?;
     write_atomic(&path, pair.private_openssh().as_bytes())?;
     restore_public_key(&path, pair)
@@ -36,7 +42,8 @@ pub(crate) fn login_key(root: &Path, vm: &VmRecord) -> Result<String> {
     Ok(installation_key(&Paths::at(root)?, KeyKind::of(&vm.host_key))?.public_openssh())
 }
 
-/// Writes the public key if a process died after it wrote the private key.
+/// Writes the `.pub` file if it is missing, and returns the pair. Every use checks this, because a process may have
+/// died after writing only the private key.
 fn restore_public_key(path: &Path, pair: KeyPair) -> Result<Arc<KeyPair>> {
     let public = path.with_extension("pub");
     if !public.exists() {
@@ -58,7 +65,7 @@ fn unusable_key(path: &Path, cause: impl Into<Box<dyn std::error::Error + Send +
         .source(cause)
 }
 
-/// One line of a `known_hosts` file, which says that these names have this host key.
+/// Formats a `known_hosts` line that pins this host key for these names.
 pub(crate) fn known_hosts_line(names: &[&str], public_openssh: &str) -> String {
     // The comment is left out: it is not needed, and may contain anything.
     let key: Vec<&str> = public_openssh.split_whitespace().take(2).collect();

@@ -1,4 +1,4 @@
-//! Owns the list of VMs and the look-up by name or cluster. It must not change anything.
+//! Lists the VMs of a state directory, and finds them by name or by cluster. Nothing here changes any state.
 
 use futures_util::future::try_join_all;
 
@@ -12,9 +12,10 @@ use crate::model::spec::Name;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{place, record};
 
-/// A VM, and what its holder says of it.
+/// A VM's record, and its holder's status reduced to that VM. The status is `None` if no holder is running.
 pub(super) type ListedVm = Result<(VmRecord, Option<HolderStatus>)>;
 
+/// Lists all VMs, and queries their holders concurrently. A problem with one VM only fails that VM's entry.
 pub(super) async fn list(paths: &Paths) -> Result<Vec<ListedVm>> {
     let clusters = record::clusters(paths)?;
     let listed = clusters.iter().map(|cluster| list_cluster(paths.cluster(cluster)));
@@ -23,20 +24,24 @@ pub(super) async fn list(paths: &Paths) -> Result<Vec<ListedVm>> {
 
 async fn list_cluster(cluster: ClusterPaths) -> Result<Vec<ListedVm>> {
     let mut records = record::members(&cluster)?;
+    // Hide the VMs that only exist to create a golden snapshot.
     records.retain(|record| !record.as_ref().is_ok_and(|record| record.golden));
-    // A cluster without VMs has no holder to ask.
-    let status =
-        if records.is_empty() { Ok(None) } else { Client::new(cluster.socket()).find().await };
+    if records.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // Only the holder knows whether a VM is running, so a failed query is an error for each VM. Converting the error to
+    // a `WireError` makes it cloneable.
+    let status = Client::new(cluster.socket()).find().await;
     let status = status.map_err(|e| WireError::from(&e));
-    let listed = |record: VmRecord| {
-        // Only the holder knows whether the VM runs, so the holder's error is the VM's error.
+    let with_status = |record: VmRecord| -> ListedVm {
         let mut status = status.clone().map_err(|e| Error::from(e).vm(record.name.as_str()))?;
         if let Some(status) = &mut status {
             status.members.retain(|member| member.vm == record.name);
         }
         Ok((record, status))
     };
-    Ok(records.into_iter().map(|record| listed(record?)).collect())
+    Ok(records.into_iter().map(|record| with_status(record?)).collect())
 }
 
 pub(super) fn find(paths: &Paths, name: &Name) -> Result<VmRecord> {
@@ -45,48 +50,59 @@ pub(super) fn find(paths: &Paths, name: &Name) -> Result<VmRecord> {
 
 /// The VM with this name, or else the members of the cluster with this name.
 pub(super) fn resolve(paths: &Paths, name: &Name) -> Result<Vec<VmRecord>> {
-    let vms = place::find(paths, name)?
-        .map_or_else(|| readable_members(paths, name), |vm| Ok(vec![vm]))?;
-    if vms.is_empty() { Err(place::not_found(paths, name)) } else { Ok(vms) }
+    if let Some(vm) = place::find(paths, name)? {
+        return Ok(vec![vm]);
+    }
+    let vms = readable_members(paths, name)?;
+    if vms.is_empty() {
+        return Err(place::not_found(paths, name));
+    }
+    Ok(vms)
 }
 
+/// The members of a cluster, which must exist.
 pub(super) fn members(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
-    let vms = Some(readable_members(paths, cluster)?).filter(|vms| !vms.is_empty());
-    vms.ok_or_else(|| no_cluster(cluster, &record::clusters(paths).unwrap_or_default()))
+    let vms = readable_members(paths, cluster)?;
+    if vms.is_empty() {
+        return Err(no_cluster(cluster, &record::clusters(paths).unwrap_or_default()));
+    }
+    Ok(vms)
 }
 
-/// The members of a cluster in the order of their addresses. The list is empty if there is no such cluster. A member whose
-/// record cannot be read is left out with a warning; if there is no other, that is the error.
+/// The members of a cluster in address order, or an empty list if there is no such cluster.
+///
+/// A member with an unreadable record is skipped with a warning. If no record is readable, the first error is returned.
 fn readable_members(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
-    let cluster = paths.cluster(cluster);
-    let read = record::members(&cluster)?;
-    let has_others = read.iter().any(Result::is_ok);
+    let results = record::members(&paths.cluster(cluster))?;
+    let is_any_readable = results.iter().any(Result::is_ok);
     let mut records = Vec::new();
-    for record in read {
-        match record {
-            Err(e) if has_others => log::warn!("skipping a cluster member: {}", e.line()),
-            record => records.push(record?),
+    for result in results {
+        match result {
+            Ok(record) => records.push(record),
+            Err(e) if is_any_readable => log::warn!("skipping a cluster member: {}", e.line()),
+            Err(e) => return Err(e),
         }
     }
     records.order_by_key(|record| record.index);
     Ok(records)
 }
 
-/// The one cluster that VMs of these names are in, or would be.
+/// The cluster for VMs with these names. The VMs that already exist must all be in one cluster. If none exists, the
+/// cluster is derived from the first name.
 pub(super) fn cluster_of(paths: &Paths, names: &[Name]) -> Result<Name> {
-    let mut placed: Vec<(&Name, Name)> = Vec::new();
+    let mut existing: Vec<(&Name, Name)> = Vec::new();
     for name in names {
         if let Some(cluster) = place::cluster_of(paths, name)? {
-            placed.push((name, cluster));
+            existing.push((name, cluster));
         }
     }
-    let cluster = match (placed.first(), names.first()) {
+    let cluster = match (existing.first(), names.first()) {
         (Some((_, cluster)), _) => cluster.clone(),
         (None, Some(first)) => first.likely_cluster(),
         (None, None) => return Err(crate::model::request::nobody()),
     };
-    if placed.iter().any(|(_, other)| *other != cluster) {
-        return Err(different_clusters(&placed));
+    if existing.iter().any(|(_, other)| *other != cluster) {
+        return Err(different_clusters(&existing));
     }
     Ok(cluster)
 }
@@ -100,9 +116,9 @@ fn no_cluster(name: &Name, clusters: &[Name]) -> Error {
 }
 
 /// The error for VMs that are in different clusters.
-fn different_clusters(placed: &[(&Name, Name)]) -> Error {
+fn different_clusters(existing: &[(&Name, Name)]) -> Error {
     let places: Vec<String> =
-        placed.iter().map(|(vm, cluster)| format!("{vm} is in {cluster}")).collect();
+        existing.iter().map(|(vm, cluster)| format!("{vm} is in {cluster}")).collect();
     Error::new(
         ErrorKind::Conflict,
         format!("the VMs are in different clusters: {}", places.join(", ")),

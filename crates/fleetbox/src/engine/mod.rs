@@ -1,5 +1,18 @@
-//! Owns all that reads or writes a state directory, or judges a host. An [`Engine`] is one host, either `local` or
-//! `remote`, and `calls` lists what it can do. A [`HostPool`] chooses among engines.
+//! The engine manages the images, snapshots and VMs of one host. The API reaches a state directory only through it.
+//!
+//! A [`HostPool`] (`pool`) chooses a host, and an [`Engine`] (`handle`) represents that host. `calls` lists an engine's
+//! operations, and `answer` defines their results. `local` runs an operation in this process. `remote` sends it to
+//! `fleetbox serve` on another host, which runs it with `local` there. `local` delegates the work:
+//!
+//! - To start a VM, `launch` uses `choose` for the backend, `images` for the image, `prepare` for the VM's files,
+//!   `keys` and `session` for the login, and `diagnose` to follow the boot.
+//! - `lookup` finds VMs, `disks` changes their disks, `snapshot` saves them, and `derived` turns them into image
+//!   layers.
+//! - `test_runs` and `search` store what tests share between processes.
+//! - `doctor` checks the host, `unusable` lists unreadable records, and `prune` cleans up after killed processes.
+//!
+//! The rest runs on the caller's side: `held` notices that a VM has stopped, `keeper` keeps a connection open between
+//! CLI commands, `ssh_config` configures OpenSSH, and `ci_cache` tells a CI job what to cache.
 
 pub(crate) mod answer;
 pub(crate) mod choose;

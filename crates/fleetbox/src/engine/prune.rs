@@ -1,5 +1,5 @@
-//! Owns removing leftovers of killed processes from the state directory. It must not touch anything that a living
-//! process works on.
+//! Removes what killed processes left in the state directory, along with expired cache entries. Anything that a live
+//! process is still working on stays.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +10,11 @@ use crate::holder::cleanup;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{memory, optional, record};
 
-/// The age from which the files of a probe of the host are left over: a probe takes well under a second.
+/// `fleetbox doctor` probes the host with a temporary cluster in a `.probe-*` directory. A probe takes well under a
+/// second, so a directory of this age is a leftover.
 const PROBE_AGE_MAX: Duration = Duration::from_mins(1);
 
+/// Runs every kind of cleanup, and returns the removed paths.
 pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = memory::sweep(paths)?;
     removed.extend(cleanup::remove_half_made(&paths.clusters())?);
@@ -55,7 +57,8 @@ mod tests {
             std::fs::create_dir_all(&dir).unwrap();
             dir
         };
-        let (left, busy) = (make("left/.new-x1"), make("busy/.gone-y"));
+        let left = make("left/.new-x1");
+        let busy = make("busy/.gone-y");
         let kept = make("kept/kept");
         std::fs::write(kept.join("config.json"), "{").unwrap();
         std::fs::write(paths.clusters().join("kept/holder.sock"), "").unwrap();

@@ -14,13 +14,14 @@ use crate::base::released::{read_json, samples};
 use crate::model::spec::Name;
 use crate::store::whole::{make_private_dir, write_atomic};
 
+/// Parses a message as `T` and encodes it again, which shows any field that `T` drops or adds.
 pub(super) fn reencode<T: Serialize + DeserializeOwned>(message: &Value) -> Value {
     let parsed = T::deserialize(message).unwrap_or_else(|e| panic!("{e}: {message}"));
     serde_json::to_value(parsed).unwrap()
 }
 
-/// Engines still accept the greeting of 34a6117, which later releases also use for the pods of other builds. So they may
-/// neither drop nor add a field of these messages.
+/// Engines still accept the greeting of 34a6117, which later releases also use for the pods of other builds. So they
+/// may neither drop nor add a field of these messages.
 #[test]
 fn the_calls_and_answers_of_a_release_are_unchanged() {
     for sample in samples("engine.jsonl") {
@@ -33,7 +34,8 @@ fn the_calls_and_answers_of_a_release_are_unchanged() {
         let mut answers = 0;
         for stream in lines {
             let request = &stream["sent"][0]["json"];
-            // A call is an object with the operation as its only key. Other streams carry blobs, commands or a holder's wire.
+            // A call is an object with the operation as its only key. Other streams carry blobs, commands or a holder's
+            // wire.
             if request.as_object().is_none_or(|fields| fields.len() != 1) {
                 continue;
             }
@@ -72,7 +74,10 @@ async fn the_kernel_and_modules_that_a_release_gave_a_vm_are_read_whole() {
 
             let code = engine.given_code(record.id(), None).await.unwrap().unwrap();
             assert_eq!(code.kernel.is_some(), name == "custom");
-            assert_eq!(code.modules.iter().any(|it| it.stock.is_some()), name == "extended");
+            assert_eq!(
+                code.modules.iter().any(|module| module.stock.is_some()),
+                name == "extended"
+            );
             let mut stored = read_json(&sample.join("given-code.json"));
             // The format number, if the file has one, is not part of the answer.
             stored.as_object_mut().unwrap().remove("format");

@@ -1,5 +1,9 @@
-//! Owns what searches keep in a state directory: a snapshot each, with the recording and the finding of a crash test. Without a
-//! finding the snapshot goes with its search, even if that is killed.
+//! Stores the snapshots of crash tests and fault searches, and cleans them up.
+//!
+//! Each search forks its VMs from a temporary snapshot. A crash test also keeps its recording of disk writes and its
+//! finding in that snapshot's directory. While the search runs, it *claims* the snapshot by locking a file of the same
+//! name. The kernel releases the lock even if the search is killed, and [`sweep`] then removes the snapshot unless it
+//! has a finding.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -19,7 +23,7 @@ use crate::store::optional;
 use crate::store::paths::{Paths, SnapshotPaths};
 use crate::sys::nofollow;
 
-/// So many findings stay: those that were used last.
+/// The number of snapshots with findings that are kept. The most recently used ones stay.
 const FINDINGS_KEPT: usize = 10;
 const FORMAT: Format = Format {
     field: "format",
@@ -28,39 +32,56 @@ const FORMAT: Format = Format {
     upgrade: |_, _| (),
 };
 
-/// Makes the snapshot of this name one that goes after the lock.
+/// Marks the snapshot with this name as temporary. It is protected until the returned lock is dropped.
 pub(super) fn claim(paths: &Paths, name: &Name) -> Result<Lock> {
     sweep(paths)?;
     lock::lock_briefly(&paths.searches().join(name))
 }
 
+/// The claim of a search that has ended, locked by the sweep.
+struct EndedSearchClaim {
+    snapshot: SnapshotPaths,
+    lock_path: PathBuf,
+    _lock: Lock,
+}
+
+/// Removes the snapshots of searches that have ended, except for the latest findings. Returns the removed directories.
 pub(super) fn sweep(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut ended = Vec::new();
     for entry in optional::entries(&paths.searches())? {
-        let saved = SnapshotPaths::at(paths.snapshots().join(entry.file_name()));
-        ended.extend(lock::try_lock(&entry.path())?.map(|lock| (saved, entry.path(), lock)));
+        let lock_path = entry.path();
+        // A running search still holds its lock.
+        let Some(lock) = lock::try_lock(&lock_path)? else { continue };
+        let snapshot = SnapshotPaths::at(paths.snapshots().join(entry.file_name()));
+        ended.push(EndedSearchClaim { snapshot, lock_path, _lock: lock });
     }
-    ended.sort_by_cached_key(|(saved, ..)| {
-        std::cmp::Reverse((saved.finding().exists(), snapshot::last_used(saved)))
+
+    // Snapshots with findings come first, the most recently used at the front.
+    ended.sort_by_cached_key(|claim| {
+        let has_finding = claim.snapshot.finding().exists();
+        std::cmp::Reverse((has_finding, snapshot::last_used(&claim.snapshot)))
     });
+
     let mut removed = Vec::new();
-    for (place, (saved, claim, _lock)) in ended.into_iter().enumerate() {
-        if place < FINDINGS_KEPT && saved.finding().exists() {
+    for (rank, claim) in ended.into_iter().enumerate() {
+        if rank < FINDINGS_KEPT && claim.snapshot.finding().exists() {
             continue;
         }
-        if saved.dir().exists() {
-            match snapshot::remove(&saved) {
+        if claim.snapshot.dir().exists() {
+            match snapshot::remove(&claim.snapshot) {
+                Ok(()) => removed.push(claim.snapshot.dir().to_owned()),
+                // A VM is still running from the snapshot. Keep the claim's file, so that a later sweep tries again.
                 Err(e) if e.kind() == ErrorKind::Conflict => continue,
-                gone => gone?,
+                Err(e) => return Err(e),
             }
-            removed.push(saved.dir().to_owned());
         }
-        optional::remove_file(&claim)?;
+        optional::remove_file(&claim.lock_path)?;
     }
     Ok(removed)
 }
 
 impl FileRecording {
+    /// Creates the file at `path`, and asks the holder to record the disk's writes into it.
     pub(super) async fn begin(
         client: Client,
         (vm, disk): (&Name, &str),
@@ -70,24 +91,24 @@ impl FileRecording {
         let bytes_max = recording_bytes(limit_mib)?;
         let file = nofollow::open_file(path, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)
             .map_err(|e| Error::io("write", path, e))?;
-        Ok(Self { hold: client.record(vm, disk, bytes_max, file.as_fd()).await?, file })
+        let hold = client.record(vm, disk, bytes_max, file.as_fd()).await?;
+        Ok(Self { hold, file })
     }
 
-    /// Waits for the last mark, and returns the number of entries.
+    /// Waits for the workload's last mark, completes the file, and returns the number of entries.
     pub(crate) async fn ended(self) -> Result<u64> {
         let entries = self.hold.ended().await?;
-        write_log::finish(&self.file, entries).map(|()| entries)
+        write_log::finish(&self.file, entries)?;
+        Ok(entries)
     }
 }
 
+/// Reads the finding that a crash test stored in this snapshot.
 pub(super) fn finding(paths: &Paths, name: &Name) -> Result<FindingRecord> {
-    FORMAT
-        .read(&paths.snapshot(name).finding(), &format!("fleetbox snapshot rm {name}"))?
-        .ok_or_else(|| {
-            Error::new(
-                ErrorKind::NotFound,
-                format!("the snapshot {name} was not created by a crash test"),
-            )
-            .hint("use the name that the crash test printed")
-        })
+    let remove_command = format!("fleetbox snapshot rm {name}");
+    let finding = FORMAT.read(&paths.snapshot(name).finding(), &remove_command)?;
+    finding.ok_or_else(|| {
+        let message = format!("the snapshot {name} was not created by a crash test");
+        Error::new(ErrorKind::NotFound, message).hint("use the name that the crash test printed")
+    })
 }

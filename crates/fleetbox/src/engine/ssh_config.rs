@@ -1,4 +1,4 @@
-//! Owns a VM's entry for the OpenSSH client.
+//! Formats the `ssh_config(5)` entry with which the OpenSSH client can log in to a VM.
 
 use std::path::Path;
 
@@ -7,20 +7,26 @@ use crate::model::record::VmRecord;
 use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 
-/// Writes an entry for `ssh_config(5)`. The proxy command passes the connected socket to OpenSSH, so it copies no data;
-/// for a client without `ProxyUseFdpass` it copies. It names the state directory, because a client may run with any
-/// environment. OpenSSH accepts only the pinned host key.
+/// Formats the VM's entry. OpenSSH connects through `fleetbox proxy`, and accepts only the pinned host key.
+///
+/// The client may run with any environment, so the proxy command sets `variable` to `value` itself. That is
+/// `FLEETBOX_HOME` for a local engine, and `FLEETBOX_HOST` for a remote one.
 pub(crate) fn ssh_config(
     record: &VmRecord,
     [identity, known_hosts, fleetbox]: [&Path; 3],
     (variable, value): (&str, &Path),
 ) -> String {
-    // The stream to another host lasts only as long as the proxy command.
-    let (name, passes) = (&record.name, if variable == env::HOME { "yes" } else { "no" });
-    // ssh replaces `%h` and the like in all of these.
-    let plain = |path: &Path| path.display().to_string().replace('%', "%%");
-    let keys = KeyKind::of(&record.host_key);
-    let quote = |path: &Path| format!("\"{}\"", plain(path));
+    let name = &record.name;
+    let key_kind = KeyKind::of(&record.host_key);
+
+    // With `ProxyUseFdpass`, the proxy hands its connected socket to OpenSSH and exits, so it copies no data. A
+    // connection to a remote host only lasts as long as the proxy process, so there the proxy has to stay and copy. It
+    // also copies for a client that lacks the option.
+    let use_fdpass = if variable == env::HOME { "yes" } else { "no" };
+
+    // ssh expands tokens such as `%h` in all of these paths.
+    let escape = |path: &Path| path.display().to_string().replace('%', "%%");
+    let quote = |path: &Path| format!("\"{}\"", escape(path));
     format!(
         "Host {name}\n  \
            HostName {name}\n  \
@@ -33,12 +39,12 @@ pub(crate) fn ssh_config(
            StrictHostKeyChecking yes\n  \
            HostKeyAlgorithms {algorithm}\n  \
            ProxyCommand env {home} {fleetbox} proxy {name} %p\n  \
-           ProxyUseFdpass {passes}\n",
+           ProxyUseFdpass {use_fdpass}\n",
         user = record.user,
-        algorithm = keys.algorithm(),
+        algorithm = key_kind.algorithm(),
         identity = quote(identity),
         known_hosts = quote(known_hosts),
-        home = shell_word(&format!("{variable}={}", plain(value))),
-        fleetbox = shell_word(&plain(fleetbox)),
+        home = shell_word(&format!("{variable}={}", escape(value))),
+        fleetbox = shell_word(&escape(fleetbox)),
     )
 }

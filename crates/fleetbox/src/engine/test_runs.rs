@@ -1,4 +1,9 @@
-//! Owns what tests of several processes share through a state directory: breakpoints, and the files of setups.
+//! The files through which test processes cooperate: setup notes, setup memos and breakpoints.
+//!
+//! - A setup's *family* is one setup function with one set of VM options (see `api/setup_cache.rs`). Each family has
+//!   two notes and a lock, which are stored on the same host as its snapshots.
+//! - A *memo* is what a caller remembers about its own input files. It is stored in the caller's state directory.
+//! - A test at a *breakpoint* holds a shared lock on a file in each VM's directory, and continues when one is removed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,11 +22,12 @@ use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::whole::{make_private_dir, write_json};
 use crate::store::{expiry, lock, optional};
 
-/// How long a memo stays after it was written.
+/// A memo is removed when it has not been written for this long.
 const MEMO_AGE_MAX: Duration = Duration::from_hours(30 * 24);
-/// The pauses between looks at whether a test may leave its breakpoint.
+/// The delays between checks of whether a test may leave its breakpoint.
 const BREAKPOINT_POLL: Backoff = Backoff::from_millis(10, 200);
 
+/// The path of one of a family's files.
 pub(super) fn setup_file(paths: &Paths, family: &str, file: SetupFile) -> PathBuf {
     let name = match file {
         SetupFile::Inputs => "inputs.json",
@@ -59,11 +65,13 @@ impl Engine {
         optional::read_json(&Paths::from_env().ok()?.setup_memos().join(name))
     }
 
-    /// Waits until no other process updates the memo. Without the lock an update may be lost, which only costs time.
+    /// Locks a memo for an update, and waits for other processes that are updating it. A failure returns `None`:
+    /// without the lock an update may be lost, which only costs time.
     pub(crate) fn lock_own_setup_memo(name: &str) -> Option<MemoGuard> {
         Some(Box::new(lock::lock_briefly(&memo_lock_path(name)?).ok()?))
     }
 
+    /// Takes a shared lock on a memo, which other processes can detect with `is_own_setup_memo_shared`.
     pub(crate) fn share_own_setup_memo(name: &str) -> Option<MemoGuard> {
         Some(Box::new(lock::share(&memo_lock_path(name)?).ok()?))
     }
@@ -72,7 +80,7 @@ impl Engine {
         memo_lock_path(name).is_some_and(|path| lock::is_shared(&path).unwrap_or(false))
     }
 
-    /// Also removes the old memos.
+    /// Writes a memo, after removing all expired ones.
     pub(crate) fn write_own_setup_memo(name: &str, memo: &Value) -> Result<()> {
         let directory = Paths::from_env()?.open()?.setup_memos();
         make_private_dir(&directory)?;
@@ -85,37 +93,53 @@ impl Engine {
     }
 }
 
-/// Removes the families of setups that no test uses any more.
+/// Removes the setup snapshots that no test has used for a long time, along with their families' files.
 pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
     for name in optional::subdirectories(&paths.snapshots())? {
-        let (family, saved) =
-            (name.trim_end_matches(|c| c != '-'), SnapshotPaths::at(paths.snapshots().join(&name)));
-        let files = [SetupFile::Inputs, SetupFile::Failure, SetupFile::Turn]
-            .map(|file| setup_file(paths, family, file));
-        let [inputs, _, turn] = &files;
-        if inputs.exists()
-            && optional::is_older(&saved.used(), expiry::UNUSED_LIMIT)
-            && let Some(_turn) = lock::try_lock(turn)?
+        // The name of a setup's snapshot is its family, which ends with a dash, followed by a suffix.
+        let family = name.trim_end_matches(|c| c != '-');
+        let saved = SnapshotPaths::at(paths.snapshots().join(&name));
+        let inputs = setup_file(paths, family, SetupFile::Inputs);
+        let failure = setup_file(paths, family, SetupFile::Failure);
+        let turn = setup_file(paths, family, SetupFile::Turn);
+
+        // Setups share the directory with the user's own snapshots, but only a setup has a manifest of inputs.
+        let is_old_setup =
+            inputs.exists() && optional::is_older(&saved.used(), expiry::UNUSED_LIMIT);
+        if !is_old_setup {
+            continue;
+        }
+        // If the lock is taken, a test is running this setup right now.
+        let Some(_lock) = lock::try_lock(&turn)? else { continue };
+
+        // A conflict means that a VM is still running from the snapshot.
+        if let Err(e) = snapshot::remove(&saved)
+            && e.kind() != ErrorKind::Conflict
         {
-            match snapshot::remove(&saved) {
-                Err(e) if e.kind() == ErrorKind::Conflict => {}
-                removed => removed?,
-            }
-            files.iter().try_for_each(|path| optional::remove_file(path))?;
+            return Err(e);
+        }
+        for path in [&inputs, &failure, &turn] {
+            optional::remove_file(path)?;
         }
     }
     Ok(())
 }
 
-/// Sends [`Progress::Ready`] once the test can be resumed at any of the VMs, and returns when it is.
+/// Waits at a breakpoint until the user resumes the test through any of its VMs. Sends [`Progress::Ready`] as soon as
+/// that is possible.
 pub(super) async fn stand_still(
     paths: &Paths,
     vms: &[VmId],
     progress: &ProgressSink,
 ) -> Result<()> {
-    let shares = vms.iter().map(|vm| lock::share(&paths.member(vm).breakpoint()));
-    let (shares, mut backoff) = (shares.collect::<Result<Vec<_>>>()?, BREAKPOINT_POLL);
+    let mut shares = Vec::new();
+    for vm in vms {
+        shares.push(lock::share(&paths.member(vm).breakpoint())?);
+    }
     progress.send(Progress::Ready);
+
+    // `leave_breakpoint` resumes the test by removing one of the files.
+    let mut backoff = BREAKPOINT_POLL;
     while shares.iter().all(lock::FileShare::is_current) {
         backoff.pause().await;
     }
