@@ -1,5 +1,6 @@
-//! Owns finding out whether a VMM's file can be run, and what it says of its version. Its errors are reasons, which
-//! read on after the file's name.
+//! Checks whether a VMM's executable can be run, and gets its `--version` output.
+//!
+//! The errors are plain strings such as "it is not executable". Callers add them to a message that names the file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,15 +10,14 @@ use crate::base::env;
 use crate::sys::system::files;
 use crate::sys::which::which;
 
-/// How long a VMM may take to print its version. It does that at once, but a file that is not a VMM may do
-/// anything.
+/// How long `--version` may take. A VMM answers at once, but a file that is not a VMM may do anything.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pauses before a program that was just written is run again. Running it fails with "text file busy" until every
-/// child that inherited the descriptor has closed it.
+/// The delays between attempts to run a file that is still open for writing.
 const FILE_BUSY_POLL: Backoff = Backoff::from_millis(5, 1_000);
 pub(super) const NOEXEC: &str = "its file system is mounted with noexec";
 
-/// The program on PATH. If none of that name can be run, the first that cannot: it is installed all the same.
+/// Finds the program on PATH. If no file of that name is executable, this returns the first one that exists, so that
+/// the caller can report why it cannot run instead of reporting it as missing.
 pub(super) fn installed(name: &str) -> Option<PathBuf> {
     which(name).or_else(|| {
         let path = env::os(env::SEARCH_PATH)?;
@@ -43,7 +43,7 @@ pub(super) async fn version_text(program: &Path) -> Result<String, String> {
     check(program)?;
     match tokio::time::timeout(VERSION_TIMEOUT, ask_version(program)).await {
         Ok(Ok(output)) if output.stdout.is_empty() && !output.status.success() => {
-            // This is where the loader names a missing library.
+            // If a shared library is missing, the dynamic loader names it on standard error.
             let errors = String::from_utf8_lossy(&output.stderr);
             Err(format!("--version failed ({}): {:.200}", output.status, errors.trim()))
         }
@@ -59,7 +59,8 @@ async fn ask_version(program: &Path) -> std::io::Result<std::process::Output> {
         let mut command = tokio::process::Command::new(program);
         command.arg("--version").stdin(std::process::Stdio::null()).kill_on_drop(true);
         match command.output().await {
-            // A process has just written the file, and a child forked from it still has it open for writing.
+            // "Text file busy": the file was only just written, and a child that was forked meanwhile has inherited the
+            // writable descriptor. The file can run once every such child has closed it.
             Err(e) if e.kind() == std::io::ErrorKind::ExecutableFileBusy => {
                 backoff.pause().await;
             }

@@ -1,4 +1,7 @@
-//! Owns the question whether KVM can work inside guests of this host. It must not start anything.
+//! Checks whether KVM can work inside this host's guests (nested virtualization).
+//!
+//! With KVM, that depends on a parameter of the host's kernel module. Without KVM, QEMU emulates the CPU's
+//! virtualization extension, which is only reliable in some configurations.
 
 use std::path::Path;
 
@@ -8,24 +11,23 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::machine::{Accel, Backend};
 use crate::model::spec::Arch;
 
-/// KVM's modules, one for each vendor of processors. Each has a parameter that says whether nesting is allowed.
+/// KVM's kernel modules, one for each CPU vendor. Each has a `nested` parameter.
 const MODULES: [&str; 2] = ["kvm_intel", "kvm_amd"];
 
-/// The oldest QEMU on which guests inside an emulated guest were seen to work: 11.1 ran them for half an hour with one
-/// processor in the outer guest. With two processors the outer guest's kernel crashed or hung within minutes under
-/// 7.2, 10.0 and 11.1: it received kicks from the other processor while they were held off, or waited for kicks that
-/// never came.
+/// The oldest QEMU on which nested guests were seen to work under emulation: 11.1 ran them for half an hour, with one
+/// vCPU in the outer guest.
 const RELIABLE_QEMU_MAJOR: u32 = 11;
 
-/// How guests that have KVM run on this host.
+/// The acceleration with which this host would run a guest that needs nested KVM. Fails if it cannot run one.
 pub(crate) fn host_accel() -> Result<Accel> {
     let (accel, _) = select::accel(Arch::host());
     let backend = if vz::is_native(Arch::host()) { Backend::Vz } else { Backend::Qemu };
-    check(backend, accel, Arch::host()).map(|()| accel)
+    check(backend, accel, Arch::host())?;
+    Ok(accel)
 }
 
-/// Whether this host is itself a virtual machine, according to its processor's flags. The host's KVM is then nested,
-/// and can be any factor slower than KVM on hardware.
+/// Whether this host is itself a VM, according to its CPU flags. The host's KVM is then nested, and can be arbitrarily
+/// much slower than KVM on hardware.
 pub(crate) fn host_is_virtual() -> bool {
     // Systems other than Linux have neither this file nor KVM.
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -33,26 +35,30 @@ pub(crate) fn host_is_virtual() -> bool {
     flags.split_whitespace().any(|flag| flag == "hypervisor")
 }
 
-/// The warning about a QEMU that will emulate the processor's extension, if any. Asks QEMU for its version.
+/// A warning for the user, if nested guests are likely to be unreliable when this QEMU emulates the outer guest.
 pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
+    // With two vCPUs, the outer guest's kernel crashed or hung within minutes under QEMU 7.2, 10.0 and 11.1. It
+    // received kicks from the other vCPU while they were held off, or waited for kicks that never came.
     if cpus > 1 {
-        let why = "an emulated guest with several vCPUs may crash while running nested guests: use one vCPU";
-        return Some(why.to_owned());
+        let warning = "an emulated guest with several vCPUs may crash while running nested guests: use one vCPU";
+        return Some(warning.to_owned());
     }
     // A QEMU that does not run is reported later, when it has to run the guest.
-    old_qemu_warning(program, qemu::version(program).await.ok()?)
+    let version = qemu::version(program).await.ok()?;
+    old_qemu_warning(program, version)
 }
 
-fn old_qemu_warning(program: &Path, Version { major, .. }: Version) -> Option<String> {
-    (major < RELIABLE_QEMU_MAJOR).then(|| {
-        format!(
-            "{} is older than QEMU {RELIABLE_QEMU_MAJOR}: it may hang or crash when running nested guests",
-            program.display()
-        )
-    })
+fn old_qemu_warning(program: &Path, version: Version) -> Option<String> {
+    if version.major >= RELIABLE_QEMU_MAJOR {
+        return None;
+    }
+    Some(format!(
+        "{} is older than QEMU {RELIABLE_QEMU_MAJOR}: it may hang or crash when running nested guests",
+        program.display()
+    ))
 }
 
-/// Refuses KVM inside a guest if it cannot work here; the error's hint is the fix.
+/// Fails if KVM cannot work inside such a guest on this host. The error's hint says how to fix that.
 pub(crate) fn check(backend: Backend, accel: Accel, arch: Arch) -> Result<()> {
     if backend == Backend::Vz {
         return vz::check_nested();
@@ -60,9 +66,10 @@ pub(crate) fn check(backend: Backend, accel: Accel, arch: Arch) -> Result<()> {
     check_at(Path::new("/sys/module"), accel, arch)
 }
 
+/// `modules` is `/sys/module`, except in tests.
 fn check_at(modules: &Path, accel: Accel, arch: Arch) -> Result<()> {
     let refuse =
-        |why: &str, hint: &str| Err(Error::new(ErrorKind::HostUnsupported, why).hint(hint));
+        |reason: &str, hint: &str| Err(Error::new(ErrorKind::HostUnsupported, reason).hint(hint));
     match (arch, accel) {
         (Arch::Aarch64, _) => refuse(
             "aarch64 guests do not support nested KVM",
@@ -89,12 +96,16 @@ fn check_at(modules: &Path, accel: Accel, arch: Arch) -> Result<()> {
     }
 }
 
-/// The loaded module and whether it allows nesting. Intel's module prints a letter, AMD's a digit.
+/// The name of the loaded KVM module, and whether it allows nesting.
 fn loaded_module(modules: &Path) -> Option<(&'static str, bool)> {
-    MODULES.into_iter().find_map(|module| {
-        let text = std::fs::read_to_string(modules.join(module).join("parameters/nested")).ok()?;
-        Some((module, matches!(text.trim(), "Y" | "y" | "1")))
-    })
+    for module in MODULES {
+        let parameter = modules.join(module).join("parameters/nested");
+        if let Ok(value) = std::fs::read_to_string(parameter) {
+            // Intel's module prints a letter, and AMD's a digit.
+            return Some((module, matches!(value.trim(), "Y" | "y" | "1")));
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -1,17 +1,20 @@
-//! Owns the choice of what carries a cluster's frames. It must not start anything.
+//! Chooses a cluster's network implementation: the kernel network (a namespace with tap devices), or the userspace
+//! switch.
 
 use crate::base::env;
 use crate::base::error::Result;
 use crate::holder::net;
 use crate::model::machine::NetworkKind;
 
-/// The kind that `FLEETBOX_NETWORK` names, else the one that the caller asked for.
+/// The kind that was requested explicitly, if any. `FLEETBOX_NETWORK` overrides what the caller `asked` for.
 pub(crate) fn named_kind(asked: Option<NetworkKind>) -> Result<Option<NetworkKind>> {
-    let named = env::text(env::NETWORK)?.map(|word| word.parse()).transpose()?;
-    Ok(named.or(asked))
+    match env::text(env::NETWORK)? {
+        Some(name) => Ok(Some(name.parse::<NetworkKind>()?)),
+        None => Ok(asked),
+    }
 }
 
-/// The best kind that this host allows.
+/// The default: the kernel network if this host allows it, and otherwise the slower switch.
 pub(crate) fn best_kind() -> NetworkKind {
     if net::has_kernel_network() { NetworkKind::Kernel } else { NetworkKind::Switch }
 }

@@ -1,4 +1,4 @@
-//! Owns finding QEMU's executable, and its version. It must not start a VM with it.
+//! Finds QEMU's executable, and asks it for its version.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,9 +12,9 @@ use crate::base::mutex::unpoisoned;
 use crate::model::spec::Arch;
 use crate::sys::packages::HostPackage;
 
-/// Enterprise Linux has only this QEMU, for guests of the host's architecture.
+/// Enterprise Linux ships only this QEMU, which runs guests of the host's architecture.
 const QEMU_KVM: &str = "/usr/libexec/qemu-kvm";
-/// The first version with `-netdev dgram`, which a switch needs.
+/// The first version with `-netdev dgram`, which the switch needs.
 const VERSION_MIN: Version = Version::new(7, 2, 0);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,67 +41,84 @@ impl fmt::Display for Version {
     }
 }
 
-/// The QEMU for guests of `arch`: the one that `FLEETBOX_QEMU` names or that is beside it, else the installed one.
+/// Finds the QEMU for guests of `arch`.
+///
+/// `FLEETBOX_QEMU` names the QEMU for the host's architecture. For another architecture, its directory is searched
+/// first.
 ///
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::MonitorUnusable`] or [`ErrorKind::InvalidSetting`]
 /// if it cannot be run.
 pub(crate) fn program(arch: Arch) -> Result<PathBuf> {
-    let (name, is_native) = (format!("qemu-system-{arch}"), arch == Arch::host());
-    let named = env::path(env::QEMU).map(|named| std::path::absolute(&named).unwrap_or(named));
-    if let Some(named) = named.clone().filter(|_| is_native) {
-        return executable::check(&named).map(|()| named.clone()).map_err(|why| {
-            let message = format!("cannot use {}={}", env::QEMU, named.display());
-            Error::new(ErrorKind::InvalidSetting, message)
-                .because(&why)
-                .hint(format!("point it at {name}, or unset it"))
-        });
+    let name = format!("qemu-system-{arch}");
+    let is_native = arch == Arch::host();
+    let configured = env::path(env::QEMU).map(|path| std::path::absolute(&path).unwrap_or(path));
+
+    if is_native && let Some(configured) = &configured {
+        if let Err(reason) = executable::check(configured) {
+            let message = format!("cannot use {}={}", env::QEMU, configured.display());
+            return Err(Error::new(ErrorKind::InvalidSetting, message)
+                .because(&reason)
+                .hint(format!("point it at {name}, or unset it")));
+        }
+        return Ok(configured.clone());
     }
-    let beside = named.map(|named| named.with_file_name(&name)).filter(|file| file.is_file());
-    let packaged = || Some(PathBuf::from(QEMU_KVM)).filter(|file| is_native && file.is_file());
-    let found = beside.or_else(|| executable::installed(&name)).or_else(packaged);
-    let found = found.ok_or_else(|| not_installed(&name, arch))?;
-    executable::check(&found).map_err(|why| cannot_run(&found, &why))?;
+
+    let sibling = configured.map(|path| path.with_file_name(&name));
+    let found = if let Some(sibling) = sibling
+        && sibling.is_file()
+    {
+        sibling
+    } else if let Some(installed) = executable::installed(&name) {
+        installed
+    } else if is_native && Path::new(QEMU_KVM).is_file() {
+        PathBuf::from(QEMU_KVM)
+    } else {
+        return Err(not_installed(&name, arch));
+    };
+    executable::check(&found).map_err(|reason| cannot_run(&found, &reason))?;
     Ok(found)
 }
 
 fn not_installed(name: &str, arch: Arch) -> Error {
-    let named = if arch == Arch::host() {
+    let alternative = if arch == Arch::host() {
         format!(", or point {} at it", env::QEMU)
     } else {
         String::new()
     };
     Error::new(ErrorKind::BackendUnavailable, format!("cannot find {name} on PATH"))
-        .hint(format!("{}{named}", HostPackage::Qemu(arch).hint()))
+        .hint(format!("{}{alternative}", HostPackage::Qemu(arch).hint()))
 }
 
-fn cannot_run(program: &Path, why: &str) -> Error {
+fn cannot_run(program: &Path, reason: &str) -> Error {
     Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display()))
-        .because(why)
+        .because(reason)
         .hint(format!(
             "install a working QEMU {VERSION_MIN} or newer, or point {} at one",
             env::QEMU
         ))
 }
 
-/// Asks the program for its version, and remembers an answer.
+/// Runs the program to get its version. A successful result is cached for the life of the process.
 pub(crate) async fn version(program: &Path) -> Result<Version> {
     static KNOWN: Mutex<BTreeMap<PathBuf, Version>> = Mutex::new(BTreeMap::new());
     if let Some(version) = unpoisoned(&KNOWN).get(program) {
         return Ok(*version);
     }
-    let said = executable::version_text(program).await.map_err(|why| cannot_run(program, &why))?;
-    let Some(version) = parse_version(&said) else {
-        let first_line = said.lines().next().unwrap_or_default();
-        let shown: String = first_line.chars().take(100).collect();
-        let why = format!("it does not report a QEMU version: --version prints {shown:?}");
-        return Err(cannot_run(program, &why));
+    let output =
+        executable::version_text(program).await.map_err(|reason| cannot_run(program, &reason))?;
+    let Some(version) = parse_version(&output) else {
+        let first_line = output.lines().next().unwrap_or_default();
+        let excerpt: String = first_line.chars().take(100).collect();
+        let reason = format!("it does not report a QEMU version: --version prints {excerpt:?}");
+        return Err(cannot_run(program, &reason));
     };
     unpoisoned(&KNOWN).insert(program.to_owned(), version);
     Ok(version)
 }
 
-/// Refuses a QEMU that reports too old a version. One that reports none fails when it is started, in its own words.
+/// Fails if QEMU is too old for the switch. A QEMU that reports no version passes, and can give its own error at the
+/// start.
 pub(crate) async fn check_min_version(program: &Path) -> Result<()> {
     match version(program).await {
         Ok(version) if version < VERSION_MIN => {
@@ -112,8 +129,8 @@ pub(crate) async fn check_min_version(program: &Path) -> Result<()> {
 }
 
 /// The version in a text such as `QEMU emulator version 7.2.22 (Debian …)`.
-fn parse_version(said: &str) -> Option<Version> {
-    let (_, rest) = said.split_once("QEMU emulator version ")?;
-    let mut numbers = rest.split(|c: char| !c.is_ascii_digit()).map_while(|it| it.parse().ok());
+fn parse_version(output: &str) -> Option<Version> {
+    let (_, rest) = output.split_once("QEMU emulator version ")?;
+    let mut numbers = rest.split(|c: char| !c.is_ascii_digit()).map_while(|text| text.parse().ok());
     Some(Version::new(numbers.next()?, numbers.next()?, numbers.next().unwrap_or(0)))
 }

@@ -1,5 +1,8 @@
-//! Owns the choice of backend and acceleration on this host, and the note that explains it. It
-//! must not start a VM.
+//! Chooses the backend and the acceleration for a VM.
+//!
+//! A backend is either *required* or chosen automatically. `FLEETBOX_BACKEND` requires one, and so can the caller of a
+//! new VM. If a required backend is unusable, the start fails. An automatic choice may fall back to a slower backend or
+//! to emulation, and then comes with a note that tells the user why.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,48 +19,52 @@ use crate::model::spec::{Arch, VmSpec};
 use crate::store::paths::Paths;
 use crate::sys::hypervisor;
 
-/// The choice, and the note about it for the user.
+/// How a VM will run.
 #[derive(Debug, Clone)]
 pub(crate) struct Choice {
     pub backend: Backend,
+    /// The VMM's executable.
     pub program: PathBuf,
     pub accel: Accel,
-    /// The kind of the network that carries the VM's frames.
+    /// The cluster's network implementation.
     pub network: NetworkKind,
-    /// Whether the caller asked for this backend, so that no other may be used.
+    /// Whether falling back to another backend is ruled out.
     pub only: bool,
-    /// The backend that takes over if this one's VMM fails before its guest runs.
+    /// The backend to try if this VMM fails before its guest runs.
     pub next: Option<Backend>,
-    /// The reason if the choice is second best; reported once per start.
+    /// Why this is not the best choice. It is shown once per start.
     pub note: Option<String>,
 }
 
 impl Choice {
-    /// Whether its VMs can be saved on this host. Neither VMM of an Intel Mac can do that.
+    /// Whether the VM can be saved as a snapshot. On an Intel Mac, neither VMM supports that.
     pub(crate) fn can_save(&self) -> bool {
         let is_intel_mac = self.accel == Accel::Hvf && Arch::host() == Arch::X86_64;
         self.backend.capabilities().snapshot && !is_intel_mac
     }
 
+    /// A choice on the default network, without a fallback or a note.
     pub(crate) fn of(backend: Backend, program: PathBuf, accel: Accel) -> Self {
         let network = NetworkKind::default();
         Self { backend, program, accel, network, only: false, next: None, note: None }
     }
 }
 
-/// The backends that the VM's record and the caller name; `FLEETBOX_BACKEND` comes before both.
+/// What the VM's record and the caller say about the backend. `FLEETBOX_BACKEND` overrides both.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WantedBackend {
-    /// The backend that the VM ran on before. If it is not available, another may run the VM.
+    /// The backend that the VM ran on before. It is preferred, but another may replace it, unless it is `vz`.
     pub recorded: Option<Backend>,
-    /// The backend that the caller asked for, for a new VM. No other is used.
+    /// The backend that the caller requires. It is ignored if the VM already exists.
     pub asked: Option<Backend>,
-    /// The kind of the cluster's network, if that is known.
+    /// The cluster's network implementation, if it is already known.
     pub network: Option<NetworkKind>,
 }
 
-/// The named backend, else the best that really works here and has what is needed: cloud-hypervisor with KVM, QEMU with
-/// KVM, or QEMU's emulation. On a Mac it is QEMU if that is installed, else Virtualization.framework.
+/// Chooses the required backend, or else the best one that works here and supports the VM's `needs`.
+///
+/// On Linux, the order is cloud-hypervisor with KVM, QEMU with KVM, and QEMU's emulation. On a Mac, it is QEMU if that
+/// is installed, and otherwise Virtualization.framework (`vz`).
 pub(crate) async fn choose(
     paths: &Paths,
     wanted: WantedBackend,
@@ -67,7 +74,12 @@ pub(crate) async fn choose(
 ) -> Result<Choice> {
     check_needs(wanted, arch, needs)?;
     let network = wanted.network.unwrap_or_else(best_kind);
-    let chosen = match (required_backend(wanted)?, wanted.recorded) {
+    let required = required_backend(wanted)?;
+
+    // The first arm that matches wins, so the special cases come before the general ones. `vz` always uses the switch,
+    // so its arms return early.
+    let chosen = match (required, wanted.recorded) {
+        // A new VM on a Mac without QEMU.
         (None, None) if vz::is_native(arch) && qemu::program(arch).is_err() => {
             return choose_vz(paths, wanted, arch).await;
         }
@@ -78,10 +90,12 @@ pub(crate) async fn choose(
             Err(Error::new(ErrorKind::BackendUnavailable, "cloud-hypervisor needs tap devices")
                 .hint("use qemu, or a host with /dev/net/tun and FLEETBOX_NETWORK=kernel"))
         }
+        // A new VM on a Mac with QEMU. `vz` is the fallback if it supports everything that the VM needs.
         (None, None) if vz::is_native(arch) => {
-            let next = first_unmet_need(Backend::Vz, needs).is_none().then_some(Backend::Vz);
-            qemu(arch).map(|chosen| Choice { next, ..chosen })
+            let vz_fits = first_unmet_need(Backend::Vz, needs).is_none();
+            qemu(arch).map(|chosen| Choice { next: vz_fits.then_some(Backend::Vz), ..chosen })
         }
+        // cloud-hypervisor cannot use the switch, which leaves QEMU.
         (None, Some(Backend::CloudHypervisor) | None) if network == NetworkKind::Switch => {
             qemu(arch).map_err(|error| with_namespace_hint(error, arch))
         }
@@ -90,7 +104,8 @@ pub(crate) async fn choose(
             let chosen = choose_cloud_hypervisor(paths, Necessity::Required, progress).await?;
             Ok(Choice { only: true, ..chosen })
         }
-        // On aarch64, cloud-hypervisor 53 saves the interrupt controller state of vCPU 0 for every vCPU, so forks can lose interrupts.
+        // Prefer QEMU on aarch64. There, cloud-hypervisor 53 saves the interrupt controller state of vCPU 0 for every
+        // vCPU, so forks can lose interrupts.
         (None, None) if arch == Arch::Aarch64 && qemu::program(arch).is_ok() => qemu(arch),
         (None, Some(Backend::CloudHypervisor) | None) => best(paths, arch, needs, progress).await,
         (Some(Backend::Qemu), _) | (None, Some(Backend::Qemu)) => qemu(arch),
@@ -99,7 +114,8 @@ pub(crate) async fn choose(
     on_network(chosen?, network).await
 }
 
-/// With KVM but without namespaces, as on a stock Ubuntu 24.04, installing QEMU is not the only fix.
+/// Adds a second fix to the error about an unusable QEMU. A host with KVM but without user namespaces, such as a stock
+/// Ubuntu 24.04, could also run cloud-hypervisor if namespaces were allowed.
 fn with_namespace_hint(error: Error, arch: Arch) -> Error {
     if check_kvm(arch).is_err() {
         return error;
@@ -111,7 +127,7 @@ fn with_namespace_hint(error: Error, arch: Arch) -> Error {
     error.hint(hint)
 }
 
-/// The choice of the backend that takes over from `failed`, if there is one.
+/// The fallback for a choice whose VMM has `failed`, if there is a usable one.
 pub(crate) async fn instead(paths: &Paths, failed: &Choice, arch: Arch) -> Option<Choice> {
     match failed.next? {
         Backend::Vz => choose_vz(paths, WantedBackend::default(), arch).await.ok(),
@@ -119,6 +135,7 @@ pub(crate) async fn instead(paths: &Paths, failed: &Choice, arch: Arch) -> Optio
     }
 }
 
+/// Sets the choice's network. The switch needs a recent enough QEMU, so that is checked here.
 async fn on_network(choice: Choice, network: NetworkKind) -> Result<Choice> {
     if choice.backend == Backend::Qemu && network == NetworkKind::Switch {
         qemu::check_min_version(&choice.program).await?;
@@ -126,65 +143,77 @@ async fn on_network(choice: Choice, network: NetworkKind) -> Result<Choice> {
     Ok(Choice { network, ..choice })
 }
 
-/// The first need that the backend does not meet. A backend without guests meets all: it is for tests of coordination,
-/// and has no disks.
+/// The first of the `needs` that the backend does not support.
 fn first_unmet_need(backend: Backend, needs: &BTreeSet<Capability>) -> Option<Capability> {
-    let able = backend.capabilities();
-    needs.iter().copied().find(|need| able.guest && !able.has(*need))
+    let capabilities = backend.capabilities();
+    // The fake backend runs no guest and has no disks. It only serves to test coordination, so it accepts every VM.
+    if !capabilities.guest {
+        return None;
+    }
+    needs.iter().copied().find(|need| !capabilities.has(*need))
 }
 
-/// Refuses needs that no backend meets which may be used.
+/// Fails unless a backend that may be used supports all the `needs`.
 ///
 /// # Errors
 /// [`ErrorKind::Unsupported`] if the caller asked for a backend that lacks something; [`ErrorKind::BackendUnavailable`]
-/// if `FLEETBOX_BACKEND` names one, or if the host does not have the backend that is needed.
+/// if `FLEETBOX_BACKEND` names such a backend, or if the one that is needed is not installed.
 pub(crate) fn check_needs(
     wanted: WantedBackend,
     arch: Arch,
     needs: &BTreeSet<Capability>,
 ) -> Result<()> {
-    let Some(named) = required_backend(wanted)? else {
+    let Some(required) = required_backend(wanted)? else {
+        // The choice is free. If the host's other backend lacks something, QEMU has to be installed.
         let other = if vz::is_native(arch) { Backend::Vz } else { Backend::CloudHypervisor };
-        let Some(need) = first_unmet_need(other, needs) else { return Ok(()) };
-        let found = qemu::program(arch).map(drop);
-        return found.map_err(|e| e.within(format!("only QEMU supports {need}")));
+        if let Some(need) = first_unmet_need(other, needs) {
+            qemu::program(arch).map_err(|e| e.within(format!("only QEMU supports {need}")))?;
+        }
+        return Ok(());
     };
-    let Some(need) = first_unmet_need(named, needs) else { return Ok(()) };
-    Err(if env::os(env::BACKEND).is_some() {
+
+    let Some(need) = first_unmet_need(required, needs) else { return Ok(()) };
+    if env::os(env::BACKEND).is_some() {
         let message =
-            format!("FLEETBOX_BACKEND={named} selects a backend that does not support {need}");
-        Error::new(ErrorKind::BackendUnavailable, message).hint("unset it, or set it to qemu")
-    } else {
-        Error::new(ErrorKind::Unsupported, format!("{named} does not support {need}"))
-            .hint("use qemu, or leave the backend unset so that fleetbox chooses a suitable one")
-    })
+            format!("FLEETBOX_BACKEND={required} selects a backend that does not support {need}");
+        let error = Error::new(ErrorKind::BackendUnavailable, message);
+        return Err(error.hint("unset it, or set it to qemu"));
+    }
+    Err(Error::new(ErrorKind::Unsupported, format!("{required} does not support {need}"))
+        .hint("use qemu, or leave the backend unset so that fleetbox chooses a suitable one"))
 }
 
-/// The backend that the environment, the caller or the record names.
+/// The required backend, or else the recorded one. `None` means that the choice is automatic.
 pub(crate) fn named(wanted: WantedBackend) -> Result<Option<Backend>> {
     Ok(required_backend(wanted)?.or(wanted.recorded))
 }
 
-/// The backend that the options ask for without naming it. On a Mac only the system's own framework has a route from the
-/// host and KVM inside guests.
+/// The backend that the VM's options imply. On a Mac, only `vz` supports host-routable addresses and nested KVM.
 pub(crate) fn implied(spec: &VmSpec, host_routable: bool) -> Option<Backend> {
-    ((host_routable || spec.nested_virt) && vz::is_native(spec.arch)).then_some(Backend::Vz)
+    let needs_vz = (host_routable || spec.nested_virt) && vz::is_native(spec.arch);
+    needs_vz.then_some(Backend::Vz)
 }
 
-/// The only backend that may be used, if there is one.
+/// The only backend that may be used, if there is such a requirement.
 fn required_backend(wanted: WantedBackend) -> Result<Option<Backend>> {
-    let named = env::text(env::BACKEND)?.map(|word| word.parse::<Backend>()).transpose()?;
-    // No other backend has a VM's NIC for the host, or reads the variables of that firmware.
-    let bound = wanted.recorded.filter(|backend| *backend == Backend::Vz);
-    Ok(named.or(bound).or(wanted.asked.filter(|_| wanted.recorded.is_none())))
+    if let Some(name) = env::text(env::BACKEND)? {
+        return Ok(Some(name.parse::<Backend>()?));
+    }
+    Ok(match wanted.recorded {
+        // A `vz` VM cannot move: no other backend provides its NIC to the host, or can read its firmware variables.
+        Some(Backend::Vz) => Some(Backend::Vz),
+        Some(_) => None,
+        None => wanted.asked,
+    })
 }
 
-/// The best backend that has what is needed.
+/// cloud-hypervisor if it can run this VM, and otherwise QEMU.
 fn preferred(has_kvm: bool, needs: &BTreeSet<Capability>) -> Backend {
     let fits = has_kvm && first_unmet_need(Backend::CloudHypervisor, needs).is_none();
     if fits { Backend::CloudHypervisor } else { Backend::Qemu }
 }
 
+/// Chooses the preferred backend, and falls back to QEMU if cloud-hypervisor can be neither found nor downloaded.
 async fn best(
     paths: &Paths,
     arch: Arch,
@@ -194,27 +223,34 @@ async fn best(
     if preferred(check_kvm(arch).is_ok(), needs) == Backend::Qemu {
         return qemu(arch);
     }
-    let necessity =
-        if qemu::program(arch).is_ok() { Necessity::Optional } else { Necessity::Required };
-    match choose_cloud_hypervisor(paths, necessity, progress).await {
-        // A QEMU that is installed and cannot be run is the greater fault.
-        Err(e) if e.kind() == ErrorKind::Offline && necessity == Necessity::Required => {
-            Err(qemu::program(arch)
-                .err()
-                .filter(|e| e.kind() != ErrorKind::BackendUnavailable)
-                .unwrap_or(e))
-        }
-        Err(e) if necessity == Necessity::Optional && e.kind() != ErrorKind::InvalidSetting => {
-            let qemu = qemu(arch)?;
-            let why = format!("using QEMU because cloud-hypervisor is not available: {}", e.line());
-            let note = Some(qemu.note.map_or(why.clone(), |note| format!("{why}; {note}")));
-            Ok(Choice { note, ..qemu })
-        }
-        chosen => Ok(Choice {
-            next: (necessity == Necessity::Optional).then_some(Backend::Qemu),
-            ..chosen?
-        }),
+
+    let has_qemu = qemu::program(arch).is_ok();
+    let necessity = if has_qemu { Necessity::Optional } else { Necessity::Required };
+    let error = match choose_cloud_hypervisor(paths, necessity, progress).await {
+        Ok(choice) => return Ok(Choice { next: has_qemu.then_some(Backend::Qemu), ..choice }),
+        Err(error) => error,
+    };
+
+    // A mistake in the user's settings is reported rather than hidden by the fallback.
+    if has_qemu && error.kind() != ErrorKind::InvalidSetting {
+        let fallback = qemu(arch)?;
+        let reason =
+            format!("using QEMU because cloud-hypervisor is not available: {}", error.line());
+        let note = match &fallback.note {
+            Some(qemu_note) => format!("{reason}; {qemu_note}"),
+            None => reason,
+        };
+        return Ok(Choice { note: Some(note), ..fallback });
     }
+
+    // Neither backend is usable. If QEMU is installed but cannot run, that is a more useful error than being offline.
+    if error.kind() == ErrorKind::Offline
+        && let Err(qemu_error) = qemu::program(arch)
+        && qemu_error.kind() != ErrorKind::BackendUnavailable
+    {
+        return Err(qemu_error);
+    }
+    Err(error)
 }
 
 async fn choose_cloud_hypervisor(
@@ -246,7 +282,7 @@ fn choose_fake() -> Result<Choice> {
     Ok(Choice { only: true, ..Choice::of(Backend::Fake, "/bin/sh".into(), Accel::Tcg) })
 }
 
-/// QEMU, with KVM if that works.
+/// QEMU, with hardware acceleration if that works.
 pub(crate) fn qemu(arch: Arch) -> Result<Choice> {
     let program = qemu::program(arch)?;
     let (accel, note) = accel(arch);
@@ -258,19 +294,24 @@ pub(crate) fn emulated(arch: Arch) -> Result<Choice> {
     Ok(Choice::of(Backend::Qemu, qemu::program(arch)?, Accel::Tcg))
 }
 
-/// KVM if a guest really makes progress on it, else emulation and the reason.
+/// The host's hardware acceleration if a probe shows that it works. Otherwise emulation, and a note with the reason.
 pub(crate) fn accel(arch: Arch) -> (Accel, Option<String>) {
     if arch != Arch::host() {
         let note = format!("{arch} guests are emulated on this host, so expect them to be slow");
         return (Accel::Tcg, Some(note));
     }
-    let Err(why) = hypervisor::probe() else { return (hypervisor::ACCEL, None) };
-    (Accel::Tcg, Some(format!("no {}: {why}; the guest is emulated", hypervisor::NAME)))
+    match hypervisor::probe() {
+        Ok(()) => (hypervisor::ACCEL, None),
+        Err(reason) => {
+            let note = format!("no {}: {reason}; the guest is emulated", hypervisor::NAME);
+            (Accel::Tcg, Some(note))
+        }
+    }
 }
 
-/// Checks what cloud-hypervisor needs.
+/// Fails unless KVM can run guests of this architecture, which cloud-hypervisor requires.
 fn check_kvm(arch: Arch) -> Result<()> {
-    let refused = |why: &str| Error::new(ErrorKind::BackendUnavailable, why);
+    let refused = |reason: &str| Error::new(ErrorKind::BackendUnavailable, reason);
     if arch != Arch::host() {
         let message = format!("cloud-hypervisor does not emulate {arch}");
         return Err(refused(&message).hint("use qemu"));
@@ -278,10 +319,10 @@ fn check_kvm(arch: Arch) -> Result<()> {
     if hypervisor::ACCEL != Accel::Kvm {
         return Err(refused("cloud-hypervisor runs on Linux only").hint("use qemu"));
     }
-    hypervisor::probe().map_err(|why| {
+    hypervisor::probe().map_err(|reason| {
         refused("cloud-hypervisor needs KVM")
-            .because(&why.to_string())
-            .hint(format!("{}; or use qemu, which can emulate the guest", why.hint()))
+            .because(&reason.to_string())
+            .hint(format!("{}; or use qemu, which can emulate the guest", reason.hint()))
     })
 }
 

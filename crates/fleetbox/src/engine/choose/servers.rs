@@ -1,6 +1,6 @@
-//! Owns finding the programs that serve a device to a VMM: swtpm and virtiofsd. It must not start them.
+//! Finds the programs that provide a device to a VMM: swtpm for a TPM, and virtiofsd for a live mount.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::packages::HostPackage;
@@ -16,14 +16,18 @@ pub(crate) fn swtpm() -> Result<PathBuf> {
     })
 }
 
-/// A virtiofsd that can translate the owners of files. Such a program has the name of the option in it.
+/// Finds a virtiofsd that can translate file owners between the host and the guest.
 pub(crate) fn virtiofsd() -> Result<PathBuf> {
-    let translates = |path: &PathBuf| {
-        std::fs::read(path)
-            .is_ok_and(|program| memchr::memmem::find(&program, b"translate-uid").is_some())
-    };
-    which("virtiofsd").into_iter().chain(VIRTIOFSD.map(PathBuf::from)).find(translates).ok_or_else(|| {
+    let mut candidates = which("virtiofsd").into_iter().chain(VIRTIOFSD.map(PathBuf::from));
+    candidates.find(|path| supports_uid_translation(path)).ok_or_else(|| {
         Error::new(ErrorKind::BackendUnavailable, "a live mount needs Linux and virtiofsd 1.13 or later")
             .hint("install your distribution's virtiofsd, run `cargo install virtiofsd`, or use a fixture instead")
     })
+}
+
+/// Checks for the `--translate-uid` option without running the program, by searching the executable for the option's
+/// name.
+fn supports_uid_translation(program: &Path) -> bool {
+    let Ok(content) = std::fs::read(program) else { return false };
+    memchr::memmem::find(&content, b"translate-uid").is_some()
 }

@@ -1,20 +1,26 @@
-//! Owns whether a QEMU may emulate each processor in a thread of its own. It must not know how busy the host is.
+//! Makes an old QEMU emulate all of a VM's vCPUs in one thread, because its multi-threaded emulation can crash Linux.
+//!
+//! The decision depends only on QEMU's version, never on how busy the host is.
 
 use super::qemu::{self, Version};
 use crate::model::machine::{Accel, Backend};
 use crate::model::plan::{BootPlan, Turns};
 
-/// Before this version, a thread of QEMU may keep running its translation of code that another thread has changed (fixed
-/// by "accel/tcg: Always lock pages before translation"). Linux changes its own code whenever a static key flips, and
-/// then dies with "Oops: int3".
+/// Before this version, one QEMU thread may keep running its translation of code that another thread has modified
+/// (fixed by "accel/tcg: Always lock pages before translation"). Linux modifies its own code whenever a static key
+/// flips, and then dies with "Oops: int3".
 const SAFE_SINCE: Version = Version::new(8, 1, 0);
 
-/// Lets the plan's processors take turns if its VMM cannot run them side by side correctly.
+/// Changes the plan to use one thread for all vCPUs, if its QEMU is affected.
 pub(crate) async fn limit(plan: &mut BootPlan) {
     let is_emulated = plan.backend == Backend::Qemu && plan.accel == Accel::Tcg;
-    let has_threads = is_emulated && plan.cpus > 1 && plan.turns == Turns::SideBySide;
-    // A program that does not tell its version counts as old.
-    if has_threads && qemu::version(&plan.program).await.ok() < Some(SAFE_SINCE) {
+    let is_multi_threaded = is_emulated && plan.cpus > 1 && plan.turns == Turns::SideBySide;
+    if !is_multi_threaded {
+        return;
+    }
+    // A QEMU that does not report its version counts as old.
+    let is_safe = qemu::version(&plan.program).await.is_ok_and(|version| version >= SAFE_SINCE);
+    if !is_safe {
         plan.turns = Turns::InTurn;
     }
 }

@@ -1,5 +1,7 @@
-//! Owns the question whether Virtualization.framework can run a guest here, and which program is its VMM. It must not
-//! start a VM.
+//! Checks whether Apple's Virtualization.framework (the `vz` backend) can run a guest here, and provides its VMM.
+//!
+//! Only an executable that is signed with the right entitlement may use the framework. The VMM is therefore a signed
+//! copy of the running executable (see `signing`), unless `FLEETBOX_HELPER` names another.
 
 use std::path::{Path, PathBuf};
 
@@ -12,59 +14,64 @@ use crate::model::vz::MacHost;
 use crate::store::paths::Paths;
 use crate::sys::system::{process, virtualization};
 
-/// The first macOS whose framework has a client for the holder's disks.
+/// The first macOS whose framework has an NBD client, through which the VMM reaches the holder's disks.
 const RELEASE_MIN: u32 = 14;
-/// Every Mac has this program, also without the developer tools.
+/// Every Mac has this program, even without the developer tools.
 const CODESIGN: &str = "/usr/bin/codesign";
 
-/// Whether this host is a Mac that can run such a guest by the framework.
+/// Whether this host is a Mac on which the framework can run guests of `arch`.
 pub(crate) fn is_native(arch: Arch) -> bool {
     check(virtualization::mac(), arch).is_ok()
 }
 
-/// The VMM for a guest of `arch`, and how it runs the guest. The first call signs a copy of this executable.
+/// The VMM's executable for a guest of `arch`, and its acceleration. The first call signs a copy of this executable.
 pub(crate) async fn vmm(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel)> {
-    let (mac, named) = (virtualization::mac(), env::path(env::HELPER));
-    // The tests name a VMM that emulates the framework's VM.
-    let accel = if mac.is_none() && named.is_some() {
+    let mac = virtualization::mac();
+    let configured = env::path(env::HELPER);
+    let accel = if mac.is_none() && configured.is_some() {
+        // On other systems, fleetbox's own tests configure a VMM that emulates the framework.
         Accel::Tcg
     } else {
-        check(mac, arch).map(|()| Accel::Hvf)?
+        check(mac, arch)?;
+        Accel::Hvf
     };
-    if let Some(named) = named {
-        let accepted = work::run("test the VMM", move |_| signing::accept(&named, signing::greets));
-        return Ok((accepted.await?, accel));
-    }
-    let own = env::path(env::HOLDER).unwrap_or_else(process::own_executable);
-    let paths = paths.clone();
-    let sign = work::run("sign the VMM", move |_| {
-        signing::copy(&paths, &own, Path::new(CODESIGN), signing::greets)
-    });
-    Ok((sign.await?, accel))
+
+    let program = if let Some(configured) = configured {
+        work::run("test the VMM", move |_| signing::accept(&configured, signing::greets)).await?
+    } else {
+        let unsigned = env::path(env::HOLDER).unwrap_or_else(process::own_executable);
+        let paths = paths.clone();
+        work::run("sign the VMM", move |_| {
+            signing::copy(&paths, &unsigned, Path::new(CODESIGN), signing::greets)
+        })
+        .await?
+    };
+    Ok((program, accel))
 }
 
+/// Fails unless the framework can run guests of `arch` on this host. `mac` is `None` on other systems.
 fn check(mac: Option<MacHost>, arch: Arch) -> Result<()> {
-    const QEMU: &str = "use qemu: `brew install qemu`";
-    let (why, hint) = match mac {
+    const USE_QEMU: &str = "use qemu: `brew install qemu`";
+    let (reason, hint) = match mac {
         None => ("this host is not a Mac".to_owned(), "use cloud-hypervisor or qemu"),
         Some(MacHost { translated: true, .. }) => (
             "this program is running under Rosetta".to_owned(),
             "build it with a Rust toolchain for aarch64-apple-darwin",
         ),
         Some(MacHost { hypervisor: false, .. }) => {
-            ("this Mac has no hypervisor support".to_owned(), QEMU)
+            ("this Mac has no hypervisor support".to_owned(), USE_QEMU)
         }
         Some(MacHost { release: release @ ..RELEASE_MIN, .. }) => {
-            (format!("it needs macOS {RELEASE_MIN}, but this is macOS {release}"), QEMU)
+            (format!("it needs macOS {RELEASE_MIN}, but this is macOS {release}"), USE_QEMU)
         }
-        Some(_) if arch != Arch::host() => (format!("it does not emulate {arch}"), QEMU),
+        Some(_) if arch != Arch::host() => (format!("it does not emulate {arch}"), USE_QEMU),
         Some(_) => return Ok(()),
     };
     let error = Error::new(ErrorKind::BackendUnavailable, "cannot use Virtualization.framework");
-    Err(error.because(&why).hint(hint))
+    Err(error.because(&reason).hint(hint))
 }
 
-/// Refuses KVM inside a guest of the framework, unless this Mac has it.
+/// Fails unless this Mac supports KVM inside the framework's guests.
 pub(super) fn check_nested() -> Result<()> {
     if virtualization::mac().is_some_and(|mac| mac.nested) {
         return Ok(());

@@ -13,10 +13,11 @@ use crate::model::machine::{Accel, Backend};
 use crate::model::plan::QemuWorkaround;
 use crate::model::spec::{Arch, VmSpec};
 
-/// From this version on, QEMU uses the interrupt controller of macOS by default, and has the property to turn that off.
+/// From this version on, QEMU uses macOS's interrupt controller by default, and has a property that turns it off.
 const APPLE_CONTROLLER_SINCE: Version = Version::new(11, 1, 0);
-/// The stable releases that got QEMU's commit 1505b651fdbd, "Don't assert in `regime_is_user()` for E10 mmuidx values".
-/// QEMU only calls that function for the failing values if the CPU has the feature E0PD.
+/// Older versions of QEMU abort in an assertion when they emulate an aarch64 CPU with the E0PD feature. These are the
+/// first releases of each stable series with the fix, commit 1505b651fdbd, "Don't assert in `regime_is_user()` for E10
+/// mmuidx values". The last entry is the mainline release.
 const E0PD_FIXED_IN: [Version; 5] = [
     Version::new(7, 2, 15),
     Version::new(8, 2, 8),
@@ -27,7 +28,7 @@ const E0PD_FIXED_IN: [Version; 5] = [
 /// Linux 6.13 began to invalidate ranges of kernel addresses in one instruction, which is what reaches that assertion.
 const FIRST_LINUX_TO_ABORT: [u32; 2] = [6, 13];
 
-/// `kernel` is the guest's kernel file, if that is known.
+/// The workaround that this VM needs, if any. `kernel` is the guest's kernel file, if that is known.
 ///
 /// # Errors
 /// Fails if the answer depends on QEMU's version, and QEMU does not report it.
@@ -53,19 +54,24 @@ pub(crate) async fn needed(
     }
 }
 
+/// Compares the version with the fixed release of its own series. A series that got no backport is compared with
+/// mainline.
 fn has_e0pd_fix(version: Version) -> bool {
     let [.., mainline] = E0PD_FIXED_IN;
-    let is_same_series = |fixed: &Version| fixed.series() == version.series();
-    version >= E0PD_FIXED_IN.into_iter().find(is_same_series).unwrap_or(mainline)
+    let fixed_in_series =
+        E0PD_FIXED_IN.into_iter().find(|fixed| fixed.series() == version.series());
+    version >= fixed_in_series.unwrap_or(mainline)
 }
 
-/// A kernel that cannot be read keeps the usual CPU, because it may need that CPU's features.
+/// Whether the kernel is new enough to trigger the E0PD bug. A kernel whose version is unknown keeps the usual CPU,
+/// because it may need that CPU's features.
 async fn reaches_the_assertion(kernel: Option<PathBuf>) -> bool {
     let Some(kernel) = kernel else { return false };
     let release = work::run("read a kernel's version", move |_| given::release_of(&kernel)).await;
     let release = release.unwrap_or_default();
-    let numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|it| it.parse().ok());
-    numbers.take(2).collect::<Vec<u32>>()[..] >= FIRST_LINUX_TO_ABORT[..]
+    let numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|text| text.parse().ok());
+    let major_and_minor: Vec<u32> = numbers.take(2).collect();
+    major_and_minor[..] >= FIRST_LINUX_TO_ABORT[..]
 }
 
 #[cfg(test)]

@@ -1,14 +1,18 @@
-//! Owns finding the likely cause of a failed boot in what the guest wrote to its console. It must not wait or read
-//! files: `follow` gives it lines.
+//! Recognizes known boot failures in console lines, and picks the most likely root cause.
+//!
+//! One failure often leads to others: a missing root device ends in a kernel panic. So the patterns are ranked, with
+//! causes before their consequences. `follow` supplies the lines, and nothing here does I/O.
 
 use crate::base::outcome::boot::BootCause;
 
-/// The most characters of a line that are shown.
+/// A line that is kept as evidence is cut to this length.
 pub(super) const LINE_CHARS_MAX: usize = 300;
 
-/// The texts that show a cause. A line must contain all parts of an entry. If a console shows several causes, the first
-/// one in this list counts. The texts are from the kernel (`init/do_mounts.c`, `mm/oom_kill.c`, `kernel/panic.c`),
-/// initramfs-tools' `scripts/local`, dracut, EDK II, shim, GRUB, systemd's units and cloud-init's log lines.
+/// The patterns of each cause, from the highest rank to the lowest. A line matches if it contains all strings of a
+/// pattern.
+///
+/// The strings are from the kernel (`init/do_mounts.c`, `mm/oom_kill.c`, `kernel/panic.c`), initramfs-tools'
+/// `scripts/local`, dracut, EDK II, shim, GRUB, systemd's units and cloud-init's log lines.
 const CAUSE_PATTERNS: &[(BootCause, &[&str])] = &[
     (BootCause::SecureBoot, &["error: ", "bad shim", "signature"]),
     (BootCause::SecureBoot, &["BdsDxe: failed to load", "Access Denied"]),
@@ -60,17 +64,28 @@ pub(crate) struct CauseEvidence {
     pub line: String,
 }
 
-/// The causes that the line shows, the most likely one first.
+/// The causes that the line shows, the highest rank first.
 fn causes(line: &str) -> impl Iterator<Item = BootCause> {
-    let shown =
-        CAUSE_PATTERNS.iter().filter(|(_, parts)| parts.iter().all(|part| line.contains(part)));
-    shown.map(|(cause, _)| *cause)
+    CAUSE_PATTERNS
+        .iter()
+        .filter(|(_, parts)| parts.iter().all(|part| line.contains(part)))
+        .map(|(cause, _)| *cause)
+}
+
+/// The cause's position in [`CAUSE_PATTERNS`]. A lower position is more likely to be the root cause.
+fn position(cause: BootCause) -> Option<usize> {
+    CAUSE_PATTERNS.iter().position(|(known, _)| *known == cause)
+}
+
+/// Whether a boot never continues after this failure.
+fn is_fatal(cause: BootCause) -> bool {
+    matches!(cause, BootCause::Panic | BootCause::EmergencyShell | BootCause::SecureBoot)
 }
 
 /// Keeps the line that shows the most likely cause so far.
 #[derive(Debug, Default)]
 pub(super) struct CauseTracker {
-    shown: Option<CauseEvidence>,
+    best: Option<CauseEvidence>,
     is_over: bool,
     has_emergency_shell: bool,
 }
@@ -78,29 +93,29 @@ pub(super) struct CauseTracker {
 impl CauseTracker {
     pub(super) fn scan_line(&mut self, line: &str) {
         let Some(cause) = causes(line).next() else { return };
-        // None of these ever continues, whatever its own cause is.
-        let ends = |cause| {
-            matches!(cause, BootCause::Panic | BootCause::EmergencyShell | BootCause::SecureBoot)
-        };
-        self.is_over |= causes(line).any(ends);
+
+        // One line can show several causes. "Kernel panic - not syncing: VFS: Unable to mount root fs" is reported as a
+        // missing root device, but it is the panic that ends the boot. So these two flags consider every match.
+        self.is_over |= causes(line).any(is_fatal);
         self.has_emergency_shell |= causes(line).any(|cause| cause == BootCause::EmergencyShell);
-        let rank = |cause: BootCause| CAUSE_PATTERNS.iter().position(|(known, _)| *known == cause);
-        if self.shown.as_ref().is_none_or(|known| rank(cause) < rank(known.cause)) {
+
+        if self.best.as_ref().is_none_or(|best| position(cause) < position(best.cause)) {
             let line = line.trim().chars().take(LINE_CHARS_MAX).collect();
-            self.shown = Some(CauseEvidence { cause, line });
+            self.best = Some(CauseEvidence { cause, line });
         }
     }
 
+    /// The most likely cause so far.
     pub(super) fn shown(&self) -> Option<&CauseEvidence> {
-        self.shown.as_ref()
+        self.best.as_ref()
     }
 
-    /// Whether the guest has opened such a shell, whatever the most likely cause is.
+    /// Whether the guest has opened an emergency shell, even if another cause ranks higher.
     pub(super) fn has_emergency_shell(&self) -> bool {
         self.has_emergency_shell
     }
 
-    /// Whether the boot cannot come up any more.
+    /// Whether the boot can no longer succeed.
     pub(super) fn is_over(&self) -> bool {
         self.is_over
     }

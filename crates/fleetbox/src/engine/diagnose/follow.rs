@@ -1,5 +1,7 @@
-//! Owns following a console while its guest boots: it reads new lines and keeps the stages and the likely cause of a
-//! failure. It must not wait: callers decide when to read again.
+//! Follows a console while its guest boots, and tracks the stages reached, the likely cause of a failure, and whether
+//! the boot has ended.
+//!
+//! Nothing here waits. Callers poll [`Follower::advance`] at their own pace.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,25 +17,28 @@ use crate::store::logs;
 /// The most bytes of a console that are read at a time, so that a guest cannot keep the reader busy forever.
 const READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Follows a console and reports the stage that the boot has reached.
+/// Reads a console log incrementally, and accumulates what it shows about the boot.
 #[derive(Debug)]
 pub(crate) struct Follower {
     path: PathBuf,
     began: Instant,
+    /// The position of the next unread byte.
     offset: u64,
     lines: LineCutter,
+    /// The furthest stage so far.
     stage: Stage,
+    /// Each stage's first appearance.
     seen: Vec<BootStage>,
     tracker: CauseTracker,
     /// The message that ended this boot, if one was seen.
     end_message: Option<BootEndMessage>,
-    /// Set if the boot ended without a word of cloud-init, which says something in each boot.
+    /// Set if a login prompt appeared without any output from cloud-init, which logs something in every boot.
     missing_cloud_init: Option<CauseEvidence>,
-    /// When the console last had something new.
+    /// When the console last grew.
     last_output: Instant,
-    /// The number of lines that show progress.
+    /// The number of lines so far that indicate progress.
     progress_lines: u64,
-    /// Whether the lines are still those of the boot before.
+    /// Whether the console is still showing the shutdown that precedes a reboot.
     in_previous_boot: bool,
     /// Whether the guest has booted before. It does not need cloud-init then, and a test may have removed it.
     is_reboot: bool,
@@ -58,7 +63,7 @@ impl Follower {
         }
     }
 
-    /// Follows the boot that has not begun yet on this console.
+    /// Follows a reboot. It skips what the console already contains, and the shutdown that follows.
     pub(crate) fn of_next_boot(path: PathBuf) -> Self {
         Self {
             offset: path.metadata().map_or(0, |file| file.len()),
@@ -78,15 +83,15 @@ impl Follower {
         &self.seen
     }
 
-    /// The likely cause of a failure. A guest that nothing configured has neither an address nor a working sshd, so these
-    /// two are no causes then.
+    /// The likely cause of a failure, and the console line that shows it.
     pub(crate) fn shown(&self) -> Option<&CauseEvidence> {
-        match self.tracker.shown() {
-            Some(shown) if !matches!(shown.cause, BootCause::NoAddress | BootCause::SshDown) => {
-                Some(shown)
-            }
-            shown => self.missing_cloud_init.as_ref().or(shown),
-        }
+        let evidence = self.tracker.shown();
+        // A guest that cloud-init never configured has neither an address nor a working sshd. Those two failures are
+        // then only symptoms, and the missing cloud-init is the cause.
+        let may_be_symptom = evidence.is_none_or(|evidence| {
+            matches!(evidence.cause, BootCause::NoAddress | BootCause::SshDown)
+        });
+        if may_be_symptom { self.missing_cloud_init.as_ref().or(evidence) } else { evidence }
     }
 
     /// Whether the console shows that the boot can no longer succeed.
@@ -102,7 +107,8 @@ impl Follower {
     /// Whether the boot has ended, or waits in an emergency shell, and the console has been silent for this time. A
     /// panic does not count, because the kernel may be set to reboot after it.
     pub(crate) fn has_stalled_for(&self, time: Duration) -> bool {
-        // The boot before may still have been ending when its guest was told to reboot.
+        // The previous boot may still have been finishing when the guest was told to reboot. Its last messages must not
+        // count, so wait for the new kernel.
         let has_begun = self.seen.iter().any(|seen| seen.stage == Stage::Kernel);
         let has_ended = self.tracker.has_emergency_shell() || self.has_finished();
         has_begun && has_ended && self.last_output.elapsed() >= time
@@ -113,6 +119,7 @@ impl Follower {
         match self.end_message {
             None => false,
             Some(BootEndMessage::CloudInit) => true,
+            // The prompt may appear while cloud-init is still running.
             Some(BootEndMessage::Login) => !self.runs_cloud_init(),
         }
     }
@@ -138,76 +145,93 @@ impl Follower {
             self.last_output = Instant::now();
         }
         self.feed(&bytes);
-        // A prompt has no end of line, so the unfinished line is checked, too.
+
+        // A prompt does not end with a newline, so the unfinished line is checked too.
         let prompt = self.lines.unfinished();
         self.tracker.scan_line(&prompt);
         self.check_for_end(&prompt);
+
         Ok((self.stage != before).then_some(self.stage))
     }
 
     fn feed(&mut self, bytes: &[u8]) {
+        // Move the line cutter out for the call, because the callback borrows all of `self`.
         let mut lines = std::mem::take(&mut self.lines);
         lines.take(bytes, |line| self.process_line(line));
         self.lines = lines;
     }
 
+    /// Records the message if the line is one that ends a boot.
     fn check_for_end(&mut self, line: &str) {
-        let word = marks::end_message(line);
-        self.end_message = self.end_message.max(word);
-        if word == Some(BootEndMessage::Login) && !self.runs_cloud_init() && !self.is_reboot {
-            let (cause, line) = (BootCause::NoCloudInit, line.trim().to_owned());
-            self.missing_cloud_init = Some(CauseEvidence { cause, line });
+        let message = marks::end_message(line);
+        // cloud-init's final message outranks the prompt, in whichever order they appear.
+        self.end_message = self.end_message.max(message);
+
+        if message == Some(BootEndMessage::Login) && !self.runs_cloud_init() && !self.is_reboot {
+            let line = line.trim().to_owned();
+            self.missing_cloud_init = Some(CauseEvidence { cause: BootCause::NoCloudInit, line });
         }
     }
 
     fn process_line(&mut self, line: &str) {
-        // systemd also speaks while it shuts down.
-        self.in_previous_boot =
-            self.in_previous_boot && marks::mark(line).is_none_or(|mark| mark.stage == Stage::Init);
+        let mark = marks::mark(line);
         if self.in_previous_boot {
-            return;
+            // The new boot begins with the first line that shows a stage. systemd's lines do not count, because it also
+            // logs during the shutdown.
+            if mark.is_none_or(|mark| mark.stage == Stage::Init) {
+                return;
+            }
+            self.in_previous_boot = false;
         }
-        // systemd repeats one of these while it waits for a job, with the time in parentheses.
-        let is_waiting =
-            ["A start job is running", " running ("].iter().any(|it| line.contains(it));
-        self.progress_lines += u64::from(!is_waiting && !line.trim().is_empty());
+
+        // While systemd waits for a job, it keeps printing one of these lines with the elapsed time. That is not
+        // progress.
+        let is_waiting = line.contains("A start job is running") || line.contains(" running (");
+        if !is_waiting && !line.trim().is_empty() {
+            self.progress_lines += 1;
+        }
         self.tracker.scan_line(line);
         self.check_for_end(line);
-        let Some(mark) = marks::mark(line) else { return };
+
+        let Some(mark) = mark else { return };
+        // A kernel banner means that the guest is booting again, so an earlier end no longer applies.
         if mark.stage == Stage::Kernel {
-            // The guest boots again.
             self.end_message = None;
         }
+        // cloud-init was not missing after all, or gets another chance in the new boot.
         if matches!(mark.stage, Stage::Kernel | Stage::CloudInitLocal | Stage::CloudInit) {
             self.missing_cloud_init = None;
         }
+
         if self.seen.iter().any(|seen| seen.stage == mark.stage) {
             return;
         }
         self.stage = self.stage.max(mark.stage);
-        let since_power_on = Some(self.began.elapsed());
         self.seen.push(BootStage {
             stage: mark.stage,
             guest_clock: mark.guest_clock,
-            since_power_on,
+            since_power_on: Some(self.began.elapsed()),
         });
     }
 }
 
-/// The stages and the cause that a whole console shows, without the host's times.
+/// The stages and the cause that a complete console shows.
 pub(super) fn read(console: &[u8]) -> (Vec<BootStage>, Option<CauseEvidence>) {
     let mut follower = Follower::new(PathBuf::new());
     follower.feed(console);
+    // Complete the last line, which may be a prompt.
     follower.feed(b"\n");
-    let shown = follower.shown().cloned();
-    let mut seen = follower.seen;
-    for stage in &mut seen {
-        stage.since_power_on = None::<Duration>;
+
+    let evidence = follower.shown().cloned();
+    let mut stages = follower.seen;
+    // The host's times only mean something if the console was followed live.
+    for stage in &mut stages {
+        stage.since_power_on = None;
     }
-    (seen, shown)
+    (stages, evidence)
 }
 
-/// Checks that a console gives the same result in pieces as in one go, and that little of it is kept.
+/// Checks that a console gives the same result in pieces as in one go, and that the follower's memory stays bounded.
 #[cfg(feature = "unstable-fuzz")]
 pub(super) fn fuzz(console: &[u8]) {
     let (whole, shown) = read(console);

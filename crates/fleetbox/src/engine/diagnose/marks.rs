@@ -1,5 +1,6 @@
-//! Owns the recognition of a boot's stages in single lines of a console, with the times of the guest's clock. It must
-//! not judge what went wrong: `cause` does.
+//! Classifies single console lines: which boot stage a line shows, at what guest time, and whether it ends the boot.
+//!
+//! A *mark* here is a piece of text that proves that the boot has reached a stage. Failures are recognized in `cause`.
 
 use std::time::Duration;
 
@@ -42,18 +43,17 @@ const MARKS: &[(&str, Stage)] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StageMark {
     pub stage: Stage,
-    /// The time since the start of the guest's kernel, if the line has it.
+    /// The time since the guest's kernel started, if the line contains it.
     pub guest_clock: Option<Duration>,
 }
 
 /// The latest stage that the line shows.
 pub(super) fn mark(line: &str) -> Option<StageMark> {
-    let stage =
-        MARKS.iter().rev().find(|(text, _)| line.contains(text)).map(|(_, stage)| *stage)?;
-    Some(StageMark { stage, guest_clock: guest_time(line) })
+    let (_, stage) = MARKS.iter().rev().find(|(text, _)| line.contains(text))?;
+    Some(StageMark { stage: *stage, guest_clock: guest_time(line) })
 }
 
-/// The messages that end a boot.
+/// The messages that end a boot, from the least to the most conclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum BootEndMessage {
     /// The console's login prompt (agetty(8)). It may appear while cloud-init is still running.
@@ -62,25 +62,35 @@ pub(super) enum BootEndMessage {
     CloudInit,
 }
 
-/// The message that ends a boot, if the line is one. A prompt without an end of line counts as a line.
+/// The message that ends a boot, if the line is one. The line may be unfinished, as a prompt is.
 pub(super) fn end_message(line: &str) -> Option<BootEndMessage> {
     if line.contains("Cloud-init v. ") && line.contains(" finished at ") {
         return Some(BootEndMessage::CloudInit);
     }
-    // The kernel also writes to the console of the prompt, behind it and in the same line.
-    let (_, behind) = line.split_once(" login: ")?;
-    let is_prompt = behind.is_empty() || behind.starts_with('[') && guest_time(behind).is_some();
+
+    // The prompt leaves the cursor on its line, so a kernel message may follow it there.
+    let (_, rest) = line.split_once(" login: ")?;
+    let is_kernel_message = rest.starts_with('[') && guest_time(rest).is_some();
+    let is_prompt = rest.is_empty() || is_kernel_message;
     is_prompt.then_some(BootEndMessage::Login)
 }
 
-/// The time in the kernel's form `[ 1.234567] …`, or in cloud-init's form `… Up 15.02 seconds.`
+/// The guest's uptime, if the line contains it in the kernel's or cloud-init's format.
 fn guest_time(line: &str) -> Option<Duration> {
-    let kernel = || {
-        let inner = line.trim_start().strip_prefix('[')?.split_once(']')?.0;
-        parse_seconds(inner.trim())
-    };
-    let cloud_init = || parse_seconds(line.rsplit_once("Up ")?.1.split_once(" seconds")?.0);
-    kernel().or_else(cloud_init)
+    kernel_timestamp(line).or_else(|| cloud_init_uptime(line))
+}
+
+/// Parses `[ 1.234567] …`.
+fn kernel_timestamp(line: &str) -> Option<Duration> {
+    let (seconds, _) = line.trim_start().strip_prefix('[')?.split_once(']')?;
+    parse_seconds(seconds.trim())
+}
+
+/// Parses `… Up 15.02 seconds.`
+fn cloud_init_uptime(line: &str) -> Option<Duration> {
+    let (_, rest) = line.rsplit_once("Up ")?;
+    let (seconds, _) = rest.split_once(" seconds")?;
+    parse_seconds(seconds)
 }
 
 fn parse_seconds(text: &str) -> Option<Duration> {

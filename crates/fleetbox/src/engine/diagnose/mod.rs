@@ -1,5 +1,9 @@
-//! Owns the analysis of a boot: [`BootReport`], the stages with their times, and the likely cause of a failure. It must
-//! not boot: `launch` does.
+//! Reads a guest's console to find out how far its boot has got, and why it failed.
+//!
+//! A [`Follower`] (`follow`) reads the console as it grows, and passes each line to two classifiers: `marks` recognizes
+//! boot stages, and `cause` recognizes known failures. [`BootTimeout`] (`timeout`) uses a follower to give a slow boot
+//! more time while it makes progress. `launch` uses both during a start. This file uses them to build a [`BootReport`]
+//! afterwards, and to follow a reboot.
 
 mod cause;
 mod follow;
@@ -19,19 +23,25 @@ use crate::base::progress::ProgressSink;
 use crate::base::timeouts;
 use crate::store::logs;
 
-/// What the console shows of the last boot.
+/// How much of the end of a console a report reads. One boot prints far less.
+const REPORT_BYTES_MAX: u64 = 4 << 20;
+
+/// The stages that the last boot reached, and the likely cause of its failure.
 pub(super) fn report(console: &Path) -> Result<BootReport> {
-    // The messages of a boot are far shorter.
-    let bytes = logs::end(console, 4 << 20).map_err(|e| Error::io("read", console, e))?;
-    let (stages, shown) = follow::read(last_boot(&bytes));
-    let (cause, line) = shown.map(|shown| (shown.cause, shown.line)).unzip();
-    Ok(BootReport::failed(stages, cause, line.as_deref()))
+    let bytes = logs::end(console, REPORT_BYTES_MAX).map_err(|e| Error::io("read", console, e))?;
+    let (stages, evidence) = follow::read(last_boot(&bytes));
+    Ok(match evidence {
+        Some(evidence) => {
+            BootReport::failed(stages, Some(evidence.cause), Some(evidence.line.as_str()))
+        }
+        None => BootReport::failed(stages, None, None),
+    })
 }
 
-/// Reports the stages of the boot that has not begun yet, until it has taken too long.
+/// Reports the stages of the guest's next boot as progress, and returns when the reboot has taken too long. The caller
+/// cancels this once the guest is back.
 ///
-/// `boot_timeout` is the user's limit. Like that of a start, it does not count a shutdown: systemd may wait 90 s for one
-/// service, which is longer than a whole boot on KVM. After a reset there is no shutdown.
+/// `boot_timeout` is the user's limit, if there is one. `is_reset` means that the guest does not shut down first.
 pub(super) async fn follow_reboot(
     console: &Path,
     progress: &ProgressSink,
@@ -40,40 +50,51 @@ pub(super) async fn follow_reboot(
 ) {
     let mut follower = Follower::of_next_boot(console.to_owned());
     let mut backoff = timeouts::READY_POLL;
-    let booting = Notify::new();
-    let shown = async {
+    let boot_began = Notify::new();
+    let report_stages = async {
         loop {
             if let Ok(Some(stage)) = follower.advance() {
-                booting.notify_one();
+                boot_began.notify_one();
                 progress.begin(stage);
             }
             backoff.pause().await;
         }
     };
-    let late = async {
+
+    let wait_for_timeout = async {
         let Some(limit) = boot_timeout else {
             return BootTimeout::Default(timeouts::REBOOT).passed(console).await;
         };
+        // The user's limit only covers the boot, as it does for a start. During a shutdown, systemd may wait 90 s for
+        // one service, which is longer than a whole boot on KVM. So the shutdown gets a timeout of its own.
         if !is_reset {
+            let shutdown_timeout = BootTimeout::Default(timeouts::REBOOT.max(limit));
             tokio::select! {
-                () = booting.notified() => {}
-                waited = BootTimeout::Default(timeouts::REBOOT.max(limit)).passed(console) => return waited,
+                () = boot_began.notified() => {}
+                waited = shutdown_timeout.passed(console) => return waited,
             }
         }
         BootTimeout::Set(limit).passed(console).await
     };
+
     tokio::select! {
-        never = shown => never,
-        _ = late => {}
+        never = report_stages => never,
+        _ = wait_for_timeout => {}
     }
 }
 
-/// The part of the console that belongs to the last boot: a guest that rebooted has several boots on one console.
+/// The part of the console that belongs to the last boot. A guest that has rebooted has several boots on one console.
 fn last_boot(console: &[u8]) -> &[u8] {
-    const FIRST: &[u8] = b"Linux version ";
-    let begin = console.windows(FIRST.len()).rposition(|window| window == FIRST);
-    let line = |at: usize| console[..at].iter().rposition(|b| *b == b'\n').map_or(0, |end| end + 1);
-    &console[begin.map_or(0, line)..]
+    const BANNER: &[u8] = b"Linux version ";
+    let Some(banner_start) = console.windows(BANNER.len()).rposition(|window| window == BANNER)
+    else {
+        return console;
+    };
+    // Include the start of the banner's line, which contains the timestamp.
+    match console[..banner_start].iter().rposition(|byte| *byte == b'\n') {
+        Some(newline) => &console[newline + 1..],
+        None => console,
+    }
 }
 
 /// Fuzzes everything that reads a console.

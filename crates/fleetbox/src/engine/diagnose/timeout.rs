@@ -1,52 +1,56 @@
-//! Owns when a boot has taken too long. It must not know what ends a boot.
+//! Decides when a boot has taken too long.
+//!
+//! A timeout that the user has set is exact. The default is only a guess, and an overloaded host can exceed it, so it
+//! is extended for as long as the console shows progress. The caller decides whether the boot has succeeded.
 
 use std::path::Path;
 use std::time::Duration;
 
 use super::follow::Follower;
 
-/// A default timeout is divided into so many spans. After it, each span with progress earns another.
+/// A default timeout is divided into this many intervals. After those, each interval with progress earns one more.
 const INTERVALS: u32 = 3;
-/// A guest that writes for ever is given up after so many spans.
+/// The limit for a guest that never stops writing to its console.
 const INTERVALS_MAX: u32 = 4 * INTERVALS;
 
 /// How long a boot may take.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BootTimeout {
-    /// The user has set it.
+    /// The user's limit, which is never extended.
     Set(Duration),
-    /// It is a guess about the host, which may be starved.
+    /// fleetbox's default, which is extended while the boot makes progress.
     Default(Duration),
 }
 
 impl BootTimeout {
-    /// The time for a guest that shows no progress.
+    /// The timeout without any extension.
     pub(crate) fn least(self) -> Duration {
         let (Self::Set(time) | Self::Default(time)) = self;
         time
     }
 
-    /// Waits until the boot that writes to the console is to be given up. Returns the time that it has had.
+    /// Waits until the boot on this console has timed out, and returns how long it was given.
     pub(crate) async fn passed(self, console: &Path) -> Duration {
-        let span = match self {
+        let interval = match self {
             Self::Default(time) => time / INTERVALS,
             Self::Set(time) => {
                 tokio::time::sleep(time).await;
                 return time;
             }
         };
+
         let mut follower = Follower::new(console.to_owned());
-        for spans in 1..=INTERVALS_MAX {
-            tokio::time::sleep(span).await;
-            let before = follower.progress_lines();
+        for count in 1..=INTERVALS_MAX {
+            tokio::time::sleep(interval).await;
+            let lines_before = follower.progress_lines();
             if let Err(e) = follower.advance() {
                 log::debug!("the console cannot be read: {e}");
             }
-            if spans >= INTERVALS && follower.progress_lines() == before {
-                return span * spans;
+            if count >= INTERVALS && follower.progress_lines() == lines_before {
+                return interval * count;
             }
         }
-        span * INTERVALS_MAX
+        interval * INTERVALS_MAX
     }
 }
 

@@ -1,4 +1,5 @@
-//! Owns the checks of what only Linux hosts have. It must leave nothing behind.
+//! The `fleetbox doctor` checks for Linux: the network, `/dev/net/tun`, KVM, cloud-hypervisor, the VMM sandbox, and
+//! whether logging out would kill VMs.
 
 use std::path::Path;
 
@@ -15,7 +16,7 @@ use crate::sys::hypervisor;
 use crate::sys::linux::{namespace, tun};
 
 pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> Vec<Check> {
-    // Without the device a switch carries the frames, unless the kernel was asked to.
+    // Without /dev/net/tun, clusters fall back to the switch, unless `FLEETBOX_NETWORK` demands the kernel network.
     let wants_tun = matches!(named_kind(None), Ok(Some(NetworkKind::Kernel)));
     let without_tun = if wants_tun { Verdict::Missing } else { Verdict::Limited };
     let mut checks = vec![
@@ -34,7 +35,8 @@ pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> Vec<Check> {
     checks
 }
 
-/// A holder stays in the scope of its login session, which logind may kill as a whole (logind.conf(5)).
+/// Whether systemd-logind kills this user's processes at logout (logind.conf(5)). That includes holders, because they
+/// stay in the scope of the login session that started them.
 async fn logout_kills_processes() -> bool {
     let mut busctl = tokio::process::Command::new("busctl");
     busctl.args([
@@ -45,13 +47,16 @@ async fn logout_kills_processes() -> bool {
     ]);
     busctl.args(["org.freedesktop.login1.Manager", "KillUserProcesses", "KillExcludeUsers"]);
     let Ok(output) = busctl.output().await else { return false };
+
+    // busctl prints one line for each property, such as `b true` and `as 1 "alice"`.
     let properties = String::from_utf8_lossy(&output.stdout);
     let user = env::user_name();
     let is_excluded = user == "root" || properties.contains(&format!("\"{user}\""));
     properties.starts_with("b true") && !is_excluded
 }
 
-/// Tells which kind of network carries guests' frames on this host.
+/// Reports which network implementation clusters use. Falling back to the switch is a limitation, but choosing it is
+/// not.
 fn network() -> Result<String> {
     match named_kind(None)?.unwrap_or_else(best_kind) {
         NetworkKind::Kernel => Ok("guest traffic uses the kernel network".to_owned()),
@@ -67,16 +72,19 @@ fn network() -> Result<String> {
     }
 }
 
-/// How to change the setting that keeps this process from namespaces, if one does.
+/// How to change the setting that keeps this process from using namespaces, if there is such a setting.
 fn namespace_fix() -> Option<String> {
     if env::without_namespaces() {
         return Some(format!("unset {}", env::NAMESPACES));
     }
-    sysctl_fix(Path::new("/proc/sys")).filter(|_| !namespace::is_usable())
+    let fix = sysctl_fix(Path::new("/proc/sys"))?;
+    // A restrictive setting is only worth mentioning if it actually affects this process.
+    if namespace::is_usable() { None } else { Some(fix) }
 }
 
+/// The fix for the first sysctl that restricts namespaces. `dir` is `/proc/sys`, except in tests.
 fn sysctl_fix(dir: &Path) -> Option<String> {
-    /// Each setting, the value that restricts, and one that does not.
+    /// Each sysctl's name, its restrictive value, and a permissive value.
     const SETTINGS: [(&str, &str, &str); 5] = [
         ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
         ("kernel.unprivileged_userns_clone", "0", "1"),
@@ -84,16 +92,21 @@ fn sysctl_fix(dir: &Path) -> Option<String> {
         ("user.max_pid_namespaces", "0", "15000"),
         ("user.max_net_namespaces", "0", "15000"),
     ];
-    SETTINGS.iter().find_map(|(name, bad, good)| {
-        let value = std::fs::read_to_string(dir.join(name.replace('.', "/"))).ok()?;
-        (value.trim() == *bad)
-            .then(|| format!("this host restricts namespaces: run `sudo sysctl {name}={good}`"))
-    })
+    for (name, restrictive, permissive) in SETTINGS {
+        let path = dir.join(name.replace('.', "/"));
+        if std::fs::read_to_string(path).is_ok_and(|value| value.trim() == restrictive) {
+            return Some(format!(
+                "this host restricts namespaces: run `sudo sysctl {name}={permissive}`"
+            ));
+        }
+    }
+    None
 }
 
-/// Whether VMMs are isolated from the host's files and network.
+/// Checks that VMMs are isolated from the host's files and network. `unconfined` is the holder's reason if they are
+/// not, and `landlock` says whether Landlock then at least restricts their files.
 pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<String> {
-    let Some(why) = unconfined else {
+    let Some(reason) = unconfined else {
         return Ok("each VMM sees only its own files and has no network access".to_owned());
     };
     let detail = if landlock {
@@ -102,7 +115,7 @@ pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<
         "VMMs can access the files of the user who runs them"
     };
     let fix = "allow mount namespaces for the user who runs fleetbox; in a container, use `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`";
-    Err(failed_check(format!("{detail}: {why}"), namespace_fix().as_deref().unwrap_or(fix)))
+    Err(failed_check(format!("{detail}: {reason}"), namespace_fix().as_deref().unwrap_or(fix)))
 }
 
 fn tun() -> Result<String> {
@@ -123,10 +136,10 @@ fn tun() -> Result<String> {
 fn kvm() -> Result<String> {
     hypervisor::probe()
         .map(|()| "/dev/kvm can run guests".to_owned())
-        .map_err(|why| failed_check(format!("{why}; guests are emulated"), why.hint()))
+        .map_err(|reason| failed_check(format!("{reason}; guests are emulated"), reason.hint()))
 }
 
-/// Whether cloud-hypervisor starts. If it is not installed, a start downloads it.
+/// Checks that cloud-hypervisor starts, if this host would use it. This never downloads it, as a start would.
 async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String> {
     if hypervisor::probe().is_err() {
         return Ok("not used: it needs KVM".to_owned());

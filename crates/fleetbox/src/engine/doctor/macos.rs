@@ -1,4 +1,6 @@
-//! Owns the checks of what only Macs have. It must leave nothing behind but the signed VMM.
+//! The `fleetbox doctor` checks for macOS: the hypervisor and Virtualization.framework.
+//!
+//! Checking the framework signs a copy of this executable as the VMM. That copy is the only thing left behind.
 
 use super::failed_check;
 use crate::base::error::Result;
@@ -9,7 +11,7 @@ use crate::store::paths::Paths;
 use crate::sys::hypervisor;
 use crate::sys::system::virtualization;
 
-/// macOS has no call that tells whether this permission was given.
+/// This is only advice, because macOS has no call that tells whether the Local Network permission was granted.
 const NETWORK: &str = "guest traffic uses a switch in the holder; only --host-routable needs the Local Network \
     permission, which you can grant to your terminal in System Settings, Privacy & Security";
 
@@ -30,7 +32,7 @@ pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Che
 fn hardware_virtualization() -> Result<String> {
     hypervisor::probe()
         .map(|()| "hardware virtualization is available".to_owned())
-        .map_err(|why| failed_check(format!("{why}; guests are emulated"), why.hint()))
+        .map_err(|reason| failed_check(format!("{reason}; guests are emulated"), reason.hint()))
 }
 
 async fn framework(paths: &Paths) -> Result<String> {
@@ -38,6 +40,7 @@ async fn framework(paths: &Paths) -> Result<String> {
     Ok(format!("{} starts and has the Virtualization.framework entitlement", vmm.display()))
 }
 
+/// Always fails, because fleetbox cannot sandbox QEMU on macOS.
 pub(super) fn confinement(_unconfined: Option<String>, _landlock: bool) -> Result<String> {
     Err(failed_check(
         "QEMU has the same file and network access as the user who runs it",

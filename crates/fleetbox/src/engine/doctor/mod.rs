@@ -1,5 +1,12 @@
-//! Owns the checks of what this host can do. Each requirement is tested by using it, and a failed check names the fix.
-//! It must leave nothing behind.
+//! The checks behind `fleetbox doctor`, and the host requirements that make a test skip.
+//!
+//! Where possible, a feature is checked by using it: a [`Probe`] starts a real holder in a temporary directory, and
+//! runs each VMM in it. The probe leaves nothing behind. This file has the checks for all systems, and `linux` or
+//! `macos` adds its own.
+//!
+//! Each check returns a description of what works, or an error whose hint is the fix. `Check::of` turns that into a row
+//! of the report. Its verdict argument applies if the check failed: `Missing` if VMs cannot run, and `Limited` if they
+//! can.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -27,52 +34,48 @@ use self::macos as system;
 
 /// With less free space than this, a boot or an image may fail.
 const FREE_GIB_WANTED: u64 = 10;
-/// The end of the detail of a VMM that works.
+/// The last word in the description of a VMM that was started successfully.
 const STARTS: &str = "starts";
 
-/// The error of a check that failed.
+/// The error of a failed check: what is wrong, and how to fix it.
 fn failed_check(detail: impl Into<String>, fix: &str) -> Error {
     Error::new(ErrorKind::HostUnsupported, detail).hint(fix)
 }
 
+/// Runs all checks, in the order in which they are shown.
 pub(super) async fn check(paths: &Paths) -> Vec<Check> {
     use Verdict::{Limited, Missing};
     let mut checks = vec![
         Check::of("state", Missing, state_dir(paths)),
         Check::of("disk", Limited, disk_space(paths)),
     ];
-    // A holder tries everything that a cluster needs, and reports how it would confine VMMs and filter frames with
-    // foreign senders.
-    let mut probe = None;
-    match Probe::start(paths).await {
-        Ok((started, tried)) => {
-            probe = Some(started);
-            let root = rustix::process::geteuid().is_root();
-            let how = if root { "as root" } else { "as an ordinary user" };
-            let network = Ok(match tried.network {
-                NetworkKind::Kernel => format!("cluster networks can be created {how}"),
-                NetworkKind::Switch => {
-                    "not needed, because guest traffic uses the switch".to_owned()
-                }
-            });
-            checks.extend([
-                Check::of("namespaces", Missing, network),
-                Check::of("senders", Limited, senders(tried.filters, tried.network)),
-                Check::of(
-                    "confinement",
-                    Limited,
-                    system::confinement(tried.unconfined, tried.landlock),
-                ),
-            ]);
+
+    // Starting a holder exercises everything that a cluster needs. Its status also says how it would confine VMMs, and
+    // whether it can drop frames with a spoofed source address.
+    let probe = match Probe::start(paths).await {
+        Ok((probe, status)) => {
+            checks.push(Check::of("namespaces", Missing, Ok(namespaces(status.network))));
+            checks.push(Check::of("senders", Limited, senders(status.filters, status.network)));
+            let confinement = system::confinement(status.unconfined, status.landlock);
+            checks.push(Check::of("confinement", Limited, confinement));
+            Some(probe)
         }
-        Err(e) => checks.push(Check::of("namespaces", Missing, Err(e))),
-    }
+        Err(e) => {
+            checks.push(Check::of("namespaces", Missing, Err(e)));
+            None
+        }
+    };
     checks.extend(system::checks(paths, probe.as_ref()).await);
-    let has_other = checks
+
+    // QEMU is only essential if no other backend works. The cloud-hypervisor check also passes if that backend is not
+    // used or not downloaded yet, so look at its description to see whether it really started.
+    let cloud_hypervisor_starts = checks
         .iter()
         .any(|check| check.name == "cloud-hypervisor" && check.detail.ends_with(STARTS));
-    let without_qemu = if has_other || vz::is_native(Arch::host()) { Limited } else { Missing };
+    let has_other_backend = cloud_hypervisor_starts || vz::is_native(Arch::host());
+    let without_qemu = if has_other_backend { Limited } else { Missing };
     let qemu = check_qemu(probe.as_ref(), without_qemu).await;
+
     if let Some(probe) = probe
         && let Err(e) = probe.end().await
     {
@@ -87,6 +90,19 @@ pub(super) async fn check(paths: &Paths) -> Vec<Check> {
     checks
 }
 
+/// Describes the use of namespaces, given that a holder has started on this network.
+fn namespaces(network: NetworkKind) -> String {
+    match network {
+        NetworkKind::Kernel => {
+            let is_root = rustix::process::geteuid().is_root();
+            let user = if is_root { "as root" } else { "as an ordinary user" };
+            format!("cluster networks can be created {user}")
+        }
+        NetworkKind::Switch => "not needed, because guest traffic uses the switch".to_owned(),
+    }
+}
+
+/// Checks that the state directory can be created and written to.
 fn state_dir(paths: &Paths) -> Result<String> {
     let paths = paths.open()?;
     crate::store::whole::make_private_dir(paths.root())?;
@@ -97,7 +113,8 @@ fn state_dir(paths: &Paths) -> Result<String> {
 fn disk_space(paths: &Paths) -> Result<String> {
     let paths = paths.open()?;
     let root = paths.root();
-    let existing = root.ancestors().find(|a| a.exists()).unwrap_or(root);
+    // The state directory may not exist, so measure its closest existing ancestor.
+    let existing = root.ancestors().find(|dir| dir.exists()).unwrap_or(root);
     let stat =
         rustix::fs::statvfs(existing).map_err(|e| Error::io("measure", existing, e.into()))?;
     let free_gib = (stat.f_bavail * stat.f_frsize) >> 30;
@@ -109,14 +126,14 @@ fn disk_space(paths: &Paths) -> Result<String> {
     Ok(detail)
 }
 
-/// Whether the kernel drops frames that a guest sends with another sender's address.
+/// Checks that the network itself drops the frames that a guest sends with a spoofed source address.
 fn senders(filters: bool, network: NetworkKind) -> Result<String> {
     if filters {
-        let who = match network {
+        let filter = match network {
             NetworkKind::Kernel => "the kernel",
             NetworkKind::Switch => "the switch",
         };
-        return Ok(format!("{who} drops guest frames with a spoofed source address"));
+        return Ok(format!("{filter} drops guest frames with a spoofed source address"));
     }
     Err(failed_check(
         "the kernel lacks nftables support for bridges, so a relay in front of each guest drops frames with a \
@@ -125,32 +142,33 @@ fn senders(filters: bool, network: NetworkKind) -> Result<String> {
     ))
 }
 
-/// `otherwise` is the verdict if QEMU cannot run guests.
-async fn check_qemu(probe: Option<&Probe>, otherwise: Verdict) -> Check {
+/// Checks that QEMU starts and is recent enough. `without_qemu` is the verdict if it cannot run guests at all.
+async fn check_qemu(probe: Option<&Probe>, without_qemu: Verdict) -> Check {
     let checked = async {
         let choice = select::qemu(Arch::host())?;
         let program = choice.program.clone();
         let version = qemu::version(&program).await?;
-        let (started, age) =
-            (start_vmm(probe, choice, version).await, qemu::check_min_version(&program).await);
-        Ok(match (started, age) {
-            (started, Ok(())) => Check::of("qemu", otherwise, started),
-            // It runs guests on the kernel's network only.
-            (Ok(_), Err(old)) => Check::of("qemu", Verdict::Limited, Err(old)),
-            (Err(_), Err(old)) => Check::of("qemu", otherwise, Err(old)),
-        })
+        let started = start_vmm(probe, choice, version).await;
+
+        let Err(too_old) = qemu::check_min_version(&program).await else {
+            return Ok(Check::of("qemu", without_qemu, started));
+        };
+        // An old QEMU that starts can still run guests on the kernel network. Only the switch needs a newer one.
+        let verdict = if started.is_ok() { Verdict::Limited } else { without_qemu };
+        Ok(Check::of("qemu", verdict, Err(too_old)))
     };
-    checked.await.unwrap_or_else(|e| Check::of("qemu", otherwise, Err(e)))
+    checked.await.unwrap_or_else(|e| Check::of("qemu", without_qemu, Err(e)))
 }
 
-/// Starts the VMM, if there is a holder to run it.
+/// Starts the VMM in the probe's holder. Without a holder, it only reports that the VMM is installed.
 async fn start_vmm(probe: Option<&Probe>, choice: Choice, version: impl Display) -> Result<String> {
-    let named = format!("{}, version {version}", choice.program.display());
-    let Some(probe) = probe else { return Ok(format!("{named}, is installed")) };
+    let description = format!("{}, version {version}", choice.program.display());
+    let Some(probe) = probe else { return Ok(format!("{description}, is installed")) };
     probe.vmm(choice).await.map_err(|e| e.within("it does not start"))?;
-    Ok(format!("{named}, {STARTS}"))
+    Ok(format!("{description}, {STARTS}"))
 }
 
+/// Checks for a QEMU that emulates the other architecture.
 fn other_qemu() -> Result<String> {
     let other = match Arch::host() {
         Arch::X86_64 => Arch::Aarch64,
@@ -183,7 +201,7 @@ fn build_tools() -> Result<String> {
     ))
 }
 
-/// Why the host lacks the feature; `None` if it has it.
+/// Why this host does not meet a test's requirement, or `None` if it does.
 pub fn unmet(requirement: Requirement) -> Option<String> {
     match requirement {
         Requirement::Nested if nested::host_accel().is_ok() => None,
@@ -193,14 +211,18 @@ pub fn unmet(requirement: Requirement) -> Option<String> {
         Requirement::Netem if best_kind() == NetworkKind::Switch => None,
         Requirement::Netem => Some("this kernel has no packet sockets".to_owned()),
         Requirement::HostCommand => {
-            // A start reports an invalid variable.
-            let kind = named_kind(None).ok().flatten().unwrap_or_else(best_kind);
-            let why = "clusters use the userspace switch here instead of a network namespace";
-            (kind != NetworkKind::Kernel).then(|| why.to_owned())
+            // An invalid `FLEETBOX_NETWORK` is ignored here, because the start reports it.
+            match named_kind(None).ok().flatten().unwrap_or_else(best_kind) {
+                NetworkKind::Kernel => None,
+                NetworkKind::Switch => Some(
+                    "clusters use the userspace switch here instead of a network namespace"
+                        .to_owned(),
+                ),
+            }
         }
         Requirement::Kvm => match select::accel(Arch::host()) {
             (Accel::Kvm | Accel::Hvf, _) => None,
-            (Accel::Tcg, why) => Some(why.unwrap_or_else(|| "there is no KVM".to_owned())),
+            (Accel::Tcg, note) => Some(note.unwrap_or_else(|| "there is no KVM".to_owned())),
         },
     }
 }

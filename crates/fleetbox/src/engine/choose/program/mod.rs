@@ -1,16 +1,20 @@
-//! Owns finding cloud-hypervisor's executable: the named one, else the installed one, else the pinned release, which
-//! is fetched once and checked. It must not start a VM with it.
+//! Finds the cloud-hypervisor executable, and downloads it if necessary.
+//!
+//! The first choice is `FLEETBOX_CLOUD_HYPERVISOR`, then a recent enough installed version. Otherwise a pinned release
+//! is downloaded once into the state directory, and verified against its checksum. `root` keeps a separate copy for
+//! root.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use rustix::fs::OFlags;
 
 use super::executable;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};
-use crate::base::{env, work};
+use crate::base::work::{self, Cancel};
 use crate::engine::images::{
     AllowedUrls, Checksum, Settings, Transfer, TransferFailure, mirrored, with_retries,
 };
@@ -22,17 +26,18 @@ use crate::sys::system::files;
 use crate::sys::which::which;
 use crate::sys::{nofollow, user};
 
-/// After a failed fetch of a VMM that QEMU can replace, no start tries to fetch it again for this long.
-const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_hours(1);
-
 mod root;
 
 const NAME: &str = "cloud-hypervisor";
-/// The oldest version that is used, and the version that is fetched. Older versions read a guest's qcow2 beyond its
-/// clusters, and write it wrongly.
+/// The oldest supported major version, and the one that is downloaded. Older versions read beyond the clusters of a
+/// guest's qcow2 disk, and write it incorrectly.
 const VERSION: u32 = 53;
-/// The maximum size of the program; a release has some megabytes.
+/// The size limit of the download. A release is only a few megabytes.
 const BYTES_MAX: u64 = 256 << 20;
+/// After an optional download has failed, starts use QEMU for this long without trying again.
+const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_hours(1);
+const ALTERNATIVES_HINT: &str =
+    "install cloud-hypervisor, point FLEETBOX_CLOUD_HYPERVISOR at it, or set FLEETBOX_BACKEND=qemu";
 
 /// A published executable.
 #[derive(Debug, Clone, Copy)]
@@ -55,71 +60,78 @@ fn pinned(arch: Arch) -> PinnedProgram {
     }
 }
 
-/// How urgently cloud-hypervisor is wanted.
+/// Whether the start depends on cloud-hypervisor. This decides how hard a download is tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Necessity {
-    /// No other backend can be used.
+    /// No other backend can be used, so a failed download is retried.
     Required,
-    /// QEMU can be used instead: there is one attempt to fetch cloud-hypervisor, and not at every start.
+    /// QEMU can be used instead. The download gets one attempt, and none shortly after a failure.
     Optional,
 }
 
-/// Finds or fetches an executable of a supported version.
+/// Finds or downloads an executable of a supported version.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidSetting`] if `FLEETBOX_CLOUD_HYPERVISOR` names no such executable; otherwise the reason why
-/// it cannot be fetched.
+/// [`ErrorKind::InvalidSetting`] if `FLEETBOX_CLOUD_HYPERVISOR` names an unusable file; otherwise the reason why the
+/// download failed.
 pub(crate) async fn cloud_hypervisor(
     paths: &Paths,
     necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
-    if let Some(named) = env::path(env::CLOUD_HYPERVISOR) {
-        return match check_usable(&named).await {
-            Ok(_) => Ok(named),
-            Err(why) => Err(Error::new(
+    if let Some(configured) = env::path(env::CLOUD_HYPERVISOR) {
+        return match check_usable(&configured).await {
+            Ok(_) => Ok(configured),
+            Err(reason) => Err(Error::new(
                 ErrorKind::InvalidSetting,
-                format!("cannot use FLEETBOX_CLOUD_HYPERVISOR={}", named.display()),
+                format!("cannot use FLEETBOX_CLOUD_HYPERVISOR={}", configured.display()),
             )
-            .because(&why)
+            .because(&reason)
             .hint(format!("point it at cloud-hypervisor v{VERSION}.0 or newer, or unset it"))),
         };
     }
-    let mut unusable = None;
+
+    let mut installed_error = None;
     if let Some(installed) = executable::installed(NAME) {
         match check_usable(&installed).await {
             Ok(_) => return Ok(installed),
-            Err(why) => {
-                progress.note(format!("ignoring {}: {why}", installed.display()));
-                unusable = Some(cannot_run(&installed, &why));
+            Err(reason) => {
+                progress.note(format!("ignoring {}: {reason}", installed.display()));
+                installed_error = Some(cannot_run(&installed, &reason));
             }
         }
     }
-    let fetched = ensure_downloaded(paths, pinned(Arch::host()), necessity, progress).await;
-    // That the host is offline must not hide a VMM that is installed.
-    fetched
-        .map_err(|error| unusable.filter(|_| error.kind() == ErrorKind::Offline).unwrap_or(error))
+
+    match ensure_downloaded(paths, pinned(Arch::host()), necessity, progress).await {
+        // If a version is installed, the user needs to know why it is unusable, rather than that the host is offline.
+        Err(error) if error.kind() == ErrorKind::Offline => Err(installed_error.unwrap_or(error)),
+        downloaded => downloaded,
+    }
 }
 
-/// The major version of a program that can be used.
+/// The program's major version. Fails if the program is unusable.
 pub(crate) async fn version_of(program: &Path) -> Result<u32> {
-    check_usable(program).await.map_err(|why| cannot_run(program, &why))
+    check_usable(program).await.map_err(|reason| cannot_run(program, &reason))
 }
 
-fn cannot_run(program: &Path, why: &str) -> Error {
-    Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display())).because(why).hint(format!(
+fn cannot_run(program: &Path, reason: &str) -> Error {
+    Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display())).because(reason).hint(format!(
         "point FLEETBOX_CLOUD_HYPERVISOR at a working {NAME} v{VERSION}.0 or newer, or set FLEETBOX_BACKEND=qemu"
     ))
 }
 
-/// The program that is on this host already. It is not checked.
+/// The executable that is already on this host, if any. It may turn out to be unusable.
 pub(crate) fn find_without_download(paths: &Paths) -> Option<PathBuf> {
-    let place = root::download_paths(paths).ok();
-    let files = [Some(paths), place.as_ref()].into_iter().flatten();
-    let file = files.map(|paths| paths.vmm(&file_name())).find(|file| file.is_file());
+    let mut candidates = vec![paths.vmm(&file_name())];
+    if let Ok(download_paths) = root::download_paths(paths) {
+        candidates.push(download_paths.vmm(&file_name()));
+    }
+    let downloaded = candidates.into_iter().find(|file| file.is_file());
+
+    // `installed` comes last, because it also finds a file on PATH that is not executable.
     env::path(env::CLOUD_HYPERVISOR)
         .or_else(|| which(NAME))
-        .or(file)
+        .or(downloaded)
         .or_else(|| executable::installed(NAME))
 }
 
@@ -127,7 +139,7 @@ fn file_name() -> String {
     format!("{NAME}-v{VERSION}.0-{}", Arch::host().debian())
 }
 
-/// Checks that the file can be used, and returns its version. The error is the reason why not.
+/// Runs the program, and returns its major version if that is supported. The error is the reason why it is unusable.
 async fn check_usable(program: &Path) -> std::result::Result<u32, String> {
     match parse_major_version(&executable::version_text(program).await?) {
         Some(version) if version >= VERSION => Ok(version),
@@ -137,26 +149,32 @@ async fn check_usable(program: &Path) -> std::result::Result<u32, String> {
 }
 
 /// The major version: 53 for `cloud-hypervisor v53.0` and for `v53.0-12-gabcdef`.
-fn parse_major_version(said: &str) -> Option<u32> {
-    let rest = said.trim().strip_prefix("cloud-hypervisor v")?;
+fn parse_major_version(output: &str) -> Option<u32> {
+    let rest = output.trim().strip_prefix("cloud-hypervisor v")?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
+/// Returns the path of the pinned release, after downloading it if this host does not have it yet.
 async fn ensure_downloaded(
     paths: &Paths,
     pinned: PinnedProgram,
     necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
-    let theirs = paths.vmm(&file_name());
-    let paths = &root::download_paths(paths)?;
-    let file = paths.vmm(&file_name());
+    // These two files only differ for root in a state directory that other users can modify.
+    let users_file = paths.vmm(&file_name());
+    let download_paths = root::download_paths(paths)?;
+    let file = download_paths.vmm(&file_name());
+
+    // The file may not exist yet, so check the mount of its closest existing ancestor.
     if file.ancestors().find(|dir| dir.exists()).is_some_and(files::is_noexec) {
         return Err(cannot_run(&file, executable::NOEXEC));
     }
-    if is_ready(&theirs, &file, pinned, progress)? {
-        return make_executable(&file).map(|()| file.clone());
+    if is_ready(&users_file, &file, pinned, progress)? {
+        make_executable(&file)?;
+        return Ok(file);
     }
+
     let settings = Settings::from_env()?;
     if settings.offline {
         let message = format!(
@@ -164,62 +182,79 @@ async fn ensure_downloaded(
         );
         return Err(Error::new(ErrorKind::Offline, message).hint(ALTERNATIVES_HINT));
     }
-    let given_up = paths.vmm("given-up");
-    if necessity == Necessity::Optional && is_recent(&given_up) {
+    // Without this marker, a host that cannot reach the server would wait for the download to fail at every start.
+    let failure_marker = download_paths.vmm("given-up");
+    if necessity == Necessity::Optional && is_recent(&failure_marker) {
         let message = format!("a recent attempt to fetch {NAME} failed");
         return Err(Error::new(ErrorKind::Download, message).hint(ALTERNATIVES_HINT));
     }
-    make_private_dir(&paths.vmms())?;
+
+    make_private_dir(&download_paths.vmms())?;
     let waiting = || progress.note(format!("waiting for another process that is fetching {NAME}"));
-    let held = lock::lock(&paths.vmm("lock"), waiting).await?;
-    if is_ready(&theirs, &file, pinned, progress)? {
+    let download_lock = lock::lock(&download_paths.vmm("lock"), waiting).await?;
+    // The previous owner of the lock may have completed the download.
+    if is_ready(&users_file, &file, pinned, progress)? {
         return Ok(file);
     }
+
     let url = mirrored(pinned.url, settings.mirror.as_deref())?;
     progress.note(format!("fetching {NAME} v{VERSION}.0 from {url}"));
     progress.begin(Stage::Download);
-    let (target, sink) = (file.clone(), progress.clone());
+    let target = file.clone();
+    let sink = progress.clone();
     let outcome = work::run("fetch the VMM", move |cancel| {
-        let _held = held;
-        let advance = |done, total| sink.advance(Stage::Download, done, total);
-        let checksum = Checksum::Sha256(pinned.sha256.to_owned());
-        let transfer = Transfer {
-            url: &url,
-            checksum: Some(&checksum),
-            allowed_urls: AllowedUrls::Any,
-            if_aged: ALTERNATIVES_HINT,
-            part: target.with_added_extension("part"),
-            part_record: target.with_added_extension("part.json"),
-            bytes_max: BYTES_MAX,
-            cancel,
-            progress: &advance,
-            check_head: &|_| Ok(()),
-        };
-        match necessity {
-            Necessity::Required => with_retries(&transfer, cancel)?,
-            Necessity::Optional => transfer.run().map_err(|failure| match failure {
-                TransferFailure::Transient(error) | TransferFailure::Final(error) => error,
-            })?,
-        };
-        install(&transfer.part, &target)?;
-        transfer.discard()
+        // The thread owns the lock, because it can outlive this future if the start is cancelled.
+        let _lock = download_lock;
+        download(&url, pinned.sha256, &target, necessity, &sink, cancel)
     })
     .await;
-    match outcome {
-        Ok(()) => Ok(file),
-        Err(error) => {
-            if necessity == Necessity::Optional {
-                write_atomic(&given_up, error.report().as_bytes())?;
-            }
-            Err(if error.hint_text().is_none() { error.hint(ALTERNATIVES_HINT) } else { error })
-        }
+
+    let Err(error) = outcome else { return Ok(file) };
+    if necessity == Necessity::Optional {
+        write_atomic(&failure_marker, error.report().as_bytes())?;
     }
+    Err(if error.hint_text().is_none() { error.hint(ALTERNATIVES_HINT) } else { error })
 }
 
-/// Whether the file can be run. Root runs the published file only, which may have to be copied from the user's state
-/// root.
+/// Downloads the executable, verifies it, and installs it as `target`. This blocks the thread.
+fn download(
+    url: &str,
+    sha256: &str,
+    target: &Path,
+    necessity: Necessity,
+    progress: &ProgressSink,
+    cancel: &Cancel,
+) -> Result<()> {
+    let advance = |done, total| progress.advance(Stage::Download, done, total);
+    let checksum = Checksum::Sha256(sha256.to_owned());
+    let transfer = Transfer {
+        url,
+        checksum: Some(&checksum),
+        allowed_urls: AllowedUrls::Any,
+        if_aged: ALTERNATIVES_HINT,
+        part: target.with_added_extension("part"),
+        part_record: target.with_added_extension("part.json"),
+        bytes_max: BYTES_MAX,
+        cancel,
+        progress: &advance,
+        check_head: &|_| Ok(()),
+    };
+    match necessity {
+        Necessity::Required => with_retries(&transfer, cancel)?,
+        Necessity::Optional => transfer.run().map_err(|failure| match failure {
+            TransferFailure::Transient(error) | TransferFailure::Final(error) => error,
+        })?,
+    };
+    install(&transfer.part, target)?;
+    transfer.discard()
+}
+
+/// Whether `file` exists and may be run.
+///
+/// Root only runs a file whose checksum matches the published one. If root has no such file but the user does, it is
+/// copied from `users_file`, which saves a download.
 fn is_ready(
-    theirs: &Path,
+    users_file: &Path,
     file: &Path,
     pinned: PinnedProgram,
     progress: &ProgressSink,
@@ -230,32 +265,29 @@ fn is_ready(
     if root::is_published(file, pinned.sha256) {
         return Ok(true);
     }
-    if theirs == file {
+    if users_file == file {
         return Ok(false);
     }
-    let taken = root::copy_if_published(theirs, file, pinned.sha256)?;
-    if !taken && theirs.exists() {
+    let is_copied = root::copy_if_published(users_file, file, pinned.sha256)?;
+    if !is_copied && users_file.exists() {
         progress.note(format!(
             "{} does not match the published {NAME} v{VERSION}.0: refusing to run it as root",
-            theirs.display()
+            users_file.display()
         ));
     }
-    Ok(taken)
+    Ok(is_copied)
 }
 
-const ALTERNATIVES_HINT: &str =
-    "install cloud-hypervisor, point FLEETBOX_CLOUD_HYPERVISOR at it, or set FLEETBOX_BACKEND=qemu";
-
 /// Makes a complete file executable and gives it its final name.
-fn install(half: &Path, target: &Path) -> Result<()> {
-    make_executable(half)?;
-    nofollow::open_file(half, OFlags::RDONLY)
+fn install(temporary: &Path, target: &Path) -> Result<()> {
+    make_executable(temporary)?;
+    nofollow::open_file(temporary, OFlags::RDONLY)
         .and_then(|file| file.sync_all())
-        .and_then(|()| nofollow::rename(half, target))
+        .and_then(|()| nofollow::rename(temporary, target))
         .map_err(|e| Error::io("create", target, e))
 }
 
-/// Lets every user run the file, because root's VMMs run as other users. Its directory is private.
+/// Lets every user run the file, because root's VMMs run as other users. The file's directory stays private.
 fn make_executable(path: &Path) -> Result<()> {
     const MODE: u32 = 0o755;
     if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o777 == MODE) {
@@ -266,10 +298,12 @@ fn make_executable(path: &Path) -> Result<()> {
         .map_err(|e| Error::io("change the mode of", path, e))
 }
 
-fn is_recent(path: &Path) -> bool {
-    let age =
-        path.metadata().and_then(|m| m.modified()).map(|at| SystemTime::now().duration_since(at));
-    matches!(age, Ok(Ok(age)) if age < DOWNLOAD_RETRY_DELAY)
+/// Whether the marker of a failed download exists, and is too new for another attempt.
+fn is_recent(marker: &Path) -> bool {
+    let Ok(written) = marker.metadata().and_then(|metadata| metadata.modified()) else {
+        return false;
+    };
+    written.elapsed().is_ok_and(|age| age < DOWNLOAD_RETRY_DELAY)
 }
 
 #[cfg(test)]

@@ -1,13 +1,11 @@
-//! Owns the directory of the executables that root fetched: no other user can change it, and each file is checked
-//! before each use. It must not fetch.
+//! Keeps root from running a downloaded executable that another user could have replaced.
 //!
-//! Under sudo the state directory belongs to another user, who can replace a file in it at any time, also between a check
-//! and the start of the program. Root therefore runs no fetched file from there. It runs a copy below root's
-//! own home directory, where every directory on the path is root's alone. A file that the user has already is copied
-//! if it is the published file; its digest is computed from the very bytes that are written.
+//! Under sudo, the state directory belongs to another user. That user can replace a file at any time, even between a
+//! checksum test and the start of the program. Root therefore runs a copy below its own home directory, where no other
+//! user can modify any directory on the path, and verifies that copy before each use.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, Stat};
 
@@ -17,33 +15,33 @@ use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_atomic};
 use crate::sys::{nofollow, user};
 
-/// The published executables have some 5 MiB.
+/// The most that is read from a file. The published executables are about 5 MiB.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// The paths below which this process keeps fetched executables: the state directory, unless the process is root and
-/// others could change the state directory.
+/// The state directory in which this process stores downloaded executables. That is `paths`, unless the process is root
+/// and other users could modify that directory.
 pub(super) fn download_paths(paths: &Paths) -> Result<Paths> {
     if !user::is_privileged() || only_root_can_modify(paths.root()) {
         return Ok(paths.clone());
     }
-    let refused = |why: &str| {
+    let refused = |reason: &str| {
         Error::new(ErrorKind::StateRoot, "cannot store a VMM binary for root")
-            .because(why)
+            .because(reason)
             .hint("install cloud-hypervisor, or set FLEETBOX_HOME to a directory that only root can write to")
     };
     let home = user::own_home().ok_or_else(|| refused("root has no home directory"))?;
     // The home directory may be a link that the distribution made, such as from /root to /var/roothome.
     let home = home.canonicalize().map_err(|e| Error::io("find", &home, e))?;
-    let own = Paths::at(&home.join(".fleetbox"))?;
-    make_private_dir(own.root())?;
-    if !only_root_can_modify(own.root()) {
-        return Err(refused(&format!("other users can modify {}", own.root().display())));
+    let root_paths = Paths::at(&home.join(".fleetbox"))?;
+    make_private_dir(root_paths.root())?;
+    if !only_root_can_modify(root_paths.root()) {
+        return Err(refused(&format!("other users can modify {}", root_paths.root().display())));
     }
-    Ok(own)
+    Ok(root_paths)
 }
 
-/// Whether root alone can change the file and every directory on its path, and none of them is a link. A path that
-/// does not exist yet passes, because root will make it.
+/// Whether only root can modify the file and every directory on its path, and none of them is a symlink. A component
+/// that does not exist yet passes, because root will create it.
 fn only_root_can_modify(path: &Path) -> bool {
     path.ancestors().all(|part| match rustix::fs::lstat(part) {
         Ok(stat) => is_protected(&stat),
@@ -54,20 +52,21 @@ fn only_root_can_modify(path: &Path) -> bool {
 fn is_protected(stat: &Stat) -> bool {
     let mode = Mode::from_raw_mode(stat.st_mode);
     // In a directory with the sticky bit, such as /tmp, other users cannot remove root's files.
-    let shared = mode.intersects(Mode::WGRP | Mode::WOTH) && !mode.contains(Mode::SVTX);
+    let is_writable_by_others =
+        mode.intersects(Mode::WGRP | Mode::WOTH) && !mode.contains(Mode::SVTX);
     let is_link = rustix::fs::FileType::from_raw_mode(stat.st_mode).is_symlink();
-    stat.st_uid == 0 && !shared && !is_link
+    stat.st_uid == 0 && !is_writable_by_others && !is_link
 }
 
-/// Whether root may run the file: it exists and is the published one. No other user can change it, because [`download_paths`]
-/// checked its directory.
+/// Whether the file exists and matches the published checksum. It cannot change after this check, because
+/// [`download_paths`] has made sure that no other user can modify its directory.
 pub(super) fn is_published(file: &Path, sha256: &str) -> bool {
     read(file).is_ok_and(|bytes| digest(&bytes) == sha256)
 }
 
-/// Copies the user's file to root's directory if it is the published one. Returns whether it is.
+/// Copies the user's file to root's directory if it matches the published checksum, and returns whether it did.
 pub(super) fn copy_if_published(from: &Path, to: &Path, sha256: &str) -> Result<bool> {
-    // The user's file may be absent, and may be anything.
+    // The user could change the file at any moment, so read it only once, and write exactly the bytes that were hashed.
     let Ok(bytes) = read(from) else { return Ok(false) };
     if digest(&bytes) != sha256 {
         return Ok(false);
@@ -75,9 +74,9 @@ pub(super) fn copy_if_published(from: &Path, to: &Path, sha256: &str) -> Result<
     if let Some(dir) = to.parent() {
         make_private_dir(dir)?;
     }
-    let half: PathBuf = to.with_added_extension("new");
-    write_atomic(&half, &bytes)?;
-    super::install(&half, to)?;
+    let temporary = to.with_added_extension("new");
+    write_atomic(&temporary, &bytes)?;
+    super::install(&temporary, to)?;
     Ok(true)
 }
 
@@ -102,7 +101,8 @@ mod tests {
     #[test]
     fn only_the_published_file_is_taken_over() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("theirs"), dir.path().join("cache/monitors/ours"));
+        let from = dir.path().join("theirs");
+        let to = dir.path().join("cache/monitors/ours");
         let sha256 = digest(b"published");
         assert!(!copy_if_published(&from, &to, &sha256).unwrap());
         std::fs::write(&from, "evil").unwrap();

@@ -1,4 +1,4 @@
-//! Tests of executables that are not cloud-hypervisor, and of downloads with a wrong digest.
+//! Tests the version check and the download of cloud-hypervisor, with shell scripts in place of the real executable.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
