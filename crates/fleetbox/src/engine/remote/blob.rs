@@ -1,7 +1,12 @@
-//! Owns a caller's files on another host: their digests, their transfer, and their place in the state directory.
+//! Uploads a caller's files to a remote host, which stores each as a *blob* that is named after its digest.
 //!
-//! A file is its length and those of its chunks that are not all zeros, so holes cost nothing. On the wire a chunk is its
-//! offset and a frame of zstd.
+//! Disk images are mostly empty. So a file is divided into fixed-size chunks, and the chunks that contain only zeros
+//! are neither hashed nor sent. An upload uses one `blob` stream:
+//!
+//! 1. The caller sends the [`BlobId`].
+//! 2. The host answers with the offset at which to start, or with `null` if it already has the blob.
+//! 3. The caller sends each chunk as its offset followed by a zstd frame, and ends the stream.
+//! 4. The host verifies the digest, and answers `null`.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -32,8 +37,14 @@ use crate::store::whole::make_private_dir;
 use crate::sys::{holes, nofollow};
 
 const CHUNK_BYTES: u64 = 256 << 10;
-/// A transfer that is cut after this many bytes is kept, and the next one goes on from there.
+/// An interrupted upload of at least this size is kept, and the next upload continues it.
 const RESUMABLE_BYTES_MIN: u64 = 16 << 20;
+/// The length of a SHA-256 digest in hexadecimal.
+const DIGEST_CHARS: usize = 64;
+/// One of zstd's fast levels.
+const COMPRESSION_LEVEL: i32 = -1;
+/// How many compressed chunks may wait to be sent.
+const QUEUED_CHUNKS_MAX: usize = 4;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BlobId {
@@ -41,37 +52,46 @@ pub(super) struct BlobId {
     pub length: u64,
 }
 
-/// Calls `take` with the offset and the bytes of each chunk from `at` on.
+/// Calls `visit` with the offset and bytes of each chunk from `offset` to `length`, except for chunks of zeros.
+///
+/// The result depends only on the file's content, not on where its holes are. Two copies of a file thus get the same
+/// digest, even on different file systems.
 fn for_each_chunk(
     file: &File,
-    mut at: u64,
+    mut offset: u64,
     length: u64,
-    mut take: impl FnMut(u64, &[u8]) -> Result<()>,
+    mut visit: impl FnMut(u64, &[u8]) -> Result<()>,
 ) -> Result<()> {
-    let (mut chunk, zeros) = (vec![0; CHUNK_BYTES as usize], vec![0; CHUNK_BYTES as usize]);
-    while at < length
-        && let Some(data) = holes::next_part(file, at)?.filter(|data| data.start < length)
+    let mut buffer = vec![0; CHUNK_BYTES as usize];
+    let zeros = vec![0; CHUNK_BYTES as usize];
+    // Skip holes without reading them.
+    while offset < length
+        && let Some(extent) = holes::next_part(file, offset)?
+        && extent.start < length
     {
-        at = data.start - data.start % CHUNK_BYTES;
-        while at < data.end.min(length) {
-            let chunk = &mut chunk[..CHUNK_BYTES.min(length - at) as usize];
-            file.read_exact_at(chunk, at)?;
+        // An extent can begin anywhere, but chunks are aligned.
+        offset = extent.start - extent.start % CHUNK_BYTES;
+        while offset < extent.end.min(length) {
+            let chunk = &mut buffer[..CHUNK_BYTES.min(length - offset) as usize];
+            file.read_exact_at(chunk, offset)?;
             if *chunk != zeros[..chunk.len()] {
-                take(at, chunk)?;
+                visit(offset, chunk)?;
             }
-            at += CHUNK_BYTES;
+            offset += CHUNK_BYTES;
         }
     }
     Ok(())
 }
 
+/// Hashes the file's length, and the offset and bytes of each chunk that is not all zeros.
 pub(super) async fn identify(file: &File) -> Result<BlobId> {
-    let (file, length) = (file.try_clone()?, file.metadata()?.len());
+    let file = file.try_clone()?;
+    let length = file.metadata()?.len();
     work::run("hash a file", move |cancel| {
         let mut digest = Sha256::new();
         digest.update(length.to_be_bytes());
-        for_each_chunk(&file, 0, length, |at, chunk| {
-            digest.update(at.to_be_bytes());
+        for_each_chunk(&file, 0, length, |offset, chunk| {
+            digest.update(offset.to_be_bytes());
             digest.update(chunk);
             cancel.check()
         })?;
@@ -80,11 +100,11 @@ pub(super) async fn identify(file: &File) -> Result<BlobId> {
     .await
 }
 
-pub(super) fn encode_chunk(at: u64, chunk: &[u8]) -> Result<Vec<u8>> {
-    Ok([&at.to_be_bytes()[..], &zstd::bulk::compress(chunk, -1)?].concat())
+pub(super) fn encode_chunk(offset: u64, chunk: &[u8]) -> Result<Vec<u8>> {
+    Ok([&offset.to_be_bytes()[..], &zstd::bulk::compress(chunk, COMPRESSION_LEVEL)?].concat())
 }
 
-/// Sends the file, unless the host has it.
+/// The caller's side of an upload. Nothing is transferred if the host already has the blob.
 pub(super) async fn send(
     link: &Arc<HostLink>,
     file: File,
@@ -93,31 +113,39 @@ pub(super) async fn send(
 ) -> Result<()> {
     link.set_connect_listener(listeners);
     let OpenStream { mut reader, mut writer } = link.open("blob", id).await?;
-    let Some(from) = parse(&link.answer(&mut reader, listeners).await?)? else { return Ok(()) };
-    let (length, (chunks, mut ready)) = (id.length, tokio::sync::mpsc::channel(4));
-    let packing = work::run("pack a file", move |cancel| {
-        for_each_chunk(&file, from, length, |at, chunk| {
-            drop(chunks.blocking_send((at, encode_chunk(at, chunk)?)));
+    let start_offset: Option<u64> = parse(&link.answer(&mut reader, listeners).await?)?;
+    let Some(start_offset) = start_offset else { return Ok(()) };
+
+    // A thread reads and compresses the next chunks while this task sends the previous ones.
+    let length = id.length;
+    let (chunk_sender, mut chunks) = tokio::sync::mpsc::channel(QUEUED_CHUNKS_MAX);
+    let compress = work::run("pack a file", move |cancel| {
+        for_each_chunk(&file, start_offset, length, |offset, chunk| {
+            drop(chunk_sender.blocking_send((offset, encode_chunk(offset, chunk)?)));
             cancel.check()
         })
     });
-    let sending = async {
+    let transmit = async {
         let progress = listeners.of(0);
         progress.begin(Stage::Upload);
-        // The answer tells why a write fails.
-        while let Some((at, chunk)) = ready.recv().await
+        // A failed write just ends the loop, because the host's answer has the real reason.
+        while let Some((offset, chunk)) = chunks.recv().await
             && writer.data(&chunk).await.is_ok()
         {
-            progress.advance(Stage::Upload, length.min(at + CHUNK_BYTES), Some(length));
+            progress.advance(Stage::Upload, length.min(offset + CHUNK_BYTES), Some(length));
         }
-        drop(ready);
+        // This unblocks the thread if it is waiting for room in the channel.
+        drop(chunks);
         writer.end();
         Ok(())
     };
-    tokio::try_join!(biased; packing, sending, link.answer(&mut reader, listeners)).map(drop)
+
+    // The answer is awaited at the same time, because the host may fail early, for example with a full disk.
+    tokio::try_join!(biased; compress, transmit, link.answer(&mut reader, listeners)).map(drop)
 }
 
-/// The file of a transfer, which only the owner of its lock writes.
+/// The locked file of an upload in progress. Dropping it removes the file, unless it is large enough to be worth
+/// resuming.
 struct PartialBlob {
     path: PathBuf,
     _lock: Lock,
@@ -131,68 +159,94 @@ impl Drop for PartialBlob {
     }
 }
 
-/// Answers with the offset from which it needs the file, and with `null` once it has all of it.
+/// The engine's side of an upload.
 pub(super) async fn receive(
     paths: &Paths,
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
 ) -> Result<()> {
-    let BlobId { digest: FileWord(digest), length } = reader.message().await?;
-    if digest.len() != 64 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    let id: BlobId = reader.message().await?;
+    let digest = &id.digest.0;
+    if digest.len() != DIGEST_CHARS || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(garbled("a blob name is not a digest"));
     }
     let paths = paths.open()?;
-    let blob = paths.blobs().join(&digest);
-    space::check_disk_bytes(length, &blob)?;
+    let blob = paths.blobs().join(digest);
+    space::check_disk_bytes(id.length, &blob)?;
     paths.prepare_root()?;
     make_private_dir(&paths.blobs())?;
-    let path = blob.with_extension("part");
-    let part = PartialBlob { _lock: lock::lock(&path, || ()).await?, path };
-    let failed = |e| Error::io("write", &blob, e);
+
+    // Lock before looking for the blob. If several callers upload the same file, the later ones wait and then find it.
+    let partial_path = blob.with_extension("part");
+    let partial_lock = lock::lock(&partial_path, || ()).await?;
+    let partial = PartialBlob { path: partial_path, _lock: partial_lock };
     if let Ok(file) = nofollow::open_file(&blob, OFlags::RDONLY) {
-        // The time of modification is part of the keys of golden snapshots.
+        // Postpone the blob's expiry. Only the access time may change, because the modification time is part of the
+        // keys of golden snapshots.
         file.set_times(std::fs::FileTimes::new().set_accessed(SystemTime::now()))
-            .map_err(failed)?;
+            .map_err(|e| Error::io("write", &blob, e))?;
     } else {
-        let file = nofollow::open_file(&part.path, OFlags::RDWR).map_err(failed)?;
-        // The last chunk may have been written in part.
-        let mut next =
-            file.metadata().map_err(failed)?.len().min(length) / CHUNK_BYTES * CHUNK_BYTES;
-        writer.data(next.to_string().as_bytes()).await?;
-        while let Some(chunk) = reader.next().await? {
-            let (at, chunk) = decode_chunk(&chunk)
-                .filter(|(at, chunk)| {
-                    *at >= next && at.saturating_add(chunk.len() as u64) <= length
-                })
-                .ok_or_else(|| garbled("a blob chunk is corrupt"))?;
-            space::check_room(&file, &blob, "receive a file", CHUNK_BYTES)?;
-            sparse::write(&file, &chunk, at).map_err(failed)?;
-            next = at + CHUNK_BYTES;
-            tokio::task::yield_now().await;
-        }
-        file.set_len(length).map_err(failed)?;
-        if identify(&file).await?.digest.0 != digest {
-            file.set_len(0).map_err(failed)?;
-            return Err(Error::new(
-                ErrorKind::ChecksumMismatch,
-                "an uploaded file does not match its digest",
-            )
-            .hint("try again, and do not modify the file during the upload"));
-        }
-        work::run("sync a file", move |_| Ok(file.sync_all())).await?.map_err(failed)?;
-        nofollow::rename(&part.path, &blob).map_err(failed)?;
+        receive_chunks(&id, &partial.path, &blob, reader, writer).await?;
     }
-    drop(part);
+    drop(partial);
     writer.data(b"null").await
 }
 
-fn decode_chunk(part: &StreamPart) -> Option<(u64, Vec<u8>)> {
-    let StreamPart::Data(data) = part else { return None };
-    let (at, frame) = data.split_first_chunk()?;
-    Some((u64::from_be_bytes(*at), zstd::bulk::decompress(frame, CHUNK_BYTES as usize).ok()?))
+/// Receives the chunks that the partial file still lacks, verifies the result, and renames it to `blob`.
+async fn receive_chunks(
+    id: &BlobId,
+    partial_path: &Path,
+    blob: &Path,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) -> Result<()> {
+    let write_error = |e| Error::io("write", blob, e);
+    let file = nofollow::open_file(partial_path, OFlags::RDWR).map_err(write_error)?;
+
+    // Continue an earlier upload. Round down to a chunk boundary, because its last chunk may be incomplete.
+    let existing_bytes = file.metadata().map_err(write_error)?.len().min(id.length);
+    let mut next_offset = existing_bytes - existing_bytes % CHUNK_BYTES;
+    writer.data(next_offset.to_string().as_bytes()).await?;
+
+    let corrupt = || garbled("a blob chunk is corrupt");
+    while let Some(part) = reader.next().await? {
+        let (offset, chunk) = decode_chunk(&part).ok_or_else(corrupt)?;
+        // Chunks must come in order and stay within the announced length. The gaps between them are zeros.
+        if offset < next_offset || offset.saturating_add(chunk.len() as u64) > id.length {
+            return Err(corrupt());
+        }
+        space::check_room(&file, blob, "receive a file", CHUNK_BYTES)?;
+        sparse::write(&file, &chunk, offset).map_err(write_error)?;
+        next_offset = offset + CHUNK_BYTES;
+        // The work above blocks the thread, so give the other streams a turn.
+        tokio::task::yield_now().await;
+    }
+    // Zeros at the end of the file were not sent.
+    file.set_len(id.length).map_err(write_error)?;
+
+    if identify(&file).await?.digest.0 != id.digest.0 {
+        // Empty the file, so that the next upload does not continue from bad data.
+        file.set_len(0).map_err(write_error)?;
+        return Err(Error::new(
+            ErrorKind::ChecksumMismatch,
+            "an uploaded file does not match its digest",
+        )
+        .hint("try again, and do not modify the file during the upload"));
+    }
+    work::run("sync a file", move |_| Ok(file.sync_all())).await?.map_err(write_error)?;
+    nofollow::rename(partial_path, blob).map_err(write_error)
 }
 
-/// The name of the image that a blob is imported as; `None` if the blob must be sent first.
+/// The offset and bytes of a chunk, or `None` if the part is malformed or expands to more than a chunk.
+fn decode_chunk(part: &StreamPart) -> Option<(u64, Vec<u8>)> {
+    let StreamPart::Data(data) = part else { return None };
+    let (offset, compressed) = data.split_first_chunk()?;
+    let chunk = zstd::bulk::decompress(compressed, CHUNK_BYTES as usize).ok()?;
+    Some((u64::from_be_bytes(*offset), chunk))
+}
+
+/// Imports a blob as an image, unless that has been done, and returns the image's name. Returns `None` if the blob has
+/// to be uploaded first.
 pub(in crate::engine) async fn image(
     paths: &Paths,
     sent: &FileWord,
@@ -202,7 +256,7 @@ pub(in crate::engine) async fn image(
     let alias = image_alias(sent);
     let blob = paths.blobs().join(&sent.0);
     make_private_dir(&paths.blobs())?;
-    let _turn = lock::lock(&blob.with_extension("lock"), || ()).await?;
+    let _lock = lock::lock(&blob.with_extension("lock"), || ()).await?;
     if images::check(paths, &alias, arch).is_err() {
         if !blob.exists() {
             return Ok(None);
@@ -213,7 +267,8 @@ pub(in crate::engine) async fn image(
     Ok(Some(alias))
 }
 
-/// An imported image is a copy, so its blob only has to stay for callers that are importing it at the same time.
+/// Backdates a blob so that it expires in ten minutes. An imported image is a copy, so its blob only has to stay for
+/// other callers that are importing it at the same time.
 pub(in crate::engine) fn expire_soon(blob: &Path) {
     let last_used = SystemTime::now() - expiry::UNUSED_LIMIT + Duration::from_mins(10);
     let times = std::fs::FileTimes::new().set_accessed(last_used).set_modified(last_used);
@@ -226,14 +281,20 @@ pub(super) fn image_alias(sent: &FileWord) -> String {
     format!("sent-{:.32}", sent.0)
 }
 
-/// VMs have copies of the blobs that they need, or links to them.
+/// Removes the blobs that have not been used for a long time, and returns their paths. VMs are not affected, because
+/// they have their own copies or links.
 pub(in crate::engine) fn remove_unused(paths: &Paths) -> Result<Vec<PathBuf>> {
     let is_old = |time: std::io::Result<SystemTime>| time.is_ok_and(expiry::has_expired);
-    let mut old: Vec<_> =
-        optional::entries(&paths.blobs())?.into_iter().map(|entry| entry.path()).collect();
-    old.retain(|path| {
-        path.metadata()
-            .is_ok_and(|it| it.is_file() && is_old(it.accessed()) && is_old(it.modified()))
-    });
-    old.iter().try_for_each(|path| optional::remove_file(path)).map(|()| old)
+    let mut expired = Vec::new();
+    for entry in optional::entries(&paths.blobs())? {
+        let path = entry.path();
+        let Ok(metadata) = path.metadata() else { continue };
+        if metadata.is_file() && is_old(metadata.accessed()) && is_old(metadata.modified()) {
+            expired.push(path);
+        }
+    }
+    for path in &expired {
+        optional::remove_file(path)?;
+    }
+    Ok(expired)
 }

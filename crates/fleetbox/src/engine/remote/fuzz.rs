@@ -1,4 +1,7 @@
-//! Owns the fuzzing of the dispatcher.
+//! The fuzz target for `serve`, the server side of a remote engine.
+//!
+//! For any input, the server must answer or fail without an internal error, and must create nothing beside its state
+//! directory.
 
 use tokio::io::AsyncWriteExt;
 
@@ -9,22 +12,28 @@ use crate::base::error::ErrorKind;
 use crate::engine::calls::EngineCall;
 use crate::store::paths::Paths;
 
-/// The first byte says whether the rest is the whole byte stream, or one stream of which kind. Every request is parsed,
-/// but those are not run that reach beyond the state directory, or wait.
+/// Runs a server in a temporary directory, and feeds it one input.
+///
+/// The first byte selects how the rest is sent: as the content of a `call`, `holder` or `blob` stream, or as the raw
+/// bytes of the whole connection.
 pub(crate) fn dispatcher(data: &[u8]) {
-    let Some((kind, data)) = data.split_first() else { return };
+    let Some((selector, data)) = data.split_first() else { return };
     let root = tempfile::tempdir().expect("a directory");
     let paths = Paths::at(&root.path().join("state")).expect("a path");
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
     let served = serve::serve(theirs, paths, is_safe_to_run);
+
     let caller = async {
-        let Some(kind) = ["call", "holder", "blob"].get(usize::from(kind % 4)) else {
+        let Some(kind) = ["call", "holder", "blob"].get(usize::from(selector % 4)) else {
+            // The fourth choice bypasses the HTTP/2 client.
             drop(ours.write_all(data).await);
             drop(ours.shutdown().await);
-            return drop(tokio::io::copy(&mut ours, &mut tokio::io::sink()).await);
+            drop(tokio::io::copy(&mut ours, &mut tokio::io::sink()).await);
+            return;
         };
-        let (up, requests) = tokio::sync::oneshot::channel();
-        let asked = async {
+
+        let (connected, requests) = tokio::sync::oneshot::channel();
+        let send_request = async {
             let requests: h2::client::SendRequest<_> = requests.await.expect("a connection");
             let mut stream = link::open(requests.clone(), kind).await.expect("a stream");
             stream.writer.0.send_data(data.to_vec().into(), true).expect("room");
@@ -32,9 +41,11 @@ pub(crate) fn dispatcher(data: &[u8]) {
                 match part {
                     StreamPart::Message(text) => {
                         if let ServerMessage::Failed(error) = parse(&text).expect("a message") {
-                            return assert_ne!(error.kind(), ErrorKind::Internal, "{error:?}");
+                            assert_ne!(error.kind(), ErrorKind::Internal, "{error:?}");
+                            return;
                         }
                     }
+                    // A call has one answer. A blob stream may first ask for an offset, and ends with `null`.
                     StreamPart::Data(_) if *kind == "call" => return,
                     StreamPart::Data(answer) if *answer == *b"null" => return,
                     StreamPart::Data(_) => {}
@@ -43,10 +54,11 @@ pub(crate) fn dispatcher(data: &[u8]) {
             panic!("neither an answer nor an error");
         };
         tokio::select! {
-            Err(e) = link::drive(ours, |requests| drop(up.send(requests))) => panic!("{e:?}"),
-            () = asked => {}
+            Err(e) = link::drive(ours, |requests| drop(connected.send(requests))) => panic!("{e:?}"),
+            () = send_request => {}
         }
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     drop(runtime.expect("a runtime").block_on(async { tokio::join!(served, caller) }));
     assert!(
@@ -54,6 +66,7 @@ pub(crate) fn dispatcher(data: &[u8]) {
     );
 }
 
+/// Every request is parsed, but only these operations are run. The others reach beyond the state directory, or wait.
 fn is_safe_to_run(call: &EngineCall) -> bool {
     const RUN: &str = "greet unusable list find record resolve members cluster_of destroy keep_disk detach_disk grow_disk log \
     log_length console_tail boot_report timeline save snapshot snapshots snapshot_used snapshot_bytes remove_snapshot images \

@@ -1,5 +1,8 @@
-//! Owns a caller's connection to a remote engine. A process has one for each address, made at the first request and again
-//! after it was lost.
+//! A *link* is the caller's HTTP/2 connection to one remote engine.
+//!
+//! A process has one [`HostLink`] for each host. It connects at the first request, and a task on the link thread then
+//! drives the connection. `dial` repairs brief outages without the streams noticing. If the connection is lost for
+//! good, its open streams fail, and the next request connects again.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,17 +35,23 @@ use crate::engine::answer::Leased;
 use crate::model::caller::CallerSpec;
 use crate::model::spec::Name;
 
+/// The default of `FLEETBOX_HOST_GRACE`: how long a transport may be silent, and how long reconnecting may then take.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
+const GRACE_MIN: Duration = Duration::from_secs(1);
+const GRACE_MAX: Duration = Duration::from_hours(24);
+/// How long a failed stream waits for its connection to report the cause.
+const LINK_ERROR_WAIT: Duration = Duration::from_secs(30);
 
 pub(in crate::engine) struct HostLink {
     pub(in crate::engine) address: String,
     pub(in crate::engine) route: HostRoute,
     pub(in crate::engine) activity: LinkActivity,
-    /// Hears what is done to provide an engine.
+    /// Receives the notes of the next connection attempt, such as that it is installing the binary or starting a pod.
     progress: Mutex<ProgressSink>,
     pub(super) ports: Mutex<LinkPorts>,
+    /// The state of the latest connection, or `None` before the first request.
     current: Mutex<Option<watch::Receiver<LinkState>>>,
-    /// The specs with files that this process has named for VMs. A later boot reads the files again.
+    /// For each VM, the spec in which this process named local files. A later boot uploads those files again.
     pub(super) caller_specs: Mutex<BTreeMap<Name, Arc<CallerSpec>>>,
 }
 
@@ -53,7 +62,7 @@ enum LinkState {
     Down(Box<WireError>),
 }
 
-/// A stream of the caller. Dropping it ends the work on the other side.
+/// The caller's end of a stream. Dropping it cancels the work on the engine's side.
 pub(in crate::engine) struct OpenStream {
     pub(super) reader: StreamReader,
     pub(super) writer: StreamWriter,
@@ -91,14 +100,15 @@ impl HostLink {
             .is_some_and(|state| matches!(*state.borrow(), LinkState::Up(_)))
     }
 
-    /// The next connection tells them what it waits for.
+    /// If the link is not connected, makes the next connection attempt report its progress to the first of `listeners`.
     pub(super) fn set_connect_listener(&self, listeners: &Listeners) {
         if !self.is_up() {
             *unpoisoned(&self.progress) = listeners.of(0);
         }
     }
 
-    /// Runs an operation. The engine keeps what it has taken for the answer until the lease is dropped.
+    /// Runs an operation. The stream becomes the lease, because the engine holds the operation's locks until it is
+    /// closed.
     pub(in crate::engine) async fn call<T: DeserializeOwned>(
         self: &Arc<Self>,
         call: &impl Serialize,
@@ -107,17 +117,18 @@ impl HostLink {
         self.set_connect_listener(listeners);
         let mut stream = self.open("call", call).await?;
         let answer = self.answer(&mut stream.reader, listeners).await?;
-        Ok(Leased::new(parse_reply(&answer).map_err(|e| self.with_host_context(e))?, stream))
+        let value = parse_reply(&answer).map_err(|e| self.with_host_context(e))?;
+        Ok(Leased::new(value, stream))
     }
 
-    /// Opens a stream of that kind with its first message.
+    /// Opens a stream of this kind and sends its first message. This connects to the host if necessary.
     pub(super) async fn open(
         self: &Arc<Self>,
         kind: &str,
-        first: &impl Serialize,
+        first_message: &impl Serialize,
     ) -> Result<OpenStream> {
-        let mut state = self.state();
-        let state = state
+        let mut connection = self.state();
+        let state = connection
             .wait_for(|state| !matches!(state, LinkState::Connecting))
             .await
             .map(|state| state.clone());
@@ -126,71 +137,88 @@ impl HostLink {
             Ok(LinkState::Down(error)) => return Err((*error).into()),
             _ => return Err(Error::new(ErrorKind::Internal, "a connection task died")),
         };
+
         let opened = async {
             let mut stream = open(requests, kind).await?;
-            stream.writer.message(first).await.map(|()| stream)
+            stream.writer.message(first_message).await.map(|()| stream)
         };
         self.explain_failure(opened.await).await
     }
 
-    /// Passes on the events of a stream until its answer comes.
+    /// Reads a stream up to its answer, and passes the progress events on to `listeners`.
     pub(super) async fn answer(
         &self,
         reader: &mut StreamReader,
         listeners: &Listeners,
     ) -> Result<Bytes> {
-        let answered = async {
-            loop {
-                let said = match reader.next().await? {
-                    Some(StreamPart::Data(answer)) => return Ok(Ok(answer)),
-                    Some(StreamPart::Message(text)) => Some(parse_reply(&text)?),
-                    None => None,
-                };
-                match said {
-                    Some(ServerMessage::Event(place, event)) => {
-                        forward_event(&listeners.of(place), event)
-                    }
-                    Some(ServerMessage::Failed(error)) => {
-                        return Ok(Err(self.with_host_in_hint(error)));
-                    }
-                    _ => return Err(garbled("a response is missing")),
+        // The engine's own result is returned from within the loop. The loop only breaks if the stream itself has
+        // failed.
+        let stream_error = loop {
+            let message = match reader.next().await {
+                Ok(Some(StreamPart::Data(answer))) => return Ok(answer),
+                Ok(Some(StreamPart::Message(text))) => parse_reply::<ServerMessage>(&text),
+                Ok(None) => break garbled("a response is missing"),
+                Err(error) => break error,
+            };
+            match message {
+                Ok(ServerMessage::Event(index, event)) => {
+                    forward_event(&listeners.of(index), event);
                 }
+                Ok(ServerMessage::Failed(error)) => return Err(self.with_host_in_hint(error)),
+                Ok(_) => break garbled("a response is missing"),
+                Err(error) => break error,
             }
         };
-        self.explain_failure(answered.await).await?
+        self.explain_failure(Err(stream_error)).await
     }
 
-    /// Replaces the error of a stream by that of its connection, which knows the cause.
+    /// Makes the error of a stream useful to the user.
+    ///
+    /// When a connection is lost, a stream only sees that it has ended. The connection's task learns the cause a little
+    /// later, for example from ssh's standard error, so that error is used instead.
     pub(super) async fn explain_failure<T>(&self, result: Result<T>) -> Result<T> {
         let error = match result {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        let state = unpoisoned(&self.current)
-            .clone()
-            .filter(|_| error.kind() == ErrorKind::HostUnreachable);
-        let down = runtime().spawn(async move {
-            let mut state = state?;
-            let down = state.wait_for(|state| matches!(state, LinkState::Down(_)));
-            Some(tokio::time::timeout(Duration::from_secs(30), down).await.ok()?.ok()?.clone())
+        if error.kind() == ErrorKind::HostUnreachable
+            && let Some(link_error) = self.wait_for_link_error().await
+        {
+            return Err(link_error);
+        }
+        Err(self.with_host_context(error))
+    }
+
+    /// Waits for the current connection to fail, and returns its error. Returns `None` if it does not fail in time.
+    async fn wait_for_link_error(&self) -> Option<Error> {
+        let connection = unpoisoned(&self.current).clone();
+        // The timer needs a runtime, which the calling thread may not have.
+        let wait = runtime().spawn(async move {
+            let mut connection = connection?;
+            let down = connection.wait_for(|state| matches!(state, LinkState::Down(_)));
+            let state = tokio::time::timeout(LINK_ERROR_WAIT, down).await.ok()?.ok()?;
+            Some(LinkState::clone(&state))
         });
-        match down.await {
-            Ok(Some(LinkState::Down(error))) => Err((*error).into()),
-            _ => Err(self.with_host_context(error)),
+        match wait.await {
+            Ok(Some(LinkState::Down(error))) => Some((*error).into()),
+            _ => None,
         }
     }
 
-    /// Says on which host a problem of the host is to be mended. The message stays that of a local engine.
+    /// If the engine's error is a problem of its host, makes the hint say which host to fix. The message is left as a
+    /// local engine would give it.
     fn with_host_in_hint(&self, error: Error) -> Error {
         if error.kind().blame() != Blame::Host {
             return error;
         }
-        let hint = error
-            .hint_text()
-            .map_or(format!("check the host {self}"), |hint| format!("on the host {self}: {hint}"));
+        let hint = match error.hint_text() {
+            Some(hint) => format!("on the host {self}: {hint}"),
+            None => format!("check the host {self}"),
+        };
         error.hint(hint)
     }
 
+    /// Names the host in an error of the connection, and makes sure that it has a hint.
     fn with_host_context(&self, error: Error) -> Error {
         let error = error.within(format!("cannot use the host {self}"));
         if error.hint_text().is_some() {
@@ -200,43 +228,50 @@ impl HostLink {
         }
     }
 
+    /// The state of the current connection. If there is none, or it has failed, this starts a new one.
     fn state(self: &Arc<Self>) -> watch::Receiver<LinkState> {
         let mut current = unpoisoned(&self.current);
         current.take_if(|state| matches!(*state.borrow(), LinkState::Down(_)));
-        let connect = || {
-            let link = self.clone();
-            let (state, watched) = watch::channel(LinkState::Connecting);
-            self.activity.restart_clock();
-            task::spawn_on(runtime(), async move {
-                let Err(error) = link.run(&state).await;
-                state.send_replace(LinkState::Down(Box::new(
-                    (&link.with_host_context(error)).into(),
-                )));
-            });
-            watched
-        };
-        current.get_or_insert_with(connect).clone()
+        current.get_or_insert_with(|| self.spawn_connection()).clone()
     }
 
+    fn spawn_connection(self: &Arc<Self>) -> watch::Receiver<LinkState> {
+        let link = self.clone();
+        let (sender, receiver) = watch::channel(LinkState::Connecting);
+        self.activity.restart_clock();
+        task::spawn_on(runtime(), async move {
+            let Err(error) = link.run(&sender).await;
+            // Every waiting stream needs its own copy of the error, and only a `WireError` can be cloned.
+            let error = WireError::from(&link.with_host_context(error));
+            sender.send_replace(LinkState::Down(Box::new(error)));
+        });
+        receiver
+    }
+
+    /// Connects, and drives the connection until it fails.
     async fn run(&self, state: &watch::Sender<LinkState>) -> Result<!> {
         let progress = std::mem::take(&mut *unpoisoned(&self.progress));
-        let grace = env::duration(env::HOST_GRACE)?;
+        let grace = env::duration(env::HOST_GRACE)?.unwrap_or(DEFAULT_GRACE);
         let hello = SessionHello {
             id: getrandom::u64().map_err(std::io::Error::from)?,
             resumes: false,
-            grace: grace
-                .unwrap_or(DEFAULT_GRACE)
-                .clamp(Duration::from_secs(1), Duration::from_hours(24)),
+            grace: grace.clamp(GRACE_MIN, GRACE_MAX),
         };
-        let first = self.connect(hello, &progress).await?;
+        let first_transport = self.connect(hello, &progress).await?;
         drop(progress);
+
+        // Two layers run side by side: HTTP/2 on top of the resumable stream, and `carry` below it. When the process
+        // exits, only HTTP/2 is cancelled. `carry` then sees its stream close and sends the farewell, while `exit`
+        // delays the exit.
         let (resumable, stream) = Resumable::new();
-        // The exit drops the multiplexer's stream, and then waits while `carry` sends the farewell.
         let mut exit = caller::ExitWatch::new();
-        let driven =
+        let http2 =
             exit.run(drive(stream, |requests| drop(state.send_replace(LinkState::Up(requests)))));
-        let (Err(own), carried) = tokio::join!(driven, self.carry(resumable, first, hello));
-        Err(carried.err().unwrap_or(own))
+        let (Err(http2_error), transport_result) =
+            tokio::join!(http2, self.carry(resumable, first_transport, hello));
+
+        // A failed transport also ends HTTP/2, and its error is the one that names the cause.
+        Err(transport_result.err().unwrap_or(http2_error))
     }
 }
 
@@ -246,10 +281,10 @@ impl fmt::Display for HostLink {
     }
 }
 
-/// Runs the multiplexer until its stream ends.
+/// Runs an HTTP/2 client until its byte stream ends. `on_connected` receives the handle for opening streams.
 pub(super) async fn drive(
     io: impl AsyncRead + AsyncWrite + Unpin,
-    up: impl FnOnce(SendRequest<Bytes>),
+    on_connected: impl FnOnce(SendRequest<Bytes>),
 ) -> Result<!> {
     let mut settings = h2::client::Builder::new();
     settings
@@ -260,11 +295,12 @@ pub(super) async fn drive(
         .enable_push(false)
         .max_local_error_reset_streams(None);
     let (requests, connection) = settings.handshake(io).await.map_err(broken)?;
-    up(requests);
+    on_connected(requests);
     connection.await.map_err(broken)?;
     Err(Error::new(ErrorKind::HostUnreachable, "the stream ended"))
 }
 
+/// Opens a stream of this kind. The kind is the path of the HTTP request, and the rest of the URL is ignored.
 pub(super) async fn open(requests: SendRequest<Bytes>, kind: &str) -> Result<OpenStream> {
     let request = ureq::http::Request::post(format!("http://engine/{kind}"))
         .body(())
@@ -274,7 +310,8 @@ pub(super) async fn open(requests: SendRequest<Bytes>, kind: &str) -> Result<Ope
     Ok(OpenStream { reader: StreamReader::for_response(response), writer: StreamWriter(body) })
 }
 
-/// Passes an event on. A note is also logged.
+/// Passes an engine's event to the caller's sink. A note goes through `note`, so that it also appears in the caller's
+/// log.
 fn forward_event(sink: &ProgressSink, event: Progress) {
     match event {
         Progress::Note(text) => sink.note(text),

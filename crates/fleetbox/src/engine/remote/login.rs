@@ -1,6 +1,11 @@
-//! Owns commands in a guest of another host. That host's engine logs in, and is their [keeper](crate::ssh::kept).
+//! Runs commands in a guest on a remote host.
 //!
-//! A login lasts as long as a stream of its own. Each command is one more stream, which names the login.
+//! The caller does not speak SSH itself. The host's engine logs in to the guest, and takes whole commands, in the
+//! protocol of a [keeper](crate::ssh::kept). That saves round trips, and lets the caller reuse the login from the VM's
+//! start.
+//!
+//! A login is identified by a random number, and lasts as long as the caller keeps a `login` stream open. Each command
+//! uses a separate `command` stream, which names the login.
 
 use std::sync::{Arc, Mutex};
 
@@ -26,14 +31,16 @@ use crate::ssh::Session;
 use crate::ssh::kept::{self, FarKeeper, KeptReader, KeptWire, KeptWriter};
 use crate::store::paths::Paths;
 
+/// The first message of a `login` or `command` stream.
 #[derive(Serialize, Deserialize)]
 struct LoginOpening {
     number: u64,
     vm: VmId,
-    /// A handle must not reach a later VM of the same name.
+    /// The pinned host key of the caller's VM. It keeps a handle from reaching a later VM with the same name.
     host_key: String,
 }
 
+/// The caller's access to one guest through a remote engine. It opens a login when a command needs one.
 struct EngineKeeper {
     link: Arc<HostLink>,
     vm: VmId,
@@ -43,11 +50,12 @@ struct EngineKeeper {
     login: Mutex<Option<RemoteLogin>>,
 }
 
+/// A login that the caller keeps open. Dropping it closes the `login` stream, and the engine then logs out.
 struct RemoteLogin {
     number: u64,
-    /// Why the caller has ended it.
+    /// Set when the caller logs out, which fails the commands that are still running.
     logout_reason: Arc<SetOnce<String>>,
-    /// Has its stream.
+    /// Owns the `login` stream, and finishes when that stream ends.
     task: JoinHandle<Result<()>>,
 }
 
@@ -67,6 +75,7 @@ impl Drop for RemoteLogin {
     }
 }
 
+/// A session for a remote VM. It logs in when it is first used.
 pub(in crate::engine) fn session(
     link: &Arc<HostLink>,
     record: &VmRecord,
@@ -75,9 +84,10 @@ pub(in crate::engine) fn session(
     Session::far(record.label().to_string(), EngineKeeper::new(link, record, watch))
 }
 
-/// A session that goes on with the login of a start.
+/// A session that continues the login that the engine made when it started the VM.
 pub(in crate::engine) async fn take_over(link: &Arc<HostLink>, vm: &Launched) -> Result<Session> {
     let keeper = EngineKeeper::new(link, &vm.record, None);
+    // Open the stream now, while the start's lease still keeps that login alive.
     let stream = keeper.open("login", vm.login).await?;
     *unpoisoned(&keeper.login) = Some(RemoteLogin::new(vm.login, async { Ok(stream) }));
     Ok(Session::far(vm.record.label().to_string(), keeper))
@@ -95,6 +105,20 @@ impl EngineKeeper {
         }
     }
 
+    /// The number and logout signal of the current login. If there is none, or its stream has ended, this begins a new
+    /// one.
+    ///
+    /// It does not wait for the new `login` stream to open, so the first command is not delayed.
+    fn current_login(&self) -> Result<(u64, Arc<SetOnce<String>>)> {
+        let new_number = numbered::draw()?;
+        let mut login = unpoisoned(&self.login);
+        login.take_if(|login| login.task.is_finished());
+        let login = login
+            .get_or_insert_with(|| RemoteLogin::new(new_number, self.open("login", new_number)));
+        Ok((login.number, login.logout_reason.clone()))
+    }
+
+    /// Opens a `login` or `command` stream. The future does not borrow `self`, so it can be spawned.
     fn open(
         &self,
         kind: &'static str,
@@ -112,19 +136,10 @@ impl FarKeeper for EngineKeeper {
             if let Some(watch) = &self.watch {
                 watch.begin().await;
             }
-            let (number, logout_reason) = {
-                let next = numbered::draw()?;
-                let mut login = unpoisoned(&self.login);
-                login.take_if(|login| login.task.is_finished());
-                let login =
-                    login.get_or_insert_with(|| RemoteLogin::new(next, self.open("login", next)));
-                (login.number, login.logout_reason.clone())
-            };
+            let (number, logout_reason) = self.current_login()?;
             let OpenStream { reader, writer } = self.open("command", number).await?;
-            Ok::<KeptWire, _>((
-                Box::new(RemoteCommandReader { reader, link: self.link.clone(), logout_reason }),
-                Box::new(writer),
-            ))
+            let reader = RemoteCommandReader { reader, link: self.link.clone(), logout_reason };
+            Ok::<KeptWire, _>((Box::new(reader), Box::new(writer)))
         })
     }
 
@@ -132,13 +147,14 @@ impl FarKeeper for EngineKeeper {
         self.agent
     }
 
-    fn log_out(&self, why: &str) {
+    fn log_out(&self, reason: &str) {
         if let Some(login) = unpoisoned(&self.login).take() {
-            drop(login.logout_reason.set(why.to_owned()));
+            drop(login.logout_reason.set(reason.to_owned()));
         }
     }
 }
 
+/// Reads a `command` stream on the caller's side. It turns a logout, a lost link or the engine's failure into an error.
 struct RemoteCommandReader {
     reader: StreamReader,
     link: Arc<HostLink>,
@@ -151,15 +167,16 @@ impl KeptReader for RemoteCommandReader {
             let part = tokio::select! {
                 biased;
                 part = self.reader.receive() => part,
-                why = self.logout_reason.wait() => return Err(Error::new(ErrorKind::ConnectionLost, why)),
+                reason = self.logout_reason.wait() => return Err(Error::new(ErrorKind::ConnectionLost, reason)),
             };
-            let part = self.link.explain_failure(part).await?;
-            if part.0 == stream::MESSAGE
-                && let ServerMessage::Failed(error) = parse_reply(&part.1)?
+            let (kind, content) = self.link.explain_failure(part).await?;
+            // The keeper protocol has part kinds of its own, so a message comes from the engine itself.
+            if kind == stream::MESSAGE
+                && let ServerMessage::Failed(error) = parse_reply(&content)?
             {
                 return Err(error);
             }
-            Ok(part)
+            Ok((kind, content))
         })
     }
 }
@@ -176,17 +193,21 @@ impl KeptWriter for StreamWriter {
     }
 }
 
-/// Whichever stream comes first makes the session.
+/// Reads a stream's first message, and returns the engine's session for the login that it names.
+///
+/// A new login's first `command` stream may arrive before its `login` stream, so either may create the session.
 async fn read_login_session(paths: &Paths, reader: &mut StreamReader) -> Result<Session> {
     let LoginOpening { number, vm, host_key } = reader.message().await?;
     numbered::get_or_add(number, || {
         let record = VmRecord::read(&paths.member(&vm))?
             .ok_or_else(|| Error::not_running(vm.name.as_str()))?;
         let client = Client::new(paths.cluster(&vm.cluster).socket());
+        // Pin the caller's host key rather than the recorded one, in case the VM has been replaced.
         session::session(&paths.open()?, &VmRecord { host_key, ..record }, &client)
     })
 }
 
+/// The engine's side of a `login` stream: it keeps the session alive until the stream ends.
 pub(super) async fn serve_login(paths: &Paths, reader: &mut StreamReader) -> Result<()> {
     let session = read_login_session(paths, reader).await?;
     reader.ended().await;
@@ -194,13 +215,14 @@ pub(super) async fn serve_login(paths: &Paths, reader: &mut StreamReader) -> Res
     Ok(())
 }
 
+/// The engine's side of a `command` stream.
 pub(super) async fn serve_command(
     paths: &Paths,
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
 ) -> Result<()> {
     kept::serve(&read_login_session(paths, reader).await?, reader, writer).await?;
-    // A stream that is dropped here is reset, and the caller may still have output to read.
+    // Dropping the stream now would reset it, while the caller may still have output to read.
     reader.ended().await;
     Ok(())
 }

@@ -2,11 +2,16 @@
 //!
 //! The layers, from the bottom:
 //!
-//! 1. A `transport` is a child process with two pipes. The `route` provides its command: `ssh`, kubectl (`pod`) or a shell line.
+//! 1. A `transport` is a child process with two pipes. The `route` provides its command: `ssh`, kubectl (`pod`) or a
+//!    shell line.
 //! 2. Each side sends a line of `greeting`.
 //! 3. `resume` turns a series of transports into one byte stream. `dial` replaces a transport that is lost.
-//! 4. The `link` speaks HTTP/2 over it. Each `stream` is one operation, one connection to a holder (`relay`), one `login` or
-//!    command, one socket (`ports`), or one `blob`.
+//! 4. The `link` speaks HTTP/2 over it. Each `stream` is one operation, one connection to a holder (`relay`), one
+//!    `login` or command, one socket (`ports`), or one `blob`.
+//!
+//! To run an operation, a [`RemoteEngine`] first uploads any files that it names (`send`), and then opens a stream on
+//! its `link`. On the host, `stdio` is the process `fleetbox serve`. It passes the byte stream to `serve`, which runs
+//! the operation on a local engine and writes the progress events and the answer back.
 
 pub(super) mod activity;
 pub(super) mod address;
@@ -65,7 +70,7 @@ use crate::store::whole::{make_private_dir, write_atomic};
 pub(crate) struct RemoteEngine {
     pub(super) link: Arc<HostLink>,
     pub(super) listeners: Listeners,
-    /// The first start takes it.
+    /// Memory that a host pool has reserved on this host. The first start takes the claim over.
     pub(super) claim: Arc<Mutex<Option<MemoryClaim>>>,
 }
 
@@ -104,8 +109,10 @@ impl RemoteEngine {
             return Err(garbled(format!("the host {} sent an invalid host key", self.link)));
         }
         let paths = Paths::from_env()?.open()?;
-        let owner = self.link.to_string() + KeyKind::of(&record.host_key).name();
-        let identity = paths.key(&hex(&Sha256::digest(owner)[..8]));
+
+        // Each host has its own login key of each type.
+        let key_id = self.link.to_string() + KeyKind::of(&record.host_key).name();
+        let identity = paths.key(&hex(&Sha256::digest(key_id)[..8]));
         let known_hosts = identity.with_extension(record.name.as_str());
         let pinned = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
         make_private_dir(&paths.keys())?;

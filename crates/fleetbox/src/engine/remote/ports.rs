@@ -1,10 +1,16 @@
-//! Owns the caller's ports for VMs on another host: listeners that lead to a guest, and the ports that the caller
-//! lends to guests. The caller connects only to ports that it has lent, whatever the engine says.
+//! Connects ports on the caller's computer with VMs on a remote host, in both directions.
+//!
+//! - A *forward* listens on the caller's computer. Each connection gets a `socket` stream to a guest port or a gdb
+//!   stub.
+//! - A *lent* port is a loopback port of the caller that guests may reach. The engine listens on a stand-in port on its
+//!   own loopback, and announces the traffic there on a `lend` stream.
+//!
+//! The engine is not trusted: it never names an address, so the caller only connects to the ports that it has lent.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -21,32 +27,40 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::Listeners;
 use crate::base::timeouts;
-use crate::control::client::Client;
+use crate::control::client::{Client, Hold};
 use crate::model::address::check_listen_address;
 use crate::model::record::VmId;
 use crate::model::spec::Name;
 use crate::store::paths::Paths;
 
-/// The most connections to a lent port at once, and the most sources of datagrams.
+/// The most TCP connections that a lent port has at once, and the most UDP sources that it remembers.
 const FLOWS_MAX: usize = 256;
+const DATAGRAM_BYTES_MAX: usize = 1 << 16;
 const RESTART_POLL: Duration = Duration::from_millis(200);
-/// The connections to lent ports that wait for their streams, by their source ports.
+/// On the engine: the accepted connections to stand-in ports that the caller has not opened a stream for yet, by source
+/// port.
 static PENDING_CONNECTIONS: Mutex<BTreeMap<u16, TcpStream>> = Mutex::new(BTreeMap::new());
 
+/// The first message of a `socket` stream: what the engine should connect the stream to.
 #[derive(Serialize, Deserialize)]
 enum EngineSocket {
+    /// The pending connection with this source port.
     Arrived(u16),
+    /// This port of a guest.
     Guest(VmId, u16),
+    /// The gdb stub of a VM.
     Gdb(VmId),
 }
 
+/// The caller's lent ports and forwards for one host.
 #[derive(Default)]
 pub(super) struct LinkPorts {
-    /// The ports of this host that guests may reach, each with its stand-in on the engine's host.
+    /// Maps each lent port to its stand-in port on the engine's host.
     pub lent: BTreeMap<u16, u16>,
     forwards: BTreeMap<(Name, ForwardTarget), ForwardListener>,
 }
 
+/// What a forward leads to. Only a `published` port may listen on an address other than loopback.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::engine) enum ForwardTarget {
     Port { port: u16, published: bool },
@@ -75,18 +89,18 @@ impl RemoteEngine {
         target: ForwardTarget,
         listen: SocketAddr,
     ) -> Result<SocketAddr> {
-        check_listen_address(
-            listen,
-            matches!(target, ForwardTarget::Port { published: true, .. }),
-        )?;
+        let is_published = matches!(target, ForwardTarget::Port { published: true, .. });
+        check_listen_address(listen, is_published)?;
         on_link(forward(self.link.clone(), vm, target, listen)).await
     }
 }
 
-/// Waits for a member that has ended. After a revert it runs again, and its clients keep their addresses.
+/// Called when a VM has stopped. If it is only off for a revert or a planned power cut, this waits for that to finish.
+/// Returns whether the VM is running again.
 async fn wait_for_restart(client: &Client, vm: &Name) -> bool {
     while let Ok(Some(status)) = client.find().await {
-        if !status.members.iter().any(|member| member.vm == *vm && member.away) {
+        let is_restarting = status.members.iter().any(|member| member.vm == *vm && member.away);
+        if !is_restarting {
             return status.running(vm).is_some();
         }
         tokio::time::sleep(RESTART_POLL).await;
@@ -94,6 +108,7 @@ async fn wait_for_restart(client: &Client, vm: &Name) -> bool {
     false
 }
 
+/// Starts a forward, or reuses a matching one, and returns its address. This must run on the link thread.
 async fn forward(
     link: Arc<HostLink>,
     vm: VmId,
@@ -102,42 +117,31 @@ async fn forward(
 ) -> Result<SocketAddr> {
     let client = relay::client(&link, &vm.cluster);
     let key = (vm.name.clone(), target);
+
+    // Subscribe to the holder's events before checking the VM, so that a stop in between is not missed. A failure is
+    // only reported further down: if there is no holder, the right error is that the VM is not running.
     let hold = client.hold(None).await;
     if client.find().await?.is_none_or(|status| status.running(&vm.name).is_none()) {
         return Err(Error::not_running(vm.name.as_str()));
     }
-    if let Some(known) = unpoisoned(&link.ports).forwards.get(&key)
-        && !known.task.is_finished()
-        && (listen.port() == 0 || listen == known.address)
+
+    if let Some(existing) = unpoisoned(&link.ports).forwards.get(&key)
+        && !existing.task.is_finished()
+        && (listen.port() == 0 || listen == existing.address)
     {
-        return Ok(known.address);
+        return Ok(existing.address);
     }
-    let busy = |e| {
+
+    let listener = TcpListener::bind(listen).await.map_err(|e| {
         Error::new(ErrorKind::Conflict, format!("cannot listen on {listen}"))
             .hint("choose another port, or 0 for any free port")
             .source(e)
-    };
-    let listener = TcpListener::bind(listen).await.map_err(busy)?;
-    let mut hold = hold?;
-    let own = link.clone();
+    })?;
+    let hold = hold?;
     let address = listener.local_addr()?;
-    let task = task::spawn(async move {
-        loop {
-            tokio::select! {
-                accepted = listener.accept() => match accepted {
-                    Ok((socket, _)) => {
-                        let other = target.socket(vm.clone());
-                        task::spawn(bridge_sockets(own.clone(), Some(socket), other));
-                    }
-                    Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
-                },
-                ended = hold.next() => match ended {
-                    Ok(ended) if ended.vm != vm.name || wait_for_restart(&client, &vm.name).await => {}
-                    _ => return,
-                },
-            }
-        }
-    });
+    let task = task::spawn(run_forward(link.clone(), vm, target, listener, client, hold));
+
+    // A target has only one forward, so this replaces any that listens on another address.
     let listener = ForwardListener { address, task: task.abort_handle() };
     if let Some(old) = unpoisoned(&link.ports).forwards.insert(key, listener) {
         old.task.abort();
@@ -145,18 +149,51 @@ async fn forward(
     Ok(address)
 }
 
-/// Joins a socket of this host with one of the engine. Without one, the engine's is reset.
-async fn bridge_sockets(link: Arc<HostLink>, own: Option<TcpStream>, other: EngineSocket) {
-    let Ok(OpenStream { mut reader, mut writer }) = link.open("socket", &other).await else {
-        return;
-    };
-    if let Some(own) = own {
-        return pump::tcp(own, &mut reader, &mut writer).await;
+/// Accepts connections and carries each to the target, until the VM has stopped for good.
+async fn run_forward(
+    link: Arc<HostLink>,
+    vm: VmId,
+    target: ForwardTarget,
+    listener: TcpListener,
+    client: Client,
+    mut hold: Hold,
+) {
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((socket, _)) => {
+                    let remote = target.socket(vm.clone());
+                    task::spawn(bridge_sockets(link.clone(), Some(socket), remote));
+                }
+                Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
+            },
+            event = hold.next() => {
+                let Ok(stopped) = event else { return };
+                // Keep listening across a revert, so that clients can go on using the same address.
+                if stopped.vm == vm.name && !wait_for_restart(&client, &vm.name).await {
+                    return;
+                }
+            }
+        }
     }
-    drop(writer.message(&()).await);
-    reader.ended().await;
 }
 
+/// Carries data between a local socket and a socket of the engine. `local` is `None` if the connection to a lent port
+/// failed.
+async fn bridge_sockets(link: Arc<HostLink>, local: Option<TcpStream>, remote: EngineSocket) {
+    let Ok(OpenStream { mut reader, mut writer }) = link.open("socket", &remote).await else {
+        return;
+    };
+    if let Some(local) = local {
+        pump::tcp(local, &mut reader, &mut writer).await;
+    } else {
+        // Any message makes the engine's pump reset its socket, which passes the failure on to the guest.
+        drop(writer.message(&()).await);
+        reader.ended().await;
+    }
+}
+
+/// The engine's side of a `socket` stream.
 pub(super) async fn serve_socket(
     paths: &Paths,
     reader: &mut StreamReader,
@@ -169,16 +206,21 @@ pub(super) async fn serve_socket(
             .ok_or_else(|| garbled("no connection is pending"))?,
         EngineSocket::Guest(vm, port) => holder(&vm).connect_tcp(&vm.name, port).await?,
         EngineSocket::Gdb(vm) => {
-            let stub = holder(&vm).status().await?.running(&vm.name).and_then(|member| member.gdb);
-            TcpStream::connect(stub.ok_or_else(|| Error::not_running(vm.name.as_str()))?).await?
+            let status = holder(&vm).status().await?;
+            let Some(stub) = status.running(&vm.name).and_then(|member| member.gdb) else {
+                return Err(Error::not_running(vm.name.as_str()));
+            };
+            TcpStream::connect(stub).await?
         }
     };
     pump::tcp(socket, reader, writer).await;
     Ok(())
 }
 
-/// Lends a port of this host's loopback for as long as the connection lasts. On its stream a message announces a
-/// connection, and data is a datagram after its source port.
+/// Lends a loopback port of the caller, for TCP and UDP, for as long as the link stays connected.
+///
+/// The engine first answers with the stand-in port. After that, each message on the stream is the source port of a new
+/// TCP connection. Each data part, in either direction, is a two-byte source port followed by a datagram.
 pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
     if unpoisoned(&link.ports).lent.contains_key(&port) {
         return Ok(());
@@ -194,90 +236,134 @@ pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
     Ok(())
 }
 
+/// The caller's socket for the datagrams from one source. Each source needs its own, so that replies can be told apart.
+struct LentUdpFlow {
+    /// The source port on the engine's host, as it appears on the stream.
+    source_port: [u8; 2],
+    socket: UdpSocket,
+}
+
+/// The caller's side of a `lend` stream. Runs until the stream ends.
 async fn run_lent_port(
     link: &Arc<HostLink>,
     port: u16,
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
 ) -> Result<()> {
-    let loopbacks =
-        [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), (Ipv6Addr::LOCALHOST, port).into()];
+    let ipv4_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let tcp_addresses = [ipv4_address, SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
     let mut connections = TaskSet::new();
-    // One socket for each source port in the guest, the most recently used first.
-    let mut sources = Vec::<([u8; 2], UdpSocket)>::new();
-    let mut datagram = vec![0; 1 << 16];
+    // The most recently used flow comes first.
+    let mut udp_flows: Vec<LentUdpFlow> = Vec::new();
+    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+
     loop {
-        let answer = std::future::poll_fn(|context| {
-            let mut room = tokio::io::ReadBuf::new(&mut datagram);
-            let ready = sources.iter().find_map(|(source, socket)| {
-                match socket.poll_recv(context, &mut room) {
-                    Poll::Ready(read) => Some(read.map(|()| [source, room.filled()].concat())),
-                    Poll::Pending => None,
-                }
-            });
-            ready.map_or(Poll::Pending, Poll::Ready)
-        });
+        let udp_reply =
+            std::future::poll_fn(|context| poll_udp_reply(&udp_flows, &mut buffer, context));
         let part = tokio::select! {
+            // At the limit, the stream is not read until a connection ends.
             part = reader.next(), if connections.len() < FLOWS_MAX => part?,
             Some(_) = connections.join_next() => continue,
-            answer = answer => {
-                if let Ok(answer) = answer {
-                    writer.data(&answer).await?;
+            reply = udp_reply => {
+                if let Ok(reply) = reply {
+                    writer.data(&reply).await?;
                 }
                 continue;
             }
         };
+
         match part {
             None => return Ok(()),
-            Some(StreamPart::Message(source)) => {
-                let (link, other) = (link.clone(), EngineSocket::Arrived(parse(&source)?));
+            Some(StreamPart::Message(source_port)) => {
+                let link = link.clone();
+                let remote = EngineSocket::Arrived(parse(&source_port)?);
                 connections.spawn(async move {
-                    bridge_sockets(link, TcpStream::connect(&loopbacks[..]).await.ok(), other)
-                        .await;
+                    let local = TcpStream::connect(&tcp_addresses[..]).await.ok();
+                    bridge_sockets(link, local, remote).await;
                 });
             }
             Some(StreamPart::Data(data)) => {
-                let (source, data) =
-                    data.split_first_chunk().ok_or_else(|| garbled("a datagram has no source"))?;
-                let socket = match sources.iter().position(|(known, _)| known == source) {
-                    Some(at) => sources.remove(at).1,
-                    None => UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?,
-                };
-                socket.connect(loopbacks[0]).await?;
-                drop(socket.send(data).await);
-                sources.insert(0, (*source, socket));
-                sources.truncate(FLOWS_MAX);
+                deliver_datagram(&mut udp_flows, &data, ipv4_address).await?;
             }
         }
     }
 }
 
+/// Polls all flows for a reply from the lent port, and returns it with its flow's source port in front.
+fn poll_udp_reply(
+    flows: &[LentUdpFlow],
+    buffer: &mut [u8],
+    context: &mut Context<'_>,
+) -> Poll<std::io::Result<Vec<u8>>> {
+    let mut datagram = tokio::io::ReadBuf::new(buffer);
+    for flow in flows {
+        if let Poll::Ready(received) = flow.socket.poll_recv(context, &mut datagram) {
+            let reply = received.map(|()| [&flow.source_port[..], datagram.filled()].concat());
+            return Poll::Ready(reply);
+        }
+    }
+    Poll::Pending
+}
+
+/// Sends a guest's datagram to the lent port, from the socket of its source. `part` starts with the source port.
+async fn deliver_datagram(
+    flows: &mut Vec<LentUdpFlow>,
+    part: &[u8],
+    destination: SocketAddr,
+) -> Result<()> {
+    let Some((&source_port, datagram)) = part.split_first_chunk::<2>() else {
+        return Err(garbled("a datagram has no source"));
+    };
+    let socket = match flows.iter().position(|flow| flow.source_port == source_port) {
+        Some(index) => flows.remove(index).socket,
+        None => UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?,
+    };
+    socket.connect(destination).await?;
+    drop(socket.send(datagram).await);
+
+    // Move the flow to the front, and evict the least recently used one if there are too many.
+    flows.insert(0, LentUdpFlow { source_port, socket });
+    flows.truncate(FLOWS_MAX);
+    Ok(())
+}
+
+/// The engine's side of a `lend` stream (see [`lend`]).
 pub(super) async fn serve_lent(reader: &mut StreamReader, writer: &mut StreamWriter) -> Result<()> {
     reader.message::<()>().await?;
-    let (listener, socket) = loop {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        match UdpSocket::bind(listener.local_addr()?).await {
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {}
-            socket => break (listener, socket?),
-        }
-    };
+    let (listener, socket) = bind_stand_in().await?;
     writer.data(socket.local_addr()?.port().to_string().as_bytes()).await?;
-    let mut datagram = vec![0; 1 << 16];
+
+    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         tokio::select! {
             Ok((connection, source)) = listener.accept() => {
+                // Only the caller can open a stream, so park the connection until it opens one for this source port.
                 unpoisoned(&PENDING_CONNECTIONS).insert(source.port(), connection);
                 writer.message(&source.port()).await?;
             }
-            Ok((length, source)) = socket.recv_from(&mut datagram) => {
-                writer.data(&[&source.port().to_be_bytes(), &datagram[..length]].concat()).await?;
+            Ok((length, source)) = socket.recv_from(&mut buffer) => {
+                writer.data(&[&source.port().to_be_bytes(), &buffer[..length]].concat()).await?;
             }
             part = reader.next() => {
                 let Some(StreamPart::Data(data)) = part? else { return Ok(()) };
-                if let Some((port, data)) = data.split_first_chunk() {
-                    drop(socket.send_to(data, (Ipv4Addr::LOCALHOST, u16::from_be_bytes(*port))).await);
+                if let Some((source_port, reply)) = data.split_first_chunk() {
+                    let source = (Ipv4Addr::LOCALHOST, u16::from_be_bytes(*source_port));
+                    drop(socket.send_to(reply, source).await);
                 }
             }
+        }
+    }
+}
+
+/// Binds the same loopback port for TCP and UDP. The kernel picks a free TCP port, and that is repeated until the port
+/// is also free for UDP.
+async fn bind_stand_in() -> Result<(TcpListener, UdpSocket)> {
+    loop {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        match UdpSocket::bind(listener.local_addr()?).await {
+            Ok(socket) => return Ok((listener, socket)),
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {}
+            Err(e) => return Err(e.into()),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Owns carrying a socket's data over a stream. Both sides do the same.
+//! Copies data in both directions between a local socket and a stream. The caller and the engine each run one such
+//! *pump*, so that their two sockets behave like one connection.
 
 use std::time::Duration;
 
@@ -7,71 +8,94 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use super::stream::{ServerMessage, StreamPart, StreamReader, StreamWriter};
 
-const PIECE_BYTES: usize = 128 << 10;
+const READ_BUFFER_BYTES: usize = 128 << 10;
+/// How long a UDP socket may be silent before the pump checks whether its peer still exists.
+const UDP_PEER_POLL: Duration = Duration::from_secs(5);
 
-/// Returns when both directions have ended. A half-close and a reset reach the other end as such.
+/// Pumps a TCP socket until both directions have ended.
+///
+/// The peer at the far end can tell how the connection ended. A half-close travels as the end of one direction of the
+/// stream, and a reset travels as a message.
 pub(super) async fn tcp(
     mut socket: TcpStream,
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
 ) {
     drop(socket.set_nodelay(true));
-    let (mut from, mut to) = socket.split();
-    let out = async {
-        let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let (mut from_socket, mut to_socket) = socket.split();
+
+    let socket_to_stream = async {
+        let mut buffer: Vec<u8> = Vec::with_capacity(READ_BUFFER_BYTES);
         loop {
-            piece.clear();
+            buffer.clear();
             let read = tokio::select! {
-                read = from.read_buf(&mut piece) => read,
+                read = from_socket.read_buf(&mut buffer) => read,
                 () = writer.dropped() => break,
             };
-            match read {
-                Ok(1..) if writer.data(&piece).await.is_ok() => {}
-                Ok(_) => break,
-                Err(_) => break drop(writer.message(&ServerMessage::Reset).await),
+            let Ok(count) = read else {
+                drop(writer.message(&ServerMessage::Reset).await);
+                break;
+            };
+            if count == 0 || writer.data(&buffer).await.is_err() {
+                break;
             }
         }
         writer.end();
         Ok(())
     };
-    let into = async {
+
+    let stream_to_socket = async {
         loop {
-            match reader.next().await {
-                Ok(Some(StreamPart::Data(data))) if to.write_all(&data).await.is_ok() => {}
-                Ok(Some(StreamPart::Data(_)) | None) => return to.shutdown().await.or(Ok(())),
-                _ => return Err(()),
+            let data = match reader.next().await {
+                Ok(Some(StreamPart::Data(data))) => data,
+                Ok(None) => break,
+                // The far socket has failed, or the stream has. This error also cancels the other direction.
+                Ok(Some(StreamPart::Message(_))) | Err(_) => return Err(()),
+            };
+            if to_socket.write_all(&data).await.is_err() {
+                break;
             }
         }
+        drop(to_socket.shutdown().await);
+        Ok(())
     };
-    if tokio::try_join!(out, into).is_err() {
+
+    if tokio::try_join!(socket_to_stream, stream_to_socket).is_err() {
+        // With a linger time of zero, closing the socket sends a reset instead of an orderly close.
         drop(socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO)));
     }
 }
 
-/// Returns when the stream has ended, or when `is_gone` says that the socket's peer was closed, which UDP does not tell.
+/// Pumps a connected UDP socket, with one data part for each datagram, until the stream ends or the socket's peer is
+/// closed.
+///
+/// UDP does not signal a close, so `is_peer_closed` is asked whenever the socket is silent or reports an error.
 pub(super) async fn udp(
     socket: UdpSocket,
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
-    is_gone: impl Fn() -> bool,
+    is_peer_closed: impl Fn() -> bool,
 ) {
-    let out = async {
-        let mut datagram = vec![0; usize::from(u16::MAX)];
+    let socket_to_stream = async {
+        let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
-            match tokio::time::timeout(Duration::from_secs(5), socket.recv(&mut datagram)).await {
-                Ok(Ok(count)) if writer.data(&datagram[..count]).await.is_err() => return,
-                Ok(Err(_)) | Err(_) if is_gone() => return,
-                _ => {}
+            let received = tokio::time::timeout(UDP_PEER_POLL, socket.recv(&mut buffer)).await;
+            if let Ok(Ok(count)) = received {
+                if writer.data(&buffer[..count]).await.is_err() {
+                    return;
+                }
+            } else if is_peer_closed() {
+                return;
             }
         }
     };
-    let into = async {
+    let stream_to_socket = async {
         while let Ok(Some(StreamPart::Data(datagram))) = reader.next().await {
             drop(socket.send(&datagram).await);
         }
     };
     tokio::select! {
-        () = out => {}
-        () = into => {}
+        () = socket_to_stream => {}
+        () = stream_to_socket => {}
     }
 }

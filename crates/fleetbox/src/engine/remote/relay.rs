@@ -1,5 +1,14 @@
-//! Owns a connection to a holder on another host. Its lines pass unchanged. A descriptor cannot, so each side has a socket
-//! or a file of its own, and the stream carries the data.
+//! Lets a caller talk to a holder on a remote host as if the holder were local.
+//!
+//! ```text
+//! Client ═ Unix socket ═► act_as_holder ═ `holder` stream ═► serve ═ Unix socket ═► holder
+//! ```
+//!
+//! The holder protocol consists of JSON lines, which pass through unchanged, and file descriptors, which cannot cross
+//! hosts. So each descriptor is replaced, and the stream carries its data:
+//!
+//! - A request may come with a file for the holder to fill. The holder gets a pipe instead.
+//! - A reply may come with a socket to a guest. The caller gets one end of a loopback connection instead.
 
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -8,6 +17,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
+use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
 
 use super::link::{HostLink, OpenStream};
@@ -24,15 +34,19 @@ use crate::model::spec::Name;
 use crate::store::paths::Paths;
 use crate::sys::fd;
 
+/// The first message of a `holder` stream.
 #[derive(Serialize, Deserialize)]
 struct RelayOpening {
     cluster: Name,
+    /// The request for the cluster's holder.
     request: Value,
+    /// Whether a file came with the request.
     has_file: bool,
 }
 
+/// A client for the holder of a remote cluster. Each of its connections is relayed by a task on the link thread.
 pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client {
-    let place = format!("{cluster} on {link}");
+    let description = format!("{cluster} on {link}");
     let link = link.clone();
     let cluster = cluster.clone();
     let tunnel = move |socket| {
@@ -47,68 +61,100 @@ pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client 
             }
         });
     };
-    Client::through(Arc::new(tunnel), &place)
+    Client::through(Arc::new(tunnel), &description)
 }
 
-/// Plays the holder for a caller of this process.
+/// The caller's side of the relay: reads one request from the local client, and passes the remote holder's replies
+/// back.
 async fn act_as_holder(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> Result<()> {
     let Some(request) = frames.receive().await? else { return Ok(()) };
     let mut file = frames.take_fd().map(|fd| tokio::fs::File::from_std(fd.into()));
     let opening = RelayOpening { cluster, request, has_file: file.is_some() };
     let OpenStream { mut reader, mut writer } = link.open("holder", &opening).await?;
-    let mut is_open = true;
+
+    let mut client_is_open = true;
     let mut file_bytes = 0;
     loop {
         let part = tokio::select! {
             part = reader.next() => link.explain_failure(part).await?,
-            said = frames.receive::<()>(), if is_open => {
-                is_open = matches!(said, Ok(Some(())));
-                if !is_open {
+            // Closing the connection is how a client releases a hold, so pass that on. The holder may still reply.
+            received = frames.receive::<()>(), if client_is_open => {
+                client_is_open = matches!(received, Ok(Some(())));
+                if !client_is_open {
                     writer.end();
                 }
                 continue;
             }
         };
-        let said = match (part, &mut file) {
+
+        let message = match (part, &mut file) {
             (None, _) => return Ok(()),
             (Some(StreamPart::Message(text)), _) => {
                 link.explain_failure(parse_reply(&text)).await?
             }
+            // The host is not trusted, so it may only write to a file that the client sent, and only up to a limit.
             (Some(StreamPart::Data(data)), Some(file)) if file_bytes < space::DATA_BYTES_MAX => {
                 file_bytes += data.len() as u64;
                 file.write_all(&data).await?;
                 file.flush().await?;
                 continue;
             }
-            (Some(StreamPart::Data(_)), _) => ServerMessage::Reset,
+            (Some(StreamPart::Data(_)), _) => break,
         };
-        match said {
+
+        match message {
             ServerMessage::Line(line, None) => frames.send(&line, None).await?,
             ServerMessage::Line(line, Some(SocketKind::Tcp)) => {
-                let (callers, ours) = fd::stream_pair().await?;
-                callers.set_nodelay(true)?;
-                frames.send(&line, Some(callers.into_std()?.as_fd())).await?;
-                break pump::tcp(ours, &mut reader, &mut writer).await;
+                return reply_with_tcp(frames, &line, &mut reader, &mut writer).await;
             }
             ServerMessage::Line(line, Some(_)) => {
-                let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
-                let (callers, ours) = (bind().await?, bind().await?);
-                let address = callers.local_addr()?;
-                tokio::try_join!(callers.connect(ours.local_addr()?), ours.connect(address))?;
-                frames.send(&line, Some(callers.into_std()?.as_fd())).await?;
-                let is_gone = || std::net::UdpSocket::bind(address).is_ok();
-                break pump::udp(ours, &mut reader, &mut writer, is_gone).await;
+                return reply_with_udp(frames, &line, &mut reader, &mut writer).await;
             }
             ServerMessage::Failed(error) => return Err(error),
-            ServerMessage::Event(..) | ServerMessage::Reset => {
-                return link.explain_failure(Err(garbled("it sent unrequested data"))).await;
-            }
+            ServerMessage::Event(..) | ServerMessage::Reset => break,
         }
     }
+    link.explain_failure(Err(garbled("it sent unrequested data"))).await
+}
+
+/// Gives the client the holder's reply with a loopback TCP socket, and carries that socket's data until it is closed.
+async fn reply_with_tcp(
+    frames: &mut Frames,
+    reply: &Value,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) -> Result<()> {
+    let (client_end, relay_end) = fd::stream_pair().await?;
+    client_end.set_nodelay(true)?;
+    frames.send(reply, Some(client_end.into_std()?.as_fd())).await?;
+    pump::tcp(relay_end, reader, writer).await;
     Ok(())
 }
 
-/// Plays the caller for a holder of this host.
+/// Gives the client the holder's reply with a loopback UDP socket, and carries that socket's datagrams until it is
+/// closed.
+async fn reply_with_udp(
+    frames: &mut Frames,
+    reply: &Value,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) -> Result<()> {
+    let client_end = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let relay_end = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let client_address = client_end.local_addr()?;
+    tokio::try_join!(
+        client_end.connect(relay_end.local_addr()?),
+        relay_end.connect(client_address)
+    )?;
+    frames.send(reply, Some(client_end.into_std()?.as_fd())).await?;
+
+    // UDP does not signal a close. But once the client has closed its socket, its address can be bound again.
+    let is_closed = || std::net::UdpSocket::bind(client_address).is_ok();
+    pump::udp(relay_end, reader, writer, is_closed).await;
+    Ok(())
+}
+
+/// The engine's side of the relay: sends the request to the local holder, and passes its replies back.
 pub(super) async fn serve(
     paths: &Paths,
     reader: &mut StreamReader,
@@ -116,64 +162,90 @@ pub(super) async fn serve(
 ) -> Result<()> {
     let RelayOpening { cluster, request, has_file } = reader.message().await?;
     let mut frames = Client::new(paths.cluster(&cluster).socket()).dial().await?;
-    let (written, file) = has_file.then(std::io::pipe).transpose()?.unzip();
-    written
-        .iter()
-        .try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))
-        .map_err(std::io::Error::from)?;
-    let mut written = written.map(|pipe| fd::waited_for(pipe.into())).transpose()?;
-    // A holder that refuses early says why.
-    drop(frames.send(&request, file.as_ref().map(AsFd::as_fd)).await);
-    drop(file);
-    let mut is_open = true;
+
+    // The holder writes to a pipe in place of the caller's file.
+    let mut pipe: Option<AsyncFd<OwnedFd>> = None;
+    let mut holder_end: Option<std::io::PipeWriter> = None;
+    if has_file {
+        let (read_end, write_end) = std::io::pipe()?;
+        rustix::io::ioctl_fionbio(&read_end, true).map_err(std::io::Error::from)?;
+        pipe = Some(fd::waited_for(read_end.into())?);
+        holder_end = Some(write_end);
+    }
+    // Sending fails if the holder refuses the connection early. Its reply, which is read below, then says why.
+    drop(frames.send(&request, holder_end.as_ref().map(AsFd::as_fd)).await);
+    // The pipe can only report its end if the holder has the last write descriptor.
+    drop(holder_end);
+
+    let mut caller_is_open = true;
     loop {
-        let readable =
-            async { written.as_ref()?.readable().await.ok().map(|mut ready| ready.clear_ready()) };
-        let line = tokio::select! {
-            line = frames.receive::<Value>() => Some(line),
-            Some(()) = readable => None,
+        // This is `None` if only the pipe needs attention.
+        let received = tokio::select! {
+            received = frames.receive::<Value>() => Some(received),
+            Some(()) = wait_readable(pipe.as_ref()) => None,
             () = writer.dropped() => return Ok(()),
-            () = reader.ended(), if is_open => {
-                is_open = false;
+            () = reader.ended(), if caller_is_open => {
+                caller_is_open = false;
                 drop(frames.end());
                 continue;
             }
         };
-        // All that the holder has written to the file comes before its reply.
-        if let Some(pipe) = &written
-            && !drain_pipe(pipe.get_ref(), writer).await?
+
+        // Drain the pipe before each reply too. The caller's file must be complete by the time that the reply arrives.
+        if let Some(open_pipe) = &pipe
+            && !drain_pipe(open_pipe.get_ref(), writer).await?
         {
-            written = None;
+            pipe = None;
         }
-        let line = match line {
-            Some(Ok(Some(line))) => line,
-            Some(_) => return Ok(()),
+
+        let line = match received {
             None => continue,
+            Some(Ok(Some(line))) => line,
+            // The holder has closed the connection, or died.
+            Some(Ok(None) | Err(_)) => return Ok(()),
         };
-        let Some(socket) = frames.take_fd().map(socket2::Socket::from) else {
-            writer.message(&ServerMessage::Line(line, None)).await?;
-            continue;
-        };
-        drop(frames);
-        socket.set_nonblocking(true)?;
-        if socket.r#type()? == socket2::Type::STREAM {
-            writer.message(&ServerMessage::Line(line, Some(SocketKind::Tcp))).await?;
-            pump::tcp(TcpStream::from_std(socket.into())?, reader, writer).await;
-        } else {
-            writer.message(&ServerMessage::Line(line, Some(SocketKind::Udp))).await?;
-            pump::udp(UdpSocket::from_std(socket.into())?, reader, writer, || false).await;
+        if let Some(socket) = frames.take_fd() {
+            // A reply with a socket is the last one.
+            drop(frames);
+            return serve_reply_socket(line, socket, reader, writer).await;
         }
-        return Ok(());
+        writer.message(&ServerMessage::Line(line, None)).await?;
     }
 }
 
-/// Sends what is in the pipe, and returns whether more may come.
+/// Sends a reply that came with a socket, and then carries that socket's data over the stream.
+async fn serve_reply_socket(
+    reply: Value,
+    socket: OwnedFd,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) -> Result<()> {
+    let socket = socket2::Socket::from(socket);
+    socket.set_nonblocking(true)?;
+    if socket.r#type()? == socket2::Type::STREAM {
+        writer.message(&ServerMessage::Line(reply, Some(SocketKind::Tcp))).await?;
+        pump::tcp(TcpStream::from_std(socket.into())?, reader, writer).await;
+    } else {
+        writer.message(&ServerMessage::Line(reply, Some(SocketKind::Udp))).await?;
+        pump::udp(UdpSocket::from_std(socket.into())?, reader, writer, || false).await;
+    }
+    Ok(())
+}
+
+/// Waits until the pipe is readable, after which it must be drained. Returns `None` if there is no pipe to wait for.
+async fn wait_readable(pipe: Option<&AsyncFd<OwnedFd>>) -> Option<()> {
+    let mut ready = pipe?.readable().await.ok()?;
+    ready.clear_ready();
+    Some(())
+}
+
+/// Sends everything that is in the non-blocking pipe, and returns whether the pipe is still open.
 async fn drain_pipe(pipe: &OwnedFd, writer: &mut StreamWriter) -> Result<bool> {
-    let mut piece = vec![0; 64 << 10];
+    let mut buffer = vec![0; 64 << 10];
     loop {
-        match rustix::io::read(pipe, &mut piece) {
+        match rustix::io::read(pipe, &mut buffer) {
             Ok(0) => return Ok(false),
-            Ok(count) => writer.data(&piece[..count]).await?,
+            Ok(count) => writer.data(&buffer[..count]).await?,
             Err(_) => return Ok(true),
         }
     }

@@ -6,15 +6,17 @@
 //! length: u32 | acknowledged: u64 | data
 //! ```
 //!
-//! `acknowledged` is the number of data records that the sender has received in full. Records arrive in order, so they need no
-//! sequence number. A record without data is a heartbeat: it is sent after a quarter of the grace time, or to acknowledge, and is
-//! not counted. The length [`FAREWELL`] ends the stream for good.
+//! `acknowledged` is the number of data records that the sender has received in full. Records arrive in order, so they
+//! need no sequence number. A record without data is a heartbeat: it is sent after a quarter of the grace time, or to
+//! acknowledge, and is not counted. The length [`FAREWELL`] ends the stream for good.
 //!
-//! Each side keeps its data records until they are acknowledged. When a transport closes or stays silent for the grace time:
+//! Each side keeps its data records until they are acknowledged. When a transport closes or stays silent for the grace
+//! time:
 //!
-//! 1. The caller starts a new one, and sends a [`SessionHello`] with the same id. The new `fleetbox serve` relays it to the
-//!    process that owns the session (see `stdio`), or says farewell if that has ended.
-//! 2. Both sides send a heartbeat, and so learn exactly what the other has received. A partly received record does not count.
+//! 1. The caller starts a new one, and sends a [`SessionHello`] with the same id. The new `fleetbox serve` relays it to
+//!    the process that owns the session (see `stdio`), or says farewell if that has ended.
+//! 2. Both sides send a heartbeat, and so learn exactly what the other has received. A partly received record does not
+//!    count.
 //! 3. Both send their remaining records again.
 //!
 //! Every byte is therefore delivered once, and no operation needs to be repeatable.
@@ -114,8 +116,8 @@ impl Resumable {
         (Self { upper, ledger: RecordLedger::default(), undelivered: Bytes::new() }, stream)
     }
 
-    /// Carries the stream until one side says farewell. After a loss, or if this is cancelled, another transport may continue.
-    /// `resumed` is called once the peer is known to have the session.
+    /// Carries the stream until one side says farewell. After a loss, or if this is cancelled, another transport may
+    /// continue. `resumed` is called once the peer is known to have the session.
     pub(super) async fn carry(
         &mut self,
         transport: impl AsyncRead + AsyncWrite,

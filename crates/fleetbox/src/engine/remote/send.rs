@@ -1,5 +1,7 @@
-//! Uploads a caller's files to a remote engine. Only paths from a `FromCaller` may be passed in: a path in a record or a
-//! spec may come from the host.
+//! Uploads the local files that a request names to a remote engine, as blobs (see `blob`).
+//!
+//! The host is not trusted, and must not be able to choose which files it receives. So only paths from a `FromCaller`
+//! may be passed in: a path in a record or a spec may have come from the host.
 
 use std::fs::File;
 use std::path::Path;
@@ -26,10 +28,11 @@ use crate::store::paths::MemberPaths;
 use crate::store::whole::{HalfMade, half_made_dir, write_json};
 use crate::store::{lock, optional};
 
-/// A smaller file is hashed each time.
+/// The digest of a file of at least this size is cached. A smaller file is hashed each time.
 const CACHED_DIGEST_BYTES_MIN: u64 = 16 << 20;
 
 impl RemoteEngine {
+    /// Uploads the files of a start, and returns the request that tells the engine where they are.
     pub(in crate::engine) async fn send_files(
         &self,
         mut request: StartRequest,
@@ -55,13 +58,20 @@ impl RemoteEngine {
         if request.host_routable {
             return Err(only_local("route to a VM", link));
         }
+
+        // `request.named` is the part of the spec that the caller itself supplied, so ports and paths are taken from
+        // there.
         for port in &request.named.host_ports {
             ports::lend(link, *port).await?;
         }
         sent.ports = unpoisoned(&link.ports).lent.clone().into_iter().collect();
+        // A fork gets its files from its snapshot.
         if matches!(request.origin, Origin::Snapshot(..)) {
             return Ok(sent);
         }
+
+        // Every boot reloads the fixtures and the kernel. A request that only boots the VM again names no files, and
+        // the VM's record cannot be trusted, so the link remembers what this process named before.
         let has_files =
             |spec: &VmSpec| !spec.fixtures.is_empty() || spec.kernel.files().next().is_some();
         let named = {
@@ -73,18 +83,21 @@ impl RemoteEngine {
             }
             named.get(&request.name).cloned()
         };
+
         if let Some(named) = named {
             let (packed, staged) = pack(named.clone()).await?;
             if let Some(warning) = &staged.warning {
                 self.listeners.of(0).note(warning.clone());
             }
+
             let mut drives = Vec::new();
-            for place in 0..named.fixtures.len() {
-                let file = File::open(MemberPaths::at(packed.path().to_owned()).fixture(place))?;
+            for index in 0..named.fixtures.len() {
+                let file = File::open(MemberPaths::at(packed.path().to_owned()).fixture(index))?;
                 let id = blob::identify(&file).await?;
                 blob::send(link, file, &id, &self.listeners).await?;
                 drives.push(id.digest);
             }
+
             if staged.early.is_some() {
                 let path = packed.path().join("early.json");
                 write_json(&path, &staged.early)?;
@@ -98,12 +111,14 @@ impl RemoteEngine {
             for (file, path) in &staged.added {
                 sent.modules.insert(file.clone(), self.upload(path).await?);
             }
+            // Each staged file is listed under the path that the caller named.
             let kernel = staged.applied_to(&named).kernel;
             for (path, file) in named.kernel.files().zip(kernel.files()) {
                 sent.files.insert(path.to_owned(), self.upload(file).await?);
             }
             sent.drives.push((named.fixtures.clone(), drives));
         }
+
         spec.disks.clone_from(&request.named.disks);
         for disk in &mut spec.disks {
             self.upload_disk(disk, spec.arch, &mut sent).await?;
@@ -114,7 +129,8 @@ impl RemoteEngine {
         Ok(sent)
     }
 
-    /// Notes an uploaded file in `sent`, or replaces the disk's image by its name on the host.
+    /// Uploads the source of an extra disk. A file is listed in `sent`, and an image is replaced by its name on the
+    /// host.
     pub(in crate::engine) async fn upload_disk(
         &self,
         disk: &mut Disk,
@@ -132,6 +148,7 @@ impl RemoteEngine {
         Ok(())
     }
 
+    /// Uploads one file, and returns its digest.
     pub(in crate::engine) async fn upload(&self, path: &Path) -> Result<FileWord> {
         let link = &self.link;
         let (file, id) = open_and_identify(path).await?;
@@ -140,6 +157,7 @@ impl RemoteEngine {
             .map_err(|e| e.within(format!("cannot send {} to {link}", path.display())))
     }
 
+    /// The image's name on the host. A local file is uploaded and imported, unless the host has already imported it.
     pub(in crate::engine) async fn upload_image(
         &self,
         reference: &str,
@@ -168,7 +186,7 @@ pub(in crate::engine) fn is_path(reference: &str) -> bool {
     !reference.contains("://") && (reference.contains('/') || Path::new(reference.trim()).is_file())
 }
 
-/// Opens a file. The digest of a large one is noted, for the next process.
+/// Opens and hashes a file. The digest of a large file is cached in the caller's state directory, for later processes.
 pub(super) async fn open_and_identify(path: &Path) -> Result<(File, BlobId)> {
     let HostFile { file, size_bytes, stamp, .. } = HostFile::open(path)?;
     if size_bytes < CACHED_DIGEST_BYTES_MIN {
@@ -196,11 +214,11 @@ async fn pack(spec: Arc<CallerSpec>) -> Result<(HalfMade, StagedKernel)> {
         let paths = caller::own_paths()?;
         let dir = half_made_dir(&paths.blobs())?;
         let member = MemberPaths::at(dir.path().to_owned());
-        spec.fixtures.iter().try_for_each(|it| fixture::check_host(it, paths.root()))?;
+        spec.fixtures.iter().try_for_each(|entry| fixture::check_host(entry, paths.root()))?;
         let staged = StagedKernel::of(&paths, &spec, cancel)?;
         let spec = staged.applied_to(&spec);
-        for place in 0..spec.fixtures.len() {
-            fixture::pack(&spec.fixtures, place, &member.fixture(place), cancel)?;
+        for index in 0..spec.fixtures.len() {
+            fixture::pack(&spec.fixtures, index, &member.fixture(index), cancel)?;
         }
         Ok((dir, staged))
     })

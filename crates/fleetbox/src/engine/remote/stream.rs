@@ -1,4 +1,8 @@
-//! Owns the parts of one stream of the multiplexer, and the bounds on their memory. `base::codec` defines their framing.
+//! Reads and writes one HTTP/2 stream between a caller and a remote engine, within fixed memory limits.
+//!
+//! HTTP/2 does not preserve message boundaries, so a stream's bytes are divided into *parts*, each with a kind and a
+//! length (see `base::codec`). A part is usually a JSON *message* or raw *data*. Command streams use the kinds of
+//! `ssh::kept`.
 
 use std::future::poll_fn;
 
@@ -15,15 +19,19 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Progress;
 use crate::control::message::SocketKind;
 
-/// The most that a stream has in flight, so that a stalled one holds up no other.
+/// The most that one stream may have in flight, so that a stalled stream cannot hold up the others.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The same for all streams together.
+/// The most that all streams together may have in flight.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 512 << 20;
 pub(super) const FRAME_BYTES: u32 = 256 << 10;
 pub(super) const STREAMS_MAX: u32 = 4096;
+
+// The kinds of parts.
 pub(super) const MESSAGE: u8 = b'M';
 const DATA: u8 = b'D';
-/// The bytes of all requests that a server is still receiving.
+
+/// Limits the total size, in bytes, of the incomplete parts that a server buffers. Without it, each of thousands of
+/// streams could make the server buffer a part of the maximum size.
 static RECEIVE_BUDGET: Semaphore = Semaphore::const_new(8 * PART_BYTES_MAX);
 
 pub(super) enum StreamPart {
@@ -31,24 +39,30 @@ pub(super) enum StreamPart {
     Data(Bytes),
 }
 
-/// What a server says on a stream.
+/// A message from the server.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ServerMessage {
-    /// An event for the listener at that position.
+    /// A progress event, and the index of the VM that it belongs to.
     Event(usize, Progress),
-    /// A line of a holder, with the kind of the socket that came with it. The socket's data follows.
+    /// One JSON line from a holder (see `relay`). If a socket came with it, the rest of the stream is that socket's
+    /// data.
     Line(Value, Option<SocketKind>),
-    /// The socket has failed.
+    /// The socket that this stream carries has failed (see `pump`).
     Reset,
+    /// The request has failed.
     Failed(Error),
 }
 
+/// The receiving half of a stream.
 pub(super) struct StreamReader {
-    /// A caller sends its request without waiting for this.
+    /// On the caller's side, the response whose headers have not arrived yet. The first read waits for them, so that
+    /// the caller can send its request without an extra round trip.
     response: Option<ResponseFuture>,
     body: Option<RecvStream>,
+    /// Bytes that were received, but not yet returned as a part.
     buffer: BytesMut,
     is_server: bool,
+    /// The share of [`RECEIVE_BUDGET`] for the part that is being buffered.
     budget_permit: Option<SemaphorePermit<'static>>,
 }
 
@@ -73,7 +87,7 @@ impl StreamReader {
         }
     }
 
-    /// The next part, or `None` at the stream's end. Safe to cancel.
+    /// The next message or data, or `None` at the end of the stream. Safe to cancel.
     pub(super) async fn next(&mut self) -> Result<Option<StreamPart>> {
         match self.part().await? {
             None => Ok(None),
@@ -83,46 +97,51 @@ impl StreamReader {
         }
     }
 
-    /// The same for a part of any kind.
+    /// The kind and content of the next part, or `None` at the end of the stream.
+    ///
+    /// This is safe to cancel, because everything that was received so far is kept in `self`.
     pub(super) async fn part(&mut self) -> Result<Option<(u8, Bytes)>> {
         if let Some(response) = &mut self.response {
             self.body = Some(response.await.map_err(broken)?.into_body());
             self.response = None;
         }
         let Some(body) = &mut self.body else { return Ok(None) };
+
         loop {
             if let Some(head) = self.buffer.first_chunk() {
                 let PartHead { kind, length } = PartHead::decode(*head)?;
                 if self.buffer.len() >= HEAD_BYTES + length {
-                    let part =
-                        self.buffer.split_to(HEAD_BYTES + length).freeze().slice(HEAD_BYTES..);
+                    let part = self.buffer.split_to(HEAD_BYTES + length).freeze();
                     self.budget_permit = None;
-                    return Ok(Some((kind, part)));
+                    return Ok(Some((kind, part.slice(HEAD_BYTES..))));
                 }
+                // The part is incomplete. Reserve memory for all of it before reading more.
                 if self.is_server && self.budget_permit.is_none() {
                     self.budget_permit = RECEIVE_BUDGET.acquire_many(length as u32).await.ok();
                 }
             }
-            let Some(bytes) = body.data().await.transpose().map_err(broken)? else {
-                return if self.buffer.is_empty() {
-                    Ok(None)
-                } else {
-                    Err(garbled("a frame is truncated"))
-                };
+
+            let Some(frame) = body.data().await.transpose().map_err(broken)? else {
+                if self.buffer.is_empty() {
+                    return Ok(None);
+                }
+                return Err(garbled("a frame is truncated"));
             };
-            body.flow_control().release_capacity(bytes.len()).map_err(broken)?;
+            // A part may be larger than the stream's window, so the window must reopen before the part is complete.
+            body.flow_control().release_capacity(frame.len()).map_err(broken)?;
+
             if self.buffer.is_empty() {
-                // Most parts are one frame, and need no copy.
-                if let Some((head, content)) = bytes.split_first_chunk()
+                // Most parts fill exactly one HTTP/2 frame, and can be returned without a copy.
+                if let Some((head, content)) = frame.split_first_chunk()
                     && let head = PartHead::decode(*head)?
                     && head.length == content.len()
                 {
-                    return Ok(Some((head.kind, bytes.slice(HEAD_BYTES..))));
+                    return Ok(Some((head.kind, frame.slice(HEAD_BYTES..))));
                 }
-                // A new buffer frees the memory of a large part.
+                // The empty buffer may still hold the allocation of an earlier large part. Replacing it frees that.
                 self.buffer = BytesMut::new();
             }
-            self.buffer.extend_from_slice(&bytes);
+            self.buffer.extend_from_slice(&frame);
         }
     }
 
@@ -134,12 +153,13 @@ impl StreamReader {
         }
     }
 
-    /// Returns when the peer has ended the stream.
+    /// Discards parts until the stream ends or fails.
     pub(super) async fn ended(&mut self) {
         while let Ok(Some(_)) = self.part().await {}
     }
 }
 
+/// The sending half of a stream.
 pub(super) struct StreamWriter(pub SendStream<Bytes>);
 
 impl StreamWriter {
@@ -151,19 +171,22 @@ impl StreamWriter {
         self.part(DATA, data).await
     }
 
-    /// Waits until the peer has room for a byte more, and then queues the whole part. So it is safe to cancel.
+    /// Sends a part. This is safe to cancel: a part is sent whole or not at all.
     pub(super) async fn part(&mut self, kind: u8, content: &[u8]) -> Result<()> {
+        // Wait until the peer has room for one more byte, and then queue the whole part, which h2 buffers as necessary.
+        // That gives backpressure without an `await` in the middle of a part.
         self.0.reserve_capacity(1);
         while self.0.capacity() == 0 {
-            let room = poll_fn(|context| self.0.poll_capacity(context)).await;
-            room.unwrap_or(Err(h2::Reason::STREAM_CLOSED.into())).map_err(broken)?;
+            let capacity = poll_fn(|context| self.0.poll_capacity(context)).await;
+            capacity.unwrap_or(Err(h2::Reason::STREAM_CLOSED.into())).map_err(broken)?;
         }
+
         let mut part = BytesMut::new();
         codec::encode(kind, content, &mut part)?;
         self.0.send_data(part.into(), false).map_err(broken)
     }
 
-    /// Says that nothing more comes.
+    /// Ends this direction of the stream.
     pub(super) fn end(&mut self) {
         // An error means that the stream has ended already.
         drop(self.0.send_data(Bytes::new(), true));
@@ -175,6 +198,8 @@ impl StreamWriter {
     }
 }
 
+/// Converts an HTTP/2 error. If h2 itself has closed the connection, the peer sent invalid data. Anything else counts
+/// as a lost connection.
 pub(super) fn broken(error: h2::Error) -> Error {
     if error.is_library() && error.is_go_away() {
         return garbled("the stream is corrupt").source(error);

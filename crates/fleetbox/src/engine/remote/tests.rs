@@ -1,4 +1,5 @@
-//! Tests the dispatcher and the link against peers that are broken.
+//! Tests `serve` and the link against broken peers: malformed requests, interrupted uploads, and programs that are not
+//! engines.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -33,8 +34,8 @@ impl ServedRoot {
     }
 
     async fn at(root: tempfile::TempDir) -> Self {
-        let ((ours, theirs), (up, requests)) =
-            (tokio::io::duplex(4096), tokio::sync::oneshot::channel());
+        let (ours, theirs) = tokio::io::duplex(4096);
+        let (up, requests) = tokio::sync::oneshot::channel();
         let server = tokio::spawn(serve::serve(theirs, Paths::at(root.path()).unwrap(), |_| true));
         let caller = tokio::spawn(async { drop(link::drive(ours, |it| drop(up.send(it))).await) });
         Self { root, requests: requests.await.unwrap(), caller, server }
@@ -117,8 +118,8 @@ async fn a_bad_request_fails_alone() {
 
 #[tokio::test]
 async fn a_blob_is_kept_only_with_its_digest_and_is_sent_once() {
-    let (served, id) =
-        (ServedRoot::new().await, blob::identify(&file_with(1 << 30, b"right")).await.unwrap());
+    let served = ServedRoot::new().await;
+    let id = blob::identify(&file_with(1 << 30, b"right")).await.unwrap();
     for (at, chunk, kind) in [
         (1 << 30, &b"wrong"[..], ErrorKind::ChecksumMismatch),
         (u64::MAX, b"right", ErrorKind::ProtocolMismatch),
@@ -138,8 +139,8 @@ async fn a_blob_is_kept_only_with_its_digest_and_is_sent_once() {
 #[tokio::test]
 async fn a_cut_leaves_nothing_of_a_short_transfer_and_a_long_one_goes_on() {
     for (at, left) in [(1 << 20, 0), (1 << 30, 1)] {
-        let (served, id) =
-            (ServedRoot::new().await, blob::identify(&file_with(at, b"right")).await.unwrap());
+        let served = ServedRoot::new().await;
+        let id = blob::identify(&file_with(at, b"right")).await.unwrap();
         let (mut stream, _) = served.offer(&id).await;
         stream.writer.data(&blob::encode_chunk(at, b"ri").unwrap()).await.unwrap();
         while served.blobs() == [0] {
@@ -176,7 +177,8 @@ async fn a_lease_ends_with_its_stream_or_its_connection() {
 
 #[tokio::test]
 async fn noise_after_the_handshake_ends_the_server() {
-    let (root, (mut ours, theirs)) = (tempfile::tempdir().unwrap(), tokio::io::duplex(4096));
+    let root = tempfile::tempdir().unwrap();
+    let (mut ours, theirs) = tokio::io::duplex(4096);
     ours.write_all(&[b'x'; 100]).await.unwrap();
     let ended = serve::serve(theirs, Paths::at(root.path()).unwrap(), |_| true).await;
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::ProtocolMismatch);

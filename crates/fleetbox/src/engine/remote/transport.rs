@@ -1,4 +1,10 @@
-//! Owns the child process whose two pipes reach an engine.
+//! Runs the child processes that reach a remote host, such as ssh and kubectl.
+//!
+//! A *transport* is such a child whose standard input and output lead to an engine. The end of its standard error is
+//! kept, because that is where it explains a failed login or a lost connection. [`run`] handles one-off commands in the
+//! same way.
+//!
+//! This file also provides the *link thread*, on which all connections to remote hosts run.
 
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -6,7 +12,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Join};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -19,16 +25,18 @@ use crate::base::{background, env};
 
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const STDERR_BYTES_MAX: usize = 4096;
-/// How long a child has for its last words after its input has ended.
+/// How long a child may take to finish its error output after its input has been closed.
 const STDERR_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) type TransportPipes = Join<ChildStdout, ChildStdin>;
 
+/// A running child, without its standard input and output.
 pub(super) struct TransportChild {
     child: Child,
+    /// The last [`STDERR_BYTES_MAX`] bytes of its standard error.
     stderr: Arc<Mutex<Vec<u8>>>,
     stderr_reader: JoinHandle<()>,
-    /// Until then, dropping the child kills it with its process group.
+    /// Whether an engine has answered. Until then, dropping the child kills its whole process group.
     is_established: bool,
 }
 
@@ -43,49 +51,40 @@ impl TransportChild {
                 .hint("install it, and put it on PATH")
                 .source(e)
         })?;
-        let (Some(input), Some(output), Some(mut errors)) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take())
-        else {
-            unreachable!("all three are pipes")
-        };
+        let stdin = child.stdin.take().expect("standard input is a pipe");
+        let stdout = child.stdout.take().expect("standard output is a pipe");
+        let stderr_pipe = child.stderr.take().expect("standard error is a pipe");
+
         let stderr = Arc::<Mutex<Vec<u8>>>::default();
-        let tail = stderr.clone();
-        let mut piece = vec![0; STDERR_BYTES_MAX];
-        let stderr_reader = tokio::spawn(async move {
-            while let Ok(count @ 1..) = errors.read(&mut piece).await {
-                let mut tail = unpoisoned(&tail);
-                tail.extend(&piece[..count]);
-                let excess = tail.len().saturating_sub(STDERR_BYTES_MAX);
-                tail.drain(..excess);
-            }
-        });
-        Ok((
-            Self { child, stderr, stderr_reader, is_established: false },
-            tokio::io::join(output, input),
-        ))
+        let stderr_reader = tokio::spawn(keep_tail(stderr_pipe, stderr.clone()));
+        let child = Self { child, stderr, stderr_reader, is_established: false };
+        Ok((child, tokio::io::join(stdout, stdin)))
     }
 
     pub(super) fn pid(&self) -> Option<Pid> {
         Pid::from_raw(self.child.id()?.try_into().ok()?)
     }
 
-    /// From now on the child ends by itself when its input does: it still has the farewell to deliver.
+    /// From now on, dropping the child does not kill it, because it may still have to deliver the caller's farewell
+    /// (see `resume`). It exits by itself when its input ends.
     pub(super) fn mark_established(&mut self) {
         self.is_established = true;
     }
 
     fn kill(&mut self) {
-        // The group of an established `exec:` line may contain the engine, which must survive for the caller to resume.
+        // With an `exec:` address, the engine itself may be in this process group. Once it is established, it has to
+        // survive so that the caller can resume.
         if !self.is_established
             && let Some(pid) = self.pid()
         {
-            // A child in the foreground leads no group.
+            // This fails for a child in the foreground (see `terminal`), which has no group of its own.
             let _ = kill_process_group(pid, Signal::KILL);
         }
         drop(self.child.start_kill());
     }
 
-    /// Ends the child, whose pipes were dropped, and adds the end of its standard error to the error.
+    /// Kills the child, and adds the end of its standard error to `error`. Drop the pipes first, so that it can exit by
+    /// itself.
     pub(super) async fn explain(mut self, error: Error) -> Error {
         drop(tokio::time::timeout(STDERR_WAIT, &mut self.stderr_reader).await);
         self.stderr_reader.abort();
@@ -105,7 +104,19 @@ impl Drop for TransportChild {
     }
 }
 
-/// Runs a program to its end, and returns its output. The message of an error is the program's standard error.
+/// Reads the pipe to its end, and keeps only the most recent bytes in `tail`.
+async fn keep_tail(mut pipe: ChildStderr, tail: Arc<Mutex<Vec<u8>>>) {
+    let mut buffer = vec![0; STDERR_BYTES_MAX];
+    while let Ok(count @ 1..) = pipe.read(&mut buffer).await {
+        let mut tail = unpoisoned(&tail);
+        tail.extend(&buffer[..count]);
+        let excess = tail.len().saturating_sub(STDERR_BYTES_MAX);
+        tail.drain(..excess);
+    }
+}
+
+/// Runs a one-off command with this input, and returns its output. If it fails, its standard error is the error's
+/// message.
 pub(super) async fn run(
     command: &Command,
     activity: &LinkActivity,
@@ -127,32 +138,35 @@ async fn run_to_completion(
     let (stdout, mut stdin) = pipes.into_inner();
     let mut stdout = stdout.take(OUTPUT_BYTES_MAX);
     let mut output = Vec::new();
-    let ran = async {
-        drop(tokio::join!(
-            async move { stdin.write_all(input).await },
-            stdout.read_to_end(&mut output)
-        ));
+    let communicate = async {
+        // Write and read at the same time, so that neither pipe fills up. `stdin` is moved, so it is closed as soon as
+        // the input has been written. Errors are ignored, because the exit status decides.
+        let write_input = async move { stdin.write_all(input).await };
+        drop(tokio::join!(write_input, stdout.read_to_end(&mut output)));
         child.child.wait().await
     };
-    let why = match tokio::time::timeout(limit, ran).await {
+    let fallback_message = match tokio::time::timeout(limit, communicate).await {
         Ok(Ok(status)) if status.success() => return Ok(output),
         Ok(_) => "it failed without a message".to_owned(),
         Err(_) => format!("no response within {limit:?}"),
     };
-    let error = child.explain(Error::new(ErrorKind::HostUnreachable, why)).await;
+
+    let error = child.explain(Error::new(ErrorKind::HostUnreachable, fallback_message)).await;
     Err(match error.detail_text() {
         Some(stderr) => Error::new(error.kind(), stderr),
         None => error,
     })
 }
 
-/// The thread of all links. No caller's code runs there, so any caller may block on an answer.
+/// The runtime of the link thread. No user code runs there, so any other thread can block on an answer without a
+/// deadlock.
 pub(super) fn runtime() -> &'static Handle {
     static RUNTIME: OnceLock<Handle> = OnceLock::new();
     RUNTIME.get_or_init(|| background::start("fleetbox-link"))
 }
 
-/// Runs work on that thread: the caller's may have no runtime, or one that ends. Dropping the future cancels the work.
+/// Runs `work` on the link thread, because the calling thread may have no runtime, or a short-lived one. Dropping the
+/// future cancels the work.
 pub(in crate::engine) async fn on_link<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {

@@ -129,8 +129,8 @@ impl PodGroup {
         Ok(pods)
     }
 
-    /// A pod that is large enough and not among the `tried` ones, created if necessary. Returns `None` if the address allows
-    /// no further pod, or if the quota is full and the caller `has_fallback`.
+    /// A pod that is large enough and not among the `tried` ones, created if necessary. Returns `None` if the address
+    /// allows no further pod, or if the quota is full and the caller `has_fallback`.
     pub(in crate::engine) async fn another(
         self: &Arc<Self>,
         demand: PodDemand,

@@ -29,9 +29,12 @@ pub(in crate::engine) struct PodDemand {
 impl PodDemand {
     pub(in crate::engine) fn of(requests: &[StartRequest]) -> Self {
         Self {
-            cpus: requests.iter().map(|it| u64::from(it.spec.cpus)).sum(),
-            memory_mib: requests.iter().map(|it| u64::from(it.spec.memory_mib) + VMM_MIB).sum(),
-            arch: requests.first().map(|it| it.spec.arch),
+            cpus: requests.iter().map(|request| u64::from(request.spec.cpus)).sum(),
+            memory_mib: requests
+                .iter()
+                .map(|request| u64::from(request.spec.memory_mib) + VMM_MIB)
+                .sum(),
+            arch: requests.first().map(|request| request.spec.arch),
         }
     }
 }
@@ -95,8 +98,8 @@ impl<'a> PodResources<'a> {
         resources
     }
 
-    /// Gives up one default that the refusal objects to. A setting in the address is never changed, except that the pod may
-    /// hold fewer tests at once.
+    /// Gives up one default that the refusal objects to. A setting in the address is never changed, except that the pod
+    /// may hold fewer tests at once.
     pub(super) fn adapt(&mut self, refusal: &str, progress: &ProgressSink) -> AfterRefusal {
         let mentions = |texts: &[&str]| texts.iter().any(|text| refusal.contains(text));
         let cpu_ratio = word_after(refusal, "cpu max limit to request ratio per Container is ")

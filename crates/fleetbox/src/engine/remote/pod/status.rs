@@ -64,8 +64,9 @@ impl PodView {
         let status = &self.0["status"];
         let state = self.engine_state();
         let conditions = status["conditions"].as_array().into_iter().flatten();
-        let conditions = conditions
-            .filter(|it| it["type"] == "PodScheduled" || it["type"] == "DisruptionTarget");
+        let conditions = conditions.filter(|condition| {
+            condition["type"] == "PodScheduled" || condition["type"] == "DisruptionTarget"
+        });
         let places =
             [status, &state["waiting"], &state["terminated"]].into_iter().chain(conditions);
         let texts: Vec<_> = places

@@ -14,6 +14,9 @@ pub(super) const HOW_TO_GET: &str = "run `cargo install fleetbox-cli` with the s
     with `cargo xtask release` and point FLEETBOX_HOST_COMMAND at it";
 /// The offset of `e_machine` in an ELF header.
 const ELF_MACHINE_AT: usize = 18;
+/// The values of `e_machine`. Both fit in its first byte.
+const EM_X86_64: u8 = 62;
+const EM_AARCH64: u8 = 183;
 
 pub(super) struct HostBinary {
     pub path: PathBuf,
@@ -58,8 +61,8 @@ pub(super) async fn accepted_digests() -> Result<Vec<String>> {
 /// `platform` is the host's `uname -sm`.
 pub(super) async fn for_platform(platform: &str) -> Result<HostBinary> {
     let machine = match platform {
-        "Linux x86_64" => Some(62),
-        "Linux aarch64" => Some(183),
+        "Linux x86_64" => Some(EM_X86_64),
+        "Linux aarch64" => Some(EM_AARCH64),
         _ => None,
     };
     let message =
@@ -71,6 +74,7 @@ pub(super) async fn for_platform(platform: &str) -> Result<HostBinary> {
             if !content.starts_with(b"\x7fELF") || content.get(ELF_MACHINE_AT) != machine.as_ref() {
                 continue;
             }
+            // The greeting is one literal in the binary, so this identifies the build without running it.
             if memchr::memmem::find(&content, greeting::CURRENT.as_bytes()).is_some() {
                 let sha256 = hex(&Sha256::digest(&content));
                 return Ok(HostBinary { path, content, sha256 });
