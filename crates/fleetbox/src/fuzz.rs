@@ -84,19 +84,19 @@ fn words(data: &[u8]) {
     let Some((kind, text)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(text);
     match kind % 3 {
-        0 => names_a_word(&text, recipe_of_text(&text, Path::new("/recipe"))),
+        0 => assert_error_quotes_input(&text, recipe_of_text(&text, Path::new("/recipe"))),
         1 => {
             let plan = text.parse::<FaultPlan>();
             if let Ok(plan) = &plan {
                 assert_eq!(plan.to_string().parse::<FaultPlan>().as_ref().ok(), Some(plan));
             }
-            names_a_word(&text, plan);
+            assert_error_quotes_input(&text, plan);
         }
-        _ => names_a_word(&text, text.parse::<Destination>()),
+        _ => assert_error_quotes_input(&text, text.parse::<Destination>()),
     }
 }
 
-fn names_a_word<T>(text: &str, parsed: Result<T>) {
+fn assert_error_quotes_input<T>(text: &str, parsed: Result<T>) {
     let Err(error) = parsed else { return };
     let report = error.report();
     assert!(!report.contains(|c: char| c.is_control() && c != '\n'), "{report:?}");
@@ -114,12 +114,15 @@ fn names_a_word<T>(text: &str, parsed: Result<T>) {
     // A long word is shown in part.
     let said = [error.to_string(), error.causes().join(" ")].join(" ");
     let is_said = |word: &str| said.contains(&word[..word.len().min(40)]);
-    assert!(words.peek().is_none() || words.flat_map(parts).any(is_said), "{text:?}: {report}");
+    assert!(
+        words.peek().is_none() || words.flat_map(word_parts).any(is_said),
+        "{text:?}: {report}"
+    );
 }
 
 /// An error may show only one part of an ASCII word: an item of a list, a setting's value, or a time without its sign.
 /// A part's first character can be any, because a misplaced separator may be just what is wrong.
-fn parts(word: &str) -> impl Iterator<Item = &str> {
+fn word_parts(word: &str) -> impl Iterator<Item = &str> {
     const SEPARATORS: [char; 4] = [',', '/', '+', '='];
     let after_separators = word.match_indices(SEPARATORS).map(|(index, _)| &word[index + 1..]);
     std::iter::once(word).chain(after_separators).filter(|rest| !rest.is_empty()).map(|rest| {

@@ -60,24 +60,24 @@ pub(crate) fn parse_request<T: Serialize + DeserializeOwned>(text: &[u8]) -> Res
     let sent: Value = parse(text)?;
     let request = T::deserialize(&sent).map_err(|e| malformed(&e))?;
     let understood = serde_json::to_value(&request).map_err(|e| malformed(&e))?;
-    match dropped_field(&sent, &understood) {
+    match find_ignored_field(&sent, &understood) {
         Some(field) => Err(garbled(format!("the request has the unknown field `{field:.100}`"))),
         None => Ok(request),
     }
 }
 
-fn dropped_field<'a>(sent: &'a Value, understood: &Value) -> Option<&'a str> {
+fn find_ignored_field<'a>(sent: &'a Value, understood: &Value) -> Option<&'a str> {
     match sent {
         Value::Object(fields) => {
             fields.iter().find_map(|(name, value)| match understood.get(name) {
-                Some(kept) => dropped_field(value, kept),
+                Some(kept) => find_ignored_field(value, kept),
                 None => Some(name.as_str()),
             })
         }
         Value::Array(items) => items
             .iter()
             .enumerate()
-            .find_map(|(index, item)| dropped_field(item, &understood[index])),
+            .find_map(|(index, item)| find_ignored_field(item, &understood[index])),
         _ => None,
     }
 }

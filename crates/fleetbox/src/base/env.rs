@@ -101,9 +101,9 @@ pub(crate) const MIRROR: &str = "FLEETBOX_MIRROR";
 /// removed.
 pub(crate) const CACHE_GIB: &str = "FLEETBOX_CACHE_GIB";
 /// Lets a VMM that crashes write a core file, which has its guest's memory, unless it is empty, `0` or `false`.
-const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
+const VMM_CORE: &str = "FLEETBOX_MONITOR_CORE";
 /// More files and directories that VMMs may read, separated by colons.
-const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
+const VMM_FILES: &str = "FLEETBOX_MONITOR_FILES";
 /// The egress policy of new VMs that are given none: `allow` or `deny`.
 const EGRESS: &str = "FLEETBOX_EGRESS";
 /// `deny` fails every start that would emulate its guest.
@@ -221,12 +221,12 @@ pub(crate) fn datagram_ports() -> bool {
 
 /// Whether VMMs may leave core files.
 pub(crate) fn vmm_core_files() -> bool {
-    is_on(MONITOR_CORE)
+    is_on(VMM_CORE)
 }
 
 /// Files that VMMs may read, in addition to those that fleetbox knows they need. Relative paths are ignored.
 pub(crate) fn vmm_files() -> Vec<PathBuf> {
-    let named = os(MONITOR_FILES).unwrap_or_default();
+    let named = os(VMM_FILES).unwrap_or_default();
     std::env::split_paths(&named).filter(|path| path.is_absolute()).collect()
 }
 
@@ -345,8 +345,8 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
         "DYLD_FALLBACK_LIBRARY_PATH",
         SEARCH_PATH,
         TEMPORARY_DIR,
-        MONITOR_CORE,
-        MONITOR_FILES,
+        VMM_CORE,
+        VMM_FILES,
         "https_proxy",
         "HTTPS_PROXY",
         "all_proxy",
@@ -358,7 +358,7 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 32] = [
+const REPORTABLE: [&str; 32] = [
     BOOT_TIMEOUT,
     CONTAINER_TOOL,
     DATAGRAM_PORTS,
@@ -389,30 +389,30 @@ const TOLD: [&str; 32] = [
     NAMESPACES,
     MIRROR,
     CACHE_GIB,
-    MONITOR_CORE,
-    MONITOR_FILES,
+    VMM_CORE,
+    VMM_FILES,
 ];
 
 /// A setting that is needed to reproduce a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Setting {
     pub name: String,
-    /// The value, without the credentials of URLs. `None` if the variable is not in [`TOLD`], because it may be a
+    /// The value, without the credentials of URLs. `None` if the variable is not in [`REPORTABLE`], because it may be a
     /// secret.
     pub value: Option<String>,
 }
 
 /// All variables of fleetbox that are set, sorted by name.
 pub(crate) fn settings() -> Vec<Setting> {
-    settings_of(std::env::vars_os())
+    settings_from(std::env::vars_os())
 }
 
-fn settings_of(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Setting> {
+fn settings_from(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Setting> {
     let mut settings: Vec<Setting> = variables
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
         .filter(|(name, _)| name.starts_with("FLEETBOX_") && name != HOLDER_TOKEN)
         .map(|(name, value)| {
-            let told = TOLD.contains(&name.as_str());
+            let told = REPORTABLE.contains(&name.as_str());
             let value = value.into_string().ok().filter(|_| told);
             Setting { name, value: value.map(|v| without_credentials(&v).into_owned()) }
         })
@@ -422,7 +422,7 @@ fn settings_of(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Set
 }
 
 /// The variable's value as `parse` reads it, or `None` if the variable is not set.
-fn parsed<T>(
+fn parse_variable<T>(
     name: &str,
     hint: &str,
     parse: impl FnOnce(&str) -> std::result::Result<T, Refused>,
@@ -436,13 +436,17 @@ fn parsed<T>(
 
 /// The time that the variable sets, if it is set.
 pub(crate) fn duration(name: &str) -> Result<Option<Duration>> {
-    parsed(name, "use a duration such as 300, 5m or 1m30s (default unit: seconds)", value::time)
+    parse_variable(
+        name,
+        "use a duration such as 300, 5m or 1m30s (default unit: seconds)",
+        value::time,
+    )
 }
 
 /// The maximum size of all snapshots and image layers together, in bytes, from [`CACHE_GIB`].
 pub(crate) fn cache_bytes() -> Result<Option<u64>> {
     let hint = "use a size such as 20G (default unit: GiB), or unset the variable";
-    parsed(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
+    parse_variable(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
 }
 
 /// The memory that all VMs of the state directory may have together.
@@ -456,10 +460,10 @@ pub(crate) enum MemoryLimit {
 /// The limit from [`MEMORY_MIB`]. If it is not set, the host's available memory is the limit.
 pub(crate) fn memory_limit() -> Result<Option<MemoryLimit>> {
     let hint = "use a size such as 8G (default unit: MiB), or `unlimited`";
-    parsed(MEMORY_MIB, hint, memory_limit_of)
+    parse_variable(MEMORY_MIB, hint, parse_memory_limit)
 }
 
-fn memory_limit_of(text: &str) -> std::result::Result<MemoryLimit, Refused> {
+fn parse_memory_limit(text: &str) -> std::result::Result<MemoryLimit, Refused> {
     if text == "unlimited" {
         return Ok(MemoryLimit::Unlimited);
     }
@@ -498,7 +502,7 @@ mod tests {
             ("https_proxy", "http://me:word@proxy"),
             ("FLEETBOX_BACKEND", "qemu"),
         ];
-        let told = settings_of(variables.map(|(n, v)| (n.into(), v.into())).into_iter());
+        let told = settings_from(variables.map(|(n, v)| (n.into(), v.into())).into_iter());
         let told: Vec<(&str, Option<&str>)> =
             told.iter().map(|setting| (setting.name.as_str(), setting.value.as_deref())).collect();
         assert_eq!(
@@ -514,11 +518,11 @@ mod tests {
     #[test]
     fn a_memory_limit_is_a_size_or_none() {
         for (text, mib) in [("5500", 5500), ("4G", 4096), ("1.5G", 1536)] {
-            assert_eq!(memory_limit_of(text), Ok(MemoryLimit::Mib(mib)));
+            assert_eq!(parse_memory_limit(text), Ok(MemoryLimit::Mib(mib)));
         }
-        assert_eq!(memory_limit_of("unlimited"), Ok(MemoryLimit::Unlimited));
+        assert_eq!(parse_memory_limit("unlimited"), Ok(MemoryLimit::Unlimited));
         for bad in ["0", "-1", "+1", "1.5", " 5", "99999999999999999999", "Unlimited"] {
-            assert!(memory_limit_of(bad).is_err(), "{bad:?}");
+            assert!(parse_memory_limit(bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -13,7 +13,7 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 const READ_BYTES: usize = 4096;
 
 /// The head of an answer, and the connection its body comes from.
-pub(crate) struct Answer<S> {
+pub(crate) struct HttpResponse<S> {
     status: u16,
     call: Call<RecvResponse>,
     stream: S,
@@ -27,11 +27,11 @@ pub(crate) async fn ask<S>(
     mut stream: S,
     request: Request<()>,
     body: &[u8],
-) -> io::Result<Answer<S>>
+) -> io::Result<HttpResponse<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (bytes, mut call) = written(request, body)?;
+    let (bytes, mut call) = encode_request(request, body)?;
     stream.write_all(&bytes).await?;
     stream.flush().await?;
     let mut unread = Vec::with_capacity(READ_BYTES);
@@ -47,7 +47,7 @@ where
             let (used, head) = call.try_response(&unread, false).map_err(io::Error::other)?;
             unread.drain(..used);
             if let Some(head) = head {
-                return Ok(Answer { status: head.status().as_u16(), call, stream, unread });
+                return Ok(HttpResponse { status: head.status().as_u16(), call, stream, unread });
             }
             if used == 0 {
                 break;
@@ -60,7 +60,10 @@ where
 }
 
 /// The bytes of a request.
-fn written(mut request: Request<()>, body: &[u8]) -> io::Result<(Vec<u8>, Call<RecvResponse>)> {
+fn encode_request(
+    mut request: Request<()>,
+    body: &[u8],
+) -> io::Result<(Vec<u8>, Call<RecvResponse>)> {
     use ureq_proto::http::header::{CONTENT_LENGTH, HeaderValue};
     let room = 1024 + request.uri().to_string().len();
     if !body.is_empty() || request.method() != ureq_proto::http::Method::GET {
@@ -84,7 +87,7 @@ fn written(mut request: Request<()>, body: &[u8]) -> io::Result<(Vec<u8>, Call<R
     Ok((bytes, call))
 }
 
-impl<S: AsyncRead + Unpin> Answer<S> {
+impl<S: AsyncRead + Unpin> HttpResponse<S> {
     pub(crate) fn status(&self) -> u16 {
         self.status
     }

@@ -50,7 +50,7 @@ impl StageClock {
         let marks = self.0.clone();
         ProgressSink::new(move |event| {
             if let Progress::Begin(stage) = event {
-                enter(&marks, stage);
+                record_begin(&marks, stage);
             }
             progress.send(event);
         })
@@ -64,7 +64,7 @@ impl StageClock {
 }
 
 /// Notes the beginning of a stage, unless it is the current one.
-fn enter(marks: &Mutex<Vec<(Stage, Instant)>>, stage: Stage) {
+fn record_begin(marks: &Mutex<Vec<(Stage, Instant)>>, stage: Stage) {
     let mut marks = unpoisoned(marks);
     if marks.last().is_none_or(|(current, _)| *current != stage) {
         marks.push((stage, Instant::now()));

@@ -12,13 +12,13 @@ use crate::base::mutex::{recovered, unpoisoned};
 #[derive(Debug, Default)]
 pub(crate) struct Cancel {
     raised: AtomicBool,
-    gate: Mutex<()>,
+    mutex: Mutex<()>,
     changed: Condvar,
 }
 
 impl Cancel {
     pub(crate) fn raise(&self) {
-        let _gate = unpoisoned(&self.gate);
+        let _gate = unpoisoned(&self.mutex);
         self.raised.store(true, Ordering::Relaxed);
         self.changed.notify_all();
     }
@@ -33,7 +33,7 @@ impl Cancel {
 
     /// Waits until the flag is raised (true), or until `ended` is set and [`Cancel::wake`] is called (false).
     pub(crate) fn raised_before(&self, ended: &AtomicBool) -> bool {
-        let gate = unpoisoned(&self.gate);
+        let gate = unpoisoned(&self.mutex);
         let _gate = recovered(self.changed.wait_while(gate, |()| {
             !self.raised.load(Ordering::Relaxed) && !ended.load(Ordering::Relaxed)
         }));
@@ -42,7 +42,7 @@ impl Cancel {
 
     /// Waits up to `limit` until `ended` is set, and returns whether it is.
     pub(crate) fn ended_within(&self, ended: &AtomicBool, limit: Duration) -> bool {
-        let gate = unpoisoned(&self.gate);
+        let gate = unpoisoned(&self.mutex);
         let _gate = recovered(
             self.changed.wait_timeout_while(gate, limit, |()| !ended.load(Ordering::Relaxed)),
         );
@@ -51,13 +51,13 @@ impl Cancel {
 
     /// Makes the waiting threads check their conditions again.
     pub(crate) fn wake(&self) {
-        let _gate = unpoisoned(&self.gate);
+        let _gate = unpoisoned(&self.mutex);
         self.changed.notify_all();
     }
 
     /// Waits for `delay`. Ends early with an error if the flag is raised.
     pub(crate) fn wait(&self, delay: Duration) -> Result<()> {
-        let gate = unpoisoned(&self.gate);
+        let gate = unpoisoned(&self.mutex);
         let waited = recovered(
             self.changed.wait_timeout_while(gate, delay, |()| !self.raised.load(Ordering::Relaxed)),
         );
@@ -85,7 +85,7 @@ pub(crate) async fn run<T: Send + 'static>(
     let guard = RaiseOnDrop(cancel.clone());
     let (sender, receiver) = tokio::sync::oneshot::channel();
     // A failed send means that the waiting future was dropped.
-    start(name, Box::new(move || drop(sender.send(work(&cancel)))))?;
+    spawn_thread(name, Box::new(move || drop(sender.send(work(&cancel)))))?;
     let result = receiver
         .await
         .map_err(|_| Error::new(ErrorKind::Internal, format!("the thread to {name} panicked")))?;
@@ -94,7 +94,7 @@ pub(crate) async fn run<T: Send + 'static>(
 }
 
 /// The box keeps the code that starts a thread from being compiled for each caller.
-fn start(name: &str, work: Box<dyn FnOnce() + Send>) -> Result<()> {
+fn spawn_thread(name: &str, work: Box<dyn FnOnce() + Send>) -> Result<()> {
     let started = std::thread::Builder::new().name(name.to_owned()).spawn(work);
     started.map(drop).map_err(|e| {
         Error::new(ErrorKind::Io, format!("cannot start a thread to {name}")).source(e)

@@ -19,7 +19,7 @@ const LINE_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) struct Frames {
     socket: UnixStream,
     buffer: Vec<u8>,
-    fd: Option<OwnedFd>,
+    received_fd: Option<OwnedFd>,
     peer_pid: Option<u32>,
 }
 
@@ -33,7 +33,7 @@ impl Frames {
     pub(crate) fn new(socket: UnixStream) -> Self {
         // macOS tells it only until the peer closes, which a holder does with its reply.
         let pid = socket.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
-        Self { socket, buffer: Vec::new(), fd: None, peer_pid: pid.filter(|pid| *pid > 0) }
+        Self { socket, buffer: Vec::new(), received_fd: None, peer_pid: pid.filter(|pid| *pid > 0) }
     }
 
     /// Moves the connection to the current runtime.
@@ -106,7 +106,7 @@ impl Frames {
                     crate::sys::fd::receive(self.socket.as_fd(), &mut chunk)
                 })
                 .await?;
-            self.fd = fd.or(self.fd.take());
+            self.received_fd = fd.or(self.received_fd.take());
             if count == 0 {
                 return if self.buffer.is_empty() {
                     Ok(None)
@@ -120,7 +120,7 @@ impl Frames {
 
     /// Takes the descriptor that came with the messages read so far.
     pub(crate) fn take_fd(&mut self) -> Option<OwnedFd> {
-        self.fd.take()
+        self.received_fd.take()
     }
 }
 

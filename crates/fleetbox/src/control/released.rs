@@ -12,18 +12,18 @@ use crate::model::machine::NetworkKind;
 use crate::store::format::fill;
 
 /// The question that both releases answer. The answer tells them apart.
-pub(super) fn status() -> Value {
-    first(json!({ "op": "status" }))
+pub(super) fn status_request() -> Value {
+    in_protocol_1(json!({ "op": "status" }))
 }
 
-fn first(mut request: Value) -> Value {
+fn in_protocol_1(mut request: Value) -> Value {
     request["protocol"] = 1.into();
     request["version"] = env!("CARGO_PKG_VERSION").into();
     request
 }
 
-/// Today's form of the answer to [`status`].
-pub(super) fn reply(mut status: Value) -> Value {
+/// Today's form of the answer to [`status_request`].
+pub(super) fn upgrade_status_reply(mut status: Value) -> Value {
     let unconfined = "the holder is of an earlier release";
     let unknown = json!({
         "network": NetworkKind::Kernel, "filters": false, "unconfined": unconfined, "landlock": false,
@@ -34,8 +34,8 @@ pub(super) fn reply(mut status: Value) -> Value {
     status
 }
 
-/// The request for the holder that gave that answer to [`status`].
-pub(super) fn request(envelope: &Envelope, status: &Value) -> Result<Value> {
+/// The request for the holder that gave that answer to [`status_request`].
+pub(super) fn downgrade_request(envelope: &Envelope, status: &Value) -> Result<Value> {
     let is_newer = match &envelope.request {
         Request::Fault { fault: FaultKind::Disk { disk, .. }, .. } => {
             disk.flush_delay.is_some() || disk.fails_once() || disk.bad_sector.is_some()
@@ -49,9 +49,9 @@ pub(super) fn request(envelope: &Envelope, status: &Value) -> Result<Value> {
         ),
     };
     if status["status"].get("network").is_some() && !is_newer {
-        return Ok(first(json!(envelope)));
+        return Ok(in_protocol_1(json!(envelope)));
     }
-    Ok(first(match &envelope.request {
+    Ok(in_protocol_1(match &envelope.request {
         Request::Act { vm, action: MemberAction::Stop { grace } } if grace.is_zero() => {
             json!({ "op": "kill", "vm": vm })
         }

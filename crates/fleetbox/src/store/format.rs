@@ -12,7 +12,7 @@ use super::optional;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// How many fields are examined that a record has and its type does not write. Records that fleetbox wrote have none.
-const EXAMINED_MAX: usize = 64;
+const PROBED_FIELDS_MAX: usize = 64;
 
 /// A kind of record, with the formats from 1 to `newest`.
 pub(crate) struct Format {
@@ -45,7 +45,7 @@ impl Format {
         let mut value =
             serde_json::from_slice(&bytes).map_err(|e| self.damaged(path, removal).source(e))?;
         fill(&mut value, &json!({ self.field: 1 }));
-        self.of_value(value, path, removal).map(Some)
+        self.parse_value(value, path, removal).map(Some)
     }
 
     pub(crate) fn parse<T: Serialize + DeserializeOwned>(
@@ -56,10 +56,10 @@ impl Format {
     ) -> Result<T> {
         let value =
             serde_json::from_slice(bytes).map_err(|e| self.damaged(path, removal).source(e))?;
-        self.of_value(value, path, removal)
+        self.parse_value(value, path, removal)
     }
 
-    pub(crate) fn of_value<T: Serialize + DeserializeOwned>(
+    pub(crate) fn parse_value<T: Serialize + DeserializeOwned>(
         &self,
         mut value: Value,
         path: &Path,
@@ -80,7 +80,7 @@ impl Format {
         };
         (self.upgrade)(number, &mut value);
         let record = T::deserialize(&value).map_err(|e| damaged().source(e))?;
-        match unknown_field(&value, &record) {
+        match find_unknown_field(&value, &record) {
             None => Ok(record),
             Some(field) => Err(error(&format!("contains the unknown field {}", &field[1..]))
                 .hint("use the build of fleetbox that wrote it, or remove the field")),
@@ -106,17 +106,20 @@ pub(crate) fn fill(object: &mut Value, defaults: &Value) {
 }
 
 /// The elements of an object's list.
-pub(crate) fn each<'a>(object: &'a mut Value, list: &str) -> impl Iterator<Item = &'a mut Value> {
+pub(crate) fn array_items<'a>(
+    object: &'a mut Value,
+    list: &str,
+) -> impl Iterator<Item = &'a mut Value> {
     object.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// The JSON pointer of a field that the type ignores, and that would be lost when the record is written again. serde's
 /// `deny_unknown_fields` does not work with `flatten`.
-fn unknown_field<T: Serialize + DeserializeOwned>(read: &Value, record: &T) -> Option<String> {
+fn find_unknown_field<T: Serialize + DeserializeOwned>(read: &Value, record: &T) -> Option<String> {
     let mut unwritten = Vec::new();
-    missing(read, &serde_json::to_value(record).ok()?, "", &mut unwritten);
+    collect_unwritten(read, &serde_json::to_value(record).ok()?, "", &mut unwritten);
     // A known field is not written either if it has its default. But it does not take just any value.
-    unwritten.into_iter().take(EXAMINED_MAX).find(|pointer| {
+    unwritten.into_iter().take(PROBED_FIELDS_MAX).find(|pointer| {
         let mut probe = read.clone();
         if let Some(field) = probe.pointer_mut(pointer) {
             *field = json!([[{ "": [] }]]);
@@ -126,18 +129,18 @@ fn unknown_field<T: Serialize + DeserializeOwned>(read: &Value, record: &T) -> O
 }
 
 /// Collects the pointers of the fields that `read` has and `written` lacks.
-fn missing(read: &Value, written: &Value, pointer: &str, found: &mut Vec<String>) {
+fn collect_unwritten(read: &Value, written: &Value, pointer: &str, found: &mut Vec<String>) {
     for (field, value) in read.as_object().into_iter().flatten() {
         if written.get(field) != Some(value) {
             let pointer = format!("{pointer}/{}", field.replace('~', "~0").replace('/', "~1"));
             match written.get(field) {
-                Some(written) => missing(value, written, &pointer, found),
+                Some(written) => collect_unwritten(value, written, &pointer, found),
                 None => found.push(pointer),
             }
         }
     }
     for (at, value) in read.as_array().into_iter().flatten().enumerate() {
-        missing(value, &written[at], &format!("{pointer}/{at}"), found);
+        collect_unwritten(value, &written[at], &format!("{pointer}/{at}"), found);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::store::optional;
 use crate::sys::nofollow;
 
 /// How long a lock is waited for before the user is told: most have it for an instant.
-const LOCK_SILENCE: Duration = Duration::from_millis(200);
+const QUIET_WAIT: Duration = Duration::from_millis(200);
 
 /// A lock that this process has, exclusive or shared. It is released when this is dropped or the process exits.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Drop for Lock {
 const ATTEMPTS_MAX: usize = 100;
 
 /// Opens the lock file, and makes its directory again if a cleanup has just removed it.
-fn open(path: &Path) -> Result<File> {
+fn open_lock_file(path: &Path) -> Result<File> {
     // A shared lock needs the right to read where locks go over the network (flock(2), NFS).
     let open = || nofollow::open_file(path, OFlags::RDWR | OFlags::CREATE);
     let is_without_dir =
@@ -65,7 +65,7 @@ fn is_current(file: &File, path: &Path) -> bool {
 /// Takes the lock, unless another process has it.
 pub(crate) fn try_lock(path: &Path) -> Result<Option<Lock>> {
     loop {
-        let file = open(path)?;
+        let file = open_lock_file(path)?;
         match file.try_lock() {
             Ok(()) if is_current(&file, path) => return Ok(Some(Lock { file })),
             Ok(()) => {}
@@ -88,13 +88,13 @@ pub(crate) fn try_share(path: &Path) -> Result<Option<Lock>> {
 
 /// Waits for a lock that is only ever held for an instant. It blocks the thread.
 pub(crate) fn lock_briefly(path: &Path) -> Result<Lock> {
-    Ok(Lock { file: wait_for(path, File::lock)? })
+    Ok(Lock { file: wait_for_lock(path, File::lock)? })
 }
 
 /// Opens the lock file and waits for a lock on it, again if the file was removed meanwhile.
-fn wait_for(path: &Path, lock: fn(&File) -> io::Result<()>) -> Result<File> {
+fn wait_for_lock(path: &Path, lock: fn(&File) -> io::Result<()>) -> Result<File> {
     loop {
-        let file = open(path)?;
+        let file = open_lock_file(path)?;
         lock(&file).map_err(|e| Error::io("lock", path, e))?;
         if is_current(&file, path) {
             return Ok(file);
@@ -117,7 +117,7 @@ pub(crate) async fn lock(path: &Path, waiting: impl FnOnce()) -> Result<Lock> {
         Error::new(ErrorKind::Internal, "cannot start a thread that waits for a lock").source(e)
     })?;
     // A process that only looks for leftovers has the lock for an instant, which is not worth a word.
-    let soon = tokio::time::timeout(LOCK_SILENCE, &mut locked).await;
+    let soon = tokio::time::timeout(QUIET_WAIT, &mut locked).await;
     let locked = if let Ok(locked) = soon {
         locked
     } else {
@@ -140,7 +140,7 @@ pub(crate) struct FileShare {
 /// Takes a share, and makes the file if it does not exist. It waits only while another process checks the file with
 /// [`is_shared`].
 pub(crate) fn share(path: &Path) -> Result<FileShare> {
-    Ok(FileShare { file: wait_for(path, File::lock_shared)?, path: path.to_owned() })
+    Ok(FileShare { file: wait_for_lock(path, File::lock_shared)?, path: path.to_owned() })
 }
 
 /// Whether any process has a share in the file. A file without shares is removed. A file whose locks cannot be read is
@@ -229,7 +229,7 @@ mod tests {
         assert!(began.elapsed() < Duration::from_secs(30));
         drop(held);
         // The thread that waits gets the lock, and gives it back.
-        open(&path).unwrap().lock().unwrap();
+        open_lock_file(&path).unwrap().lock().unwrap();
     }
 
     #[test]

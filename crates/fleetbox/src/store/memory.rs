@@ -30,7 +30,7 @@ impl Reservation {
     /// Records the holder, which is the parent process of the VM's VMM.
     pub(crate) fn runs_under(&self, holder: u32) -> Result<()> {
         let entry = MemoryEntry { holder: Some(holder), ..MemoryEntry::read(self.path()) };
-        write(&self.share, &entry)
+        overwrite(&self.share, &entry)
     }
 }
 
@@ -40,14 +40,14 @@ pub(crate) fn hold(path: &Path, memory_mib: u32, cpus: u32) -> Result<Reservatio
     let length = share.file().metadata().map_err(|e| Error::io("inspect", path, e))?.len();
     if length == 0 {
         let entry = MemoryEntry { memory_mib: memory_mib.into(), cpus: cpus.into(), holder: None };
-        write(&share, &entry)?;
+        overwrite(&share, &entry)?;
     }
     Ok(Reservation { share })
 }
 
 /// Overwrites the value without emptying the file first, because other processes may read it at the same time. A later
 /// value is never shorter.
-fn write(share: &FileShare, value: &impl Serialize) -> Result<()> {
+fn overwrite(share: &FileShare, value: &impl Serialize) -> Result<()> {
     let json = json::to_vec(value).map_err(std::io::Error::other);
     json.and_then(|json| share.file().write_all_at(&json, 0))
         .map_err(|e| Error::io("write", share.path(), e))
@@ -66,11 +66,11 @@ pub(crate) struct MemoryEntry {
 impl MemoryEntry {
     /// Reads an entry. If the file cannot be read or is just being written, its values are 0 or `None`.
     fn read(path: &Path) -> Self {
-        optional::read_json(path).or_else(|| Self::of_lines(path)).unwrap_or_default()
+        optional::read_json(path).or_else(|| Self::read_legacy(path)).unwrap_or_default()
     }
 
     /// Reads the entry of a holder of release 1d7dc80, which has lines such as `mib=1024`.
-    fn of_lines(path: &Path) -> Option<Self> {
+    fn read_legacy(path: &Path) -> Option<Self> {
         let text = String::from_utf8(optional::read(path).ok()??).ok()?;
         let number = |key| text.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
         let holder = number("holder=").and_then(|pid: u64| u32::try_from(pid).ok());
@@ -120,10 +120,10 @@ impl Ledger {
                 continue;
             }
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if let Some(number) = paths::memory_turn_number(&name) {
+            if let Some(number) = paths::parse_turn_number(&name) {
                 let cluster = optional::read_json::<Option<Name>>(&path).flatten();
                 queue.push(WaitingStart { number, cluster });
-            } else if let Some((cluster, vm)) = paths::memory_names(&name) {
+            } else if let Some((cluster, vm)) = paths::parse_reservation_name(&name) {
                 promises.push(Promise { cluster, vm, entry: MemoryEntry::read(&path) });
             }
         }
@@ -158,7 +158,7 @@ impl Ledger {
     pub(crate) fn queue_up(&self, cluster: Option<&Name>) -> Result<QueueTurn> {
         let number = self.queue.last().map_or(1, |last| last.number + 1);
         let share = lock::share(&self.paths.memory_turn(number))?;
-        write(&share, &cluster)?;
+        overwrite(&share, &cluster)?;
         Ok(QueueTurn { number, _share: share })
     }
 }

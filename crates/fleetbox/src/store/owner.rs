@@ -25,7 +25,7 @@ struct Owner {
 }
 
 impl Handover {
-    pub(super) fn of(root: &Path) -> Self {
+    pub(super) fn new(root: &Path) -> Self {
         // This removes a slash at the end, which would make the kernel follow a link.
         Self { root: root.components().collect() }
     }
@@ -40,21 +40,23 @@ impl Drop for Handover {
     }
 }
 
-/// Gives all files of root in the state directory to the invoking user, if [`heir`] says that the state directory is theirs.
+/// Gives all files of root in the state directory to the invoking user, if [`choose_new_owner`] says that the state directory is theirs.
 fn hand_over(root: &Path, invoking_uid: u32) -> Result<()> {
-    let dir = open(CWD, root, OFlags::DIRECTORY)?;
-    let parent = open(&dir, c"..", OFlags::DIRECTORY)?;
+    let dir = open_nofollow(CWD, root, OFlags::DIRECTORY)?;
+    let parent = open_nofollow(&dir, c"..", OFlags::DIRECTORY)?;
     let (stat, above) = (rustix::fs::fstat(&dir)?, rustix::fs::fstat(&parent)?);
-    let Some(heir) = heir(invoking_uid, owner(&stat), owner(&above)) else { return Ok(()) };
+    let Some(heir) = choose_new_owner(invoking_uid, owner_in(&stat), owner_in(&above)) else {
+        return Ok(());
+    };
     if stat.st_uid == 0 {
-        give(&dir, heir)?;
+        set_owner(&dir, heir)?;
     }
     hand_over_entries(&dir, &stat, heir, DEPTH_MAX)
 }
 
 /// The new owner of a state directory. It is the invoking user if the state directory is already theirs, or if it is root's and
 /// lies in a directory of theirs. Otherwise the owner stays as it is.
-fn heir(invoking_uid: u32, root: Owner, parent: Owner) -> Option<Owner> {
+fn choose_new_owner(invoking_uid: u32, root: Owner, parent: Owner) -> Option<Owner> {
     let found = if root.uid == 0 { parent } else { root };
     (invoking_uid != 0 && found.uid == invoking_uid).then_some(found)
 }
@@ -80,7 +82,7 @@ fn hand_over_entry(
     heir: Owner,
     depth: usize,
 ) -> Result<()> {
-    let file = open(dir, name, OFlags::NONBLOCK)?;
+    let file = open_nofollow(dir, name, OFlags::NONBLOCK)?;
     let opened = rustix::fs::fstat(&file)?;
     let there = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let kind = FileType::from_raw_mode(there.st_mode);
@@ -92,7 +94,7 @@ fn hand_over_entry(
         return Ok(());
     }
     if there.st_uid == 0 {
-        give(&file, heir)?;
+        set_owner(&file, heir)?;
     }
     if kind == FileType::Directory && depth > 0 {
         hand_over_entries(&file, &there, heir, depth - 1)?;
@@ -100,7 +102,7 @@ fn hand_over_entry(
     Ok(())
 }
 
-fn open(
+fn open_nofollow(
     dir: impl std::os::fd::AsFd,
     name: impl rustix::path::Arg,
     more: OFlags,
@@ -109,11 +111,11 @@ fn open(
     rustix::fs::openat(dir, name, flags, Mode::empty())
 }
 
-fn give(file: &OwnedFd, to: Owner) -> Result<()> {
+fn set_owner(file: &OwnedFd, to: Owner) -> Result<()> {
     rustix::fs::fchown(file, Some(Uid::from_raw(to.uid)), Some(Gid::from_raw(to.gid)))
 }
 
-fn owner(stat: &Stat) -> Owner {
+fn owner_in(stat: &Stat) -> Owner {
     Owner { uid: stat.st_uid, gid: stat.st_gid }
 }
 
@@ -137,7 +139,11 @@ mod tests {
             (1000, other, USER, None),
             (0, ROOT, ROOT, None),
         ] {
-            assert_eq!(heir(invoking_uid, root, parent), expected, "{root:?} in {parent:?}");
+            assert_eq!(
+                choose_new_owner(invoking_uid, root, parent),
+                expected,
+                "{root:?} in {parent:?}"
+            );
         }
     }
 

@@ -117,8 +117,8 @@ impl Paths {
             )
             .hint("remove its setuid bit (chmod u-s) or its capabilities (setcap -r); fleetbox needs neither"));
         }
-        super::root::check(&self.root)?;
-        Ok(Self { _handover: Some(Arc::new(Handover::of(&self.root))), ..self.clone() })
+        super::permissions::check(&self.root)?;
+        Ok(Self { _handover: Some(Arc::new(Handover::new(&self.root))), ..self.clone() })
     }
 
     pub(crate) fn at(root: &Path) -> Result<Self> {
@@ -199,7 +199,7 @@ impl Paths {
     pub(crate) fn prepare_root(&self) -> Result<()> {
         make_private_dir(&self.root)?;
         // Another user may have made it since the first check, if it was missing then.
-        super::root::check(&self.root)
+        super::permissions::check(&self.root)
     }
 
     /// Does the same as [`Paths::prepare_root`], and makes the directory of `cluster`.
@@ -216,13 +216,13 @@ impl Paths {
 const MEMORY_TURN_PREFIX: &str = ".turn-";
 
 /// The cluster and the VM in the file name of a [`Paths::memory_of`], or `None` for other files.
-pub(crate) fn memory_names(file_name: &str) -> Option<(Name, Name)> {
+pub(crate) fn parse_reservation_name(file_name: &str) -> Option<(Name, Name)> {
     let (cluster, vm) = file_name.split_once('.')?;
     Some((Name::new(cluster).ok()?, Name::new(vm).ok()?))
 }
 
 /// The number in the file name of a [`Paths::memory_turn`], or `None` for other files.
-pub(crate) fn memory_turn_number(file_name: &str) -> Option<u64> {
+pub(crate) fn parse_turn_number(file_name: &str) -> Option<u64> {
     file_name.strip_prefix(MEMORY_TURN_PREFIX)?.parse().ok()
 }
 
@@ -239,7 +239,7 @@ directory! {
     /// The timeline of the cluster. The newest entry is the last.
     timeline = "timeline.jsonl",
     /// The older part of the timeline.
-    timeline_before = "timeline.old.jsonl",
+    old_timeline = "timeline.old.jsonl",
 }
 
 impl ClusterPaths {

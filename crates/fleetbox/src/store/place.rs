@@ -21,18 +21,18 @@ pub(crate) fn find(paths: &Paths, vm: &Name) -> Result<Option<VmRecord>> {
 /// first; members with names of their own may be in any cluster.
 pub(crate) fn cluster_of(paths: &Paths, vm: &Name) -> Result<Option<Name>> {
     let likely = vm.likely_cluster();
-    if has(paths, &likely, vm)? {
+    if contains_vm(paths, &likely, vm)? {
         return Ok(Some(likely));
     }
     for cluster in record::clusters(paths)? {
-        if has(paths, &cluster, vm)? {
+        if contains_vm(paths, &cluster, vm)? {
             return Ok(Some(cluster));
         }
     }
     Ok(None)
 }
 
-fn has(paths: &Paths, cluster: &Name, vm: &Name) -> Result<bool> {
+fn contains_vm(paths: &Paths, cluster: &Name, vm: &Name) -> Result<bool> {
     let config = paths.cluster(cluster).member(vm).config();
     match config.try_exists() {
         // This state directory cannot be used and has no VMs. A start reports what is wrong with it.
@@ -45,7 +45,7 @@ fn has(paths: &Paths, cluster: &Name, vm: &Name) -> Result<bool> {
 /// name suggests. If the VM is in another cluster than the one asked for, that is a conflict.
 pub(crate) fn cluster_for(paths: &Paths, vm: &Name, asked: Option<&Name>) -> Result<Name> {
     match (cluster_of(paths, vm)?, asked) {
-        (Some(has), Some(asked)) if has != *asked => Err(elsewhere(vm, asked, &has)),
+        (Some(has), Some(asked)) if has != *asked => Err(name_conflict(vm, asked, &has)),
         (Some(has), _) => Ok(has),
         (None, Some(asked)) => Ok(asked.clone()),
         (None, None) => Ok(vm.likely_cluster()),
@@ -57,12 +57,12 @@ pub(crate) fn cluster_for(paths: &Paths, vm: &Name, asked: Option<&Name>) -> Res
 pub(crate) fn claim(paths: &Paths, vm: &Name, cluster: &Name) -> Result<Lock> {
     let claim = lock::lock_briefly(&paths.names_lock())?;
     match cluster_of(paths, vm)? {
-        Some(has) if has != *cluster => Err(elsewhere(vm, cluster, &has)),
+        Some(has) if has != *cluster => Err(name_conflict(vm, cluster, &has)),
         _ => Ok(claim),
     }
 }
 
-fn elsewhere(vm: &Name, asked: &Name, has: &Name) -> Error {
+fn name_conflict(vm: &Name, asked: &Name, has: &Name) -> Error {
     Error::new(
         ErrorKind::Conflict,
         format!("the VM cannot start in the cluster {asked} because the cluster {has} already has a VM with this name"),

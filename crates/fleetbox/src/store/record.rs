@@ -48,7 +48,7 @@ pub(super) fn upgrade(number: u32, record: &mut Value) {
         "host_ports": [], "allow_foreign_senders": false,
     });
     format::fill(record, &defaults);
-    for fixture in format::each(record, "fixtures") {
+    for fixture in format::array_items(record, "fixtures") {
         format::fill(fixture, &json!({ "preserve_modes": false }));
     }
 }
@@ -161,7 +161,7 @@ impl VmRecord {
 
 /// The members of a cluster, sorted by name. If a member's record cannot be read, only that member is an error.
 pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<Result<VmRecord>>> {
-    let names = names(cluster.dir())?;
+    let names = subdirectory_names(cluster.dir())?;
     let read = |name| {
         let member = cluster.member(name);
         VmRecord::read(&member)
@@ -181,7 +181,7 @@ pub(crate) fn indices(cluster: &ClusterPaths) -> Result<Vec<usize>> {
         index: usize,
     }
     let mut indices = Vec::new();
-    for member in names(cluster.dir())?.iter().map(|name| cluster.member(name)) {
+    for member in subdirectory_names(cluster.dir())?.iter().map(|name| cluster.member(name)) {
         match optional::read_json(&member.config()) {
             Some(Indexed { index }) => indices.push(index),
             None => indices.extend(VmRecord::read(&member)?.map(|record| record.index)),
@@ -207,10 +207,10 @@ pub(crate) fn lowest_free(taken: &[usize]) -> usize {
 /// The names of all clusters that have a directory.
 pub(crate) fn clusters(paths: &Paths) -> Result<Vec<Name>> {
     // A state directory that cannot be used has no VMs. A start reports what is wrong with it.
-    names(&paths.clusters())
+    subdirectory_names(&paths.clusters())
 }
 
-fn names(dir: &Path) -> Result<Vec<Name>> {
+fn subdirectory_names(dir: &Path) -> Result<Vec<Name>> {
     let names = optional::subdirectories(dir)?;
     Ok(names.into_iter().filter_map(|name| Name::new(&name).ok()).collect())
 }

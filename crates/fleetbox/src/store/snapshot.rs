@@ -25,7 +25,9 @@ pub(crate) const FORMAT: Format = Format {
     newest: 3,
     kind: ErrorKind::SnapshotUnusable,
     upgrade: |_, snapshot| {
-        for vm in format::each(snapshot, "members").filter_map(|member| member.get_mut("record")) {
+        for vm in
+            format::array_items(snapshot, "members").filter_map(|member| member.get_mut("record"))
+        {
             if vm["format"] == 1 {
                 record::upgrade(1, vm);
             }

@@ -80,12 +80,12 @@ pub(crate) struct Appender {
 impl Appender {
     /// Continues the file of former holders, and records the start of this one.
     pub(crate) fn open(paths: &ClusterPaths) -> Result<Self> {
-        Self::bounded(paths, BYTES_MAX)
+        Self::open_with_limit(paths, BYTES_MAX)
     }
 
-    fn bounded(paths: &ClusterPaths, bytes_max: u64) -> Result<Self> {
+    fn open_with_limit(paths: &ClusterPaths, bytes_max: u64) -> Result<Self> {
         let path = paths.timeline();
-        let opened = open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
+        let opened = open_to_append(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let (bytes, file) = opened.map_err(|e| Error::io("open", &path, e))?;
         let (paths, start, holder_started) = (paths.clone(), Instant::now(), SystemTime::now());
         let mut appender =
@@ -114,8 +114,8 @@ impl Appender {
             bytes.insert(0, b'\n');
         }
         if self.bytes > 0 && self.bytes + bytes.len() as u64 > self.bytes_max {
-            nofollow::rename(&self.paths.timeline(), &self.paths.timeline_before())?;
-            self.file = open(&self.paths.timeline())?;
+            nofollow::rename(&self.paths.timeline(), &self.paths.old_timeline())?;
+            self.file = open_to_append(&self.paths.timeline())?;
             self.bytes = 0;
         }
         let written = self.file.write_all(&bytes);
@@ -125,7 +125,7 @@ impl Appender {
     }
 }
 
-fn open(path: &Path) -> io::Result<File> {
+fn open_to_append(path: &Path) -> io::Result<File> {
     nofollow::open_file(path, OFlags::RDWR | OFlags::APPEND | OFlags::CREATE)
 }
 
@@ -133,10 +133,10 @@ fn open(path: &Path) -> io::Result<File> {
 pub(crate) fn read(paths: &ClusterPaths) -> Result<Vec<TimelineEntry>> {
     // The newer file is opened first. If a holder renames it meanwhile, both descriptors are of that file.
     let newer = open_to_read(&paths.timeline())?;
-    let older = open_to_read(&paths.timeline_before())?;
-    let older = older.filter(|older| newer.as_ref().and_then(inode) != inode(older));
+    let older = open_to_read(&paths.old_timeline())?;
+    let older = older.filter(|older| newer.as_ref().and_then(file_id) != file_id(older));
     let mut lines = Vec::new();
-    for (file, path) in [(older, paths.timeline_before()), (newer, paths.timeline())] {
+    for (file, path) in [(older, paths.old_timeline()), (newer, paths.timeline())] {
         let Some(file) = file else { continue };
         let mut bytes = Vec::new();
         file.take(2 * BYTES_MAX)
@@ -145,16 +145,16 @@ pub(crate) fn read(paths: &ClusterPaths) -> Result<Vec<TimelineEntry>> {
         for line in bytes.split(|byte| *byte == b'\n') {
             let Ok(mut line) = serde_json::from_slice(line) else { continue };
             format::fill(&mut line, &json!({ FORMAT.field: 1 }));
-            lines.push(match FORMAT.of_value(line, &path, "") {
+            lines.push(match FORMAT.parse_value(line, &path, "") {
                 Ok(TimelineLine { entry, .. }) => entry,
-                Err(error) => unreadable(&error, lines.last()),
+                Err(error) => unreadable_entry(&error, lines.last()),
             });
         }
     }
     Ok(lines)
 }
 
-fn unreadable(error: &Error, before: Option<&TimelineEntry>) -> TimelineEntry {
+fn unreadable_entry(error: &Error, before: Option<&TimelineEntry>) -> TimelineEntry {
     let unknown = (SystemTime::UNIX_EPOCH, Duration::ZERO, SystemTime::UNIX_EPOCH);
     let (at, since_start, holder_started) =
         before.map_or(unknown, |entry| (entry.at, entry.since_start, entry.holder_started));
@@ -167,7 +167,7 @@ fn open_to_read(path: &Path) -> Result<Option<File>> {
         .map_err(|e| Error::io("read", path, e))
 }
 
-fn inode(file: &File) -> Option<(u64, u64)> {
+fn file_id(file: &File) -> Option<(u64, u64)> {
     file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
@@ -243,12 +243,11 @@ mod tests {
     #[test]
     fn it_is_bounded_and_keeps_the_newest() {
         let (_dir, paths) = place();
-        let mut appender = Appender::bounded(&paths, 2000).unwrap();
+        let mut appender = Appender::open_with_limit(&paths, 2000).unwrap();
         for mib in 0..1000 {
             appender.append(None, TimelineEvent::Balloon { mib }).unwrap();
         }
-        let sizes =
-            [paths.timeline(), paths.timeline_before()].map(|p| p.metadata().unwrap().len());
+        let sizes = [paths.timeline(), paths.old_timeline()].map(|p| p.metadata().unwrap().len());
         assert!(sizes.iter().all(|size| *size <= 2000), "{sizes:?}");
         assert!(sizes.iter().sum::<u64>() > 2000, "{sizes:?}");
         let kept = kinds(&paths);

@@ -29,7 +29,7 @@ pub(crate) fn make_private_dir(dir: &Path) -> Result<()> {
 /// Writes a file that appears complete or not at all, readable by its owner only.
 pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> Result<()> {
     use std::io::Write;
-    let half = path.with_file_name(half_made_name()?);
+    let half = path.with_file_name(staging_name()?);
     let write = || {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let mut file = nofollow::open_file(&half, flags)?;
@@ -51,7 +51,7 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
     write_atomic(path, &json)
 }
 
-fn half_made_name() -> Result<String> {
+fn staging_name() -> Result<String> {
     Ok(format!("{HALF_MADE}{}", random::hex::<8>()?))
 }
 
@@ -86,7 +86,7 @@ impl Drop for HalfMade {
 
 /// Makes a directory in `parent`, under a temporary name.
 pub(crate) fn half_made_dir(parent: &Path) -> Result<HalfMade> {
-    let path = parent.join(half_made_name()?);
+    let path = parent.join(staging_name()?);
     nofollow::make_dir(&path).map_err(|e| Error::io("create", &path, e))?;
     Ok(HalfMade { path, kept: false })
 }

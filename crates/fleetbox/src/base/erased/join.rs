@@ -66,11 +66,11 @@ impl<F: Future> Joined<F> {
             return Poll::Pending;
         }
         self.running = Vec::new();
-        Poll::Ready(present(std::mem::take(&mut self.outputs)))
+        Poll::Ready(finished_outputs(std::mem::take(&mut self.outputs)))
     }
 }
 
-fn present<T>(outputs: Vec<Option<T>>) -> Vec<T> {
+fn finished_outputs<T>(outputs: Vec<Option<T>>) -> Vec<T> {
     let mut present = Vec::new();
     for output in outputs {
         present.extend(output);

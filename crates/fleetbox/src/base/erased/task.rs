@@ -27,14 +27,14 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
     let work: Box<dyn FnOnce() -> AnyOutput + Send> = Box::new(|| Box::new(work()));
-    typed_output(tokio::task::spawn_blocking(work))
+    await_output(tokio::task::spawn_blocking(work))
 }
 
-async fn typed_output<T: 'static>(task: JoinHandle<AnyOutput>) -> Result<T, JoinError> {
-    Ok(typed(task.await?))
+async fn await_output<T: 'static>(task: JoinHandle<AnyOutput>) -> Result<T, JoinError> {
+    Ok(downcast_output(task.await?))
 }
 
-fn typed<T: 'static>(output: AnyOutput) -> T {
+fn downcast_output<T: 'static>(output: AnyOutput) -> T {
     let Ok(output) = output.downcast() else { unreachable!("the task was spawned with this type") };
     *output
 }
@@ -64,18 +64,18 @@ impl<T: Send + 'static> TaskSet<T> {
 
     /// This is cancel safe.
     pub(crate) async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
-        Some(self.tasks.join_next().await?.map(typed))
+        Some(self.tasks.join_next().await?.map(downcast_output))
     }
 
     pub(crate) fn try_join_next(&mut self) -> Option<Result<T, JoinError>> {
-        Some(self.tasks.try_join_next()?.map(typed))
+        Some(self.tasks.try_join_next()?.map(downcast_output))
     }
 
     /// Returns the outputs in the order in which the tasks end. A task's panic is resumed.
     pub(crate) async fn join_all(self) -> Vec<T> {
         let mut outputs = Vec::new();
         for output in self.tasks.join_all().await {
-            outputs.push(typed(output));
+            outputs.push(downcast_output(output));
         }
         outputs
     }

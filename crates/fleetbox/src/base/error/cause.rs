@@ -19,8 +19,8 @@ pub(crate) struct TextCause {
 
 impl TextCause {
     /// Copies the text, the number and the causes of an error.
-    pub(crate) fn of(cause: &(dyn StdError + 'static)) -> Self {
-        let source = cause.source().map(|source| Box::new(Self::of(source)));
+    pub(crate) fn copy_of(cause: &(dyn StdError + 'static)) -> Self {
+        let source = cause.source().map(|source| Box::new(Self::copy_of(source)));
         Self { text: cause.to_string(), os_error: own_os_error(cause), source }
     }
 }

@@ -50,7 +50,7 @@ struct ErrorInner {
     output: Option<Output>,
     boot: Option<Box<FailedBoot>>,
     /// Whether a VM was asked for something after it had ended. The cause then is the reason for its end.
-    of_ended_machine: bool,
+    vm_has_ended: bool,
     source: Option<Box<dyn StdError + Send + Sync>>,
 }
 
@@ -72,13 +72,13 @@ impl Error {
         Self {
             inner: Box::new(ErrorInner {
                 kind,
-                message: clean(&message.into()),
+                message: sanitize(&message.into()),
                 vm: None,
                 hint: None,
                 detail: None,
                 output: None,
                 boot: None,
-                of_ended_machine: false,
+                vm_has_ended: false,
                 source: None,
             }),
         }
@@ -147,8 +147,8 @@ impl Error {
     #[must_use]
     pub(crate) fn within(mut self, message: impl Into<String>) -> Self {
         self.inner.vm = None;
-        self.inner.source = Some(TextCause::of(&self).into());
-        self.inner.message = clean(&message.into());
+        self.inner.source = Some(TextCause::copy_of(&self).into());
+        self.inner.message = sanitize(&message.into());
         self
     }
 
@@ -174,14 +174,14 @@ impl Error {
     /// Notes that the VM that the error is about had run and ended. The error's cause must be the reason.
     #[must_use]
     pub(crate) fn of_ended_machine(mut self) -> Self {
-        self.inner.of_ended_machine = true;
+        self.inner.vm_has_ended = true;
         self
     }
 
     /// Adds a cause of which only the text is known. It may come from a guest, as the message may.
     #[must_use]
     pub(crate) fn because(self, why: &str) -> Self {
-        self.source(clean(why))
+        self.source(sanitize(why))
     }
 
     #[must_use]
@@ -266,7 +266,7 @@ impl Error {
     }
 
     pub(crate) fn is_of_ended_machine(&self) -> bool {
-        self.inner.of_ended_machine
+        self.inner.vm_has_ended
     }
 
     /// The number of the operating system's error among the causes (errno(3)).
@@ -297,7 +297,7 @@ impl Error {
 }
 
 /// Makes control characters visible and hides the credentials of URLs.
-fn clean(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     harmless(without_credentials(text).as_bytes())
 }
 

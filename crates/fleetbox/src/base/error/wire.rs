@@ -32,7 +32,7 @@ impl From<&Error> for WireError {
             hint: error.hint_text().map(str::to_owned),
             detail: error.detail_text().map(str::to_owned),
             of_ended_machine: error.is_of_ended_machine(),
-            cause: std::error::Error::source(error).map(TextCause::of),
+            cause: std::error::Error::source(error).map(TextCause::copy_of),
             output: error.output().cloned().map(Box::new),
             boot: error.inner.boot.clone(),
         }

@@ -32,13 +32,13 @@ impl Output {
     /// Returns standard output as text, with trailing whitespace removed. Invalid UTF-8 is replaced with U+FFFD.
     #[must_use]
     pub fn stdout_text(&self) -> String {
-        text(&self.stdout)
+        trimmed_text(&self.stdout)
     }
 
     /// Returns standard error as text, with trailing whitespace removed. Invalid UTF-8 is replaced with U+FFFD.
     #[must_use]
     pub fn stderr_text(&self) -> String {
-        text(&self.stderr)
+        trimmed_text(&self.stderr)
     }
 }
 
@@ -52,7 +52,7 @@ impl fmt::Debug for Output {
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn trimmed_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end().to_owned()
 }
 

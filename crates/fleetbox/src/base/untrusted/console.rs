@@ -47,11 +47,11 @@ pub(crate) fn assert_harmless(text: &str) {
 /// systemd also moves the cursor while it waits for a unit, and resets the terminal.
 pub(crate) fn uncoloured(line: &str) -> Cow<'_, str> {
     let Some((text, rest)) = line.split_once(ESCAPE) else { return Cow::Borrowed(line) };
-    Cow::Owned(std::iter::once(text).chain(rest.split(ESCAPE).map(after_sequence)).collect())
+    Cow::Owned(std::iter::once(text).chain(rest.split(ESCAPE).map(skip_sequence)).collect())
 }
 
 /// The text that follows a sequence, which is given without its `ESC`.
-fn after_sequence(text: &str) -> &str {
+fn skip_sequence(text: &str) -> &str {
     let rest = if let Some(command) = text.strip_prefix(']') {
         // An operating system command ends with BEL, or with the next sequence.
         return command.split_once('\u{7}').map_or("", |(_, rest)| rest);
@@ -70,25 +70,26 @@ const LINE_BYTES_MAX: usize = 8192;
 /// that a hostile guest cannot fill the host's memory.
 #[derive(Debug, Default)]
 pub(crate) struct LineCutter {
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 impl LineCutter {
     /// Calls `look` with each line that the bytes complete.
     pub(crate) fn take(&mut self, bytes: &[u8], mut look: impl FnMut(&str)) {
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
-            let room = LINE_BYTES_MAX.saturating_sub(self.rest.len());
-            self.rest.extend_from_slice(&piece[..piece.len().min(room)]);
+            let room = LINE_BYTES_MAX.saturating_sub(self.partial_line.len());
+            self.partial_line.extend_from_slice(&piece[..piece.len().min(room)]);
             if piece.ends_with(b"\n") {
                 look(&self.unfinished());
-                self.rest.clear();
+                self.partial_line.clear();
             }
         }
     }
 
     /// The last line, which has no end yet: it may be a prompt.
     pub(crate) fn unfinished(&self) -> String {
-        uncoloured(String::from_utf8_lossy(&self.rest).trim_end_matches(['\r', '\n'])).into_owned()
+        uncoloured(String::from_utf8_lossy(&self.partial_line).trim_end_matches(['\r', '\n']))
+            .into_owned()
     }
 }
 
@@ -126,6 +127,6 @@ mod tests {
         cutter.take(b"ian\r\n\n\x1b[1mweb\x1b[0m log", |line| lines.push(line.to_owned()));
         assert_eq!((lines.join("|"), cutter.unfinished()), ("Debian|".into(), "web log".into()));
         cutter.take(&vec![b'x'; 1 << 20], |_| panic!("no line has ended"));
-        assert_eq!(cutter.rest.len(), LINE_BYTES_MAX);
+        assert_eq!(cutter.partial_line.len(), LINE_BYTES_MAX);
     }
 }

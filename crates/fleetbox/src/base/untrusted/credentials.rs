@@ -29,7 +29,7 @@ pub(crate) fn without_credentials(text: &str) -> Cow<'_, str> {
         }
         // A URL in the parameters of another URL is handled by the next round of this loop.
         let end = url.find("://").map_or(url.len(), |next| next.max(host_end));
-        parameters(&mut out, &url[host_begin..end]);
+        push_hiding_secret_parameters(&mut out, &url[host_begin..end]);
         rest = &after[end..];
     }
     out.push_str(rest);
@@ -40,7 +40,7 @@ fn ends_url(c: char) -> bool {
     c.is_whitespace() || c.is_control() || "\"'`<>|\\^{}".contains(c)
 }
 
-fn parameters(out: &mut String, url: &str) {
+fn push_hiding_secret_parameters(out: &mut String, url: &str) {
     let Some((path, query)) = url.split_once('?') else {
         out.push_str(url);
         return;

@@ -11,13 +11,13 @@ const MASK: &[u8] = b"[secret]";
 const LINE_BYTES_MIN: usize = 4;
 
 /// Longest first, because one may contain another.
-static KNOWN: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+static SECRETS: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 /// Logs split a secret into lines, and assertions and JSON escape its quotes, so each line is remembered in both forms.
 pub(crate) fn remember(secret: &[u8]) {
     let secret = secret.trim_ascii();
     let lines = secret.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    let mut known = unpoisoned(&KNOWN);
+    let mut known = unpoisoned(&SECRETS);
     for line in
         lines.filter(|line| !line.is_empty() && line.len() >= LINE_BYTES_MIN.min(secret.len()))
     {
@@ -32,7 +32,7 @@ pub(crate) fn remember(secret: &[u8]) {
 }
 
 pub(crate) fn redact(bytes: &mut Vec<u8>) {
-    for secret in unpoisoned(&KNOWN).iter() {
+    for secret in unpoisoned(&SECRETS).iter() {
         let mut masked = Vec::new();
         let mut copied = 0;
         for at in memchr::memmem::find_iter(bytes, secret) {

@@ -2,7 +2,7 @@
 
 use std::os::fd::BorrowedFd;
 
-use super::{Client, about, accepted, died, unexpected};
+use super::{Client, holder_died, into_result, name_vm, unexpected_reply};
 use crate::base::erased::task;
 use crate::base::error::{ErrorKind, Result};
 use crate::control::frame::Frames;
@@ -17,7 +17,7 @@ impl Client {
             return Ok(());
         }
         let request = Request::Lend { vm: vm.clone(), ports: ports.to_vec() };
-        match self.begin_lasting(request, None).await {
+        match self.send_lasting_request(request, None).await {
             Ok((_, mut frames)) => {
                 task::spawn(async move { drop(frames.receive::<Reply>().await) });
             }
@@ -33,9 +33,9 @@ impl Client {
     /// Pauses the member or cuts its power until the returned [`OutageHold`] is ended or dropped.
     pub(crate) async fn outage(&self, vm: &Name, outage: Outage) -> Result<OutageHold> {
         let request = Request::Outage { vm: vm.clone(), outage };
-        let begun = self.begin_lasting(request, None).await;
-        let (reply, frames) = begun.map_err(|e| about(vm, e))?;
-        expect!(reply, Reply::Done => OutageHold { frames })
+        let begun = self.send_lasting_request(request, None).await;
+        let (reply, frames) = begun.map_err(|e| name_vm(vm, e))?;
+        expect_reply!(reply, Reply::Done => OutageHold { frames })
     }
 
     /// Makes the holder write the frames that pass the member's port, or the whole network, to `file` until the returned
@@ -46,8 +46,8 @@ impl Client {
         file: BorrowedFd<'_>,
     ) -> Result<CaptureHold> {
         let request = Request::Capture { vm: vm.cloned(), network: network.cloned() };
-        let (reply, frames) = self.begin_lasting(request, Some(file)).await?;
-        expect!(reply, Reply::Done => CaptureHold { frames })
+        let (reply, frames) = self.send_lasting_request(request, Some(file)).await?;
+        expect_reply!(reply, Reply::Done => CaptureHold { frames })
     }
 
     /// Cuts the power of the members at one instant. If it `lasts`, they boot when the result is ended or dropped.
@@ -58,13 +58,14 @@ impl Client {
         lasts: bool,
     ) -> Result<OutageHold> {
         let (reply, frames) =
-            self.begin_lasting(Request::PowerCut { vms, seed, lasts }, None).await?;
-        expect!(reply, Reply::Done => OutageHold { frames })
+            self.send_lasting_request(Request::PowerCut { vms, seed, lasts }, None).await?;
+        expect_reply!(reply, Reply::Done => OutageHold { frames })
     }
 
     pub(crate) async fn stall_flush(&self, vms: Vec<Name>, aim: FlushAim) -> Result<StallHold> {
-        let (reply, frames) = self.begin_lasting(Request::StallFlush { vms, aim }, None).await?;
-        expect!(reply, Reply::Done => StallHold { frames })
+        let (reply, frames) =
+            self.send_lasting_request(Request::StallFlush { vms, aim }, None).await?;
+        expect_reply!(reply, Reply::Done => StallHold { frames })
     }
 
     pub(crate) async fn record(
@@ -76,8 +77,8 @@ impl Client {
     ) -> Result<RecordingHold> {
         let request = Request::Record { vm: vm.clone(), disk: disk.to_owned(), bytes_max };
         let (reply, frames) =
-            self.begin_lasting(request, Some(file)).await.map_err(|e| about(vm, e))?;
-        expect!(reply, Reply::Done => RecordingHold { frames })
+            self.send_lasting_request(request, Some(file)).await.map_err(|e| name_vm(vm, e))?;
+        expect_reply!(reply, Reply::Done => RecordingHold { frames })
     }
 }
 
@@ -90,7 +91,7 @@ pub(crate) struct StallHold {
 impl StallHold {
     /// Waits until the first disk has reached its flush.
     pub(crate) async fn reached(&mut self) -> Result<()> {
-        expect!(next_reply(&mut self.frames).await?, Reply::Done => ())
+        expect_reply!(next_reply(&mut self.frames).await?, Reply::Done => ())
     }
 }
 
@@ -103,7 +104,7 @@ pub(crate) struct RecordingHold {
 impl RecordingHold {
     /// Waits for the end, and returns the number of entries.
     pub(crate) async fn ended(mut self) -> Result<u64> {
-        expect!(next_reply(&mut self.frames).await?, Reply::Recorded { entries } => entries)
+        expect_reply!(next_reply(&mut self.frames).await?, Reply::Recorded { entries } => entries)
     }
 }
 
@@ -116,7 +117,7 @@ pub(crate) struct CaptureHold {
 impl CaptureHold {
     /// Stops the capture. Returns how many frames it has, and how many were lost.
     pub(crate) async fn stop(mut self) -> Result<(u64, u64)> {
-        expect!(last_reply(&mut self.frames).await?, Reply::Captured { frames, lost } => (frames, lost))
+        expect_reply!(last_reply(&mut self.frames).await?, Reply::Captured { frames, lost } => (frames, lost))
     }
 }
 
@@ -129,20 +130,20 @@ pub(crate) struct OutageHold {
 impl OutageHold {
     /// Ends the outage, and returns when the member runs again.
     pub(crate) async fn end(mut self) -> Result<()> {
-        expect!(last_reply(&mut self.frames).await?, Reply::Done => ())
+        expect_reply!(last_reply(&mut self.frames).await?, Reply::Done => ())
     }
 }
 
 /// Ends this side of the connection, and waits for the holder's last reply.
 async fn last_reply(frames: &mut Frames) -> Result<Reply> {
-    frames.end().map_err(|e| died(Some(e)))?;
+    frames.end().map_err(|e| holder_died(Some(e)))?;
     next_reply(frames).await
 }
 
 async fn next_reply(frames: &mut Frames) -> Result<Reply> {
     match frames.receive().await {
-        Ok(Some(reply)) => accepted(reply),
-        Ok(None) => Err(died(None)),
-        Err(e) => Err(died(Some(e))),
+        Ok(Some(reply)) => into_result(reply),
+        Ok(None) => Err(holder_died(None)),
+        Err(e) => Err(holder_died(Some(e))),
     }
 }

@@ -36,11 +36,11 @@ use crate::sys::system;
 const HOLDER_BOOT: Duration = Duration::from_mins(5);
 
 /// The value of the reply, if the reply is of the kind that answers the request.
-macro_rules! expect {
+macro_rules! expect_reply {
     ($reply:expr, $expected:pat => $value:expr) => {
         match $reply {
             $expected => Ok($value),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply(&other)),
         }
     };
 }
@@ -84,15 +84,16 @@ impl Client {
     }
 
     pub(crate) async fn status(&self) -> Result<HolderStatus> {
-        let (reply, frames) = self.begin(Request::Status, None, timeouts::HOLDER_REPLY).await?;
+        let (reply, frames) =
+            self.send_request(Request::Status, None, timeouts::HOLDER_REPLY).await?;
         let pid = frames.peer_pid().filter(|_| self.tunnel.is_none());
-        expect!(reply, Reply::Status(status) => HolderStatus { pid, ..status })
+        expect_reply!(reply, Reply::Status(status) => HolderStatus { pid, ..status })
     }
 
     /// Boots a member, or does nothing if it runs.
     pub(crate) async fn boot(&self, plan: BootPlan) -> Result<()> {
         self.lend(&plan.vm, plan.lent_ports.as_deref().unwrap_or_default()).await.map_err(lost)?;
-        self.done(Request::Boot { plan: Box::new(plan) }, HOLDER_BOOT).await.map_err(lost)
+        self.request_done(Request::Boot { plan: Box::new(plan) }, HOLDER_BOOT).await.map_err(lost)
     }
 
     /// Does something to a member, and returns when that is done.
@@ -105,17 +106,19 @@ impl Client {
             }
             _ => timeouts::HOLDER_REPLY,
         };
-        self.done(Request::Act { vm: vm.clone(), action }, wait).await.map_err(|e| about(vm, e))
+        self.request_done(Request::Act { vm: vm.clone(), action }, wait)
+            .await
+            .map_err(|e| name_vm(vm, e))
     }
 
     pub(crate) async fn route_to_host(&self) -> Result<()> {
-        self.done(Request::RouteToHost, timeouts::HOLDER_REPLY).await
+        self.request_done(Request::RouteToHost, timeouts::HOLDER_REPLY).await
     }
 
     /// Saves the members as they are at one instant. Returns their plans.
     pub(crate) async fn save(&self, members: Vec<SavePlan>) -> Result<Vec<BootPlan>> {
-        let reply = self.ask(Request::Save { members }, timeouts::HOLDER_SAVE).await?.0;
-        expect!(reply, Reply::Saved(plans) => plans)
+        let reply = self.request(Request::Save { members }, timeouts::HOLDER_SAVE).await?.0;
+        expect_reply!(reply, Reply::Saved(plans) => plans)
     }
 
     /// Like [`Client::save`] after `prepare`, but the holder may copy memory meanwhile.
@@ -125,7 +128,7 @@ impl Client {
         prepare: impl Future<Output = Result<()>>,
     ) -> Result<Vec<BootPlan>> {
         let request = Request::SaveEarly { members: members.clone() };
-        let mut frames = match self.begin(request, None, timeouts::HOLDER_REPLY).await {
+        let mut frames = match self.send_request(request, None, timeouts::HOLDER_REPLY).await {
             Ok((_, frames)) => frames,
             // The holder is of an earlier release.
             Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
@@ -137,23 +140,23 @@ impl Client {
         prepare.await?;
         let saved = exchange(&mut frames, &true, None, &self.socket);
         let saved = tokio::time::timeout(timeouts::HOLDER_SAVE, saved).await;
-        let reply = accepted(saved.map_err(|_| self.silent())??)?;
-        expect!(reply, Reply::Saved(plans) => plans)
+        let reply = into_result(saved.map_err(|_| self.no_reply_error())??)?;
+        expect_reply!(reply, Reply::Saved(plans) => plans)
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
-        self.done(Request::Close, timeouts::HOLDER_REPLY).await
+        self.request_done(Request::Close, timeouts::HOLDER_REPLY).await
     }
 
     /// A socket connected to the guest's port from inside the cluster's network, for a stream or for datagrams.
     pub(crate) async fn connect(&self, vm: &Name, port: u16, kind: SocketKind) -> Result<OwnedFd> {
-        self.ask_for_socket(vm, Request::Connect { vm: vm.clone(), port, kind }).await
+        self.request_socket(vm, Request::Connect { vm: vm.clone(), port, kind }).await
     }
 
-    async fn ask_for_socket(&self, vm: &Name, request: Request) -> Result<OwnedFd> {
-        match self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))? {
+    async fn request_socket(&self, vm: &Name, request: Request) -> Result<OwnedFd> {
+        match self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))? {
             (Reply::Connected, Some(fd)) => Ok(fd),
-            (other, _) => Err(unexpected(&other)),
+            (other, _) => Err(unexpected_reply(&other)),
         }
     }
 
@@ -163,7 +166,7 @@ impl Client {
     }
 
     pub(crate) async fn connect_agent(&self, vm: &Name) -> Result<TcpStream> {
-        let fd = self.ask_for_socket(vm, Request::ConnectAgent { vm: vm.clone() }).await?;
+        let fd = self.request_socket(vm, Request::ConnectAgent { vm: vm.clone() }).await?;
         tcp_stream(fd, "the guest agent")
     }
 
@@ -177,15 +180,17 @@ impl Client {
         published: bool,
     ) -> Result<SocketAddr> {
         let request = Request::Forward { vm: vm.clone(), port, listen, published };
-        let asked = self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))?;
-        expect!(asked.0, Reply::Forwarded { address } => address)
+        let asked =
+            self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))?;
+        expect_reply!(asked.0, Reply::Forwarded { address } => address)
     }
 
     /// Keeps the holder alive for as long as the returned [`Hold`] lives, and the member if one is named, which need not
     /// be booted yet.
     pub(crate) async fn hold(&self, vm: Option<&Name>) -> Result<Hold> {
-        let (reply, frames) = self.begin_lasting(Request::Hold { vm: vm.cloned() }, None).await?;
-        expect!(reply, Reply::Done => Hold { frames })
+        let (reply, frames) =
+            self.send_lasting_request(Request::Hold { vm: vm.cloned() }, None).await?;
+        expect_reply!(reply, Reply::Done => Hold { frames })
     }
 
     /// Breaks the network or a disk until the returned [`FaultHold`] is dropped; [`Client::keep_fault`] keeps the
@@ -196,63 +201,67 @@ impl Client {
         network: Option<&Name>,
     ) -> Result<FaultHold> {
         let request = Request::Fault { fault, network: network.cloned() };
-        let (reply, frames) = self.begin_lasting(request, None).await?;
-        expect!(reply, Reply::Fault { id, seed } => FaultHold { id, seed, _connection: frames })
+        let (reply, frames) = self.send_lasting_request(request, None).await?;
+        expect_reply!(reply, Reply::Fault { id, seed } => FaultHold { id, seed, _connection: frames })
     }
 
     pub(crate) async fn keep_fault(&self, id: u64) -> Result<()> {
-        self.done(Request::KeepFault { id }, timeouts::HOLDER_REPLY).await
+        self.request_done(Request::KeepFault { id }, timeouts::HOLDER_REPLY).await
     }
 
     pub(crate) async fn heal(&self, only: FaultFilter) -> Result<()> {
-        self.done(Request::Heal { only }, timeouts::HOLDER_REPLY).await
+        self.request_done(Request::Heal { only }, timeouts::HOLDER_REPLY).await
     }
 
     pub(crate) async fn faults(&self) -> Result<Vec<FaultInfo>> {
-        let reply = self.ask(Request::Faults, timeouts::HOLDER_REPLY).await?.0;
-        expect!(reply, Reply::Faults(faults) => faults)
+        let reply = self.request(Request::Faults, timeouts::HOLDER_REPLY).await?.0;
+        expect_reply!(reply, Reply::Faults(faults) => faults)
     }
 
     pub(crate) async fn attach_nic(&self, vm: &Name, nic: Nic) -> Result<PlacedNic> {
         let request = Request::AttachNic { vm: vm.clone(), nic };
-        let reply = self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))?.0;
-        expect!(reply, Reply::Nic(nic) => nic)
+        let reply =
+            self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))?.0;
+        expect_reply!(reply, Reply::Nic(nic) => nic)
     }
 
     pub(crate) async fn dump_memory(&self, vm: &Name, file: BorrowedFd<'_>) -> Result<()> {
-        let asked =
-            self.begin(Request::DumpMemory { vm: vm.clone() }, Some(file), timeouts::HOLDER_SAVE);
-        expect!(asked.await.map_err(|e| about(vm, e))?.0, Reply::Done => ())
+        let asked = self.send_request(
+            Request::DumpMemory { vm: vm.clone() },
+            Some(file),
+            timeouts::HOLDER_SAVE,
+        );
+        expect_reply!(asked.await.map_err(|e| name_vm(vm, e))?.0, Reply::Done => ())
     }
 
     pub(crate) async fn take_flush_sizes_kib(&self, vm: Name) -> Result<Vec<u64>> {
-        let reply = self.ask(Request::FlushSizes { vm }, timeouts::HOLDER_REPLY).await?.0;
-        expect!(reply, Reply::FlushSizes(sizes) => sizes)
+        let reply = self.request(Request::FlushSizes { vm }, timeouts::HOLDER_REPLY).await?.0;
+        expect_reply!(reply, Reply::FlushSizes(sizes) => sizes)
     }
 
     pub(crate) async fn traffic(&self) -> Result<Vec<NicTraffic>> {
-        let reply = self.ask(Request::Traffic, timeouts::HOLDER_REPLY).await?.0;
-        expect!(reply, Reply::Traffic(nics) => nics)
+        let reply = self.request(Request::Traffic, timeouts::HOLDER_REPLY).await?.0;
+        expect_reply!(reply, Reply::Traffic(nics) => nics)
     }
 
-    async fn done(&self, request: Request, wait: Duration) -> Result<()> {
-        let reply = self.ask(request, wait).await?.0;
-        expect!(reply, Reply::Done => ())
+    async fn request_done(&self, request: Request, wait: Duration) -> Result<()> {
+        let reply = self.request(request, wait).await?.0;
+        expect_reply!(reply, Reply::Done => ())
     }
 
-    async fn ask(&self, request: Request, wait: Duration) -> Result<(Reply, Option<OwnedFd>)> {
-        let (reply, mut frames) = self.begin(request, None, wait).await?;
+    async fn request(&self, request: Request, wait: Duration) -> Result<(Reply, Option<OwnedFd>)> {
+        let (reply, mut frames) = self.send_request(request, None, wait).await?;
         Ok((reply, frames.take_fd()))
     }
 
     /// Begins something that lasts as long as the connection, but no longer than this process: a process that it forks
     /// has the connection, too, until it executes a program.
-    async fn begin_lasting(
+    async fn send_lasting_request(
         &self,
         request: Request,
         fd: Option<BorrowedFd<'_>>,
     ) -> Result<(Reply, Frames)> {
-        let (reply, mut frames) = self.begin(request, fd, timeouts::HOLDER_REPLY).await?;
+        let (reply, mut frames) = self.send_request(request, fd, timeouts::HOLDER_REPLY).await?;
         let told = match system::process::own_end() {
             Ok(Some(end)) => frames.send(&(), Some(end.as_fd())).await,
             Ok(None) => Ok(()),
@@ -265,7 +274,7 @@ impl Client {
     }
 
     /// Sends a request, and waits for the first reply.
-    async fn begin(
+    async fn send_request(
         &self,
         request: Request,
         fd: Option<BorrowedFd<'_>>,
@@ -274,40 +283,42 @@ impl Client {
         let envelope = Envelope::new(request);
         let asked = async {
             let mut frames = self.dial().await?;
-            match exchange(&mut frames, &envelope, fd, &self.socket).await.and_then(accepted) {
+            match exchange(&mut frames, &envelope, fd, &self.socket).await.and_then(into_result) {
                 Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
-                    self.begin_released(&envelope, fd).await?.ok_or(e)
+                    self.send_in_protocol_1(&envelope, fd).await?.ok_or(e)
                 }
                 reply => Ok((reply?, frames)),
             }
         };
-        tokio::time::timeout(wait, asked).await.map_err(|_| self.silent())?
+        tokio::time::timeout(wait, asked).await.map_err(|_| self.no_reply_error())?
     }
 
-    fn silent(&self) -> Error {
+    fn no_reply_error(&self) -> Error {
         let at = self.socket.display();
         Error::new(ErrorKind::HolderUnavailable, format!("no reply from the holder at {at}"))
             .hint("see holder.log next to the socket; if the holder hangs, kill it by its pid")
     }
 
     /// Does the same in protocol 1. Returns `None` if the holder does not speak that either.
-    async fn begin_released(
+    async fn send_in_protocol_1(
         &self,
         envelope: &Envelope,
         fd: Option<BorrowedFd<'_>>,
     ) -> Result<Option<(Reply, Frames)>> {
         let mut frames = self.dial().await?;
-        let status: Value = exchange(&mut frames, &released::status(), None, &self.socket).await?;
-        let Ok(reply @ Reply::Status(_)) = json::from_value(&released::reply(status.clone()))
+        let status: Value =
+            exchange(&mut frames, &released::status_request(), None, &self.socket).await?;
+        let Ok(reply @ Reply::Status(_)) =
+            json::from_value(&released::upgrade_status_reply(status.clone()))
         else {
             return Ok(None);
         };
         if matches!(envelope.request, Request::Status) {
             return Ok(Some((reply, frames)));
         }
-        let request = released::request(envelope, &status)?;
+        let request = released::downgrade_request(envelope, &status)?;
         let mut frames = self.dial().await?;
-        let reply = accepted(exchange(&mut frames, &request, fd, &self.socket).await?)?;
+        let reply = into_result(exchange(&mut frames, &request, fd, &self.socket).await?)?;
         Ok(Some((reply, frames)))
     }
 
@@ -364,8 +375,8 @@ impl Hold {
     pub(crate) async fn open(socket: UnixStream, dir: &Path, network: NetworkKind) -> Result<Self> {
         let mut frames = Frames::new(socket);
         let request = Request::Open { dir: dir.to_owned(), network };
-        let reply = accepted(exchange(&mut frames, &Envelope::new(request), None, dir).await?)?;
-        expect!(reply, Reply::Done => Self { frames })
+        let reply = into_result(exchange(&mut frames, &Envelope::new(request), None, dir).await?)?;
+        expect_reply!(reply, Reply::Done => Self { frames })
     }
 
     /// The holder's pid, as this process sees it.
@@ -394,16 +405,16 @@ impl Hold {
             // The way to a holder on another host tells why it has broken.
             Ok(Some(said)) => MemberEnded::deserialize(&said).map_err(|e| {
                 WireError::deserialize(&said["error"])
-                    .map_or_else(|_| died(Some(e.into())), Error::from)
+                    .map_or_else(|_| holder_died(Some(e.into())), Error::from)
             }),
-            Ok(None) => Err(died(None)),
-            Err(e) => Err(died(Some(e))),
+            Ok(None) => Err(holder_died(None)),
+            Err(e) => Err(holder_died(Some(e))),
         }
     }
 }
 
 /// Names the VM: if no holder runs, the VM does not run either, which says more.
-fn about(vm: &Name, error: Error) -> Error {
+fn name_vm(vm: &Name, error: Error) -> Error {
     match error.kind() {
         ErrorKind::NotRunning if error.vm_name().is_none() => Error::not_running(vm.as_str()),
         _ => error,
@@ -413,12 +424,12 @@ fn about(vm: &Name, error: Error) -> Error {
 /// A caller that boots or detaches keeps a holder alive, so a missing holder has died.
 pub(crate) fn lost(error: Error) -> Error {
     match error.kind() {
-        ErrorKind::NotRunning => died(None),
+        ErrorKind::NotRunning => holder_died(None),
         _ => error,
     }
 }
 
-fn died(source: Option<io::Error>) -> Error {
+fn holder_died(source: Option<io::Error>) -> Error {
     let error = Error::new(ErrorKind::HolderDied, "the holder died, and its VMs with it")
         .hint("start the VM again; unless it was ephemeral, holder.log in its cluster's directory may show the cause");
     match source {
@@ -428,7 +439,7 @@ fn died(source: Option<io::Error>) -> Error {
 }
 
 /// The reply, unless it is an error.
-fn accepted(reply: Reply) -> Result<Reply> {
+fn into_result(reply: Reply) -> Result<Reply> {
     match reply {
         Reply::Error(wire) => Err(wire.into()),
         reply => Ok(reply),
@@ -445,7 +456,7 @@ async fn exchange<T: DeserializeOwned>(
     let sent = frames.send(request, fd).await;
     match frames.receive().await {
         Ok(Some(reply)) => Ok(reply),
-        Ok(None) => Err(died(sent.err())),
+        Ok(None) => Err(holder_died(sent.err())),
         Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(Error::new(
             ErrorKind::ProtocolMismatch,
             format!("cannot understand the holder at {}", at.display()),
@@ -453,7 +464,7 @@ async fn exchange<T: DeserializeOwned>(
         .hint("the holder was started by another release: stop its VMs with that release's `fleetbox down`, then \
             start them again")
         .source(e)),
-        Err(e) => Err(died(Some(e))),
+        Err(e) => Err(holder_died(Some(e))),
     }
 }
 
@@ -464,7 +475,7 @@ fn tcp_stream(fd: OwnedFd, peer: &str) -> Result<TcpStream> {
     })
 }
 
-fn unexpected(reply: &Reply) -> Error {
+fn unexpected_reply(reply: &Reply) -> Error {
     Error::new(ErrorKind::Internal, format!("the holder sent an unexpected reply: {reply:?}"))
 }
 

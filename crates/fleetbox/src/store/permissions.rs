@@ -11,7 +11,7 @@ use crate::sys::{nofollow, user};
 
 /// The user who wants to use a state directory.
 #[derive(Debug, Clone, Copy)]
-struct RootUser {
+struct StateDirUser {
     uid: u32,
     /// The user who called sudo, if any.
     invoking_uid: Option<u32>,
@@ -20,11 +20,11 @@ struct RootUser {
 /// Refuses a state directory in which another user may have prepared files, or could read and replace fleetbox's files. A
 /// missing one is fine: it will be made for its owner only.
 pub(super) fn check(root: &Path) -> Result<()> {
-    let stat = match stat(root) {
+    let stat = match stat_state_dir(root) {
         Ok(stat) => stat,
         // A start reports other errors, such as a file in its place.
         Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Ok(()),
-        Err(e) if !user::is_privileged() => return Err(refused(root, &e.to_string())),
+        Err(e) if !user::is_privileged() => return Err(refusal(root, &e.to_string())),
         Err(e) => {
             return Err(Error::new(
                 ErrorKind::StateRoot,
@@ -40,22 +40,22 @@ pub(super) fn check(root: &Path) -> Result<()> {
     if stat.st_uid == 0 && is_denied() {
         let hint = "use a directory that you own: `export FLEETBOX_HOME=~/.fleetbox-rs`. The Go fleetbox leaves \
             ~/.fleetbox owned by root";
-        return Err(refused(root, "it belongs to root").hint(hint));
+        return Err(refusal(root, "it belongs to root").hint(hint));
     }
-    match problem(&stat, RootUser { uid, invoking_uid: user::invoking_uid() }) {
+    match permission_problem(&stat, StateDirUser { uid, invoking_uid: user::invoking_uid() }) {
         None => Ok(()),
-        Some(why) => Err(refused(root, &why)),
+        Some(why) => Err(refusal(root, &why)),
     }
 }
 
-fn stat(root: &Path) -> io::Result<Stat> {
+fn stat_state_dir(root: &Path) -> io::Result<Stat> {
     if user::is_privileged() {
         return Ok(rustix::fs::fstat(nofollow::open_dir(root)?)?);
     }
     Ok(rustix::fs::stat(root)?)
 }
 
-fn problem(stat: &Stat, user: RootUser) -> Option<String> {
+fn permission_problem(stat: &Stat, user: StateDirUser) -> Option<String> {
     if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
         return None;
     }
@@ -77,7 +77,7 @@ fn problem(stat: &Stat, user: RootUser) -> Option<String> {
     None
 }
 
-fn refused(root: &Path, why: &str) -> Error {
+fn refusal(root: &Path, why: &str) -> Error {
     let root = root.display();
     Error::new(ErrorKind::StateRoot, format!("cannot use the state directory {root}")).because(why).hint(
         "set FLEETBOX_HOME to a directory that you own and that others cannot write to (chmod go-w)",
@@ -90,17 +90,17 @@ mod tests {
 
     use super::*;
 
-    fn why(uid: u32, gid: u32, mode: rustix::fs::RawMode, user: RootUser) -> Option<String> {
+    fn why(uid: u32, gid: u32, mode: rustix::fs::RawMode, user: StateDirUser) -> Option<String> {
         let mut stat = rustix::fs::stat("/").unwrap();
         (stat.st_uid, stat.st_gid, stat.st_mode) = (uid, gid, 0o040_000 | mode);
-        problem(&stat, user)
+        permission_problem(&stat, user)
     }
 
     #[test]
     fn a_root_of_somebody_elses_or_that_others_can_write_to_is_refused() {
-        let user = RootUser { uid: 1000, invoking_uid: None };
-        let root = RootUser { uid: 0, invoking_uid: None };
-        let sudo = RootUser { uid: 0, invoking_uid: Some(1000) };
+        let user = StateDirUser { uid: 1000, invoking_uid: None };
+        let root = StateDirUser { uid: 0, invoking_uid: None };
+        let sudo = StateDirUser { uid: 0, invoking_uid: Some(1000) };
         for (uid, gid, mode, who, refused) in [
             (1000, 1000, 0o700, user, false),
             (1000, 1000, 0o775, user, false),
