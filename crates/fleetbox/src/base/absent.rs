@@ -1,5 +1,4 @@
-//! Owns how a missing file is reported where it may be missing: as `None`, not as an error. It must not know which file
-//! it is.
+//! Turns the I/O error "not found" into `None`, for files that are allowed to be missing.
 
 use std::io::{ErrorKind, Result};
 

@@ -1,9 +1,8 @@
-//! Owns the pauses between attempts, each twice as long as the one before. It must not know what is attempted, or for
-//! how long: the time limits are in `waits`.
+//! Exponential backoff for retry and polling loops. The caller decides when to give up.
 
 use std::time::Duration;
 
-/// A pause that doubles up to a limit. To begin again, use a new copy.
+/// A delay that doubles after each use, up to a maximum. To reset it, start again from a copy of the original.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Backoff {
     next: Duration,
@@ -11,23 +10,23 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    pub(crate) const fn from_millis(first: u64, longest: u64) -> Self {
-        Self { next: Duration::from_millis(first), longest: Duration::from_millis(longest) }
+    pub(crate) const fn from_millis(first_ms: u64, longest_ms: u64) -> Self {
+        Self { next: Duration::from_millis(first_ms), longest: Duration::from_millis(longest_ms) }
     }
 
-    /// The limit of the pauses.
+    /// The maximum delay.
     pub(crate) const fn longest(self) -> Duration {
         self.longest
     }
 
-    /// Returns the next pause, and doubles the one after it.
+    /// Returns the next delay, and doubles the one after it.
     pub(crate) fn step(&mut self) -> Duration {
-        let now = self.next;
-        self.next = (now * 2).min(self.longest);
-        now
+        let delay = self.next;
+        self.next = (delay * 2).min(self.longest);
+        delay
     }
 
-    /// Sleeps for the next pause.
+    /// Sleeps for the next delay.
     pub(crate) async fn pause(&mut self) {
         tokio::time::sleep(self.step()).await;
     }

@@ -1,6 +1,8 @@
-//! The framing that a kept connection and `fleetbox serve` share.
+//! Frames and parses the messages of two protocols: the one between a CLI command and the keeper (the background
+//! process that keeps an SSH connection open), and the one between a caller and `fleetbox serve`.
 //!
-//! A part is one byte for its kind, four big-endian bytes for its length, and then JSON or raw data.
+//! A stream is a sequence of *parts*. Each part consists of one byte for its kind, four big-endian bytes for its
+//! length, and then JSON or raw data. The two protocols define the kinds, and do the I/O.
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
@@ -14,6 +16,7 @@ use crate::base::erased::json;
 pub(crate) const HEAD_BYTES: usize = 5;
 pub(crate) const PART_BYTES_MAX: usize = 16 << 20;
 
+/// The header of a part. `length` does not include the header.
 pub(crate) struct PartHead {
     pub kind: u8,
     pub length: usize,
@@ -52,13 +55,13 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
     json::from_slice(text).map_err(|e| malformed(&e))
 }
 
-/// Parses a request, and refuses unknown fields at any depth, so that no option is dropped silently.
-///
-/// serde's `deny_unknown_fields` would have to be on every nested type, and does not work with `flatten`. Instead the request
-/// is encoded again: a field that does not come back was ignored.
+/// Parses a request, and rejects unknown fields at any depth, so that no option is silently ignored.
 pub(crate) fn parse_request<T: Serialize + DeserializeOwned>(text: &[u8]) -> Result<T> {
     let sent: Value = parse(text)?;
     let request = T::deserialize(&sent).map_err(|e| malformed(&e))?;
+
+    // serde's `deny_unknown_fields` would have to be on every nested type, and does not work with `flatten`. So
+    // serialize the request again instead: any field that does not come back was ignored.
     let understood = serde_json::to_value(&request).map_err(|e| malformed(&e))?;
     match find_ignored_field(&sent, &understood) {
         Some(field) => Err(garbled(format!("the request has the unknown field `{field:.100}`"))),
@@ -66,6 +69,7 @@ pub(crate) fn parse_request<T: Serialize + DeserializeOwned>(text: &[u8]) -> Res
     }
 }
 
+/// Returns the name of a field, at any depth, that is in `sent` but not in `understood`.
 fn find_ignored_field<'a>(sent: &'a Value, understood: &Value) -> Option<&'a str> {
     match sent {
         Value::Object(fields) => {
@@ -82,7 +86,7 @@ fn find_ignored_field<'a>(sent: &'a Value, understood: &Value) -> Option<&'a str
     }
 }
 
-/// Parses a reply from an untrusted peer. Any of its strings may reach a terminal, so control characters are made visible.
+/// Parses a reply from an untrusted peer. Any of its strings may reach a terminal, so control characters are escaped.
 pub(crate) fn parse_reply<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
     let mut value = parse(text)?;
     escape_controls(&mut value);
@@ -90,7 +94,8 @@ pub(crate) fn parse_reply<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
 }
 
 fn escape_controls(value: &mut Value) {
-    /// These are never printed, and must not change: a fork sends the first two back, and the last is base64.
+    /// Fields that are never printed, and whose values must stay intact. The caller sends the first two back when it
+    /// starts a fork, and the last is base64.
     const VERBATIM: [&str; 3] = ["user_data", "ca_certificates", "bytes"];
     match value {
         Value::String(text) => *text = harmless(text.as_bytes()),
@@ -107,10 +112,11 @@ fn escape_controls(value: &mut Value) {
 }
 
 fn malformed(error: &serde_json::Error) -> Error {
-    // The error may quote the whole message.
+    // serde's error may quote the whole message, so truncate it.
     garbled("cannot parse a message").because(&format!("{:.300}", error.to_string()))
 }
 
+/// The error for a peer that does not follow the protocol.
 pub(crate) fn garbled(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::ProtocolMismatch, message).hint(
         "use the same build of fleetbox on both sides, and make sure that nothing else writes to the stream",

@@ -1,4 +1,6 @@
-//! Owns SHA-256. ring's is in assembly, and so is fast in every profile.
+//! Computes SHA-256 digests and CRC-32 checksums.
+//!
+//! SHA-256 comes from ring, whose implementation is written in assembly and is therefore fast even in a debug build.
 
 #[derive(Clone)]
 pub(crate) struct Sha256(ring::digest::Context);
@@ -23,7 +25,8 @@ impl Sha256 {
     }
 }
 
-/// The CRC-32 of gzip and GPT. Disk names that guests have stored are derived from it.
+/// The CRC-32 that gzip and GPT use. It must not change, because guests have stored disk names that are derived from
+/// it.
 pub(crate) fn crc32(bytes: &[u8]) -> u32 {
     let mut crc = flate2::Crc::new();
     crc.update(bytes);

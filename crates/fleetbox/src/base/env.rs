@@ -1,5 +1,7 @@
-//! Owns every environment variable that fleetbox reads. No other file may name one. It must not cache the values,
-//! because tests and callers may change them between calls.
+//! Names and reads the environment variables that fleetbox uses. `cargo xtask tidy` rejects their names in other files.
+//!
+//! Values are never cached, because tests and callers may change them between calls. An empty variable counts as unset.
+//! A variable that turns something on does so with any value except `0` and `false` (see [`is_on`]).
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,19 +12,19 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::value::{self, Refused};
 
-/// The directory of all state. Default: `~/.fleetbox`.
+/// The state directory. Default: `~/.fleetbox`.
 pub const HOME: &str = "FLEETBOX_HOME";
-/// The address of the engine that runs VMs. Default: this process, on the state directory.
+/// The address of the engine that runs VMs. Default: an engine in this process, which uses the local state directory.
 pub const HOST: &str = "FLEETBOX_HOST";
-/// The command that is sent to a host that has none, or a directory of static ones.
+/// The `fleetbox` binary to upload to an SSH host that lacks one, or a directory of static binaries.
 pub(crate) const HOST_COMMAND: &str = "FLEETBOX_HOST_COMMAND";
-/// How long the stream to another host may be silent, and then how long it may be lost.
+/// How long the connection to a remote host may be silent, and how long fleetbox then tries to reconnect.
 pub(crate) const HOST_GRACE: &str = "FLEETBOX_HOST_GRACE";
-/// The executable that runs as holder. Default: the running one.
+/// The executable to run as the holder. Default: the current executable.
 pub(crate) const HOLDER: &str = "FLEETBOX_HOLDER";
-/// A signed executable that runs as the VMM of Virtualization.framework. Default: a copy of the running one.
+/// A signed executable to run as the VMM for Virtualization.framework. Default: a copy of the current executable.
 pub(crate) const HELPER: &str = "FLEETBOX_HELPER";
-/// Forbids downloads, unless it is empty, `0` or `false`.
+/// Forbids downloads.
 pub(crate) const OFFLINE: &str = "FLEETBOX_OFFLINE";
 /// Forbids replacing a pinned image that is no longer published.
 pub(crate) const PINNED_ONLY: &str = "FLEETBOX_PINNED_ONLY";
@@ -44,7 +46,7 @@ pub(crate) const TEST_TIMEOUT: &str = "FLEETBOX_TEST_TIMEOUT";
 pub(crate) const KEEP: &str = "FLEETBOX_KEEP";
 /// How commands and copies reach a guest by default: `ssh` or `agent`.
 pub const VIA: &str = "FLEETBOX_VIA";
-/// Where tests stand still for a person.
+/// The points at which tests pause until the user resumes them.
 pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
 /// Turns the warnings about tests that have probably checked nothing into failures.
 pub const STRICT: &str = "FLEETBOX_STRICT";
@@ -52,11 +54,11 @@ pub const STRICT: &str = "FLEETBOX_STRICT";
 pub(crate) const RERUN_SETUPS: &str = "FLEETBOX_RERUN_SETUPS";
 /// Processes with the same value belong to one test run.
 pub(crate) const RUN_ID: &str = "FLEETBOX_RUN_ID";
-/// The same, set by cargo-nextest.
+/// Like [`RUN_ID`], but set by cargo-nextest.
 pub(crate) const NEXTEST_RUN_ID: &str = "NEXTEST_RUN_ID";
 /// Makes tests print each command.
 pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
-/// The finding whose state alone a crash test checks.
+/// A finding to replay. The crash test then checks only that finding's disk state.
 pub(crate) const REPLAY: &str = "FLEETBOX_REPLAY";
 /// Set in a guest, and never read on the host: the file with the marks for a crash test's check.
 pub(crate) const GUEST_MARKS: &str = "FLEETBOX_MARKS";
@@ -64,15 +66,15 @@ pub(crate) const GUEST_MARKS: &str = "FLEETBOX_MARKS";
 pub(crate) const GUEST_MEMBER: &str = "FLEETBOX_MEMBER";
 pub(crate) const GUEST_NUMBER: &str = "FLEETBOX_NUMBER";
 pub(crate) const GUEST_ADDRESS: &str = "FLEETBOX_ADDRESS";
-/// The same for the addresses of all members.
+/// Set in a guest for the commands of a fault test: the addresses of all members.
 pub(crate) const GUEST_ADDRESSES: &str = "FLEETBOX_ADDRESSES";
-/// Makes tests prepare their VMs, and leave out their bodies.
+/// Makes tests prepare their VMs, but skip their bodies.
 pub const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.
 pub(crate) const LLVM_PROFILE_FILE: &str = "LLVM_PROFILE_FILE";
-/// Services for continuous integration set this.
+/// Set by continuous integration services.
 pub(crate) const CI: &str = "CI";
-/// The kind of the terminal.
+/// The terminal type.
 pub(crate) const TERM: &str = "TERM";
 /// Where failed tests leave their bundles. Default: `fleetbox` in cargo's target directory.
 pub(crate) const BUNDLE_DIR: &str = "FLEETBOX_BUNDLE_DIR";
@@ -80,50 +82,48 @@ pub(crate) const BUNDLE_DIR: &str = "FLEETBOX_BUNDLE_DIR";
 pub(crate) const CARGO_PACKAGE: &str = "CARGO_PKG_NAME";
 /// The directory of the project, set by GitLab's runner.
 pub(crate) const CI_PROJECT_DIR: &str = "CI_PROJECT_DIR";
-/// This variable is set by cargo-nextest in the tests that it runs.
+/// Set by cargo-nextest in the tests that it runs.
 pub(crate) const NEXTEST: &str = "NEXTEST";
-/// How long a guest may take until it answers: a time.
+/// How long to wait for a booting guest to respond.
 pub(crate) const BOOT_TIMEOUT: &str = "FLEETBOX_BOOT_TIMEOUT";
-/// Its former name.
+/// The deprecated name of [`BOOT_TIMEOUT`].
 const IP_WAIT_TIMEOUT: &str = "FLEETBOX_IP_WAIT_TIMEOUT";
-/// How long a guest may stand still before its connections are given up: a time.
+/// How long a guest may stall before its connections time out.
 pub(crate) const GUEST_SILENCE: &str = "FLEETBOX_GUEST_SILENCE";
-/// The memory for all VMs of the state directory together, a size, or `unlimited`. A number alone is MiB.
+/// The memory limit for all VMs of the state directory together: a size (default unit: MiB), or `unlimited`.
 pub(crate) const MEMORY_MIB: &str = "FLEETBOX_MEMORY_MIB";
-/// The kind of network that new clusters get: `kernel` or `switch`. Without it they get the kernel's, if the host allows
-/// that.
+/// The kind of network for new clusters: `kernel` or `switch`. Default: `kernel`, if the host allows it.
 pub(crate) const NETWORK: &str = "FLEETBOX_NETWORK";
 /// `off` runs holders and VMMs without namespaces, as on a host that forbids them.
 pub(crate) const NAMESPACES: &str = "FLEETBOX_NAMESPACES";
 /// A base URL that replaces the scheme and host of every URL in the catalog.
 pub(crate) const MIRROR: &str = "FLEETBOX_MIRROR";
-/// The maximum size of all snapshots and image layers together. A number alone is GiB. The least recently used ones are
-/// removed.
+/// The size limit for all snapshots and image layers (default unit: GiB). The least recently used are removed first.
 pub(crate) const CACHE_GIB: &str = "FLEETBOX_CACHE_GIB";
-/// Lets a VMM that crashes write a core file, which has its guest's memory, unless it is empty, `0` or `false`.
+/// Lets a crashing VMM write a core file, which contains its guest's memory.
 const VMM_CORE: &str = "FLEETBOX_MONITOR_CORE";
 /// More files and directories that VMMs may read, separated by colons.
 const VMM_FILES: &str = "FLEETBOX_MONITOR_FILES";
-/// The egress policy of new VMs that are given none: `allow` or `deny`.
+/// The default egress policy of new VMs: `allow` or `deny`.
 const EGRESS: &str = "FLEETBOX_EGRESS";
 /// `deny` fails every start that would emulate its guest.
 const EMULATION: &str = "FLEETBOX_EMULATION";
 /// `off` boots emulated guests without address space randomization.
 const ASLR: &str = "FLEETBOX_ASLR";
-/// Lets guests cache the files of live mounts, unless it is empty, `0` or `false`.
+/// Lets guests cache the files of live mounts.
 const MOUNT_CACHE: &str = "FLEETBOX_MOUNT_CACHE";
-/// Gives a switch the datagram sockets of macOS, unless it is empty, `0` or `false`.
+/// Makes the switch use datagram sockets, as it does on macOS, so that they can be tested on Linux.
 const DATAGRAM_PORTS: &str = "FLEETBOX_DATAGRAM_PORTS";
-/// In a build with `unstable-fake`, makes the faults of plans silently do nothing, to test that this is noticed.
+/// In a build with `unstable-fake`, makes planned faults silently do nothing, to test that fleetbox notices this.
 const INERT_FAULTS: &str = "TEST_INERT_FAULTS";
-/// The one-time token that the process which starts a holder passes to it.
+/// The one-time token that a holder receives from the process that starts it.
 pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 /// The directories of programs, separated by colons.
 pub(crate) const SEARCH_PATH: &str = "PATH";
 /// The directory for large temporary files.
 pub(crate) const TEMPORARY_DIR: &str = "TMPDIR";
 
-/// What `fleetbox test` and `fleetbox fault search` set for their commands.
+/// The variables that `fleetbox test` and `fleetbox fault search` set for the commands that they run.
 pub mod variables {
     /// The labels of the VMs.
     pub const VMS: &str = "FLEETBOX_VMS";
@@ -147,7 +147,7 @@ pub mod variables {
     pub const ACKNOWLEDGED: &str = "FLEETBOX_ACKNOWLEDGED";
     /// In the check of a search or a fault test, the file with the history in Jepsen's format.
     pub const HISTORY: &str = "FLEETBOX_HISTORY";
-    /// In a search or a fault test, the name of the cluster that was forked. It stands for the fork.
+    /// In a search or a fault test, the name of the cluster that was forked. Calls that use this name reach the fork.
     pub const ORIGINAL: &str = "FLEETBOX_ORIGINAL";
 
     /// The variable for a property of one VM, such as `FLEETBOX_VM_NODE_1_ADDRESS`.
@@ -157,11 +157,12 @@ pub mod variables {
     }
 }
 
+/// The variable's raw value, or `None` if it is unset or empty.
 pub(crate) fn os(name: &str) -> Option<OsString> {
-    std::env::var_os(name).filter(|v| !v.is_empty())
+    std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// A variable that a setup depends on. An empty value differs from none.
+/// Reads a variable that a test's setup depends on. Unlike [`os`], this distinguishes an empty value from an unset one.
 pub(crate) fn of_setup(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
@@ -170,19 +171,17 @@ pub(crate) fn are_faults_inert() -> bool {
     cfg!(feature = "unstable-fake") && is_on(INERT_FAULTS)
 }
 
-/// The names of all variables.
+/// The names of all variables in the environment, except names that are not valid UTF-8.
 pub(crate) fn names() -> impl Iterator<Item = String> {
     std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())
 }
 
 pub(crate) fn text(name: &str) -> Result<Option<String>> {
-    os(name)
-        .map(|v| {
-            v.into_string().map_err(|_| {
-                Error::new(ErrorKind::InvalidSetting, format!("{name} is not valid UTF-8"))
-            })
-        })
-        .transpose()
+    let Some(value) = os(name) else { return Ok(None) };
+    match value.into_string() {
+        Ok(text) => Ok(Some(text)),
+        Err(_) => Err(Error::new(ErrorKind::InvalidSetting, format!("{name} is not valid UTF-8"))),
+    }
 }
 
 pub(crate) fn path(name: &str) -> Option<PathBuf> {
@@ -214,7 +213,7 @@ pub(crate) fn mount_cache() -> bool {
     is_on(MOUNT_CACHE)
 }
 
-/// Whether a switch has the sockets of macOS on any host.
+/// Whether the switch uses datagram sockets even on Linux.
 pub(crate) fn datagram_ports() -> bool {
     is_on(DATAGRAM_PORTS)
 }
@@ -226,25 +225,26 @@ pub(crate) fn vmm_core_files() -> bool {
 
 /// Files that VMMs may read, in addition to those that fleetbox knows they need. Relative paths are ignored.
 pub(crate) fn vmm_files() -> Vec<PathBuf> {
-    let named = os(VMM_FILES).unwrap_or_default();
-    std::env::split_paths(&named).filter(|path| path.is_absolute()).collect()
+    let list = os(VMM_FILES).unwrap_or_default();
+    std::env::split_paths(&list).filter(|path| path.is_absolute()).collect()
 }
 
+/// Whether the variable is set to anything except `0`, `false` or the empty string.
 pub(crate) fn is_on(name: &str) -> bool {
-    os(name).is_some_and(|v| v != "0" && v != "false")
+    os(name).is_some_and(|value| value != "0" && value != "false")
 }
 
-/// How long a guest may take to answer, from [`BOOT_TIMEOUT`].
+/// How long to wait for a booting guest, from [`BOOT_TIMEOUT`] or its deprecated name.
 pub(crate) fn boot_timeout() -> Result<Option<Duration>> {
     duration(if os(BOOT_TIMEOUT).is_some() { BOOT_TIMEOUT } else { IP_WAIT_TIMEOUT })
 }
 
-/// How long a guest may stand still, from [`GUEST_SILENCE`].
+/// How long a guest may stall, from [`GUEST_SILENCE`].
 pub(crate) fn guest_silence() -> Result<Option<Duration>> {
     duration(GUEST_SILENCE)
 }
 
-/// Whether a new VM that is given no policy has no way out.
+/// Whether outbound traffic is blocked for new VMs that have no egress policy of their own.
 pub(crate) fn denies_egress() -> Result<bool> {
     is_denied(EGRESS)
 }
@@ -279,9 +279,10 @@ pub(crate) fn keep_failed() -> Result<bool> {
     }
 }
 
-/// The words that give an engine on another host those settings that describe the tests, not this host.
+/// Returns an `env NAME=VALUE…` prefix for the command that starts an engine on a remote host. It passes on the
+/// settings that describe the tests, but not the settings that describe this host.
 pub(crate) fn for_engine() -> Vec<String> {
-    let set = [
+    const PASSED: [&str; 8] = [
         BACKEND,
         NETWORK,
         ASLR,
@@ -290,21 +291,30 @@ pub(crate) fn for_engine() -> Vec<String> {
         BOOT_TIMEOUT,
         IP_WAIT_TIMEOUT,
         GUEST_SILENCE,
-    ]
-    .into_iter()
-    .filter_map(|name| Some(format!("{name}={}", text(name).ok()??)));
-    ["env".to_owned()].into_iter().chain(set).collect()
+    ];
+    let mut command = vec!["env".to_owned()];
+    for name in PASSED {
+        if let Ok(Some(value)) = text(name) {
+            command.push(format!("{name}={value}"));
+        }
+    }
+    command
 }
 
+/// The user's login name, or else the numeric user ID.
 pub(crate) fn user_name() -> String {
-    text("USER").ok().flatten().unwrap_or_else(|| rustix::process::getuid().as_raw().to_string())
+    match text("USER") {
+        Ok(Some(name)) => name,
+        _ => rustix::process::getuid().as_raw().to_string(),
+    }
 }
 
 pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Identifies the CI job; empty outside of CI. On GitHub, only the runner tells the jobs of a matrix apart.
+/// Values that together identify the CI job, or none outside CI. On GitHub, only the runner's name distinguishes the
+/// jobs of a matrix.
 pub(crate) fn ci_job() -> Vec<String> {
     let names = [
         "GITHUB_RUN_ID",
@@ -319,7 +329,7 @@ pub(crate) fn ci_job() -> Vec<String> {
     names.iter().filter_map(|name| text(name).ok()?).collect()
 }
 
-/// What the CI system or the test runner calls this run.
+/// The ID that the CI system or the test runner has given this run, or else the host name.
 pub(crate) fn run_id() -> String {
     ["GITHUB_RUN_ID", "CI_JOB_ID", "NEXTEST_RUN_ID"]
         .iter()
@@ -327,9 +337,9 @@ pub(crate) fn run_id() -> String {
         .unwrap_or_else(host_name)
 }
 
-/// The variables that a holder gets from the process that starts it: the owner of the files, the library path of a
-/// test's executable, the settings of VMMs, and the proxy through which guests may have to go. A holder outlives that
-/// process and needs no other secrets, so it gets no others.
+/// The environment of a new holder: the owner of the files, the library path of a test's executable, the VMM settings,
+/// and the proxy for guest traffic. A holder outlives the process that starts it, and needs none of that process's
+/// other secrets, so it inherits only these variables.
 pub(crate) fn for_holder() -> Vec<(String, OsString)> {
     const PASSED: [&str; 21] = [
         DATAGRAM_PORTS,
@@ -354,7 +364,13 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
         "no_proxy",
         "NO_PROXY",
     ];
-    PASSED.iter().filter_map(|name| Some(((*name).to_owned(), os(name)?))).collect()
+    let mut variables = Vec::new();
+    for name in PASSED {
+        if let Some(value) = os(name) {
+            variables.push((name.to_owned(), value));
+        }
+    }
+    variables
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
@@ -397,31 +413,36 @@ const REPORTABLE: [&str; 32] = [
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Setting {
     pub name: String,
-    /// The value, without the credentials of URLs. `None` if the variable is not in [`REPORTABLE`], because it may be a
-    /// secret.
+    /// The value, with credentials in URLs hidden. `None` unless the variable is in [`REPORTABLE`].
     pub value: Option<String>,
 }
 
-/// All variables of fleetbox that are set, sorted by name.
+/// All `FLEETBOX_` variables that are set, sorted by name, in a form that is safe to put in a report.
 pub(crate) fn settings() -> Vec<Setting> {
     settings_from(std::env::vars_os())
 }
 
 fn settings_from(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Setting> {
-    let mut settings: Vec<Setting> = variables
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
-        .filter(|(name, _)| name.starts_with("FLEETBOX_") && name != HOLDER_TOKEN)
-        .map(|(name, value)| {
-            let told = REPORTABLE.contains(&name.as_str());
-            let value = value.into_string().ok().filter(|_| told);
-            Setting { name, value: value.map(|v| without_credentials(&v).into_owned()) }
-        })
-        .collect();
+    let mut settings: Vec<Setting> = Vec::new();
+    for (name, value) in variables {
+        let Ok(name) = name.into_string() else { continue };
+        if !name.starts_with("FLEETBOX_") || name == HOLDER_TOKEN {
+            continue;
+        }
+        let value = match value.to_str() {
+            Some(value) if REPORTABLE.contains(&name.as_str()) => {
+                Some(without_credentials(value).into_owned())
+            }
+            _ => None,
+        };
+        settings.push(Setting { name, value });
+    }
     settings.order_by(|one, other| one.name.cmp(&other.name));
     settings
 }
 
-/// The variable's value as `parse` reads it, or `None` if the variable is not set.
+/// Parses the variable's value, or returns `None` if it is not set. `hint` is attached to the error for an invalid
+/// value.
 fn parse_variable<T>(
     name: &str,
     hint: &str,
@@ -429,18 +450,15 @@ fn parse_variable<T>(
 ) -> Result<Option<T>> {
     let Some(value) = text(name)? else { return Ok(None) };
     parse(&value).map(Some).map_err(|refused| {
-        let what = format!("{name}={} is {refused}", value.escape_debug());
-        Error::new(ErrorKind::InvalidSetting, what).hint(hint)
+        let message = format!("{name}={} is {refused}", value.escape_debug());
+        Error::new(ErrorKind::InvalidSetting, message).hint(hint)
     })
 }
 
-/// The time that the variable sets, if it is set.
+/// Parses the variable as a duration, if it is set.
 pub(crate) fn duration(name: &str) -> Result<Option<Duration>> {
-    parse_variable(
-        name,
-        "use a duration such as 300, 5m or 1m30s (default unit: seconds)",
-        value::time,
-    )
+    let hint = "use a duration such as 300, 5m or 1m30s (default unit: seconds)";
+    parse_variable(name, hint, value::time)
 }
 
 /// The maximum size of all snapshots and image layers together, in bytes, from [`CACHE_GIB`].
@@ -449,7 +467,7 @@ pub(crate) fn cache_bytes() -> Result<Option<u64>> {
     parse_variable(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
 }
 
-/// The memory that all VMs of the state directory may have together.
+/// How much memory all VMs of the state directory may use together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemoryLimit {
     Mib(u64),
@@ -470,10 +488,11 @@ fn parse_memory_limit(text: &str) -> std::result::Result<MemoryLimit, Refused> {
     value::whole(text, value::MIB, 1, u32::MAX).map(|mib| MemoryLimit::Mib(mib.into()))
 }
 
-/// The proxy for URLs of `scheme`, from the usual variables. curl ignores `HTTP_PROXY` in capitals, because under CGI a
-/// client can set it. fleetbox does not run under CGI, so it accepts both spellings.
+/// The proxy for URLs of `scheme`, from variables such as `https_proxy` and `all_proxy`.
 pub(crate) fn proxy(scheme: &str) -> Result<Option<String>> {
     for name in [format!("{scheme}_proxy"), "all_proxy".to_owned()] {
+        // curl ignores `HTTP_PROXY` in capitals, because under CGI a client can set it. fleetbox does not run under
+        // CGI, so it accepts both spellings.
         for spelling in [name.clone(), name.to_uppercase()] {
             if let Some(value) = text(&spelling)? {
                 return Ok(Some(value));

@@ -1,5 +1,8 @@
-//! Owns one HTTP exchange over an existing connection: a request and its answer, after which the connection is
-//! not used again. It must not dial, and must not know the meaning of a request.
+//! A minimal HTTP/1.1 client that sends one request over a connection that the caller has opened, and reads the
+//! response. The connection is not reused.
+//!
+//! `ureq_proto` implements the protocol without doing any I/O: its `Call` turns a request into bytes, and bytes into a
+//! response. This file moves those bytes. The server may be a guest, so every buffer has a size limit.
 
 use std::io;
 
@@ -8,21 +11,24 @@ use ureq_proto::client::state::RecvResponse;
 use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
 pub(crate) use ureq_proto::http::Request;
 
-/// A longer head is refused: no answer to fleetbox's requests needs one.
+/// The size limit for a response's status line and headers, and for a chunk header. No response to one of fleetbox's
+/// requests needs more.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 const READ_BYTES: usize = 4096;
+/// The space for a request's line and headers, not counting the URI.
+const REQUEST_HEAD_BYTES: usize = 1024;
 
-/// The head of an answer, and the connection its body comes from.
+/// A response whose headers have been read, but whose body has not.
 pub(crate) struct HttpResponse<S> {
     status: u16,
     call: Call<RecvResponse>,
     stream: S,
-    /// Bytes that were read after the head.
+    /// Bytes that were read from the stream, but have not been parsed yet.
     unread: Vec<u8>,
 }
 
-/// Sends a request and waits for the head of the answer. The URI is absolute: its authority becomes the header
-/// `host`. A `content-length` is sent if there is a body or if the request has that header.
+/// Sends a request, and waits for the headers of the response. The URI must be absolute, and its authority becomes the
+/// `host` header.
 pub(crate) async fn ask<S>(
     mut stream: S,
     request: Request<()>,
@@ -31,9 +37,10 @@ pub(crate) async fn ask<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (bytes, mut call) = encode_request(request, body)?;
-    stream.write_all(&bytes).await?;
+    let (request_bytes, mut call) = encode_request(request, body)?;
+    stream.write_all(&request_bytes).await?;
     stream.flush().await?;
+
     let mut unread = Vec::with_capacity(READ_BYTES);
     loop {
         if stream.read_buf(&mut unread).await? == 0 {
@@ -42,46 +49,56 @@ where
                 "the server closed the connection",
             ));
         }
-        // There is more than one head if informational ones come first.
+
+        // Informational (1xx) responses may come before the real one. The parser consumes them without returning
+        // anything, so keep parsing until it makes no progress.
         loop {
-            let (used, head) = call.try_response(&unread, false).map_err(io::Error::other)?;
-            unread.drain(..used);
+            let (consumed, head) = call.try_response(&unread, false).map_err(io::Error::other)?;
+            unread.drain(..consumed);
             if let Some(head) = head {
                 return Ok(HttpResponse { status: head.status().as_u16(), call, stream, unread });
             }
-            if used == 0 {
+            if consumed == 0 {
                 break;
             }
         }
+
         if unread.len() > HEAD_BYTES_MAX {
             return Err(io::Error::other("the server's response headers are too long"));
         }
     }
 }
 
-/// The bytes of a request.
+/// Returns the bytes of a request, and the parser for its response. A `content-length` header is added, except to a GET
+/// without a body.
 fn encode_request(
     mut request: Request<()>,
     body: &[u8],
 ) -> io::Result<(Vec<u8>, Call<RecvResponse>)> {
     use ureq_proto::http::header::{CONTENT_LENGTH, HeaderValue};
-    let room = 1024 + request.uri().to_string().len();
+
+    let head_capacity = REQUEST_HEAD_BYTES + request.uri().to_string().len();
     if !body.is_empty() || request.method() != ureq_proto::http::Method::GET {
         request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
     }
-    let mut bytes = vec![0; room + body.len()];
+
+    // A `Call` changes its type at each step of the exchange. `proceed` moves to the next step, and returns `None` if
+    // the current step is unfinished, which here means that the buffer was too small.
+    let mut bytes = vec![0; head_capacity + body.len()];
     let mut call = Call::new(request).map_err(io::Error::other)?.proceed();
     let mut length = call.write(&mut bytes).map_err(io::Error::other)?;
     let call = match call.proceed().map_err(io::Error::other)? {
         Some(SendRequestResult::RecvResponse(call)) => Some(call),
         Some(SendRequestResult::SendBody(mut call)) => {
-            let (_, more) = call.write(body, &mut bytes[length..]).map_err(io::Error::other)?;
-            length += more;
+            let (_, body_length) =
+                call.write(body, &mut bytes[length..]).map_err(io::Error::other)?;
+            length += body_length;
             call.proceed()
         }
-        // No request has `expect: 100-continue`.
+        // `Await100` does not occur, because no request contains `expect: 100-continue`.
         Some(SendRequestResult::Await100(_)) | None => None,
     };
+
     bytes.truncate(length);
     let call = call.ok_or_else(|| io::Error::other("the request is too long"))?;
     Ok((bytes, call))
@@ -97,27 +114,36 @@ impl<S: AsyncRead + Unpin> HttpResponse<S> {
         let Some(RecvResponseResult::RecvBody(mut call)) = self.call.proceed() else {
             return Ok(Vec::new());
         };
+
         let mut body = Vec::new();
         let mut piece = [0; READ_BYTES];
         loop {
-            let (used, length) = call.read(&self.unread, &mut piece).map_err(io::Error::other)?;
-            self.unread.drain(..used);
-            body.extend_from_slice(&piece[..length]);
+            let (consumed, produced) =
+                call.read(&self.unread, &mut piece).map_err(io::Error::other)?;
+            self.unread.drain(..consumed);
+            body.extend_from_slice(&piece[..produced]);
             if body.len() > bytes_max {
                 return Err(io::Error::other("the server's response is too long"));
             }
-            let by_its_end = call.body_mode() == ureq_proto::BodyMode::CloseDelimited;
-            if call.can_proceed() && !by_its_end {
+
+            // A body that has neither a length nor chunks ends when the server closes the connection. The parser cannot
+            // see that, so it reports such a body as complete at any point.
+            let ends_with_connection = call.body_mode() == ureq_proto::BodyMode::CloseDelimited;
+            if call.can_proceed() && !ends_with_connection {
                 return Ok(body);
             }
-            // Each chunk of a body comes after a line with the chunk's length.
+
+            // Each chunk starts with a line that gives its length. The parser consumes nothing until that line is
+            // complete, so an endless line would fill the buffer without ever reaching `bytes_max`.
             if self.unread.len() > HEAD_BYTES_MAX {
                 return Err(io::Error::other(
                     "a chunk header in the server's response is too long",
                 ));
             }
-            if used == 0 && length == 0 && self.stream.read_buf(&mut self.unread).await? == 0 {
-                return if by_its_end {
+
+            let needs_input = consumed == 0 && produced == 0;
+            if needs_input && self.stream.read_buf(&mut self.unread).await? == 0 {
+                return if ends_with_connection {
                     Ok(body)
                 } else {
                     Err(io::ErrorKind::UnexpectedEof.into())
@@ -127,29 +153,34 @@ impl<S: AsyncRead + Unpin> HttpResponse<S> {
     }
 }
 
-/// Fuzzes the answer of a server or a VMM.
+/// Fuzzes the response of a server or a VMM. The first byte sets the size of the pieces in which the rest arrives, and
+/// the result must not depend on it.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     const BODY_BYTES_MAX: usize = 1 << 16;
     let Some((piece_bytes, data)) = data.split_first() else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    let understood = |piece_bytes| {
+
+    let receive_in_pieces = |piece_bytes| {
         let request = Request::get("http://a/b").body(()).expect("a request");
-        let (near, mut far) = tokio::io::duplex(piece_bytes);
-        let asked = async move {
-            // The request itself is not looked at.
-            let answer = ask(tokio::io::join(near, tokio::io::sink()), request, &[]).await.ok()?;
-            Some((answer.status(), answer.body(BODY_BYTES_MAX).await.ok()))
+        let (client_end, mut server_end) = tokio::io::duplex(piece_bytes);
+        let client = async move {
+            // The server ignores the request, so discard it.
+            let stream = tokio::io::join(client_end, tokio::io::sink());
+            let response = ask(stream, request, &[]).await.ok()?;
+            Some((response.status(), response.body(BODY_BYTES_MAX).await.ok()))
         };
-        let said = async move {
-            // The client may have heard enough before the end.
-            let _ = far.write_all(data).await;
+        let server = async move {
+            // The client may disconnect before it has read everything.
+            let _ = server_end.write_all(data).await;
         };
-        runtime.block_on(async { tokio::join!(asked, said).0 })
+        runtime.block_on(async { tokio::join!(client, server).0 })
     };
-    let whole = understood(READ_BYTES);
-    assert_eq!(understood(usize::from(*piece_bytes).max(1)), whole, "it matters how it comes");
-    let body = whole.and_then(|(_, body)| body).unwrap_or_default();
+
+    let expected = receive_in_pieces(READ_BYTES);
+    let fragmented = receive_in_pieces(usize::from(*piece_bytes).max(1));
+    assert_eq!(fragmented, expected, "the result depends on how the response is split");
+    let body = expected.and_then(|(_, body)| body).unwrap_or_default();
     assert!(body.len() <= BODY_BYTES_MAX && body.len() <= data.len());
 }
 

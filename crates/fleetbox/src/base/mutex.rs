@@ -1,14 +1,16 @@
-//! Owns taking a mutex whose holder may have panicked. It must not be used where a panic leaves data half changed.
+//! Locks a mutex even if it is poisoned, that is, if another thread panicked while holding it.
+//!
+//! That panic is the other thread's failure, and should not spread. Ignoring it is only correct if a panic cannot leave
+//! the data half updated, so use these functions only for data that is changed in a single step.
 
 use std::sync::{LockResult, Mutex, MutexGuard, PoisonError};
 
-/// Takes the mutex. A panic of another thread while it had the mutex is that thread's own failure, and what the mutex
-/// guards is whole all the same: each user of this function changes it in one step.
+/// Locks the mutex, and ignores poisoning.
 pub(crate) fn unpoisoned<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     recovered(mutex.lock())
 }
 
-/// The outcome of a wait, or of another use of such a mutex.
-pub(crate) fn recovered<T>(outcome: LockResult<T>) -> T {
-    outcome.unwrap_or_else(PoisonError::into_inner)
+/// Ignores poisoning in the result of any other operation on a mutex, such as a wait on a condition variable.
+pub(crate) fn recovered<T>(result: LockResult<T>) -> T {
+    result.unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,7 @@
-//! Owns the events that long operations report: which stage of a start is running, and how far it is. It must not
-//! decide how they are displayed.
+//! Defines the progress events of long operations, such as starting a VM or building an image.
+//!
+//! An operation sends [`Progress`] events to a [`ProgressSink`], which wraps the caller's callback. The caller decides
+//! how to display them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -127,13 +129,15 @@ pub enum Progress {
     Ready,
 }
 
-/// The receiver of events. It may be called from any thread, and must be quick and not panic.
+/// Delivers progress events to an optional callback. The default sink discards them.
+///
+/// The callback may be called from any thread. It must return quickly, and must not panic.
 #[derive(Clone, Default)]
 pub(crate) struct ProgressSink(Option<Arc<dyn Fn(Progress) + Send + Sync>>);
 
 impl ProgressSink {
-    pub(crate) fn new(f: impl Fn(Progress) + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(f)))
+    pub(crate) fn new(callback: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(callback)))
     }
 
     pub(crate) fn has_receiver(&self) -> bool {
@@ -141,8 +145,8 @@ impl ProgressSink {
     }
 
     pub(crate) fn send(&self, event: Progress) {
-        if let Some(f) = &self.0 {
-            f(event);
+        if let Some(callback) = &self.0 {
+            callback(event);
         }
     }
 
@@ -154,17 +158,21 @@ impl ProgressSink {
         self.send(Progress::Advance { stage, done, total });
     }
 
-    /// Sends a note with a fact about this host. The log of a process has each fact once.
-    pub(crate) fn note_of_host(&self, fact: &str, more: &str) {
-        static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-        let text = without_credentials(&format!("{fact}{more}")).into_owned();
-        if unpoisoned(&LOGGED).insert(fact.to_owned()) {
+    /// Like [`ProgressSink::note`], for a `fact` about this host that every start would repeat. The callback always
+    /// gets the note, but each fact is logged only once per process. `suffix` is appended, and may differ between
+    /// calls.
+    pub(crate) fn note_of_host(&self, fact: &str, suffix: &str) {
+        static LOGGED_FACTS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+        let text = without_credentials(&format!("{fact}{suffix}")).into_owned();
+        let is_new = unpoisoned(&LOGGED_FACTS).insert(fact.to_owned());
+        if is_new {
             log::warn!("{text}");
         }
         self.send(Progress::Note(text));
     }
 
-    /// Sends a note, and logs it as a warning for users without a receiver.
+    /// Sends a note, and also logs it as a warning, for users who have set no callback.
     pub(crate) fn note(&self, text: impl Into<String>) {
         let text = without_credentials(&text.into()).into_owned();
         log::warn!("{text}");
@@ -178,12 +186,13 @@ impl fmt::Debug for ProgressSink {
     }
 }
 
-/// The receivers of the events of one call: one for each of its VMs.
+/// The progress sinks of one engine call: one for each VM in the call, in the same order.
 #[derive(Clone, Default)]
 pub(crate) struct Listeners(pub Arc<[ProgressSink]>);
 
 impl Listeners {
-    pub(crate) fn of(&self, place: usize) -> ProgressSink {
-        self.0.get(place).cloned().unwrap_or_default()
+    /// The sink for the VM at `index`, or a sink that discards events if there is none.
+    pub(crate) fn of(&self, index: usize) -> ProgressSink {
+        self.0.get(index).cloned().unwrap_or_default()
     }
 }

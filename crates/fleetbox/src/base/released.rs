@@ -1,8 +1,9 @@
-//! Finds the samples in `releases/`, for compatibility tests.
+//! Finds sample files for compatibility tests. The repository's `releases/` directory contains one subdirectory for
+//! each release, with samples of the data that the release wrote.
 
 use std::path::{Path, PathBuf};
 
-/// The sample of this name from each release that has one.
+/// Returns the path of the sample called `name` in each release that has one. Panics if no release does.
 pub(crate) fn samples(name: &str) -> Vec<PathBuf> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../releases").read_dir().unwrap();
     let paths = releases.map(|release| release.unwrap().path().join(name));

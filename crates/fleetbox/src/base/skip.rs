@@ -1,20 +1,25 @@
-//! Owns the line that reports why a test did not run. It must only exist in tests.
+//! Reports that a unit test was skipped because the host lacks something. This module is only compiled for tests.
+//!
+//! libtest cannot mark a running test as skipped. So the test prints a line and passes, and `./check` counts these
+//! lines.
 
 use std::io::Write;
 
 use crate::Backend;
 
-/// Writes around the test harness's capture, which hides the output of tests that pass. libtest cannot report a test
-/// as skipped, so `./check` counts these lines.
+/// Prints the line that marks the current test as skipped. The test must then return.
 pub(crate) fn skipped(reason: &str) {
+    // libtest names each test's thread after the test.
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
-    // The harness captures `eprintln`.
+
+    // libtest captures `eprintln!`, and hides the output of tests that pass. It does not capture direct writes.
     let mut stderr = std::io::stderr();
     writeln!(stderr, "{test} skipped: {}", reason.trim()).unwrap();
 }
 
-/// Skips a test that needs a program which `./check` installs. A run that requires QEMU has it, so there the test fails.
+/// Skips a test because `program` is not installed. `./check` installs such programs for every run that requires QEMU,
+/// so in those runs the test fails instead.
 pub(crate) fn missing(program: &str) {
     unless_required(Backend::Qemu, &format!("{program} is not installed"));
 }

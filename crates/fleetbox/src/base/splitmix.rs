@@ -1,13 +1,18 @@
-//! Owns how random numbers are drawn from a seed: `SplitMix64` (Steele, Lea, Flood 2014). The algorithm must never
-//! change, because recorded seeds are replayed, and it must not know what a number decides.
+//! Derives repeatable random numbers from a seed, with the `SplitMix64` generator (Steele, Lea, Flood 2014).
+//!
+//! The algorithm must never change, because recorded seeds are replayed. That is also why it is implemented here: a
+//! crate's authors could change its sequence.
 
-/// The difference between one state and the next: 2⁶⁴ divided by the golden ratio.
+/// The amount by which the state advances for each number: 2⁶⁴ divided by the golden ratio.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The `n`-th number that follows the state, counted from 0.
-pub(crate) fn after(state: u64, n: u64) -> u64 {
-    let mut mixed = state.wrapping_add(n.wrapping_add(1).wrapping_mul(STEP));
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+/// Returns the number at `index`, counted from 0, in the sequence that `seed` generates.
+pub(crate) fn after(seed: u64, index: u64) -> u64 {
+    // The state is only a counter, so any position can be computed without generating the numbers before it.
+    let state = seed.wrapping_add(index.wrapping_add(1).wrapping_mul(STEP));
+
+    // Scramble the state. The shifts and multipliers are part of the algorithm's definition.
+    let mut mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
 }

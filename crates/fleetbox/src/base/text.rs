@@ -1,71 +1,120 @@
-//! Owns small text functions that many floors use. It must not depend on what the text means.
+//! Small text functions that several layers share: hexadecimal encoding, names derived from function paths, "did you
+//! mean" suggestions, and the encodings and line endings of files that users write.
 
+/// Encodes bytes as lowercase hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         // Writing to a string cannot fail.
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }
 
-/// The last part of a function's path, as a valid name of at most so many bytes.
-pub(crate) fn name_part(test: &str, length: usize) -> String {
+/// Turns the last segment of a function's path into text that is valid in a VM or snapshot name, and at most
+/// `bytes_max` long. For example, `db::Survives_reboot` becomes `survives-reboot`.
+pub(crate) fn name_part(function_path: &str, bytes_max: usize) -> String {
+    let function_name = function_path.rsplit("::").next().unwrap_or(function_path);
+
+    // Keep letters and digits, and replace each run of other characters with one hyphen, except at the start.
     let mut name = String::new();
-    for c in test.rsplit("::").next().unwrap_or(test).chars() {
-        let c = c.to_ascii_lowercase();
+    for c in function_name.chars() {
         if c.is_ascii_alphanumeric() {
-            name.push(c);
+            name.push(c.to_ascii_lowercase());
         } else if !name.is_empty() && !name.ends_with('-') {
             name.push('-');
         }
     }
-    name.truncate(length);
-    if name.is_empty() { "test" } else { name.trim_end_matches('-') }.to_owned()
+
+    name.truncate(bytes_max);
+    if name.is_empty() {
+        return "test".to_owned();
+    }
+    name.trim_end_matches('-').to_owned()
 }
 
-/// The known name that is most similar to `name`, if one is similar enough.
+/// Returns the known name that is most similar to a mistyped `name`, if any is similar enough to suggest.
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    known
-        .map(|k| (strsim::jaro_winkler(k, name), k))
-        .filter(|(similarity, _)| *similarity > 0.7)
-        .max_by(|a, b| a.0.total_cmp(&b.0))
-        .map(|(_, nearest)| nearest)
+    /// On the Jaro-Winkler scale, where 0 means unrelated and 1 means equal.
+    const SIMILARITY_THRESHOLD: f64 = 0.7;
+
+    let mut nearest = None;
+    let mut best_similarity = 0.0;
+    for candidate in known {
+        let similarity = strsim::jaro_winkler(candidate, name);
+        if similarity > SIMILARITY_THRESHOLD && similarity >= best_similarity {
+            nearest = Some(candidate);
+            best_similarity = similarity;
+        }
+    }
+    nearest
 }
 
-/// The text of a file as editors and shells save it: UTF-8, or UTF-16 with a byte order mark. The error is the number of
-/// the first line that is neither.
+/// Decodes a text file in one of the encodings that editors and shells write: UTF-8, or UTF-16 with a byte order mark.
+/// The mark stays in the text, and [`unix`] removes it.
+///
+/// The error is the number of the first line that cannot be decoded, counted from 1.
 pub(crate) fn decoded(bytes: &[u8]) -> Result<String, usize> {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] if bytes.len().is_multiple_of(2) => u16::from_le_bytes,
-        [0xfe, 0xff, ..] if bytes.len().is_multiple_of(2) => u16::from_be_bytes,
-        _ => {
-            let line = |at| memchr::memchr_iter(b'\n', &bytes[..at]).count() + 1;
-            return str::from_utf8(bytes).map(str::to_owned).map_err(|e| line(e.valid_up_to()));
+    match bytes {
+        [0xff, 0xfe, ..] if bytes.len().is_multiple_of(2) => {
+            decode_utf16(bytes, u16::from_le_bytes)
         }
-    };
+        [0xfe, 0xff, ..] if bytes.len().is_multiple_of(2) => {
+            decode_utf16(bytes, u16::from_be_bytes)
+        }
+        _ => decode_utf8(bytes),
+    }
+}
+
+fn decode_utf8(bytes: &[u8]) -> Result<String, usize> {
+    match str::from_utf8(bytes) {
+        Ok(text) => Ok(text.to_owned()),
+        Err(e) => {
+            let valid_prefix = &bytes[..e.valid_up_to()];
+            Err(memchr::memchr_iter(b'\n', valid_prefix).count() + 1)
+        }
+    }
+}
+
+fn decode_utf16(bytes: &[u8], read_code_unit: fn([u8; 2]) -> u16) -> Result<String, usize> {
+    let (byte_pairs, _) = bytes.as_chunks::<2>();
+    let code_units = byte_pairs.iter().copied().map(read_code_unit);
+
     let mut text = String::new();
-    for c in char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit)) {
-        text.push(c.map_err(|_| text.matches('\n').count() + 1)?);
+    for result in char::decode_utf16(code_units) {
+        let Ok(c) = result else { return Err(text.matches('\n').count() + 1) };
+        text.push(c);
     }
     Ok(text)
 }
 
-/// The text without a byte order mark, and with LF for the line end that its first line has. Any other CR may be data.
+/// Removes a byte order mark, and converts the line endings to LF.
 pub(crate) fn unix(text: &str) -> String {
     let text = text.trim_start_matches('\u{feff}');
-    match text.find(['\r', '\n']).map(|at| &text.as_bytes()[at..]) {
-        Some([b'\r', b'\n', ..]) => text.replace("\r\n", "\n"),
-        Some([b'\r', ..]) => text.replace("\r\n", "\n").replace('\r', "\n"),
+
+    // The first line shows which line ending the file uses. A CR that does not fit that convention may be data, so it
+    // is kept.
+    let Some(first_line_end) = text.find(['\r', '\n']) else { return text.to_owned() };
+    match &text.as_bytes()[first_line_end..] {
+        [b'\r', b'\n', ..] => text.replace("\r\n", "\n"),
+        [b'\r', ..] => text.replace("\r\n", "\n").replace('\r', "\n"),
         _ => text.to_owned(),
     }
 }
 
-/// The text with a byte order mark, other line ends, blank lines, and white space at the ends of its lines.
+/// Returns variants of `text` as different editors might save it, for testing parsers: with other line endings,
+/// trailing whitespace, a byte order mark, or extra blank lines.
 #[cfg(test)]
 pub(crate) fn as_people_save(text: &str) -> Vec<String> {
-    let ends = ["\r\n", "\r", "  \n", "\t\n"].map(|end| text.replace('\n', end));
-    let marked =
-        [format!("\u{feff}{text}"), format!("\u{feff}{}", ends[0]), format!("\n\n{text}\n\n")];
-    [&ends[..], &marked].concat()
+    let with_line_ending = |ending: &str| text.replace('\n', ending);
+    vec![
+        with_line_ending("\r\n"),
+        with_line_ending("\r"),
+        with_line_ending("  \n"),
+        with_line_ending("\t\n"),
+        format!("\u{feff}{text}"),
+        format!("\u{feff}{}", with_line_ending("\r\n")),
+        format!("\n\n{text}\n\n"),
+    ]
 }

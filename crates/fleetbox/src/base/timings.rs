@@ -1,4 +1,7 @@
-//! Owns [`Timings`], how long each stage of a start took. It must not decide when a stage begins.
+//! Measures how long each stage of a VM's start takes.
+//!
+//! A [`StageClock`] watches the start's progress events, and notes the time of each `Begin`. A stage ends when the next
+//! one begins, so the resulting [`Timings`] have no gaps.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -37,37 +40,51 @@ impl Timings {
     }
 }
 
-/// When each stage of a start began.
-pub(crate) struct StageClock(Arc<Mutex<Vec<(Stage, Instant)>>>);
+/// Records when each stage of a start begins.
+pub(crate) struct StageClock(Arc<Mutex<Vec<StageBegin>>>);
+
+struct StageBegin {
+    stage: Stage,
+    time: Instant,
+}
 
 impl StageClock {
+    /// Starts the clock in the first stage, [`Stage::Image`].
     pub(crate) fn start() -> Self {
-        Self(Arc::new(Mutex::new(vec![(Stage::Image, Instant::now())])))
+        let first = StageBegin { stage: Stage::Image, time: Instant::now() };
+        Self(Arc::new(Mutex::new(vec![first])))
     }
 
-    /// A sink that also records when each stage begins.
+    /// Returns a sink that records when each stage begins, and forwards every event to `progress`.
     pub(crate) fn record(&self, progress: ProgressSink) -> ProgressSink {
-        let marks = self.0.clone();
+        let begins = self.0.clone();
         ProgressSink::new(move |event| {
             if let Progress::Begin(stage) = event {
-                record_begin(&marks, stage);
+                record_begin(&begins, stage);
             }
             progress.send(event);
         })
     }
 
+    /// Ends the last stage, and returns the durations of all stages.
     pub(crate) fn finish(self) -> Timings {
-        let marks = unpoisoned(&self.0);
-        let nexts = marks.iter().skip(1).map(|(_, at)| *at).chain([Instant::now()]);
-        Timings(marks.iter().zip(nexts).map(|((stage, at), next)| (*stage, next - *at)).collect())
+        let begins = unpoisoned(&self.0);
+        let now = Instant::now();
+
+        let mut stages = Vec::new();
+        for (index, begin) in begins.iter().enumerate() {
+            let end = begins.get(index + 1).map_or(now, |next| next.time);
+            stages.push((begin.stage, end - begin.time));
+        }
+        Timings(stages)
     }
 }
 
-/// Notes the beginning of a stage, unless it is the current one.
-fn record_begin(marks: &Mutex<Vec<(Stage, Instant)>>, stage: Stage) {
-    let mut marks = unpoisoned(marks);
-    if marks.last().is_none_or(|(current, _)| *current != stage) {
-        marks.push((stage, Instant::now()));
+/// Records that `stage` begins now, unless it is already the current stage.
+fn record_begin(begins: &Mutex<Vec<StageBegin>>, stage: Stage) {
+    let mut begins = unpoisoned(begins);
+    if begins.last().is_none_or(|current| current.stage != stage) {
+        begins.push(StageBegin { stage, time: Instant::now() });
     }
 }
 

@@ -1,13 +1,28 @@
-//! Owns the form of enums whose variants have a stable word each. It must not know any of these words.
+//! Provides the `words!` macro, which defines an enum together with a stable name, or *word*, for each variant.
+//!
+//! Words appear on command lines and in JSON output. Writing each one next to its variant keeps printing and parsing in
+//! agreement.
 
-/// An enum whose variants can be found by their words.
+/// An enum that `words!` has defined, and that can therefore be parsed from a word.
 pub(crate) trait Worded: Sized {
-    /// The variant with that word.
+    /// Returns the variant that `word` names, if there is one.
     fn of_word(word: &str) -> Option<Self>;
 }
 
-/// Defines an enum with the word of each variant beside it, and the function that returns the word. `Display` prints
-/// the text after `=>`, or the word if there is no such text.
+/// Defines an enum, its `as_str` method, and its implementations of `Display` and [`Worded`].
+///
+/// ```text
+/// words! {
+///     pub enum BootCause {
+///         Panic = "panic" => "the kernel panicked",
+///         Silent = "silent",
+///     }
+///     pub fn as_str;
+/// }
+/// ```
+///
+/// `as_str` returns the word after `=`. `Display` prints the text after `=>`, or the word if there is no such text. The
+/// last line gives `as_str` its visibility and documentation.
 macro_rules! words {
     (
         $(#[$meta:meta])*
@@ -42,6 +57,7 @@ macro_rules! words {
             }
         }
     };
+    // These internal rules choose what `Display` prints for one variant.
     (@ $word:literal) => { $word };
     (@ $word:literal $text:literal) => { $text };
 }

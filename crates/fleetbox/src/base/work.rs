@@ -1,5 +1,7 @@
-//! Owns running long, blocking work on threads beside the async runtime, and ending the work when its result is not
-//! awaited any more. It must not know what the work is.
+//! Runs long, blocking work, such as a download, on a thread of its own, and cancels it when the caller stops waiting.
+//!
+//! A thread cannot be stopped from outside, so cancellation is cooperative. [`run`] gives the work a [`Cancel`] flag,
+//! and raises that flag when its future is dropped. The work must check the flag regularly.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -8,22 +10,25 @@ use std::time::Duration;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::{recovered, unpoisoned};
 
-/// Tells a thread that its result is no longer wanted.
+/// A flag that tells a thread that its result is no longer wanted.
 #[derive(Debug, Default)]
 pub(crate) struct Cancel {
     raised: AtomicBool,
+    /// Protects no data. A waiter holds it between checking its condition and going to sleep, and a notifier takes it
+    /// too, so that no notification is lost in between.
     mutex: Mutex<()>,
     changed: Condvar,
 }
 
 impl Cancel {
+    /// Cancels the work, and wakes all threads that wait on this flag.
     pub(crate) fn raise(&self) {
-        let _gate = unpoisoned(&self.mutex);
+        let _guard = unpoisoned(&self.mutex);
         self.raised.store(true, Ordering::Relaxed);
         self.changed.notify_all();
     }
 
-    /// Returns an error once the flag is raised, which ends the work. Nobody reads that error.
+    /// Returns an error if the flag is raised, so that the work can stop with `?`. Nobody reads that error.
     pub(crate) fn check(&self) -> Result<()> {
         if self.raised.load(Ordering::Relaxed) {
             return Err(Error::new(ErrorKind::Io, "the work was cancelled"));
@@ -31,35 +36,40 @@ impl Cancel {
         Ok(())
     }
 
-    /// Waits until the flag is raised (true), or until `ended` is set and [`Cancel::wake`] is called (false).
+    /// Blocks until the work is cancelled or `ended` is set. Returns true if it was cancelled before it ended.
+    ///
+    /// This is for a watchdog thread that must kill a child process on cancellation. Whoever sets `ended` must then
+    /// call [`Cancel::wake`].
     pub(crate) fn raised_before(&self, ended: &AtomicBool) -> bool {
-        let gate = unpoisoned(&self.mutex);
-        let _gate = recovered(self.changed.wait_while(gate, |()| {
+        let guard = unpoisoned(&self.mutex);
+        let _guard = recovered(self.changed.wait_while(guard, |()| {
             !self.raised.load(Ordering::Relaxed) && !ended.load(Ordering::Relaxed)
         }));
         !ended.load(Ordering::Relaxed)
     }
 
-    /// Waits up to `limit` until `ended` is set, and returns whether it is.
+    /// Blocks until `ended` is set or `limit` has passed, whatever the state of the flag. Returns whether `ended` is
+    /// set.
     pub(crate) fn ended_within(&self, ended: &AtomicBool, limit: Duration) -> bool {
-        let gate = unpoisoned(&self.mutex);
-        let _gate = recovered(
-            self.changed.wait_timeout_while(gate, limit, |()| !ended.load(Ordering::Relaxed)),
+        let guard = unpoisoned(&self.mutex);
+        let _guard = recovered(
+            self.changed.wait_timeout_while(guard, limit, |()| !ended.load(Ordering::Relaxed)),
         );
         ended.load(Ordering::Relaxed)
     }
 
     /// Makes the waiting threads check their conditions again.
     pub(crate) fn wake(&self) {
-        let _gate = unpoisoned(&self.mutex);
+        let _guard = unpoisoned(&self.mutex);
         self.changed.notify_all();
     }
 
-    /// Waits for `delay`. Ends early with an error if the flag is raised.
+    /// Sleeps for `delay`. Returns early with an error if the flag is raised.
     pub(crate) fn wait(&self, delay: Duration) -> Result<()> {
-        let gate = unpoisoned(&self.mutex);
+        let guard = unpoisoned(&self.mutex);
         let waited = recovered(
-            self.changed.wait_timeout_while(gate, delay, |()| !self.raised.load(Ordering::Relaxed)),
+            self.changed
+                .wait_timeout_while(guard, delay, |()| !self.raised.load(Ordering::Relaxed)),
         );
         drop(waited);
         self.check()
@@ -74,26 +84,33 @@ impl Drop for RaiseOnDrop {
     }
 }
 
-/// Runs `work` on a thread of its own. Dropping the future raises the work's flag, and the thread ends when it next
-/// checks the flag. The runtime's blocking pool is not used: it would keep the runtime from shutting down while the
-/// work waits for a silent server.
+/// Runs `work` on a new thread. Dropping the future raises the work's flag, and the thread ends when it next checks the
+/// flag. `name` names the thread, and completes the phrase "the thread to …" in errors.
 pub(crate) async fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce(&Cancel) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let cancel = Arc::new(Cancel::default());
-    let guard = RaiseOnDrop(cancel.clone());
+    let cancel_on_drop = RaiseOnDrop(cancel.clone());
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    // A failed send means that the waiting future was dropped.
-    spawn_thread(name, Box::new(move || drop(sender.send(work(&cancel)))))?;
+
+    // A runtime waits for its blocking pool when it shuts down. Work that is stuck on a silent server would hold that
+    // up, so it gets a plain thread instead.
+    let thread_main = move || {
+        let result = work(&cancel);
+        // A failed send means that the waiting future was dropped.
+        drop(sender.send(result));
+    };
+    spawn_thread(name, Box::new(thread_main))?;
+
     let result = receiver
         .await
         .map_err(|_| Error::new(ErrorKind::Internal, format!("the thread to {name} panicked")))?;
-    drop(guard);
+    drop(cancel_on_drop);
     result
 }
 
-/// The box keeps the code that starts a thread from being compiled for each caller.
+/// Starts a detached thread. The closure is boxed so that this code is compiled only once, not for each caller.
 fn spawn_thread(name: &str, work: Box<dyn FnOnce() + Send>) -> Result<()> {
     let started = std::thread::Builder::new().name(name.to_owned()).spawn(work);
     started.map(drop).map_err(|e| {

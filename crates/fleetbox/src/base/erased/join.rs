@@ -1,12 +1,13 @@
-//! Runs a handful of futures concurrently within one task.
+//! Runs a handful of futures concurrently within one task. These functions replace their namesakes in `futures_util`,
+//! which take much longer to compile.
 //!
-//! Each wake-up polls every unfinished future. That suits the members of a cluster or the hosts of a pool; for an
+//! Each wake-up polls every unfinished future. That suits the members of a cluster or the hosts of a pool. For an
 //! unbounded number of futures, use `futures_util`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// Returns the outputs in the order of the futures.
+/// Waits for all futures, and returns their outputs in the same order.
 pub(crate) fn join_all<F: Future>(
     futures: impl IntoIterator<Item = F>,
 ) -> impl Future<Output = Vec<F::Output>> {
@@ -14,7 +15,7 @@ pub(crate) fn join_all<F: Future>(
     std::future::poll_fn(move |context| joined.poll(context, |_| false))
 }
 
-/// The same, but the first error cancels the other futures.
+/// Like [`join_all`], but the first error cancels the other futures and is returned.
 pub(crate) fn try_join_all<T, E, F: Future<Output = Result<T, E>>>(
     futures: impl IntoIterator<Item = F>,
 ) -> impl Future<Output = Result<Vec<T>, E>> {
@@ -26,6 +27,7 @@ fn first_error<T, E>(results: Vec<Result<T, E>>) -> Result<Vec<T>, E> {
     results.into_iter().collect()
 }
 
+/// The state of a join. At each index, the future moves out of `running` when its output arrives in `outputs`.
 struct Joined<F: Future> {
     running: Vec<Option<Pin<Box<F>>>>,
     outputs: Vec<Option<F::Output>>,
@@ -41,11 +43,12 @@ impl<F: Future> Joined<F> {
         joined
     }
 
-    /// Returns the outputs so far once all futures are done, or as soon as one output `ends_all`.
+    /// Polls every unfinished future. The join ends when all have finished, or as soon as `stops_early` accepts an
+    /// output. The result contains the outputs of the futures that have finished by then.
     fn poll(
         &mut self,
         context: &mut Context<'_>,
-        ends_all: fn(&F::Output) -> bool,
+        stops_early: fn(&F::Output) -> bool,
     ) -> Poll<Vec<F::Output>> {
         let mut is_done = true;
         for index in 0..self.running.len() {
@@ -54,10 +57,11 @@ impl<F: Future> Joined<F> {
                 is_done = false;
                 continue;
             };
-            let is_last = ends_all(&output);
+
+            let should_stop = stops_early(&output);
             self.running[index] = None;
             self.outputs[index] = Some(output);
-            if is_last {
+            if should_stop {
                 is_done = true;
                 break;
             }
@@ -65,17 +69,20 @@ impl<F: Future> Joined<F> {
         if !is_done {
             return Poll::Pending;
         }
+
+        // After an early stop, this cancels the unfinished futures.
         self.running = Vec::new();
         Poll::Ready(finished_outputs(std::mem::take(&mut self.outputs)))
     }
 }
 
+/// Removes the empty slots, which belong to cancelled futures.
 fn finished_outputs<T>(outputs: Vec<Option<T>>) -> Vec<T> {
-    let mut present = Vec::new();
+    let mut finished = Vec::new();
     for output in outputs {
-        present.extend(output);
+        finished.extend(output);
     }
-    present
+    finished
 }
 
 #[cfg(test)]

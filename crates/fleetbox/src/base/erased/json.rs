@@ -1,5 +1,7 @@
-//! Converts between JSON text and types by way of [`Value`], so that each type needs only one serializer and one
-//! deserializer. Fields are written in alphabetical order.
+//! Converts between JSON text and Rust types by way of [`Value`], to reduce compile time.
+//!
+//! serde generates a type's code again for every serializer or deserializer that it is used with. Going through `Value`
+//! means that each type needs only one of each. As a side effect, fields are written in alphabetical order.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

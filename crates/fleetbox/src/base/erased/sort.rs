@@ -1,4 +1,7 @@
-//! Stable sorts that share one copy of the algorithm, which sorts indices.
+//! Stable sorts that compile quickly.
+//!
+//! The standard library's sort is compiled again for every element type and closure. The methods here all share one
+//! copy, which sorts a list of indices through a `dyn` comparison. The elements are then swapped into that order.
 
 use std::cmp::Ordering;
 
@@ -13,6 +16,7 @@ pub(crate) trait Sort<T> {
 
 impl<T> Sort<T> for [T] {
     fn order_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
+        // `sources[index]` is the current position of the element that belongs at `index`.
         let sources = sorted_indices(self.len(), &mut |a, b| compare(&self[a], &self[b]));
         permute(sources, &mut |a, b| self.swap(a, b));
     }
@@ -24,11 +28,15 @@ fn sorted_indices(count: usize, compare: &mut dyn FnMut(usize, usize) -> Orderin
     indices
 }
 
-/// Moves the item at `sources[index]` to each index, one cycle of the permutation at a time.
+/// Moves the element at `sources[index]` to `index`, for every index, using only swaps.
 fn permute(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
+    // A permutation consists of cycles. Each swap puts the right element at `index`, and carries the element that was
+    // at `start` one step along the cycle, until it reaches the position that wants it.
     for start in 0..sources.len() {
         let mut index = start;
         loop {
+            // Mark this position as done by making it its own source. A later `start` in the same cycle then stops at
+            // once.
             let source = std::mem::replace(&mut sources[index], index);
             if source == start {
                 break;

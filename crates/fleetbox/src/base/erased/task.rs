@@ -1,4 +1,8 @@
-//! Spawns tokio tasks of a few boxed types, instead of one type for each future.
+//! Spawns tokio tasks in a way that compiles quickly.
+//!
+//! tokio's task machinery is compiled again for every type of future and output. These wrappers box the future, and box
+//! its output as `dyn Any`, so that all tasks share a few copies. The output is downcast when the task is joined, which
+//! cannot fail because the wrapper's type parameter remembers the real type.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -42,6 +46,7 @@ fn downcast_output<T: 'static>(output: AnyOutput) -> T {
 /// Like `JoinSet`: dropping it aborts its tasks.
 pub(crate) struct TaskSet<T> {
     tasks: JoinSet<AnyOutput>,
+    /// Remembers the real type of the tasks' outputs.
     output: PhantomData<fn() -> T>,
 }
 
@@ -62,7 +67,7 @@ impl<T: Send + 'static> TaskSet<T> {
         self.tasks.spawn_on(with_any_output(Box::pin(task)), runtime);
     }
 
-    /// This is cancel safe.
+    /// Waits for the next task to end, or returns `None` if the set is empty. This is cancel safe.
     pub(crate) async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
         Some(self.tasks.join_next().await?.map(downcast_output))
     }
@@ -108,6 +113,7 @@ impl<T: Send + 'static, F: Future<Output = T> + Send + 'static> FromIterator<F> 
     }
 }
 
+/// Boxes a task's output. The task is already boxed, so this is compiled once per output type, not once per future.
 fn with_any_output<T: Send + 'static>(
     task: BoxFuture<'static, T>,
 ) -> BoxFuture<'static, AnyOutput> {

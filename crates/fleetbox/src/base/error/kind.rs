@@ -1,4 +1,7 @@
-//! Owns the kinds of errors, the stable word of each, and who has to act on it. It must not make errors.
+//! Classifies errors. [`ErrorKind`] is the category that callers match on, and [`Blame`] groups the kinds by who can
+//! fix the problem.
+//!
+//! Each kind has a stable name, which appears in JSON output and in errors that are sent between processes.
 
 use crate::base::words::{Worded, words};
 
@@ -139,7 +142,7 @@ impl ErrorKind {
         }
     }
 
-    /// The reverse of [`ErrorKind::as_str`]. A word that this version does not know is [`ErrorKind::Internal`].
+    /// The inverse of [`ErrorKind::as_str`]. A name that this release does not know becomes [`ErrorKind::Internal`].
     pub(crate) fn from_word(word: &str) -> Self {
         Self::of_word(word).unwrap_or(Self::Internal)
     }

@@ -1,5 +1,11 @@
-//! Owns the public error type: its kind, its message, and the hint that names the fix. It must not print, and no error
-//! type of a dependency may appear in a signature.
+//! Defines [`Error`], the single error type of the library.
+//!
+//! Code creates an error with a `kind` and a message, and callers on the way up add context with builder methods: the
+//! VM's name, a cause, a hint that suggests a fix, or evidence such as a command's output. To cross into another
+//! process, an error is serialized by `wire`, and `cause` copies its causes as text.
+//!
+//! Any of this text may come from a guest, so control characters are escaped and credentials in URLs are hidden.
+//! Nothing here prints, and no error type of a dependency may appear in a signature.
 
 mod cause;
 mod kind;
@@ -49,7 +55,8 @@ struct ErrorInner {
     detail: Option<String>,
     output: Option<Output>,
     boot: Option<Box<FailedBoot>>,
-    /// Whether a VM was asked for something after it had ended. The cause then is the reason for its end.
+    /// Whether the request failed because its VM had run and then stopped. If so, `source` is the reason that it
+    /// stopped.
     vm_has_ended: bool,
     source: Option<Box<dyn StdError + Send + Sync>>,
 }
@@ -62,12 +69,12 @@ struct FailedBoot {
 }
 
 impl Error {
-    /// The message is a statement in lowercase without a full stop that reads on after "error: ". It says what is wrong
-    /// (`a cluster needs at least one member`), or `cannot ACTION OBJECT` if an action failed; then the cause follows as
-    /// [`Error::source`] or [`Error::because`], never in the message.
+    /// Creates an error. Write the message in lowercase and without a full stop, so that it can follow "error: ". It
+    /// either says what is wrong (`a cluster needs at least one member`), or has the form `cannot ACTION OBJECT`. Never
+    /// put the cause in the message: add it with [`Error::source`] or [`Error::because`].
     ///
-    /// The message may contain text from a guest, an image or a VMM. As in the hint and the detail, its control
-    /// characters are made visible. Credentials of URLs are hidden.
+    /// The message may contain text from a guest, an image or a VMM. Its control characters are escaped, as they are in
+    /// the hint and the detail, and credentials in URLs are hidden.
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             inner: Box::new(ErrorInner {
@@ -84,13 +91,13 @@ impl Error {
         }
     }
 
-    /// The error for a value that cannot be used, with a hint that says which values can.
+    /// The error for an invalid value in a request. The hint should say which values are valid.
     pub(crate) fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(ErrorKind::InvalidSpec, message).hint(hint)
     }
 
-    /// An error of the operating system about `path`. The message is "cannot", then `action` (a verb), then the path. A
-    /// full disk, a read-only file system and a refused permission get hints of their own.
+    /// The error for a failed file operation, with the message `cannot ACTION PATH`. A full disk, a read-only file
+    /// system and a denied permission each get a specific hint.
     pub(crate) fn io(action: &str, path: &std::path::Path, source: std::io::Error) -> Self {
         let message = format!("cannot {action} {}", path.display());
         let error = match source.kind() {
@@ -135,15 +142,16 @@ impl Error {
         self
     }
 
-    /// Does the same for a VM that has a label, which also replaces its name.
+    /// Like [`Error::vm`], but identifies the VM by its label. If an inner call has already named the VM as `name`, the
+    /// label replaces that name.
     #[must_use]
     pub(crate) fn labelled(mut self, name: &str, label: &str) -> Self {
         self.inner.vm.take_if(|vm| vm == name);
         self.vm(label)
     }
 
-    /// Makes this error the cause of a larger failure, which `message` states. Kind, hint and evidence stay. The name of
-    /// the VM is removed.
+    /// Turns this error into the cause of a larger failure, which `message` describes. The kind, hint and evidence are
+    /// kept, but the VM's name is removed.
     #[must_use]
     pub(crate) fn within(mut self, message: impl Into<String>) -> Self {
         self.inner.vm = None;
@@ -152,7 +160,7 @@ impl Error {
         self
     }
 
-    /// Adds lines to show below the message, such as the end of a console or of a VMM's log.
+    /// Adds lines to show below the message, such as the end of a console log or a VMM log.
     #[must_use]
     pub(crate) fn detail(mut self, detail: impl Into<String>) -> Self {
         self.inner.detail = Some(harmless(detail.into().as_bytes()));
@@ -171,17 +179,18 @@ impl Error {
         self
     }
 
-    /// Notes that the VM that the error is about had run and ended. The error's cause must be the reason.
+    /// Marks this as the error of a request to a VM that had run and then stopped. The error's cause must be the reason
+    /// that the VM stopped.
     #[must_use]
     pub(crate) fn of_ended_machine(mut self) -> Self {
         self.inner.vm_has_ended = true;
         self
     }
 
-    /// Adds a cause of which only the text is known. It may come from a guest, as the message may.
+    /// Adds a cause that is only known as text. Like the message, it may come from a guest.
     #[must_use]
-    pub(crate) fn because(self, why: &str) -> Self {
-        self.source(sanitize(why))
+    pub(crate) fn because(self, cause: &str) -> Self {
+        self.source(sanitize(cause))
     }
 
     #[must_use]
@@ -252,31 +261,35 @@ impl Error {
     #[must_use]
     pub fn causes(&self) -> Vec<String> {
         let mut causes: Vec<String> = Vec::new();
-        let mut before = self.to_string();
+        let mut previous = self.to_string();
         let mut source = StdError::source(self);
         while let Some(cause) = source {
-            let text = harmless(without_credentials(&cause.to_string()).as_bytes());
-            if !before.ends_with(&text) {
+            let text = sanitize(&cause.to_string());
+            // Some error types include their source in their own message, which would then appear twice.
+            if !previous.ends_with(&text) {
                 causes.push(text.clone());
-                before = text;
+                previous = text;
             }
             source = cause.source();
         }
         causes
     }
 
+    /// Whether the request failed because its VM had run and then stopped.
     pub(crate) fn is_of_ended_machine(&self) -> bool {
         self.inner.vm_has_ended
     }
 
-    /// The number of the operating system's error among the causes (errno(3)).
+    /// The errno of the first operating system error among the causes.
     pub(crate) fn os_error(&self) -> Option<i32> {
         cause::os_error(self)
     }
 
-    /// The message and the causes.
+    /// The message and its causes, separated by colons, without the detail and the hint.
     pub(crate) fn line(&self) -> String {
-        [vec![self.to_string()], self.causes()].concat().join(": ")
+        let mut messages = vec![self.to_string()];
+        messages.extend(self.causes());
+        messages.join(": ")
     }
 
     /// Returns a full, human-readable report with the message, causes, details and hint.
@@ -296,7 +309,7 @@ impl Error {
     }
 }
 
-/// Makes control characters visible and hides the credentials of URLs.
+/// Escapes control characters, and hides the credentials in URLs.
 fn sanitize(text: &str) -> String {
     harmless(without_credentials(text).as_bytes())
 }
@@ -310,6 +323,7 @@ impl From<std::io::Error> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Start with the VM's name, unless the message already quotes it, as in `no VM named "web"`.
         if let Some(vm) = &self.inner.vm
             && !self.inner.message.contains(&format!("\"{vm}\""))
         {
@@ -328,7 +342,7 @@ impl fmt::Debug for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.inner.source.as_deref().map(|s| s as _)
+        self.inner.source.as_deref().map(|source| source as _)
     }
 }
 

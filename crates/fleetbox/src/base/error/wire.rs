@@ -1,19 +1,24 @@
-//! Owns the serialized form of an [`Error`].
+//! Serializes an [`Error`], so that a holder or a remote engine can send it to the caller.
+//!
+//! An error's source is a trait object, which cannot be serialized. So the error is first converted to a [`WireError`],
+//! which contains only plain data.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Error, ErrorKind, FailedBoot, Result, TextCause};
 use crate::base::outcome::output::Output;
 
-/// An [`Error`] on the wire.
+/// The serialized form of an [`Error`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct WireError {
+    /// The kind's stable name. It is a string so that a kind from a newer release can still be parsed.
     pub kind: String,
     pub message: String,
     pub vm: Option<String>,
     pub hint: Option<String>,
     pub detail: Option<String>,
-    /// A holder of another version refuses a caller without this field.
+    /// Whether the request failed because its VM had run and then stopped. The field is optional because a holder of
+    /// another protocol version omits it from the error with which it rejects the caller.
     #[serde(default)]
     pub of_ended_machine: bool,
     pub cause: Option<TextCause>,
@@ -41,6 +46,7 @@ impl From<&Error> for WireError {
 
 impl From<WireError> for Error {
     fn from(wire: WireError) -> Self {
+        // The text comes from another process, so pass it through the builder methods, which escape it.
         let mut error = Error::new(ErrorKind::from_word(&wire.kind), wire.message);
         if let Some(vm) = wire.vm {
             error = error.vm(vm);
@@ -54,24 +60,25 @@ impl From<WireError> for Error {
         if wire.of_ended_machine {
             error = error.of_ended_machine();
         }
-        (error.inner.output, error.inner.boot) = (wire.output.map(|output| *output), wire.boot);
-        match wire.cause {
-            Some(cause) => error.source(cause),
-            None => error,
+        if let Some(cause) = wire.cause {
+            error = error.source(cause);
         }
+        error.inner.output = wire.output.map(|output| *output);
+        error.inner.boot = wire.boot;
+        error
     }
 }
 
 /// Preserves the kind, cause messages, hint and all details. Only the same fleetbox release is guaranteed to
 /// deserialize the result.
 impl Serialize for Error {
-    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        WireError::from(self).serialize(to)
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        WireError::from(self).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Error {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        WireError::deserialize(from).map(Self::from)
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        WireError::deserialize(deserializer).map(Self::from)
     }
 }

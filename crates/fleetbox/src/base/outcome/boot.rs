@@ -1,5 +1,7 @@
-//! Owns [`BootReport`], the stages of a boot and the likely cause of its failure. It must not find them out: `diagnose`
-//! does.
+//! Defines [`BootReport`], which lists the stages that a guest's boot reached and, if it failed, the likely cause. Each
+//! cause comes with a hint for the user.
+//!
+//! This is only the data. `engine/diagnose/` fills it in by reading the guest's console.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::base::progress::Stage;
+use crate::base::untrusted::console::harmless;
 use crate::base::words::words;
 
 /// The stages of a guest's boot and, if the boot failed, the likely cause.
@@ -62,13 +65,13 @@ pub struct BootUnit {
 }
 
 impl BootReport {
-    /// The report of a boot that failed.
+    /// The report of a failed boot. `console_line` is the line that shows the cause.
     pub(crate) fn failed(
         stages: Vec<BootStage>,
         cause: Option<BootCause>,
-        line: Option<&str>,
+        console_line: Option<&str>,
     ) -> Self {
-        let evidence = line.map(|line| crate::base::untrusted::console::harmless(line.as_bytes()));
+        let evidence = console_line.map(|line| harmless(line.as_bytes()));
         Self { stages, units: Vec::new(), cause, evidence, restored: false }
     }
 }
@@ -78,12 +81,14 @@ impl fmt::Display for BootReport {
         if self.restored {
             writeln!(f, "restored from a snapshot; this report describes the original boot:")?;
         }
-        let seconds = |time: Option<Duration>| {
-            time.map_or_else(|| "-".to_owned(), |time| format!("{:.2} s", time.as_secs_f64()))
+        let seconds = |time: Option<Duration>| match time {
+            Some(time) => format!("{:.2} s", time.as_secs_f64()),
+            None => "-".to_owned(),
         };
         writeln!(f, "{:<18} {:>11} {:>11}", "stage", "guest", "host")?;
         for stage in &self.stages {
-            let (guest, host) = (seconds(stage.guest_clock), seconds(stage.since_power_on));
+            let guest = seconds(stage.guest_clock);
+            let host = seconds(stage.since_power_on);
             writeln!(f, "{:<18} {guest:>11} {host:>11}", stage.stage.as_str())?;
         }
         for unit in &self.units {
@@ -140,12 +145,12 @@ words! {
     pub fn as_str;
 }
 
-/// The hint for a fork that cannot take on its identity, when it is restored or when it boots.
+/// The hint for a fork that cannot apply its own addresses, name or host key, whether on a restore or on a later boot.
 pub(crate) const IDENTITY_HINT: &str = "a fork needs a writable /etc and /var/lib/fleetbox, some free space, \
     and its saved address on its NIC; make such changes in the fork, after the snapshot";
 
 impl BootCause {
-    /// The hint for the user of the VM `vm`.
+    /// Suggests a fix for this cause. `console` is the phrase with which the hint refers to the VM's console log.
     pub(crate) fn hint(self, console: &str) -> String {
         match self {
             Self::NoRootDevice => "check `root=` in the image's boot loader configuration, check its fstab, and \

@@ -1,4 +1,6 @@
-//! Owns the result of a finished command: [`Output`] and [`ExitStatus`]. It must not run anything.
+//! Defines the result of a command that has finished in a guest: its [`Output`] and its [`ExitStatus`].
+//!
+//! The guest reports the exit status, so the constructors treat it as untrusted.
 
 use std::fmt;
 
@@ -68,20 +70,22 @@ fn trimmed_text(bytes: &[u8]) -> String {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus(
-    /// The exit code, or the signal's name.
+    /// `Ok` with the exit code, or `Err` with the signal's name.
     Result<i32, String>,
 );
 
 impl ExitStatus {
     pub(crate) fn from_code(code: u32) -> Self {
-        // An exit code has 8 bits, but a hostile guest can send any number: it must not wrap around to 0, a success.
+        // A real exit code has 8 bits, but a hostile guest can send any number. Saturate instead of truncating, so that
+        // a large number cannot wrap around to 0, which means success.
         Self(Ok(i32::try_from(code).unwrap_or(i32::MAX)))
     }
 
-    /// The name comes from the guest, so everything that a signal's name cannot contain is removed.
+    /// The name comes from the guest, so it is shortened, and characters that no signal name contains are removed.
     pub(crate) fn from_signal(name: &str) -> Self {
-        let word = |c: &char| c.is_ascii_alphanumeric() || "+-@._".contains(*c);
-        Self(Err(name.chars().filter(word).take(32).collect()))
+        const NAME_CHARS_MAX: usize = 32;
+        let is_allowed = |c: &char| c.is_ascii_alphanumeric() || "+-@._".contains(*c);
+        Self(Err(name.chars().filter(is_allowed).take(NAME_CHARS_MAX).collect()))
     }
 
     /// Whether the exit code was 0.

@@ -1,13 +1,17 @@
-//! Owns making the text of a guest's console harmless. It must not read the console, nor interpret the text: `logs`
-//! and `diagnose` do.
+//! Makes a guest's console output, or any other untrusted text, safe to print and easy to search.
+//!
+//! A guest could otherwise send escape sequences that control the user's terminal. [`harmless`] makes such sequences
+//! visible, [`uncoloured`] removes them, and [`LineCutter`] splits a stream into lines. Nothing here reads the console
+//! file (`store/logs.rs` does) or interprets its messages (`engine/diagnose/` does).
 
 use std::borrow::Cow;
 
-/// The text with which a kernel announces its panic, and repeats it after the trace.
+/// The text with which a kernel announces a panic. It is printed again after the stack trace.
 pub(crate) const KERNEL_PANIC: &str = "Kernel panic - not syncing";
-/// The line that the holder adds to the console after a reset that nobody has asked for.
+/// The line that the holder adds to the console log after a reset that nobody requested.
 pub(crate) const UNEXPECTED_RESET: &str = "fleetbox: the guest has reset without announcing a reboot, as after a triple fault or a watchdog timeout";
 const ESCAPE: char = '\u{1b}';
+const BELL: char = '\u{7}';
 
 /// Escapes untrusted text so that it is safe to print to a terminal.
 ///
@@ -19,13 +23,15 @@ pub fn harmless(bytes: &[u8]) -> String {
     for c in String::from_utf8_lossy(bytes).replace("\r\n", "\n").chars() {
         match c {
             '\n' | '\t' => text.push(c),
-            // A carriage return without a newline could overwrite the text before it.
+            // Use caret notation, in which code 0 is `^@`, code 1 is `^A`, and so on. This includes a carriage return
+            // without a newline, which could overwrite the text before it.
             '\0'..='\u{1f}' => {
                 text.push('^');
-                text.push(char::from(c as u8 + 0x40));
+                text.push(char::from(b'@' + c as u8));
             }
             '\u{7f}' => text.push_str("^?"),
-            // C1 controls are escape sequences in one character; the others change the direction of text.
+            // The first range contains the C1 controls, each of which acts as an escape sequence. The other characters
+            // change the direction of the text.
             '\u{80}'..='\u{9f}'
             | '\u{200e}'
             | '\u{200f}'
@@ -43,53 +49,62 @@ pub(crate) fn assert_harmless(text: &str) {
     assert_eq!(harmless(text.as_bytes()), text);
 }
 
-/// Removes the colours and the other escape sequences of a line (ECMA-48), so that its text can be searched and read.
-/// systemd also moves the cursor while it waits for a unit, and resets the terminal.
+/// Removes colours and all other escape sequences (ECMA-48) from a line, so that its text can be searched and read.
+/// Colours alone would not be enough: systemd also moves the cursor while it waits for a unit, and resets the terminal.
 pub(crate) fn uncoloured(line: &str) -> Cow<'_, str> {
-    let Some((text, rest)) = line.split_once(ESCAPE) else { return Cow::Borrowed(line) };
-    Cow::Owned(std::iter::once(text).chain(rest.split(ESCAPE).map(skip_sequence)).collect())
+    let Some((before_first, rest)) = line.split_once(ESCAPE) else { return Cow::Borrowed(line) };
+    let mut plain = before_first.to_owned();
+    for piece in rest.split(ESCAPE) {
+        plain.push_str(skip_sequence(piece));
+    }
+    Cow::Owned(plain)
 }
 
-/// The text that follows a sequence, which is given without its `ESC`.
+/// Takes the text between one `ESC` and the next, and returns the part that follows the escape sequence.
 fn skip_sequence(text: &str) -> &str {
-    let rest = if let Some(command) = text.strip_prefix(']') {
-        // An operating system command ends with BEL, or with the next sequence.
-        return command.split_once('\u{7}').map_or("", |(_, rest)| rest);
-    } else if let Some(control) = text.strip_prefix('[') {
-        control.trim_start_matches(|c| matches!(c, ' '..='?'))
-    } else {
-        text.trim_start_matches(|c| matches!(c, ' '..='/'))
+    // `ESC ]` starts an operating system command, such as a window title. It ends with BEL, or at the next `ESC`.
+    if let Some(command) = text.strip_prefix(']') {
+        return command.split_once(BELL).map_or("", |(_, rest)| rest);
+    }
+
+    // Every other sequence ends with one final character. Before that, a control sequence (`ESC [`) has parameter and
+    // intermediate characters, and the rest have only intermediate characters.
+    let from_final_char = match text.strip_prefix('[') {
+        Some(control) => control.trim_start_matches(|c| matches!(c, ' '..='?')),
+        None => text.trim_start_matches(|c| matches!(c, ' '..='/')),
     };
-    rest.strip_prefix(|_| true).unwrap_or_default()
+    let mut chars = from_final_char.chars();
+    chars.next();
+    chars.as_str()
 }
 
-/// The most bytes of a line that are kept. No message that counts is longer.
+/// The length at which a line is truncated. No message that fleetbox looks for is longer.
 const LINE_BYTES_MAX: usize = 8192;
 
-/// Cuts a console that is read in pieces into lines without colours. It keeps the beginning of an endless line only, so
-/// that a hostile guest cannot fill the host's memory.
+/// Splits console output, which arrives in arbitrary pieces, into lines without escape sequences. Only the beginning of
+/// a very long line is kept, so that a hostile guest cannot fill the host's memory.
 #[derive(Debug, Default)]
 pub(crate) struct LineCutter {
     partial_line: Vec<u8>,
 }
 
 impl LineCutter {
-    /// Calls `look` with each line that the bytes complete.
-    pub(crate) fn take(&mut self, bytes: &[u8], mut look: impl FnMut(&str)) {
+    /// Consumes more output, and calls `on_line` with each line that it completes.
+    pub(crate) fn take(&mut self, bytes: &[u8], mut on_line: impl FnMut(&str)) {
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
             let room = LINE_BYTES_MAX.saturating_sub(self.partial_line.len());
             self.partial_line.extend_from_slice(&piece[..piece.len().min(room)]);
             if piece.ends_with(b"\n") {
-                look(&self.unfinished());
+                on_line(&self.unfinished());
                 self.partial_line.clear();
             }
         }
     }
 
-    /// The last line, which has no end yet: it may be a prompt.
+    /// The last line, which has no newline yet. It may be a prompt.
     pub(crate) fn unfinished(&self) -> String {
-        uncoloured(String::from_utf8_lossy(&self.partial_line).trim_end_matches(['\r', '\n']))
-            .into_owned()
+        let line = String::from_utf8_lossy(&self.partial_line);
+        uncoloured(line.trim_end_matches(['\r', '\n'])).into_owned()
     }
 }
 
@@ -122,7 +137,8 @@ mod tests {
 
     #[test]
     fn lines_come_in_pieces_and_an_endless_one_is_not_kept() {
-        let (mut cutter, mut lines) = (LineCutter::default(), Vec::new());
+        let mut cutter = LineCutter::default();
+        let mut lines = Vec::new();
         cutter.take(b"Deb", |_| panic!("no line has ended"));
         cutter.take(b"ian\r\n\n\x1b[1mweb\x1b[0m log", |line| lines.push(line.to_owned()));
         assert_eq!((lines.join("|"), cutter.unfinished()), ("Debian|".into(), "web log".into()));

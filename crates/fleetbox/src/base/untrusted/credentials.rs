@@ -1,45 +1,58 @@
-//! Owns hiding the credentials of URLs in what people read: errors, logs, bundles. It must not change a URL that is
-//! used for a request.
+//! Hides the credentials in URLs, in text that people will read: errors, logs and failure bundles.
+//!
+//! The input is free text that may contain any number of URLs, including malformed ones. Never apply this to a URL that
+//! will be used for a request.
 
 use std::borrow::Cow;
 
 const HIDDEN: &str = "***";
-/// A parameter whose name contains one of these has a credential: `X-Amz-Signature` or `access_token`, for example.
+/// A query parameter is secret if its name contains one of these, as `X-Amz-Signature` and `access_token` do.
 const SECRET_WORDS: [&str; 8] =
     ["token", "secret", "passw", "pwd", "sig", "credential", "key", "auth"];
 
-/// Hides the user part and the secret parameters of each URL in the text:
+/// Hides the user information and the secret query parameters of each URL in the text. For example,
 /// `https://me:word@host/x?token=1` becomes `https://***@host/x?token=***`.
 pub(crate) fn without_credentials(text: &str) -> Cow<'_, str> {
     if !text.contains("://") {
         return Cow::Borrowed(text);
     }
+
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some((before, after)) = rest.split_once("://") {
+    while let Some((before, after_scheme)) = rest.split_once("://") {
         out.push_str(before);
         out.push_str("://");
-        let url = &after[..after.find(ends_url).unwrap_or(after.len())];
+        let url_end = after_scheme.find(ends_url).unwrap_or(after_scheme.len());
+        let url = &after_scheme[..url_end];
+
+        // The user information ends at the last `@` before the path, since a password may contain an unescaped `@`.
         let host_end = url.find(['/', '?', '#']).unwrap_or(url.len());
-        // The user part may have been written with an unescaped `@`.
-        let host_begin = url[..host_end].rfind('@').map_or(0, |at| at + 1);
-        if host_begin > 0 {
+        let mut host_begin = 0;
+        if let Some(at_sign) = url[..host_end].rfind('@') {
             out.push_str(HIDDEN);
             out.push('@');
+            host_begin = at_sign + 1;
         }
-        // A URL in the parameters of another URL is handled by the next round of this loop.
-        let end = url.find("://").map_or(url.len(), |next| next.max(host_end));
+
+        // A query parameter may contain another URL, with credentials of its own. Stop before its `://`, so that the
+        // next iteration handles it.
+        let end = match url.find("://") {
+            Some(nested_url) => nested_url.max(host_end),
+            None => url.len(),
+        };
         push_hiding_secret_parameters(&mut out, &url[host_begin..end]);
-        rest = &after[end..];
+        rest = &after_scheme[end..];
     }
     out.push_str(rest);
     Cow::Owned(out)
 }
 
+/// Whether `c` cannot be part of a URL, and therefore marks its end in the surrounding text.
 fn ends_url(c: char) -> bool {
     c.is_whitespace() || c.is_control() || "\"'`<>|\\^{}".contains(c)
 }
 
+/// Appends `url` to `out`, with the value of each secret query parameter hidden.
 fn push_hiding_secret_parameters(out: &mut String, url: &str) {
     let Some((path, query)) = url.split_once('?') else {
         out.push_str(url);
@@ -47,8 +60,8 @@ fn push_hiding_secret_parameters(out: &mut String, url: &str) {
     };
     out.push_str(path);
     let (query, fragment) = query.split_at(query.find('#').unwrap_or(query.len()));
-    for (number, parameter) in query.split('&').enumerate() {
-        out.push(if number == 0 { '?' } else { '&' });
+    for (index, parameter) in query.split('&').enumerate() {
+        out.push(if index == 0 { '?' } else { '&' });
         match parameter.split_once('=') {
             Some((name, _)) if is_secret(name) => {
                 out.push_str(name);

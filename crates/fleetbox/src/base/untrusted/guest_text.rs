@@ -1,13 +1,15 @@
-//! Owns [`GuestText`], bytes that came from a guest. It must not let them become a path, a file name or a command's
-//! argument, because a guest chooses them.
+//! Defines [`GuestText`], a wrapper for bytes that came from a guest, such as a log that goes into a failure bundle.
+//!
+//! A guest chooses these bytes, so they must never become a host path, a file name or a command argument. The type
+//! therefore offers no access to its contents, and `cargo xtask tidy` rejects conversions such as `AsRef` in this file.
 
 use std::fmt;
 use std::io::{self, Write};
 
 use crate::base::untrusted::console::harmless;
 
-/// Bytes that came from a guest and may be anything. They can be stored, and shown as harmless text. They cannot be
-/// borrowed as a string or a path: code that needs a name for them uses one that the host chose.
+/// Arbitrary bytes from a guest. They can be written to a file, or displayed with control characters escaped. Code that
+/// needs a name for them must use one that the host chose.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct GuestText(Vec<u8>);
 
@@ -28,7 +30,8 @@ impl GuestText {
 
     /// Writes the first `bytes_max` bytes, or all if there are fewer, unchanged.
     pub(crate) fn write_to(&self, mut target: impl Write, bytes_max: usize) -> io::Result<()> {
-        target.write_all(&self.0[..self.0.len().min(bytes_max)])
+        let length = self.0.len().min(bytes_max);
+        target.write_all(&self.0[..length])
     }
 }
 
