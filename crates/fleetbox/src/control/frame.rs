@@ -1,5 +1,6 @@
-//! Owns reading and writing JSON messages, one on each line of a unix socket with at most one descriptor beside it,
-//! and the bound on a line's length. It must not interpret the messages.
+//! Sends and receives JSON messages on a Unix socket, one per line. A message may carry one file descriptor.
+//!
+//! Both the caller and the holder use this file. It limits the length of a line, but does not interpret the messages.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,14 +12,17 @@ use tokio::net::UnixStream;
 
 use crate::base::erased::json;
 
-/// Far above any real message; a peer that sends more is broken or hostile.
+/// Far longer than any real message. A peer that sends more is broken or hostile.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
+const READ_BYTES: usize = 8192;
 
 /// One side of a connection.
 #[derive(Debug)]
 pub(crate) struct Frames {
     socket: UnixStream,
+    /// Bytes that were received, but not yet returned as a message.
     buffer: Vec<u8>,
+    /// The descriptor that arrived most recently, until [`Frames::take_fd`] takes it.
     received_fd: Option<OwnedFd>,
     peer_pid: Option<u32>,
 }
@@ -31,12 +35,13 @@ impl AsFd for Frames {
 
 impl Frames {
     pub(crate) fn new(socket: UnixStream) -> Self {
-        // macOS tells it only until the peer closes, which a holder does with its reply.
-        let pid = socket.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
-        Self { socket, buffer: Vec::new(), received_fd: None, peer_pid: pid.filter(|pid| *pid > 0) }
+        // Look up the pid now. macOS only reports it until the peer closes its end, which a holder does right after its
+        // reply.
+        let peer_pid = peer_pid_of(&socket);
+        Self { socket, buffer: Vec::new(), received_fd: None, peer_pid }
     }
 
-    /// Moves the connection to the current runtime.
+    /// Moves the connection to the current tokio runtime, so that it no longer depends on the runtime that opened it.
     pub(crate) fn moved(self) -> io::Result<Self> {
         let socket = UnixStream::from_std(self.socket.into_std()?)?;
         Ok(Self { socket, ..self })
@@ -47,7 +52,7 @@ impl Frames {
         Ok(self.socket.peer_cred()?.uid())
     }
 
-    /// The pid of the process that made the peer's end, as this process sees it.
+    /// The pid of the process that created the peer's end, in this process's pid namespace.
     pub(crate) fn peer_pid(&self) -> Option<u32> {
         self.peer_pid
     }
@@ -57,12 +62,12 @@ impl Frames {
         Ok(rustix::io::fcntl_dupfd_cloexec(&self.socket, 0)?)
     }
 
-    /// Shuts down this side for writing: nothing more will be sent.
+    /// Shuts down the sending direction. The peer sees the end of the stream, but can still reply.
     pub(crate) fn end(&self) -> io::Result<()> {
         Ok(rustix::net::shutdown(&self.socket, rustix::net::Shutdown::Write)?)
     }
 
-    /// Sends a message; `fd` is passed with its first byte.
+    /// Sends a message, and passes `fd` along with it.
     pub(crate) async fn send(
         &mut self,
         message: &impl Serialize,
@@ -70,51 +75,53 @@ impl Frames {
     ) -> io::Result<()> {
         let mut line = json::to_vec(message)?;
         line.push(b'\n');
-        let mut sent = 0;
-        while sent < line.len() {
-            let with = if sent == 0 { fd } else { None };
-            let rest = &line[sent..];
-            sent += self
-                .socket
-                .async_io(Interest::WRITABLE, || {
-                    crate::sys::fd::send(self.socket.as_fd(), rest, with)
-                })
-                .await?;
+
+        let mut sent_bytes = 0;
+        while sent_bytes < line.len() {
+            // The line may take several writes. Only the first carries the descriptor, so that it arrives once.
+            let attached_fd = if sent_bytes == 0 { fd } else { None };
+            let unsent = &line[sent_bytes..];
+            let write = || crate::sys::fd::send(self.socket.as_fd(), unsent, attached_fd);
+            sent_bytes += self.socket.async_io(Interest::WRITABLE, write).await?;
         }
         Ok(())
     }
 
-    /// The next message, or `None` at the end of the connection. Safe to cancel: what was read
-    /// stays in the buffer.
+    /// Returns the next message, or `None` if the peer has closed the connection.
+    ///
+    /// This is cancel safe, because a partial line stays in the buffer for the next call.
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
-        let mut searched = 0;
+        // The start of the buffer, up to this length, is known to contain no newline.
+        let mut searched_bytes = 0;
         loop {
-            if let Some(end) = self.buffer[searched..].iter().position(|b| *b == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=searched + end).collect();
+            let unsearched = &self.buffer[searched_bytes..];
+            if let Some(offset) = unsearched.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=searched_bytes + offset).collect();
                 return json::from_slice(&line)
                     .map(Some)
                     .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e));
             }
-            searched = self.buffer.len();
-            if searched > LINE_BYTES_MAX {
+            searched_bytes = self.buffer.len();
+            if searched_bytes > LINE_BYTES_MAX {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
             }
-            let mut chunk = [0; 8192];
-            let (count, fd) = self
-                .socket
-                .async_io(Interest::READABLE, || {
-                    crate::sys::fd::receive(self.socket.as_fd(), &mut chunk)
-                })
-                .await?;
-            self.received_fd = fd.or(self.received_fd.take());
-            if count == 0 {
+
+            // An ordinary read would discard a descriptor that comes with the bytes.
+            let mut chunk = [0; READ_BYTES];
+            let read = || crate::sys::fd::receive(self.socket.as_fd(), &mut chunk);
+            let (read_bytes, fd) = self.socket.async_io(Interest::READABLE, read).await?;
+            if fd.is_some() {
+                self.received_fd = fd;
+            }
+
+            if read_bytes == 0 {
                 return if self.buffer.is_empty() {
                     Ok(None)
                 } else {
                     Err(io::ErrorKind::UnexpectedEof.into())
                 };
             }
-            self.buffer.extend_from_slice(&chunk[..count]);
+            self.buffer.extend_from_slice(&chunk[..read_bytes]);
         }
     }
 
@@ -124,7 +131,14 @@ impl Frames {
     }
 }
 
-/// Fuzzes what a caller, or a holder of another release, may send.
+fn peer_pid_of(socket: &UnixStream) -> Option<u32> {
+    let credentials = socket.peer_cred().ok()?;
+    let pid = u32::try_from(credentials.pid()?).ok()?;
+    (pid > 0).then_some(pid)
+}
+
+/// Fuzzes the messages that a caller, or a holder of another release, may send. Receiving a line from a socket must
+/// give the same result as parsing it directly, and every request that parses must survive a round trip.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     use super::message::{Envelope, MemberEnded, Reply};
@@ -152,13 +166,14 @@ pub(crate) fn fuzz(data: &[u8]) {
                     assert_eq!(kind, io::ErrorKind::UnexpectedEof);
                     return;
                 }
-                let text = |envelope: &Envelope| json::to_vec(envelope).expect("JSON");
+                let encode = |envelope: &Envelope| json::to_vec(envelope).expect("JSON");
                 match (received, expected) {
                     (Ok(Some(received)), Some(expected)) => {
-                        let again = text(&received);
-                        assert_eq!(again, text(&expected));
-                        let read = json::from_slice::<Envelope>(&again);
-                        assert_eq!(text(&read.expect("what was read can be read again")), again);
+                        let encoded = encode(&received);
+                        assert_eq!(encoded, encode(&expected));
+                        let reparsed = json::from_slice::<Envelope>(&encoded);
+                        let reparsed = reparsed.expect("what was read can be read again");
+                        assert_eq!(encode(&reparsed), encoded);
                     }
                     (Err(e), None) => assert_eq!(e.kind(), io::ErrorKind::InvalidData),
                     (received, expected) => panic!("{received:?}, not {expected:?}"),
@@ -178,7 +193,8 @@ mod tests {
     #[tokio::test]
     async fn a_message_and_its_fd_arrive_together() {
         let (a, b) = UnixStream::pair().unwrap();
-        let (mut a, mut b) = (Frames::new(a), Frames::new(b));
+        let mut a = Frames::new(a);
+        let mut b = Frames::new(b);
         let file = tempfile::tempfile().unwrap();
         a.send(&"one", Some(file.as_fd())).await.unwrap();
         a.send(&"two", None).await.unwrap();

@@ -1,5 +1,8 @@
-//! Owns the wire types. A change raises [`super::PROTOCOL`], unless it adds a request that callers can do without; the
-//! samples show such a change. It must not have any behaviour.
+//! Defines the messages between a caller and a holder. They are plain data, and serde maps them directly to JSON.
+//!
+//! A holder may outlive an upgrade of fleetbox, so the two sides can be from different releases. Any change to these
+//! types therefore requires a higher [`super::PROTOCOL`], unless it only adds a request that callers can do without.
+//! The tests compare every message with its sample in `samples/`, which reveals an accidental change.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -19,11 +22,11 @@ use crate::model::plan::BootPlan;
 use crate::model::saved::SavePlan;
 use crate::model::spec::Name;
 
-/// The first message of every connection.
+/// The first message on every connection: a request, and the versions of its sender.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Envelope {
     pub protocol: u32,
-    /// The sender's release, for the error that a peer of another release gets.
+    /// The sender's release. It appears in the error if the protocols do not match.
     pub version: String,
     #[serde(flatten)]
     pub request: Request,
@@ -35,91 +38,98 @@ impl Envelope {
     }
 }
 
+/// What a caller asks of a holder. A *member* is one of the VMs in the holder's cluster.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// The first message on the inherited connection. From then on that connection keeps the holder alive.
+    /// The first message to a new holder, on the connection that it inherited from the process that started it. That
+    /// connection then keeps the holder alive, like a [`Request::Hold`].
     Open {
+        /// The cluster's directory.
         dir: PathBuf,
-        /// The kind of network that the holder makes.
+        /// The kind of network that the holder must create.
         #[serde(default)]
         network: NetworkKind,
     },
-    /// Keeps the holder, and the member if one is named, alive while the connection is open. The connection then
-    /// carries events.
+    /// Keeps the holder alive while the connection is open, and also the member if one is named. After the reply, the
+    /// holder sends [`MemberEnded`] events on the connection.
     Hold { vm: Option<Name> },
-    /// Does something to a member. The reply comes when it is done.
+    /// Performs an action on a member. The reply comes when the action is complete.
     Act { vm: Name, action: MemberAction },
-    /// Boots a member, or does nothing if it runs.
+    /// Boots a member, unless it is already running.
     Boot { plan: Box<BootPlan> },
     /// Asks for the holder's members and their state.
     Status,
-    /// Asks for a connected socket, for a stream or for datagrams. The reply carries the fd.
+    /// Asks for a TCP or UDP socket that is connected to a guest port. The reply carries the descriptor.
     Connect { vm: Name, port: u16, kind: SocketKind },
-    /// Asks for a socket that is connected to the member's guest agent. The reply carries the fd.
+    /// Asks for a socket that is connected to the member's guest agent. The reply carries the descriptor.
     ConnectAgent { vm: Name },
-    /// Listens at an address of the host for a port of the guest. Only a published port may be at another address than
-    /// the loopback's.
+    /// Listens at a host address, and forwards connections to a guest port. The address must be a loopback address,
+    /// unless the port is `published`.
     Forward { vm: Name, port: u16, listen: SocketAddr, published: bool },
-    /// Leads a member's host ports to the stand-ins of a remote caller, until this connection ends.
+    /// Lets a member reach ports of a caller on another host, until this connection ends. Each pair maps a port that
+    /// the guest uses to the port on the holder's host that forwards to the caller.
     Lend { vm: Name, ports: Vec<(u16, u16)> },
-    /// Breaks the networks or a disk, or only one network. The fault is healed when its connection ends, unless it is kept.
+    /// Injects a disk fault, or a network fault on all networks or only on `network`. The fault is healed when this
+    /// connection ends, unless a [`Request::KeepFault`] has kept it.
     Fault {
         fault: FaultKind,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         network: Option<Name>,
     },
-    /// Makes the fault stay when its connection ends.
+    /// Keeps a fault active after its connection ends.
     KeepFault { id: u64 },
-    /// Heals faults; does nothing if they are healed already.
+    /// Heals the matching faults. It is not an error if they are already healed.
     Heal { only: FaultFilter },
     /// Asks for the active faults.
     Faults,
-    /// Copies the frames that pass the member's port on a network, or the whole network, to the file whose fd comes with this message.
-    /// [`Reply::Done`] says that the capture began. It ends when the caller ends its side of the connection, and
-    /// [`Reply::Captured`] then has the counts.
+    /// Captures the frames on a member's port, or on a whole network, to the file whose descriptor comes with this
+    /// message. [`Reply::Done`] confirms the start. The capture ends when the caller shuts down its side of the
+    /// connection, and [`Reply::Captured`] then reports the counts.
     Capture {
         vm: Option<Name>,
         /// The network; `None` is the main one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         network: Option<Name>,
     },
-    /// Pauses the member or cuts its power until the caller ends its side of the connection, or is gone. A first
-    /// [`Reply::Done`] says that the outage began, a second one that it is over.
+    /// Pauses the member or cuts its power, until the caller shuts down its side of the connection or exits. The first
+    /// [`Reply::Done`] means that the outage has begun, and the second that it is over.
     Outage { vm: Name, outage: Outage },
-    /// Cuts the power of members at one instant. With a seed, their durable disks keep some unflushed blocks. If it
-    /// `lasts`, it ends as a [`Request::Outage`] does.
+    /// Cuts the power of several members at the same instant. With a seed, their durable disks keep a random part of
+    /// the unflushed blocks. If `lasts` is set, the members boot again in the same way as after a [`Request::Outage`].
     PowerCut { vms: Vec<Name>, seed: Option<u64>, lasts: bool },
-    /// Makes each durable disk of the members stand still at one of its flushes, until the connection ends. A first
-    /// [`Reply::Done`] says that the disks are counting, and a second one that one of them has stalled.
+    /// Stalls each durable disk of the members at the flush that `aim` selects, until the connection ends. The first
+    /// [`Reply::Done`] means that the disks are counting flushes, and the second that one of them has stalled.
     StallFlush { vms: Vec<Name>, aim: FlushAim },
-    /// Asks how many KiB each flush of the member's durable disks has stored since this was last asked.
+    /// Asks how many KiB each flush of the member's durable disks has written since the last such request.
     FlushSizes { vm: Name },
-    /// Records a durable disk to the file whose fd comes with this message. [`Reply::Done`] says that it began, and
-    /// [`Reply::Recorded`] follows its last mark. It also ends with the connection.
+    /// Records the writes to a durable disk, in the file whose descriptor comes with this message. [`Reply::Done`]
+    /// confirms the start, and [`Reply::Recorded`] follows the last mark. Closing the connection also ends the
+    /// recording.
     Record { vm: Name, disk: String, bytes_max: u64 },
     /// Attaches a NIC to a running member.
     AttachNic { vm: Name, nic: Nic },
-    /// Writes a member's memory to the file whose fd comes with this message.
+    /// Writes a member's memory to the file whose descriptor comes with this message.
     DumpMemory { vm: Name },
     /// Asks how many frames passed the members' NICs.
     Traffic,
-    /// Gives present and later members addresses that the host reaches; does nothing if they have them already.
+    /// Gives current and future members addresses that the host can reach directly, unless they already have them.
     RouteToHost,
-    /// Saves members as they are at one instant.
+    /// Saves a snapshot of the members, all at the same instant.
     Save { members: Vec<SavePlan> },
-    /// The same, but the holder may begin while the caller still prepares the guests. After a first reply, the caller
-    /// sends `true` when they are prepared, or closes the connection. The second reply is that of a save.
+    /// Like [`Request::Save`], but lets the holder start copying memory while the caller is still preparing the guests.
+    /// After the first reply, the caller sends `true` once they are prepared, or closes the connection to cancel. The
+    /// second reply is the result of the save.
     SaveEarly { members: Vec<SavePlan> },
     /// Stops the holder and all its VMs.
     Close,
 }
 
-/// How a member is away for a while.
+/// The way in which a member is made unavailable for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outage {
-    /// Its processors stand still for a while.
+    /// Its vCPUs are paused.
     Paused,
     /// Its power is cut, and it boots again later.
     Off,
@@ -131,35 +141,36 @@ pub(crate) enum Outage {
 pub(crate) enum SocketKind {
     Tcp,
     Udp,
-    /// UDP to the guest's IPv6 address. TCP tries that address by itself, because it learns of a closed port.
+    /// UDP to the guest's IPv6 address. TCP needs no such variant: it learns when a port is closed, and then tries
+    /// IPv6.
     Udp6,
 }
 
-/// What is done to a member.
+/// The actions of a [`Request::Act`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum MemberAction {
-    /// Lets the member run on when nobody holds it any more.
+    /// Keeps the member running after the last connection that holds it has closed.
     Detach,
-    /// Presses the power button, and cuts the power after the grace time. Without any, only cuts the power.
+    /// Presses the power button, and cuts the power after `grace`. If `grace` is zero, it only cuts the power.
     Stop { grace: Duration },
     /// Presses the reset button.
     Reset,
-    /// Stops the processors.
+    /// Pauses the vCPUs.
     Pause,
-    /// Starts the processors again.
+    /// Resumes the vCPUs.
     Resume,
-    /// Takes that much memory from the guest; 0 gives it all back.
+    /// Takes this much memory away from the guest. 0 gives it all back.
     Balloon { mib: u32 },
     /// Copies a running member's own disk to an empty overlay on the same backing file.
     CopyDisk { target: PathBuf },
-    /// Takes out the attached NIC with that MAC address.
+    /// Detaches the NIC with this MAC address.
     DetachNic { mac: String },
     /// Attaches an extra disk, unless it is attached already.
     AttachDisk { disk: Box<DiskPlan> },
-    /// Takes out the extra disk with that name, if it is attached.
+    /// Detaches the extra disk with this name, if it is attached.
     DetachDisk { name: Name },
-    /// Gives the root disk a larger size.
+    /// Grows the root disk to this size.
     GrowDisk { bytes: u64 },
     /// Sends bytes to the guest's serial console.
     TypeIn { bytes: Vec<u8> },
@@ -167,7 +178,7 @@ pub(crate) enum MemberAction {
     NoteClockJump { by_ms: i64 },
     /// Adds a mark to the recording of a disk.
     Mark { disk: String, text: String },
-    /// Lays a state of a recording over a durable disk, which the guest must not have mounted.
+    /// Makes a durable disk show one crash state from the recording in `log`. The guest must not have the disk mounted.
     ShowCrash { disk: String, log: PathBuf, state: CrashState },
 }
 
@@ -175,12 +186,13 @@ impl MemberAction {
     pub(crate) const POWER_CUT: Self = Self::Stop { grace: Duration::ZERO };
 }
 
+/// A holder's response to a [`Request`]. Any request may get [`Reply::Error`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
     Done,
     Status(HolderStatus),
-    /// The fd comes with this message.
+    /// The socket's descriptor comes with this message.
     Connected,
     Forwarded {
         address: SocketAddr,
@@ -198,7 +210,7 @@ pub(crate) enum Reply {
     Traffic(Vec<NicTraffic>),
     Captured {
         frames: u64,
-        /// How many frames were lost because they came faster than they could be written.
+        /// How many frames were dropped because they arrived faster than they could be written.
         lost: u64,
     },
     Recorded {
@@ -210,18 +222,18 @@ pub(crate) enum Reply {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct HolderStatus {
-    /// The holder's pid. In its own namespace it is always 1, so the caller fills this in from the connection's
-    /// credentials.
+    /// The holder's pid. The holder cannot report it, because in its own pid namespace it is always 1. So the caller
+    /// fills it in from the connection's credentials.
     #[serde(skip)]
     pub pid: Option<u32>,
     pub members: Vec<MemberStatus>,
     /// The kind of the network that carries the members' frames.
     pub network: NetworkKind,
-    /// Whether frames that a member sends with a foreign source address are dropped at its port.
+    /// Whether a member's port drops the frames that it sends with a source address other than its own.
     pub filters: bool,
-    /// Why VMMs have no root directory and network of their own, if they do not.
+    /// If the VMMs could not be given their own root directory and network namespace, the reason.
     pub unconfined: Option<String>,
-    /// Whether landlock then restricts them to their files.
+    /// Whether Landlock restricts such unconfined VMMs to their own files instead.
     pub landlock: bool,
     /// Whether the holder can give a VM a control NIC. Holders of earlier releases cannot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -232,28 +244,30 @@ pub(crate) struct HolderStatus {
 pub(crate) struct MemberStatus {
     pub vm: Name,
     pub running: bool,
-    /// Whether it runs but its processors stand still.
+    /// Whether the VM is running, but its vCPUs are paused.
     pub paused: bool,
-    /// The address at which the host reaches it, if that was asked for.
+    /// The address at which the host can reach the VM, after a [`Request::RouteToHost`].
     pub host_address: Option<Ipv4Addr>,
-    /// Where its stub for gdb listens, if it has one.
+    /// The address of the VM's gdb stub, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gdb: Option<SocketAddr>,
-    /// Whether it is only off for a revert or a planned power cut.
+    /// Whether the VM is only off temporarily, for a revert or a planned power cut.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub away: bool,
 }
 
 impl HolderStatus {
+    /// The member's status, or `None` if it is unknown or not running.
     pub(crate) fn running(&self, vm: &Name) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.vm == *vm && member.running)
     }
 }
 
-/// The event on a hold connection: the VMM of a member exited.
+/// The event that a holder sends on a [`Request::Hold`] connection when a member's VMM exits.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct MemberEnded {
     pub vm: Name,
+    /// The reason for the exit, as text for the user.
     pub why: String,
 }
 

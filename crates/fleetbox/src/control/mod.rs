@@ -1,5 +1,15 @@
-//! Owns the conversation between a caller and a holder: newline-delimited JSON over a unix socket, with one request on
-//! each connection. It must not know how either side does its work.
+//! The protocol between a caller and a holder, the background process that runs a cluster's VMs and network.
+//!
+//! Messages are lines of JSON on the holder's Unix socket, and each request opens a connection of its own. A request
+//! takes this path:
+//!
+//! 1. A method of `client::Client` builds a `Request`, one of the types in `message`.
+//! 2. `frame` writes it as one line, with a file descriptor if the request needs one, and reads the `Reply`. The holder
+//!    uses `frame` for its side too, but its logic is in `holder/`.
+//! 3. If the holder is too old to understand the request, `released` translates it and the client sends it again.
+//!
+//! Most connections close after the reply. Some stay open, because the request's effect, such as a fault, lasts as long
+//! as the connection. The kernel closes a dead process's connections, so a killed caller leaves no such effect behind.
 
 pub(crate) mod client;
 pub(crate) mod frame;

@@ -1,4 +1,9 @@
-//! Owns the requests that last until a second reply: outages, stalls, captures and recordings.
+//! The requests whose effect lasts as long as their connection: outages, power cuts, stalled flushes, captures,
+//! recordings and lent ports.
+//!
+//! The holder replies once to confirm that the effect has begun, and the method returns a *hold*, which owns the open
+//! connection. Dropping the hold ends the effect. Most holds can also wait for a second reply, which reports the
+//! result.
 
 use std::os::fd::BorrowedFd;
 
@@ -11,7 +16,8 @@ use crate::model::impairment::FlushAim;
 use crate::model::spec::Name;
 
 impl Client {
-    /// Ties the ports that a remote caller has lent to the life of this process, which owns their stand-ins.
+    /// Lets a member reach the ports of a remote caller. This process runs the listeners that forward those ports, so
+    /// the holder must use them for exactly as long as this process lives.
     pub(crate) async fn lend(&self, vm: &Name, ports: &[(u16, u16)]) -> Result<()> {
         if ports.is_empty() {
             return Ok(());
@@ -19,9 +25,10 @@ impl Client {
         let request = Request::Lend { vm: vm.clone(), ports: ports.to_vec() };
         match self.send_lasting_request(request, None).await {
             Ok((_, mut frames)) => {
+                // No second reply will come. The task only keeps the connection open until one side exits.
                 task::spawn(async move { drop(frames.receive::<Reply>().await) });
             }
-            // The holder of an earlier release only knows the ports in the boot plan.
+            // A holder from an earlier release lacks this request, and only knows the ports in the boot plan.
             Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
                 log::warn!("cannot forward host ports to {vm}: {}", e.line());
             }
@@ -33,13 +40,13 @@ impl Client {
     /// Pauses the member or cuts its power until the returned [`OutageHold`] is ended or dropped.
     pub(crate) async fn outage(&self, vm: &Name, outage: Outage) -> Result<OutageHold> {
         let request = Request::Outage { vm: vm.clone(), outage };
-        let begun = self.send_lasting_request(request, None).await;
-        let (reply, frames) = begun.map_err(|e| name_vm(vm, e))?;
+        let (reply, frames) =
+            self.send_lasting_request(request, None).await.map_err(|e| name_vm(vm, e))?;
         expect_reply!(reply, Reply::Done => OutageHold { frames })
     }
 
-    /// Makes the holder write the frames that pass the member's port, or the whole network, to `file` until the returned
-    /// [`CaptureHold`] is stopped or dropped.
+    /// Captures the frames on a member's port, or on the whole network if `vm` is `None`, to `file`. The capture runs
+    /// until the returned [`CaptureHold`] is stopped or dropped.
     pub(crate) async fn capture(
         &self,
         (vm, network): (Option<&Name>, Option<&Name>),
@@ -50,7 +57,8 @@ impl Client {
         expect_reply!(reply, Reply::Done => CaptureHold { frames })
     }
 
-    /// Cuts the power of the members at one instant. If it `lasts`, they boot when the result is ended or dropped.
+    /// Cuts the power of the members at the same instant. If `lasts` is set, they boot again when the returned
+    /// [`OutageHold`] is ended or dropped.
     pub(crate) async fn power_cut(
         &self,
         vms: Vec<Name>,
@@ -62,12 +70,14 @@ impl Client {
         expect_reply!(reply, Reply::Done => OutageHold { frames })
     }
 
+    /// Stalls the members' durable disks at the flush that `aim` selects, until the returned [`StallHold`] is dropped.
     pub(crate) async fn stall_flush(&self, vms: Vec<Name>, aim: FlushAim) -> Result<StallHold> {
         let (reply, frames) =
             self.send_lasting_request(Request::StallFlush { vms, aim }, None).await?;
         expect_reply!(reply, Reply::Done => StallHold { frames })
     }
 
+    /// Starts recording the writes to a durable disk in `file`.
     pub(crate) async fn record(
         &self,
         vm: &Name,
@@ -82,14 +92,14 @@ impl Client {
     }
 }
 
-/// Disks that stand still from one of their flushes on, until this is dropped.
+/// Keeps disks stalled at their selected flush until it is dropped.
 #[derive(Debug)]
 pub(crate) struct StallHold {
     frames: Frames,
 }
 
 impl StallHold {
-    /// Waits until the first disk has reached its flush.
+    /// Waits until the first disk has stalled.
     pub(crate) async fn reached(&mut self) -> Result<()> {
         expect_reply!(next_reply(&mut self.frames).await?, Reply::Done => ())
     }
@@ -102,7 +112,7 @@ pub(crate) struct RecordingHold {
 }
 
 impl RecordingHold {
-    /// Waits for the end, and returns the number of entries.
+    /// Waits until the recording has ended, and returns the number of entries in it.
     pub(crate) async fn ended(mut self) -> Result<u64> {
         expect_reply!(next_reply(&mut self.frames).await?, Reply::Recorded { entries } => entries)
     }
@@ -115,9 +125,10 @@ pub(crate) struct CaptureHold {
 }
 
 impl CaptureHold {
-    /// Stops the capture. Returns how many frames it has, and how many were lost.
+    /// Stops the capture. Returns the number of frames that were captured, and the number that were dropped.
     pub(crate) async fn stop(mut self) -> Result<(u64, u64)> {
-        expect_reply!(last_reply(&mut self.frames).await?, Reply::Captured { frames, lost } => (frames, lost))
+        let reply = last_reply(&mut self.frames).await?;
+        expect_reply!(reply, Reply::Captured { frames, lost } => (frames, lost))
     }
 }
 
@@ -128,13 +139,14 @@ pub(crate) struct OutageHold {
 }
 
 impl OutageHold {
-    /// Ends the outage, and returns when the member runs again.
+    /// Ends the outage, and waits until the member is running again.
     pub(crate) async fn end(mut self) -> Result<()> {
         expect_reply!(last_reply(&mut self.frames).await?, Reply::Done => ())
     }
 }
 
-/// Ends this side of the connection, and waits for the holder's last reply.
+/// Asks the holder to end the effect, and waits for its final reply. Only the sending direction is shut down, because
+/// closing the connection would lose that reply.
 async fn last_reply(frames: &mut Frames) -> Result<Reply> {
     frames.end().map_err(|e| holder_died(Some(e)))?;
     next_reply(frames).await

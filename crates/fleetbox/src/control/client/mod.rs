@@ -1,24 +1,28 @@
-//! Owns the caller's side of the wire: finding a live holder, sending a request and reading its reply, keeping the
-//! holder alive. It must not start holders; `launch` does.
+//! The caller's side of the holder protocol. [`Client`] has one method for each request.
+//!
+//! A method builds its request, `transport` delivers it on a new connection, and the method checks that the reply is of
+//! the expected kind. Some requests stay in effect for as long as their connection is open. They return a *hold*, a
+//! value that owns the connection: [`Hold`] keeps the holder alive, [`FaultHold`] keeps a fault active, and the others
+//! are in `lasting`.
+//!
+//! The holder must already be running. `engine/launch/` starts it.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::{TcpStream, UnixStream};
 
+use self::transport::exchange;
 use super::frame::Frames;
 use super::message::{
     Envelope, HolderStatus, MemberAction, MemberEnded, Reply, Request, SocketKind,
 };
-use super::released;
-use crate::base::erased::json;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
@@ -28,14 +32,12 @@ use crate::model::nic::{Nic, NicTraffic, PlacedNic};
 use crate::model::plan::BootPlan;
 use crate::model::saved::SavePlan;
 use crate::model::spec::Name;
-use crate::sys::socket_path::SocketPath;
-use crate::sys::system;
 
-/// How long a holder may take to start a VMM and, for a restored guest, to give it its identity. Each step has a
-/// limit of its own in the holder, whose error says more.
+/// How long a holder may take to start a VMM and, for a restored guest, to give it its identity. This is only a
+/// backstop: the holder has a timeout for each step, with a more specific error.
 const HOLDER_BOOT: Duration = Duration::from_mins(5);
 
-/// The value of the reply, if the reply is of the kind that answers the request.
+/// Extracts the value from a reply of the expected kind. Any other kind becomes an internal error.
 macro_rules! expect_reply {
     ($reply:expr, $expected:pat => $value:expr) => {
         match $reply {
@@ -46,21 +48,24 @@ macro_rules! expect_reply {
 }
 
 mod lasting;
+mod transport;
 
 pub(crate) use self::lasting::{CaptureHold, OutageHold, RecordingHold, StallHold};
 
-/// The address of one cluster's holder. It is cheap to clone. Every request opens a connection of its own, so a
-/// request can be dropped at any time without leaving half a conversation behind.
+/// The address of one cluster's holder. It is cheap to clone. Every request opens a connection of its own, so
+/// cancelling one request never leaves a half-finished exchange for the next.
 #[derive(Clone)]
 pub(crate) struct Client {
+    /// The holder's socket. With a tunnel, this is only a description for error messages.
     socket: PathBuf,
     tunnel: Option<Tunnel>,
 }
 
-/// Takes the holder's end of a connection, and leads it to a holder on another host.
+/// Takes the holder's end of a new connection, and relays it to a holder on another host.
 pub(crate) type Tunnel = Arc<dyn Fn(std::os::unix::net::UnixStream) + Send + Sync>;
 
-// Public handles have these traits, and a panic leaves no tunnel half changed.
+// Public types that contain a client must keep these auto traits, which the `dyn Fn` of a tunnel would remove. A panic
+// cannot leave a tunnel half updated.
 impl std::panic::UnwindSafe for Client {}
 impl std::panic::RefUnwindSafe for Client {}
 
@@ -69,12 +74,13 @@ impl Client {
         Self { socket, tunnel: None }
     }
 
-    /// `place` names the holder in messages.
-    pub(crate) fn through(tunnel: Tunnel, place: &str) -> Self {
-        Self { socket: place.into(), tunnel: Some(tunnel) }
+    /// A client for a holder on another host. `description` identifies the holder in error messages.
+    pub(crate) fn through(tunnel: Tunnel, description: &str) -> Self {
+        Self { socket: description.into(), tunnel: Some(tunnel) }
     }
 
-    /// The status of the holder; `None` if there is none, or if it is just exiting and closes the connection.
+    /// Returns the holder's status, or `None` if there is no holder. One that closes the connection because it is just
+    /// exiting counts as none.
     pub(crate) async fn find(&self) -> Result<Option<HolderStatus>> {
         match self.status().await {
             Ok(status) => Ok(Some(status)),
@@ -86,19 +92,21 @@ impl Client {
     pub(crate) async fn status(&self) -> Result<HolderStatus> {
         let (reply, frames) =
             self.send_request(Request::Status, None, timeouts::HOLDER_REPLY).await?;
-        let pid = frames.peer_pid().filter(|_| self.tunnel.is_none());
+        // The peer of a tunnel is this process, not the holder.
+        let pid = if self.tunnel.is_none() { frames.peer_pid() } else { None };
         expect_reply!(reply, Reply::Status(status) => HolderStatus { pid, ..status })
     }
 
-    /// Boots a member, or does nothing if it runs.
+    /// Boots a member, unless it is already running.
     pub(crate) async fn boot(&self, plan: BootPlan) -> Result<()> {
-        self.lend(&plan.vm, plan.lent_ports.as_deref().unwrap_or_default()).await.map_err(lost)?;
+        let lent_ports = plan.lent_ports.as_deref().unwrap_or_default();
+        self.lend(&plan.vm, lent_ports).await.map_err(lost)?;
         self.request_done(Request::Boot { plan: Box::new(plan) }, HOLDER_BOOT).await.map_err(lost)
     }
 
-    /// Does something to a member, and returns when that is done.
+    /// Performs an action on a member, and waits until it is complete.
     pub(crate) async fn act(&self, vm: &Name, action: MemberAction) -> Result<()> {
-        let wait = match &action {
+        let timeout = match &action {
             MemberAction::Stop { grace } => grace.saturating_add(timeouts::HOLDER_REPLY),
             MemberAction::CopyDisk { .. } => timeouts::HOLDER_SAVE,
             MemberAction::DetachNic { .. } | MemberAction::DetachDisk { .. } => {
@@ -106,22 +114,21 @@ impl Client {
             }
             _ => timeouts::HOLDER_REPLY,
         };
-        self.request_done(Request::Act { vm: vm.clone(), action }, wait)
-            .await
-            .map_err(|e| name_vm(vm, e))
+        let request = Request::Act { vm: vm.clone(), action };
+        self.request_done(request, timeout).await.map_err(|e| name_vm(vm, e))
     }
 
     pub(crate) async fn route_to_host(&self) -> Result<()> {
         self.request_done(Request::RouteToHost, timeouts::HOLDER_REPLY).await
     }
 
-    /// Saves the members as they are at one instant. Returns their plans.
+    /// Saves a snapshot of the members, all at the same instant. Returns their boot plans.
     pub(crate) async fn save(&self, members: Vec<SavePlan>) -> Result<Vec<BootPlan>> {
-        let reply = self.request(Request::Save { members }, timeouts::HOLDER_SAVE).await?.0;
+        let reply = self.request(Request::Save { members }, timeouts::HOLDER_SAVE).await?;
         expect_reply!(reply, Reply::Saved(plans) => plans)
     }
 
-    /// Like [`Client::save`] after `prepare`, but the holder may copy memory meanwhile.
+    /// Runs `prepare` and then saves the members. The holder is told first, so that it can copy memory in the meantime.
     pub(crate) async fn save_after(
         &self,
         members: Vec<SavePlan>,
@@ -130,31 +137,38 @@ impl Client {
         let request = Request::SaveEarly { members: members.clone() };
         let mut frames = match self.send_request(request, None, timeouts::HOLDER_REPLY).await {
             Ok((_, frames)) => frames,
-            // The holder is of an earlier release.
+            // A holder from an earlier release lacks this request, so do the two steps one after the other.
             Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
                 prepare.await?;
                 return self.save(members).await;
             }
             Err(e) => return Err(e),
         };
+
+        // If this fails, dropping the connection cancels the save.
         prepare.await?;
-        let saved = exchange(&mut frames, &true, None, &self.socket);
-        let saved = tokio::time::timeout(timeouts::HOLDER_SAVE, saved).await;
-        let reply = into_result(saved.map_err(|_| self.no_reply_error())??)?;
-        expect_reply!(reply, Reply::Saved(plans) => plans)
+
+        // `true` tells the holder that the guests are prepared.
+        let finish = exchange(&mut frames, &true, None, &self.socket);
+        let finished = tokio::time::timeout(timeouts::HOLDER_SAVE, finish).await;
+        let reply = finished.map_err(|_| self.no_reply_error())??;
+        expect_reply!(into_result(reply)?, Reply::Saved(plans) => plans)
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
         self.request_done(Request::Close, timeouts::HOLDER_REPLY).await
     }
 
-    /// A socket connected to the guest's port from inside the cluster's network, for a stream or for datagrams.
+    /// Returns a TCP or UDP socket that the holder has connected to a guest port, from inside the cluster's network.
     pub(crate) async fn connect(&self, vm: &Name, port: u16, kind: SocketKind) -> Result<OwnedFd> {
         self.request_socket(vm, Request::Connect { vm: vm.clone(), port, kind }).await
     }
 
+    /// Sends a request whose reply carries a socket.
     async fn request_socket(&self, vm: &Name, request: Request) -> Result<OwnedFd> {
-        match self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))? {
+        let sent = self.send_request(request, None, timeouts::HOLDER_REPLY).await;
+        let (reply, mut frames) = sent.map_err(|e| name_vm(vm, e))?;
+        match (reply, frames.take_fd()) {
             (Reply::Connected, Some(fd)) => Ok(fd),
             (other, _) => Err(unexpected_reply(&other)),
         }
@@ -170,8 +184,8 @@ impl Client {
         tcp_stream(fd, "the guest agent")
     }
 
-    /// Listens at an address of the host for a port of the guest. An address other than the loopback's must be
-    /// `published`.
+    /// Forwards a host address to a guest port, and returns the address at which the holder listens. `listen` must be a
+    /// loopback address, unless the port is `published`.
     pub(crate) async fn forward(
         &self,
         vm: &Name,
@@ -180,21 +194,21 @@ impl Client {
         published: bool,
     ) -> Result<SocketAddr> {
         let request = Request::Forward { vm: vm.clone(), port, listen, published };
-        let asked =
+        let reply =
             self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))?;
-        expect_reply!(asked.0, Reply::Forwarded { address } => address)
+        expect_reply!(reply, Reply::Forwarded { address } => address)
     }
 
-    /// Keeps the holder alive for as long as the returned [`Hold`] lives, and the member if one is named, which need not
-    /// be booted yet.
+    /// Keeps the holder alive for as long as the returned [`Hold`] exists. If `vm` is given, that member is kept alive
+    /// too. It does not have to be booted yet.
     pub(crate) async fn hold(&self, vm: Option<&Name>) -> Result<Hold> {
         let (reply, frames) =
             self.send_lasting_request(Request::Hold { vm: vm.cloned() }, None).await?;
         expect_reply!(reply, Reply::Done => Hold { frames })
     }
 
-    /// Breaks the network or a disk until the returned [`FaultHold`] is dropped; [`Client::keep_fault`] keeps the
-    /// fault.
+    /// Injects a network or disk fault. It lasts until the returned [`FaultHold`] is dropped, unless
+    /// [`Client::keep_fault`] is called.
     pub(crate) async fn fault(
         &self,
         fault: FaultKind,
@@ -214,149 +228,48 @@ impl Client {
     }
 
     pub(crate) async fn faults(&self) -> Result<Vec<FaultInfo>> {
-        let reply = self.request(Request::Faults, timeouts::HOLDER_REPLY).await?.0;
+        let reply = self.request(Request::Faults, timeouts::HOLDER_REPLY).await?;
         expect_reply!(reply, Reply::Faults(faults) => faults)
     }
 
     pub(crate) async fn attach_nic(&self, vm: &Name, nic: Nic) -> Result<PlacedNic> {
         let request = Request::AttachNic { vm: vm.clone(), nic };
         let reply =
-            self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))?.0;
+            self.request(request, timeouts::HOLDER_REPLY).await.map_err(|e| name_vm(vm, e))?;
         expect_reply!(reply, Reply::Nic(nic) => nic)
     }
 
     pub(crate) async fn dump_memory(&self, vm: &Name, file: BorrowedFd<'_>) -> Result<()> {
-        let asked = self.send_request(
-            Request::DumpMemory { vm: vm.clone() },
-            Some(file),
-            timeouts::HOLDER_SAVE,
-        );
-        expect_reply!(asked.await.map_err(|e| name_vm(vm, e))?.0, Reply::Done => ())
+        let request = Request::DumpMemory { vm: vm.clone() };
+        let sent = self.send_request(request, Some(file), timeouts::HOLDER_SAVE).await;
+        let (reply, _frames) = sent.map_err(|e| name_vm(vm, e))?;
+        expect_reply!(reply, Reply::Done => ())
     }
 
     pub(crate) async fn take_flush_sizes_kib(&self, vm: Name) -> Result<Vec<u64>> {
-        let reply = self.request(Request::FlushSizes { vm }, timeouts::HOLDER_REPLY).await?.0;
+        let reply = self.request(Request::FlushSizes { vm }, timeouts::HOLDER_REPLY).await?;
         expect_reply!(reply, Reply::FlushSizes(sizes) => sizes)
     }
 
     pub(crate) async fn traffic(&self) -> Result<Vec<NicTraffic>> {
-        let reply = self.request(Request::Traffic, timeouts::HOLDER_REPLY).await?.0;
+        let reply = self.request(Request::Traffic, timeouts::HOLDER_REPLY).await?;
         expect_reply!(reply, Reply::Traffic(nics) => nics)
     }
 
-    async fn request_done(&self, request: Request, wait: Duration) -> Result<()> {
-        let reply = self.request(request, wait).await?.0;
+    /// Sends a request that the holder answers with [`Reply::Done`].
+    async fn request_done(&self, request: Request, timeout: Duration) -> Result<()> {
+        let reply = self.request(request, timeout).await?;
         expect_reply!(reply, Reply::Done => ())
     }
 
-    async fn request(&self, request: Request, wait: Duration) -> Result<(Reply, Option<OwnedFd>)> {
-        let (reply, mut frames) = self.send_request(request, None, wait).await?;
-        Ok((reply, frames.take_fd()))
-    }
-
-    /// Begins something that lasts as long as the connection, but no longer than this process: a process that it forks
-    /// has the connection, too, until it executes a program.
-    async fn send_lasting_request(
-        &self,
-        request: Request,
-        fd: Option<BorrowedFd<'_>>,
-    ) -> Result<(Reply, Frames)> {
-        let (reply, mut frames) = self.send_request(request, fd, timeouts::HOLDER_REPLY).await?;
-        let told = match system::process::own_end() {
-            Ok(Some(end)) => frames.send(&(), Some(end.as_fd())).await,
-            Ok(None) => Ok(()),
-            Err(e) => Err(e),
-        };
-        if let Err(e) = told {
-            log::debug!("the holder does not see the end of this process itself: {e}");
-        }
-        Ok((reply, frames))
-    }
-
-    /// Sends a request, and waits for the first reply.
-    async fn send_request(
-        &self,
-        request: Request,
-        fd: Option<BorrowedFd<'_>>,
-        wait: Duration,
-    ) -> Result<(Reply, Frames)> {
-        let envelope = Envelope::new(request);
-        let asked = async {
-            let mut frames = self.dial().await?;
-            match exchange(&mut frames, &envelope, fd, &self.socket).await.and_then(into_result) {
-                Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
-                    self.send_in_protocol_1(&envelope, fd).await?.ok_or(e)
-                }
-                reply => Ok((reply?, frames)),
-            }
-        };
-        tokio::time::timeout(wait, asked).await.map_err(|_| self.no_reply_error())?
-    }
-
-    fn no_reply_error(&self) -> Error {
-        let at = self.socket.display();
-        Error::new(ErrorKind::HolderUnavailable, format!("no reply from the holder at {at}"))
-            .hint("see holder.log next to the socket; if the holder hangs, kill it by its pid")
-    }
-
-    /// Does the same in protocol 1. Returns `None` if the holder does not speak that either.
-    async fn send_in_protocol_1(
-        &self,
-        envelope: &Envelope,
-        fd: Option<BorrowedFd<'_>>,
-    ) -> Result<Option<(Reply, Frames)>> {
-        let mut frames = self.dial().await?;
-        let status: Value =
-            exchange(&mut frames, &released::status_request(), None, &self.socket).await?;
-        let Ok(reply @ Reply::Status(_)) =
-            json::from_value(&released::upgrade_status_reply(status.clone()))
-        else {
-            return Ok(None);
-        };
-        if matches!(envelope.request, Request::Status) {
-            return Ok(Some((reply, frames)));
-        }
-        let request = released::downgrade_request(envelope, &status)?;
-        let mut frames = self.dial().await?;
-        let reply = into_result(exchange(&mut frames, &request, fd, &self.socket).await?)?;
-        Ok(Some((reply, frames)))
-    }
-
-    pub(crate) async fn dial(&self) -> Result<Frames> {
-        let connected = async {
-            if let Some(tunnel) = &self.tunnel {
-                let (ours, theirs) = UnixStream::pair()?;
-                tunnel(theirs.into_std()?);
-                return Ok(ours);
-            }
-            let socket = SocketPath::of(&self.socket)?;
-            UnixStream::connect(socket.path()).await
-        };
-        match connected.await {
-            Ok(socket) => Ok(Frames::new(socket)),
-            // Reset: the holder exited before it accepted this connection from its queue.
-            Err(e)
-                if matches!(
-                    e.kind(),
-                    io::ErrorKind::NotFound
-                        | io::ErrorKind::ConnectionRefused
-                        | io::ErrorKind::ConnectionReset
-                ) =>
-            {
-                Err(Error::new(ErrorKind::NotRunning, "no holder is running")
-                    .hint("start the VM first"))
-            }
-            Err(e) => Err(Error::new(
-                ErrorKind::HolderUnavailable,
-                format!("cannot connect to {}", self.socket.display()),
-            )
-            .hint("check the owner and mode of the state directory; see holder.log next to the socket")
-            .source(e)),
-        }
+    /// Sends a request, waits for its only reply, and closes the connection.
+    async fn request(&self, request: Request, timeout: Duration) -> Result<Reply> {
+        let (reply, _frames) = self.send_request(request, None, timeout).await?;
+        Ok(reply)
     }
 }
 
-/// A fault that lasts until this is dropped, or longer if it is kept.
+/// Keeps a fault active until it is dropped. A fault that was kept stays active even then.
 #[derive(Debug)]
 pub(crate) struct FaultHold {
     pub id: u64,
@@ -364,14 +277,15 @@ pub(crate) struct FaultHold {
     _connection: Frames,
 }
 
-/// Keeps a holder alive: the holder exits when the last hold is dropped, unless a member is detached.
+/// Keeps a holder alive. The holder exits when the last hold is dropped, unless one of its members is detached.
 #[derive(Debug)]
 pub(crate) struct Hold {
     frames: Frames,
 }
 
 impl Hold {
-    /// Opens the holder that this process just started, on the connection that the holder inherited.
+    /// Sends the first request to a holder that this process has just started. `socket` is the other end of the
+    /// connection that the holder inherited.
     pub(crate) async fn open(socket: UnixStream, dir: &Path, network: NetworkKind) -> Result<Self> {
         let mut frames = Frames::new(socket);
         let request = Request::Open { dir: dir.to_owned(), network };
@@ -384,7 +298,8 @@ impl Hold {
         self.frames.peer_pid()
     }
 
-    /// Another descriptor of the connection. Shutting it down releases the hold, even while other descriptors are open.
+    /// Duplicates the connection's descriptor. Shutting the duplicate down releases the hold, even while other
+    /// descriptors are open.
     pub(crate) fn socket(&self) -> Result<OwnedFd> {
         self.frames.socket().map_err(|e| {
             Error::new(ErrorKind::Internal, "cannot duplicate the connection to the holder")
@@ -392,28 +307,36 @@ impl Hold {
         })
     }
 
-    /// Moves the connection to the current runtime.
+    /// Moves the connection to the current tokio runtime.
     pub(crate) fn moved(self) -> Result<Self> {
-        let text = "cannot move the connection to the holder to another runtime";
-        let moved = self.frames.moved().map(|frames| Self { frames });
-        moved.map_err(|e| Error::new(ErrorKind::Internal, text).source(e))
+        let frames = self.frames.moved().map_err(|e| {
+            let message = "cannot move the connection to the holder to another runtime";
+            Error::new(ErrorKind::Internal, message).source(e)
+        })?;
+        Ok(Self { frames })
     }
 
-    /// The next end of a member; an error if the holder died. Safe to cancel.
+    /// Waits until a member's VMM exits. Returns an error if the holder has died. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<MemberEnded> {
-        match self.frames.receive::<Value>().await {
-            // The way to a holder on another host tells why it has broken.
-            Ok(Some(said)) => MemberEnded::deserialize(&said).map_err(|e| {
-                WireError::deserialize(&said["error"])
-                    .map_or_else(|_| holder_died(Some(e.into())), Error::from)
-            }),
-            Ok(None) => Err(holder_died(None)),
-            Err(e) => Err(holder_died(Some(e))),
+        let message = match self.frames.receive::<Value>().await {
+            Ok(Some(message)) => message,
+            Ok(None) => return Err(holder_died(None)),
+            Err(e) => return Err(holder_died(Some(e))),
+        };
+        let parse_error = match MemberEnded::deserialize(&message) {
+            Ok(ended) => return Ok(ended),
+            Err(e) => e,
+        };
+
+        // When the tunnel to a remote holder breaks, it sends an error reply with the reason instead of an event.
+        match WireError::deserialize(&message["error"]) {
+            Ok(tunnel_error) => Err(tunnel_error.into()),
+            Err(_) => Err(holder_died(Some(parse_error.into()))),
         }
     }
 }
 
-/// Names the VM: if no holder runs, the VM does not run either, which says more.
+/// Replaces "no holder is running" with "the VM is not running", which follows from it and tells the user more.
 fn name_vm(vm: &Name, error: Error) -> Error {
     match error.kind() {
         ErrorKind::NotRunning if error.vm_name().is_none() => Error::not_running(vm.as_str()),
@@ -421,7 +344,8 @@ fn name_vm(vm: &Name, error: Error) -> Error {
     }
 }
 
-/// A caller that boots or detaches keeps a holder alive, so a missing holder has died.
+/// Replaces "no holder is running" with "the holder died". This is for a caller that is booting or detaching a VM: it
+/// keeps the holder alive, so the holder can only be missing if it has died.
 pub(crate) fn lost(error: Error) -> Error {
     match error.kind() {
         ErrorKind::NotRunning => holder_died(None),
@@ -438,7 +362,7 @@ fn holder_died(source: Option<io::Error>) -> Error {
     }
 }
 
-/// The reply, unless it is an error.
+/// Turns an error reply into an `Err`.
 fn into_result(reply: Reply) -> Result<Reply> {
     match reply {
         Reply::Error(wire) => Err(wire.into()),
@@ -446,28 +370,7 @@ fn into_result(reply: Reply) -> Result<Reply> {
     }
 }
 
-async fn exchange<T: DeserializeOwned>(
-    frames: &mut Frames,
-    request: &impl Serialize,
-    fd: Option<BorrowedFd<'_>>,
-    at: &Path,
-) -> Result<T> {
-    // A holder that refuses early closes its end during this write; its reply says why.
-    let sent = frames.send(request, fd).await;
-    match frames.receive().await {
-        Ok(Some(reply)) => Ok(reply),
-        Ok(None) => Err(holder_died(sent.err())),
-        Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(Error::new(
-            ErrorKind::ProtocolMismatch,
-            format!("cannot understand the holder at {}", at.display()),
-        )
-        .hint("the holder was started by another release: stop its VMs with that release's `fleetbox down`, then \
-            start them again")
-        .source(e)),
-        Err(e) => Err(holder_died(Some(e))),
-    }
-}
-
+/// Registers a socket from the holder with tokio. `peer` describes its other end in errors.
 fn tcp_stream(fd: OwnedFd, peer: &str) -> Result<TcpStream> {
     let stream = std::net::TcpStream::from(fd);
     stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(|e| {
