@@ -1,5 +1,8 @@
-//! Owns the entry points for fuzzing: a function for each kind of input that comes from a guest, an image, a VMM,
-//! a peer or a user. They need the feature `unstable-fuzz` and semver does not cover them. It must not know its caller.
+//! The entry points for fuzzing: one target for each kind of input that comes from a guest, an image, a VMM, a peer or
+//! a user. They require the feature `unstable-fuzz`, and are not covered by semver.
+//!
+//! A target takes arbitrary bytes, and panics if it finds a bug. Most targets are defined next to the code that they
+//! test. The two for text that users write are defined here.
 
 use std::path::Path;
 
@@ -9,7 +12,7 @@ use crate::base::error::Result;
 use crate::model::policy::Destination;
 use crate::model::user_data::{self, UserData, mime};
 
-/// A target: its name, and the function that takes one input and panics on a finding.
+/// A target's name, and the function that checks one input.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets, sorted by name.
@@ -44,29 +47,28 @@ pub const TARGETS: &[Target] = &[
     ("words", words),
 ];
 
-/// Passes the input to the target of that name.
+/// Runs the named target on one input.
 ///
 /// # Panics
-/// On a finding, and if there is no such target.
+/// If the input reveals a bug, or if there is no such target.
 pub fn run(target: &str, data: &[u8]) {
-    let found = TARGETS.iter().find(|(name, _)| *name == target);
-    let (_, take) = found.unwrap_or_else(|| panic!("there is no target {target}"));
-    take(data);
+    let Some((_, check_input)) = TARGETS.iter().find(|(name, _)| *name == target) else {
+        panic!("there is no target {target}");
+    };
+    check_input(data);
 }
 
-/// Reads user data. The message that the guest gets has the same parts.
+/// Fuzzes cloud-init user data. If it is accepted, the MIME message that the guest would receive must contain the same
+/// parts. If it is rejected, the error must have a hint and be safe to print.
 fn user_data(data: &[u8]) {
-    let Ok(Ok(text)) =
-        user_data::unpacked(data.to_vec()).map(|bytes| crate::base::text::decoded(&bytes))
-    else {
-        return;
-    };
+    let Ok(bytes) = user_data::unpacked(data.to_vec()) else { return };
+    let Ok(text) = crate::base::text::decoded(&bytes) else { return };
     match (UserData { parts: vec![text], ..UserData::default() }).read() {
         Ok(parts) => {
             let message = mime::message(&parts.user);
-            let again = mime::MimeEntity::of(&message).parts().expect("the message has parts");
+            let reparsed = mime::MimeEntity::of(&message).parts().expect("the message has parts");
             assert!(
-                again
+                reparsed
                     .iter()
                     .flat_map(mime::MimeEntity::content)
                     .eq(parts.user.into_iter().map(|part| part.content))
@@ -78,8 +80,8 @@ fn user_data(data: &[u8]) {
     }
 }
 
-/// Parses what users write: a recipe, a fault plan or a destination of egress, by the first byte. An error names a word
-/// of the text, and a plan that is written and read again is equal.
+/// Fuzzes the small languages that users write. The first byte selects an image recipe, a fault plan or an egress
+/// destination. Every error must quote the input, and a valid plan must survive being printed and parsed again.
 fn words(data: &[u8]) {
     let Some((kind, text)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(text);
@@ -96,39 +98,60 @@ fn words(data: &[u8]) {
     }
 }
 
+/// If parsing `text` has failed, checks that the error is helpful: it is safe to print, has a hint, and quotes some
+/// word of the input, so that the user can find the mistake.
 fn assert_error_quotes_input<T>(text: &str, parsed: Result<T>) {
+    /// An error may truncate a long word, so only this much of it has to appear.
+    const QUOTED_BYTES_MIN: usize = 40;
+
     let Err(error) = parsed else { return };
     let report = error.report();
     assert!(!report.contains(|c: char| c.is_control() && c != '\n'), "{report:?}");
     assert!(error.hint_text().is_some(), "{report}");
-    let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
-    let mut words = lines.flat_map(str::split_whitespace).peekable();
-    // An error shows these characters in another form, and it hides credentials.
-    let is_shown = |c: char| c.is_ascii_graphic() && !"\"'\\".contains(c);
+
+    // Some input is not quoted literally: errors hide the credentials in URLs, and escape quotes, backslashes and
+    // unusual characters. An error about a size limit need not quote anything.
+    let is_shown_literally = |c: char| c.is_ascii_graphic() && !"\"'\\".contains(c);
     if text.contains("://")
         || report.contains("too large")
-        || !text.chars().all(|c| is_shown(c) || c.is_ascii_whitespace())
+        || !text.chars().all(|c| is_shown_literally(c) || c.is_ascii_whitespace())
     {
         return;
     }
-    // A long word is shown in part.
-    let said = [error.to_string(), error.causes().join(" ")].join(" ");
-    let is_said = |word: &str| said.contains(&word[..word.len().min(40)]);
-    assert!(
-        words.peek().is_none() || words.flat_map(word_parts).any(is_said),
-        "{text:?}: {report}"
-    );
+
+    // Input that consists only of comments contains nothing to quote.
+    let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
+    let words: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
+    if words.is_empty() {
+        return;
+    }
+
+    let messages = [error.to_string(), error.causes().join(" ")].join(" ");
+    let is_quoted = |part: &str| messages.contains(&part[..part.len().min(QUOTED_BYTES_MIN)]);
+    assert!(words.into_iter().flat_map(word_parts).any(is_quoted), "{text:?}: {report}");
 }
 
-/// An error may show only one part of an ASCII word: an item of a list, a setting's value, or a time without its sign.
-/// A part's first character can be any, because a misplaced separator may be just what is wrong.
-fn word_parts(word: &str) -> impl Iterator<Item = &str> {
+/// The parts of an ASCII word that an error might quote by themselves: an item of a list, a setting's value, or a time
+/// without its sign.
+fn word_parts(word: &str) -> Vec<&str> {
     const SEPARATORS: [char; 4] = [',', '/', '+', '='];
-    let after_separators = word.match_indices(SEPARATORS).map(|(index, _)| &word[index + 1..]);
-    std::iter::once(word).chain(after_separators).filter(|rest| !rest.is_empty()).map(|rest| {
-        let end = rest[1..].find(SEPARATORS).map_or(rest.len(), |index| index + 1);
-        &rest[..end]
-    })
+
+    // A part begins at the start of the word, or after a separator.
+    let mut suffixes = vec![word];
+    for (index, _) in word.match_indices(SEPARATORS) {
+        suffixes.push(&word[index + 1..]);
+    }
+
+    // It ends at the next separator. Its first character may be a separator itself, because a misplaced separator may
+    // be exactly what the error is about.
+    let mut parts = Vec::new();
+    for suffix in suffixes {
+        if !suffix.is_empty() {
+            let end = suffix[1..].find(SEPARATORS).map_or(suffix.len(), |index| index + 1);
+            parts.push(&suffix[..end]);
+        }
+    }
+    parts
 }
 
 #[cfg(test)]

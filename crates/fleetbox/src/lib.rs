@@ -78,7 +78,7 @@
 
 #![cfg_attr(
     not(target_os = "linux"),
-    expect(dead_code, reason = "some data is for Linux's network and monitors only")
+    expect(dead_code, reason = "some data is only used by Linux's network and VMMs")
 )]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests start what they test against"))]
 
@@ -95,7 +95,7 @@ mod holder;
 mod engine;
 mod api;
 pub mod testing;
-/// A network without VMs, for measurements.
+/// A network and a disk server that run without VMs, for benchmarks.
 #[cfg(feature = "unstable-bench")]
 #[doc(hidden)]
 pub mod bench {
@@ -173,7 +173,7 @@ pub mod host {
     pub use crate::model::check::{Check, Verdict};
 }
 
-/// What only the attribute and the command use. It may change in any release.
+/// Items that only `#[fleetbox::test]` and the CLI use. They may change in any release.
 #[doc(hidden)]
 pub mod __private {
     pub use fleetbox_value as value;

@@ -1,4 +1,5 @@
-//! Owns the tests that the book's tables say what the code says.
+//! Tests that three tables in the book (`docs/src/`) agree with the code: the image aliases, the backend capabilities
+//! and the environment variables.
 
 use std::collections::BTreeSet;
 
@@ -24,13 +25,14 @@ fn the_book_has_every_capability() {
         [Backend::CloudHypervisor, Backend::Qemu, Backend::Vz].map(Backend::capabilities);
     macro_rules! check {
         ($($public:ident)+; $($private:ident)+) => {
-            // A new capability does not compile until it is in one of the lists.
+            // This pattern has no `..`, so a new capability fails to compile until it is added to one of the two lists.
             let Capabilities { $($public: _,)+ $($private: _,)+ } = backends[0];
             $(let cells = backends.each_ref().map(|can| if can.$public { "yes" } else { "no" });
             let row = format!("| `{}` | {} |", stringify!($public), cells.join(" | "));
             assert!(page.contains(&row), "{row}");)+
         };
     }
+    // The capabilities before the semicolon are public, and need a row in the book. The rest are internal.
     check!(
         pause balloon clock disk_fill disk_faults unplug hot_plug disk_loss snapshot disks hardware debug console mounts;
         guest holds_back_writes firmware virtio_console host_nic

@@ -1,9 +1,11 @@
-//! When a cached thing is removed: a setup, staged modules, an upload, or another release's golden snapshot.
+//! Decides when an unused cache entry may be removed. This applies to setups, staged modules, uploads, and the golden
+//! snapshots of other releases.
 
 use std::time::{Duration, SystemTime};
 
 pub(crate) const UNUSED_LIMIT: Duration = Duration::from_hours(7 * 24);
 
+/// Whether an entry has been unused for longer than [`UNUSED_LIMIT`]. A time in the future has not expired.
 pub(crate) fn has_expired(last_used: SystemTime) -> bool {
     last_used.elapsed().is_ok_and(|unused| unused > UNUSED_LIMIT)
 }

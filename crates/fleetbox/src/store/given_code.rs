@@ -1,6 +1,5 @@
-//! Reads and writes `given-code.json`, the record of the kernel and module builds that a start gave a VM.
-//!
-//! The format number is only in the file, because an engine's answer with the same data must stay as it was released.
+//! Reads and writes `given-code.json`, which records the builds of the kernel and modules that the caller supplied for
+//! a VM. The health check compares them with the builds that the guest is really running.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,10 +9,12 @@ use super::whole::write_json;
 use crate::base::error::{ErrorKind, Result};
 use crate::model::given_code::GivenCode;
 
-/// Release 3873237e wrote format 1 without its number.
+/// Release 3873237e wrote format 1 without a format number.
 const FORMAT: Format =
     Format { field: "format", newest: 1, kind: ErrorKind::StateRoot, upgrade: |_, _| () };
 
+/// The file's content. The format number is here, not in [`GivenCode`], because engines also send that type to callers,
+/// and that message must keep its released form.
 #[derive(Serialize, Deserialize)]
 struct GivenCodeRecord {
     format: u32,

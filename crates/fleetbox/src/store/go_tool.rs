@@ -1,5 +1,5 @@
-//! Recognizes the VMs of the Go fleetbox (github.com/pilat/fleetbox), which uses the same state directory and layout.
-//! They are left out of listings, and never changed or removed.
+//! Recognizes the VMs of the Go fleetbox (github.com/pilat/fleetbox), a separate tool that uses the same state
+//! directory and layout. Its VMs are left out of listings, and are never changed or removed.
 
 use serde_json::Value;
 
@@ -7,14 +7,19 @@ use super::optional;
 use super::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// Either sign is enough, so that a VM with a damaged or unreadable record is protected too.
+/// Whether the VM in this directory belongs to the Go tool.
 pub(crate) fn owns(member: &MemberPaths) -> bool {
     let record = optional::read_json::<Value>(&member.config()).unwrap_or_default();
-    record.get("format").is_none()
-        && (record.get("memory_mb").is_some() || member.dir().join("seed.iso").exists())
+    // Our own records always contain a format number.
+    if record.get("format").is_some() {
+        return false;
+    }
+    // Only the Go tool uses this field name and this file name. Either is enough, so that a VM with a damaged or
+    // unreadable record is protected too.
+    record.get("memory_mb").is_some() || member.dir().join("seed.iso").exists()
 }
 
-/// Fails for a VM of the Go tool.
+/// Returns an error if the VM belongs to the Go tool. The hint explains how to migrate it.
 pub(crate) fn refuse(member: &MemberPaths) -> Result<()> {
     if !owns(member) {
         return Ok(());
@@ -34,6 +39,7 @@ pub(crate) fn refuse(member: &MemberPaths) -> Result<()> {
     .hint(hint))
 }
 
+/// The names of the Go tool's VMs in one cluster.
 pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<String>> {
     let mut names = optional::subdirectories(cluster.dir())?;
     names.retain(|name| owns(&MemberPaths::at(cluster.dir().join(name))));

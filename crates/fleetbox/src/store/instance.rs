@@ -1,7 +1,9 @@
-//! Reads and writes `instance.json`, which names the cloud-init instance that a VM shares with its snapshots and forks.
+//! Reads and writes `instance.json`, which contains a VM's cloud-init instance ID. cloud-init configures a guest again
+//! when that ID changes, so a VM shares it with its snapshots and forks.
 //!
-//! It is a file of its own because earlier releases reject a VM record with an unknown field, and their running holders
-//! read the records of new members. A guest that such a release has configured has no such file, and neither do its forks.
+//! The ID is not in the VM's record, because earlier releases reject a record with an unknown field, and their running
+//! holders read the records of new members. A guest that such a release configured has no such file, and neither do its
+//! forks.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,9 +22,9 @@ struct InstanceRecord {
     id: String,
 }
 
-/// The instance ID of a VM or a saved VM. `removal` is the command that discards it if the file is damaged.
-pub(crate) fn read(files: &AddedPaths, removal: &str) -> Result<Option<String>> {
-    let record: Option<InstanceRecord> = FORMAT.read(&files.instance(), removal)?;
+/// The instance ID of a VM or a saved VM. If the file is damaged, the error suggests `removal_command`.
+pub(crate) fn read(files: &AddedPaths, removal_command: &str) -> Result<Option<String>> {
+    let record: Option<InstanceRecord> = FORMAT.read(&files.instance(), removal_command)?;
     Ok(record.map(|record| record.id))
 }
 
@@ -30,12 +32,15 @@ pub(crate) fn write(files: &AddedPaths, id: String) -> Result<()> {
     write_json(&files.instance(), &InstanceRecord { format: FORMAT.newest, id })
 }
 
-/// Gives a snapshot the VM's file, if there is one. The two may be on different file systems.
+/// Copies a VM's file, if it has one, into a snapshot. A hard link might fail, because the two may be on different file
+/// systems.
 pub(crate) fn copy(from: &AddedPaths, to: &AddedPaths) -> Result<()> {
-    optional::read(&from.instance())?.map_or(Ok(()), |bytes| write_atomic(&to.instance(), &bytes))
+    let Some(bytes) = optional::read(&from.instance())? else { return Ok(()) };
+    write_atomic(&to.instance(), &bytes)
 }
 
-/// Gives a fork the snapshot's file, if there is one. A link spares the start a flush.
+/// Hard-links a snapshot's file, if it has one, into a fork. A copy would need a flush, which would slow down the
+/// start.
 pub(crate) fn link(from: &AddedPaths, to: &AddedPaths) -> Result<()> {
     optional::link(&from.instance(), &to.instance()).map(drop)
 }

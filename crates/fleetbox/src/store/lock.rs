@@ -1,5 +1,12 @@
-//! Owns file locks of the kernel (flock(2)). The kernel releases the locks of a killed process, so no stale lock is
-//! left behind. It must not store anything in the locked files.
+//! Coordinates processes through kernel file locks (flock(2)). The kernel releases the locks of a killed process, so a
+//! lock never goes stale. Nothing here stores data in the locked files.
+//!
+//! A [`Lock`] keeps other processes out. A [`FileShare`] is a shared lock that works like a reference count: the file
+//! means "in use" while any process holds a share, and is removed after the last share is gone.
+//!
+//! Lock files can be removed at any time, for example together with their cluster. A lock on a removed file protects
+//! nothing, because the next process creates a new file at the same path. So after taking a lock, these functions check
+//! that the file is still at its path.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -14,10 +21,10 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::optional;
 use crate::sys::nofollow;
 
-/// How long a lock is waited for before the user is told: most have it for an instant.
+/// How long to wait for a lock before telling the user. Most locks are only held for an instant.
 const QUIET_WAIT: Duration = Duration::from_millis(200);
 
-/// A lock that this process has, exclusive or shared. It is released when this is dropped or the process exits.
+/// An exclusive or shared lock that this process holds. It is released when it is dropped or the process exits.
 #[derive(Debug)]
 pub(crate) struct Lock {
     file: File,
@@ -25,24 +32,26 @@ pub(crate) struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a process that is forked at this moment has the descriptor, too, and with it
-        // the lock, until it executes its program.
+        // Closing the file is not enough. If another thread has just forked, the child shares the descriptor, and would
+        // keep the lock alive until it executes its program.
         drop(self.file.unlock());
     }
 }
 
-/// How often the directory of a lock file is made again because other processes remove it.
+/// How many times a lock file's directory is recreated while other processes keep removing it.
 const ATTEMPTS_MAX: usize = 100;
 
-/// Opens the lock file, and makes its directory again if a cleanup has just removed it.
+/// Opens the lock file, and creates it and its directory if necessary.
 fn open_lock_file(path: &Path) -> Result<File> {
-    // A shared lock needs the right to read where locks go over the network (flock(2), NFS).
+    // On NFS, a shared lock requires a file that is open for reading (flock(2)), so write access alone is not enough.
     let open = || nofollow::open_file(path, OFlags::RDWR | OFlags::CREATE);
-    let is_without_dir =
+    let is_dir_missing =
         |e: &io::Error| matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
+
+    // Another process's cleanup may remove the directory again between its creation and the open, so retry.
     let mut opened = open();
     for _ in 0..ATTEMPTS_MAX {
-        if !opened.as_ref().is_err_and(is_without_dir) {
+        if !opened.as_ref().is_err_and(is_dir_missing) {
             break;
         }
         if let Some(dir) = path.parent() {
@@ -53,21 +62,21 @@ fn open_lock_file(path: &Path) -> Result<File> {
     opened.map_err(|e| Error::io("open lock", path, e))
 }
 
-/// Whether the locked file is still the one at `path`. The previous owner of the lock may have removed the file, and
-/// then a lock on it protects nothing.
+/// Whether the open file is still the one at `path`. The previous owner of the lock may have removed it.
 fn is_current(file: &File, path: &Path) -> bool {
     match (file.metadata(), path.metadata()) {
-        (Ok(ours), Ok(there)) => (ours.dev(), ours.ino()) == (there.dev(), there.ino()),
+        (Ok(opened), Ok(at_path)) => opened.dev() == at_path.dev() && opened.ino() == at_path.ino(),
         _ => false,
     }
 }
 
-/// Takes the lock, unless another process has it.
+/// Takes an exclusive lock without waiting. Returns `None` if the file is already locked.
 pub(crate) fn try_lock(path: &Path) -> Result<Option<Lock>> {
     loop {
         let file = open_lock_file(path)?;
         match file.try_lock() {
             Ok(()) if is_current(&file, path) => return Ok(Some(Lock { file })),
+            // The file was removed after we opened it. Try again with a new one.
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(e)) => return Err(Error::io("lock", path, e)),
@@ -75,8 +84,8 @@ pub(crate) fn try_lock(path: &Path) -> Result<Option<Lock>> {
     }
 }
 
-/// Takes a shared lock on an existing file. Other processes may share it. Returns `None` if another process has it
-/// exclusively.
+/// Takes a shared lock on an existing file without waiting. Returns `None` if the file is locked exclusively, or has
+/// just been removed.
 pub(crate) fn try_share(path: &Path) -> Result<Option<Lock>> {
     let file = nofollow::open_file(path, OFlags::RDONLY).map_err(|e| Error::io("open", path, e))?;
     match file.try_lock_shared() {
@@ -86,12 +95,13 @@ pub(crate) fn try_share(path: &Path) -> Result<Option<Lock>> {
     }
 }
 
-/// Waits for a lock that is only ever held for an instant. It blocks the thread.
+/// Takes an exclusive lock, and blocks the thread until it is free. Use this only for locks that are held for an
+/// instant.
 pub(crate) fn lock_briefly(path: &Path) -> Result<Lock> {
     Ok(Lock { file: wait_for_lock(path, File::lock)? })
 }
 
-/// Opens the lock file and waits for a lock on it, again if the file was removed meanwhile.
+/// Opens the lock file and waits in `lock`. Starts again if the file was removed in the meantime.
 fn wait_for_lock(path: &Path, lock: fn(&File) -> io::Result<()>) -> Result<File> {
     loop {
         let file = open_lock_file(path)?;
@@ -102,49 +112,55 @@ fn wait_for_lock(path: &Path, lock: fn(&File) -> io::Result<()>) -> Result<File>
     }
 }
 
-/// Waits for the lock without blocking the runtime. `waiting` is called once if that takes a while. If the
-/// future is dropped while it waits, a thread keeps waiting in the kernel, and releases the lock as soon as it gets it.
-pub(crate) async fn lock(path: &Path, waiting: impl FnOnce()) -> Result<Lock> {
+/// Takes an exclusive lock without blocking the runtime. `on_long_wait` is called once if that takes a while.
+///
+/// If the future is dropped, a thread keeps waiting in the kernel, and releases the lock as soon as it gets it.
+pub(crate) async fn lock(path: &Path, on_long_wait: impl FnOnce()) -> Result<Lock> {
     if let Some(lock) = try_lock(path)? {
         return Ok(lock);
     }
+
+    // flock(2) blocks, so it needs a thread. It cannot use the runtime's blocking pool, because a runtime does not shut
+    // down until those threads have finished, and this one may wait for a long time.
     let path = path.to_owned();
-    // Not the runtime's own thread: a runtime ends only when all its threads have, and this one may wait for long. A lock
-    // that nobody receives is dropped, and so released.
-    let (sender, mut locked) = tokio::sync::oneshot::channel();
-    let wait = move || drop(sender.send(lock_briefly(&path)));
+    let (sender, mut receiver) = tokio::sync::oneshot::channel();
+    let wait = move || {
+        // If nobody is waiting any more, the send fails and the lock is dropped, which releases it.
+        drop(sender.send(lock_briefly(&path)));
+    };
     std::thread::Builder::new().name("lock".to_owned()).spawn(wait).map_err(|e| {
         Error::new(ErrorKind::Internal, "cannot start a thread that waits for a lock").source(e)
     })?;
-    // A process that only looks for leftovers has the lock for an instant, which is not worth a word.
-    let soon = tokio::time::timeout(QUIET_WAIT, &mut locked).await;
-    let locked = if let Ok(locked) = soon {
-        locked
+
+    // A process that is only looking for leftovers holds the lock for an instant, which is not worth a message.
+    let first_wait = tokio::time::timeout(QUIET_WAIT, &mut receiver).await;
+    let received = if let Ok(received) = first_wait {
+        received
     } else {
-        waiting();
-        locked.await
+        on_long_wait();
+        receiver.await
     };
-    locked.map_err(|e| {
+    received.map_err(|e| {
         Error::new(ErrorKind::Internal, "the thread that waits for a lock died").source(e)
     })?
 }
 
-/// A share in a file. The file counts as in use while any process has a share in it. The last sharer removes the file
-/// when it drops its share; if it died, [`is_shared`] removes the file.
+/// A shared lock that marks a file as in use. The last process to drop its share removes the file. If that process is
+/// killed instead, the next call of [`is_shared`] removes it.
 #[derive(Debug)]
 pub(crate) struct FileShare {
     file: File,
     path: PathBuf,
 }
 
-/// Takes a share, and makes the file if it does not exist. It waits only while another process checks the file with
-/// [`is_shared`].
+/// Takes a share, and creates the file if necessary. This only blocks for the instant in which another process tests
+/// the file with an exclusive lock, as [`is_shared`] does.
 pub(crate) fn share(path: &Path) -> Result<FileShare> {
     Ok(FileShare { file: wait_for_lock(path, File::lock_shared)?, path: path.to_owned() })
 }
 
-/// Whether any process has a share in the file. A file without shares is removed. A file whose locks cannot be read is
-/// treated as in use.
+/// Whether any process holds a share in the file. If none does, the file is removed. A file that this process may not
+/// open is assumed to be in use.
 pub(crate) fn is_shared(path: &Path) -> Result<bool> {
     let file = match absent_is_none(nofollow::open_file(path, OFlags::RDWR)) {
         Ok(Some(file)) => file,
@@ -152,8 +168,13 @@ pub(crate) fn is_shared(path: &Path) -> Result<bool> {
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Ok(true),
         Err(e) => return Err(Error::io("open lock", path, e)),
     };
+
+    // An exclusive lock is only granted if there are no shares. It also keeps new ones out during the removal.
     match file.try_lock() {
-        Ok(()) => remove_locked(&file, path).map(|()| false),
+        Ok(()) => {
+            remove_locked(&file, path)?;
+            Ok(false)
+        }
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(e)) => Err(Error::io("lock", path, e)),
     }
@@ -181,24 +202,25 @@ impl FileShare {
 
 impl Drop for FileShare {
     fn drop(&mut self) {
-        // If another process has a share, `try_lock` fails and releases this share, because flock(2) releases the old
-        // lock before it takes a new one. If the removal fails, the next call of `is_shared` removes the file.
+        // Upgrading to an exclusive lock only succeeds for the last share. If it fails, this share is released anyway,
+        // because flock(2) gives up the old lock before it tries to take the new one.
         if self.file.try_lock().is_ok() {
+            // If the removal fails, the next call of `is_shared` removes the file.
             drop(remove_locked(&self.file, &self.path));
         }
-        // A process that is forked at this moment also has the descriptor until it executes its program.
+        // As for a `Lock`, unlock explicitly, because a child that was just forked shares the descriptor.
         drop(self.file.unlock());
     }
 }
 
-/// Returns when a thread or process waits in the kernel for the lock on that file. `/proc/locks` marks a waiter with an
-/// arrow (`proc_locks(5)`).
+/// Blocks until some thread or process is waiting in the kernel for the lock on this file. `/proc/locks` marks a waiter
+/// with an arrow (`proc_locks(5)`).
 #[cfg(test)]
 pub(crate) fn until_waited_for(path: &Path) {
     let inode = format!(":{} ", path.metadata().unwrap().ino());
     let began = std::time::Instant::now();
     loop {
-        // macOS does not tell. The caller then tests whichever order the threads happen to take.
+        // macOS has no such file. The caller then tests whichever order the threads happen to take.
         let Some(locks) = absent_is_none(std::fs::read_to_string("/proc/locks")).unwrap() else {
             return;
         };

@@ -1,4 +1,6 @@
-//! Owns reading the consoles and logs of VMs and VMMs. It must not interpret them.
+//! Reads parts of a guest's console log or a VMM's log, without interpreting them.
+//!
+//! A guest decides how much it writes, so every read has a size limit. A log that does not exist yet counts as empty.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
@@ -9,11 +11,11 @@ use crate::base::absent::absent_is_none;
 use crate::base::untrusted::console::{harmless, uncoloured};
 use crate::sys::nofollow;
 
-/// The most of a console that an error shows, in bytes and in lines.
+/// How much of a log's end an error shows, at most.
 const TAIL_BYTES: u64 = 4096;
 pub(crate) const TAIL_LINES: usize = 20;
 
-/// The last bytes of a console, at most `bytes_max`. A console that was never written is empty.
+/// Reads up to `bytes_max` bytes from the end of a log.
 pub(crate) fn end(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let Some(mut file) = absent_is_none(nofollow::open_file(path, OFlags::RDONLY))? else {
         return Ok(Vec::new());
@@ -25,12 +27,12 @@ pub(crate) fn end(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The bytes of a console from `offset` on, at most `bytes_max`; moves the offset behind them. If the console is
-/// shorter than the offset, it was started again and is read from its beginning.
+/// Reads up to `bytes_max` bytes from `offset`, and advances the offset. Call this repeatedly to follow a growing log.
 pub(crate) fn from(path: &Path, offset: &mut u64, bytes_max: u64) -> io::Result<Vec<u8>> {
     let Some(mut file) = absent_is_none(nofollow::open_file(path, OFlags::RDONLY))? else {
         return Ok(Vec::new());
     };
+    // If the log has shrunk, it was started afresh, so read it from the beginning.
     if file.metadata()?.len() < *offset {
         *offset = 0;
     }
@@ -41,20 +43,25 @@ pub(crate) fn from(path: &Path, offset: &mut u64, bytes_max: u64) -> io::Result<
     Ok(bytes)
 }
 
-/// The last lines of a console, harmless and without colours, or a note in parentheses that there are none.
+/// The last lines of a log, without escape sequences and safe to print. If there are none, this returns a note in
+/// parentheses instead.
 pub(crate) fn tail(path: &Path) -> String {
-    match end(path, TAIL_BYTES) {
-        Ok(bytes) if bytes.is_empty() => "(the console is empty)".to_owned(),
-        Ok(bytes) => {
-            let text = String::from_utf8_lossy(&bytes);
-            // systemd ends its lines with a carriage return, and the guest's terminal adds another one.
-            let plain = |line| harmless(uncoloured(line).trim_matches('\r').as_bytes());
-            let lines: Vec<String> = text.lines().map(plain).collect();
-            let first = lines.len().saturating_sub(TAIL_LINES);
-            lines[first..].join("\n")
-        }
-        Err(e) => format!("(no console: {e})"),
+    let bytes = match end(path, TAIL_BYTES) {
+        Ok(bytes) => bytes,
+        Err(e) => return format!("(no console: {e})"),
+    };
+    if bytes.is_empty() {
+        return "(the console is empty)".to_owned();
     }
+
+    let mut lines = Vec::new();
+    for line in String::from_utf8_lossy(&bytes).lines() {
+        // systemd ends its lines with a carriage return, and the guest's terminal adds another. `lines` only removes
+        // one, and the other would be shown as `^M`.
+        lines.push(harmless(uncoloured(line).trim_matches('\r').as_bytes()));
+    }
+    let first_shown = lines.len().saturating_sub(TAIL_LINES);
+    lines[first_shown..].join("\n")
 }
 
 #[cfg(test)]

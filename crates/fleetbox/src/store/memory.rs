@@ -1,6 +1,9 @@
-//! Owns the state directory's list of the memory and processors of its VMs: a reservation for each VM that runs or
-//! is about to start, and the queue of starts that wait for one. Each is a file that counts while a process has a share
-//! in it, so a process that dies gives back what it had. It must not decide who gets memory.
+//! Tracks how much memory and how many vCPUs the VMs of a state directory have reserved, and which starts are waiting.
+//! `engine/launch/admission/` uses this to decide whether another VM fits.
+//!
+//! Unrelated processes start VMs, and any of them may be killed. So each *reservation*, and each entry in the queue of
+//! waiting starts, is a small file that only counts while some process holds a *share* in it, which is a shared lock.
+//! The kernel releases the locks of a dead process, and the next [`Ledger::open`] removes its files.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -15,8 +18,8 @@ use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
 use crate::store::optional;
 
-/// The memory reserved for one VM. The starting process has a share in it until the start is over, the holder
-/// while the VM runs.
+/// This process's share in the memory reservation of one VM. The starting process holds a share until the start is
+/// over, and the holder holds another while the VM runs.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     share: FileShare,
@@ -27,17 +30,18 @@ impl Reservation {
         self.share.path()
     }
 
-    /// Records the holder, which is the parent process of the VM's VMM.
-    pub(crate) fn runs_under(&self, holder: u32) -> Result<()> {
-        let entry = MemoryEntry { holder: Some(holder), ..MemoryEntry::read(self.path()) };
+    /// Records the pid of the VM's holder. The memory that the VM already uses is measured on the holder's children.
+    pub(crate) fn runs_under(&self, holder_pid: u32) -> Result<()> {
+        let entry = MemoryEntry { holder: Some(holder_pid), ..MemoryEntry::read(self.path()) };
         overwrite(&self.share, &entry)
     }
 }
 
-/// Takes a share in a reservation, and makes the reservation if it does not exist.
+/// Takes a share in a reservation, and creates the reservation if it does not exist.
 pub(crate) fn hold(path: &Path, memory_mib: u32, cpus: u32) -> Result<Reservation> {
     let share = lock::share(path)?;
     let length = share.file().metadata().map_err(|e| Error::io("inspect", path, e))?.len();
+    // An empty file was just created. An existing reservation keeps its content, which may include the holder's pid.
     if length == 0 {
         let entry = MemoryEntry { memory_mib: memory_mib.into(), cpus: cpus.into(), holder: None };
         overwrite(&share, &entry)?;
@@ -45,15 +49,16 @@ pub(crate) fn hold(path: &Path, memory_mib: u32, cpus: u32) -> Result<Reservatio
     Ok(Reservation { share })
 }
 
-/// Overwrites the value without emptying the file first, because other processes may read it at the same time. A later
-/// value is never shorter.
+/// Replaces the file's content in place.
 fn overwrite(share: &FileShare, value: &impl Serialize) -> Result<()> {
-    let json = json::to_vec(value).map_err(std::io::Error::other);
-    json.and_then(|json| share.file().write_all_at(&json, 0))
-        .map_err(|e| Error::io("write", share.path(), e))
+    let write_error = |e: std::io::Error| Error::io("write", share.path(), e);
+    let content = json::to_vec(value).map_err(|e| write_error(std::io::Error::other(e)))?;
+    // A rename would replace the file that the shares are locks on, and truncating would show concurrent readers an
+    // empty file. No old bytes remain, because a later value is never shorter.
+    share.file().write_all_at(&content, 0).map_err(write_error)
 }
 
-/// The content of a reservation.
+/// The content of a reservation's file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemoryEntry {
     pub memory_mib: u64,
@@ -64,36 +69,39 @@ pub(crate) struct MemoryEntry {
 }
 
 impl MemoryEntry {
-    /// Reads an entry. If the file cannot be read or is just being written, its values are 0 or `None`.
+    /// Reads a reservation. If the file is unreadable or is just being written, all values are 0 or `None`.
     fn read(path: &Path) -> Self {
         optional::read_json(path).or_else(|| Self::read_legacy(path)).unwrap_or_default()
     }
 
-    /// Reads the entry of a holder of release 1d7dc80, which has lines such as `mib=1024`.
+    /// Reads a reservation that a holder from release 1d7dc80 wrote, as lines such as `mib=1024`.
     fn read_legacy(path: &Path) -> Option<Self> {
-        let text = String::from_utf8(optional::read(path).ok()??).ok()?;
-        let number = |key| text.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
-        let holder = number("holder=").and_then(|pid: u64| u32::try_from(pid).ok());
-        Some(Self { memory_mib: number("mib=")?, cpus: number("cpus=")?, holder })
+        let Ok(Some(bytes)) = optional::read(path) else { return None };
+        let text = String::from_utf8(bytes).ok()?;
+        let number_after = |key: &str| -> Option<u64> {
+            text.lines().find_map(|line| line.strip_prefix(key)?.parse().ok())
+        };
+        let holder = number_after("holder=").and_then(|pid| u32::try_from(pid).ok());
+        Some(Self { memory_mib: number_after("mib=")?, cpus: number_after("cpus=")?, holder })
     }
 }
 
-/// A place in the queue. Dropping it leaves the queue.
+/// This process's position in the queue of waiting starts. Dropping it leaves the queue.
 #[derive(Debug)]
 pub(crate) struct QueueTurn {
     pub number: u64,
     _share: FileShare,
 }
 
-/// A start that waits for memory.
+/// An entry in the queue, as any process sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WaitingStart {
     pub number: u64,
-    /// The cluster that wants to add members, if that is what waits. Its running VMs will not end to make room.
+    /// Set if an existing cluster is waiting to add members. Its running VMs will not stop in order to make room.
     pub cluster: Option<Name>,
 }
 
-/// A reservation that a process has a share in.
+/// An active reservation, as any process sees it. Unlike a [`Reservation`], this does not keep it active.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Promise {
     pub cluster: Name,
@@ -101,21 +109,26 @@ pub(crate) struct Promise {
     pub entry: MemoryEntry,
 }
 
-/// All reservations and the queue. No other process can change them while this exists.
+/// All active reservations and the queue. It holds the memory lock, so no other process can reserve memory or join the
+/// queue while it exists.
 pub(crate) struct Ledger {
     paths: Paths,
     pub promises: Vec<Promise>,
-    /// The waiting starts, the first one first.
+    /// The waiting starts, in order of arrival.
     pub queue: Vec<WaitingStart>,
     _lock: Lock,
 }
 
 impl Ledger {
-    /// Waits for the lock, which is only held for an instant, and removes the files of dead processes.
+    /// Takes the memory lock, and reads the reservations and the queue. This blocks, but the lock is only ever held for
+    /// an instant.
     pub(crate) fn open(paths: &Paths) -> Result<Self> {
         let lock = lock::lock_briefly(&paths.memory_lock())?;
-        let (mut promises, mut queue) = (Vec::new(), Vec::new());
+
+        let mut promises = Vec::new();
+        let mut queue = Vec::new();
         for path in files(paths)? {
+            // A file without shares was left by a dead process, and this check removes it.
             if !lock::is_shared(&path)? {
                 continue;
             }
@@ -128,12 +141,13 @@ impl Ledger {
             }
         }
         queue.order_by_key(|waiting| waiting.number);
+
         Ok(Self { paths: paths.clone(), promises, queue, _lock: lock })
     }
 
     /// Whether that VM already has a reservation.
     pub(crate) fn has(&self, cluster: &Name, vm: &Name) -> bool {
-        self.promises.iter().any(|promise| (&promise.cluster, &promise.vm) == (cluster, vm))
+        self.promises.iter().any(|promise| promise.cluster == *cluster && promise.vm == *vm)
     }
 
     pub(crate) fn reserve(
@@ -146,15 +160,20 @@ impl Ledger {
         hold(&self.paths.memory_of(cluster, vm), memory_mib, cpus)
     }
 
-    /// Ends the reservation of a claim, although its owner still has a share. Returns its MiB, or 0 if it is gone.
+    /// Cancels a claim so that a start can use its memory. Returns the claim's size in MiB, or 0 if it no longer
+    /// exists.
+    ///
+    /// A *claim* reserves memory for a start that has chosen this host but has not arrived yet. It is stored as a
+    /// reservation whose cluster and VM are both called `name`.
     pub(crate) fn take_claim(&mut self, name: &Name) -> Result<u64> {
         let is_claim = |promise: &Promise| promise.cluster == *name && promise.vm == *name;
         let Some(position) = self.promises.iter().position(is_claim) else { return Ok(0) };
+        // The claim's owner still holds a share, so the file must be removed explicitly.
         optional::remove_file(&self.paths.memory_of(name, name))?;
         Ok(self.promises.remove(position).entry.memory_mib)
     }
 
-    /// Takes the last place in the queue, for a VM, or for a cluster that wants to add members.
+    /// Joins the end of the queue. `cluster` is set if an existing cluster is waiting to add members.
     pub(crate) fn queue_up(&self, cluster: Option<&Name>) -> Result<QueueTurn> {
         let number = self.queue.last().map_or(1, |last| last.number + 1);
         let share = lock::share(&self.paths.memory_turn(number))?;
@@ -167,6 +186,7 @@ impl Ledger {
 pub(crate) fn sweep(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for path in files(paths)? {
+        // The check itself removes a file without shares.
         if !lock::is_shared(&path)? {
             removed.push(path);
         }
@@ -196,7 +216,8 @@ mod tests {
     #[test]
     fn a_reservation_is_there_until_the_last_share_goes() {
         let (_dir, paths) = root();
-        let (web, cluster) = (name("web"), name("shop"));
+        let web = name("web");
+        let cluster = name("shop");
         let start = Ledger::open(&paths).unwrap().reserve(&cluster, &web, 1024, 2).unwrap();
         let holder = hold(start.path(), 1024, 2).unwrap();
         start.runs_under(7).unwrap();
@@ -216,7 +237,8 @@ mod tests {
     #[test]
     fn a_holder_takes_it_anew_if_it_is_gone() {
         let (_dir, paths) = root();
-        let (web, cluster) = (name("web"), name("shop"));
+        let web = name("web");
+        let cluster = name("shop");
         // The starting process died after its reservation, before the holder had a share in it.
         let start = Ledger::open(&paths).unwrap().reserve(&cluster, &web, 1024, 2).unwrap();
         let path = start.path().to_owned();

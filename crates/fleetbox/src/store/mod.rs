@@ -1,5 +1,18 @@
-//! Owns the files below the state directory: their paths, records and locks. It must not know what a backend, an image
-//! format or SSH is.
+//! The state directory, in which fleetbox keeps its images, VMs and snapshots. Nothing here depends on backends, image
+//! formats or SSH.
+//!
+//! There is no database and no daemon. Many processes use the directory at once, and any of them may be killed, so all
+//! coordination relies on kernel locks and atomic renames. A request for a VM typically passes through these files:
+//!
+//! 1. `paths` gives the location of every file. Opening the directory checks that it is safe to use (`permissions`),
+//!    and under sudo arranges for new files to go to the invoking user (`owner`).
+//! 2. `place` finds the VM's cluster, and `lock` keeps other processes out while it is changed.
+//! 3. `record` reads the VM's settings. Like the other records (`snapshot`, `instance`, `given_code`), they are parsed
+//!    and upgraded by `format`. `moved` corrects their paths, and `go_tool` protects the VMs of the Go fleetbox.
+//! 4. `memory` reserves memory for the VM, and `whole` writes its files atomically.
+//! 5. While the VM runs, `timeline` records what is done to it, and `logs` reads its console.
+//!
+//! `optional` operates on files that may be missing, and `expiry` decides when an unused cache entry is removed.
 
 pub(crate) mod expiry;
 pub(crate) mod format;
@@ -20,12 +33,12 @@ pub(crate) mod snapshot;
 pub(crate) mod timeline;
 pub(crate) mod whole;
 
-/// Fuzzes the records of VMs and snapshots.
+/// Fuzzes the records of VMs and snapshots. Any record that parses must survive being written and read again.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     use crate::model::record::{SnapshotRecord, VmRecord};
 
-    fn again<T>(format: &format::Format, data: &[u8])
+    fn check_round_trip<T>(format: &format::Format, data: &[u8])
     where
         T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
     {
@@ -35,8 +48,8 @@ pub(crate) fn fuzz(data: &[u8]) {
             assert_eq!(parse(&written).expect("what was written can be read"), record);
         }
     }
-    again::<VmRecord>(&record::FORMAT, data);
-    again::<SnapshotRecord>(&snapshot::FORMAT, data);
+    check_round_trip::<VmRecord>(&record::FORMAT, data);
+    check_round_trip::<SnapshotRecord>(&snapshot::FORMAT, data);
 }
 
 #[cfg(all(test, feature = "unstable-fuzz"))]

@@ -1,7 +1,8 @@
-//! Keeps records valid after their state directory was moved, or archived and extracted again.
+//! Keeps records valid after their state directory was moved, or was archived and extracted again, as by a CI cache.
 //!
-//! Records contain absolute paths, because holders of earlier releases read them too. When a record is read, a path into
-//! the cache is taken as relative to the state directory that the record is in now.
+//! Records contain absolute paths, because holders of earlier releases read them too. So when a record is read, a path
+//! into the cache of another state directory is redirected to the same file in the current one. This file also allows
+//! for the timestamps that an archive rounds, and detects files that an interrupted extraction left incomplete.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,40 +15,56 @@ use crate::model::record::{ImageStamp, Maker};
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 impl ImageStamp {
-    /// Whether a file with this stamp is the one that was recorded. tar and zip keep only whole seconds.
+    /// Whether a file that now has this stamp is the same as the one that was `recorded`.
     pub(crate) fn matches(&self, recorded: &Self) -> bool {
-        let whole_seconds = recorded.modified_ns - recorded.modified_ns % NANOS_PER_SECOND;
-        self.size_bytes == recorded.size_bytes
-            && [recorded.modified_ns, whole_seconds].contains(&self.modified_ns)
+        // tar and zip only keep whole seconds, so the time may have been rounded down.
+        let rounded_ns = recorded.modified_ns - recorded.modified_ns % NANOS_PER_SECOND;
+        let is_same_time =
+            self.modified_ns == recorded.modified_ns || self.modified_ns == rounded_ns;
+        self.size_bytes == recorded.size_bytes && is_same_time
     }
 }
 
-/// Points a recorded image path at this state directory's copy of the image.
-pub(crate) fn relocate_image(root: &Path, path: &mut PathBuf, stamp: &ImageStamp) {
-    let Some(own) = counterpart(root, path, Paths::images) else { return };
-    // If only a VM was copied, the image with the same name here may be a different file.
-    if !path.exists() || ImageStamp::of(&own).is_ok_and(|now| now.matches(stamp)) {
-        *path = own;
+/// Redirects a recorded image path to this state directory's copy of the image, if there is one.
+pub(crate) fn relocate_image(state_dir: &Path, path: &mut PathBuf, stamp: &ImageStamp) {
+    let Some(local_copy) = counterpart(state_dir, path, Paths::images) else { return };
+    // If only a VM was copied here, the local image with the same name may be a different file. So keep the recorded
+    // path while it still exists, unless the local image has the recorded stamp.
+    if !path.exists() || ImageStamp::of(&local_copy).is_ok_and(|local| local.matches(stamp)) {
+        *path = local_copy;
     }
 }
 
-/// The same for a VMM that fleetbox has downloaded.
-pub(super) fn relocate_vmm(root: &Path, maker: &mut Maker) {
-    let Some((path, stamp)) = maker.program.rsplit_once(" (") else { return };
-    if let Some(own) = counterpart(root, path.as_ref(), Paths::vmms) {
-        maker.program = format!("{} ({stamp}", own.display());
+/// Redirects the path of the VMM that saved a snapshot, if fleetbox downloaded that VMM into the state directory.
+pub(super) fn relocate_vmm(state_dir: &Path, maker: &mut Maker) {
+    // `program` has the form `PATH (SIZE, TIME)`. Only the path changes.
+    let Some((path, size_and_time)) = maker.program.rsplit_once(" (") else { return };
+    if let Some(local_copy) = counterpart(state_dir, path.as_ref(), Paths::vmms) {
+        maker.program = format!("{} ({size_and_time}", local_copy.display());
     }
 }
 
-/// The file in this state directory's `cache` that corresponds to `recorded` in another state directory.
-fn counterpart(root: &Path, recorded: &Path, cache: fn(&Paths) -> PathBuf) -> Option<PathBuf> {
-    let own = cache(&Paths::at(root).ok()?).join(recorded.file_name()?);
-    let corresponds = own != recorded && recorded.ends_with(own.strip_prefix(root).ok()?);
-    (corresponds && own.exists()).then_some(own)
+/// If `recorded` is in a cache directory of another state directory, returns the existing file with the same name in
+/// this one. `cache_dir` selects the cache directory.
+fn counterpart(
+    state_dir: &Path,
+    recorded: &Path,
+    cache_dir: fn(&Paths) -> PathBuf,
+) -> Option<PathBuf> {
+    let paths = Paths::at(state_dir).ok()?;
+    let local_copy = cache_dir(&paths).join(recorded.file_name()?);
+    if local_copy == recorded {
+        return None;
+    }
+
+    // The old state directory is unknown, so recognize its files by the end of their path, such as `cache/images/NAME`.
+    // This leaves alone a file outside any cache that merely has the same name.
+    let relative_path = local_copy.strip_prefix(state_dir).ok()?;
+    if recorded.ends_with(relative_path) && local_copy.exists() { Some(local_copy) } else { None }
 }
 
-/// The size of each file in a directory. An extraction that stops early leaves files short or missing, and a short
-/// qcow2 layer would silently read as zeros.
+/// The size of each file in a directory, to be stored for [`truncated_file`]. An interrupted extraction leaves files
+/// short or missing, and the missing part of a qcow2 layer would silently read as zeros.
 pub(crate) fn file_sizes(dir: &Path) -> Result<BTreeMap<String, u64>> {
     let mut sizes = BTreeMap::new();
     for entry in optional::entries(dir)? {
@@ -61,11 +78,14 @@ pub(crate) fn file_sizes(dir: &Path) -> Result<BTreeMap<String, u64>> {
 
 /// The first file that is missing, or shorter than [`file_sizes`] recorded.
 pub(crate) fn truncated_file(dir: &Path, sizes: &BTreeMap<String, u64>) -> Option<PathBuf> {
-    sizes.iter().find_map(|(name, size)| {
+    for (name, recorded_size) in sizes {
         let path = dir.join(name);
-        let is_whole = path.metadata().is_ok_and(|file| file.len() >= *size);
-        (!is_whole).then_some(path)
-    })
+        let is_complete = path.metadata().is_ok_and(|file| file.len() >= *recorded_size);
+        if !is_complete {
+            return Some(path);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

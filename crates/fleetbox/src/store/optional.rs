@@ -1,5 +1,7 @@
-//! Owns removing, listing and reading files and directories that may be missing, which is not an error. It must not
-//! know what they contain.
+//! File operations for which a missing file or directory is not an error.
+//!
+//! Many files in the state directory are optional, and another process may remove one at any moment. So removing or
+//! renaming a missing file succeeds, reading it gives `None`, and listing a missing directory gives no entries.
 
 use std::fs::DirEntry;
 use std::io::{self, Read};
@@ -16,44 +18,48 @@ use crate::base::error::{Error, Result};
 use crate::store::whole::GONE;
 use crate::sys::nofollow;
 
-/// The maximum size of a record, in bytes. A larger file is damaged, and is not read into memory.
+/// The maximum size of a record. A larger file must be damaged, and is not read to its end.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
 
-/// The value in a file of JSON that can be made again. A missing or damaged file has none. Records are read by
-/// [`Format::read`](super::format::Format::read).
+/// Reads a JSON file, and returns `None` if it is missing, unreadable or damaged. This suits data that can be
+/// recreated. For user data, use [`Format::read`](super::format::Format::read), which reports damage.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    json::from_slice(&read(path).ok()??).ok()
+    let Ok(Some(bytes)) = read(path) else { return None };
+    json::from_slice(&bytes).ok()
 }
 
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
     absent_is_none(nofollow::remove_file(path)).map(drop).map_err(|e| Error::io("remove", path, e))
 }
 
+/// Removes a directory and everything in it.
 pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
     absent_is_none(nofollow::remove_dir_all(dir)).map(drop).map_err(|e| Error::io("remove", dir, e))
 }
 
-/// Removes a directory that other processes may look for. It is first renamed, so that no half of it is left under its
-/// name if this process is killed.
+/// Removes a directory atomically, so that other processes see either all of it or nothing.
 pub(crate) fn remove_whole_dir(dir: &Path) -> Result<()> {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let gone = dir.with_file_name(format!("{GONE}{name}"));
-    remove_dir(&gone)?;
-    rename(dir, &gone)?;
-    remove_dir(&gone)
+    let hidden = dir.with_file_name(format!("{GONE}{name}"));
+    // An earlier removal that was killed may have left a directory under the hidden name, which would block the rename.
+    remove_dir(&hidden)?;
+    // Rename first, so that a kill cannot leave a half-deleted directory under the real name.
+    rename(dir, &hidden)?;
+    remove_dir(&hidden)
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
     absent_is_none(nofollow::rename(from, to)).map(drop).map_err(|e| Error::io("rename", from, e))
 }
 
-/// Gives `from` the additional name `to`. Returns `false` if `from` does not exist.
+/// Creates the hard link `to`. Returns false if `from` does not exist.
 pub(crate) fn link(from: &Path, to: &Path) -> Result<bool> {
-    let linked = absent_is_none(nofollow::hard_link(from, to));
-    linked.map(|linked| linked.is_some()).map_err(|e| Error::io("link", from, e))
+    let linked =
+        absent_is_none(nofollow::hard_link(from, to)).map_err(|e| Error::io("link", from, e))?;
+    Ok(linked.is_some())
 }
 
-/// The entries of a directory. They are empty if the directory is missing, or is a file.
+/// The entries of a directory. There are none if it is missing, or is a file.
 pub(crate) fn entries(dir: &Path) -> Result<Vec<DirEntry>> {
     match std::fs::read_dir(dir).and_then(Iterator::collect) {
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -63,14 +69,16 @@ pub(crate) fn entries(dir: &Path) -> Result<Vec<DirEntry>> {
     }
 }
 
-/// Whether the path was changed longer ago than `age`. Whoever wrote to it has died or lost it.
+/// Whether the path was last modified more than `age` ago. Cleanups use this to recognize abandoned files.
 pub(crate) fn is_older(path: &Path, age: Duration) -> bool {
-    let changed = path.symlink_metadata().and_then(|metadata| metadata.modified());
-    changed.is_ok_and(|at| SystemTime::now().duration_since(at).is_ok_and(|past| past > age))
+    let Ok(modified) = path.symlink_metadata().and_then(|metadata| metadata.modified()) else {
+        return false;
+    };
+    SystemTime::now().duration_since(modified).is_ok_and(|elapsed| elapsed > age)
 }
 
-/// The names of the subdirectories, sorted. Names that begin with a dot belong to directories that are being made or
-/// removed, and are left out.
+/// The sorted names of the subdirectories. Names that begin with a dot are left out, because those directories are
+/// being created or removed.
 pub(crate) fn subdirectories(dir: &Path) -> Result<Vec<String>> {
     let is_dir = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
     let mut names: Vec<String> = entries(dir)?
@@ -83,37 +91,46 @@ pub(crate) fn subdirectories(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The content of a record's file, or `None` if there is no file.
+/// Reads a record's file, or returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    let read = || -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = absent_is_none(nofollow::open_file(path, OFlags::RDONLY))? else {
-            return Ok(None);
-        };
-        let mut bytes = Vec::new();
-        file.take(RECORD_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > RECORD_BYTES_MAX {
-            return Err(io::Error::new(
-                io::ErrorKind::FileTooLarge,
-                "the file is too large for a record",
-            ));
-        }
-        Ok(Some(bytes))
-    };
-    match read() {
-        // A state directory that is a file has no records. Whoever writes to it reports what is wrong.
+    match read_with_limit(path) {
+        // If a file is in the place of a parent directory, there are no records. The next write will report the
+        // problem.
         Err(e) if e.kind() == io::ErrorKind::NotADirectory && is_below_a_file(path) => Ok(None),
-        read => read.map_err(|e| Error::io("read", path, e)),
+        result => result.map_err(|e| Error::io("read", path, e)),
     }
+}
+
+fn read_with_limit(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let Some(file) = absent_is_none(nofollow::open_file(path, OFlags::RDONLY))? else {
+        return Ok(None);
+    };
+
+    // Reading one extra byte reveals a file that exceeds the limit.
+    let mut bytes = Vec::new();
+    file.take(RECORD_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > RECORD_BYTES_MAX {
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            "the file is too large for a record",
+        ));
+    }
+    Ok(Some(bytes))
 }
 
 fn is_below_a_file(path: &Path) -> bool {
     path.ancestors().skip(1).any(Path::is_file)
 }
 
-/// Whether both paths lead to the same file. A state directory may be spelled in several ways, for example through a link.
+/// Whether both paths lead to the same file. Comparing the text is not enough, because the state directory can be
+/// reached in several ways, for example through a symlink.
 pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
-    let file = |path: &Path| path.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
-    one == other || file(one).is_some_and(|one| file(other) == Some(one))
+    if one == other {
+        return true;
+    }
+    let Ok(one) = one.metadata() else { return false };
+    let Ok(other) = other.metadata() else { return false };
+    one.dev() == other.dev() && one.ino() == other.ino()
 }
 
 #[cfg(test)]

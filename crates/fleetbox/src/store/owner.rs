@@ -1,5 +1,9 @@
-//! Owns giving the state directory to the user for whom root works in it, as under sudo: the files that root made become the
-//! user's. It must not follow a link, nor change the owner of anything outside the state directory.
+//! Under sudo, gives the files that root created in the state directory to the user who invoked sudo. Otherwise, that
+//! user could not use their own state directory afterwards.
+//!
+//! This is a recursive chown as root, in a tree that the user can change at any moment. The user must not be able to
+//! redirect it to a file elsewhere. So it works on open descriptors instead of paths, never follows a symlink, and
+//! skips files with several hard links.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -8,16 +12,17 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Stat, Uid};
 use rustix::io::Result;
 
-/// How deep the state directory is searched. fleetbox's own files are at most five directories deep.
+/// How many levels of directories are visited. fleetbox's own files are at most five levels deep.
 const DEPTH_MAX: usize = 16;
 
-/// Gives a state directory to the invoking user when it is dropped.
+/// Gives root's files in a state directory to the invoking user when it is dropped, so this also happens after a
+/// command has failed or was cancelled. Without sudo, it does nothing.
 #[derive(Debug)]
 pub(super) struct Handover {
     root: PathBuf,
 }
 
-/// A user, and the group of that user's files.
+/// The user and group that own a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Owner {
     uid: u32,
@@ -26,7 +31,7 @@ struct Owner {
 
 impl Handover {
     pub(super) fn new(root: &Path) -> Self {
-        // This removes a slash at the end, which would make the kernel follow a link.
+        // Remove any trailing slash, which would make the kernel follow a symlink despite `O_NOFOLLOW`.
         Self { root: root.components().collect() }
     }
 }
@@ -34,70 +39,88 @@ impl Handover {
 impl Drop for Handover {
     fn drop(&mut self) {
         if let Some(uid) = crate::sys::user::invoking_uid() {
-            // A file whose owner cannot be changed stays root's. The next handover tries again.
+            // After a failure, some files still belong to root. The next command tries again.
             let _ = hand_over(&self.root, uid);
         }
     }
 }
 
-/// Gives all files of root in the state directory to the invoking user, if [`choose_new_owner`] says that the state directory is theirs.
-fn hand_over(root: &Path, invoking_uid: u32) -> Result<()> {
-    let dir = open_nofollow(CWD, root, OFlags::DIRECTORY)?;
+/// Gives all of root's files in the state directory to the invoking user, if [`choose_new_owner`] agrees.
+fn hand_over(state_dir: &Path, invoking_uid: u32) -> Result<()> {
+    let dir = open_nofollow(CWD, state_dir, OFlags::DIRECTORY)?;
     let parent = open_nofollow(&dir, c"..", OFlags::DIRECTORY)?;
-    let (stat, above) = (rustix::fs::fstat(&dir)?, rustix::fs::fstat(&parent)?);
-    let Some(heir) = choose_new_owner(invoking_uid, owner_in(&stat), owner_in(&above)) else {
+    let dir_stat = rustix::fs::fstat(&dir)?;
+    let parent_stat = rustix::fs::fstat(&parent)?;
+    let Some(new_owner) =
+        choose_new_owner(invoking_uid, owner_in(&dir_stat), owner_in(&parent_stat))
+    else {
         return Ok(());
     };
-    if stat.st_uid == 0 {
-        set_owner(&dir, heir)?;
+
+    if dir_stat.st_uid == 0 {
+        set_owner(&dir, new_owner)?;
     }
-    hand_over_entries(&dir, &stat, heir, DEPTH_MAX)
+    hand_over_entries(&dir, &dir_stat, new_owner, DEPTH_MAX)
 }
 
-/// The new owner of a state directory. It is the invoking user if the state directory is already theirs, or if it is root's and
-/// lies in a directory of theirs. Otherwise the owner stays as it is.
-fn choose_new_owner(invoking_uid: u32, root: Owner, parent: Owner) -> Option<Owner> {
-    let found = if root.uid == 0 { parent } else { root };
-    (invoking_uid != 0 && found.uid == invoking_uid).then_some(found)
+/// Decides who should own the state directory's files, or returns `None` to leave them alone.
+///
+/// They only go to the invoking user if the state directory already belongs to that user, or if it belongs to root but
+/// its parent belongs to that user. The group is taken from the same directory.
+fn choose_new_owner(invoking_uid: u32, state_dir: Owner, parent: Owner) -> Option<Owner> {
+    let candidate = if state_dir.uid == 0 { parent } else { state_dir };
+    (invoking_uid != 0 && candidate.uid == invoking_uid).then_some(candidate)
 }
 
-fn hand_over_entries(dir: &OwnedFd, stat: &Stat, heir: Owner, depth: usize) -> Result<()> {
+fn hand_over_entries(
+    dir: &OwnedFd,
+    dir_stat: &Stat,
+    new_owner: Owner,
+    depth_left: usize,
+) -> Result<()> {
     for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         if ![c".", c".."].contains(&name) {
-            // The entry may be gone by now. The others must still change their owner.
-            let _ = hand_over_entry(dir, stat, name, heir, depth);
+            // This fails for a symlink, or for an entry that has just been removed. Continue with the other entries.
+            let _ = hand_over_entry(dir, dir_stat, name, new_owner, depth_left);
         }
     }
     Ok(())
 }
 
-/// Gives one entry to the new owner. The user may replace entries of their directories at any time, so a name is opened
-/// once and never through a link. A file with several names is skipped, because it may be a file of root elsewhere.
+/// Gives one entry of `dir` to the new owner, and recurses if it is a directory.
 fn hand_over_entry(
     dir: &OwnedFd,
-    above: &Stat,
+    dir_stat: &Stat,
     name: &CStr,
-    heir: Owner,
-    depth: usize,
+    new_owner: Owner,
+    depth_left: usize,
 ) -> Result<()> {
+    // The user may replace the entry at any time. So open it once, and only change the file through that descriptor.
+    // `O_NONBLOCK` keeps the open from hanging on a FIFO.
     let file = open_nofollow(dir, name, OFlags::NONBLOCK)?;
     let opened = rustix::fs::fstat(&file)?;
-    let there = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let kind = FileType::from_raw_mode(there.st_mode);
-    let is_ours = (opened.st_dev, opened.st_ino) == (there.st_dev, there.st_ino)
-        && there.st_dev == above.st_dev
-        && (kind == FileType::Directory || kind == FileType::RegularFile && there.st_nlink == 1)
-        && [0, heir.uid].contains(&there.st_uid);
-    if !is_ours {
+    let named = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let kind = FileType::from_raw_mode(named.st_mode);
+
+    // The checks below describe the file that has this name now, so it must be the one that was opened.
+    let is_opened_file = opened.st_dev == named.st_dev && opened.st_ino == named.st_ino;
+    let is_on_same_file_system = named.st_dev == dir_stat.st_dev;
+    // A file with a second hard link may be one of root's files elsewhere, which the user has linked to.
+    let is_only_here =
+        kind == FileType::Directory || (kind == FileType::RegularFile && named.st_nlink == 1);
+    // Entries of other users are left alone. The new owner's directories may still contain files that root created.
+    let has_expected_owner = named.st_uid == 0 || named.st_uid == new_owner.uid;
+    if !(is_opened_file && is_on_same_file_system && is_only_here && has_expected_owner) {
         return Ok(());
     }
-    if there.st_uid == 0 {
-        set_owner(&file, heir)?;
+
+    if named.st_uid == 0 {
+        set_owner(&file, new_owner)?;
     }
-    if kind == FileType::Directory && depth > 0 {
-        hand_over_entries(&file, &there, heir, depth - 1)?;
+    if kind == FileType::Directory && depth_left > 0 {
+        hand_over_entries(&file, &named, new_owner, depth_left - 1)?;
     }
     Ok(())
 }
@@ -105,14 +128,14 @@ fn hand_over_entry(
 fn open_nofollow(
     dir: impl std::os::fd::AsFd,
     name: impl rustix::path::Arg,
-    more: OFlags,
+    extra_flags: OFlags,
 ) -> Result<OwnedFd> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | more;
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | extra_flags;
     rustix::fs::openat(dir, name, flags, Mode::empty())
 }
 
-fn set_owner(file: &OwnedFd, to: Owner) -> Result<()> {
-    rustix::fs::fchown(file, Some(Uid::from_raw(to.uid)), Some(Gid::from_raw(to.gid)))
+fn set_owner(file: &OwnedFd, owner: Owner) -> Result<()> {
+    rustix::fs::fchown(file, Some(Uid::from_raw(owner.uid)), Some(Gid::from_raw(owner.gid)))
 }
 
 fn owner_in(stat: &Stat) -> Owner {
@@ -154,7 +177,8 @@ mod tests {
             return;
         }
         let base = tempfile::tempdir().unwrap();
-        let (root, outside) = (base.path().join("root"), base.path().join("outside"));
+        let root = base.path().join("root");
+        let outside = base.path().join("outside");
         std::fs::create_dir_all(root.join("deep/er")).unwrap();
         std::fs::create_dir(&outside).unwrap();
         for file in [root.join("file"), root.join("deep/er/file"), outside.join("file")] {

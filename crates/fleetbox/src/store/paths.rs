@@ -1,5 +1,19 @@
-//! Owns every name on disk below the state directory. No other file may spell such a name. It must not read or write the
-//! files, but makes the private directories.
+//! Defines the layout of the state directory. Every file name in it is written here, and nowhere else.
+//!
+//! Each kind of directory has a type, with one method for each of its files:
+//!
+//! ```text
+//! ~/.fleetbox/          Paths
+//!   cache/
+//!     golden/KEY/       SnapshotPaths
+//!   clusters/CLUSTER/   ClusterPaths
+//!     VM/               MemberPaths and AddedPaths
+//!   snapshots/NAME/     SnapshotPaths
+//!     VM/               SavedPaths and AddedPaths
+//! ```
+//!
+//! The methods only compute paths, except that `Paths::open` checks the state directory, and `Paths::prepare_root` and
+//! `Paths::prepare` create directories.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +27,7 @@ use crate::model::record::VmId;
 use crate::model::request::LogKind;
 use crate::model::spec::Name;
 
-/// Defines a method for each path that has a fixed name below the directory of the type.
+/// Turns each line `method = "name",` into a method that returns the path `name` inside the type's directory.
 macro_rules! paths {
     ($owner:ident.$dir:ident: $($(#[$doc:meta])* $path:ident = $name:literal,)+) => {
         impl $owner {
@@ -22,7 +36,7 @@ macro_rules! paths {
     };
 }
 
-/// Defines the type of a directory, with a method for each path that has a fixed name below it.
+/// Defines a type that wraps a directory's path, and gives it methods as `paths!` does.
 macro_rules! directory {
     ($(#[$meta:meta])* $owner:ident: $($paths:tt)+) => {
         $(#[$meta])*
@@ -32,7 +46,7 @@ macro_rules! directory {
         }
 
         impl $owner {
-            /// These paths below any directory, such as one under a temporary name that is still being filled.
+            /// Applies this layout to any directory, such as one that is still being filled under a temporary name.
             pub(crate) fn at(dir: PathBuf) -> Self {
                 Self { dir }
             }
@@ -50,6 +64,8 @@ macro_rules! directory {
 #[derive(Debug, Clone)]
 pub(crate) struct Paths {
     root: PathBuf,
+    /// Set by [`Paths::open`]. Under sudo, dropping the last clone gives the files that root created to the invoking
+    /// user.
     _handover: Option<Arc<Handover>>,
 }
 
@@ -58,32 +74,31 @@ paths! { Paths.root:
     kernels = "cache/kernels",
     /// Downloaded VMMs, and the files that a download needs.
     vmms = "cache/monitors",
-    /// The files that callers on other hosts have sent, each named by its digest.
+    /// The files that remote callers have uploaded, each named by its digest.
     blobs = "cache/blobs",
-    /// The modules of callers' build trees and packages.
+    /// The kernel modules from callers' build trees and packages.
     modules = "cache/modules",
-    /// The sockets of the processes that keep connections to guests.
+    /// The sockets of the keepers, the processes that keep SSH connections open between CLI commands.
     keepers = "cache/keepers",
     /// A caller's locks and notes about remote hosts.
     hosts = "cache/hosts",
     /// The digests of callers' kernels and disk files, so that unchanged files are not read again.
     digests = "cache/digests",
     keys = "keys",
-    /// The lock that is held while a key of the installation is made.
+    /// The lock that is held while one of this installation's SSH keys is generated.
     key_lock = "keys/lock",
-    /// The lock that is held for the instant in which a VM is created, because its name must be unique among all
-    /// clusters.
+    /// The lock that is held briefly while a VM is created, because its name must be unique across all clusters.
     names_lock = "names.lock",
-    /// The snapshots that have a name.
+    /// The named snapshots.
     snapshots = "snapshots",
-    /// The snapshots of golden snapshots, which warm starts make for themselves. Each is named by the hash of what it
-    /// depends on.
+    /// The golden snapshots, which warm starts create and fork. Each is named by a hash of everything that it depends
+    /// on.
     goldens = "cache/golden",
-    /// The locks and notes of the setups of tests. Their VMs are snapshots.
+    /// The locks and notes of cached test setups. The VMs of a setup are stored as a snapshot.
     setups = "cache/setups",
     /// What this caller remembers about the input files of its setups, on whichever host they run.
     setup_memos = "cache/setup-memos",
-    /// A lock for each snapshot that a search has made for itself, under the snapshot's name.
+    /// One lock for each snapshot that a search has created for its own use, named after the snapshot.
     searches = "cache/searches",
     /// The layers of derived images. Each is in a directory named by its key.
     layers = "cache/layers",
@@ -91,7 +106,7 @@ paths! { Paths.root:
     derived = "cache/derived",
     /// The bundles of failed tests, unless the caller names another directory.
     bundles = "bundles",
-    /// The lock that is held for the instant in which memory is given out.
+    /// The lock that is held briefly while memory is reserved.
     memory_lock = "memory.lock",
     /// The memory reservations of VMs, and the queue of starts that wait for memory.
     memory = "memory",
@@ -99,7 +114,7 @@ paths! { Paths.root:
 }
 
 impl Paths {
-    /// The state directory of this process's user, or under sudo of the invoking one: `FLEETBOX_HOME`, or else `~/.fleetbox`.
+    /// The state directory: `FLEETBOX_HOME`, or else `~/.fleetbox`. Under sudo, `~` is the invoking user's home.
     pub(crate) fn from_env() -> Result<Self> {
         match env::path(env::HOME) {
             Some(root) => Self::at(&root),
@@ -107,9 +122,12 @@ impl Paths {
         }
     }
 
-    /// Refuses a state directory that belongs to another user, or that others can write to. Under sudo the invoking user gets
-    /// the files that root made there when the last clone of the result is dropped.
+    /// Checks that the state directory is safe to use: it must not belong to another user, or be writable by others.
+    ///
+    /// Under sudo, the files that root creates in it are given to the invoking user when the last clone of the result
+    /// is dropped.
     pub(crate) fn open(&self) -> Result<Self> {
+        // In a setuid executable, a less privileged caller controls the environment, and so chooses this directory.
         if crate::sys::system::process::has_rights_of_its_file() {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
@@ -118,7 +136,9 @@ impl Paths {
             .hint("remove its setuid bit (chmod u-s) or its capabilities (setcap -r); fleetbox needs neither"));
         }
         super::permissions::check(&self.root)?;
-        Ok(Self { _handover: Some(Arc::new(Handover::new(&self.root))), ..self.clone() })
+
+        let handover = Arc::new(Handover::new(&self.root));
+        Ok(Self { root: self.root.clone(), _handover: Some(handover) })
     }
 
     pub(crate) fn at(root: &Path) -> Result<Self> {
@@ -157,7 +177,7 @@ impl Paths {
         SnapshotPaths { dir: self.goldens().join(key) }
     }
 
-    /// The lock that is held while this golden snapshot is made.
+    /// The lock that is held while this golden snapshot is created.
     pub(crate) fn golden_lock(&self, key: &str) -> PathBuf {
         self.goldens().join(format!("{key}.lock"))
     }
@@ -172,8 +192,8 @@ impl Paths {
         self.memory().join(format!("{cluster}.{vm}"))
     }
 
-    /// The file of a start that waits for memory. It begins with a dot, which no cluster's name does. The files sort by
-    /// their number.
+    /// The queue entry of a start that is waiting for memory. Its name begins with a dot, which no cluster's name does,
+    /// so it cannot be mistaken for a reservation. The number is padded so that the files sort in queue order.
     pub(crate) fn memory_turn(&self, number: u64) -> PathBuf {
         self.memory().join(format!("{MEMORY_TURN_PREFIX}{number:020}"))
     }
@@ -195,14 +215,14 @@ impl Paths {
         }
     }
 
-    /// Makes the state directory for its owner only.
+    /// Creates the state directory, with access for its owner only.
     pub(crate) fn prepare_root(&self) -> Result<()> {
         make_private_dir(&self.root)?;
-        // Another user may have made it since the first check, if it was missing then.
+        // Check again. If the directory was missing when `open` checked it, another user may have created it since.
         super::permissions::check(&self.root)
     }
 
-    /// Does the same as [`Paths::prepare_root`], and makes the directory of `cluster`.
+    /// Creates the state directory and the directory of `cluster`.
     pub(crate) fn prepare(&self, cluster: &Name) -> Result<ClusterPaths> {
         self.prepare_root()?;
         let paths = self.cluster(cluster);
@@ -215,30 +235,30 @@ impl Paths {
 
 const MEMORY_TURN_PREFIX: &str = ".turn-";
 
-/// The cluster and the VM in the file name of a [`Paths::memory_of`], or `None` for other files.
+/// The inverse of [`Paths::memory_of`]: returns the cluster and the VM in a file name, or `None` for any other file.
 pub(crate) fn parse_reservation_name(file_name: &str) -> Option<(Name, Name)> {
     let (cluster, vm) = file_name.split_once('.')?;
     Some((Name::new(cluster).ok()?, Name::new(vm).ok()?))
 }
 
-/// The number in the file name of a [`Paths::memory_turn`], or `None` for other files.
+/// The inverse of [`Paths::memory_turn`]: returns the number in a file name, or `None` for any other file.
 pub(crate) fn parse_turn_number(file_name: &str) -> Option<u64> {
     file_name.strip_prefix(MEMORY_TURN_PREFIX)?.parse().ok()
 }
 
 directory! {
-    /// The directory of one cluster.
+    /// The directory of one cluster. Each member has a subdirectory in it. Every other name in it contains a dot, which
+    /// a VM's name never does, so the two cannot collide.
     ClusterPaths:
-    /// The lock that is held while members are created, started or removed. Every file name in this directory has a
-    /// dot, which no VM's name has.
+    /// The lock that is held while members are created, started or removed.
     lock = "cluster.lock",
     /// The lock that the holder holds as long as it runs.
     holder_lock = "holder.lock",
     socket = "holder.sock",
     holder_log = "holder.log",
-    /// The timeline of the cluster. The newest entry is the last.
+    /// The cluster's timeline, with the newest entry last.
     timeline = "timeline.jsonl",
-    /// The older part of the timeline.
+    /// The previous timeline file, after a rotation.
     old_timeline = "timeline.old.jsonl",
 }
 
@@ -248,14 +268,15 @@ impl ClusterPaths {
         Name::new(&self.dir.file_name().unwrap_or_default().to_string_lossy())
     }
 
-    /// The lock that is held for the instant in which a cluster of this state directory takes a subnet of the host.
+    /// The lock that is held briefly while a cluster chooses a host subnet. All clusters of the state directory share
+    /// it.
     pub(crate) fn subnets_lock(&self) -> PathBuf {
-        let root = self.dir.ancestors().nth(2).unwrap_or(&self.dir);
-        root.join("subnets.lock")
+        // This directory is STATE_DIR/clusters/CLUSTER.
+        let state_dir = self.dir.ancestors().nth(2).unwrap_or(&self.dir);
+        state_dir.join("subnets.lock")
     }
 
-    /// The beginning of the label on the host's network links that belong to this cluster. The holder's part follows
-    /// it.
+    /// The prefix of the label on this cluster's host network links. The holder appends its pid.
     pub(crate) fn link_label(&self) -> String {
         format!("fleetbox {} of ", self.dir.display())
     }
@@ -277,43 +298,45 @@ directory! {
     earlier_consoles = "earlier-consoles.log",
     /// Marks a VM whose first boot has failed.
     never_up = "never.up",
-    /// The seconds that the host had slept when the guest was last dialled.
+    /// The host's total sleep time, in seconds, when the guest was last connected to. If it grows, the guest's clock is
+    /// set.
     host_slept = "host-slept",
     /// The log of the VMM.
     vmm_log = "vmm.log",
-    /// The directory in which the VMM writes files on request, before they are moved to their place.
+    /// The directory in which the VMM writes requested files, before they are moved to their destination.
     scratch = "scratch",
     /// The variables of the guest's firmware, if it has any.
     firmware_variables = "firmware.fd",
-    /// The directory with the kernel that the guest installed, if it is not that of the image.
+    /// The directory with the kernel that the guest installed, if it differs from the image's kernel.
     own_kernel = "kernel",
     /// The directory with the state of the VM's TPM.
     tpm = "tpm",
-    /// A test that stands still at the VM has a share of this file, and goes on when the file is gone.
+    /// A test that is paused at this VM holds a share in this file. Removing the file resumes the test.
     breakpoint = "breakpoint.lock",
     known_hosts = "known_hosts",
-    /// Marks a member that is made together with others, until all of them are up. The process that starts them has a
-    /// lock on it; if it dies, the member goes.
+    /// Marks a member that is created together with others, until all of them are up. The starting process holds a lock
+    /// on this file. If that process dies, the member is removed.
     unfinished = "unfinished.lock",
 }
 
 directory! {
-    /// The files that have the same names in a VM and in a snapshot. Most hold what a caller has added to the VM.
+    /// The files that have the same names in a VM's directory and in a snapshot of it. Most contain something that the
+    /// caller added to the image: a kernel, an initrd or an extra disk.
     AddedPaths:
     kernel = "given-kernel",
-    /// The release of that kernel, as text.
+    /// The release string of the caller's kernel.
     release = "given-release",
     initrd = "given-initrd",
-    /// A [`GivenCode`](crate::model::given_code::GivenCode). VMs of earlier releases have none.
+    /// The record of the kernel and module builds that the VM was given. VMs of earlier releases have none.
     code = "given-code.json",
-    /// The guest's cloud-init instance. VMs of earlier releases have none.
+    /// The guest's cloud-init instance ID. VMs of earlier releases have none.
     instance = "instance.json",
 }
 
 impl AddedPaths {
-    /// The overlay of an extra disk that has so many layers below it. In a snapshot it is a layer itself.
-    pub(crate) fn overlay(&self, disk: &Name, below: u16) -> PathBuf {
-        self.dir.join(format!("disk-{disk}.{below}.qcow2"))
+    /// The overlay of an extra disk, on top of `layers_below` layers. In a snapshot, it becomes a layer itself.
+    pub(crate) fn overlay(&self, disk: &Name, layers_below: u16) -> PathBuf {
+        self.dir.join(format!("disk-{disk}.{layers_below}.qcow2"))
     }
 
     /// The copy of the file or image that an extra disk was made from.
@@ -321,12 +344,12 @@ impl AddedPaths {
         self.dir.join(format!("disk-{disk}.raw"))
     }
 
-    /// An overlay that is only needed while the VM is saved.
+    /// A temporary overlay, which is only needed while the VM is being saved.
     pub(crate) fn spare(&self, disk: &Name) -> PathBuf {
         self.dir.join(format!("disk-{disk}.spare.qcow2"))
     }
 
-    /// A disk that members share. It is in the directory of their cluster.
+    /// A disk that several members share. It is one level up, in their cluster's directory.
     pub(crate) fn shared(&self, disk: &Name) -> PathBuf {
         self.dir().with_file_name(format!("shared-{disk}.raw"))
     }
@@ -339,22 +362,23 @@ impl MemberPaths {
 
     /// The state directory that the member is in.
     pub(crate) fn state_dir(&self) -> &Path {
+        // This directory is STATE_DIR/clusters/CLUSTER/VM.
         self.dir.ancestors().nth(3).unwrap_or(&self.dir)
     }
 
-    /// A layer below the disk.
+    /// A read-only layer below the VM's disk.
     pub(crate) fn layer(&self, layer: &str) -> PathBuf {
         self.dir.join(layer)
     }
 
-    /// The drive of the fixture with this number.
-    pub(crate) fn fixture(&self, place: usize) -> PathBuf {
-        self.dir.join(fixture_name(place))
+    /// The drive of the fixture at this index.
+    pub(crate) fn fixture(&self, index: usize) -> PathBuf {
+        self.dir.join(fixture_name(index))
     }
 }
 
-fn fixture_name(place: usize) -> String {
-    format!("fixture-{place}.img")
+fn fixture_name(index: usize) -> String {
+    format!("fixture-{index}.img")
 }
 
 directory! {
@@ -362,7 +386,7 @@ directory! {
     SnapshotPaths:
     /// The snapshot's record. A snapshot exists if this file exists.
     record = "snapshot.json",
-    /// An empty file whose modification time is that of the snapshot's last use.
+    /// An empty file whose modification time shows when the snapshot was last used.
     used = "used",
     /// The failing state of a crash test that began at this snapshot.
     finding = "finding.json",
@@ -371,11 +395,14 @@ directory! {
 impl SnapshotPaths {
     /// The state directory that the snapshot is in.
     pub(crate) fn state_dir(&self) -> &Path {
+        // This directory is either STATE_DIR/cache/golden/KEY or STATE_DIR/snapshots/NAME.
         let is_golden = self.dir.parent().is_some_and(|parent| parent.ends_with("cache/golden"));
-        self.dir.ancestors().nth(if is_golden { 3 } else { 2 }).unwrap_or(&self.dir)
+        let depth = if is_golden { 3 } else { 2 };
+        self.dir.ancestors().nth(depth).unwrap_or(&self.dir)
     }
 
-    /// A recording of a crash test that began at this snapshot.
+    /// A recording of disk writes, for a crash test that began at this snapshot. The workload has one recording for
+    /// each crash model. The recordings of recoveries and faults are numbered instead.
     pub(crate) fn writes(&self, model: CrashModel, number: Option<u32>) -> PathBuf {
         match (model, number) {
             (_, Some(number)) => self.dir.join(format!("writes-{number}.log")),
@@ -384,7 +411,8 @@ impl SnapshotPaths {
         }
     }
 
-    /// Marks a golden snapshot whose disk is the provisioned root with that key.
+    /// A marker file which shows that this golden snapshot's disk can also serve as the provisioned root disk for lean
+    /// boots with this key.
     pub(crate) fn root_mark(&self, key: &str) -> PathBuf {
         self.dir.join(format!("{key}.root"))
     }
@@ -399,11 +427,11 @@ directory! {
     SavedPaths:
     /// The guest's memory. It is locked while it is in use.
     memory = "memory",
-    /// The rest of the VM's state.
+    /// The rest of the VM's saved state, apart from its memory and disks.
     device = "device",
-    /// A disk that is only needed while the VM is saved.
+    /// A temporary disk, which is only needed while the VM is being saved.
     spare = "spare.qcow2",
-    /// The same for the state of a TPM.
+    /// Temporary TPM state, which is only needed while the VM is being saved.
     spare_tpm = "spare-tpm",
     vmm_log = "vmm.log",
 }
@@ -417,8 +445,8 @@ impl SavedPaths {
         self.dir.join(layer)
     }
 
-    pub(crate) fn fixture(&self, place: usize) -> PathBuf {
-        self.dir.join(fixture_name(place))
+    pub(crate) fn fixture(&self, index: usize) -> PathBuf {
+        self.dir.join(fixture_name(index))
     }
 }
 

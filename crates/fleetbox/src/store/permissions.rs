@@ -1,5 +1,7 @@
-//! Owns the check whether a directory may be the state directory: who owns it, and who may write to it. It must not make or
-//! change anything.
+//! Checks that a directory is safe to use as the state directory, based on its owner and mode. Nothing is changed.
+//!
+//! The state directory contains SSH keys, and programs that fleetbox runs. It is rejected if another user could have
+//! planted files in it, or could replace them.
 
 use std::io;
 use std::path::Path;
@@ -9,7 +11,7 @@ use rustix::fs::{FileType, Mode, Stat};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::{nofollow, user};
 
-/// The user who wants to use a state directory.
+/// The user who wants to use the state directory.
 #[derive(Debug, Clone, Copy)]
 struct StateDirUser {
     uid: u32,
@@ -17,69 +19,82 @@ struct StateDirUser {
     invoking_uid: Option<u32>,
 }
 
-/// Refuses a state directory in which another user may have prepared files, or could read and replace fleetbox's files. A
-/// missing one is fine: it will be made for its owner only.
-pub(super) fn check(root: &Path) -> Result<()> {
-    let stat = match stat_state_dir(root) {
+/// Returns an error if the state directory is unsafe or unusable. A missing directory is fine, because it will be
+/// created with access for its owner only.
+pub(super) fn check(state_dir: &Path) -> Result<()> {
+    let stat = match stat_state_dir(state_dir) {
         Ok(stat) => stat,
-        // A start reports other errors, such as a file in its place.
+        // The directory is missing, or something else is wrong that a start will report, such as a file in its path.
         Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Ok(()),
-        Err(e) if !user::is_privileged() => return Err(refusal(root, &e.to_string())),
+        Err(e) if !user::is_privileged() => return Err(refusal(state_dir, &e.to_string())),
+        // Root is denied when the path contains another user's symlink, which `nofollow` refuses to follow.
         Err(e) => {
             return Err(Error::new(
                 ErrorKind::StateRoot,
-                format!("cannot use the state directory {}", root.display()),
+                format!("cannot use the state directory {}", state_dir.display()),
             )
             .hint("set FLEETBOX_HOME to the directory's real path, without symlinks")
             .source(e));
         }
     };
+
+    // A directory that belongs to root is safe, but it is useless if this user cannot write to it.
     let uid = rustix::process::geteuid().as_raw();
-    let is_denied =
-        || rustix::fs::access(root, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS);
-    if stat.st_uid == 0 && is_denied() {
+    if stat.st_uid == 0 && is_write_denied(state_dir) {
         let hint = "use a directory that you own: `export FLEETBOX_HOME=~/.fleetbox-rs`. The Go fleetbox leaves \
             ~/.fleetbox owned by root";
-        return Err(refusal(root, "it belongs to root").hint(hint));
+        return Err(refusal(state_dir, "it belongs to root").hint(hint));
     }
+
     match permission_problem(&stat, StateDirUser { uid, invoking_uid: user::invoking_uid() }) {
         None => Ok(()),
-        Some(why) => Err(refusal(root, &why)),
+        Some(problem) => Err(refusal(state_dir, &problem)),
     }
 }
 
-fn stat_state_dir(root: &Path) -> io::Result<Stat> {
+fn is_write_denied(dir: &Path) -> bool {
+    rustix::fs::access(dir, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS)
+}
+
+/// Ordinary users may follow their own symlinks, but root must not follow a symlink that another user controls.
+fn stat_state_dir(state_dir: &Path) -> io::Result<Stat> {
     if user::is_privileged() {
-        return Ok(rustix::fs::fstat(nofollow::open_dir(root)?)?);
+        return Ok(rustix::fs::fstat(nofollow::open_dir(state_dir)?)?);
     }
-    Ok(rustix::fs::stat(root)?)
+    Ok(rustix::fs::stat(state_dir)?)
 }
 
+/// Describes why a directory with this owner and mode is unsafe for `user`, or returns `None` if it is safe.
 fn permission_problem(stat: &Stat, user: StateDirUser) -> Option<String> {
+    // A start reports a file that is in the directory's place.
     if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
         return None;
     }
+
     let owner = stat.st_uid;
-    if ![Some(0), Some(user.uid), user.invoking_uid].contains(&Some(owner)) {
+    let is_trusted_owner = owner == 0 || owner == user.uid || user.invoking_uid == Some(owner);
+    if !is_trusted_owner {
         return Some(format!(
             "it belongs to user {owner}, but fleetbox is running as user {}",
             user.uid
         ));
     }
+
     let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.contains(Mode::WOTH) {
         return Some("it is world-writable".to_owned());
     }
-    // Distributions give each user a group with the same number and no other members.
+    // Many distributions give each user a private group with the same number, and use a umask of 002. Write access for
+    // that group is common and harmless.
     if mode.contains(Mode::WGRP) && stat.st_gid != owner {
         return Some(format!("group {} can write to it", stat.st_gid));
     }
     None
 }
 
-fn refusal(root: &Path, why: &str) -> Error {
-    let root = root.display();
-    Error::new(ErrorKind::StateRoot, format!("cannot use the state directory {root}")).because(why).hint(
+fn refusal(state_dir: &Path, problem: &str) -> Error {
+    let message = format!("cannot use the state directory {}", state_dir.display());
+    Error::new(ErrorKind::StateRoot, message).because(problem).hint(
         "set FLEETBOX_HOME to a directory that you own and that others cannot write to (chmod go-w)",
     )
 }
@@ -92,7 +107,9 @@ mod tests {
 
     fn why(uid: u32, gid: u32, mode: rustix::fs::RawMode, user: StateDirUser) -> Option<String> {
         let mut stat = rustix::fs::stat("/").unwrap();
-        (stat.st_uid, stat.st_gid, stat.st_mode) = (uid, gid, 0o040_000 | mode);
+        stat.st_uid = uid;
+        stat.st_gid = gid;
+        stat.st_mode = 0o040_000 | mode;
         permission_problem(&stat, user)
     }
 
@@ -142,7 +159,8 @@ mod tests {
             return;
         }
         let base = tempfile::tempdir().unwrap();
-        let (home, root) = (base.path().join("home"), base.path().join("root"));
+        let home = base.path().join("home");
+        let root = base.path().join("root");
         std::fs::create_dir(&home).unwrap();
         std::fs::create_dir(&root).unwrap();
         symlink(&root, home.join("link")).unwrap();

@@ -1,5 +1,9 @@
-//! Owns which cluster's directory a VM is in, or belongs in. No other file may derive a cluster from a VM's name. It
-//! must not create anything but a lock.
+//! Finds the cluster that a VM is in, or should be created in.
+//!
+//! A VM's directory is inside its cluster's directory, but users refer to a VM by its name alone. The name suggests a
+//! cluster (`web-2` is probably in `web`), but a VM with any name can be in any cluster. So names must be unique across
+//! the state directory, and no other file may infer a cluster from a VM's name. Nothing here creates anything but a
+//! lock.
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;
@@ -9,17 +13,17 @@ use crate::store::lock::{self, Lock};
 use crate::store::paths::Paths;
 use crate::store::record;
 
-/// Finds the VM of that name.
+/// Reads the record of the VM with this name, or returns `None` if there is no such VM.
 pub(crate) fn find(paths: &Paths, vm: &Name) -> Result<Option<VmRecord>> {
     let Some(cluster) = cluster_of(paths, vm)? else { return Ok(None) };
     let cluster = paths.cluster(&cluster);
-    // The VM may be removed at any time.
+    // This can still return `None`, because the VM may be removed at any time.
     VmRecord::read(&cluster.member(vm))
 }
 
-/// The cluster that has a VM of that name, whatever its record says. The cluster that the name suggests is checked
-/// first; members with names of their own may be in any cluster.
+/// The cluster whose directory contains a VM with this name. The VM's record is not read, so it may be damaged.
 pub(crate) fn cluster_of(paths: &Paths, vm: &Name) -> Result<Option<Name>> {
+    // Try the cluster that the name suggests first, which usually avoids listing all clusters.
     let likely = vm.likely_cluster();
     if contains_vm(paths, &likely, vm)? {
         return Ok(Some(likely));
@@ -35,43 +39,46 @@ pub(crate) fn cluster_of(paths: &Paths, vm: &Name) -> Result<Option<Name>> {
 fn contains_vm(paths: &Paths, cluster: &Name, vm: &Name) -> Result<bool> {
     let config = paths.cluster(cluster).member(vm).config();
     match config.try_exists() {
-        // This state directory cannot be used and has no VMs. A start reports what is wrong with it.
+        // A file is in the place of a directory, so there are no VMs here. A start will report the problem.
         Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => Ok(false),
         exists => exists.map_err(|e| Error::io("find", &config, e)),
     }
 }
 
-/// The cluster to start a VM in: the one that was asked for, or else the one that has the VM, or else the one that its
-/// name suggests. If the VM is in another cluster than the one asked for, that is a conflict.
-pub(crate) fn cluster_for(paths: &Paths, vm: &Name, asked: Option<&Name>) -> Result<Name> {
-    match (cluster_of(paths, vm)?, asked) {
-        (Some(has), Some(asked)) if has != *asked => Err(name_conflict(vm, asked, &has)),
-        (Some(has), _) => Ok(has),
-        (None, Some(asked)) => Ok(asked.clone()),
+/// Chooses the cluster in which to start a VM. An existing VM stays in its cluster, and requesting a different one is a
+/// conflict. A new VM goes into the `requested` cluster, or else the one that its name suggests.
+pub(crate) fn cluster_for(paths: &Paths, vm: &Name, requested: Option<&Name>) -> Result<Name> {
+    match (cluster_of(paths, vm)?, requested) {
+        (Some(existing), Some(requested)) if existing != *requested => {
+            Err(name_conflict(vm, requested, &existing))
+        }
+        (Some(existing), _) => Ok(existing),
+        (None, Some(requested)) => Ok(requested.clone()),
         (None, None) => Ok(vm.likely_cluster()),
     }
 }
 
-/// Claims a VM name for a cluster, because names are unique in the state directory. The lock is held for the instant in
-/// which the VM is created.
+/// Checks that no other cluster contains a VM with this name. The caller must hold the returned lock until it has
+/// created the VM, and no longer, since all clusters share that lock.
 pub(crate) fn claim(paths: &Paths, vm: &Name, cluster: &Name) -> Result<Lock> {
-    let claim = lock::lock_briefly(&paths.names_lock())?;
+    // Check under the lock. Otherwise two clusters could both find the name free, and both create the VM.
+    let names_lock = lock::lock_briefly(&paths.names_lock())?;
     match cluster_of(paths, vm)? {
-        Some(has) if has != *cluster => Err(name_conflict(vm, cluster, &has)),
-        _ => Ok(claim),
+        Some(existing) if existing != *cluster => Err(name_conflict(vm, cluster, &existing)),
+        _ => Ok(names_lock),
     }
 }
 
-fn name_conflict(vm: &Name, asked: &Name, has: &Name) -> Error {
+fn name_conflict(vm: &Name, requested: &Name, existing: &Name) -> Error {
     Error::new(
         ErrorKind::Conflict,
-        format!("the VM cannot start in the cluster {asked} because the cluster {has} already has a VM with this name"),
+        format!("the VM cannot start in the cluster {requested} because the cluster {existing} already has a VM with this name"),
     )
     .vm(vm.as_str())
     .hint(format!("choose another name, or run `fleetbox rm {vm}` first"))
 }
 
-/// The error for a name that no VM has. It suggests the most similar name.
+/// The error for an unknown VM name. Its hint suggests the most similar existing name.
 pub(crate) fn not_found(paths: &Paths, name: &Name) -> Error {
     let records = record::all(paths).unwrap_or_default().into_iter().flatten();
     let known: Vec<String> = records.map(|record| record.name.to_string()).collect();

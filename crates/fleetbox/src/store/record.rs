@@ -1,5 +1,8 @@
-//! Owns the record of a VM, `config.json`, which has its settings as they were at its creation. The directories with
-//! these records are the whole database. It must not know whether the VM runs.
+//! Reads, writes and lists the records of VMs. A record, `config.json`, contains the settings that a VM was created
+//! with.
+//!
+//! There is no index: a VM exists if its directory contains a record, and listing VMs means walking those directories.
+//! A record does not say whether the VM is running. Only the cluster's holder knows that.
 
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -19,14 +22,18 @@ use crate::model::record::{ImageStamp, VmRecord};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
 use crate::store::{moved, optional};
 
-/// Format 1 has two forms. That of release 0d87953 is the same as format 2. Format 3 marks a record with
-/// `extends_image`, so that a release without that field asks for an update instead of calling the record damaged.
-/// Release 3873237e wrote the field into records of format 2. Format 4 does the same for `agent` and `no_agent`.
+/// The formats of a VM record. Releases are named by their commit.
+///
+/// 1. Written by 1d7dc80, which lacked some fields (see [`upgrade`]), and by 0d87953, in the same form as format 2.
+/// 2. The basic current form.
+/// 3. Marks a record that contains `extends_image`, so that a release without that field asks for an update instead of
+///    calling the record damaged. Release 3873237e still wrote the field into records of format 2.
+/// 4. Marks a record that contains `agent` or `no_agent`, for the same reason.
 pub(super) const FORMAT: Format =
     Format { field: "format", newest: 4, kind: ErrorKind::StateRoot, upgrade };
 
-/// The oldest format that can describe a new VM. It may join a cluster whose holder is of an earlier release, and that
-/// holder reads its record.
+/// The oldest format that can describe this VM. Always writing the newest would not work: the VM may join a cluster
+/// whose holder is from an earlier release, and that holder must be able to read its record.
 fn format_for(spec: &VmSpec, agent: AgentState) -> u32 {
     if spec.no_agent || agent.has_nic() {
         4
@@ -37,12 +44,14 @@ fn format_for(spec: &VmSpec, agent: AgentState) -> u32 {
     }
 }
 
-/// The number stays 1, so that a holder of 0d87953 that runs the VM still reads its record after a change.
-pub(super) fn upgrade(number: u32, record: &mut Value) {
-    if number > 1 {
+/// Adds the fields that a record of format 1 may lack. The format number stays 1, so that a holder from 0d87953 that is
+/// still running the VM can read the record after it has been written back.
+pub(super) fn upgrade(format_number: u32, record: &mut Value) {
+    if format_number > 1 {
         return;
     }
-    // The guests of 1d7dc80 reached every port of the host's loopback and could send as others. Both holes stay closed.
+    // Under 1d7dc80, a guest could reach every port on the host's loopback, and could forge other senders' addresses.
+    // The defaults for `host_ports` and `allow_foreign_senders` deliberately close both holes, even for those VMs.
     let defaults = json!({
         "layers": [], "aliases": [], "fixtures": [], "nested_virt": false, "durable": false,
         "host_ports": [], "allow_foreign_senders": false,
@@ -54,7 +63,8 @@ pub(super) fn upgrade(number: u32, record: &mut Value) {
 }
 
 impl ImageStamp {
-    /// The stamp of the file at `path`. A VM that boots no image has an empty path and an empty stamp.
+    /// Reads the size and modification time of the file at `path`. A VM that boots without an image has an empty path,
+    /// and gets an empty stamp.
     pub(crate) fn of(path: &Path) -> Result<Self> {
         if path.as_os_str().is_empty() {
             return Ok(Self::default());
@@ -68,16 +78,18 @@ impl ImageStamp {
             .source(e)
         })?;
         let modified = metadata.modified().map_err(|e| Error::io("read", path, e))?;
-        let since = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(Self {
             size_bytes: metadata.len(),
-            modified_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX),
+            modified_ns: u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX),
         })
     }
 }
 
 impl VmRecord {
-    /// A record of a VM that does not exist, with the values of the first member of a cluster.
+    /// A record for a hypothetical VM with this spec, as the first member of a cluster. Its name, image and keys are
+    /// placeholders. It is the template for real records, and lets code examine a VM's configuration before the VM
+    /// exists.
     pub(crate) fn described(spec: &VmSpec, backend: Backend) -> Result<Self> {
         let address::MemberAddress { address, mac } = address::place(0)?;
         let name = Name::new("described")?;
@@ -112,30 +124,37 @@ impl VmRecord {
         })
     }
 
-    /// Changes the agent's state, and the format with it.
+    /// Changes the state of the guest agent, and updates the format number, which depends on it.
     pub(crate) fn set_agent(&mut self, agent: AgentState) {
         self.agent = agent;
         self.format = format_for(&self.spec, agent);
     }
 
-    /// The record in a member's directory, or `None` if there is none.
+    /// Reads the record in a member's directory, or returns `None` if there is none.
     pub(crate) fn read(member: &MemberPaths) -> Result<Option<Self>> {
         let name = member.dir().file_name().unwrap_or_default().to_string_lossy();
-        let mut record = FORMAT.read::<Self>(&member.config(), &format!("fleetbox rm {name}"));
-        match &mut record {
-            Ok(Some(vm)) => {
-                moved::relocate_image(member.state_dir(), &mut vm.image_path, &vm.image_stamp);
+        let mut result = FORMAT.read::<Self>(&member.config(), &format!("fleetbox rm {name}"));
+        match &mut result {
+            Ok(Some(record)) => {
+                moved::relocate_image(
+                    member.state_dir(),
+                    &mut record.image_path,
+                    &record.image_stamp,
+                );
             }
+            // A record that is missing or unreadable may belong to the Go fleetbox. Such a VM must be neither replaced
+            // nor reported as damaged, so it gets an error of its own.
             _ => go_tool::refuse(member)?,
         }
-        record.map_err(|e| e.vm(name))
+        result.map_err(|e| e.vm(name))
     }
 
     pub(crate) fn write(&self, member: &MemberPaths) -> Result<()> {
         write_json(&member.config(), self)
     }
 
-    /// Returns an error if the image has changed since the disk was made. The guest would read garbage.
+    /// Returns an error if the image has changed since the VM was created. The VM's disk is an overlay on the image, so
+    /// the guest would read garbage.
     pub(crate) fn check_image(&self) -> Result<()> {
         self.check_base_image().map_err(|e| {
             e.vm(self.name.as_str())
@@ -143,7 +162,7 @@ impl VmRecord {
         })
     }
 
-    /// Does the same for anything that is based on the image.
+    /// Like [`VmRecord::check_image`], but the error does not name the VM, so it also suits a snapshot.
     pub(crate) fn check_base_image(&self) -> Result<()> {
         if ImageStamp::of(&self.image_path)?.matches(&self.image_stamp) {
             return Ok(());
@@ -159,38 +178,45 @@ impl VmRecord {
     }
 }
 
-/// The members of a cluster, sorted by name. If a member's record cannot be read, only that member is an error.
+/// The members of a cluster, sorted by name, without the VMs of the Go fleetbox. An unreadable record only makes that
+/// member an error.
 pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<Result<VmRecord>>> {
-    let names = subdirectory_names(cluster.dir())?;
-    let read = |name| {
-        let member = cluster.member(name);
-        VmRecord::read(&member)
-            .transpose()
-            .filter(|record| record.is_ok() || !go_tool::owns(&member))
-    };
-    Ok(names.iter().filter_map(read).collect())
+    let mut members = Vec::new();
+    for name in subdirectory_names(cluster.dir())? {
+        let member = cluster.member(&name);
+        match VmRecord::read(&member) {
+            Ok(Some(record)) => members.push(Ok(record)),
+            Err(e) if !go_tool::owns(&member) => members.push(Err(e)),
+            Ok(None) | Err(_) => {}
+        }
+    }
+    Ok(members)
 }
 
-/// The indices of a cluster's members. A record that cannot be used keeps its index.
+/// The member indices that are in use in a cluster. An index determines the member's address.
 ///
 /// # Errors
-/// A record does not even tell its index. A new member might get the address of that VM.
+/// If a record is so damaged that its index is unknown, because a new member might then get that VM's address.
 pub(crate) fn indices(cluster: &ClusterPaths) -> Result<Vec<usize>> {
     #[derive(Deserialize)]
     struct Indexed {
         index: usize,
     }
+
     let mut indices = Vec::new();
-    for member in subdirectory_names(cluster.dir())?.iter().map(|name| cluster.member(name)) {
+    for name in subdirectory_names(cluster.dir())? {
+        let member = cluster.member(&name);
+        // Read only the index, so that a record which is otherwise unusable, such as a newer one, still reserves it.
         match optional::read_json(&member.config()) {
             Some(Indexed { index }) => indices.push(index),
+            // The full read distinguishes a missing record from a damaged one, and produces the error for the latter.
             None => indices.extend(VmRecord::read(&member)?.map(|record| record.index)),
         }
     }
     Ok(indices)
 }
 
-/// The VMs of all clusters. The error of a record that cannot be read names its VM.
+/// The VMs of all clusters. An unreadable record becomes an error that names its VM.
 pub(crate) fn all(paths: &Paths) -> Result<Vec<Result<VmRecord>>> {
     let mut all = Vec::new();
     for cluster in clusters(paths)? {
@@ -206,10 +232,11 @@ pub(crate) fn lowest_free(taken: &[usize]) -> usize {
 
 /// The names of all clusters that have a directory.
 pub(crate) fn clusters(paths: &Paths) -> Result<Vec<Name>> {
-    // A state directory that cannot be used has no VMs. A start reports what is wrong with it.
+    // If a file is in the place of the state directory, the list is empty. A start will report the problem.
     subdirectory_names(&paths.clusters())
 }
 
+/// The sorted subdirectories of `dir` whose names are valid for a cluster or a VM.
 fn subdirectory_names(dir: &Path) -> Result<Vec<Name>> {
     let names = optional::subdirectories(dir)?;
     Ok(names.into_iter().filter_map(|name| Name::new(&name).ok()).collect())

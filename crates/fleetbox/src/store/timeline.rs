@@ -1,9 +1,12 @@
-//! Owns the file of a cluster's timeline: the format of its lines, its maximum size, appending and reading. It must not
-//! decide which events are recorded.
+//! Writes and reads a cluster's timeline, the log of everything that was done to its VMs, such as boots and faults. The
+//! holder decides which events to record, and is the only writer.
 //!
-//! A line is one [`TimelineEntry`] as a JSON object, with the number of its format.
-//! When the file has reached [`BYTES_MAX`], it replaces the older file, and a new one
-//! begins. So at least the last [`BYTES_MAX`] of lines are kept, and at most twice that.
+//! Each line is one [`TimelineEntry`] as a JSON object, with its own format number, because holders of different
+//! releases append to the same file. A line that was cut short, or cannot be understood, does not affect the other
+//! lines.
+//!
+//! When the file reaches [`BYTES_MAX`], it replaces the previous file and a new one begins. So at least that many bytes
+//! of history are kept, and at most twice as many.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -23,10 +26,11 @@ use crate::model::spec::Name;
 use crate::model::timeline::{TimelineEntry, TimelineEvent};
 use crate::sys::nofollow;
 
-/// The maximum size of one file, in bytes: some twenty thousand lines.
+/// The maximum size of one file, which is enough for about twenty thousand lines.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Lines without a number count as format 1, in the form of either release. That of 0d87953 is the same as format 2.
+/// A line without a number counts as format 1, which two releases wrote: 0d87953, in the same form as format 2, and
+/// 1d7dc80, whose lines [`upgrade`] converts.
 const FORMAT: Format = Format { field: "format", newest: 2, kind: ErrorKind::StateRoot, upgrade };
 
 #[derive(Serialize, Deserialize)]
@@ -36,31 +40,36 @@ struct TimelineLine {
     entry: TimelineEntry,
 }
 
-/// Release 1d7dc80 wrote times as numbers, and had other names for two fields.
-fn upgrade(number: u32, line: &mut Value) {
-    let Some(line) = line.as_object_mut().filter(|line| number == 1 && line.contains_key("at_us"))
-    else {
+/// Converts a line from release 1d7dc80, which wrote times as plain numbers and named two fields differently.
+fn upgrade(format_number: u32, line: &mut Value) {
+    let Some(line) = line.as_object_mut() else { return };
+    let is_from_1d7dc80 = format_number == 1 && line.contains_key("at_us");
+    if !is_from_1d7dc80 {
         return;
-    };
-    let wall: fn(u64) -> Value = |us| json!(SystemTime::UNIX_EPOCH + Duration::from_micros(us));
+    }
+
+    let wall_time: fn(u64) -> Value =
+        |us| json!(SystemTime::UNIX_EPOCH + Duration::from_micros(us));
     let micros: fn(u64) -> Value = |us| json!(Duration::from_micros(us));
     let millis: fn(u64) -> Value = |ms| json!(Duration::from_millis(ms));
-    let times = [
-        ("at_us", "at", wall),
-        ("holder_us", "holder_started", wall),
+    let time_fields = [
+        ("at_us", "at", wall_time),
+        ("holder_us", "holder_started", wall_time),
         ("since_start_us", "since_start", micros),
         ("paused_us", "paused", micros),
         ("lasted_us", "lasted", micros),
         ("grace_ms", "grace", millis),
     ];
-    for (old, new, time) in times {
-        if let Some(count) = line.remove(old).and_then(|count| count.as_u64()) {
-            line.insert(new.to_owned(), time(count));
+    for (old_name, new_name, convert) in time_fields {
+        if let Some(count) = line.remove(old_name).and_then(|count| count.as_u64()) {
+            line.insert(new_name.to_owned(), convert(count));
         }
     }
-    for (old, new) in [("what", "event"), ("fault", "what")] {
-        if let Some(value) = line.remove(old) {
-            line.insert(new.to_owned(), value);
+
+    // The order matters, because the second rename reuses the name that the first one frees.
+    for (old_name, new_name) in [("what", "event"), ("fault", "what")] {
+        if let Some(value) = line.remove(old_name) {
+            line.insert(new_name.to_owned(), value);
         }
     }
 }
@@ -69,8 +78,11 @@ fn upgrade(number: u32, line: &mut Value) {
 pub(crate) struct Appender {
     paths: ClusterPaths,
     file: File,
+    /// The current size of the file.
     bytes: u64,
+    /// The holder's start on the monotonic clock, from which each entry's `since_start` is measured.
     start: Instant,
+    /// The holder's start on the wall clock, which tells the entries of different holders apart.
     holder_started: SystemTime,
     /// Whether the file may end with an incomplete line.
     torn: bool,
@@ -78,18 +90,26 @@ pub(crate) struct Appender {
 }
 
 impl Appender {
-    /// Continues the file of former holders, and records the start of this one.
+    /// Opens the timeline, keeping the entries of earlier holders, and records that this holder has started.
     pub(crate) fn open(paths: &ClusterPaths) -> Result<Self> {
         Self::open_with_limit(paths, BYTES_MAX)
     }
 
     fn open_with_limit(paths: &ClusterPaths, bytes_max: u64) -> Result<Self> {
         let path = paths.timeline();
-        let opened = open_to_append(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
-        let (bytes, file) = opened.map_err(|e| Error::io("open", &path, e))?;
-        let (paths, start, holder_started) = (paths.clone(), Instant::now(), SystemTime::now());
-        let mut appender =
-            Self { paths, file, bytes, start, holder_started, torn: bytes > 0, bytes_max };
+        let file = open_to_append(&path).map_err(|e| Error::io("open", &path, e))?;
+        let bytes = file.metadata().map_err(|e| Error::io("open", &path, e))?.len();
+        let mut appender = Self {
+            paths: paths.clone(),
+            file,
+            bytes,
+            start: Instant::now(),
+            holder_started: SystemTime::now(),
+            // The previous holder may have been killed in the middle of a line.
+            torn: bytes > 0,
+            bytes_max,
+        };
+
         let version = env!("CARGO_PKG_VERSION").to_owned();
         appender
             .append(None, TimelineEvent::HolderStarted { version })
@@ -97,7 +117,7 @@ impl Appender {
         Ok(appender)
     }
 
-    /// Appends a line with the current time.
+    /// Appends an event, stamped with the current time.
     pub(crate) fn append(&mut self, vm: Option<&Name>, event: TimelineEvent) -> io::Result<()> {
         let entry = TimelineEntry {
             at: SystemTime::now(),
@@ -106,22 +126,32 @@ impl Appender {
             vm: vm.map(Name::to_string),
             event,
         };
-        let mut bytes = serde_json::to_vec(&TimelineLine { format: FORMAT.newest, entry })?;
-        bytes.push(b'\n');
+        let mut line = serde_json::to_vec(&TimelineLine { format: FORMAT.newest, entry })?;
+        line.push(b'\n');
+
+        // A full disk or a killed holder may have left an incomplete line, which would corrupt this one too. A newline
+        // separates the two. If it was not needed, it creates an empty line, which readers skip.
         if self.torn {
-            // A full disk or a killed holder may leave an incomplete line. A newline separates it from this one; readers
-            // skip an empty line.
-            bytes.insert(0, b'\n');
+            line.insert(0, b'\n');
         }
-        if self.bytes > 0 && self.bytes + bytes.len() as u64 > self.bytes_max {
-            nofollow::rename(&self.paths.timeline(), &self.paths.old_timeline())?;
-            self.file = open_to_append(&self.paths.timeline())?;
-            self.bytes = 0;
+
+        let line_bytes = line.len() as u64;
+        if self.bytes > 0 && self.bytes + line_bytes > self.bytes_max {
+            self.rotate()?;
         }
-        let written = self.file.write_all(&bytes);
-        self.torn = written.is_err();
-        self.bytes += bytes.len() as u64;
-        written
+
+        let result = self.file.write_all(&line);
+        self.torn = result.is_err();
+        self.bytes += line_bytes;
+        result
+    }
+
+    /// Replaces the previous file with the current one, and starts an empty file.
+    fn rotate(&mut self) -> io::Result<()> {
+        nofollow::rename(&self.paths.timeline(), &self.paths.old_timeline())?;
+        self.file = open_to_append(&self.paths.timeline())?;
+        self.bytes = 0;
+        Ok(())
     }
 }
 
@@ -129,37 +159,54 @@ fn open_to_append(path: &Path) -> io::Result<File> {
     nofollow::open_file(path, OFlags::RDWR | OFlags::APPEND | OFlags::CREATE)
 }
 
-/// All lines, the oldest first. A line that a killed holder or a full disk cut short is skipped.
+/// Reads all entries, oldest first. This takes no lock, so the holder may be appending at the same time.
 pub(crate) fn read(paths: &ClusterPaths) -> Result<Vec<TimelineEntry>> {
-    // The newer file is opened first. If a holder renames it meanwhile, both descriptors are of that file.
+    // The holder may rotate the files between the two opens. If the older file were opened first, the rotated file
+    // would be missed. In this order, it is opened twice instead, which can be detected.
     let newer = open_to_read(&paths.timeline())?;
-    let older = open_to_read(&paths.old_timeline())?;
-    let older = older.filter(|older| newer.as_ref().and_then(file_id) != file_id(older));
-    let mut lines = Vec::new();
-    for (file, path) in [(older, paths.old_timeline()), (newer, paths.timeline())] {
-        let Some(file) = file else { continue };
-        let mut bytes = Vec::new();
-        file.take(2 * BYTES_MAX)
-            .read_to_end(&mut bytes)
-            .map_err(|e| Error::io("read", &path, e))?;
-        for line in bytes.split(|byte| *byte == b'\n') {
-            let Ok(mut line) = serde_json::from_slice(line) else { continue };
-            format::fill(&mut line, &json!({ FORMAT.field: 1 }));
-            lines.push(match FORMAT.parse_value(line, &path, "") {
-                Ok(TimelineLine { entry, .. }) => entry,
-                Err(error) => unreadable_entry(&error, lines.last()),
-            });
-        }
+    let mut older = open_to_read(&paths.old_timeline())?;
+    if older.as_ref().and_then(file_id) == newer.as_ref().and_then(file_id) {
+        older = None;
     }
-    Ok(lines)
+
+    let mut entries = Vec::new();
+    if let Some(file) = older {
+        read_entries(file, &paths.old_timeline(), &mut entries)?;
+    }
+    if let Some(file) = newer {
+        read_entries(file, &paths.timeline(), &mut entries)?;
+    }
+    Ok(entries)
 }
 
-fn unreadable_entry(error: &Error, before: Option<&TimelineEntry>) -> TimelineEntry {
-    let unknown = (SystemTime::UNIX_EPOCH, Duration::ZERO, SystemTime::UNIX_EPOCH);
-    let (at, since_start, holder_started) =
-        before.map_or(unknown, |entry| (entry.at, entry.since_start, entry.holder_started));
-    let event = TimelineEvent::Unreadable { why: error.line() };
-    TimelineEntry { at, since_start, holder_started, vm: None, event }
+/// Appends the entries of one file to `entries`.
+fn read_entries(file: File, path: &Path, entries: &mut Vec<TimelineEntry>) -> Result<()> {
+    let mut bytes = Vec::new();
+    file.take(2 * BYTES_MAX).read_to_end(&mut bytes).map_err(|e| Error::io("read", path, e))?;
+
+    for line in bytes.split(|byte| *byte == b'\n') {
+        // Skip a line that is empty, or that a killed holder or a full disk cut short.
+        let Ok(mut value) = serde_json::from_slice(line) else { continue };
+        format::fill(&mut value, &json!({ FORMAT.field: 1 }));
+        let entry = match FORMAT.parse_value(value, path, "") {
+            Ok(TimelineLine { entry, .. }) => entry,
+            Err(error) => unreadable_entry(&error, entries.last()),
+        };
+        entries.push(entry);
+    }
+    Ok(())
+}
+
+/// A placeholder for a complete line that cannot be understood, such as one from a newer release. Its times are
+/// unknown, so it copies them from the previous entry.
+fn unreadable_entry(error: &Error, previous: Option<&TimelineEntry>) -> TimelineEntry {
+    TimelineEntry {
+        at: previous.map_or(SystemTime::UNIX_EPOCH, |entry| entry.at),
+        since_start: previous.map_or(Duration::ZERO, |entry| entry.since_start),
+        holder_started: previous.map_or(SystemTime::UNIX_EPOCH, |entry| entry.holder_started),
+        vm: None,
+        event: TimelineEvent::Unreadable { why: error.line() },
+    }
 }
 
 fn open_to_read(path: &Path) -> Result<Option<File>> {
@@ -167,6 +214,7 @@ fn open_to_read(path: &Path) -> Result<Option<File>> {
         .map_err(|e| Error::io("read", path, e))
 }
 
+/// The device and inode number, which identify a file under any name.
 fn file_id(file: &File) -> Option<(u64, u64)> {
     file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }

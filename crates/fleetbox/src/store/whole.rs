@@ -1,6 +1,10 @@
-//! Owns writing files and directories so that they appear complete or not at all, readable by their owner only. It must
-//! not know what they contain or where they belong.
+//! Creates files and directories atomically, so that they appear complete or not at all, with access for their owner
+//! only.
+//!
+//! The content is written under a temporary name in the same directory, and then renamed into place. A killed process
+//! can only leave such a temporary name behind, which cleanups recognize by its prefix.
 
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
@@ -9,12 +13,12 @@ use serde::Serialize;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::{nofollow, random};
 
-/// The prefix of the names of files and directories that are not complete yet.
+/// The name prefix of files and directories that are still being written.
 pub(crate) const HALF_MADE: &str = ".new-";
-/// The prefix of the names of files and directories that are being removed.
+/// The name prefix of files and directories that are being removed.
 pub(crate) const GONE: &str = ".gone-";
 
-/// Makes `dir` and its missing parents, accessible to their owner only.
+/// Creates `dir` and any missing parents, with access for their owner only.
 pub(crate) fn make_private_dir(dir: &Path) -> Result<()> {
     nofollow::make_dirs(dir).map_err(|e| {
         Error::new(
@@ -26,25 +30,26 @@ pub(crate) fn make_private_dir(dir: &Path) -> Result<()> {
     })
 }
 
-/// Writes a file that appears complete or not at all, readable by its owner only.
+/// Creates or replaces a file atomically. Only its owner can read it.
 pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> Result<()> {
-    use std::io::Write;
-    let half = path.with_file_name(staging_name()?);
-    let write = || {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-        let mut file = nofollow::open_file(&half, flags)?;
-        file.write_all(content)?;
-        file.sync_data()?;
-        nofollow::rename(&half, path)
-    };
-    write().map_err(|e| {
+    let staging_path = path.with_file_name(staging_name()?);
+    write_and_rename(&staging_path, path, content).map_err(|e| {
         // The file may not exist if opening it failed.
-        drop(nofollow::remove_file(&half));
+        drop(nofollow::remove_file(&staging_path));
         Error::io("write", path, e)
     })
 }
 
-/// Writes a value as JSON, in the same way.
+fn write_and_rename(staging_path: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+    let mut file = nofollow::open_file(staging_path, flags)?;
+    file.write_all(content)?;
+    // Flush first, or a host crash could persist the rename without the data.
+    file.sync_data()?;
+    nofollow::rename(staging_path, path)
+}
+
+/// Writes a value as JSON, with [`write_atomic`].
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
     let json = serde_json::to_vec_pretty(value)
         .map_err(|e| Error::new(ErrorKind::Internal, "cannot write a record").source(e))?;
@@ -55,8 +60,8 @@ fn staging_name() -> Result<String> {
     Ok(format!("{HALF_MADE}{}", random::hex::<8>()?))
 }
 
-/// A directory that is being filled, and then renamed. It is removed when this is dropped, unless [`HalfMade::keep`]
-/// was called.
+/// A directory under a temporary name, which the caller fills and then renames into place. Dropping this removes the
+/// directory, unless [`HalfMade::keep`] was called.
 #[derive(Debug)]
 pub(crate) struct HalfMade {
     path: PathBuf,
@@ -68,7 +73,7 @@ impl HalfMade {
         &self.path
     }
 
-    /// Call this after the directory was renamed.
+    /// Cancels the removal. Call this after renaming the directory.
     pub(crate) fn keep(mut self) {
         self.kept = true;
     }
@@ -84,7 +89,7 @@ impl Drop for HalfMade {
     }
 }
 
-/// Makes a directory in `parent`, under a temporary name.
+/// Creates a directory in `parent`, under a temporary name.
 pub(crate) fn half_made_dir(parent: &Path) -> Result<HalfMade> {
     let path = parent.join(staging_name()?);
     nofollow::make_dir(&path).map_err(|e| Error::io("create", &path, e))?;
@@ -100,8 +105,8 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_kept_goes() {
         let parent = tempfile::tempdir().unwrap();
-        let (gone, kept) =
-            (half_made_dir(parent.path()).unwrap(), half_made_dir(parent.path()).unwrap());
+        let gone = half_made_dir(parent.path()).unwrap();
+        let kept = half_made_dir(parent.path()).unwrap();
         std::fs::write(gone.path().join("f"), "").unwrap();
         assert_eq!(gone.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
         drop(gone);
