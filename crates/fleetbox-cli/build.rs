@@ -16,39 +16,39 @@ const SOURCES: [&str; 7] = [
 const HASH_DIGITS: usize = 8;
 
 fn main() {
-    watch("build.rs");
-    let commit = of_package().or_else(of_checkout).unwrap_or_default();
+    rerun_if_changed("build.rs");
+    let commit = commit_of_package().or_else(commit_of_checkout).unwrap_or_default();
     println!("cargo::rustc-env=SOURCE_COMMIT={commit}");
 }
 
 /// `cargo package` records the commit in a JSON file.
-fn of_package() -> Option<String> {
+fn commit_of_package() -> Option<String> {
     let info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
     let (_, rest) = info.split_once("\"sha1\": \"")?;
-    describe(rest, info.contains("\"dirty\": true"))
+    format_commit(rest, info.contains("\"dirty\": true"))
 }
 
-fn of_checkout() -> Option<String> {
+fn commit_of_checkout() -> Option<String> {
     // A copy of the source inside another repository must not report that repository's commit.
     if git(&["rev-parse", "--show-prefix"])? != "crates/fleetbox-cli/" {
         return None;
     }
     // A commit does not change `HEAD`, which names a branch, but it adds a line to the reflog.
     for file in ["HEAD", "logs/HEAD"] {
-        watch(&git(&["rev-parse", "--git-path", file])?);
+        rerun_if_changed(&git(&["rev-parse", "--git-path", file])?);
     }
-    SOURCES.into_iter().for_each(watch);
+    SOURCES.into_iter().for_each(rerun_if_changed);
     let changes = git(&[&["status", "--porcelain", "--"], &SOURCES[..]].concat())?;
-    describe(&git(&["rev-parse", "HEAD"])?, !changes.is_empty())
+    format_commit(&git(&["rev-parse", "HEAD"])?, !changes.is_empty())
 }
 
-fn describe(hash: &str, is_modified: bool) -> Option<String> {
+fn format_commit(hash: &str, is_modified: bool) -> Option<String> {
     let suffix = if is_modified { "-modified" } else { "" };
     Some(format!("{}{suffix}", hash.get(..HASH_DIGITS)?))
 }
 
 /// Cargo would run this script for every build if the path were missing.
-fn watch(path: &str) {
+fn rerun_if_changed(path: &str) {
     if Path::new(path).exists() {
         println!("cargo::rerun-if-changed={path}");
     }

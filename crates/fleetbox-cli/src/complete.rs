@@ -8,27 +8,27 @@ use fleetbox::{ImageState, VmInfo};
 
 /// Names of VMs.
 pub(crate) fn vms(current: &OsStr) -> Vec<CompletionCandidate> {
-    typed(current, described(&infos()))
+    matching_prefix(current, vm_candidates(&list_vms()))
 }
 
 /// Names of VMs, and of clusters whose name is not also a VM's.
 pub(crate) fn names(current: &OsStr) -> Vec<CompletionCandidate> {
-    let infos = infos();
+    let infos = list_vms();
     let mut clusters: Vec<&str> = infos.iter().map(|vm| vm.cluster.as_str()).collect();
     clusters.dedup();
     let clusters = clusters
         .into_iter()
         .filter(|cluster| infos.iter().all(|vm| vm.name != *cluster))
         .map(|cluster| CompletionCandidate::new(cluster).help(Some("cluster".into())));
-    typed(current, described(&infos).chain(clusters))
+    matching_prefix(current, vm_candidates(&infos).chain(clusters))
 }
 
-fn described(infos: &[VmInfo]) -> impl Iterator<Item = CompletionCandidate> {
+fn vm_candidates(infos: &[VmInfo]) -> impl Iterator<Item = CompletionCandidate> {
     infos.iter().map(|vm| CompletionCandidate::new(&vm.name).help(Some(vm.state.as_str().into())))
 }
 
 /// The candidates that begin with the typed part of the word.
-fn typed(
+fn matching_prefix(
     current: &OsStr,
     candidates: impl Iterator<Item = CompletionCandidate>,
 ) -> Vec<CompletionCandidate> {
@@ -57,16 +57,16 @@ pub(crate) fn images(current: &OsStr) -> Vec<CompletionCandidate> {
 pub(crate) fn snapshots(current: &OsStr) -> Vec<CompletionCandidate> {
     let snapshots = fleetbox::snapshots().unwrap_or_default();
     let named = snapshots.iter().flatten().filter(|snapshot| !snapshot.is_golden());
-    typed(
+    matching_prefix(
         current,
         named.map(|s| CompletionCandidate::new(s.name()).help(Some(s.members().join(" ").into()))),
     )
 }
 
 /// `NAME:/` for each VM, for the sides of a copy; the shell itself completes paths on the host.
-pub(crate) fn sides(current: &OsStr) -> Vec<CompletionCandidate> {
+pub(crate) fn copy_endpoints(current: &OsStr) -> Vec<CompletionCandidate> {
     let typed = current.to_string_lossy();
-    infos()
+    list_vms()
         .into_iter()
         .map(|vm| format!("{}:/", vm.name))
         .filter(|side| side.starts_with(&*typed))
@@ -74,7 +74,7 @@ pub(crate) fn sides(current: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-fn infos() -> Vec<VmInfo> {
+fn list_vms() -> Vec<VmInfo> {
     let listed = block_on(fleetbox::list()).and_then(Result::ok).unwrap_or_default();
     listed.into_iter().flatten().collect()
 }

@@ -27,7 +27,7 @@ fn errors() -> MutexGuard<'static, Vec<ErrorRow>> {
 }
 
 /// Finds the option in a command line that cannot be parsed.
-pub(crate) fn named_in(words: &[OsString]) -> Option<&Path> {
+pub(crate) fn path_in_arguments(words: &[OsString]) -> Option<&Path> {
     let mut options = words.iter().take_while(|word| *word != "--");
     while let Some(word) = options.next() {
         if word == "--error-file" {
@@ -51,14 +51,14 @@ pub(crate) fn add(row: ErrorRow) {
 }
 
 /// Adds something to the latest error.
-pub(crate) fn amend(change: impl FnOnce(&mut ErrorRow)) {
+pub(crate) fn amend_last(change: impl FnOnce(&mut ErrorRow)) {
     if let Some(row) = errors().last_mut() {
         change(row);
     }
 }
 
 /// The message of an error that shows a mistake in the call itself, if the caller only gets the exit code.
-pub(crate) fn unread_refusal(code: u8) -> Option<String> {
+pub(crate) fn unnoticed_mistake(code: u8) -> Option<String> {
     let is_mistake = |kind: &str| match kind {
         // A script may well ask whether a VM exists, but not by running a command in it.
         "not_found" => code == u8::MAX,

@@ -7,11 +7,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::waits;
 
-static IS_HANDLED: AtomicBool = AtomicBool::new(false);
+static COMMAND_HANDLES_SIGNALS: AtomicBool = AtomicBool::new(false);
 
 /// Declares that the command now reacts to these signals itself.
 pub(crate) fn take_over() {
-    IS_HANDLED.store(true, Ordering::SeqCst);
+    COMMAND_HANDLES_SIGNALS.store(true, Ordering::SeqCst);
 }
 
 /// Returns on Ctrl-C or SIGTERM. The caller then drops the command's work, which undoes incomplete steps.
@@ -28,7 +28,10 @@ pub(crate) async fn interrupted() {
 
 /// Runs a command. With a remote host, a watchdog thread ends the process on a signal that the command cannot react to:
 /// lookups such as `Vm::find` block the main thread until the host answers.
-pub(crate) async fn watched<T>(mut command: impl Future<Output = T> + Unpin, is_remote: bool) -> T {
+pub(crate) async fn with_watchdog<T>(
+    mut command: impl Future<Output = T> + Unpin,
+    is_remote: bool,
+) -> T {
     let (ping, mut pings) = mpsc::unbounded_channel();
     if is_remote {
         std::thread::spawn(move || watchdog(&ping));
@@ -52,12 +55,12 @@ fn watchdog(ping: &mpsc::UnboundedSender<oneshot::Sender<()>>) -> std::io::Resul
                 _ = interrupt.recv() => 130,
                 _ = terminate.recv() => 143,
             };
-            if !IS_HANDLED.load(Ordering::SeqCst) {
+            if !COMMAND_HANDLES_SIGNALS.load(Ordering::SeqCst) {
                 break default_code;
             }
             let (reply, replied) = oneshot::channel();
             drop(ping.send(reply));
-            if tokio::time::timeout(waits::BLOCKED, replied).await.is_err() {
+            if tokio::time::timeout(waits::SIGNAL_RESPONSE, replied).await.is_err() {
                 break 130;
             }
         };

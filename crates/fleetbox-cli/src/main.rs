@@ -35,18 +35,18 @@ type Outcome = Result<u8, Error>;
 fn main() -> ExitCode {
     // Without a row in the error file, the exit code of a panic would pass for a guest's.
     let code = std::panic::catch_unwind(run).unwrap_or_else(|_| {
-        report::failed_as(
+        report::failed_with_kind(
             ErrorKind::Internal.as_str(),
             "fleetbox panicked; please report this bug",
         );
         70
     });
-    if let Some(message) = error_file::unread_refusal(code) {
+    if let Some(message) = error_file::unnoticed_mistake(code) {
         harness::nested::record_refusal(message);
     }
     harness::nested::record_exit(code);
     if let Err(e) = error_file::write() {
-        report::failed_by("cannot write the error file", &e);
+        report::failed_with_cause("cannot write the error file", &e);
     }
     ExitCode::from(code)
 }
@@ -54,27 +54,27 @@ fn main() -> ExitCode {
 fn run() -> u8 {
     // If the shell asks for completions, this prints them and exits.
     clap_complete::CompleteEnv::with_factory(Args::command).complete();
-    let words = args::program_words::separated(std::env::args_os().collect());
+    let words = args::program_words::insert_separator(std::env::args_os().collect());
     let parsed = Args::try_parse_from(&words);
     let error_path = match &parsed {
         Ok(args) => args.error_file.as_deref(),
-        Err(_) => error_file::named_in(&words),
+        Err(_) => error_file::path_in_arguments(&words),
     };
     if let Some(path) = error_path
         && let Err(e) = error_file::open(path)
     {
-        report::failed_by(&format!("cannot create {}", path.display()), &e);
+        report::failed_with_cause(&format!("cannot create {}", path.display()), &e);
         return 2;
     }
     let args = match parsed {
         Ok(args) => args,
-        Err(error) => return refuse(&error, &words),
+        Err(error) => return report_parse_error(&error, &words),
     };
-    if let Some(host) = args.host.as_ref().filter(|host| commands::host() != **host) {
+    if let Some(host) = args.host.as_ref().filter(|host| commands::remote_host() != **host) {
         // The library, and the programs that commands start, read the variable.
         let mut again =
             tokio::process::Command::new(std::env::current_exe().unwrap_or_default()).into_std();
-        report::failed_by(
+        report::failed_with_cause(
             "cannot use --host",
             std::os::unix::process::CommandExt::exec(
                 again.args(&words[1..]).env(fleetbox::__private::HOST, host),
@@ -82,18 +82,18 @@ fn run() -> u8 {
         );
         return 70;
     }
-    start_log(args.verbose);
+    init_logging(args.verbose);
     fleetbox::__private::on_host_notice(report::warning);
-    let runtime = match runtime(&args.command) {
+    let runtime = match build_runtime(&args.command) {
         Ok(runtime) => runtime,
         Err(e) => {
-            report::failed_by("cannot start the async runtime", &e);
+            report::failed_with_cause("cannot start the async runtime", &e);
             return 70;
         }
     };
-    let has_guest_code = args.command.has_guest_code();
-    let needs_a_machine = args.command.needs_a_machine();
-    let takes_signals = has_guest_code || args.command.ends_by_interrupt();
+    let passes_exit_code_on = args.command.passes_exit_code_on();
+    let needs_existing_vm = args.command.needs_existing_vm();
+    let takes_signals = passes_exit_code_on || args.command.handles_interrupt();
     let work = async {
         if takes_signals {
             // The command handles signals itself: it passes them on to the guest's command, or ends.
@@ -106,26 +106,26 @@ fn run() -> u8 {
             outcome = commands::run(args.command) => outcome,
         }
     };
-    let outcome =
-        runtime.block_on(interrupt::watched(Box::pin(work), !commands::host().is_empty()));
+    let outcome = runtime
+        .block_on(interrupt::with_watchdog(Box::pin(work), !commands::remote_host().is_empty()));
     let code = match outcome {
         Ok(code) => code,
         Err(error) => {
-            if needs_a_machine {
-                report::error_of_use(&error);
+            if needs_existing_vm {
+                report::error_with_up_hint(&error);
             } else {
                 report::error(&error);
             }
-            if has_guest_code { 255 } else { code_of(&error) }
+            if passes_exit_code_on { 255 } else { code_of(&error) }
         }
     };
-    let limit = if has_guest_code { waits::CLEANUP_OF_GUEST_COMMAND } else { waits::CLEANUP };
+    let limit = if passes_exit_code_on { waits::CLEANUP_OF_GUEST_COMMAND } else { waits::CLEANUP };
     runtime.shutdown_timeout(limit);
     code
 }
 
 /// Scripts call `ls` often, and it is over so soon that starting and ending worker threads would slow it down.
-fn runtime(command: &Command) -> std::io::Result<Runtime> {
+fn build_runtime(command: &Command) -> std::io::Result<Runtime> {
     if matches!(command, Command::Ls(_)) {
         Builder::new_current_thread().enable_all().build()
     } else {
@@ -134,14 +134,14 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
 }
 
 /// Prints help or the version if the user asked for it, otherwise what is wrong with the command line.
-fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
+fn report_parse_error(error: &clap::Error, words: &[OsString]) -> u8 {
     let asked = matches!(error.kind(), Usage::DisplayHelp | Usage::DisplayVersion);
     if asked || error.kind() == Usage::DisplayHelpOnMissingArgumentOrSubcommand {
         let help = args::help(error, words);
-        let code = commands::printed(help.as_ref().unwrap_or(error).print());
+        let code = commands::finish_output(help.as_ref().unwrap_or(error).print());
         return if asked { code } else { 2 };
     }
-    report::wrong(&args::usage::wrong(error, words));
+    report::usage_error(&args::usage::explain(error, words));
     2
 }
 
@@ -160,7 +160,7 @@ fn code_of_kind(kind: ErrorKind) -> u8 {
     }
 }
 
-fn start_log(verbose: u8) {
+fn init_logging(verbose: u8) {
     let level = match verbose {
         0 => return,
         1 => log::LevelFilter::Info,

@@ -8,7 +8,7 @@ use fleetbox::{Cluster, FaultPlan, PlanEvent};
 use crate::report;
 
 pub(crate) async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> fleetbox::Result<()> {
-    let report = cluster.run_plan_with(plan, tell).await?;
+    let report = cluster.run_plan_with(plan, print_event).await?;
     for late in report.late() {
         report::warning(&format!(
             "`{}` started {:.1} s late",
@@ -17,25 +17,27 @@ pub(crate) async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> fleetbox::R
         ));
     }
     let count = report.outcomes.len();
-    say(&format!("{}  done: {count} faults, all healed", time(report.took)));
+    print_line(&format!("{}  done: {count} faults, all healed", format_offset(report.took)));
     Ok(())
 }
 
-fn tell(event: &PlanEvent) {
+fn print_event(event: &PlanEvent) {
     match event {
-        PlanEvent::Began { step, at, .. } => say(&format!("{}  {}", time(*at), step.fault)),
+        PlanEvent::Began { step, at, .. } => {
+            print_line(&format!("{}  {}", format_offset(*at), step.fault))
+        }
         PlanEvent::Healed { step, at, .. } => {
-            say(&format!("{}  healed: {}", time(*at), step.fault));
+            print_line(&format!("{}  healed: {}", format_offset(*at), step.fault));
         }
         _ => {}
     }
 }
 
-fn time(at: Duration) -> String {
+fn format_offset(at: Duration) -> String {
     format!("{:>9.3} s", at.as_secs_f64())
 }
 
-fn say(text: &str) {
+fn print_line(text: &str) {
     // Writing fails if nobody reads standard error any more; the work itself goes on.
     drop(writeln!(std::io::stderr(), "{text}"));
 }

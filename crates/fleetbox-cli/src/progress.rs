@@ -14,14 +14,14 @@ const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Shows the progress of any number of VMs or images at once.
 #[derive(Clone)]
-pub(crate) struct Display {
+pub(crate) struct ProgressDisplay {
     bars: Option<MultiProgress>,
     /// Whether `-v` asked for every stage, under the name that `--timings` uses.
     verbose: bool,
     is_quiet: bool,
 }
 
-impl Display {
+impl ProgressDisplay {
     pub(crate) fn new() -> Self {
         let bars = std::io::stderr().is_terminal().then(MultiProgress::new);
         Self { bars, verbose: log::max_level() >= log::LevelFilter::Info, is_quiet: false }
@@ -33,24 +33,25 @@ impl Display {
 
     /// The progress sink for the VM or image called `name`.
     pub(crate) fn sink(&self, name: &str) -> impl Fn(Progress) + Send + Sync + use<> {
-        let line = Arc::new(Mutex::new(Line::new(self.clone(), name.to_owned())));
-        move |event| line.lock().unwrap_or_else(PoisonError::into_inner).take(event)
+        let line = Arc::new(Mutex::new(ProgressLine::new(self.clone(), name.to_owned())));
+        move |event| line.lock().unwrap_or_else(PoisonError::into_inner).handle(event)
     }
 
     /// The progress sink for several VMs; the library passes the VM's name with each event.
-    pub(crate) fn sinks(&self) -> impl Fn(&str, Progress) + Send + Sync + 'static {
+    pub(crate) fn cluster_sink(&self) -> impl Fn(&str, Progress) + Send + Sync + 'static {
         let display = self.clone();
         let lines = Mutex::new(HashMap::new());
         move |name, event| {
             let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
             let line = lines.entry(name.to_owned());
-            line.or_insert_with(|| Line::new(display.clone(), name.to_owned())).take(event);
+            line.or_insert_with(|| ProgressLine::new(display.clone(), name.to_owned()))
+                .handle(event);
         }
     }
 }
 
-struct Line {
-    display: Display,
+struct ProgressLine {
+    display: ProgressDisplay,
     name: String,
     bar: Option<ProgressBar>,
     stage: Option<(Stage, Instant)>,
@@ -62,8 +63,8 @@ struct Line {
     last_transfer_report: Instant,
 }
 
-impl Line {
-    fn new(display: Display, name: String) -> Self {
+impl ProgressLine {
+    fn new(display: ProgressDisplay, name: String) -> Self {
         Self {
             display,
             name,
@@ -76,20 +77,20 @@ impl Line {
         }
     }
 
-    fn take(&mut self, event: Progress) {
+    fn handle(&mut self, event: Progress) {
         match event {
             _ if self.display.is_quiet => {}
             Progress::Begin(stage) => self.begin(stage),
             // Its time counts for the enclosing stage, `golden`.
             Progress::GoldenStage(stage) => self.announce(stage, "golden: "),
             Progress::Advance { stage, done, total } => self.advance(stage, done, total),
-            Progress::Note(text) => self.say(&text),
+            Progress::Note(text) => self.print_line(&text),
             Progress::Step { number, total, text, cached } => {
                 self.end_stage();
                 let cached = if cached { " (cached)" } else { "" };
-                self.say(&format!("step {number}/{total}: {text}{cached}"));
+                self.print_line(&format!("step {number}/{total}: {text}{cached}"));
             }
-            Progress::Output(line) => self.say(&format!("| {line}")),
+            Progress::Output(line) => self.print_line(&format!("| {line}")),
             Progress::Ready => self.finish(),
             _ => {}
         }
@@ -119,9 +120,9 @@ impl Line {
             bar.set_message(format!("{}: {description}", self.name));
         }
         if self.display.verbose {
-            self.say(&format!("{verbose_prefix}{stage}"));
+            self.print_line(&format!("{verbose_prefix}{stage}"));
         } else if self.bar.is_none() && is_slow(stage) && description != self.last_description {
-            self.say(description);
+            self.print_line(description);
         }
         self.last_description = description;
     }
@@ -139,11 +140,11 @@ impl Line {
         self.end_stage();
         let seconds = self.began.elapsed().as_secs_f64();
         if self.finished.is_empty() {
-            self.say("ready");
+            self.print_line("ready");
         } else if self.display.verbose {
-            self.say(&format!("ready after {seconds:.1} s ({})", self.finished.join(", ")));
+            self.print_line(&format!("ready after {seconds:.1} s ({})", self.finished.join(", ")));
         } else {
-            self.say(&format!("ready after {seconds:.1} s"));
+            self.print_line(&format!("ready after {seconds:.1} s"));
         }
     }
 
@@ -169,10 +170,10 @@ impl Line {
         }
         self.last_transfer_report = Instant::now();
         let of_total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));
-        self.say(&format!("{}: {}{of_total} MiB", stage.description(), done >> 20));
+        self.print_line(&format!("{}: {}{of_total} MiB", stage.description(), done >> 20));
     }
 
-    fn say(&self, text: &str) {
+    fn print_line(&self, text: &str) {
         let text = fleetbox::harmless(format!("{}: {text}", self.name).as_bytes());
         let shown = match &self.display.bars {
             Some(bars) => bars.println(&text),

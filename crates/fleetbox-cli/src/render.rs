@@ -20,7 +20,7 @@ pub(crate) struct GoFields {
 }
 
 impl GoFields {
-    pub(crate) fn of(info: &VmInfo) -> Self {
+    pub(crate) fn new(info: &VmInfo) -> Self {
         let ip =
             if info.state == State::Stopped { String::new() } else { info.address.to_string() };
         Self { ip, memory_mb: info.memory_mib, disk_mb: u64::from(info.disk_gib) << 10 }
@@ -78,7 +78,7 @@ pub(crate) fn rows_with_hosts(
 
 pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
     let mut table =
-        table(&["IMAGE", "ARCH", "SNAPSHOT", "STATE", "AGE", "SIZE", "ON DISK", "END OF LIFE"]);
+        new_table(&["IMAGE", "ARCH", "SNAPSHOT", "STATE", "AGE", "SIZE", "ON DISK", "END OF LIFE"]);
     for image in images {
         let state = match image.state {
             ImageState::Cached => "cached",
@@ -95,8 +95,8 @@ pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
             image.snapshot.clone(),
             state.to_owned(),
             image.created_at.as_deref().map_or_default(age),
-            image.size_bytes.map_or_default(mib),
-            if image.disk_bytes > 0 { mib(image.disk_bytes) } else { String::new() },
+            image.size_bytes.map_or_default(format_mib),
+            if image.disk_bytes > 0 { format_mib(image.disk_bytes) } else { String::new() },
             image.end_of_life.clone().unwrap_or_default(),
         ]);
     }
@@ -115,20 +115,20 @@ pub(crate) fn age(at: &str) -> String {
     }
 }
 
-fn mib(bytes: u64) -> String {
+fn format_mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
 /// Prints a table.
 pub(crate) fn rows(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> io::Result<()> {
-    let mut table = table(header);
+    let mut table = new_table(header);
     for row in rows {
         table.add_row(row);
     }
     print_table(&table)
 }
 
-fn table(header: &[&str]) -> Table {
+fn new_table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header.to_vec());
     table

@@ -5,26 +5,26 @@ use std::fmt;
 
 use fleetbox::{Error, ErrorKind};
 
-use crate::args::usage::Wrong;
+use crate::args::usage::UsageError;
 use crate::error_file::{self, ErrorRow};
 use crate::harness::nested;
 
 /// Reports an error of the library.
 pub(crate) fn error(error: &Error) {
-    error_with(error, None);
+    error_with_extra_hint(error, None);
 }
 
 /// Reports an error of a command that needs a VM. If the VM does not exist, the hint says how to create it.
-pub(crate) fn error_of_use(error: &Error) {
+pub(crate) fn error_with_up_hint(error: &Error) {
     let make = match (error.kind(), error.vm_name()) {
         (ErrorKind::NotFound, Some(name)) => Some(format!("`fleetbox up {name}` creates it")),
         _ => None,
     };
-    error_with(error, make.as_deref());
+    error_with_extra_hint(error, make.as_deref());
 }
 
-fn error_with(error: &Error, extra_hint: Option<&str>) {
-    let text = text(error, extra_hint);
+fn error_with_extra_hint(error: &Error, extra_hint: Option<&str>) {
+    let text = format_error(error, extra_hint);
     eprint!("{text}");
     nested::record_stderr(text.as_bytes());
     error_file::add(ErrorRow {
@@ -38,7 +38,7 @@ fn error_with(error: &Error, extra_hint: Option<&str>) {
 }
 
 /// The whole report, made harmless: paths and the output of guests and servers may contain any bytes.
-fn text(error: &Error, more: Option<&str>) -> String {
+fn format_error(error: &Error, more: Option<&str>) -> String {
     let mut lines = vec![format!("error: {error}")];
     lines.extend(error.causes().iter().map(|cause| format!("cause: {cause}")));
     let detail = error.detail_text().unwrap_or_default();
@@ -52,13 +52,13 @@ fn text(error: &Error, more: Option<&str>) -> String {
 }
 
 /// Reports an invalid command line.
-pub(crate) fn wrong(wrong: &Wrong) {
-    failed_as("usage", &wrong.message);
+pub(crate) fn usage_error(wrong: &UsageError) {
+    failed_with_kind("usage", &wrong.message);
     hint(&wrong.hint);
 }
 
 /// Reports a request that this command itself refuses.
-pub(crate) fn refused(message: &str, hint: &str) {
+pub(crate) fn failed_with_hint(message: &str, hint: &str) {
     failed(message);
     self::hint(hint);
 }
@@ -66,25 +66,25 @@ pub(crate) fn refused(message: &str, hint: &str) {
 /// Names the fix of the error that was just reported.
 pub(crate) fn hint(hint: &str) {
     eprintln!("hint: {hint}");
-    error_file::amend(|row| row.hint = Some(hint.to_owned()));
+    error_file::amend_last(|row| row.hint = Some(hint.to_owned()));
 }
 
 /// Reports a failure that has no [`Error`].
 pub(crate) fn failed(message: &str) {
-    failed_as("failed", message);
+    failed_with_kind("failed", message);
 }
 
 /// The same, with its kind for `--error-file`.
-pub(crate) fn failed_as(kind: &'static str, message: &str) {
+pub(crate) fn failed_with_kind(kind: &'static str, message: &str) {
     eprintln!("error: {}", fleetbox::harmless(message.as_bytes()));
     error_file::add(ErrorRow { kind, message: message.to_owned(), ..ErrorRow::default() });
 }
 
 /// Reports a failure that has no [`Error`], with its cause.
-pub(crate) fn failed_by(message: &str, cause: impl fmt::Display) {
+pub(crate) fn failed_with_cause(message: &str, cause: impl fmt::Display) {
     failed(message);
     eprintln!("cause: {}", fleetbox::harmless(cause.to_string().as_bytes()));
-    error_file::amend(|row| row.causes.push(cause.to_string()));
+    error_file::amend_last(|row| row.causes.push(cause.to_string()));
 }
 
 /// Warns about something that did not stop the command.
@@ -94,6 +94,6 @@ pub(crate) fn warning(message: &str) {
 }
 
 /// Explains why standard output is empty.
-pub(crate) fn nothing(message: &str) {
+pub(crate) fn note(message: &str) {
     eprintln!("{message}");
 }

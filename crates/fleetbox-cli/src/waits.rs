@@ -14,4 +14,4 @@ pub(crate) const DOCTOR_STOP: Duration = Duration::from_mins(3);
 /// The pause between looks at whether a background job has been brought to the foreground.
 pub(crate) const FOREGROUND_POLL: Duration = Duration::from_millis(200);
 /// How long the main thread may take to notice a signal before it counts as blocked.
-pub(crate) const BLOCKED: Duration = Duration::from_secs(2);
+pub(crate) const SIGNAL_RESPONSE: Duration = Duration::from_secs(2);

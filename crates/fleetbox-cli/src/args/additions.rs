@@ -85,10 +85,10 @@ pub(crate) struct Additions {
     )]
     pub cloud_hypervisor_arg: Vec<String>,
     /// Add cloud-init user data: a cloud-config, a script or any other format that cloud-init accepts (repeatable)
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = text_of, help_heading = "First boot")]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = read_user_data, help_heading = "First boot")]
     pub user_data: Vec<String>,
     /// Vendor data for cloud-init
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = text_of, help_heading = "First boot")]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = read_user_data, help_heading = "First boot")]
     pub vendor_data: Option<String>,
     /// Time zone, such as Europe/Lisbon
     #[arg(long, value_name = "ZONE", help_heading = "First boot")]
@@ -130,14 +130,14 @@ fn topology(text: &str) -> Result<[u32; 3], Refused> {
 /// The guest's path, and the content of the host's file.
 fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
     let PathPair { host, guest, .. } = PathPair::file(text)?;
-    Ok((guest, bytes_of(host.as_ref())?))
+    Ok((guest, read_file(host.as_ref())?))
 }
 
-fn text_of(path: &str) -> Result<String, fleetbox::Error> {
+fn read_user_data(path: &str) -> Result<String, fleetbox::Error> {
     fleetbox::read_user_data(path)
 }
 
-fn bytes_of(path: &Path) -> Result<Vec<u8>, Refused> {
+fn read_file(path: &Path) -> Result<Vec<u8>, Refused> {
     let mut bytes = Vec::new();
     let read = fleetbox::__private::open_as_invoking(path)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));

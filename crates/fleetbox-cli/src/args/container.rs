@@ -8,7 +8,7 @@ use clap_complete::engine::ArgValueCompleter;
 use fleetbox::__private::value::Refused;
 
 use super::examples;
-use super::fault::Machines;
+use super::fault::VmNames;
 use super::process::{Login, Process};
 use super::value::{time, variable};
 use crate::complete;
@@ -102,8 +102,8 @@ pub(crate) enum ContainerCommand {
     },
     /// Stop containers without causing a health problem; their VMs keep running
     #[command(after_help = examples::CONTAINER_STOP)]
-    Stop(Machines),
+    Stop(VmNames),
     /// Start containers that have stopped or exited
     #[command(after_help = examples::CONTAINER_START)]
-    Start(Machines),
+    Start(VmNames),
 }

@@ -8,8 +8,8 @@ use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::ArgValueCompleter;
 use fleetbox::testing::{CrashModel, FileSystem, IoFault};
 
-use super::machine::VmOptions;
 use super::value::{amount_mib, count, time};
+use super::vm_options::VmOptions;
 use super::{Output, examples};
 use crate::complete;
 

@@ -7,7 +7,7 @@ use clap::{Args as ClapArgs, ValueHint};
 use clap_complete::engine::ArgValueCompleter;
 
 use super::Output;
-use super::value::{Side, address, bytes, port, side, time, time_or_zero};
+use super::value::{CopyEndpoint, address, bytes, copy_endpoint, port, time, time_or_zero};
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]
@@ -58,11 +58,11 @@ pub(crate) struct Inspect {
 pub(crate) struct Cp {
     /// Source: a host path, or NAME:PATH in a VM. A relative or empty PATH is resolved from the guest user's home
     /// directory
-    #[arg(value_hint = ValueHint::AnyPath, value_parser = side, add = ArgValueCompleter::new(complete::sides))]
-    pub from: Side,
+    #[arg(value_hint = ValueHint::AnyPath, value_parser = copy_endpoint, add = ArgValueCompleter::new(complete::copy_endpoints))]
+    pub from: CopyEndpoint,
     /// Destination: a host path, or NAME:PATH in a VM. If it is an existing directory, the source is copied into it
-    #[arg(value_hint = ValueHint::AnyPath, value_parser = side, add = ArgValueCompleter::new(complete::sides))]
-    pub to: Side,
+    #[arg(value_hint = ValueHint::AnyPath, value_parser = copy_endpoint, add = ArgValueCompleter::new(complete::copy_endpoints))]
+    pub to: CopyEndpoint,
     /// Copy to exactly this path, even if it is a directory, and create missing parent directories
     #[arg(long)]
     pub exact: bool,
@@ -84,7 +84,7 @@ pub(crate) struct Cp {
 
 impl Cp {
     /// Whether the user gave any limit.
-    pub(crate) fn limited(&self) -> bool {
+    pub(crate) fn has_limits(&self) -> bool {
         self.max_bytes.is_some() || self.max_entries.is_some() || self.timeout.is_some()
     }
 }

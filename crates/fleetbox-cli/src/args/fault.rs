@@ -25,14 +25,14 @@ pub(crate) enum FaultCommand {
     #[command(after_help = examples::FAULT_POWER_CUT)]
     PowerCut {
         #[command(flatten)]
-        machines: Machines,
+        machines: VmNames,
         /// Keep about half of the unflushed blocks on durable disks, chosen with this random seed
         #[arg(long, value_name = "SEED")]
         torn: Option<u64>,
     },
     /// Cut the power to several VMs in a cluster at the same instant
     #[command(after_help = examples::FAULT_BLACKOUT)]
-    Blackout(Machines),
+    Blackout(VmNames),
     /// Wait for a flush of a durable disk, and cut the power of all named VMs before it completes
     #[command(after_help = examples::FAULT_CUT_AT_FLUSH)]
     CutAtFlush(FlushCutArgs),
@@ -41,18 +41,18 @@ pub(crate) enum FaultCommand {
     Damage(DamageArgs),
     /// Hard-reset VMs and wait until they are ready again
     #[command(after_help = examples::FAULT_RESET)]
-    Reset(Machines),
+    Reset(VmNames),
     /// Pause the virtual CPUs; `ssh` waits until they resume
     #[command(after_help = examples::FAULT_PAUSE)]
-    Pause(Machines),
+    Pause(VmNames),
     /// Resume paused virtual CPUs
     #[command(after_help = examples::FAULT_RESUME)]
-    Resume(Machines),
+    Resume(VmNames),
     /// Reclaim guest memory with a balloon device, or return it
     #[command(after_help = examples::FAULT_MEMORY)]
     Memory {
         #[command(flatten)]
-        machines: Machines,
+        machines: VmNames,
         /// Total memory to reclaim; 0 returns all of it (default unit: MiB)
         #[arg(long, alias = "take-mib", value_name = "SIZE", value_parser = amount_mib)]
         take: u32,
@@ -64,7 +64,7 @@ pub(crate) enum FaultCommand {
     #[command(after_help = examples::FAULT_CLOCK)]
     Clock {
         #[command(flatten)]
-        machines: Machines,
+        machines: VmNames,
         /// How far to shift the clock; a negative value moves it back
         #[arg(long, value_name = "TIME", value_parser = jump_ms, allow_hyphen_values = true)]
         by: i64,
@@ -105,7 +105,7 @@ pub(crate) enum FaultCommand {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct FlushCutArgs {
     #[command(flatten)]
-    pub machines: Machines,
+    pub machines: VmNames,
     /// Number of the flush. Each disk counts its own, from now on
     #[arg(long, value_name = "N", default_value = "1")]
     pub nth: u64,
@@ -148,7 +148,7 @@ pub(crate) struct DamageArgs {
 #[command(mut_group("done", |g| g.args(["iops", "kib_per_s", "read_errors", "write_errors", "fail_write", "fail_flush", "flush_delay", "leave", "heal"])))]
 pub(crate) struct Disk {
     #[command(flatten)]
-    pub machines: Machines,
+    pub machines: VmNames,
     /// Disk name
     #[arg(long = "disk", value_name = "DISK", default_value = "root", conflicts_with_all = ["leave", "heal"])]
     pub which: String,
@@ -275,7 +275,7 @@ fn kinds() -> impl TypedValueParser<Value = PlanKind> {
 }
 
 #[derive(Debug, ClapArgs)]
-pub(crate) struct Machines {
+pub(crate) struct VmNames {
     /// VM or cluster names; a cluster name selects all of its VMs
     #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,

@@ -10,7 +10,7 @@ pub(crate) mod existing;
 pub(crate) mod fault;
 pub(crate) mod fault_test;
 pub(crate) mod image;
-pub(crate) mod machine;
+pub(crate) mod vm_options;
 pub(crate) mod net;
 pub(crate) mod process;
 pub(crate) mod program_words;
@@ -217,7 +217,7 @@ pub(crate) enum Command {
 
 impl Command {
     /// Whether the command reacts to Ctrl-C itself.
-    pub(crate) fn ends_by_interrupt(&self) -> bool {
+    pub(crate) fn handles_interrupt(&self) -> bool {
         matches!(
             self,
             Command::Net(net::Net { command: net::NetCommand::Capture { .. } })
@@ -226,7 +226,7 @@ impl Command {
     }
 
     /// Whether the command exits with the exit code of a guest's command.
-    pub(crate) fn has_guest_code(&self) -> bool {
+    pub(crate) fn passes_exit_code_on(&self) -> bool {
         matches!(
             self,
             Command::Run(_)
@@ -241,7 +241,7 @@ impl Command {
     }
 
     /// Whether the command deals with machines, images or snapshots, so that what killed processes left should be gone.
-    pub(crate) fn needs_a_tidy_root(&self) -> bool {
+    pub(crate) fn prunes_first(&self) -> bool {
         !matches!(
             self,
             Command::Prune(_)
@@ -257,7 +257,7 @@ impl Command {
     }
 
     /// Whether the command needs an existing machine, so that an error should say how to create one.
-    pub(crate) fn needs_a_machine(&self) -> bool {
+    pub(crate) fn needs_existing_vm(&self) -> bool {
         matches!(
             self,
             Command::Ssh(_)

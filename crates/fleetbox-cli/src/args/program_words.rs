@@ -15,7 +15,7 @@ const RUNNER: &str = "runner";
 const COMMON_OPTIONS: [&str; 6] = ["help", "version", "quiet", "verbose", "timeout", "host"];
 
 /// Returns the command line to parse.
-pub(crate) fn separated(mut words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn insert_separator(mut words: Vec<OsString>) -> Vec<OsString> {
     if !words.iter().any(|word| word == RUNNER) {
         return words;
     }

@@ -8,7 +8,7 @@ use clap::{Arg, Args as _, Command, CommandFactory};
 use snapbox::{Assert, Data};
 
 use super::Args;
-use super::machine::VmOptions;
+use super::vm_options::VmOptions;
 
 const INTRODUCTION: &str = "\
 # Command reference

@@ -9,9 +9,9 @@ use clap::{Args as ClapArgs, ValueHint};
 use clap_complete::engine::ArgValueCompleter;
 
 use super::Output;
-use super::machine::VmOptions;
 use super::process::Process;
 use super::value::{count, time};
+use super::vm_options::VmOptions;
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]
@@ -93,7 +93,7 @@ pub(crate) struct HostFiles {
 }
 
 impl HostFiles {
-    pub(crate) fn is_asked(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         self.host_root || !self.share.is_empty()
     }
 }

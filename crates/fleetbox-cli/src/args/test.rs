@@ -10,9 +10,9 @@ use clap_complete::engine::ArgValueCompleter;
 use fleetbox::__private::value::Refused;
 
 use super::Output;
-use super::fault::Machines;
-use super::machine::VmOptions;
+use super::fault::VmNames;
 use super::value::{count, port, time, variable};
+use super::vm_options::VmOptions;
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]
@@ -172,7 +172,7 @@ fn setup_parts(text: &str) -> serde_json::Result<BTreeMap<String, String>> {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct WaitArgs {
     #[command(flatten)]
-    pub machines: Machines,
+    pub machines: VmNames,
     #[command(flatten)]
     pub conditions: WaitConditions,
     /// HTTP status that `--http` waits for
@@ -241,7 +241,7 @@ fn http_target(text: &str) -> Result<HttpTarget, Refused> {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct HealthArgs {
     #[command(flatten)]
-    pub machines: Machines,
+    pub machines: VmNames,
     /// Ignore problems that match this regular expression (repeatable)
     #[arg(long, value_name = "PATTERN")]
     pub allow_health: Vec<String>,

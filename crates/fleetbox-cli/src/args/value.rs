@@ -118,19 +118,19 @@ pub(super) fn slots(text: &str) -> Result<u8, Refused> {
 
 /// One side of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum CopyEndpoint {
     Host(String),
     Guest { vm: String, path: String },
 }
 
 /// Parses a side as scp does: text before a colon, if it has no slash, names a machine.
-pub(crate) fn side(text: &str) -> Result<Side, Refused> {
+pub(crate) fn copy_endpoint(text: &str) -> Result<CopyEndpoint, Refused> {
     match text.split_once(':') {
         Some((vm, path)) if !vm.contains('/') && !vm.is_empty() => {
-            Ok(Side::Guest { vm: vm.to_owned(), path: path.to_owned() })
+            Ok(CopyEndpoint::Guest { vm: vm.to_owned(), path: path.to_owned() })
         }
         _ if text.is_empty() => Err(Refused::new("not a path", "use a host path or NAME:PATH")),
-        _ => Ok(Side::Host(text.to_owned())),
+        _ => Ok(CopyEndpoint::Host(text.to_owned())),
     }
 }
 
@@ -165,13 +165,14 @@ mod tests {
 
     #[test]
     fn a_colon_before_any_slash_names_a_machine() {
-        let guest = |vm: &str, path: &str| Side::Guest { vm: vm.to_owned(), path: path.to_owned() };
-        assert_eq!(side("web:/etc"), Ok(guest("web", "/etc")));
-        assert_eq!(side("web:rel"), Ok(guest("web", "rel")));
-        assert_eq!(side("web:"), Ok(guest("web", "")));
+        let guest =
+            |vm: &str, path: &str| CopyEndpoint::Guest { vm: vm.to_owned(), path: path.to_owned() };
+        assert_eq!(copy_endpoint("web:/etc"), Ok(guest("web", "/etc")));
+        assert_eq!(copy_endpoint("web:rel"), Ok(guest("web", "rel")));
+        assert_eq!(copy_endpoint("web:"), Ok(guest("web", "")));
         for host in ["./a:b", "/x", "a", ":x", "dir/a:b"] {
-            assert_eq!(side(host), Ok(Side::Host(host.to_owned())));
+            assert_eq!(copy_endpoint(host), Ok(CopyEndpoint::Host(host.to_owned())));
         }
-        assert!(side("").is_err());
+        assert!(copy_endpoint("").is_err());
     }
 }

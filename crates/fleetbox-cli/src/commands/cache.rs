@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::printed;
+use super::finish_output;
 use crate::args::{CacheArgs, Format};
 use crate::{Outcome, render};
 
@@ -10,7 +10,7 @@ pub(super) fn run(args: &CacheArgs) -> Outcome {
     let cache = fleetbox::__private::ci_cache()?;
     let paths: Vec<_> = cache.paths.iter().map(|path| path.display().to_string()).collect();
     let mut stdout = std::io::stdout();
-    Ok(printed(match args.output.output {
+    Ok(finish_output(match args.output.output {
         Format::Json => render::json(&cache),
         Format::Text if args.key => writeln!(stdout, "{}", cache.key),
         Format::Text if args.paths => writeln!(stdout, "{}", paths.join("\n")),

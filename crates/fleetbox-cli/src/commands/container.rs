@@ -6,7 +6,7 @@ use fleetbox::{Container, harmless};
 
 use super::logs::last_lines;
 use super::process::Program;
-use super::{each, printed, ssh};
+use super::{finish_output, for_each_vm, ssh};
 use crate::Outcome;
 use crate::args::container::{ContainerCommand, ContainerOptions, VolumeArgument};
 use crate::harness::nested::find_vm;
@@ -14,25 +14,25 @@ use crate::harness::nested::find_vm;
 pub(super) async fn run(command: ContainerCommand) -> Outcome {
     match command {
         ContainerCommand::Exec { process, login, name, command } => {
-            ssh::in_vm(&login.to(&name)?, &process, &Program::InContainer(&command)).await
+            ssh::run_in_vm(&login.find_vm(&name)?, &process, &Program::InContainer(&command)).await
         }
         ContainerCommand::Logs { name, tail } => {
             let mut text = harmless(find_vm(&name)?.container().logs().await?.as_bytes());
             text.extend((!text.is_empty()).then_some('\n'));
             let text = tail.map_or(text.as_str(), |lines| last_lines(&text, lines));
-            Ok(printed(std::io::stdout().write_all(text.as_bytes())))
+            Ok(finish_output(std::io::stdout().write_all(text.as_bytes())))
         }
         ContainerCommand::Stop(vms) => {
-            each(&vms.names, |vm| async move { vm.container().stop().await }).await
+            for_each_vm(&vms.names, |vm| async move { vm.container().stop().await }).await
         }
         ContainerCommand::Start(vms) => {
-            each(&vms.names, |vm| async move { vm.container().start().await }).await
+            for_each_vm(&vms.names, |vm| async move { vm.container().start().await }).await
         }
     }
 }
 
 impl ContainerOptions {
-    pub(super) fn container(&self) -> Option<Container> {
+    pub(super) fn to_container(&self) -> Option<Container> {
         let mut container = Container::new(self.container.as_ref()?).job(self.container_job);
         for (name, value) in &self.container_env {
             container = container.env(name, value);

@@ -4,7 +4,7 @@ use fleetbox::__private::{CopyPlacement, GuestUser, copy_in, copy_out};
 use fleetbox::{CopyLimits, Error, Vm};
 
 use crate::args::existing::Cp;
-use crate::args::value::Side;
+use crate::args::value::CopyEndpoint;
 use crate::harness::nested;
 use crate::{Outcome, report};
 
@@ -12,25 +12,29 @@ use crate::{Outcome, report};
 const PATH_BYTES_MAX: u64 = 4096;
 
 pub(super) async fn run(args: Cp) -> Outcome {
-    let limited = args.limited();
-    let limits = limits(&args);
+    let limited = args.has_limits();
+    let limits = copy_limits(&args);
     let user = if args.sudo { GuestUser::Root } else { GuestUser::Own };
     let placement = if args.exact { CopyPlacement::Exact } else { CopyPlacement::LikeCp };
     match (args.from, args.to) {
-        (Side::Host(_), Side::Guest { .. }) if limited => refuse(
+        (CopyEndpoint::Host(_), CopyEndpoint::Guest { .. }) if limited => refuse(
             "limits apply only when copying from a VM",
             "remove --max-bytes, --max-entries and --timeout",
         ),
-        (Side::Host(host), Side::Guest { vm, path }) => {
-            let vm = args.login.to(&vm)?;
-            let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
+        (CopyEndpoint::Host(host), CopyEndpoint::Guest { vm, path }) => {
+            let vm = args.login.find_vm(&vm)?;
+            let Some(path) = absolute_guest_path(&vm, &path).await? else {
+                return report_unknown_home(&vm);
+            };
             nested::record_input(host.as_ref())?;
             copy_in(&vm, host.as_ref(), &path, user, placement).await?;
             Ok(0)
         }
-        (Side::Guest { vm, path }, Side::Host(host)) => {
-            let vm = args.login.to(&vm)?;
-            let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
+        (CopyEndpoint::Guest { vm, path }, CopyEndpoint::Host(host)) => {
+            let vm = args.login.find_vm(&vm)?;
+            let Some(path) = absolute_guest_path(&vm, &path).await? else {
+                return report_unknown_home(&vm);
+            };
             nested::record_output(host.as_ref());
             let copied = copy_out(&vm, &path, host.as_ref(), limits, user, placement).await?;
             for link in &copied.left_out {
@@ -45,18 +49,18 @@ pub(super) async fn run(args: Cp) -> Outcome {
             }
             Ok(0)
         }
-        (Side::Guest { .. }, Side::Guest { .. }) => refuse(
+        (CopyEndpoint::Guest { .. }, CopyEndpoint::Guest { .. }) => refuse(
             "cannot copy directly between VMs",
             "copy to this host first, then to the other VM",
         ),
-        (Side::Host(_), Side::Host(_)) => refuse(
+        (CopyEndpoint::Host(_), CopyEndpoint::Host(_)) => refuse(
             "neither path refers to a VM",
             "specify the source or the destination as NAME:PATH, such as web:/etc/hosts",
         ),
     }
 }
 
-fn limits(args: &Cp) -> CopyLimits {
+fn copy_limits(args: &Cp) -> CopyLimits {
     let mut limits = CopyLimits::default();
     if let Some(bytes) = args.max_bytes {
         limits = limits.bytes(bytes);
@@ -71,22 +75,22 @@ fn limits(args: &Cp) -> CopyLimits {
 }
 
 fn refuse(what: &str, hint: &str) -> Outcome {
-    report::refused(what, hint);
+    report::failed_with_hint(what, hint);
     Ok(2)
 }
 
 /// The absolute path in the guest. As with scp, a relative path starts at the home of the guest's user; the empty path
 /// and `~` are that home. `None` if the guest does not report its home.
-async fn absolute(vm: &Vm, path: &str) -> Result<Option<String>, Error> {
+async fn absolute_guest_path(vm: &Vm, path: &str) -> Result<Option<String>, Error> {
     if path.starts_with('/') {
         return Ok(Some(path.to_owned()));
     }
     // Commands start in the home directory.
     let output = vm.command("pwd").output_limit_bytes(PATH_BYTES_MAX).run().await?;
-    Ok(joined(&output.stdout, path))
+    Ok(join_to_home(&output.stdout, path))
 }
 
-fn joined(home: &[u8], path: &str) -> Option<String> {
+fn join_to_home(home: &[u8], path: &str) -> Option<String> {
     let home = std::str::from_utf8(home).ok()?;
     let home = home.strip_suffix('\n').unwrap_or(home);
     if !home.starts_with('/') {
@@ -98,9 +102,9 @@ fn joined(home: &[u8], path: &str) -> Option<String> {
     })
 }
 
-fn no_home(vm: &Vm) -> Outcome {
+fn report_unknown_home(vm: &Vm) -> Outcome {
     let message = format!("{}: cannot determine the guest user's home directory", vm.name());
-    report::refused(&message, "use an absolute path, such as /tmp");
+    report::failed_with_hint(&message, "use an absolute path, such as /tmp");
     Ok(4)
 }
 
@@ -119,11 +123,11 @@ mod tests {
             ("~other", "/home/me/~other"),
             ("..", "/home/me/.."),
         ] {
-            assert_eq!(joined(b"/home/me\n", path).as_deref(), Some(expected), "{path}");
+            assert_eq!(join_to_home(b"/home/me\n", path).as_deref(), Some(expected), "{path}");
         }
-        assert_eq!(joined(b"/\n", "a").as_deref(), Some("/a"));
+        assert_eq!(join_to_home(b"/\n", "a").as_deref(), Some("/a"));
         for home in [&b""[..], b"\n", b"home", b"/\xff"] {
-            assert_eq!(joined(home, "a"), None);
+            assert_eq!(join_to_home(home, "a"), None);
         }
     }
 }

@@ -9,8 +9,8 @@ use fleetbox::testing::{
 };
 use serde_json::{Value, json};
 
-use super::run::{program, start, unique_name};
-use super::{printed, ssh};
+use super::run::{parse_program, start_temporary_vm, unique_name};
+use super::{finish_output, ssh};
 use crate::args::crash::{CrashArgs, CrashCommand};
 use crate::args::process::Process;
 use crate::args::{Format, Output};
@@ -21,9 +21,10 @@ const EXIT_FINDING: u8 = 1;
 pub(super) async fn run(command: CrashCommand) -> Outcome {
     match command {
         CrashCommand::Test(args) => test(*args).await,
-        CrashCommand::Replay { name, check, output } => {
-            Ok(show(&CrashReplay::find(&name).await?.run_shell(check.as_deref()).await?, &output))
-        }
+        CrashCommand::Replay { name, check, output } => Ok(print_report(
+            &CrashReplay::find(&name).await?.run_shell(check.as_deref()).await?,
+            &output,
+        )),
         CrashCommand::Shell { name, command } => {
             let replay = CrashReplay::find(&name).await?;
             let (vm, mounted) = replay.open().await?;
@@ -35,7 +36,7 @@ pub(super) async fn run(command: CrashCommand) -> Outcome {
                 vm.command("test").args(["-x", replay.mount_point()]).status().await?.success();
             let workdir = if can_enter { replay.mount_point() } else { "/" };
             let process = Process { workdir: Some(workdir.to_owned()), ..Process::default() };
-            let outcome = ssh::in_vm(&vm, &process, &program(&command)).await;
+            let outcome = ssh::run_in_vm(&vm, &process, &parse_program(&command)).await;
             vm.destroy().await.unwrap_or_else(|e| report::error(&e));
             outcome
         }
@@ -79,7 +80,8 @@ async fn test(mut args: CrashArgs) -> Outcome {
     test.validate()?;
     args.machine.memory.get_or_insert(args.machine.mem.unwrap_or(1024));
     args.machine.additions.disk_slots.get_or_insert(1);
-    let Some(vm) = start(&unique_name(), &args.machine, false, args.quiet).await? else {
+    let Some(vm) = start_temporary_vm(&unique_name(), &args.machine, false, args.quiet).await?
+    else {
         return Ok(130);
     };
     let tested = async {
@@ -90,10 +92,10 @@ async fn test(mut args: CrashArgs) -> Outcome {
     };
     let report = tested.await;
     vm.destroy().await.unwrap_or_else(|e| report::error(&e));
-    Ok(show(&report?, &args.output))
+    Ok(print_report(&report?, &args.output))
 }
 
-fn show(report: &CrashReport, output: &Output) -> u8 {
+fn print_report(report: &CrashReport, output: &Output) -> u8 {
     let written = match output.output {
         Format::Text => writeln!(std::io::stdout(), "{report}"),
         Format::Json => render::json(&json!({
@@ -101,11 +103,11 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
             "strict": report.is_strict,
             "exhaustive": report.is_exhaustive(),
             "detects_loss": report.detects_loss,
-            "models": report.models.iter().map(coverage).collect::<Value>(),
-            "warnings": report.warnings.iter().map(warning).collect::<Value>(),
+            "models": report.models.iter().map(model_json).collect::<Value>(),
+            "warnings": report.warnings.iter().map(warning_json).collect::<Value>(),
             "limits": report.limits,
             "blind_spots": report.blind_spots,
-            "inconclusive": report.inconclusive.iter().map(unrepeated).collect::<Value>(),
+            "inconclusive": report.inconclusive.iter().map(unrepeated_json).collect::<Value>(),
             "writes": report.writes,
             "flushes": report.flushes,
             "marks": report.marks,
@@ -114,10 +116,10 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
             "checked": report.checked,
             "unconfirmed": report.unconfirmed,
             "checking_ms": report.checking.as_millis(),
-            "finding": report.finding.as_ref().map(finding),
-            "findings": report.findings.iter().map(finding).collect::<Value>(),
-            "faults": report.faults.iter().map(faults).collect::<Value>(),
-            "recovery": report.recovery.as_ref().map(recovery),
+            "finding": report.finding.as_ref().map(finding_json),
+            "findings": report.findings.iter().map(finding_json).collect::<Value>(),
+            "faults": report.faults.iter().map(faults_json).collect::<Value>(),
+            "recovery": report.recovery.as_ref().map(recovery_json),
             "page": report.page.as_ref().map(|page| page.to_string_lossy()),
         })),
     };
@@ -126,10 +128,10 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
         CrashOutcome::Failed => EXIT_FINDING,
         _ => super::verdict::INCONCLUSIVE,
     };
-    printed(written).max(code)
+    finish_output(written).max(code)
 }
 
-fn coverage(coverage: &ModelCoverage) -> Value {
+fn model_json(coverage: &ModelCoverage) -> Value {
     json!({
         "model": coverage.model.as_str(),
         "states": coverage.states,
@@ -138,7 +140,7 @@ fn coverage(coverage: &ModelCoverage) -> Value {
     })
 }
 
-fn faults(coverage: &FaultCoverage) -> Value {
+fn faults_json(coverage: &FaultCoverage) -> Value {
     json!({
         "kind": coverage.kind.as_str(),
         "points": coverage.points,
@@ -150,7 +152,7 @@ fn faults(coverage: &FaultCoverage) -> Value {
     })
 }
 
-fn recovery(coverage: &RecoveryCoverage) -> Value {
+fn recovery_json(coverage: &RecoveryCoverage) -> Value {
     json!({
         "recorded": coverage.recorded,
         "without_writes": coverage.without_writes,
@@ -160,15 +162,15 @@ fn recovery(coverage: &RecoveryCoverage) -> Value {
     })
 }
 
-fn warning(warning: &CrashWarning) -> Value {
+fn warning_json(warning: &CrashWarning) -> Value {
     json!({ "kind": warning.kind.as_str(), "message": warning.message, "hint": warning.hint })
 }
 
-fn unrepeated(once: &UnrepeatedFailure) -> Value {
+fn unrepeated_json(once: &UnrepeatedFailure) -> Value {
     json!({ "when": once.when, "failure": once.failure.as_str(), "message": once.message })
 }
 
-fn file(file: &DifferingFile) -> Value {
+fn file_json(file: &DifferingFile) -> Value {
     json!({
         "path": file.path,
         "difference": file.difference.as_str(),
@@ -177,7 +179,7 @@ fn file(file: &DifferingFile) -> Value {
     })
 }
 
-fn finding(found: &CrashFinding) -> Value {
+fn finding_json(found: &CrashFinding) -> Value {
     let block = |it: &LostBlock| json!({ "offset": it.offset, "bytes": it.bytes, "file": it.file });
     json!({
         "name": found.name,
@@ -188,7 +190,7 @@ fn finding(found: &CrashFinding) -> Value {
         "next_mark": found.next_mark,
         "model": found.model.as_str(),
         "causes": found.causes,
-        "files": found.files.iter().map(file).collect::<Value>(),
+        "files": found.files.iter().map(file_json).collect::<Value>(),
         "files_note": found.files_note,
         "lost_marks": found.lost_marks,
         "lost_blocks": found.lost_blocks.iter().map(block).collect::<Value>(),

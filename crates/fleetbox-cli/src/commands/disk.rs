@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::printed;
+use super::finish_output;
 use crate::Outcome;
 use crate::args::disk::DiskCommand;
 use crate::harness::nested::{find_vm, record_input};
@@ -13,7 +13,7 @@ pub(super) async fn run(command: DiskCommand) -> Outcome {
             let disk = fleetbox::Disk::from(disk.as_str());
             disk.host_file().map(record_input).transpose()?;
             let path = find_vm(&name)?.attach_disk(disk).await?;
-            return Ok(printed(writeln!(std::io::stdout(), "{path}")));
+            return Ok(finish_output(writeln!(std::io::stdout(), "{path}")));
         }
         DiskCommand::Detach { name, disk } => find_vm(&name)?.detach_disk(&disk).await?,
         DiskCommand::Grow { name, size } => find_vm(&name)?.grow_disk_gib(size).await?,

@@ -1,6 +1,6 @@
 //! Owns `down`: stops VMs, all at once.
 
-use super::each;
+use super::for_each_vm;
 use crate::Outcome;
 use crate::args::existing::Down;
 use crate::harness::nested;
@@ -8,5 +8,6 @@ use crate::harness::protocol::PowerChange;
 
 pub(super) async fn run(args: Down) -> Outcome {
     let names = if args.all { super::all_names().await? } else { args.names };
-    each(&names, |vm| nested::change_power(vm, PowerChange::Stop { grace: args.grace })).await
+    for_each_vm(&names, |vm| nested::change_power(vm, PowerChange::Stop { grace: args.grace }))
+        .await
 }

@@ -5,7 +5,7 @@ use std::io::Write;
 use fleetbox::__private::AllowedHealth;
 
 use super::verdict::UNHEALTHY;
-use super::{printed, reported, resolve_all};
+use super::{finish_output, report_errors, resolve_all};
 use crate::args::Format;
 use crate::args::test::HealthArgs;
 use crate::harness::nested;
@@ -31,15 +31,15 @@ pub(super) async fn run(args: HealthArgs) -> Outcome {
                 }
                 problems.extend(found.problems);
             }
-            Err(error) => code = code.max(reported([&error])),
+            Err(error) => code = code.max(report_errors([&error])),
         }
     }
     if !problems.is_empty() {
         code = code.max(UNHEALTHY);
     } else if code == 0 && !has_warned && args.output.output == Format::Text {
-        report::nothing("no health problems");
+        report::note("no health problems");
     }
-    Ok(code.max(printed(match args.output.output {
+    Ok(code.max(finish_output(match args.output.output {
         Format::Text => problems.iter().try_for_each(print),
         Format::Json => render::json(&problems),
     })))

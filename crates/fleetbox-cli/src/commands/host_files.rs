@@ -22,7 +22,7 @@ pub(super) async fn run(
 ) -> Outcome {
     let mut share = match Share::mount(vm, plan).await? {
         Sharing::Mounted(share) => share,
-        Sharing::Unnecessary => return ssh::in_vm(vm, options, program).await,
+        Sharing::Unnecessary => return ssh::run_in_vm(vm, options, program).await,
         Sharing::Impossible(reason) => {
             let message = format!("cannot share the host's files: {reason}");
             return Err(new_error(
@@ -38,7 +38,7 @@ pub(super) async fn run(
     for (name, value) in &options.env {
         variables.set(name, value);
     }
-    let current = std::env::current_dir().ok().filter(|dir| plan.scope.shows(dir));
+    let current = std::env::current_dir().ok().filter(|dir| plan.scope.is_visible(dir));
     let dir = options.workdir.as_ref().map(Into::into).or(current);
     let words = program.words().into_iter().map(OsString::from).collect();
     let script = Launch { dir, variables, words }.write(vm).await?;
@@ -52,7 +52,7 @@ pub(super) async fn run(
             || matches!(program, Program::LoginShell) && crate::terminal::is_interactive(),
         ..options.clone()
     };
-    let code = ssh::in_vm(vm, &as_root, &Program::Words(&words)).await?;
+    let code = ssh::run_in_vm(vm, &as_root, &Program::Words(&words)).await?;
     let Err(error) = share.check_intact().await else { return Ok(code) };
     report::error(&error);
     Ok(if code == 0 { NOT_RUN } else { code })

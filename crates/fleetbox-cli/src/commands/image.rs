@@ -5,27 +5,28 @@ use std::io::Write;
 use fleetbox::images::{self, BuildOptions};
 use fleetbox::{Arch, Error, ErrorKind, ImageInfo, ImageRecipe, UnusableKind};
 
-use super::{printed, reported, unusable};
+use super::{finish_output, list_unusable, report_errors};
 use crate::args::Format;
 use crate::args::image::{ImageBuild, ImageCommand};
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 use crate::{Outcome, render};
 
 pub(super) async fn run(command: ImageCommand) -> Outcome {
-    let display = Display::new();
+    let display = ProgressDisplay::new();
     match command {
         ImageCommand::Ls(args) => {
             let images = images::list().await?;
-            let worst =
-                reported(unusable(&[UnusableKind::Image])?.iter().map(|image| &image.error));
-            Ok(worst.max(printed(match args.output {
+            let worst = report_errors(
+                list_unusable(&[UnusableKind::Image])?.iter().map(|image| &image.error),
+            );
+            Ok(worst.max(finish_output(match args.output {
                 Format::Json => render::json(&images),
                 Format::Text => render::images_table(&images),
             })))
         }
         ImageCommand::Pull { image, arch, refresh } => {
             let (arch, sink) = (arch.unwrap_or_else(Arch::host), display.sink(&image));
-            tell(&if refresh {
+            print_image(&if refresh {
                 images::refresh(&image, arch, sink).await?
             } else {
                 images::pull(&image, arch, sink).await?
@@ -43,17 +44,17 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
         }
         ImageCommand::Import { path, alias, arch, backing } => {
             let (arch, sink) = (arch.unwrap_or_else(Arch::host), display.sink(&alias));
-            tell(&if backing {
+            print_image(&if backing {
                 images::import_with_backing(&path, &alias, arch, sink).await?
             } else {
                 images::import(&path, &alias, arch, sink).await?
             })
         }
-        ImageCommand::Build(args) => tell(&build(args, &display).await?),
+        ImageCommand::Build(args) => print_image(&build(args, &display).await?),
     }
 }
 
-async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> {
+async fn build(args: ImageBuild, display: &ProgressDisplay) -> Result<ImageInfo, Error> {
     let ImageBuild { alias, file, name, arch, packages, mirror, cpus, memory, disk, egress } = args;
     let arch = arch.unwrap_or_else(Arch::host);
     let Some(file) = file else {
@@ -88,7 +89,7 @@ async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> 
     egress.into_iter().fold(image, ImageRecipe::egress).build().await
 }
 
-fn tell(image: &ImageInfo) -> Outcome {
+fn print_image(image: &ImageInfo) -> Outcome {
     let path = image.path.as_deref().map_or_default(|p| p.display().to_string());
-    Ok(printed(writeln!(std::io::stdout(), "{} {path}", image.reference)))
+    Ok(finish_output(writeln!(std::io::stdout(), "{} {path}", image.reference)))
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use fleetbox::{Arch, Error, Vm, VmInfo};
 use serde::Serialize;
 
-use super::{printed, resolve_all};
+use super::{finish_output, resolve_all};
 use crate::args::Format;
 use crate::args::existing::Inspect;
 use crate::{Outcome, render};
@@ -42,22 +42,22 @@ struct File {
 pub(super) async fn run(args: Inspect) -> Outcome {
     let mut machines = Vec::new();
     for vm in resolve_all(&args.names)? {
-        machines.push(inspected(&vm, args.output.output).await?);
+        machines.push(inspect_vm(&vm, args.output.output).await?);
     }
-    Ok(printed(match args.output.output {
+    Ok(finish_output(match args.output.output {
         Format::Json => render::json(&machines),
-        Format::Text => text(&machines),
+        Format::Text => print_text(&machines),
     }))
 }
 
-async fn inspected(vm: &Vm, format: Format) -> Result<Inspected, Error> {
+async fn inspect_vm(vm: &Vm, format: Format) -> Result<Inspected, Error> {
     let info = vm.info().await?;
     let console = vm.console_path();
     // The files of another engine's VM are not known.
-    let files = console.parent().map(files).transpose()?.unwrap_or_default();
+    let files = console.parent().map(list_files).transpose()?.unwrap_or_default();
     let directory = console.parent().unwrap_or(&console).to_owned();
     Ok(Inspected {
-        go: (format == Format::Json).then(|| render::GoFields::of(&info)),
+        go: (format == Format::Json).then(|| render::GoFields::new(&info)),
         arch: info.arch,
         user: info.user.clone(),
         holder_pid: info.holder_pid,
@@ -67,7 +67,7 @@ async fn inspected(vm: &Vm, format: Format) -> Result<Inspected, Error> {
 }
 
 /// The files of a directory, sorted by name. Files that are deleted meanwhile are left out.
-fn files(directory: &Path) -> io::Result<Vec<File>> {
+fn list_files(directory: &Path) -> io::Result<Vec<File>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
@@ -85,7 +85,7 @@ fn files(directory: &Path) -> io::Result<Vec<File>> {
 }
 
 /// Prints a block of `key: value` lines for each VM, with the same fields as the JSON output.
-fn text(machines: &[Inspected]) -> io::Result<()> {
+fn print_text(machines: &[Inspected]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     for (place, machine) in machines.iter().enumerate() {
         if place > 0 {
@@ -94,12 +94,12 @@ fn text(machines: &[Inspected]) -> io::Result<()> {
         let value = serde_json::to_value(machine)?;
         let name = value["name"].as_str().unwrap_or_default();
         writeln!(out, "{name}")?;
-        lines(&mut out, &value, 2)?;
+        write_fields(&mut out, &value, 2)?;
     }
     Ok(())
 }
 
-fn lines(out: &mut impl Write, value: &serde_json::Value, indent: usize) -> io::Result<()> {
+fn write_fields(out: &mut impl Write, value: &serde_json::Value, indent: usize) -> io::Result<()> {
     use serde_json::Value;
     let Value::Object(fields) = value else { return Ok(()) };
     for (key, value) in fields {
@@ -107,31 +107,31 @@ fn lines(out: &mut impl Write, value: &serde_json::Value, indent: usize) -> io::
         match value {
             Value::Object(_) => {
                 writeln!(out, "{key}")?;
-                lines(out, value, indent + 2)?;
+                write_fields(out, value, indent + 2)?;
             }
             Value::Array(items) if items.is_empty() => writeln!(out, "{key:<26} -")?,
             Value::Array(items) => {
                 writeln!(out, "{key}")?;
                 for item in items {
-                    writeln!(out, "{:1$}{2}", "", indent + 2, line(item))?;
+                    writeln!(out, "{:1$}{2}", "", indent + 2, format_value(item))?;
                 }
             }
-            _ => writeln!(out, "{key:<26} {}", line(value))?,
+            _ => writeln!(out, "{key:<26} {}", format_value(value))?,
         }
     }
     Ok(())
 }
 
 /// A value as text on one line. It is made harmless, because names of files may contain any characters.
-fn line(value: &serde_json::Value) -> String {
+fn format_value(value: &serde_json::Value) -> String {
     use serde_json::Value;
     match value {
         Value::Null => "-".to_owned(),
         Value::Bool(true) => "yes".to_owned(),
         Value::Bool(false) => "no".to_owned(),
         Value::String(text) => fleetbox::harmless(text.replace('\n', "\\n").as_bytes()),
-        Value::Array(items) => items.iter().map(line).collect::<Vec<_>>().join(" "),
-        Value::Object(fields) => fields.values().map(line).collect::<Vec<_>>().join(" "),
+        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(" "),
+        Value::Object(fields) => fields.values().map(format_value).collect::<Vec<_>>().join(" "),
         Value::Number(number) => number.to_string(),
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct Libraries {
 }
 
 impl Libraries {
-    pub(super) async fn of(program: &Path) -> io::Result<Self> {
+    pub(super) async fn of_program(program: &Path) -> io::Result<Self> {
         let mut ldd = tokio::process::Command::new("ldd");
         ldd.arg("-v").arg(std::path::absolute(program)?).env("LC_ALL", "C").stdin(Stdio::null());
         // Without ldd, or for a foreign program, nothing is listed. The guest's loader then names what it lacks.
@@ -53,7 +53,8 @@ impl Libraries {
         vm: &Vm,
         scope: &Scope,
     ) -> Result<Option<&'static Path>, Error> {
-        let libraries: Vec<_> = self.own().filter(|path| !scope.resolves(path)).collect();
+        let libraries: Vec<_> =
+            self.user_libraries().filter(|path| !scope.resolves_in_guest(path)).collect();
         if libraries.is_empty() {
             return Ok(None);
         }
@@ -91,7 +92,7 @@ impl Libraries {
         // The first heading is the program's.
         for line in versions.lines().skip(1).map(str::trim) {
             if let Some(file) = line.strip_suffix(':') {
-                is_own = self.own().any(|own| own == Path::new(file));
+                is_own = self.user_libraries().any(|own| own == Path::new(file));
             } else if is_own && let Some((_, rest)) = line.split_once("(GLIBC_") {
                 asked.extend(rest.split_once(") =>").map(|(version, _)| version));
             }
@@ -113,7 +114,7 @@ impl Libraries {
         self.paths().find(|path| path.ends_with("libc.so.6"))?.parent()
     }
 
-    fn own(&self) -> impl Iterator<Item = &Path> {
+    fn user_libraries(&self) -> impl Iterator<Item = &Path> {
         // The C library must match the guest's loader, wherever the host keeps it.
         let libc_dir = self.libc_dir();
         let is_system = move |path: &Path| {
@@ -124,7 +125,12 @@ impl Libraries {
 }
 
 /// If a program has failed because the guest's loader cannot find a library, reports that with a hint.
-pub(super) async fn explain(vm: &Vm, code: u8, guest: &Path, search_path: Option<&OsStr>) {
+pub(super) async fn explain_start_failure(
+    vm: &Vm,
+    code: u8,
+    guest: &Path,
+    search_path: Option<&OsStr>,
+) {
     if code != 1 && code != 127 {
         return;
     }
@@ -138,7 +144,7 @@ pub(super) async fn explain(vm: &Vm, code: u8, guest: &Path, search_path: Option
         return;
     };
     let name = guest.file_name().unwrap_or_default().display();
-    report::failed_by(&format!("{name} cannot start in the guest"), line.trim());
+    report::failed_with_cause(&format!("{name} cannot start in the guest"), line.trim());
     report::hint(if line.contains("=> not found") {
         "install the library in the guest with --packages, or use the host's with --host-root"
     } else {
@@ -174,6 +180,9 @@ mod tests {
         let glibc = libraries.glibc().unwrap();
         assert_eq!(glibc.version, "2.34");
         assert_eq!(glibc.loader, Path::new("/lib64/ld-linux-x86-64.so.2"));
-        assert_eq!(libraries.own().collect::<Vec<_>>(), [Path::new("/proj/lib/libown.so")]);
+        assert_eq!(
+            libraries.user_libraries().collect::<Vec<_>>(),
+            [Path::new("/proj/lib/libown.so")]
+        );
     }
 }

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use fleetbox::{State, Vm, harmless};
 
-use super::printed;
+use super::finish_output;
 use crate::args::existing::Logs;
 use crate::harness::nested::find_vm;
 use crate::{Outcome, waits};
@@ -16,7 +16,7 @@ pub(super) async fn run(args: Logs) -> Outcome {
     let text = args.tail.map_or(text.as_str(), |lines| last_lines(&text, lines));
     let written = std::io::stdout().write_all(text.as_bytes());
     if written.is_err() || !args.follow {
-        return Ok(printed(written));
+        return Ok(finish_output(written));
     }
     follow(&vm, bytes.len() as u64).await
 }
@@ -30,7 +30,7 @@ async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
         let written = out.write_all(harmless(&bytes).as_bytes()).and_then(|()| out.flush());
         drop(out);
         if written.is_err() {
-            return Ok(printed(written));
+            return Ok(finish_output(written));
         }
         if bytes.is_empty() && vm.state().await? == State::Stopped {
             return Ok(0);

@@ -5,7 +5,7 @@ use std::io::Write;
 use fleetbox::{UnusableKind, VmInfo};
 use serde::Serialize;
 
-use super::{Chosen, answered, printed, reported, unusable};
+use super::{Selection, finish_output, list_unusable, report_errors, without_unreachable_hosts};
 use crate::args::Format;
 use crate::args::existing::Ls;
 use crate::{Outcome, render, report};
@@ -31,27 +31,27 @@ enum Row<'a> {
 }
 
 pub(super) async fn run(args: Ls) -> Outcome {
-    let chosen = Chosen::of(&args.names, false)?;
+    let chosen = Selection::resolve(&args.names, false)?;
     let is_asked = |name: &str| args.names.is_empty() || chosen.names().contains(&name);
     let (mut vms, mut worst) = (Vec::new(), 0);
-    for listed in answered(fleetbox::list().await?) {
+    for listed in without_unreachable_hosts(fleetbox::list().await?) {
         match listed {
             Ok(vm) if is_asked(&vm.name) => vms.push(vm),
             Err(error) if error.vm_name().is_none_or(is_asked) => {
-                worst = worst.max(reported([&error]));
+                worst = worst.max(report_errors([&error]));
             }
             _ => {}
         }
     }
-    let mut unusable = unusable(&[UnusableKind::Vm])?;
+    let mut unusable = list_unusable(&[UnusableKind::Vm])?;
     unusable.retain(|vm| is_asked(&vm.name));
     if args.names.is_empty() && !args.quiet {
-        super::mention_go_vms();
+        super::warn_about_go_vms();
     }
     if vms.is_empty() && worst == 0 && !args.quiet {
-        report::nothing("no VMs; `fleetbox up NAME` creates one");
+        report::note("no VMs; `fleetbox up NAME` creates one");
     }
-    let code = printed(match args.output.output {
+    let code = finish_output(match args.output.output {
         _ if args.quiet => {
             let mut out = std::io::stdout().lock();
             let mut names = vms.iter().map(|vm| &vm.name).chain(unusable.iter().map(|vm| &vm.name));
@@ -67,7 +67,7 @@ pub(super) async fn run(args: Ls) -> Outcome {
             });
             render::json(
                 &vms.iter()
-                    .map(|info| Row::Vm { info, go: render::GoFields::of(info) })
+                    .map(|info| Row::Vm { info, go: render::GoFields::new(info) })
                     .chain(unusable)
                     .collect::<Vec<_>>(),
             )

@@ -15,7 +15,7 @@ mod inspect;
 mod libraries;
 mod logs;
 mod ls;
-mod machine;
+mod vm_options;
 mod net;
 mod net_run;
 mod port;
@@ -55,7 +55,7 @@ use crate::{Outcome, render, report};
 
 pub(crate) async fn run(command: Command) -> Outcome {
     // An engine on another host does this itself.
-    if command.needs_a_tidy_root() && host().is_empty() {
+    if command.prunes_first() && remote_host().is_empty() {
         // What killed processes left is gone before any command looks at the VMs. If that fails, the command
         // reports what is wrong with the state directory.
         if let Err(e) = fleetbox::prune().await {
@@ -120,21 +120,21 @@ pub(crate) async fn run(command: Command) -> Outcome {
 }
 
 /// The address of the other host; empty for this one.
-pub(crate) fn host() -> String {
+pub(crate) fn remote_host() -> String {
     std::env::var(fleetbox::__private::HOST).unwrap_or_default()
 }
 
 /// The VMs that names of VMs and clusters stand for, in order and without duplicates.
 #[derive(Default)]
-struct Chosen {
+struct Selection {
     vms: Vec<Vm>,
     unusable: Vec<Unusable>,
 }
 
-impl Chosen {
+impl Selection {
     /// With `lenient`, a name that stands for nothing is no error.
-    fn of(names: &[String], lenient: bool) -> Result<Self, Error> {
-        let (mut chosen, mut unusable) = (Self::default(), unusable(&[UnusableKind::Vm])?);
+    fn resolve(names: &[String], lenient: bool) -> Result<Self, Error> {
+        let (mut chosen, mut unusable) = (Self::default(), list_unusable(&[UnusableKind::Vm])?);
         for name in names {
             let name = &nested::resolve(name);
             let is_vm = !Vm::find(name).is_err_and(|e| e.kind() == ErrorKind::NotFound);
@@ -168,7 +168,7 @@ impl Chosen {
 
 /// The names for `--all`. Fails if a host does not answer, because its VMs would be missed.
 async fn all_names() -> Result<Vec<String>, Error> {
-    mention_go_vms();
+    warn_about_go_vms();
     let name = |listed: Result<fleetbox::VmInfo, Error>| match listed {
         Ok(vm) => Ok(vm.name),
         Err(error) => error.vm_name().map(str::to_owned).ok_or(error),
@@ -176,8 +176,8 @@ async fn all_names() -> Result<Vec<String>, Error> {
     fleetbox::list().await?.into_iter().map(name).collect()
 }
 
-fn mention_go_vms() {
-    if host().is_empty()
+fn warn_about_go_vms() {
+    if remote_host().is_empty()
         && let Ok(names) = fleetbox::__private::go_vms()
         && let Some(first) = names.first()
     {
@@ -190,17 +190,17 @@ fn mention_go_vms() {
 
 /// The VMs that the names stand for. One that is unusable is the error.
 fn resolve_all(names: &[String]) -> Result<Vec<Vm>, Error> {
-    let Chosen { vms, unusable } = Chosen::of(names, false)?;
+    let Selection { vms, unusable } = Selection::resolve(names, false)?;
     unusable.into_iter().next().map_or(Ok(vms), |vm| Err(vm.error))
 }
 
 /// What is stored, of those kinds, but cannot be used.
-fn unusable(kinds: &[UnusableKind]) -> Result<Vec<Unusable>, Error> {
+fn list_unusable(kinds: &[UnusableKind]) -> Result<Vec<Unusable>, Error> {
     Ok(fleetbox::unusable()?.into_iter().filter(|found| kinds.contains(&found.kind)).collect())
 }
 
 /// Drops the errors for hosts that did not answer from a listing. The user has already been warned about those.
-fn answered<T>(mut listing: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
+fn without_unreachable_hosts<T>(mut listing: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
     let is_missing_host = |error: &Error| {
         error.vm_name().is_none()
             && matches!(error.kind(), ErrorKind::HostUnreachable | ErrorKind::ProtocolMismatch)
@@ -210,21 +210,21 @@ fn answered<T>(mut listing: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
 }
 
 /// Reports each error, and returns the highest exit code.
-fn reported<'a>(errors: impl IntoIterator<Item = &'a Error>) -> u8 {
+fn report_errors<'a>(errors: impl IntoIterator<Item = &'a Error>) -> u8 {
     errors.into_iter().inspect(|error| report::error(error)).map(crate::code_of).max().unwrap_or(0)
 }
 
 /// Runs `act` on all VMs at once. Reports each failure and returns the highest exit code.
-async fn each<F>(names: &[String], act: impl Fn(Vm) -> F) -> Outcome
+async fn for_each_vm<F>(names: &[String], act: impl Fn(Vm) -> F) -> Outcome
 where
     F: Future<Output = Result<(), Error>> + Send + 'static,
 {
     let mut acts = JoinSet::new();
-    let Chosen { vms, unusable } = Chosen::of(names, false)?;
+    let Selection { vms, unusable } = Selection::resolve(names, false)?;
     for vm in vms {
         acts.spawn(act(vm));
     }
-    let mut worst = reported(unusable.iter().map(|vm| &vm.error));
+    let mut worst = report_errors(unusable.iter().map(|vm| &vm.error));
     while let Some(joined) = acts.join_next().await {
         match joined {
             Ok(Ok(())) => {}
@@ -240,10 +240,10 @@ where
 
 /// The exit code of writing to standard output. A closed pipe, as `head` leaves behind, is not a failure.
 #[must_use]
-pub(crate) fn printed(written: std::io::Result<()>) -> u8 {
+pub(crate) fn finish_output(written: std::io::Result<()>) -> u8 {
     match written.and_then(|()| std::io::stdout().flush()) {
         Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
-            report::failed_by("cannot write to standard output", &e);
+            report::failed_with_cause("cannot write to standard output", &e);
             1
         }
         _ => 0,
@@ -254,10 +254,10 @@ async fn ssh_config(args: Names) -> Outcome {
     let mut worst = 0;
     let vms = if args.names.is_empty() {
         let mut vms = Vec::new();
-        for info in answered(fleetbox::list().await?) {
+        for info in without_unreachable_hosts(fleetbox::list().await?) {
             match info {
                 Ok(info) => vms.push(Vm::find(&info.name)?),
-                Err(error) => worst = worst.max(reported([&error])),
+                Err(error) => worst = worst.max(report_errors([&error])),
             }
         }
         vms
@@ -265,14 +265,14 @@ async fn ssh_config(args: Names) -> Outcome {
         resolve_all(&args.names)?
     };
     if vms.is_empty() && worst == 0 {
-        report::nothing("no VMs; `fleetbox up NAME` creates one");
+        report::note("no VMs; `fleetbox up NAME` creates one");
     }
     let own = std::env::current_exe().unwrap_or_else(|_| "fleetbox".into());
     let mut text = String::new();
     for vm in &vms {
         text.push_str(&vm.ssh_config(&own)?);
     }
-    Ok(worst.max(printed(std::io::stdout().write_all(text.as_bytes()))))
+    Ok(worst.max(finish_output(std::io::stdout().write_all(text.as_bytes()))))
 }
 
 #[derive(Serialize)]
@@ -295,7 +295,7 @@ fn version(args: &Output) -> Outcome {
         commit: Some(env!("SOURCE_COMMIT")).filter(|commit| !commit.is_empty()),
     };
     let origin = version.commit.map_or_default(|commit| format!(" from commit {commit}"));
-    Ok(printed(match args.output {
+    Ok(finish_output(match args.output {
         Format::Text => writeln!(
             std::io::stdout(),
             "fleetbox {} (engine protocol {ENGINE_PROTOCOL}, build {BUILD}){origin}",

@@ -7,7 +7,7 @@ use std::path::Path;
 use fleetbox::{Cluster, Direction, Error, ErrorKind, FaultGuard, FaultInfo, FaultKind};
 use serde::Serialize;
 
-use super::printed;
+use super::finish_output;
 use crate::args::net::{Egress, Link, Net, NetCommand, OnNetwork, PolicyWord};
 use crate::args::{Format, Output};
 use crate::harness::nested::{find_vm, resolve};
@@ -16,29 +16,29 @@ use crate::{Outcome, render, report};
 pub(super) async fn run(args: Net) -> Outcome {
     match args.command {
         NetCommand::Run { name, command } => {
-            super::net_run::run(&clusters(&name).await?, &command).await
+            super::net_run::run(&find_cluster(&name).await?, &command).await
         }
         NetCommand::Isolate { vm, on } => {
-            let cluster = on.of(of(&vm).await?);
-            told(&cluster, cluster.isolate(&vm).await?).await
+            let cluster = on.restrict(cluster_of_vm(&vm).await?);
+            keep_and_print(&cluster, cluster.isolate(&vm).await?).await
         }
         NetCommand::Partition { groups, on } => {
             let groups = parse_groups(&groups);
             let first = groups.iter().flatten().next().cloned().unwrap_or_default();
-            let cluster = on.of(of(&first).await?);
-            told(&cluster, cluster.partition(groups).await?).await
+            let cluster = on.restrict(cluster_of_vm(&first).await?);
+            keep_and_print(&cluster, cluster.partition(groups).await?).await
         }
         NetCommand::Cut { from, to, on } => {
-            let cluster = on.of(of(&from).await?);
-            told(&cluster, cluster.cut(&from, &to).await?).await
+            let cluster = on.restrict(cluster_of_vm(&from).await?);
+            keep_and_print(&cluster, cluster.cut(&from, &to).await?).await
         }
         NetCommand::Unplug { vm, nic } => {
-            let cluster = of(&vm).await?;
-            told(&cluster, find_vm(&vm)?.unplug(&nic).await?).await
+            let cluster = cluster_of_vm(&vm).await?;
+            keep_and_print(&cluster, find_vm(&vm)?.unplug(&nic).await?).await
         }
         NetCommand::Attach { vm, nic } => {
             let nic = find_vm(&vm)?.attach_nic(nic).await?;
-            Ok(printed(writeln!(std::io::stdout(), "{}", nic.mac)))
+            Ok(finish_output(writeln!(std::io::stdout(), "{}", nic.mac)))
         }
         NetCommand::Detach { vm, mac } => {
             find_vm(&vm)?.detach_nic(&mac).await?;
@@ -50,7 +50,7 @@ pub(super) async fn run(args: Net) -> Outcome {
             capture(&name, &write, network.as_deref()).await
         }
         NetCommand::Heal { name } => {
-            clusters(&name).await?.heal().await?;
+            find_cluster(&name).await?.heal().await?;
             Ok(0)
         }
         NetCommand::Show { names, traffic: false, output } => show(names, &output).await,
@@ -60,7 +60,7 @@ pub(super) async fn run(args: Net) -> Outcome {
 
 impl OnNetwork {
     /// The cluster, with faults for the network that was named only.
-    fn of(&self, cluster: Cluster) -> Cluster {
+    fn restrict(&self, cluster: Cluster) -> Cluster {
         match &self.network {
             Some(network) => cluster.on_network(network),
             None => cluster,
@@ -69,25 +69,25 @@ impl OnNetwork {
 }
 
 /// The cluster that a VM belongs to.
-async fn of(vm: &str) -> Result<Cluster, Error> {
+async fn cluster_of_vm(vm: &str) -> Result<Cluster, Error> {
     Cluster::find(&find_vm(vm)?.info().await?.cluster)
 }
 
 /// The cluster that the VM of that name belongs to, or the cluster of that name.
-pub(super) async fn clusters(name: &str) -> Result<Cluster, Error> {
-    match of(name).await {
+pub(super) async fn find_cluster(name: &str) -> Result<Cluster, Error> {
+    match cluster_of_vm(name).await {
         Err(e) if e.kind() == ErrorKind::NotFound => Cluster::find(&resolve(name)),
         found => found,
     }
 }
 
 /// Keeps the fault after this process ends, and prints its description, which includes the seed to repeat it.
-async fn told(cluster: &Cluster, fault: FaultGuard) -> Outcome {
+async fn keep_and_print(cluster: &Cluster, fault: FaultGuard) -> Outcome {
     let id = fault.id();
     let faults = cluster.faults().await?;
     fault.keep().await?;
     match faults.iter().find(|fault| fault.id == id) {
-        Some(fault) => Ok(printed(writeln!(std::io::stdout(), "{fault}"))),
+        Some(fault) => Ok(finish_output(writeln!(std::io::stdout(), "{fault}"))),
         None => Ok(0),
     }
 }
@@ -104,7 +104,7 @@ fn parse_groups(words: &[String]) -> Vec<Vec<String>> {
 }
 
 async fn link(args: Link) -> Outcome {
-    let cluster = args.on.of(of(&args.vm).await?);
+    let cluster = args.on.restrict(cluster_of_vm(&args.vm).await?);
     let mut link = match &args.peer {
         Some(peer) => cluster.link_between(&args.vm, peer),
         None => cluster.link(&args.vm),
@@ -139,12 +139,12 @@ async fn link(args: Link) -> Outcome {
     if let Some(seed) = args.seed {
         link = link.seed(seed);
     }
-    told(&cluster, link.apply().await?).await
+    keep_and_print(&cluster, link.apply().await?).await
 }
 
 async fn egress(args: Egress) -> Outcome {
     if args.policy != PolicyWord::Only && !args.destinations.is_empty() {
-        report::refused(
+        report::failed_with_hint(
             "destinations require the `only` policy",
             "use `only`, or remove the destinations",
         );
@@ -155,12 +155,12 @@ async fn egress(args: Egress) -> Outcome {
         PolicyWord::Deny => fleetbox::Egress::Deny,
         PolicyWord::Only => fleetbox::Egress::only(args.destinations),
     };
-    let cluster = clusters(&args.name).await?;
+    let cluster = find_cluster(&args.name).await?;
     let fault = match cluster.vm(&args.name) {
         Ok(_) if cluster.name() != args.name => cluster.egress_of(&args.name, policy).await?,
         _ => cluster.egress(policy).await?,
     };
-    told(&cluster, fault).await
+    keep_and_print(&cluster, fault).await
 }
 
 /// Captures until a signal arrives. It listens for signals before the capture starts, so that no signal can end the
@@ -170,7 +170,7 @@ async fn capture(name: &str, write: &Path, network: Option<&str>) -> Outcome {
     let start = async {
         let stdout = std::io::stdout();
         if let Some(network) = network {
-            let cluster = clusters(name).await?.on_network(network);
+            let cluster = find_cluster(name).await?.on_network(network);
             return if write.as_os_str() == "-" {
                 cluster.capture_to(stdout).await
             } else {
@@ -181,8 +181,8 @@ async fn capture(name: &str, write: &Path, network: Option<&str>) -> Outcome {
             (Ok(vm), false) => vm.capture(write).await,
             (Ok(vm), true) => vm.capture_to(stdout).await,
             (Err(e), _) if e.kind() != ErrorKind::NotFound => Err(e),
-            (Err(_), false) => clusters(name).await?.capture(write).await,
-            (Err(_), true) => clusters(name).await?.capture_to(stdout).await,
+            (Err(_), false) => find_cluster(name).await?.capture(write).await,
+            (Err(_), true) => find_cluster(name).await?.capture_to(stdout).await,
         }
     };
     let capture = tokio::select! {
@@ -322,11 +322,11 @@ impl Row {
 }
 
 /// The clusters with these names, or all that there are.
-async fn named(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
+async fn find_clusters(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
     let mut found: Vec<Cluster> = Vec::new();
     let names = if names.is_empty() {
         let mut clusters = Vec::new();
-        for info in super::answered(fleetbox::list().await?) {
+        for info in super::without_unreachable_hosts(fleetbox::list().await?) {
             match info {
                 Ok(info) => clusters.push(info.cluster),
                 Err(error) if error.kind() == ErrorKind::StateRoot => {
@@ -340,7 +340,7 @@ async fn named(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
         names
     };
     for name in names {
-        let cluster = clusters(&name).await?;
+        let cluster = find_cluster(&name).await?;
         if found.iter().all(|known| known.name() != cluster.name()) {
             found.push(cluster);
         }
@@ -350,13 +350,13 @@ async fn named(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
 
 async fn traffic(names: Vec<String>, output: &Output) -> Outcome {
     let mut nics = Vec::new();
-    for cluster in named(names).await? {
+    for cluster in find_clusters(names).await? {
         nics.extend(cluster.traffic().await?);
     }
     if nics.is_empty() {
-        report::nothing("no running VMs");
+        report::note("no running VMs");
     }
-    Ok(printed(match output.output {
+    Ok(finish_output(match output.output {
         Format::Json => render::json(&nics),
         Format::Text if nics.is_empty() => Ok(()),
         Format::Text => render::rows(
@@ -372,14 +372,14 @@ async fn traffic(names: Vec<String>, output: &Output) -> Outcome {
 
 async fn show(names: Vec<String>, output: &Output) -> Outcome {
     let mut rows = Vec::new();
-    for cluster in named(names).await? {
+    for cluster in find_clusters(names).await? {
         let faults = cluster.faults().await?;
         rows.extend(faults.into_iter().map(|fault| Row::new(cluster.name(), fault)));
     }
     if rows.is_empty() {
-        report::nothing("no active faults");
+        report::note("no active faults");
     }
-    Ok(printed(match output.output {
+    Ok(finish_output(match output.output {
         Format::Json => render::json(&rows),
         Format::Text if rows.is_empty() => Ok(()),
         Format::Text => render::rows(

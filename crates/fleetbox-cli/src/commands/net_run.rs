@@ -17,7 +17,7 @@ pub(super) async fn run(cluster: &Cluster, words: &[OsString]) -> Outcome {
     let mut child = match command.args(&words[1..]).spawn() {
         Ok(child) => child,
         Err(e) => {
-            report::failed_by(&format!("cannot run {}", words[0].display()), &e);
+            report::failed_with_cause(&format!("cannot run {}", words[0].display()), &e);
             return Ok(if e.kind() == ErrorKind::NotFound { 127 } else { 126 });
         }
     };

@@ -3,7 +3,7 @@
 
 use std::io::Write;
 
-use super::printed;
+use super::finish_output;
 use crate::Outcome;
 use crate::args::existing::Port;
 use crate::harness::nested::{self, find_vm};
@@ -15,14 +15,14 @@ pub(super) async fn run(args: Port) -> Outcome {
         // A forward to a remote host lasts as long as the process that opened it, so the test opens it.
         let forward = NestedAction::Forward { port: args.port, listen: args.listen };
         let address: std::net::SocketAddr = nested::ask(&vm, forward).await?;
-        return Ok(printed(writeln!(std::io::stdout(), "{address}")));
+        return Ok(finish_output(writeln!(std::io::stdout(), "{address}")));
     }
     let address = match args.publish {
         Some(listen) => vm.publish(args.port, listen).await?,
         None => vm.forward_at(args.port, args.listen).await?,
     };
-    let code = printed(writeln!(std::io::stdout(), "{address}"));
-    if !super::host().is_empty() {
+    let code = finish_output(writeln!(std::io::stdout(), "{address}"));
+    if !super::remote_host().is_empty() {
         crate::report::warning(
             "the VM is on a remote host, so the address works only while this command runs",
         );

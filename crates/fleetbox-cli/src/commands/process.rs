@@ -11,7 +11,7 @@ use crate::args::process::Process;
 /// Starts the login shell of the user that the command runs as.
 const LOGIN_SHELL: &str = "exec \"${SHELL:-/bin/sh}\" -l";
 /// Passes the first argument of `sh`, a shell command line, to the shell of the user that the command runs as.
-const LINE: &str = "exec \"${SHELL:-/bin/sh}\" -c \"$1\"";
+const RUN_SHELL_LINE: &str = "exec \"${SHELL:-/bin/sh}\" -c \"$1\"";
 
 const PROBE_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -31,7 +31,7 @@ impl Program<'_> {
         match self {
             Program::LoginShell => vec!["sh".as_ref(), "-c".as_ref(), LOGIN_SHELL.as_ref()],
             Program::Line(line) => {
-                vec!["sh".as_ref(), "-c".as_ref(), LINE.as_ref(), "sh".as_ref(), line]
+                vec!["sh".as_ref(), "-c".as_ref(), RUN_SHELL_LINE.as_ref(), "sh".as_ref(), line]
             }
             Program::Words(words) | Program::InContainer(words) => {
                 words.iter().map(OsString::as_os_str).collect()
@@ -41,13 +41,13 @@ impl Program<'_> {
 }
 
 /// Builds the command with its environment, directory and user.
-pub(super) async fn command(
+pub(super) async fn build_command(
     vm: &Vm,
     options: &Process,
     program: &Program<'_>,
 ) -> Result<Command, Error> {
     if let Program::InContainer(_) = program {
-        let mut command = as_login(vm, options, program);
+        let mut command = as_login_user(vm, options, program);
         if let Some(user) = &options.user {
             fleetbox::__private::as_container_user(&mut command, user);
         }
@@ -55,15 +55,15 @@ pub(super) async fn command(
     }
     let user = match &options.user {
         Some(user) if *user != vm.info().await?.user => user,
-        _ => return Ok(as_login(vm, options, program)),
+        _ => return Ok(as_login_user(vm, options, program)),
     };
-    Ok(as_user(vm, options, user, program))
+    Ok(as_other_user(vm, options, user, program))
 }
 
 /// Fails if the exit code is not the program's own, because sudo refuses or its user, directory or container does not exist.
 ///
 /// sudo, `cd` and podman report that with codes that any program may use. So this tries `true` with the same options.
-pub(super) async fn check_began(
+pub(super) async fn check_started(
     vm: &Vm,
     options: &Process,
     program: &Program<'_>,
@@ -86,7 +86,7 @@ pub(super) async fn check_began(
         return Ok(());
     }
     let try_with = async |options: &Process| {
-        command(vm, options, &probe).await?.timeout(PROBE_TIMEOUT).run().await
+        build_command(vm, options, &probe).await?.timeout(PROBE_TIMEOUT).run().await
     };
     let Err(failure) = try_with(options).await else { return Ok(()) };
     // A container may have no `true` at all.
@@ -108,7 +108,7 @@ pub(super) async fn check_began(
     Ok(())
 }
 
-fn as_login(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
+fn as_login_user(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
     let mut command = match program {
         Program::LoginShell => vm.shell(LOGIN_SHELL),
         Program::Line(line) => vm.shell(line),
@@ -132,7 +132,7 @@ fn as_login(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
 
 /// sudo clears the environment and does not change the directory, so a shell that sudo starts sets both. The shell's
 /// script contains only the names of variables; everything else is passed as arguments and needs no quoting.
-fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Command {
+fn as_other_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Command {
     let mut script = match options.workdir {
         Some(_) => "cd -- \"$1\" || exit 1; shift; ".to_owned(),
         // A user may have no home, and not be able to read the login's.
@@ -143,7 +143,7 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
     script.push_str("exec \"$@\"");
     // This comment tells `wait --journal` that what sudo logs here is fleetbox's own.
     script.insert_str(0, "# FLEETBOX_COMMAND=\n");
-    let mut command = shell_of(vm, user);
+    let mut command = shell_as(vm, user);
     command.args(["-c", &script, "sh"]);
     command.args(&options.workdir).args(options.env.iter().map(|(_, value)| value));
     command.args(program.words());
@@ -157,10 +157,10 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
 }
 
 /// A command that starts `sh` as that user. The caller adds the arguments.
-fn shell_of(vm: &Vm, user: &str) -> Command {
+fn shell_as(vm: &Vm, user: &str) -> Command {
     if via_of(vm) == Via::Agent {
         let mut command = vm.command("sh");
-        command.user(account(user));
+        command.user(sudo_user(user));
         return command;
     }
     let is_root = matches!(user, "root" | "0");
@@ -168,12 +168,12 @@ fn shell_of(vm: &Vm, user: &str) -> Command {
     if !is_root {
         command.arg("sudo");
     }
-    command.args(["-n", "-H"]).arg(format!("--user={}", account(user))).args(["--", "sh"]);
+    command.args(["-n", "-H"]).arg(format!("--user={}", sudo_user(user))).args(["--", "sh"]);
     command
 }
 
 /// The user as sudo expects it: a uid has a `#` before it.
-fn account(user: &str) -> String {
+fn sudo_user(user: &str) -> String {
     let is_uid = !user.is_empty() && user.bytes().all(|b| b.is_ascii_digit());
     if is_uid { format!("#{user}") } else { user.to_owned() }
 }
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn numbers_are_uids() {
-        assert_eq!(account("1000"), "#1000");
-        assert_eq!(account("www-data"), "www-data");
+        assert_eq!(sudo_user("1000"), "#1000");
+        assert_eq!(sudo_user("www-data"), "www-data");
     }
 }

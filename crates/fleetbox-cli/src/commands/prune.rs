@@ -4,13 +4,13 @@ use std::io::Write;
 
 use fleetbox::{ErrorKind, UnusableKind};
 
-use super::{printed, unusable};
+use super::{finish_output, list_unusable};
 use crate::args::{Format, Output};
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: &Output) -> Outcome {
     let mut removed = fleetbox::prune().await?;
-    for golden in unusable(&[UnusableKind::Golden])? {
+    for golden in list_unusable(&[UnusableKind::Golden])? {
         match golden.remove().await {
             Ok(()) => removed.push(golden.path),
             // VMs run on it.
@@ -19,10 +19,10 @@ pub(super) async fn run(args: &Output) -> Outcome {
         }
     }
     if removed.is_empty() {
-        report::nothing("nothing to remove");
+        report::note("nothing to remove");
     }
     let mut out = std::io::stdout().lock();
-    Ok(printed(match args.output {
+    Ok(finish_output(match args.output {
         Format::Json => serde_json::to_string_pretty(&removed)
             .map_err(std::io::Error::other)
             .and_then(|json| writeln!(out, "{json}")),

@@ -3,19 +3,19 @@
 use fleetbox::__private::via_of;
 use fleetbox::{Error, State, Via, Vm};
 
-use super::each;
+use super::for_each_vm;
 use crate::Outcome;
 use crate::args::existing::Restart;
 use crate::harness::nested;
 use crate::harness::protocol::PowerChange;
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 
 pub(super) async fn run(args: Restart) -> Outcome {
-    let display = Display::new();
-    each(&args.names, |vm| restart(vm, args.via, display.clone())).await
+    let display = ProgressDisplay::new();
+    for_each_vm(&args.names, |vm| restart(vm, args.via, display.clone())).await
 }
 
-async fn restart(vm: Vm, via: Option<Via>, display: Display) -> Result<(), Error> {
+async fn restart(vm: Vm, via: Option<Via>, display: ProgressDisplay) -> Result<(), Error> {
     let via = via.unwrap_or(via_of(&vm));
     let vm = vm.via(via);
     if nested::is_test_vm(vm.name()) {

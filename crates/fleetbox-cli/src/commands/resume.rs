@@ -5,7 +5,7 @@ use std::io::Write;
 
 use fleetbox::Vm;
 
-use super::{printed, resolve_all};
+use super::{finish_output, resolve_all};
 use crate::{Outcome, report};
 
 pub(super) async fn run(names: Vec<String>) -> Outcome {
@@ -23,9 +23,11 @@ pub(super) async fn run(names: Vec<String>) -> Outcome {
         }
     }
     if resumed.is_empty() {
-        report::nothing(
+        report::note(
             "no test is paused at a breakpoint; to resume a paused VM, use `fleetbox fault resume`",
         );
     }
-    Ok(printed(resumed.iter().try_for_each(|cluster| writeln!(std::io::stdout(), "{cluster}"))))
+    Ok(finish_output(
+        resumed.iter().try_for_each(|cluster| writeln!(std::io::stdout(), "{cluster}")),
+    ))
 }

@@ -8,13 +8,13 @@ use fleetbox::{Error, Vm};
 
 use super::libraries::{self, Libraries};
 use super::process::{self, Program};
-use super::timeout::within_limit;
+use super::timeout::with_command_timeout;
 use super::verdict::{FailOn, HealthPolicy, TIMED_OUT};
 use super::{host_files, ssh};
-use crate::args::machine::VmOptions;
 use crate::args::process::Process;
 use crate::args::start::Run;
-use crate::progress::Display;
+use crate::args::vm_options::VmOptions;
+use crate::progress::ProgressDisplay;
 use crate::share::SharePlan;
 use crate::share::places::Places;
 use crate::share::scope::Scope;
@@ -28,23 +28,28 @@ pub(super) async fn run(args: Run) -> Outcome {
     let additions = &args.machine.additions;
     let has_own_kernel = additions.kernel.is_some() || additions.modules.is_some();
     let fail_on = if has_own_kernel { FailOn::KernelFailure } else { FailOn::Nothing };
-    let Some(health) = HealthPolicy::of(&args.health, fail_on) else { return Ok(2) };
+    let Some(health) = HealthPolicy::from_args(&args.health, fail_on) else { return Ok(2) };
     let Ok(plan) = share_plan(&args).inspect_err(report::error) else { return Ok(2) };
     // A kernel often runs only once, and then a lean boot is faster than saving and restoring a golden snapshot.
     let cold = args.cold || additions.lean;
-    let Some(vm) = start(&unique_name(), &args.machine, cold, args.quiet).await? else {
+    let Some(vm) = start_temporary_vm(&unique_name(), &args.machine, cold, args.quiet).await?
+    else {
         return Ok(130);
     };
     let command = Box::pin(async {
         match &plan {
-            Some(plan) => host_files::run(&vm, plan, &args.process, &program(&args.command)).await,
-            None => in_guest(&vm, &args).await,
+            Some(plan) => {
+                host_files::run(&vm, plan, &args.process, &parse_program(&args.command)).await
+            }
+            None => run_in_guest(&vm, &args).await,
         }
     });
     let limited = async {
-        within_limit(&vm, args.command_timeout, None, command).await.unwrap_or(Ok(TIMED_OUT))
+        with_command_timeout(&vm, args.command_timeout, None, command)
+            .await
+            .unwrap_or(Ok(TIMED_OUT))
     };
-    let outcome = health.judge(&vm, "run", limited).await;
+    let outcome = health.run_and_check(&vm, "run", limited).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);
@@ -53,21 +58,21 @@ pub(super) async fn run(args: Run) -> Outcome {
 }
 
 fn share_plan(args: &Run) -> Result<Option<SharePlan>, Error> {
-    let files = Some(&args.host_files).filter(|files| files.is_asked());
+    let files = Some(&args.host_files).filter(|files| files.is_requested());
     files.map(|files| SharePlan::new(files, &Places::of_this_host())).transpose()
 }
 
-async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
+async fn run_in_guest(vm: &Vm, args: &Run) -> Outcome {
     let host = host_program(&args.command);
     let guest = match host {
-        Some(path) => bring_program(vm, args, path).await?,
+        Some(path) => copy_program_in(vm, args, path).await?,
         None => None,
     };
     let (Some(host), Some(guest)) = (host, guest) else {
-        return ssh::in_vm(vm, &args.process, &program(&args.command)).await;
+        return ssh::run_in_vm(vm, &args.process, &parse_program(&args.command)).await;
     };
     let given = args.process.env.iter().rfind(|(name, _)| name == LIBRARY_PATH);
-    let copied = Libraries::of(host.as_ref()).await?.copy_in(vm, &Scope::default()).await?;
+    let copied = Libraries::of_program(host.as_ref()).await?.copy_in(vm, &Scope::default()).await?;
     let given = given.map(|(_, path)| path.as_str());
     let dirs: Vec<_> = given.into_iter().chain(copied.and_then(Path::to_str)).collect();
     let search_path = (!dirs.is_empty()).then(|| dirs.join(":"));
@@ -77,8 +82,14 @@ async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
     let is_line = words[0] != host;
     words[0] = words[0].to_string_lossy().replacen(host, &guest, 1).into();
     let program = if is_line { Program::Line(&words[0]) } else { Program::Words(&words) };
-    let code = ssh::in_vm(vm, &options, &program).await?;
-    libraries::explain(vm, code, guest.as_ref(), search_path.as_ref().map(AsRef::as_ref)).await;
+    let code = ssh::run_in_vm(vm, &options, &program).await?;
+    libraries::explain_start_failure(
+        vm,
+        code,
+        guest.as_ref(),
+        search_path.as_ref().map(AsRef::as_ref),
+    )
+    .await;
     Ok(code)
 }
 
@@ -91,10 +102,10 @@ fn host_program(command: &[OsString]) -> Option<&str> {
 }
 
 /// Copies in a program of this host, unless the guest has one of that name. Returns the path to run it by.
-async fn bring_program(vm: &Vm, args: &Run, path: &str) -> Result<Option<String>, Error> {
+async fn copy_program_in(vm: &Vm, args: &Run, path: &str) -> Result<Option<String>, Error> {
     let place = Process { env: Vec::new(), ..args.process.clone() };
     let test = ["test", "-e", path].map(OsString::from);
-    if process::command(vm, &place, &Program::Words(&test)).await?.status().await?.success() {
+    if process::build_command(vm, &place, &Program::Words(&test)).await?.status().await?.success() {
         return Ok(None);
     }
     if place.user.is_none() && place.workdir.is_none() {
@@ -112,7 +123,7 @@ async fn bring_program(vm: &Vm, args: &Run, path: &str) -> Result<Option<String>
 }
 
 /// A single word is run as a shell command line, several are passed on unchanged, and none means a login shell.
-pub(super) fn program(words: &[OsString]) -> Program<'_> {
+pub(super) fn parse_program(words: &[OsString]) -> Program<'_> {
     match words {
         [] => Program::LoginShell,
         [line] => Program::Line(line),
@@ -121,14 +132,14 @@ pub(super) fn program(words: &[OsString]) -> Program<'_> {
 }
 
 /// Starts a VM that is deleted when this process ends. Returns `None` if the start is interrupted by a signal.
-pub(super) async fn start(
+pub(super) async fn start_temporary_vm(
     name: &str,
     machine: &VmOptions,
     cold: bool,
     quiet: bool,
 ) -> Result<Option<Vm>, Error> {
-    let mut builder = machine.of(Vm::builder(name)).ephemeral(true).warm(!cold);
-    let display = (!quiet).then(Display::new);
+    let mut builder = machine.apply_to(Vm::builder(name)).ephemeral(true).warm(!cold);
+    let display = (!quiet).then(ProgressDisplay::new);
     if let Some(display) = &display {
         builder = builder.on_progress(display.sink(name));
     }

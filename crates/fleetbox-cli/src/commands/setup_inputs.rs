@@ -6,7 +6,7 @@ use fleetbox::__private::{SetupInput, label_of, new_error, setup_inputs};
 use fleetbox::{ErrorKind, harmless};
 use serde::Serialize;
 
-use super::{answered, printed, reported};
+use super::{finish_output, report_errors, without_unreachable_hosts};
 use crate::args::Format;
 use crate::{Outcome, render, report};
 
@@ -20,7 +20,7 @@ pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
     let name_part = wanted.map_or_default(label_of);
     let mut setups = Vec::new();
     let mut code = 0;
-    for snapshot in answered(fleetbox::snapshots()?) {
+    for snapshot in without_unreachable_hosts(fleetbox::snapshots()?) {
         match snapshot {
             Ok(snapshot)
                 if snapshot.name().starts_with("setup-")
@@ -31,7 +31,7 @@ pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
                 }
             }
             Ok(_) => {}
-            Err(error) => code = code.max(reported([&error])),
+            Err(error) => code = code.max(report_errors([&error])),
         }
     }
     if setups.is_empty() {
@@ -43,9 +43,9 @@ pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
                 Some("`fleetbox snapshot ls` lists the names"),
             ));
         }
-        report::nothing("no cached setups");
+        report::note("no cached setups");
     }
-    Ok(code.max(printed(match format {
+    Ok(code.max(finish_output(match format {
         Format::Json => render::json(&setups),
         Format::Text => setups.iter().try_for_each(print),
     })))

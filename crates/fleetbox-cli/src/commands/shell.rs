@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Args, CommandFactory, CompletionShell, Outcome, printed, report};
+use super::{Args, CommandFactory, CompletionShell, Outcome, finish_output, report};
 
 /// Prints the code that makes the shell ask this command for completions. This way they include the names of VMs.
 pub(super) fn completion(shell: CompletionShell) -> Outcome {
@@ -21,7 +21,9 @@ pub(super) fn completion(shell: CompletionShell) -> Outcome {
     let mut code = Vec::new();
     let registered =
         completer.write_registration("COMPLETE", "fleetbox", "fleetbox", "fleetbox", &mut code);
-    Ok(printed(registered.and_then(|()| std::io::Write::write_all(&mut std::io::stdout(), &code))))
+    Ok(finish_output(
+        registered.and_then(|()| std::io::Write::write_all(&mut std::io::stdout(), &code)),
+    ))
 }
 
 pub(super) fn man(directory: &Path) -> Outcome {
@@ -30,7 +32,10 @@ pub(super) fn man(directory: &Path) -> Outcome {
     match written {
         Ok(()) => Ok(0),
         Err(e) => {
-            report::failed_by(&format!("cannot write man pages to {}", directory.display()), &e);
+            report::failed_with_cause(
+                &format!("cannot write man pages to {}", directory.display()),
+                &e,
+            );
             Ok(1)
         }
     }

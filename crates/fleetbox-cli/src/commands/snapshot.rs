@@ -5,12 +5,12 @@ use std::io::Write;
 use fleetbox::{Cluster, Error, ErrorKind, Progress, Snapshot, Unusable, UnusableKind};
 use serde::Serialize;
 
-use super::{answered, printed, reported, unusable};
+use super::{finish_output, list_unusable, report_errors, without_unreachable_hosts};
 use crate::args::Format;
 use crate::args::snapshot::SnapshotCommand;
 use crate::harness::nested::{self, find_vm};
 use crate::harness::protocol::PowerChange;
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 use crate::{Outcome, render, report};
 
 const KINDS: [UnusableKind; 2] = [UnusableKind::Snapshot, UnusableKind::Golden];
@@ -21,11 +21,11 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
             let snapshot = save(&source, &name).await?;
             let mib = snapshot.disk_bytes()? >> 20;
             let members = snapshot.members().join(" ");
-            Ok(printed(writeln!(std::io::stdout(), "{name} {members} {mib} MiB")))
+            Ok(finish_output(writeln!(std::io::stdout(), "{name} {members} {mib} MiB")))
         }
         SnapshotCommand::Revert { names } => {
-            let display = Display::new();
-            super::each(&names, |vm| {
+            let display = ProgressDisplay::new();
+            super::for_each_vm(&names, |vm| {
                 let sink = display.sink(vm.name());
                 // The stages of a revert are too short to show.
                 let notes = move |event| {
@@ -92,25 +92,25 @@ struct Row {
 
 fn list(format: Format) -> Outcome {
     let (mut rows, mut worst) = (Vec::new(), 0);
-    for snapshot in answered(fleetbox::snapshots()?) {
-        match snapshot.and_then(|snapshot| row(&snapshot)) {
+    for snapshot in without_unreachable_hosts(fleetbox::snapshots()?) {
+        match snapshot.and_then(|snapshot| snapshot_row(&snapshot)) {
             Ok(row) => rows.push(row),
-            Err(error) => worst = worst.max(reported([&error])),
+            Err(error) => worst = worst.max(report_errors([&error])),
         }
     }
-    rows.extend(unusable(&KINDS)?.iter().map(unusable_row));
+    rows.extend(list_unusable(&KINDS)?.iter().map(unusable_row));
     if rows.is_empty() && worst == 0 {
-        report::nothing("no snapshots; `fleetbox snapshot save NAME SNAPSHOT` creates one");
+        report::note("no snapshots; `fleetbox snapshot save NAME SNAPSHOT` creates one");
     }
-    let code = printed(match format {
+    let code = finish_output(match format {
         Format::Json => render::json(&rows),
         Format::Text if rows.is_empty() => Ok(()),
-        Format::Text => table(&rows),
+        Format::Text => print_table(&rows),
     });
     Ok(worst.max(code))
 }
 
-fn row(snapshot: &Snapshot) -> Result<Row, Error> {
+fn snapshot_row(snapshot: &Snapshot) -> Result<Row, Error> {
     Ok(Row {
         name: snapshot.name().to_owned(),
         kind: if snapshot.is_golden() { "golden" } else { "snapshot" },
@@ -141,7 +141,7 @@ fn unusable_row(found: &Unusable) -> Row {
     }
 }
 
-fn table(rows: &[Row]) -> std::io::Result<()> {
+fn print_table(rows: &[Row]) -> std::io::Result<()> {
     render::rows_with_hosts(
         &["NAME", "KIND", "IMAGE", "MIB", "AGE", "USED", "MEMBERS"],
         rows.iter().map(|row| {
@@ -169,7 +169,7 @@ async fn remove(names: &[String], force: bool) -> Outcome {
     for name in names {
         let failed =
             remove_one(name).await.err().filter(|e| !(force && e.kind() == ErrorKind::NotFound));
-        worst = worst.max(reported(&failed));
+        worst = worst.max(report_errors(&failed));
     }
     Ok(worst)
 }
@@ -185,7 +185,7 @@ async fn remove_one(name: &str) -> Result<(), Error> {
         own == name || is_golden && name.len() >= 4 && own.starts_with(name)
     };
     if let Some(found) =
-        unusable(&KINDS)?.iter().find(|it| is_named(&it.name, it.kind == UnusableKind::Golden))
+        list_unusable(&KINDS)?.iter().find(|it| is_named(&it.name, it.kind == UnusableKind::Golden))
     {
         return found.remove().await;
     }

@@ -18,7 +18,7 @@ use tokio::task::{JoinError, JoinSet};
 use super::process::{self, Program};
 use crate::args::process::{Exec, Login, Process, Ssh};
 use crate::harness::nested::{self, find_vm};
-use crate::terminal::{self, Raw};
+use crate::terminal::{self, RawMode};
 use crate::{Outcome, report};
 
 /// Signals by name, with their numbers: like a shell, this command exits with 128 plus the number.
@@ -58,7 +58,7 @@ static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 impl Login {
     /// Finds the VM.
-    pub(super) fn to(&self, name: &str) -> Result<Vm, fleetbox::Error> {
+    pub(super) fn find_vm(&self, name: &str) -> Result<Vm, fleetbox::Error> {
         let vm = Vm::find(&nested::resolve_for(name, true))?;
         let vm = vm.via(self.via.unwrap_or(via_of(&vm)));
         // The agent needs no login that would be worth keeping.
@@ -81,15 +81,15 @@ pub(super) async fn run(args: Ssh) -> Outcome {
     let line = args.command.join(OsStr::new(" "));
     let program = if args.command.is_empty() { Program::LoginShell } else { Program::Line(&line) };
     let options = Process { tty: args.tty, no_stdin: args.no_stdin, ..Process::default() };
-    in_vm(&args.login.to(&args.name)?, &options, &program).await
+    run_in_vm(&args.login.find_vm(&args.name)?, &options, &program).await
 }
 
 pub(super) async fn exec(args: Exec) -> Outcome {
-    in_vm(&args.login.to(&args.name)?, &args.process, &Program::Words(&args.command)).await
+    run_in_vm(&args.login.find_vm(&args.name)?, &args.process, &Program::Words(&args.command)).await
 }
 
 /// Runs a program in the guest and returns its exit code.
-pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> Outcome {
+pub(super) async fn run_in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> Outcome {
     let has_terminal = terminal::is_interactive();
     if options.tty && !has_terminal {
         report::warning(
@@ -99,40 +99,41 @@ pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> 
     let in_terminal = (options.tty || matches!(program, Program::LoginShell))
         && has_terminal
         && !options.no_stdin;
-    let mut command = process::command(vm, options, program).await?;
-    command.stdin(input(options.no_stdin));
+    let mut command = process::build_command(vm, options, program).await?;
+    command.stdin(stdin_mode(options.no_stdin));
     if let Some(file) = path_of(io::stdin()).filter(|_| !options.no_stdin) {
         nested::record_input(&file)?;
     }
     let code = if in_terminal {
         command.tty(terminal::describe());
-        interactive(&mut command).await?
+        run_in_terminal(&mut command).await?
     } else {
-        piped(vm, &mut command).await?
+        run_piped(vm, &mut command).await?
     };
     // Whatever keeps a program from starting says so, so a silent failure is the program's own.
     if HAS_OUTPUT.load(Ordering::Relaxed) {
-        Box::pin(process::check_began(vm, options, program, code)).await?;
+        Box::pin(process::check_started(vm, options, program, code)).await?;
     }
     Ok(code)
 }
 
-pub(super) fn input(no_stdin: bool) -> Stdio {
+pub(super) fn stdin_mode(no_stdin: bool) -> Stdio {
     if no_stdin { Stdio::Null } else { Stdio::Piped }
 }
 
-async fn interactive(command: &mut Command) -> Outcome {
+async fn run_in_terminal(command: &mut Command) -> Outcome {
     let mut child = command.spawn().await?;
-    let raw = Raw::enter().map_err(|e| report::failed_by("cannot use the terminal", &e)).ok();
-    let code = converse(&mut child).await;
+    let raw =
+        RawMode::enter().map_err(|e| report::failed_with_cause("cannot use the terminal", &e)).ok();
+    let code = forward_until_exit(&mut child).await;
     drop(raw);
     code
 }
 
 /// Runs the command with this process's standard streams and without a terminal.
-pub(super) async fn piped(vm: &Vm, command: &mut Command) -> Outcome {
+pub(super) async fn run_piped(vm: &Vm, command: &mut Command) -> Outcome {
     let mut child = spawn_attached(vm, command, local_streams()?).await?;
-    converse(&mut child).await
+    forward_until_exit(&mut child).await
 }
 
 fn local_streams() -> io::Result<LocalStreams> {
@@ -153,7 +154,7 @@ fn local_streams() -> io::Result<LocalStreams> {
 
 /// Copies data both ways until the command has ended and all its output is written. If nobody reads this process's
 /// output any more, the command is ended, as SIGPIPE would end it here.
-async fn converse(child: &mut Child) -> Outcome {
+async fn forward_until_exit(child: &mut Child) -> Outcome {
     // This comes before any output: who reads it may send a signal at once.
     let mut signals = Signals::listen()?;
     if let Some(mut guest) = child.stdin.take() {
@@ -186,7 +187,7 @@ async fn converse(child: &mut Child) -> Outcome {
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            Some(written) = output.join_next() => if let Err(e) = outcome(written) {
+            Some(written) = output.join_next() => if let Err(e) = flatten_join(written) {
                 // A lost connection is the command's own error, which says more.
                 let is_lost = e.kind() == io::ErrorKind::ConnectionReset;
                 if is_lost {
@@ -194,17 +195,17 @@ async fn converse(child: &mut Child) -> Outcome {
                 } else {
                     hang_up(child).await;
                 }
-                return Ok(unwritten(&e));
+                return Ok(output_error_code(&e));
             },
             told = signals.next() => match told {
-                Told::Resized => {
+                ReceivedSignal::Resized => {
                     let (columns, rows) = terminal::size();
                     child.resize(columns, rows);
                 }
-                Told::Other(signal) => child.signal(signal).await?,
+                ReceivedSignal::Other(signal) => child.signal(signal).await?,
                 // The command gets the first signal, as Ctrl-C in a terminal would send it; the second kills it.
-                Told::End(_) if interrupted => break child.kill().await?,
-                Told::End(signal) => {
+                ReceivedSignal::End(_) if interrupted => break child.kill().await?,
+                ReceivedSignal::End(signal) => {
                     interrupted = true;
                     child.signal(signal).await?;
                 }
@@ -212,43 +213,43 @@ async fn converse(child: &mut Child) -> Outcome {
         }
     };
     while let Some(written) = output.join_next().await {
-        if let Err(e) = outcome(written) {
-            return Ok(unwritten(&e));
+        if let Err(e) = flatten_join(written) {
+            return Ok(output_error_code(&e));
         }
     }
     Ok(match (status.code(), status.signal()) {
         (Some(code), _) => u8::try_from(code & 0xff).unwrap_or(255),
-        (None, Some(name)) => code_of_signal(name),
+        (None, Some(name)) => exit_code_for_signal(name),
         (None, None) => 255,
     })
 }
 
-fn code_of_signal(name: &str) -> u8 {
+fn exit_code_for_signal(name: &str) -> u8 {
     if let Some((_, number)) = SIGNALS.iter().find(|(known, _)| *known == name) {
         return 128 + number;
     }
-    report::refused(
+    report::failed_with_hint(
         "the command was killed by a signal that sshd does not identify, such as SIGBUS or SIGSYS",
         "to get the signal number, run the command from a shell: sh -c 'COMMAND; exit $?'",
     );
     LOST
 }
 
-fn outcome(written: Result<io::Result<()>, JoinError>) -> io::Result<()> {
+fn flatten_join(written: Result<io::Result<()>, JoinError>) -> io::Result<()> {
     written.map_err(io::Error::other)?
 }
 
 /// The exit code after output that could not be copied. A reader that has closed this process's output is no error.
-fn unwritten(error: &io::Error) -> u8 {
+fn output_error_code(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return UNREAD;
     }
-    report::failed_by("cannot forward the command's output", error);
+    report::failed_with_cause("cannot forward the command's output", error);
     LOST
 }
 
 /// A signal that this process received while a command ran.
-enum Told {
+enum ReceivedSignal {
     Resized,
     End(Signal),
     Other(Signal),
@@ -279,15 +280,15 @@ impl Signals {
         })
     }
 
-    async fn next(&mut self) -> Told {
+    async fn next(&mut self) -> ReceivedSignal {
         tokio::select! {
-            _ = self.resized.recv() => Told::Resized,
-            _ = self.interrupt.recv() => Told::End(Signal::Int),
-            _ = self.terminate.recv() => Told::End(Signal::Term),
-            Some(()) = async { self.hang_up.as_mut()?.recv().await } => Told::End(Signal::Hup),
-            _ = self.quit.recv() => Told::End(Signal::Quit),
-            _ = self.user_1.recv() => Told::Other(Signal::Usr1),
-            _ = self.user_2.recv() => Told::Other(Signal::Usr2),
+            _ = self.resized.recv() => ReceivedSignal::Resized,
+            _ = self.interrupt.recv() => ReceivedSignal::End(Signal::Int),
+            _ = self.terminate.recv() => ReceivedSignal::End(Signal::Term),
+            Some(()) = async { self.hang_up.as_mut()?.recv().await } => ReceivedSignal::End(Signal::Hup),
+            _ = self.quit.recv() => ReceivedSignal::End(Signal::Quit),
+            _ = self.user_1.recv() => ReceivedSignal::Other(Signal::Usr1),
+            _ = self.user_2.recv() => ReceivedSignal::Other(Signal::Usr2),
         }
     }
 }
@@ -337,7 +338,7 @@ pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
 async fn relay(name: &str, port: u16) -> Outcome {
     let mut stream = find_vm(name)?.connect(port).await?;
     // A connection to another host ends with this process.
-    let passed = if super::host().is_empty() {
+    let passed = if super::remote_host().is_empty() {
         fleetbox::pass_connection(io::stdout(), &stream)
     } else {
         Err(Errno::NOTSOCK.into())
@@ -346,7 +347,7 @@ async fn relay(name: &str, port: u16) -> Outcome {
         Ok(()) => return Ok(0),
         Err(e) if e.raw_os_error() == Some(Errno::NOTSOCK.raw_os_error()) => {}
         Err(e) => {
-            report::failed_by("cannot pass the connection to the SSH client", &e);
+            report::failed_with_cause("cannot pass the connection to the SSH client", &e);
             return Ok(1);
         }
     }
@@ -363,7 +364,7 @@ async fn relay(name: &str, port: u16) -> Outcome {
     };
     match copied {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            report::failed_by("lost the connection to the VM", &e);
+            report::failed_with_cause("lost the connection to the VM", &e);
             Ok(1)
         }
         _ => Ok(0),

@@ -31,7 +31,7 @@ enum CommandState {
     Running,
     Exited(u8),
     /// It succeeded, but `--strict` does not believe it.
-    Doubted,
+    Inconclusive,
 }
 
 pub(super) async fn run(args: TestArgs) -> Outcome {
@@ -55,13 +55,13 @@ pub(super) async fn run(args: TestArgs) -> Outcome {
         biased;
         // When this process exits, the holder removes the VMs and the guard ends the command.
         () = crate::interrupted(), if !in_parts => Ok(130),
-        ended = abandoned(), if in_parts => ended.map(|()| 130),
-        outcome = on_own_thread(move || conduct(args)) => outcome,
+        ended = until_pytest_leaves(), if in_parts => ended.map(|()| 130),
+        outcome = on_own_thread(move || run_test(args)) => outcome,
     }
 }
 
 /// Returns when pytest is gone or ends this process. After Ctrl-C, it still needs the VMs to tear down its fixtures.
-async fn abandoned() -> Result<()> {
+async fn until_pytest_leaves() -> Result<()> {
     crate::interrupt::take_over();
     let _ignored = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -73,7 +73,7 @@ async fn abandoned() -> Result<()> {
     Ok(())
 }
 
-fn conduct(args: TestArgs) -> Outcome {
+fn run_test(args: TestArgs) -> Outcome {
     let options = ScopeOptions {
         is_strict: args.strict || is_strict(),
         groups: args.group.clone(),
@@ -119,12 +119,12 @@ fn conduct(args: TestArgs) -> Outcome {
         CommandState::NotRun if verdict.has_failed_kernel => ("unhealthy", UNHEALTHY),
         CommandState::NotRun => ("failed", u8::MAX),
         CommandState::Running => (ErrorKind::TimedOut.as_str(), TIMED_OUT),
-        CommandState::Doubted => ("inconclusive", INCONCLUSIVE),
+        CommandState::Inconclusive => ("inconclusive", INCONCLUSIVE),
         CommandState::Exited(0) if verdict.is_inconclusive => ("inconclusive", INCONCLUSIVE),
         CommandState::Exited(0) => ("unhealthy", UNHEALTHY),
         CommandState::Exited(code) => ("test_failed", code),
     };
-    report::failed_as(kind, &failure);
+    report::failed_with_kind(kind, &failure);
     Ok(code)
 }
 
@@ -150,7 +150,7 @@ async fn run_command(
     scope.conclude(&program, code).await?;
     match doubt {
         Some(doubt) if is_strict => {
-            *state = CommandState::Doubted;
+            *state = CommandState::Inconclusive;
             return Err(FailureText(doubt));
         }
         Some(doubt) => report::warning(&doubt),

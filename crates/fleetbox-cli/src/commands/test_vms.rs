@@ -42,16 +42,16 @@ impl TestVms<'_> {
             test = test.names(self.default_labels.iter().copied());
         }
         if let Some(line) = &self.setup.setup {
-            test = test.setup(setup(self.setup, line, options));
+            test = test.setup(build_setup(self.setup, line, options));
         }
         from.iter().fold(test, Test::from).vm(move |vm| {
-            let vm = machine.of(vm).warm(!cold);
+            let vm = machine.apply_to(vm).warm(!cold);
             if durable { vm.durable(true) } else { vm }
         })
     }
 }
 
-fn setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup {
+fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup {
     let name = args.setup_name.clone().unwrap_or_else(|| format!("`{line}`"));
     let patched = std::env::var(PATCHED_VARIABLES).unwrap_or_default();
     let mut environment = SetupEnvironment(serde_json::from_str(&patched).unwrap_or_default());

@@ -10,7 +10,7 @@ use crate::{Outcome, report};
 const SSH_PORT: u16 = 22;
 
 /// Returns `None` after it has reported a timeout. `pid_file` is a guest file with the process ID of the program.
-pub(super) async fn within_limit(
+pub(super) async fn with_command_timeout(
     vm: &Vm,
     limit: Option<Duration>,
     pid_file: Option<&str>,
@@ -37,6 +37,6 @@ pub(super) async fn within_limit(
     });
     let findings = findings.join("\n");
     let message = format!("the command did not finish within {limit:?}\n{findings:.40000}");
-    report::failed_as(ErrorKind::TimedOut.as_str(), &message);
+    report::failed_with_kind(ErrorKind::TimedOut.as_str(), &message);
     None
 }

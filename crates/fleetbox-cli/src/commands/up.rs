@@ -9,24 +9,24 @@ use fleetbox::{
 };
 use tokio::task::JoinSet;
 
-use super::printed;
+use super::finish_output;
 use crate::args::Format;
 use crate::args::start::Up;
 use crate::harness::nested;
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 use crate::{Outcome, render, report};
 
 pub(super) async fn run(args: Up) -> Outcome {
     // `up` would detach the VM, so that it outlives its test.
     if let Some(name) = args.names.iter().find(|name| nested::is_test_vm(name)) {
         let hint = format!("`fleetbox restart {name}` starts it if it is stopped");
-        report::refused(&format!("{name} belongs to the running test"), &hint);
+        report::failed_with_hint(&format!("{name} belongs to the running test"), &hint);
         return Ok(2);
     }
-    let display = if args.quiet { Display::quiet() } else { Display::new() };
+    let display = if args.quiet { ProgressDisplay::quiet() } else { ProgressDisplay::new() };
     let timings = args.timings;
     if let Some(path) = &args.compose {
-        return compose(&args, &display, path).await;
+        return up_compose(&args, &display, path).await;
     }
     let mut starts: JoinSet<(usize, Result<Vec<VmInfo>, Error>)> = JoinSet::new();
     let mut names: Vec<&String> = Vec::new();
@@ -38,29 +38,29 @@ pub(super) async fn run(args: Up) -> Outcome {
     match (args.count, names.as_slice()) {
         (None, names) if args.from.is_some() => {
             for (place, name) in names.iter().enumerate() {
-                match forked(&args, &display, name)? {
-                    Forked::Vm(vm) => {
-                        starts.spawn(async move { (place, alone(vm, timings).await) })
+                match fork_builder(&args, &display, name)? {
+                    ForkBuilder::Vm(vm) => {
+                        starts.spawn(async move { (place, start_vm(vm, timings).await) })
                     }
-                    Forked::Cluster(all) => {
-                        starts.spawn(async move { (place, together(all, timings).await) })
+                    ForkBuilder::Cluster(all) => {
+                        starts.spawn(async move { (place, start_cluster(all, timings).await) })
                     }
                 };
             }
         }
         (None, [name]) => {
-            let vm = options(&args, Vm::builder(*name)).on_progress(display.sink(name));
-            starts.spawn(async move { (0, alone(vm, timings).await) });
+            let vm = configure_vm(&args, Vm::builder(*name)).on_progress(display.sink(name));
+            starts.spawn(async move { (0, start_vm(vm, timings).await) });
         }
         (None, names) => {
-            let cluster = cluster(&args, &display, Cluster::of(names.iter().copied())?);
-            starts.spawn(async move { (0, together(cluster, timings).await) });
+            let cluster = configure_cluster(&args, &display, Cluster::of(names.iter().copied())?);
+            starts.spawn(async move { (0, start_cluster(cluster, timings).await) });
         }
         (Some(count), prefixes) => {
             for (place, prefix) in prefixes.iter().enumerate() {
                 let cluster = Cluster::builder(*prefix).size(count);
-                let cluster = self::cluster(&args, &display, cluster);
-                starts.spawn(async move { (place, together(cluster, timings).await) });
+                let cluster = configure_cluster(&args, &display, cluster);
+                starts.spawn(async move { (place, start_cluster(cluster, timings).await) });
             }
         }
     }
@@ -78,12 +78,12 @@ pub(super) async fn run(args: Up) -> Outcome {
     }
     infos.sort_by_key(|(place, _)| *place);
     let infos: Vec<VmInfo> = infos.into_iter().flat_map(|(_, infos)| infos).collect();
-    Ok(worst.max(printed(print(&infos, args.output.output))))
+    Ok(worst.max(finish_output(print_vms(&infos, args.output.output))))
 }
 
-async fn compose(args: &Up, display: &Display, path: &Path) -> Outcome {
+async fn up_compose(args: &Up, display: &ProgressDisplay, path: &Path) -> Outcome {
     if args.names.len() > 1 {
-        report::refused("--compose starts one cluster", "give at most one name");
+        report::failed_with_hint("--compose starts one cluster", "give at most one name");
         return Ok(2);
     }
     let compose = Compose::read_services(path, &args.services).await?;
@@ -91,12 +91,14 @@ async fn compose(args: &Up, display: &Display, path: &Path) -> Outcome {
         report::warning(warning);
     }
     let name = args.names.first().map_or(compose.name(), String::as_str);
-    let infos = together(cluster(args, display, compose.cluster(name)), args.timings).await?;
+    let infos =
+        start_cluster(configure_cluster(args, display, compose.cluster(name)), args.timings)
+            .await?;
     let started = Cluster::find(name)?;
     for port in compose.ports() {
         publish(&started.vm(&port.service)?, &port).await?;
     }
-    Ok(printed(print(&infos, args.output.output)))
+    Ok(finish_output(print_vms(&infos, args.output.output)))
 }
 
 /// Forwards the port that the file names, or else any free one.
@@ -122,26 +124,26 @@ async fn publish(vm: &Vm, port: &PublishedPort) -> Result<(), Error> {
 }
 
 /// The VM or cluster that `--from` starts from a snapshot.
-enum Forked {
+enum ForkBuilder {
     Vm(VmBuilder),
     Cluster(ClusterBuilder),
 }
 
-fn forked(args: &Up, display: &Display, name: &str) -> Result<Forked, Error> {
+fn fork_builder(args: &Up, display: &ProgressDisplay, name: &str) -> Result<ForkBuilder, Error> {
     let snapshot = Snapshot::find(args.from.as_deref().unwrap_or_default())?;
     Ok(if snapshot.members().len() == 1 {
-        let vm = options(args, snapshot.fork(name)?);
-        Forked::Vm(vm.on_progress(display.sink(name)))
+        let vm = configure_vm(args, snapshot.fork(name)?);
+        ForkBuilder::Vm(vm.on_progress(display.sink(name)))
     } else {
-        Forked::Cluster(cluster(args, display, snapshot.fork_cluster(name)?))
+        ForkBuilder::Cluster(configure_cluster(args, display, snapshot.fork_cluster(name)?))
     })
 }
 
 /// Starts a single VM. If the start fails, the VM is kept for inspection.
-async fn alone(vm: VmBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
+async fn start_vm(vm: VmBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
     let vm = vm.start().await?;
     if timings {
-        tell(&vm).await?;
+        print_timings(&vm).await?;
     }
     let info = vm.info().await;
     vm.release().await;
@@ -149,7 +151,7 @@ async fn alone(vm: VmBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
 }
 
 /// Prints how long each stage of the start took, and the guest's boot report.
-async fn tell(vm: &Vm) -> Result<(), Error> {
+async fn print_timings(vm: &Vm) -> Result<(), Error> {
     let stages = vm.timings().stages();
     let report = match vm.boot_report().await {
         Ok(report) => report.to_string(),
@@ -167,12 +169,12 @@ async fn tell(vm: &Vm) -> Result<(), Error> {
     Ok(())
 }
 
-async fn together(cluster: ClusterBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
+async fn start_cluster(cluster: ClusterBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
     let cluster = cluster.start().await?;
     let mut infos = Vec::new();
     for vm in &cluster {
         if timings {
-            tell(&vm).await?;
+            print_timings(&vm).await?;
         }
         infos.push(vm.info().await);
     }
@@ -180,16 +182,20 @@ async fn together(cluster: ClusterBuilder, timings: bool) -> Result<Vec<VmInfo>,
     infos.into_iter().collect()
 }
 
-fn cluster(args: &Up, display: &Display, builder: ClusterBuilder) -> ClusterBuilder {
-    let builder = builder.every(|vm| options(args, vm)).on_progress(display.sinks());
+fn configure_cluster(
+    args: &Up,
+    display: &ProgressDisplay,
+    builder: ClusterBuilder,
+) -> ClusterBuilder {
+    let builder = builder.every(|vm| configure_vm(args, vm)).on_progress(display.cluster_sink());
     match args.at_once {
         Some(boots) => builder.boots_at_once(boots),
         None => builder,
     }
 }
 
-fn options(args: &Up, vm: VmBuilder) -> VmBuilder {
-    let mut builder = args.machine.of(vm.detached(true));
+fn configure_vm(args: &Up, vm: VmBuilder) -> VmBuilder {
+    let mut builder = args.machine.apply_to(vm.detached(true));
     if args.warm {
         builder = builder.warm(true);
     }
@@ -202,7 +208,7 @@ fn options(args: &Up, vm: VmBuilder) -> VmBuilder {
     builder
 }
 
-fn print(infos: &[VmInfo], format: Format) -> std::io::Result<()> {
+fn print_vms(infos: &[VmInfo], format: Format) -> std::io::Result<()> {
     if format == Format::Json {
         return render::json(&infos);
     }

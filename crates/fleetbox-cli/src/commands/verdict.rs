@@ -30,14 +30,14 @@ pub(super) struct HealthPolicy {
 
 impl HealthPolicy {
     /// Reports an invalid pattern, and then returns `None`.
-    pub(super) fn of(args: &Health, default: FailOn) -> Option<Self> {
+    pub(super) fn from_args(args: &Health, default: FailOn) -> Option<Self> {
         let allowed = AllowedHealth::new(&args.allow_health).inspect_err(report::error).ok()?;
         let fail_on = if args.strict_health { FailOn::Anything } else { default };
         Some(Self { allowed, fail_on })
     }
 
     /// Runs the work, and reports the guest's problems. Its console log is then kept under `name`.
-    pub(super) async fn judge(
+    pub(super) async fn run_and_check(
         &self,
         vm: &Vm,
         name: &str,
@@ -76,7 +76,7 @@ impl HealthPolicy {
         let is_unhealthy = findings.iter().any(|finding| self.fails_on(finding));
         let problems = format!("the guest has problems:\n{}", health_report(&findings));
         if is_unhealthy {
-            report::failed_as("unhealthy", &problems);
+            report::failed_with_kind("unhealthy", &problems);
             report::hint("if they are expected, ignore them with --allow-health PATTERN");
         } else if !findings.is_empty() {
             report::warning(&problems);

@@ -8,7 +8,7 @@ use crate::args::test::WaitArgs;
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: WaitArgs) -> Outcome {
-    let condition = condition(&args)?;
+    let condition = build_condition(&args)?;
     let wait = |vm: Vm| {
         vm.on_progress(|event| {
             if let Progress::Note(note) = event {
@@ -18,7 +18,7 @@ pub(super) async fn run(args: WaitArgs) -> Outcome {
         let waiting = vm.wait(condition.clone()).within(args.timeout);
         async move { waiting.await.map_err(with_timeout_hint) }
     };
-    super::each(&args.machines.names, wait).await
+    super::for_each_vm(&args.machines.names, wait).await
 }
 
 /// The library's hint names a Rust method.
@@ -34,7 +34,7 @@ fn with_timeout_hint(error: Error) -> Error {
     )
 }
 
-fn condition(args: &WaitArgs) -> Result<Condition> {
+fn build_condition(args: &WaitArgs) -> Result<Condition> {
     let given = &args.conditions;
     let mut all: Vec<Condition> = Vec::new();
     all.extend(given.unit.iter().map(|name| wait::unit(name).active()));

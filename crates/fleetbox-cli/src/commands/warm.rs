@@ -10,25 +10,25 @@ use tokio::process::Command;
 
 use crate::{Outcome, report};
 
-fn command(program: impl AsRef<OsStr>) -> Command {
+fn captured_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     command
 }
 
 /// The program's output; `None` if it has failed, which is reported.
-async fn output(command: &mut Command) -> Option<String> {
+async fn run_for_output(command: &mut Command) -> Option<String> {
     let failed = format!("{} failed", command.as_std().get_program().display());
     let output = async { command.spawn()?.wait_with_output().await }.await;
-    let output = output.map_err(|e| report::failed_by(&failed, e)).ok()?;
+    let output = output.map_err(|e| report::failed_with_cause(&failed, e)).ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     // A case that should panic does not, without its body.
     let is_fine = output.status.success()
         || text.contains("did not panic as expected") && !text.contains("panicked at");
     if !is_fine {
         // libtest lists what the tests that failed have printed.
-        text.split("\nfailures:\n").nth(1).into_iter().for_each(report::nothing);
-        report::failed_by(&failed, output.status);
+        text.split("\nfailures:\n").nth(1).into_iter().for_each(report::note);
+        report::failed_with_cause(&failed, output.status);
     }
     is_fine.then_some(text)
 }
@@ -38,9 +38,9 @@ pub(super) async fn run(only: &[String], include_ignored: bool, options: &[Strin
     let (own, options): (Vec<_>, Vec<_>) =
         options.iter().partition(|word| *word == "--include-ignored");
     let include_ignored = include_ignored || !own.is_empty();
-    let mut cargo = command(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+    let mut cargo = captured_command(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(options);
-    let Some(built) = output(&mut cargo).await else { return Ok(1) };
+    let Some(built) = run_for_output(&mut cargo).await else { return Ok(1) };
     let mut count = 0;
     for artifact in built
         .lines()
@@ -52,13 +52,13 @@ pub(super) async fn run(only: &[String], include_ignored: bool, options: &[Strin
             continue;
         };
         let bytes = std::fs::read(executable)?;
-        match prepare(executable, package, &marked(&bytes), only, include_ignored).await {
+        match prepare(executable, package, &find_vm_tests(&bytes), only, include_ignored).await {
             Some(prepared) => count += prepared,
             None => return Ok(1),
         }
     }
     if count == 0 {
-        report::nothing(
+        report::note(
             "found no #[fleetbox::test] functions; use --workspace to search all packages",
         );
     }
@@ -66,7 +66,7 @@ pub(super) async fn run(only: &[String], include_ignored: bool, options: &[Strin
 }
 
 /// The paths of the functions with the attribute, without their crate.
-fn marked(executable: &[u8]) -> Vec<&str> {
+fn find_vm_tests(executable: &[u8]) -> Vec<&str> {
     let path = |at: usize| {
         let line = executable[at + MARK.len()..].split(|byte| *byte == b'\n').next()?;
         Some(str::from_utf8(line).ok()?.split_once("::")?.1)
@@ -85,17 +85,19 @@ async fn prepare(
     if functions.is_empty() {
         return Some(0);
     }
-    let listed = output(command(executable).args(["--list", "--format=terse"]).args(only)).await?;
+    let listed =
+        run_for_output(captured_command(executable).args(["--list", "--format=terse"]).args(only))
+            .await?;
     let is_of = |test: &str, function| {
         test.strip_prefix(function).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
     };
     let mut tests: Vec<_> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
     tests.retain(|test| functions.iter().any(|function| is_of(test, *function)));
     if !tests.is_empty() {
-        let mut run = command(executable);
+        let mut run = captured_command(executable);
         run.current_dir(package).env("CARGO_MANIFEST_DIR", package).env(WARM, "1");
         run.args(include_ignored.then_some("--include-ignored"));
-        let said = output(run.arg("--exact").args(&tests)).await?;
+        let said = run_for_output(run.arg("--exact").args(&tests)).await?;
         for test in
             said.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"))
         {

@@ -128,12 +128,12 @@ impl Share {
         if !self.has_remark("program-taken") {
             return Ok(program.to_owned());
         }
-        Ok(below(HOST_IN_GUEST, &program.canonicalize()?))
+        Ok(path_below(HOST_IN_GUEST, &program.canonicalize()?))
     }
 
     /// The guest directory that holds only what the guest has written to this shared directory.
     pub(crate) fn changes_to(shared: &Path) -> PathBuf {
-        below(CHANGES_IN_GUEST, shared)
+        path_below(CHANGES_IN_GUEST, shared)
     }
 
     /// Returns the guest path from which to collect `path`, or `None` if it is shared and unchanged. This deletes the
@@ -163,7 +163,7 @@ impl Share {
     }
 }
 
-fn below(dir: &str, path: &Path) -> PathBuf {
+fn path_below(dir: &str, path: &Path) -> PathBuf {
     Path::new(dir).join(path.strip_prefix("/").unwrap_or(path))
 }
 

@@ -53,7 +53,7 @@ impl SharePlan {
             let real = checked_for_sharing(path)?;
             let given = std::path::absolute(path)?;
             plan.add(real.clone());
-            if !plan.scope.resolves(&given) {
+            if !plan.scope.resolves_in_guest(&given) {
                 plan.links.push(Link { path: given, target: real });
             }
         }

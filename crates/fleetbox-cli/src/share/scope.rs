@@ -61,17 +61,17 @@ impl Scope {
     }
 
     /// Whether `path` leads to the same file in the guest. It may contain links, which the guest must then see as well.
-    pub(crate) fn resolves(&self, path: &Path) -> bool {
+    pub(crate) fn resolves_in_guest(&self, path: &Path) -> bool {
         let shows_link = |link: &Path| {
             let dir = link.parent().and_then(|dir| dir.canonicalize().ok());
-            dir.zip(link.file_name()).is_some_and(|(dir, name)| self.shows(&dir.join(name)))
+            dir.zip(link.file_name()).is_some_and(|(dir, name)| self.is_visible(&dir.join(name)))
         };
-        path.canonicalize().is_ok_and(|real| self.shows(&real))
+        path.canonicalize().is_ok_and(|real| self.is_visible(&real))
             && path.ancestors().filter(|step| step.is_symlink()).all(shows_link)
     }
 
     /// Whether the guest sees this canonical path, apart from its permissions.
-    pub(crate) fn shows(&self, path: &Path) -> bool {
+    pub(crate) fn is_visible(&self, path: &Path) -> bool {
         let mut way: Vec<_> = path.ancestors().collect();
         way.pop();
         let access = way

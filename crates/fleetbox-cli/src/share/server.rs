@@ -16,7 +16,7 @@ use fuser::{
 };
 
 use super::scope::Access;
-use super::tree::{Found, Tree};
+use super::tree::{NodeInfo, Tree};
 
 /// The largest read that is answered. The guest mounts with the same limit.
 pub(super) const READ_BYTES_MAX: u32 = 128 * 1024;
@@ -50,7 +50,7 @@ impl FileServer {
         self.tree.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn attributes(&self, Found { number, access, metadata }: Found) -> FileAttr {
+    fn attributes(&self, NodeInfo { number, access, metadata }: NodeInfo) -> FileAttr {
         let permissions = (metadata.mode() & 0o7777) as u16;
         let modified = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
         let on_host = FileAttr {

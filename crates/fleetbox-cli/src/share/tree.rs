@@ -45,25 +45,25 @@ struct Node {
 }
 
 /// A node and its current attributes.
-pub(super) struct Found {
+pub(super) struct NodeInfo {
     pub number: u64,
     pub access: Access,
     pub metadata: Metadata,
 }
 
-pub(super) struct Listed {
+pub(super) struct ListingEntry {
     pub name: OsString,
     pub number: u64,
     pub kind: std::fs::FileType,
 }
 
 /// The values for the most recently used nodes.
-struct Recent<T> {
+struct LruCache<T> {
     entries: VecDeque<(u64, Arc<T>)>,
     capacity: usize,
 }
 
-impl<T> Recent<T> {
+impl<T> LruCache<T> {
     fn new(capacity: usize) -> Self {
         Self { entries: VecDeque::new(), capacity }
     }
@@ -87,8 +87,8 @@ pub(super) struct Tree {
     scope: Scope,
     nodes: Vec<Node>,
     numbers: HashMap<NodeKey, u64>,
-    open_files: Recent<File>,
-    listings: Recent<Vec<Listed>>,
+    open_files: LruCache<File>,
+    listings: LruCache<Vec<ListingEntry>>,
     unshared_links: UnsharedLinks,
 }
 
@@ -98,25 +98,25 @@ impl Tree {
             scope,
             nodes: Vec::new(),
             numbers: HashMap::new(),
-            open_files: Recent::new(OPEN_FILES_MAX),
-            listings: Recent::new(LISTINGS_MAX),
+            open_files: LruCache::new(OPEN_FILES_MAX),
+            listings: LruCache::new(LISTINGS_MAX),
             unshared_links,
         };
         tree.add("/".into(), tree.scope.access_to_root(), std::fs::metadata("/")?)?;
         Ok(tree)
     }
 
-    pub(super) fn look_up(&mut self, parent: u64, name: &OsStr) -> io::Result<Found> {
+    pub(super) fn look_up(&mut self, parent: u64, name: &OsStr) -> io::Result<NodeInfo> {
         let dir = open_without_links(&self.node(parent)?.key.path, OFlags::PATH)?;
         self.look_up_in(&dir, parent, name)
     }
 
-    pub(super) fn attributes(&mut self, number: u64) -> io::Result<Found> {
+    pub(super) fn attributes(&mut self, number: u64) -> io::Result<NodeInfo> {
         let metadata = match self.open_files.get(number) {
             Some(file) => file.metadata()?,
             None => self.open(number, OFlags::PATH)?.metadata()?,
         };
-        Ok(Found { number, access: self.node(number)?.access, metadata })
+        Ok(NodeInfo { number, access: self.node(number)?.access, metadata })
     }
 
     pub(super) fn read(&mut self, number: u64, offset: u64, size: usize) -> io::Result<Vec<u8>> {
@@ -141,7 +141,7 @@ impl Tree {
         let target = readlinkat(self.open(number, OFlags::PATH)?, "", Vec::new())?;
         let link = &self.node(number)?.key.path;
         if let Ok(resolved) = link.canonicalize()
-            && !self.scope.shows(&resolved)
+            && !self.scope.is_visible(&resolved)
             && !is_system(&resolved)
             && let Ok(mut links) = self.unshared_links.lock()
             && links.len() < UNSHARED_LINKS_MAX
@@ -152,18 +152,18 @@ impl Tree {
     }
 
     /// The entries of a directory. A guest reads a long listing in pieces, so only a `fresh` call reads it anew.
-    pub(super) fn list(&mut self, number: u64, fresh: bool) -> io::Result<Arc<Vec<Listed>>> {
+    pub(super) fn list(&mut self, number: u64, fresh: bool) -> io::Result<Arc<Vec<ListingEntry>>> {
         if !fresh && let Some(listing) = self.listings.get(number) {
             return Ok(listing);
         }
         let dir = self.open(number, OFlags::PATH | OFlags::DIRECTORY)?;
         let kind = dir.metadata()?.file_type();
         let mut listing: Vec<_> =
-            [".", ".."].map(|name| Listed { name: name.into(), number, kind }).into();
+            [".", ".."].map(|name| ListingEntry { name: name.into(), number, kind }).into();
         for name in self.names_in(number)? {
             match self.look_up_in(&dir, number, &name) {
-                Ok(Found { number, metadata, .. }) => {
-                    listing.push(Listed { name, number, kind: metadata.file_type() });
+                Ok(NodeInfo { number, metadata, .. }) => {
+                    listing.push(ListingEntry { name, number, kind: metadata.file_type() });
                 }
                 // It is hidden, or has just been removed.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -186,7 +186,7 @@ impl Tree {
         Ok(names)
     }
 
-    fn look_up_in(&mut self, dir: &File, parent: u64, name: &OsStr) -> io::Result<Found> {
+    fn look_up_in(&mut self, dir: &File, parent: u64, name: &OsStr) -> io::Result<NodeInfo> {
         // A kernel never sends these, but a hostile guest might.
         if matches!(name.as_bytes(), b"" | b"." | b"..") || name.as_bytes().contains(&b'/') {
             return Err(Errno::NOENT.into());
@@ -205,10 +205,10 @@ impl Tree {
         self.add(path, access, metadata)
     }
 
-    fn add(&mut self, path: PathBuf, access: Access, metadata: Metadata) -> io::Result<Found> {
+    fn add(&mut self, path: PathBuf, access: Access, metadata: Metadata) -> io::Result<NodeInfo> {
         let key = NodeKey { path, device: metadata.dev(), inode: metadata.ino() };
         if let Some(&number) = self.numbers.get(&key) {
-            return Ok(Found { number, access, metadata });
+            return Ok(NodeInfo { number, access, metadata });
         }
         if self.nodes.len() == NODES_MAX {
             return Err(Errno::NFILE.into());
@@ -216,7 +216,7 @@ impl Tree {
         let number = ROOT + self.nodes.len() as u64;
         self.numbers.insert(key.clone(), number);
         self.nodes.push(Node { key, access });
-        Ok(Found { number, access, metadata })
+        Ok(NodeInfo { number, access, metadata })
     }
 
     fn node(&self, number: u64) -> io::Result<&Node> {

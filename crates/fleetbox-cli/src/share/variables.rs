@@ -15,7 +15,7 @@ use crate::report;
 pub(crate) const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
 /// These are not forwarded. A final `*` stands for any ending.
-const OF_THE_SESSION: [&str; 10] = [
+const SESSION_VARIABLES: [&str; 10] = [
     "HOME USER LOGNAME SHELL MAIL HOSTNAME",
     "PATH PWD OLDPWD SHLVL _ BASH_FUNC_* BASH_ENV ENV",
     "TMPDIR TMP TEMP XDG_*",
@@ -28,7 +28,7 @@ const OF_THE_SESSION: [&str; 10] = [
     "FLEETBOX_* CARGO_TARGET_*_RUNNER",
 ];
 /// A remote host gets only these, because others may hold secrets.
-const FOR_REMOTE_HOSTS: [&str; 1] = [
+const REMOTE_ALLOWLIST: [&str; 1] = [
     "RUST_* CARGO_PKG_* CARGO_BIN_* CARGO_CRATE_NAME* CARGO_MANIFEST_* NEXTEST* PROPTEST_* INSTA_*",
 ];
 
@@ -49,7 +49,7 @@ impl Variables {
             let word = name.to_string_lossy().into_owned();
             // The library path is filtered below.
             let applies = word != LIBRARY_PATH && applies_in_guest(&word, &value, scope);
-            let may_be_sent = !is_remote || is_listed(&FOR_REMOTE_HOSTS, &word);
+            let may_be_sent = !is_remote || is_listed(&REMOTE_ALLOWLIST, &word);
             if asked.contains(&word) || applies && may_be_sent {
                 chosen.values.insert(name, value);
             } else if applies {
@@ -102,12 +102,12 @@ impl Variables {
 
 fn applies_in_guest(name: &str, value: &OsStr, scope: &Scope) -> bool {
     match name {
-        "TMPDIR" => scope.resolves(value.as_ref()),
+        "TMPDIR" => scope.resolves_in_guest(value.as_ref()),
         // A guest has no other locales, and its programs would complain about them.
         _ if matches!(name, "LANG" | "LANGUAGE") || name.starts_with("LC_") => {
             scope.has_host_root || ["C", "POSIX", "C.UTF-8"].iter().any(|known| value == *known)
         }
-        _ => !is_listed(&OF_THE_SESSION, name),
+        _ => !is_listed(&SESSION_VARIABLES, name),
     }
 }
 
@@ -123,8 +123,8 @@ fn is_listed(lines: &[&str], name: &str) -> bool {
 fn visible_dirs_in(variable: &str, scope: &Scope) -> Vec<PathBuf> {
     let value = env::var_os(variable).unwrap_or_default();
     let name_in_guest = |dir: PathBuf| {
-        let real = dir.canonicalize().ok().filter(|real| scope.shows(real))?;
-        Some(if scope.resolves(&dir) { dir } else { real })
+        let real = dir.canonicalize().ok().filter(|real| scope.is_visible(real))?;
+        Some(if scope.resolves_in_guest(&dir) { dir } else { real })
     };
     env::split_paths(&value).filter_map(name_in_guest).collect()
 }
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn the_manual_lists_the_variables_that_stay_behind() {
         let page = include_str!("../../../../docs/src/runner.md");
-        for pattern in OF_THE_SESSION.iter().flat_map(|line| line.split(' ')) {
+        for pattern in SESSION_VARIABLES.iter().flat_map(|line| line.split(' ')) {
             assert!(page.contains(&format!("`{pattern}`")), "{pattern}");
         }
     }

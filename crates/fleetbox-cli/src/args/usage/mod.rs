@@ -12,41 +12,46 @@ use super::value::Refused;
 
 /// The message and hint for one invalid command line.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Wrong {
+pub(crate) struct UsageError {
     pub message: String,
     pub hint: String,
 }
 
 /// Explains clap's error about `words`, which begin with the program's name.
-pub(crate) fn wrong(error: &clap::Error, words: &[OsString]) -> Wrong {
-    let (path, command) = command(words);
+pub(crate) fn explain(error: &clap::Error, words: &[OsString]) -> UsageError {
+    let (path, command) = innermost_command(words);
     let help = format!("`{path} --help` lists its options");
-    let option = arguments(error, Kind::InvalidArg);
+    let option = argument_names(error, Kind::InvalidArg);
     let (message, hint) = match error.kind() {
-        ErrorKind::UnknownArgument => unknown(error, &option, words, help),
+        ErrorKind::UnknownArgument => explain_unknown_argument(error, &option, words, help),
         ErrorKind::InvalidSubcommand => {
-            let word = string(error, Kind::InvalidSubcommand);
+            let word = context_string(error, Kind::InvalidSubcommand);
             // The command may be one level further down, as `pause` is.
             let above = command.get_subcommands().find(|sub| sub.find_subcommand(&word).is_some());
             let hint = above
                 .map(|above| format!("did you mean `{path} {} {word}`?", above.get_name()))
-                .or_else(|| meant(error, Kind::SuggestedSubcommand))
+                .or_else(|| suggestion(error, Kind::SuggestedSubcommand))
                 .unwrap_or_else(|| format!("`{path} --help` lists the commands"));
             (format!("unknown command {word:?}"), hint)
         }
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
-            let word = string(error, Kind::InvalidValue);
-            value(error, &typed(&command, &option, &word, words), &word, help)
+            let word = context_string(error, Kind::InvalidValue);
+            explain_invalid_value(
+                error,
+                &spelling_as_typed(&command, &option, &word, words),
+                &word,
+                help,
+            )
         }
         ErrorKind::MissingRequiredArgument => match option.rsplit_once(", ") {
             // Of a group of options only one is missing.
             Some((first, last)) if !option.contains(" or ") => {
-                (format!("{first} and {last} are missing"), usage(error, help))
+                (format!("{first} and {last} are missing"), usage_hint(error, help))
             }
-            _ => (format!("{option} is missing"), usage(error, help)),
+            _ => (format!("{option} is missing"), usage_hint(error, help)),
         },
         ErrorKind::ArgumentConflict => {
-            let prior = arguments(error, Kind::PriorArg);
+            let prior = argument_names(error, Kind::PriorArg);
             if prior == option || prior.is_empty() {
                 (format!("{option} is given more than once"), help)
             } else {
@@ -61,10 +66,10 @@ pub(crate) fn wrong(error: &clap::Error, words: &[OsString]) -> Wrong {
             (line.strip_prefix("error: ").unwrap_or(line).to_owned(), help)
         }
     };
-    Wrong { message: line(&message), hint: line(&hint) }
+    UsageError { message: one_line(&message), hint: one_line(&hint) }
 }
 
-fn unknown(
+fn explain_unknown_argument(
     error: &clap::Error,
     option: &str,
     words: &[OsString],
@@ -87,20 +92,25 @@ fn unknown(
     } else {
         format!("unexpected argument {option:?}")
     };
-    (message, meant(error, Kind::SuggestedArg).unwrap_or(help))
+    (message, suggestion(error, Kind::SuggestedArg).unwrap_or(help))
 }
 
 /// Returns the message and the hint for a refused value: it names the option or argument, the value, and the reason.
-fn value(error: &clap::Error, option: &str, word: &str, help: String) -> (String, String) {
+fn explain_invalid_value(
+    error: &clap::Error,
+    option: &str,
+    word: &str,
+    help: String,
+) -> (String, String) {
     let is_plain = option.starts_with('-') && !word.is_empty();
     let shown = if is_plain { word.to_owned() } else { format!("{word:?}") };
-    let valid = strings(error, Kind::ValidValue);
+    let valid = context_strings(error, Kind::ValidValue);
     if !valid.is_empty() {
-        let all = format!("use {}", or(&valid));
+        let all = format!("use {}", join_with_or(&valid));
         if word.is_empty() {
             return (format!("{option} requires a value"), all);
         }
-        let hint = meant(error, Kind::SuggestedValue).unwrap_or(all);
+        let hint = suggestion(error, Kind::SuggestedValue).unwrap_or(all);
         return (format!("{option} cannot be {shown}"), hint);
     }
     let Some(source) = error.source() else { return (format!("{option} requires a value"), help) };
@@ -120,12 +130,12 @@ fn value(error: &clap::Error, option: &str, word: &str, help: String) -> (String
 }
 
 /// `did you mean …?`, if clap has a suggestion.
-fn meant(error: &clap::Error, kind: Kind) -> Option<String> {
-    let ideas = strings(error, kind);
-    (!ideas.is_empty()).then(|| format!("did you mean {}?", or(&ideas)))
+fn suggestion(error: &clap::Error, kind: Kind) -> Option<String> {
+    let ideas = context_strings(error, kind);
+    (!ideas.is_empty()).then(|| format!("did you mean {}?", join_with_or(&ideas)))
 }
 
-fn usage(error: &clap::Error, help: String) -> String {
+fn usage_hint(error: &clap::Error, help: String) -> String {
     match error.get(Kind::Usage) {
         Some(Value::StyledStr(text)) => {
             let text = text.to_string();
@@ -136,11 +146,11 @@ fn usage(error: &clap::Error, help: String) -> String {
     }
 }
 
-fn string(error: &clap::Error, kind: Kind) -> String {
-    strings(error, kind).into_iter().next().unwrap_or_default()
+fn context_string(error: &clap::Error, kind: Kind) -> String {
+    context_strings(error, kind).into_iter().next().unwrap_or_default()
 }
 
-fn strings(error: &clap::Error, kind: Kind) -> Vec<String> {
+fn context_strings(error: &clap::Error, kind: Kind) -> Vec<String> {
     match error.get(kind) {
         Some(Value::String(text)) => vec![text.clone()],
         Some(Value::Strings(texts)) => texts.clone(),
@@ -149,14 +159,15 @@ fn strings(error: &clap::Error, kind: Kind) -> Vec<String> {
 }
 
 /// The names of the arguments that an error is about. clap gives a group as one name, such as `<ALIAS|--file <FILE>>`.
-fn arguments(error: &clap::Error, kind: Kind) -> String {
-    let names = strings(error, kind);
-    let names = names.iter().map(|name| or(&name.split('|').map(bare).collect::<Vec<_>>()));
+fn argument_names(error: &clap::Error, kind: Kind) -> String {
+    let names = context_strings(error, kind);
+    let names =
+        names.iter().map(|name| join_with_or(&name.split('|').map(bare_name).collect::<Vec<_>>()));
     names.collect::<Vec<_>>().join(", ")
 }
 
 /// `a, b or c`.
-fn or(words: &[String]) -> String {
+fn join_with_or(words: &[String]) -> String {
     match words {
         [] => String::new(),
         [word] => word.clone(),
@@ -165,7 +176,7 @@ fn or(words: &[String]) -> String {
 }
 
 /// `--memory` of `--memory <SIZE>`, `NAME` of `<NAME>...`.
-fn bare(argument: &str) -> String {
+fn bare_name(argument: &str) -> String {
     let argument = argument.trim_start_matches('<');
     let argument = match argument.split_once(' ') {
         Some((option, _)) if option.starts_with('-') => option,
@@ -175,7 +186,7 @@ fn bare(argument: &str) -> String {
 }
 
 /// The option as the user typed it before its value: by its name, its letter or an alias.
-fn typed(command: &Command, option: &str, value: &str, words: &[OsString]) -> String {
+fn spelling_as_typed(command: &Command, option: &str, value: &str, words: &[OsString]) -> String {
     let long = option.trim_start_matches('-');
     let Some(argument) = command.get_arguments().find(|arg| arg.get_long() == Some(long)) else {
         return option.to_owned();
@@ -192,7 +203,7 @@ fn typed(command: &Command, option: &str, value: &str, words: &[OsString]) -> St
 }
 
 /// The innermost subcommand that the words name, and its full name.
-fn command(words: &[OsString]) -> (String, Command) {
+fn innermost_command(words: &[OsString]) -> (String, Command) {
     let mut command: Command = Args::command();
     let mut path = command.get_name().to_owned();
     for word in words.iter().skip(1).filter_map(|word| word.to_str()) {
@@ -207,7 +218,7 @@ fn command(words: &[OsString]) -> (String, Command) {
 }
 
 /// Makes the message one harmless line: typed words may contain any characters.
-fn line(text: &str) -> String {
+fn one_line(text: &str) -> String {
     fleetbox::harmless(text.replace('\n', "\\n").replace('\t', "\\t").as_bytes())
 }
 

@@ -142,7 +142,7 @@ fn no_word_makes_a_parser_panic_and_errors_name_it() {
                 continue;
             };
             bad += 1;
-            let wrong = wrong(&error, &words);
+            let wrong = explain(&error, &words);
             let text = format!("{} {}", wrong.message, wrong.hint);
             assert!(!text.chars().any(char::is_control), "{words:?}: {text:?}");
             assert!(!wrong.message.is_empty() && !wrong.hint.is_empty(), "{words:?}: {wrong:?}");
@@ -158,10 +158,10 @@ fn no_word_makes_a_parser_panic_and_errors_name_it() {
 }
 
 fn names(message: &str, word: &str) -> bool {
-    let shown = line(word);
+    let shown = one_line(word);
     let quoted = format!("{word:?}");
     message.contains(&shown)
-        || message.contains(&line(&quoted))
+        || message.contains(&one_line(&quoted))
         || word.is_empty() && message.contains("\"\"")
 }
 
@@ -223,7 +223,7 @@ fn messages_name_the_option_as_it_is_typed() {
         let words: Vec<OsString> =
             std::iter::once("fleetbox").chain(words.split(' ')).map(OsString::from).collect();
         let error = Args::try_parse_from(&words).unwrap_err();
-        let expected = Wrong { message: message.to_owned(), hint: hint.to_owned() };
-        assert_eq!(wrong(&error, &words), expected);
+        let expected = UsageError { message: message.to_owned(), hint: hint.to_owned() };
+        assert_eq!(explain(&error, &words), expected);
     }
 }

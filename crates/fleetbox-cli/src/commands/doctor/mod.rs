@@ -11,9 +11,9 @@ use fleetbox::host::{self, Verdict};
 use fleetbox::{Backend, Cluster, Error, Stage, Vm, VmBuilder};
 use serde::Serialize;
 
-use super::printed;
+use super::finish_output;
 use crate::args::{Doctor, Format};
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 use crate::{Outcome, render, report, waits};
 
 const MEMORY_MIB: u32 = 1024;
@@ -31,7 +31,7 @@ const STEPS: [&str; 10] = [
 ];
 /// These steps run without `--full`. Each needs the one before.
 const BASIC_STEPS: usize = 7;
-const VERSIONS: &str = r#". /etc/os-release; echo "$PRETTY_NAME"; uname -sr
+const VERSIONS_SCRIPT: &str = r#". /etc/os-release; echo "$PRETTY_NAME"; uname -sr
 systemctl --version | head -n 1; ssh -V 2>&1 | cut -d , -f 1; cloud-init --version 2>&1 | sed 's|.*/||'"#;
 const DETAIL_CHARS_MAX: usize = 400;
 
@@ -58,12 +58,12 @@ pub(super) async fn run(args: &Doctor) -> Outcome {
     let is_missing = |rows: &[DoctorRow]| rows.iter().any(|row| row.verdict == Verdict::Missing);
     let mut code = if is_missing(&rows) { 3 } else { 0 };
     if let Some(image) = &args.boot {
-        let mut trial = Trial { rows: Vec::new(), began: Instant::now() };
+        let mut trial = Trial { rows: Vec::new(), step_began: Instant::now() };
         let failed = match trial.run(image, args.strict).await {
             Ok(()) if is_missing(&trial.rows) => 4,
             Ok(()) if args.strict && trial.rows.iter().any(|row| row.verdict != Verdict::Good) => 3,
             Ok(()) => 0,
-            Err(error) => trial.fail(&error),
+            Err(error) => trial.fail_step(&error),
         };
         code = code.max(failed);
         if args.full {
@@ -72,8 +72,8 @@ pub(super) async fn run(args: &Doctor) -> Outcome {
         rows.insert(0, own_version());
         rows.extend(trial.rows);
     }
-    Ok(code.max(printed(match args.output.output {
-        Format::Text => table(&rows),
+    Ok(code.max(finish_output(match args.output.output {
+        Format::Text => print_table(&rows),
         Format::Json => render::json(&rows),
     })))
 }
@@ -86,7 +86,7 @@ fn own_version() -> DoctorRow {
     DoctorRow { name: "fleetbox", verdict: Verdict::Good, detail, fix: None, seconds: None }
 }
 
-fn table(rows: &[DoctorRow]) -> io::Result<()> {
+fn print_table(rows: &[DoctorRow]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     for row in rows {
         let time = row.seconds.map_or_default(|seconds| format!("{seconds:.1} s: "));
@@ -98,7 +98,7 @@ fn table(rows: &[DoctorRow]) -> io::Result<()> {
     Ok(())
 }
 
-fn shaped(vm: VmBuilder, image: &str, strict: bool) -> VmBuilder {
+fn configure_vm(vm: VmBuilder, image: &str, strict: bool) -> VmBuilder {
     let vm = vm.image(image).memory_mib(MEMORY_MIB).ephemeral(true);
     if strict { without_fallback(vm) } else { vm }
 }
@@ -106,33 +106,34 @@ fn shaped(vm: VmBuilder, image: &str, strict: bool) -> VmBuilder {
 /// The steps that are done, and when the next one began.
 struct Trial {
     rows: Vec<DoctorRow>,
-    began: Instant,
+    step_began: Instant,
 }
 
 impl Trial {
     /// The VMs are ephemeral, so they go with this process, however it ends.
     async fn run(&mut self, image: &str, strict: bool) -> Result<(), Error> {
         use Verdict::{Good, Limited, Missing};
-        let (display, random) = (Display::new(), RandomState::new().hash_one(0) as u32);
-        let shape = |vm| shaped(vm, image, strict);
+        let (display, random) = (ProgressDisplay::new(), RandomState::new().hash_one(0) as u32);
+        let shape = |vm| configure_vm(vm, image, strict);
         let cold = shape(Vm::builder(format!("doctor-{random:08x}x")));
         let cold = cold.on_progress(display.sink("boot")).start().await?;
         let backend = cold.info().await?.backend;
         let has_guest = backend != Backend::Fake;
-        let versions = if has_guest { cold.ssh(VERSIONS).await? } else { "no guest".to_owned() };
-        self.done(Good, &format!("{image} on {backend}: {}", versions.replace('\n', "; ")));
+        let versions =
+            if has_guest { cold.ssh(VERSIONS_SCRIPT).await? } else { "no guest".to_owned() };
+        self.finish_step(Good, &format!("{image} on {backend}: {}", versions.replace('\n', "; ")));
 
         cold.stop_within(waits::DOCTOR_STOP).await?;
-        if self.began.elapsed() < waits::DOCTOR_STOP {
-            self.done(Good, "the guest shut down on request");
+        if self.step_began.elapsed() < waits::DOCTOR_STOP {
+            self.finish_step(Good, "the guest shut down on request");
         } else {
-            self.done(Missing, "the guest did not shut down, so its power was cut");
+            self.finish_step(Missing, "the guest did not shut down, so its power was cut");
         }
         cold.destroy().await?;
 
         let forks =
             Cluster::builder(format!("doctor-{random:08x}y")).size(2).every(shape).warm(true);
-        let forks = forks.on_progress(display.sinks()).start().await?;
+        let forks = forks.on_progress(display.cluster_sink()).start().await?;
         // The second member has another address than the VM that was saved.
         let (first, vm) = (&forks[0], &forks[1]);
         let stages = vm.timings().stages();
@@ -140,9 +141,12 @@ impl Trial {
         let own = stages.iter().skip_while(|(stage, _)| *stage != Stage::Restore);
         let own_s: f64 = own.map(|(_, time)| time.as_secs_f64()).sum();
         if is_restored {
-            self.done(Good, &format!("two warm starts; restore and login took {own_s:.1} s"));
+            self.finish_step(
+                Good,
+                &format!("two warm starts; restore and login took {own_s:.1} s"),
+            );
         } else {
-            self.done(
+            self.finish_step(
                 Limited,
                 "warm starts fell back to booting; see standard error for the reason",
             );
@@ -152,18 +156,18 @@ impl Trial {
         if has_guest {
             let dial = format!("timeout 60 bash -c 'head -c 4 </dev/tcp/{}/22'", vm.name());
             first.ssh(&dial).await?;
-            self.done(Good, "one VM reached the other by name");
+            self.finish_step(Good, "one VM reached the other by name");
         } else {
-            self.done(Limited, "VMs without a guest OS have no network");
+            self.finish_step(Limited, "VMs without a guest OS have no network");
         }
 
         vm.on_progress(display.sink("reboot"));
         vm.reboot().await?;
-        self.done(Good, "the guest responded after a reboot");
+        self.finish_step(Good, "the guest responded after a reboot");
 
         match vm.health(&mark).await?.first() {
-            None => self.done(Good, "no problems in the console log or journal"),
-            Some(finding) => self.done(Missing, &format!("a test would fail: {finding}")),
+            None => self.finish_step(Good, "no problems in the console log or journal"),
+            Some(finding) => self.finish_step(Missing, &format!("a test would fail: {finding}")),
         }
 
         vm.ssh("echo kept > kept && sync").await?;
@@ -173,8 +177,8 @@ impl Trial {
         let kept = vm.ssh("cat kept || true").await?;
         forks.destroy().await?;
         match kept.as_str() {
-            "kept" => self.done(Good, "the guest booted again with its synced data intact"),
-            _ => self.done(Missing, "the guest lost a file that it had synced"),
+            "kept" => self.finish_step(Good, "the guest booted again with its synced data intact"),
+            _ => self.finish_step(Missing, "the guest lost a file that it had synced"),
         }
         Ok(())
     }
@@ -185,32 +189,33 @@ impl Trial {
             self.skip_until(STEPS.len());
             return 0;
         }
-        let display = Display::new();
+        let display = ProgressDisplay::new();
         let vm = |step: &str| {
             let random = RandomState::new().hash_one(0) as u32;
-            shaped(Vm::builder(format!("doctor-{random:08x}z")), image, args.strict)
+            configure_vm(Vm::builder(format!("doctor-{random:08x}z")), image, args.strict)
                 .on_progress(display.sink(step))
         };
-        let lean = self.conclude(features::lean(vm("lean")).await);
-        let crash = self.conclude(features::crash_test(vm("crash-test")).await);
-        let container = self.conclude(features::container(vm("container"), &args.container).await);
+        let lean = self.finish_feature(features::lean(vm("lean")).await);
+        let crash = self.finish_feature(features::crash_test(vm("crash-test")).await);
+        let container =
+            self.finish_feature(features::container(vm("container"), &args.container).await);
         lean.max(crash).max(container)
     }
 
-    fn conclude(&mut self, result: Result<String, Error>) -> u8 {
+    fn finish_feature(&mut self, result: Result<String, Error>) -> u8 {
         match result {
             Ok(detail) => {
-                self.done(Verdict::Good, &detail);
+                self.finish_step(Verdict::Good, &detail);
                 0
             }
-            Err(error) => self.fail(&error),
+            Err(error) => self.fail_step(&error),
         }
     }
 
     /// Ends the current step. The detail may have a guest's words.
-    fn done(&mut self, verdict: Verdict, detail: &str) {
+    fn finish_step(&mut self, verdict: Verdict, detail: &str) {
         let detail = detail.chars().filter(|c| !c.is_control()).take(DETAIL_CHARS_MAX).collect();
-        let time = std::mem::replace(&mut self.began, Instant::now()).elapsed();
+        let time = std::mem::replace(&mut self.step_began, Instant::now()).elapsed();
         let seconds = Some((time.as_secs_f64() * 10.0).round() / 10.0);
         self.rows.push(DoctorRow {
             name: STEPS[self.rows.len()],
@@ -222,10 +227,10 @@ impl Trial {
     }
 
     /// Ends the current step with that error, and skips the steps that need it. Returns the exit code.
-    fn fail(&mut self, error: &Error) -> u8 {
+    fn fail_step(&mut self, error: &Error) -> u8 {
         report::error(error);
         let step = self.rows.len();
-        self.done(
+        self.finish_step(
             Verdict::Missing,
             &[vec![error.message().to_owned()], error.causes()].concat().join(": "),
         );

@@ -10,7 +10,7 @@ mod timeline;
 
 use fleetbox::VmDisk;
 
-use super::each;
+use super::for_each_vm;
 use crate::Outcome;
 use crate::args::fault::{Disk, Fault, FaultCommand};
 use crate::harness::nested;
@@ -26,23 +26,29 @@ pub(super) async fn run(args: Fault) -> Outcome {
                 let names = vms.iter().map(|vm| vm.name().to_owned()).collect();
                 return nested::ask(first, NestedAction::Blackout(names)).await.map(|()| 0);
             }
-            let cluster = super::net::clusters(&on.names[0]).await?;
+            let cluster = super::net::find_cluster(&on.names[0]).await?;
             cluster.blackout(vms.iter().map(fleetbox::Vm::name)).await.map(|()| 0)
         }
         FaultCommand::PowerCut { machines: on, torn } => {
-            each(&on.names, |vm| nested::change_power(vm, PowerChange::PowerCut { torn })).await
+            for_each_vm(&on.names, |vm| nested::change_power(vm, PowerChange::PowerCut { torn }))
+                .await
         }
         FaultCommand::Reset(on) => {
-            each(&on.names, |vm| nested::change_power(vm, PowerChange::Reset)).await
+            for_each_vm(&on.names, |vm| nested::change_power(vm, PowerChange::Reset)).await
         }
-        FaultCommand::Pause(on) => each(&on.names, |vm| async move { vm.pause().await }).await,
-        FaultCommand::Resume(on) => each(&on.names, |vm| async move { vm.resume().await }).await,
+        FaultCommand::Pause(on) => {
+            for_each_vm(&on.names, |vm| async move { vm.pause().await }).await
+        }
+        FaultCommand::Resume(on) => {
+            for_each_vm(&on.names, |vm| async move { vm.resume().await }).await
+        }
         FaultCommand::Memory { machines: on, take: take_mib } => {
-            each(&on.names, move |vm| async move { vm.set_balloon_mib(take_mib).await }).await
+            for_each_vm(&on.names, move |vm| async move { vm.set_balloon_mib(take_mib).await })
+                .await
         }
         FaultCommand::Damage(args) => Box::pin(storage::damage(args)).await,
         FaultCommand::CutAtFlush(args) => Box::pin(storage::cut_at_flush(args)).await,
-        FaultCommand::Disk(args) => disk(args).await,
+        FaultCommand::Disk(args) => run_disk(args).await,
         FaultCommand::Plan(args) => plan::run(args).await,
         FaultCommand::Search(args) => search::run(*args).await,
         FaultCommand::Test(args) => Box::pin(test::run(*args)).await,
@@ -50,16 +56,16 @@ pub(super) async fn run(args: Fault) -> Outcome {
         FaultCommand::Replay { name, file } => plan::replay(&name, &file).await,
         FaultCommand::Timeline { name, output } => timeline::run(&name, &output).await,
         FaultCommand::Clock { machines: on, by } => {
-            each(&on.names, move |vm| async move { vm.clock_jump(by).await }).await
+            for_each_vm(&on.names, move |vm| async move { vm.clock_jump(by).await }).await
         }
     }
 }
 
 /// Impairs disks until they are healed, or heals them.
-async fn disk(args: Disk) -> Outcome {
+async fn run_disk(args: Disk) -> Outcome {
     let Disk { heal, leave: leave_mib, .. } = args;
-    each(&args.machines.names, |vm| {
-        let impaired = impaired(vm.disk(&args.which), &args);
+    for_each_vm(&args.machines.names, |vm| {
+        let impaired = with_impairments(vm.disk(&args.which), &args);
         async move {
             if heal {
                 return vm.heal_disk().await;
@@ -78,7 +84,7 @@ async fn disk(args: Disk) -> Outcome {
 }
 
 /// The disk with the requested impairments, if there are any.
-fn impaired(mut disk: VmDisk, args: &Disk) -> Option<VmDisk> {
+fn with_impairments(mut disk: VmDisk, args: &Disk) -> Option<VmDisk> {
     disk = args.controller.into_iter().fold(disk, VmDisk::controller);
     disk = args.flush_delay.into_iter().fold(disk, VmDisk::flush_delay);
     disk = args.iops.into_iter().fold(disk, VmDisk::iops);

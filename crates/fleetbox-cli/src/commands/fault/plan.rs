@@ -8,7 +8,7 @@ use std::path::Path;
 use fleetbox::{Cluster, FaultPlan, FaultPlanBuilder};
 
 use crate::args::fault::{Plan, PlanOptions};
-use crate::commands::{net, printed};
+use crate::commands::{finish_output, net};
 use crate::harness::nested;
 use crate::harness::protocol::NestedAction;
 use crate::{Outcome, plan_progress};
@@ -26,14 +26,14 @@ impl PlanOptions {
 }
 
 pub(super) async fn run(args: Plan) -> Outcome {
-    let cluster = net::clusters(&args.name).await?;
+    let cluster = net::find_cluster(&args.name).await?;
     let members = cluster.iter().map(|vm| vm.name().to_owned());
     let plan = args.options.builder(&cluster).members(members).build()?;
-    let code = printed(write!(std::io::stdout(), "{plan}"));
+    let code = finish_output(write!(std::io::stdout(), "{plan}"));
     if args.dry_run || code != 0 {
         return Ok(code);
     }
-    carry_out(&cluster, &plan).await
+    run_plan(&cluster, &plan).await
 }
 
 pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
@@ -41,10 +41,10 @@ pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
     // Reading from a terminal may never end, so it runs on a thread of its own: Ctrl-C still ends the command.
     let read = tokio::task::spawn_blocking(|| FaultPlan::from_file(from)).await;
     let plan = read.map_err(std::io::Error::other)??;
-    carry_out(&net::clusters(name).await?, &plan).await
+    run_plan(&net::find_cluster(name).await?, &plan).await
 }
 
-async fn carry_out(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
+async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
     match cluster.iter().find(|vm| nested::is_test_vm(vm.name())) {
         Some(vm) => nested::ask(&vm, NestedAction::RunPlan { plan: plan.to_string() }).await?,
         None => plan_progress::run_plan(cluster, plan).await?,

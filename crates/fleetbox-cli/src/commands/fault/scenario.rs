@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::args::Format;
 use crate::args::fault_test::ScenarioArgs;
-use crate::commands::printed;
+use crate::commands::finish_output;
 use crate::{Outcome, render};
 
 pub(super) fn run(args: &ScenarioArgs) -> Outcome {
@@ -30,7 +30,7 @@ pub(super) fn run(args: &ScenarioArgs) -> Outcome {
         let hint = format!("use a --number of at most {count}");
         return Err(new_error(ErrorKind::InvalidSpec, message, Some(&hint)));
     };
-    Ok(printed(match args.output.output {
+    Ok(finish_output(match args.output.output {
         Format::Text => {
             writeln!(std::io::stdout(), "{plan}# scenario {scenario}, plan {number} of {count}")
         }

@@ -7,7 +7,7 @@ use fleetbox::__private::{is_strict, new_error};
 use fleetbox::testing::{FaultSearch, History, SearchWarning, SearchWarningKind};
 use fleetbox::{Cluster, ErrorKind, FaultPlan, Result};
 
-use super::search_report::show;
+use super::search_report::print_report;
 use super::test::run_check;
 use crate::Outcome;
 use crate::args::fault::SearchArgs;
@@ -16,11 +16,11 @@ use crate::harness::scope::{CommandScope, ScopeOptions, check_network_access};
 use crate::harness::variables;
 
 /// How long the workload goes on after healing, unless an operation is acknowledged.
-const RECOVERY: Duration = Duration::from_secs(30);
+const RECOVERY_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(args: SearchArgs) -> Outcome {
     check_network_access(args.in_network)?;
-    let cluster = net::clusters(&args.name).await?;
+    let cluster = net::find_cluster(&args.name).await?;
     let search = FaultSearch::new(args.options.builder(&cluster))
         .max_plans(args.max_plans)
         .shrink_runs(args.shrink_runs)
@@ -40,7 +40,7 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
         args: &args,
         acknowledged: RefCell::default(),
         is_baseline: Cell::new(true),
-        is_check_blind: Cell::new(false),
+        check_ignores_loss: Cell::new(false),
         options: ScopeOptions {
             in_network: args.in_network,
             original: Some(cluster.name().to_owned()),
@@ -53,7 +53,7 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
         async |fork, history| commands.check(fork, history).await,
     ))
     .await?;
-    if commands.is_check_blind.get() {
+    if commands.check_ignores_loss.get() {
         report.warnings.push(SearchWarning::new(
             SearchWarningKind::CheckIgnoresLoss,
             "the check accepts an operation that never ran, so it cannot detect lost operations",
@@ -62,7 +62,7 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
     }
     // Standard output stays a plan file.
     eprintln!("{}", report.summary());
-    Ok(show(&report, &report.to_string(), &args.output))
+    Ok(print_report(&report, &report.to_string(), &args.output))
 }
 
 struct SearchCommands<'a> {
@@ -71,7 +71,7 @@ struct SearchCommands<'a> {
     acknowledged: RefCell<Vec<u64>>,
     /// The first run has no faults.
     is_baseline: Cell<bool>,
-    is_check_blind: Cell<bool>,
+    check_ignores_loss: Cell<bool>,
     options: ScopeOptions,
 }
 
@@ -84,7 +84,7 @@ impl SearchCommands<'_> {
         let recovery = if self.is_baseline.get() {
             Duration::ZERO
         } else {
-            RECOVERY.min(self.args.timeout / 4)
+            RECOVERY_WAIT.min(self.args.timeout / 4)
         };
         for number in 1..=u64::MAX {
             // At least one operation runs on the healed cluster, so even a very short plan has one.
@@ -122,7 +122,7 @@ impl SearchCommands<'_> {
         }
         eprintln!("control: the check should fail for operation 0, which never ran");
         acknowledged.insert(0, 0);
-        self.is_check_blind.set(check(&acknowledged).await.is_ok());
+        self.check_ignores_loss.set(check(&acknowledged).await.is_ok());
         Ok(())
     }
 }

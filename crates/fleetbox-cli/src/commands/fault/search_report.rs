@@ -6,17 +6,17 @@ use fleetbox::testing::{FailingPlan, SearchOutcome, SearchReport, SearchWarning}
 use serde_json::{Value, json};
 
 use crate::args::{Format, Output};
-use crate::commands::printed;
+use crate::commands::finish_output;
 use crate::commands::verdict::INCONCLUSIVE;
 use crate::render;
 
 /// Prints `text` or JSON, and returns the exit code.
-pub(super) fn show(report: &SearchReport, text: &str, output: &Output) -> u8 {
+pub(super) fn print_report(report: &SearchReport, text: &str, output: &Output) -> u8 {
     let written = match output.output {
         Format::Text => writeln!(std::io::stdout(), "{}", text.trim_end()),
         Format::Json => render::json(&to_json(report)),
     };
-    printed(written).max(match report.outcome() {
+    finish_output(written).max(match report.outcome() {
         SearchOutcome::Passed => 0,
         SearchOutcome::Failed => 1,
         _ => INCONCLUSIVE,
@@ -29,7 +29,7 @@ fn to_json(report: &SearchReport) -> Value {
         "outcome": report.outcome().as_str(),
         "strict": report.is_strict,
         "plans": report.plans,
-        "finding": report.finding.as_ref().map(finding),
+        "finding": report.finding.as_ref().map(finding_json),
         "operations": { "ok": coverage.ok, "failed": coverage.failed, "unknown": coverage.unknown },
         "operations_per_s": coverage.operations_per_s,
         "preloaded": coverage.preloaded,
@@ -47,13 +47,13 @@ fn to_json(report: &SearchReport) -> Value {
         "damaged_files": coverage.damaged_files,
         "durable": coverage.has_durable_disks,
         "seed": coverage.seed,
-        "warnings": report.warnings.iter().map(warning).collect::<Value>(),
-        "inconclusive": report.inconclusive.iter().map(warning).collect::<Value>(),
+        "warnings": report.warnings.iter().map(warning_json).collect::<Value>(),
+        "inconclusive": report.inconclusive.iter().map(warning_json).collect::<Value>(),
         "summary": report.summary(),
     })
 }
 
-fn finding(finding: &FailingPlan) -> Value {
+fn finding_json(finding: &FailingPlan) -> Value {
     json!({
         "kind": finding.kind.as_str(),
         "origin": finding.origin,
@@ -68,6 +68,6 @@ fn finding(finding: &FailingPlan) -> Value {
     })
 }
 
-fn warning(warning: &SearchWarning) -> Value {
+fn warning_json(warning: &SearchWarning) -> Value {
     json!({ "kind": warning.kind.as_str(), "message": warning.message, "hint": warning.hint })
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::args::Format;
 use crate::args::fault::{DamageArgs, FlushCutArgs};
-use crate::commands::{net, printed, resolve_all};
+use crate::commands::{finish_output, net, resolve_all};
 use crate::harness::nested;
 use crate::harness::protocol::{AimedCut, NestedAction};
 use crate::{Outcome, render};
@@ -25,7 +25,7 @@ pub(super) async fn damage(args: DamageArgs) -> Outcome {
     if let Some(fault) = file.fault.take() {
         fault.keep().await?;
     }
-    Ok(printed(match args.output.output {
+    Ok(finish_output(match args.output.output {
         Format::Text => writeln!(std::io::stdout(), "{file}"),
         Format::Json => render::json(
             &json!({ "vm": vm.label(), "path": file.path, "kind": file.kind.as_str(), "offset": file.offset }),
@@ -40,7 +40,7 @@ pub(super) async fn cut_at_flush(args: FlushCutArgs) -> Outcome {
     let cut = AimedCut { names, nth, from_kib, torn, during, timeout };
     match vms.iter().find(|vm| nested::is_test_vm(vm.name())) {
         Some(vm) => nested::ask(vm, NestedAction::CutAtFlush(cut)).await?,
-        None => cut.apply(&net::clusters(&machines.names[0]).await?).await?,
+        None => cut.apply(&net::find_cluster(&machines.names[0]).await?).await?,
     }
     Ok(0)
 }

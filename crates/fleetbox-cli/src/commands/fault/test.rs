@@ -8,7 +8,7 @@ use fleetbox::__private::{is_strict, run_fault_test};
 use fleetbox::testing::{FaultTest, History, SearchReport, SearchWarning, SearchWarningKind, Test};
 use fleetbox::{Cluster, FaultPlan, Result};
 
-use super::search_report::show;
+use super::search_report::print_report;
 use crate::args::Output;
 use crate::args::fault_test::FaultTestArgs;
 use crate::commands::net;
@@ -19,7 +19,7 @@ use crate::{Outcome, render};
 
 pub(super) async fn run(args: FaultTestArgs) -> Outcome {
     let options = ScopeOptions { is_strict: args.strict || is_strict(), ..ScopeOptions::default() };
-    let test = describe(&args)?.strict(options.is_strict);
+    let test = build_test(&args)?.strict(options.is_strict);
     let mut interrupted =
         InterruptedReport { latest: Some(test.latest_report()), output: args.output.clone() };
     let outcome = run_to_end(test, args, options).await;
@@ -41,16 +41,16 @@ impl Drop for InterruptedReport {
         let hint = "to end a test early with a verdict, use --max-time";
         let kind = SearchWarningKind::Unfinished;
         report.inconclusive.push(SearchWarning::new(kind, "the test was interrupted", hint));
-        show(&report, &report.summary(), &self.output);
+        print_report(&report, &report.summary(), &self.output);
     }
 }
 
 async fn run_to_end(test: FaultTest, args: FaultTestArgs, mut options: ScopeOptions) -> Outcome {
     if let Some(name) = &args.cluster {
-        let cluster = net::clusters(name).await?;
+        let cluster = net::find_cluster(name).await?;
         options.original = Some(cluster.name().to_owned());
         let report = test.run_with_check(&cluster, host_check(args.check, options)).await?;
-        return Ok(show(&report, &report.summary(), &args.output));
+        return Ok(print_report(&report, &report.summary(), &args.output));
     }
     on_own_thread(move || {
         let default_labels = &["node-1", "node-2", "node-3"];
@@ -63,12 +63,12 @@ async fn run_to_end(test: FaultTest, args: FaultTestArgs, mut options: ScopeOpti
             &test,
             &host_check(args.check, options),
         )?;
-        Ok(show(&report, &report.summary(), &args.output))
+        Ok(print_report(&report, &report.summary(), &args.output))
     })
     .await
 }
 
-fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
+fn build_test(args: &FaultTestArgs) -> Result<FaultTest> {
     let began = Instant::now();
     let test = match &args.client {
         Some(client) => FaultTest::with_client(client),

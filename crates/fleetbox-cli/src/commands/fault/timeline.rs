@@ -6,7 +6,7 @@ use fleetbox::{TimelineEntry, TimelineEvent};
 use serde::Serialize;
 
 use crate::args::{Format, Output};
-use crate::commands::{net, printed};
+use crate::commands::{finish_output, net};
 use crate::{Outcome, render, report};
 
 /// A row of `fault timeline -o json`. Fields that an event does not have are left out.
@@ -42,9 +42,9 @@ struct Row {
 impl Row {
     fn new(entry: TimelineEntry) -> Self {
         let row = Self {
-            at: wall(entry.at),
-            since_start_us: us(entry.since_start),
-            holder_started: wall(entry.holder_started),
+            at: format_time(entry.at),
+            since_start_us: micros(entry.since_start),
+            holder_started: format_time(entry.holder_started),
             vm: entry.vm,
             event: entry.event.word(),
             summary: entry.event.to_string(),
@@ -65,7 +65,7 @@ impl Row {
                 Self { fault_id: Some(id), fault: Some(what), ..row }
             }
             TimelineEvent::Heal { id, what, lasted, .. } => {
-                let lasted_us = Some(us(lasted));
+                let lasted_us = Some(micros(lasted));
                 Self { fault_id: Some(id), fault: Some(what), lasted_us, ..row }
             }
             _ => row,
@@ -73,22 +73,22 @@ impl Row {
     }
 }
 
-fn us(duration: Duration) -> u64 {
+fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn wall(at: SystemTime) -> String {
+fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_micros(at).to_string()
 }
 
 pub(super) async fn run(name: &str, output: &Output) -> Outcome {
-    let entries = net::clusters(name).await?.timeline()?;
+    let entries = net::find_cluster(name).await?.timeline()?;
     let nothing = entries.is_empty();
     if nothing {
-        report::nothing("the cluster has no history yet");
+        report::note("the cluster has no history yet");
     }
     let rows = entries.into_iter().map(Row::new);
-    Ok(printed(match output.output {
+    Ok(finish_output(match output.output {
         Format::Json => render::json(&rows.collect::<Vec<_>>()),
         Format::Text if nothing => Ok(()),
         Format::Text => render::rows(

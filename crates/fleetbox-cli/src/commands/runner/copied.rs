@@ -10,7 +10,7 @@ use fleetbox::__private::{MAKE_DIRECTORIES, guest_script};
 use fleetbox::{Result, Vm, VmInfo};
 
 use super::outputs::Outputs;
-use super::{GUEST_DIR, GuestFiles, Source, cargo_binaries, cargo_package, text_of};
+use super::{FileSource, GUEST_DIR, GuestFiles, cargo_binaries, cargo_package, path_text};
 use crate::args::start::Runner;
 use crate::report;
 use crate::share::places::cargo_target_dir;
@@ -47,19 +47,19 @@ pub(super) async fn copy_in(
         let taken: Vec<_> = user_mounts(info).collect();
         let stage = tempfile::tempdir()?;
         copy_sources(&dir, stage.path(), &taken)?;
-        vm.copy_to(stage.path().join("."), &text_of(&dir)).await?;
+        vm.copy_to(stage.path().join("."), &path_text(&dir)).await?;
     }
     for binary in binaries.iter().filter(|_| has_room_for_binaries) {
-        vm.copy_to(binary, &text_of(binary)).await?;
+        vm.copy_to(binary, &path_text(binary)).await?;
     }
     if has_package {
         vm.ssh(&format!(": >{GUEST_DIR}/.after")).await?;
     }
-    let program = PathBuf::from(text_of(
+    let program = PathBuf::from(path_text(
         &Path::new(GUEST_DIR).join(args.program.file_name().unwrap_or_default()),
     ));
-    vm.copy_to(&args.program, &text_of(&program)).await?;
-    Ok(GuestFiles { program, dir, source: Source::Copied { has_package } })
+    vm.copy_to(&args.program, &path_text(&program)).await?;
+    Ok(GuestFiles { program, dir, source: FileSource::Copied { has_package } })
 }
 
 /// Leaves only what the program has written, so that no copy replaces a host file that has changed since.

@@ -18,8 +18,8 @@ use fleetbox::__private::show_as;
 use fleetbox::{Result, Vm};
 
 use self::outputs::Outputs;
-use super::run::start;
-use super::timeout::within_limit;
+use super::run::start_temporary_vm;
+use super::timeout::with_command_timeout;
 use super::verdict::{FailOn, HealthPolicy, NOT_RUN, TIMED_OUT};
 use super::{libraries, ssh};
 use crate::args::start::Runner;
@@ -39,10 +39,10 @@ struct GuestFiles {
     program: PathBuf,
     /// The program's working directory.
     dir: PathBuf,
-    source: Source,
+    source: FileSource,
 }
 
-enum Source {
+enum FileSource {
     Shared(Box<Share>),
     /// `has_package` says whether the working directory was created for this run, as a copy of a Cargo package.
     Copied {
@@ -53,22 +53,24 @@ enum Source {
 pub(super) async fn run(args: Runner) -> Outcome {
     if args.arguments.iter().any(|word| word == "--list") {
         // With `--list`, libtest only prints the names of its tests; nextest asks for that before it runs them.
-        return Ok(listed(&args));
+        return Ok(exec_on_host(&args));
     }
     let Some(name) = args.program.file_name().filter(|_| args.program.is_file()) else {
         let message = format!("cannot find the program {}", args.program.display());
-        report::refused(&message, "pass the path to an executable on this host");
+        report::failed_with_hint(&message, "pass the path to an executable on this host");
         return Ok(2);
     };
-    let Some(health) = HealthPolicy::of(&args.health, FailOn::KernelFailure) else { return Ok(2) };
-    let outputs = Outputs::of(&args)?;
-    let libraries = libraries::Libraries::of(&args.program).await?;
+    let Some(health) = HealthPolicy::from_args(&args.health, FailOn::KernelFailure) else {
+        return Ok(2);
+    };
+    let outputs = Outputs::from_args(&args)?;
+    let libraries = libraries::Libraries::of_program(&args.program).await?;
     let Ok(plan) = shared::plan(&args, &outputs, &libraries).inspect_err(report::error) else {
         return Ok(2);
     };
     let vm_name = format!("runner-{:08x}x", RandomState::new().hash_one(0) as u32);
     // A suite has many binaries, so even a lean boot is worth a golden snapshot.
-    let Some(vm) = start(&vm_name, &args.machine, args.cold, args.quiet).await? else {
+    let Some(vm) = start_temporary_vm(&vm_name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
     // Only a few logs are kept for each name, and under nextest the first plain argument is the test.
@@ -76,7 +78,7 @@ pub(super) async fn run(args: Runner) -> Outcome {
     let test = test.map_or_default(|test| format!("-{}", test.display()));
     let log_name = format!("{}{test}", name.display());
     let job = Job { vm: &vm, args: &args, plan, outputs, libraries };
-    let outcome = health.judge(&vm, &log_name, Box::pin(job.run())).await;
+    let outcome = health.run_and_check(&vm, &log_name, Box::pin(job.run())).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);
@@ -85,10 +87,10 @@ pub(super) async fn run(args: Runner) -> Outcome {
 }
 
 /// Runs the program on this host.
-fn listed(args: &Runner) -> u8 {
+fn exec_on_host(args: &Runner) -> u8 {
     #[expect(clippy::disallowed_methods, reason = "the user's own program takes this process over")]
     let error = std::process::Command::new(&args.program).args(&args.arguments).exec();
-    report::failed_by(&format!("cannot run {}", args.program.display()), &error);
+    report::failed_with_cause(&format!("cannot run {}", args.program.display()), &error);
     255
 }
 
@@ -124,41 +126,43 @@ impl Job<'_> {
             Some(files) => files,
             None => copied::copy_in(vm, &info, args, &self.outputs).await?,
         };
-        let launch = self.launch(&files, info.host.is_some()).await?;
+        let launch = self.build_launch(&files, info.host.is_some()).await?;
         let script = launch.write(vm).await?;
 
-        let has_namespace = matches!(&files.source, Source::Shared(share) if share.has_namespace());
+        let has_namespace =
+            matches!(&files.source, FileSource::Shared(share) if share.has_namespace());
         let user = if args.sudo { "root" } else { &info.user };
         let words = if has_namespace { script.words_as(user) } else { script.words() };
         let mut command = vm.command(&words[0]);
-        command.args(&words[1..]).stdin(ssh::input(args.no_stdin));
+        command.args(&words[1..]).stdin(ssh::stdin_mode(args.no_stdin));
         if args.sudo || has_namespace {
             command.sudo();
         }
         show_as(&mut command, args.program.display().to_string());
-        let program = Box::pin(ssh::piped(vm, &mut command));
+        let program = Box::pin(ssh::run_piped(vm, &mut command));
         let pid_file = script.pid_file();
-        let Some(code) = within_limit(vm, args.command_timeout, Some(&pid_file), program).await
+        let Some(code) =
+            with_command_timeout(vm, args.command_timeout, Some(&pid_file), program).await
         else {
-            self.finish_after_timeout(&mut files).await;
+            self.collect_after_timeout(&mut files).await;
             return Ok(TIMED_OUT);
         };
         let code = code?;
 
         if !has_namespace {
             let search_path = launch.variables.get(LIBRARY_PATH);
-            libraries::explain(vm, code, &files.program, search_path).await;
+            libraries::explain_start_failure(vm, code, &files.program, search_path).await;
         }
-        let Err(error) = self.finish(&mut files).await else { return Ok(code) };
+        let Err(error) = self.collect_results(&mut files).await else { return Ok(code) };
         report::error(&error);
         // The program's own failure tells more.
         Ok(if code == 0 { NOT_RUN } else { code })
     }
 
-    async fn launch(&self, files: &GuestFiles, is_remote: bool) -> Result<Launch> {
+    async fn build_launch(&self, files: &GuestFiles, is_remote: bool) -> Result<Launch> {
         let scope = match files.source {
-            Source::Shared(_) => &self.plan.scope,
-            Source::Copied { .. } => &Scope::default(),
+            FileSource::Shared(_) => &self.plan.scope,
+            FileSource::Copied { .. } => &Scope::default(),
         };
         let mut variables = Variables::choose(scope, &self.args.env, is_remote);
         variables.report_withheld();
@@ -179,36 +183,38 @@ impl Job<'_> {
     }
 
     /// What the program has written so far may show why it hangs.
-    async fn finish_after_timeout(&self, files: &mut GuestFiles) {
-        match tokio::time::timeout(COLLECTING_AFTER_TIMEOUT, Box::pin(self.finish(files))).await {
+    async fn collect_after_timeout(&self, files: &mut GuestFiles) {
+        match tokio::time::timeout(COLLECTING_AFTER_TIMEOUT, Box::pin(self.collect_results(files)))
+            .await
+        {
             Ok(Ok(())) => {}
             Ok(Err(error)) => report::error(&error),
             Err(_) => report::warning("gave up on bringing back the program's files"),
         }
     }
 
-    async fn finish(&self, files: &mut GuestFiles) -> Result<()> {
+    async fn collect_results(&self, files: &mut GuestFiles) -> Result<()> {
         let package = cargo_package();
         match &mut files.source {
-            Source::Shared(share) => {
+            FileSource::Shared(share) => {
                 share.check_intact().await?;
                 let workspace = package.and_then(|package| package.canonicalize().ok());
                 if let Some(workspace) = workspace.and_then(|it| self.plan.mount_of(&it)) {
                     let changes = Share::changes_to(workspace);
-                    outputs::bring_proposals(self.vm, &changes, workspace).await?;
+                    outputs::collect_insta_snapshots(self.vm, &changes, workspace).await?;
                 }
             }
-            Source::Copied { has_package: true } => {
+            FileSource::Copied { has_package: true } => {
                 copied::delete_unchanged(self.vm, &files.dir).await?;
-                outputs::bring_proposals(self.vm, &files.dir, &files.dir).await?;
+                outputs::collect_insta_snapshots(self.vm, &files.dir, &files.dir).await?;
             }
-            Source::Copied { has_package: false } => {}
+            FileSource::Copied { has_package: false } => {}
         }
-        self.outputs.bring_back(self.vm, files).await
+        self.outputs.collect(self.vm, files).await
     }
 }
 
 /// The text of a guest path, for the calls that take no other.
-fn text_of(path: &Path) -> String {
+fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

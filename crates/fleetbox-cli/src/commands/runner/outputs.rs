@@ -9,14 +9,14 @@ use std::{env, fs};
 use fleetbox::__private::{COLLECT_FILE, append_below, as_invoking, guest_script, root_script};
 use fleetbox::{Result, Vm};
 
-use super::{GUEST_DIR, GuestFiles, Source, text_of};
+use super::{FileSource, GUEST_DIR, GuestFiles, path_text};
 use crate::args::start::Runner;
 use crate::report;
 use crate::share::Share;
 use crate::share::scope::INLINE_PROPOSALS;
 
 /// insta proposes each snapshot in a file of its own.
-const PROPOSAL: &str = ".snap.new";
+const NEW_SNAPSHOT_SUFFIX: &str = ".snap.new";
 /// The flags by which `go test` names a file that the test binary writes, relative to `-test.outputdir`.
 const GO_PROFILES: [&str; 7] = [
     "blockprofile",
@@ -32,13 +32,13 @@ pub(super) struct Outputs {
     /// Files and directories. A relative path is relative to the working directory, both in the guest and on the host.
     paths: Vec<PathBuf>,
     /// Those of `paths` that the user has named.
-    asked: Vec<PathBuf>,
+    requested: Vec<PathBuf>,
     /// The directories that Go expects to exist.
     go_dirs: Vec<PathBuf>,
 }
 
 impl Outputs {
-    pub(super) fn of(args: &Runner) -> io::Result<Self> {
+    pub(super) fn from_args(args: &Runner) -> io::Result<Self> {
         let output_dir = std::path::absolute(go_flag(&args.arguments, "outputdir").unwrap_or("."))?;
         let named = GO_PROFILES.iter().filter_map(|flag| go_flag(&args.arguments, flag));
         let profiles: Vec<_> = named.map(|name| output_dir.join(name)).collect();
@@ -48,23 +48,23 @@ impl Outputs {
 
         let parents = profiles.iter().filter_map(|file| file.parent()).map(Path::to_owned);
         let go_dirs = parents.chain(counters.clone()).collect();
-        let asked: Vec<_> = args.collect.iter().map(PathBuf::from).collect();
-        let paths = asked.iter().cloned().chain(profiles).chain(counters).collect();
-        Ok(Self { paths, asked, go_dirs })
+        let requested: Vec<_> = args.collect.iter().map(PathBuf::from).collect();
+        let paths = requested.iter().cloned().chain(profiles).chain(counters).collect();
+        Ok(Self { paths, requested, go_dirs })
     }
 
     pub(super) fn directories(&self) -> Vec<PathBuf> {
         self.go_dirs.clone()
     }
 
-    pub(super) async fn bring_back(&self, vm: &Vm, files: &GuestFiles) -> Result<()> {
+    pub(super) async fn collect(&self, vm: &Vm, files: &GuestFiles) -> Result<()> {
         vm.collect_coverage(GUEST_DIR).await?;
         for (number, path) in self.paths.iter().enumerate() {
             let guest = files.dir.join(path);
             // The guest's view of the host's own files must not replace them, since they may have changed.
             let written = match files.source {
-                Source::Shared(_) => Share::changed_path(vm, &guest).await?,
-                Source::Copied { .. } => Some(text_of(&guest)),
+                FileSource::Shared(_) => Share::changed_path(vm, &guest).await?,
+                FileSource::Copied { .. } => Some(path_text(&guest)),
             };
             let spare = format!("/var/tmp/fleetbox-collected-{number}");
             let is_copied = match written {
@@ -72,7 +72,7 @@ impl Outputs {
                 None => false,
             };
             // This is no error, because all programs of a suite get the same options.
-            if !is_copied && self.asked.contains(path) {
+            if !is_copied && self.requested.contains(path) {
                 let path = path.display();
                 report::warning(&format!("not collecting {path}: the program has not written it"));
             }
@@ -108,16 +108,17 @@ async fn copy_out(vm: &Vm, guest: String, spare: String, path: &Path) -> Result<
 }
 
 /// Moves insta's new snapshots from a guest directory that holds only new files, to the same places below `host`.
-pub(super) async fn bring_proposals(vm: &Vm, guest: &Path, host: &Path) -> Result<()> {
+pub(super) async fn collect_insta_snapshots(vm: &Vm, guest: &Path, host: &Path) -> Result<()> {
     let updates = env::var("INSTA_UPDATE")
         .is_ok_and(|how| ["always", "1", "force", "unseen"].contains(&&*how));
-    let endings: Vec<_> = updates.then_some(".snap").into_iter().chain([PROPOSAL]).collect();
+    let endings: Vec<_> =
+        updates.then_some(".snap").into_iter().chain([NEW_SNAPSHOT_SUFFIX]).collect();
     // Most tests propose nothing, and this one command then saves the others.
     let mut search = root_script(vm, fleetbox::__private::FIND_PROPOSALS);
     if search.arg(guest).run().await?.stdout.is_empty() {
         return Ok(());
     }
-    let guest = text_of(guest);
+    let guest = path_text(guest);
     vm.collect_files(&guest, &endings, host).await?;
     // Other tests add their lines to the same files.
     let stage = as_invoking(tempfile::tempdir)??;

@@ -7,7 +7,7 @@ use fleetbox::__private::new_error;
 use fleetbox::{ErrorKind, Result, Vm, VmInfo};
 
 use super::outputs::Outputs;
-use super::{GUEST_DIR, GuestFiles, Source, cargo_binaries, cargo_package};
+use super::{FileSource, GUEST_DIR, GuestFiles, cargo_binaries, cargo_package};
 use crate::args::start::Runner;
 use crate::commands::libraries::Libraries;
 use crate::report;
@@ -33,7 +33,7 @@ pub(super) fn plan(args: &Runner, outputs: &Outputs, libraries: &Libraries) -> R
     // The given path may lead through links, which the guest can only follow inside the shared directories.
     let has_parent_step = given.iter().any(|name| name == "..");
     let is_usable =
-        !has_parent_step && plan.mount_of(&given).is_some() && plan.scope.resolves(&given);
+        !has_parent_step && plan.mount_of(&given).is_some() && plan.scope.resolves_in_guest(&given);
     plan.program = Some(if is_usable { given } else { real.clone() });
     plan.scratch = cargo_target_dir(&real)
         .filter(|target| plan.mount_of(target).is_some())
@@ -56,7 +56,7 @@ pub(super) async fn mount(
     if args.copy || args.no_sources {
         return Ok(None);
     }
-    let is_asked = args.host_files.is_asked();
+    let is_asked = args.host_files.is_requested();
     let sharing = if info.host.is_some() && !is_asked {
         Sharing::Impossible("a remote host only gets the workspace with `--share .`".to_owned())
     } else {
@@ -66,7 +66,7 @@ pub(super) async fn mount(
         Sharing::Mounted(share) => {
             let program = share.path_of_program(plan.program.as_ref().unwrap_or(&args.program))?;
             let dir = working_dir(info, plan)?;
-            Ok(Some(GuestFiles { program, dir, source: Source::Shared(share) }))
+            Ok(Some(GuestFiles { program, dir, source: FileSource::Shared(share) }))
         }
         Sharing::Unnecessary => Ok(None),
         Sharing::Impossible(reason) if is_asked => {
@@ -97,7 +97,7 @@ fn working_dir(info: &VmInfo, plan: &SharePlan) -> Result<PathBuf> {
         ));
         return Ok(home);
     }
-    if plan.scope.shows(&dir) {
+    if plan.scope.is_visible(&dir) {
         return Ok(dir);
     }
     report::warning(&format!(

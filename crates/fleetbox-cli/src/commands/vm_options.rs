@@ -3,7 +3,7 @@
 use fleetbox::VmBuilder;
 
 use crate::args::additions::Additions;
-use crate::args::machine::VmOptions;
+use crate::args::vm_options::VmOptions;
 
 /// A builder that gets only the options that the user gave. Any call would tell the library that the VM is to be so.
 struct GivenOptions(VmBuilder);
@@ -24,7 +24,7 @@ impl GivenOptions {
 
 impl VmOptions {
     /// The builder with the options that the user gave; other settings keep their values.
-    pub(super) fn of(&self, builder: VmBuilder) -> VmBuilder {
+    pub(super) fn apply_to(&self, builder: VmBuilder) -> VmBuilder {
         let given = GivenOptions(builder)
             .each(&self.image, VmBuilder::image)
             .each(self.cpus, VmBuilder::cpus)
@@ -43,16 +43,16 @@ impl VmOptions {
             .flag(self.nested, VmBuilder::nested_virt)
             .each(self.backend, VmBuilder::backend)
             .each(self.needs.clone(), VmBuilder::needs)
-            .each(self.container.container(), VmBuilder::container)
+            .each(self.container.to_container(), VmBuilder::container)
             .each(self.via, VmBuilder::via)
             .flag(self.no_agent, VmBuilder::no_agent)
             .each(self.timeout, VmBuilder::timeout);
-        self.additions.of(given).0
+        self.additions.apply_to(given).0
     }
 }
 
 impl Additions {
-    fn of(&self, given: GivenOptions) -> GivenOptions {
+    fn apply_to(&self, given: GivenOptions) -> GivenOptions {
         given
             .each(&self.kernel, VmBuilder::kernel)
             .each(&self.initrd, VmBuilder::initrd)
