@@ -8,9 +8,9 @@ use clap_complete::engine::ArgValueCompleter;
 use fleetbox::__private::value::Refused;
 
 use super::examples;
-use super::fault::VmNames;
 use super::process::{Login, Process};
 use super::value::{time, variable};
+use super::vm_names::VmNames;
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]

@@ -10,6 +10,7 @@ use fleetbox::{DamageKind, PlanKind};
 
 use super::fault_test::{FaultTestArgs, ScenarioArgs, damage_kind};
 use super::value::{amount_mib, jump_ms, rate_kib, time};
+use super::vm_names::VmNames;
 use super::{Output, examples};
 use crate::complete;
 
@@ -272,11 +273,4 @@ pub(crate) struct SearchArgs {
 fn kinds() -> impl TypedValueParser<Value = PlanKind> {
     PossibleValuesParser::new(PlanKind::every().map(PlanKind::as_str))
         .try_map(|word| word.parse::<PlanKind>())
-}
-
-#[derive(Debug, ClapArgs)]
-pub(crate) struct VmNames {
-    /// VM or cluster names; a cluster name selects all of its VMs
-    #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
-    pub names: Vec<String>,
 }

@@ -10,7 +10,6 @@ pub(crate) mod existing;
 pub(crate) mod fault;
 pub(crate) mod fault_test;
 pub(crate) mod image;
-pub(crate) mod vm_options;
 pub(crate) mod net;
 pub(crate) mod process;
 pub(crate) mod program_words;
@@ -24,6 +23,8 @@ pub(crate) mod start;
 pub(crate) mod test;
 pub(crate) mod usage;
 pub(crate) mod value;
+mod vm_names;
+pub(crate) mod vm_options;
 
 use std::ffi::OsString;
 use std::path::PathBuf;

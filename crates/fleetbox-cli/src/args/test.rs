@@ -10,8 +10,8 @@ use clap_complete::engine::ArgValueCompleter;
 use fleetbox::__private::value::Refused;
 
 use super::Output;
-use super::fault::VmNames;
 use super::value::{count, port, time, variable};
+use super::vm_names::VmNames;
 use super::vm_options::VmOptions;
 use crate::complete;
 
