@@ -19,7 +19,7 @@ pub(crate) struct Additions {
     /// Kernel to boot: a bzImage, vmlinux, Image, build tree or .deb [default: the image's kernel]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub kernel: Option<PathBuf>,
-    /// Initrd to boot with [default: the image's initrd, or one containing the modules for `--kernel`]
+    /// Initrd to boot with [default: the image's initrd, or a small one with the modules that `--kernel` needs]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub initrd: Option<PathBuf>,
     /// Modules to add to /lib/modules/RELEASE: a directory, a .ko file or a .deb
@@ -102,7 +102,7 @@ pub(crate) struct Additions {
     /// Copy a small host file into the guest (repeatable)
     #[arg(long, value_name = "HOST:GUEST", value_parser = file, value_hint = ValueHint::FilePath, help_heading = "First boot")]
     pub file: Vec<(String, Vec<u8>)>,
-    /// Run a shell command as root (repeatable)
+    /// Run a shell command as root during the first boot (repeatable)
     #[arg(long, value_name = "COMMAND", help_heading = "First boot")]
     pub run_once: Vec<String>,
     /// Set the guest user's password, for logging in with `console`

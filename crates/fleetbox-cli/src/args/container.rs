@@ -21,7 +21,7 @@ pub(crate) struct ContainerOptions {
     /// Set an environment variable in the container (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = variable, requires = "container", help_heading = "Container")]
     pub container_env: Vec<(String, String)>,
-    /// One word of the container's command, which replaces the image's command (repeatable)
+    /// Replace the image's command. Repeat this option for the program and for each of its arguments
     #[arg(
         long,
         value_name = "WORD",
@@ -45,7 +45,7 @@ pub(crate) struct ContainerOptions {
     /// How long the container may take to become healthy [default: 5m]
     #[arg(long, value_name = "TIME", value_parser = time, requires = "container", help_heading = "Container")]
     pub container_timeout: Option<Duration>,
-    /// Expect the container to run once and exit with code 0, and wait for that
+    /// Treat the container as a one-off job, and wait until it exits with code 0
     #[arg(long, requires = "container", help_heading = "Container")]
     pub container_job: bool,
 }
@@ -100,7 +100,7 @@ pub(crate) enum ContainerCommand {
         #[arg(long, short = 'n', value_name = "LINES")]
         tail: Option<usize>,
     },
-    /// Stop containers without causing a health problem; their VMs keep running
+    /// Stop containers and leave their VMs running; this does not count as a health problem
     #[command(after_help = examples::CONTAINER_STOP)]
     Stop(VmNames),
     /// Start containers that have stopped or exited

@@ -80,7 +80,7 @@ pub(crate) struct CrashArgs {
     /// Writeback models; the workload runs once for each [default: lazy,eager,reordered]
     #[arg(long, value_name = "MODELS", value_delimiter = ',', value_parser = models(), help_heading = "Recording")]
     pub models: Option<Vec<CrashModel>>,
-    /// Also record without ext4's safety nets, to find bugs that other file systems expose
+    /// Also record with ext4's extra safeguards turned off, to find bugs that would show on other file systems
     #[arg(long, help_heading = "Recording")]
     pub portable: bool,
     /// File system for the test disk
@@ -98,8 +98,8 @@ pub(crate) struct CrashArgs {
     /// Delay each flush, to catch programs that acknowledge a write before its flush completes
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Recording")]
     pub flush_delay: Option<Duration>,
-    /// Number of random subsets of unflushed blocks to try when there are too many to try them all; 0 disables subsets
-    /// entirely
+    /// Number of random subsets of unflushed blocks to try when there are too many to try them all. With 0, the
+    /// unflushed blocks are either all lost or all kept
     #[arg(long, value_name = "COUNT", default_value = "4", help_heading = "Crash states")]
     pub subsets: usize,
     /// Random seed for choosing subsets
@@ -111,19 +111,20 @@ pub(crate) struct CrashArgs {
     /// Check at most this many states, starting with the most likely to reveal a bug
     #[arg(long, value_name = "COUNT", help_heading = "Crash states")]
     pub max_states: Option<usize>,
-    /// Stop starting new checks after checking for this long
+    /// Stop checking new states once this much time has been spent on checks
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Crash states")]
     pub max_time: Option<Duration>,
     /// Number of forks that run checks in parallel [default: one per core, at most 8]
     #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Crash states")]
     pub forks: Option<usize>,
-    /// Use a new fork for each state, for checks that leave data in the kernel or in a running server
+    /// Check each state in a new fork. Use this if the check leaves data in the kernel or in a running server
     #[arg(long, help_heading = "Crash states")]
     pub fresh_forks: bool,
-    /// Reboot a new fork before each check, instead of only giving it a new boot ID
+    /// Really reboot a new fork before each check. By default, a reboot is only imitated, with a new boot ID
     #[arg(long, help_heading = "Crash states")]
     pub real_boots: bool,
-    /// Also run the workload once for each failing write, failing flush and amount of free space [default: all three kinds]
+    /// Also rerun the workload with I/O errors: a failed write, a failed flush or a full disk [default: all three
+    /// kinds]
     #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0.., default_missing_values = ["write", "flush", "full"],
           value_parser = io_faults(), help_heading = "Modes")]
     pub io_errors: Option<Vec<IoFault>>,
@@ -136,10 +137,10 @@ pub(crate) struct CrashArgs {
         help_heading = "Modes"
     )]
     pub max_faults: usize,
-    /// Also record the check as the program's recovery, and cut the power again during it
+    /// Also cut the power while the check runs, to test the program's recovery from a crash
     #[arg(long, help_heading = "Modes")]
     pub recovery: bool,
-    /// Record the recovery from at most this many crash states
+    /// Test the recovery from at most this many crash states
     #[arg(
         long,
         value_name = "COUNT",
@@ -148,7 +149,7 @@ pub(crate) struct CrashArgs {
         help_heading = "Modes"
     )]
     pub max_recoveries: usize,
-    /// Continue after the first finding, and report one finding for each group of alike failures
+    /// Continue after the first finding, and report one finding for each group of similar failures
     #[arg(long, help_heading = "Modes")]
     pub all_findings: bool,
     #[command(flatten)]

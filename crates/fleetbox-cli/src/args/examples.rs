@@ -51,9 +51,9 @@ Examples:
 Inside the command, use the labels as VM names: `fleetbox exec web -- uname`, or
 `ssh -F $FLEETBOX_SSH_CONFIG web`. Each VM gets 1G of memory by default.
 
-The exit code is the command's own, 4 if it succeeded but a guest is unhealthy, 5 if --strict
-found that it checked nothing, 124 if it timed out, 127 if it was not found, or 255 if the test could
-not be run.";
+The exit code is the command's own, or 4 if it succeeded but a guest is unhealthy, 5 if --strict
+found that it checked nothing, 124 if it timed out, 127 if it was not found, or 255 if the test
+could not be run.";
 
 pub(super) const WAIT: &str = "\
 Examples:
@@ -65,16 +65,16 @@ Examples:
   fleetbox health web
   fleetbox health node --allow-health 'flaky.service' -o json
 
-Lists the problems since the VM booted, or inside `fleetbox test` since the test began. The exit
-code is 4 if there are any.";
+Lists the problems since the VM booted. Inside `fleetbox test`, it lists the problems since the test
+began. The exit code is 4 if there are any.";
 
 pub(super) const FAULT_SEARCH: &str = "\
 Examples:
   fleetbox fault search node --kinds partition --workload ./write.sh --check ./check.sh
   fleetbox fault search node --plan plan.txt --workload ./write.sh --check ./check.sh
 
-Inside both commands, the names of the cluster and its VMs refer to the current fork. The exit code
-is 1 if a plan fails, and 5 if there are warnings with --strict.";
+In the workload and the check, the names of the cluster and its VMs refer to the fork under test.
+The exit code is 1 if a plan fails, or 5 if there are warnings and --strict is set.";
 
 pub(super) const FAULT_TEST: &str = "\
 Examples:
@@ -82,24 +82,24 @@ Examples:
     --availability majority
   fleetbox fault test node --start ./serve --write ./add --read ./list --plan plan.txt
 
-The commands run in each member. $FLEETBOX_MEMBER, $FLEETBOX_NUMBER and $FLEETBOX_ADDRESS describe
-it, and $FLEETBOX_VMS and $FLEETBOX_ADDRESSES list all members. The exit code is 1 for a finding,
-and 5 if the test is inconclusive.";
+The commands run in each member. $FLEETBOX_MEMBER, $FLEETBOX_NUMBER and $FLEETBOX_ADDRESS identify
+that member, and $FLEETBOX_VMS and $FLEETBOX_ADDRESSES list all members. The exit code is 1 if the
+test finds a failure, and 5 if it is inconclusive.";
 
 pub(super) const FAULT_SCENARIO: &str = "\
 Examples:
   fleetbox fault scenario leader-last --fault-length 20s >my.plan
   fleetbox fault scenario lagging-follower --vms 5 --step compact
 
-No VM is started. A test takes its times and flush sizes from the running system, so its own plans
-differ in those.";
+No VM is started. A real test measures times and flush sizes on the running system, so its plans
+have other values for them.";
 
 pub(super) const CACHE: &str = "\
 Examples:
   fleetbox cache
   fleetbox cache --paths | tar -cf \"$(fleetbox cache --key).tar\" -T -
 
-The paths include the private key that logs in to the guests.";
+The paths include the private SSH key for logging in to the guests.";
 
 pub(super) const CONSOLE: &str = "\
 Examples:

@@ -28,7 +28,8 @@ pub(crate) struct Restart {
     /// VM or cluster names
     #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
-    /// With agent, wait for the end of the boot instead of a login [default: `FLEETBOX_VIA`, or ssh]
+    /// When a VM counts as ready: `ssh` waits for a login, and `agent` for the end of the boot [default:
+    /// `FLEETBOX_VIA`, or ssh]
     #[arg(long, value_name = "WAY")]
     pub via: Option<fleetbox::Via>,
 }

@@ -34,10 +34,10 @@ pub(crate) enum FaultCommand {
     /// Cut the power to several VMs in a cluster at the same instant
     #[command(after_help = examples::FAULT_BLACKOUT)]
     Blackout(VmNames),
-    /// Wait for a flush of a durable disk, and cut the power of all named VMs before it completes
+    /// Cut the power to the named VMs just before a flush of a durable disk completes
     #[command(after_help = examples::FAULT_CUT_AT_FLUSH)]
     CutAtFlush(FlushCutArgs),
-    /// Damage one stored file, and print what was done
+    /// Corrupt one file in a guest, and print what was changed
     #[command(after_help = examples::FAULT_DAMAGE)]
     Damage(DamageArgs),
     /// Hard-reset VMs and wait until they are ready again
@@ -73,10 +73,10 @@ pub(crate) enum FaultCommand {
     /// Generate, print and run a random fault plan, then heal all faults
     #[command(after_help = examples::FAULT_PLAN)]
     Plan(Plan),
-    /// Find the bugs of a replicated system, given commands that start it, write and read
+    /// Test a replicated system under faults, using your commands to start, write and read
     #[command(after_help = examples::FAULT_TEST)]
     Test(Box<FaultTestArgs>),
-    /// Print a scenario's plan, to edit it and run it with `fault test --plan`
+    /// Print a scenario's plan, which you can edit and run with `fault test --plan`
     #[command(after_help = examples::FAULT_SCENARIO)]
     Scenario(ScenarioArgs),
     /// Search for a fault plan under which a check fails
@@ -107,19 +107,19 @@ pub(crate) enum FaultCommand {
 pub(crate) struct FlushCutArgs {
     #[command(flatten)]
     pub machines: VmNames,
-    /// Number of the flush. Each disk counts its own, from now on
+    /// Cut the power at the Nth flush from now. Each disk counts its flushes separately
     #[arg(long, value_name = "N", default_value = "1")]
     pub nth: u64,
-    /// Begin the count with the first flush that stores at least this many KiB
+    /// Start counting at the first flush that writes at least this many KiB
     #[arg(long, value_name = "KIB", default_value = "0")]
     pub from_kib: u64,
     /// Keep about half of the unflushed blocks, chosen with this random seed
     #[arg(long, value_name = "SEED")]
     pub torn: Option<u64>,
-    /// Shell command to run in the first VM once the disks are counting
+    /// Shell command to run in the first VM as soon as the counting has started
     #[arg(long, value_name = "COMMAND")]
     pub during: Option<String>,
-    /// Fail without a cut if the flush has not come after this long
+    /// Give up and leave the VMs running if the flush does not happen within this time
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = time)]
     pub timeout: Duration,
 }
@@ -129,15 +129,15 @@ pub(crate) struct DamageArgs {
     /// VM name
     #[arg(value_name = "VM", add = ArgValueCompleter::new(complete::names))]
     pub name: String,
-    /// Guest file, directory or quoted pattern
+    /// File, directory or glob pattern in the guest. Quote a pattern to protect it from your shell
     pub pattern: String,
-    /// Kind of damage. `old-block` waits for a write and undoes it, and `read-error` lasts until `fault disk --heal`
+    /// Kind of damage. `old-block` waits for a write and undoes it. `read-error` lasts until `fault disk --heal`
     #[arg(long, default_value = "flip-bit", value_parser = damage_kind())]
     pub kind: DamageKind,
-    /// Choose another file and position than the middle of the largest file
+    /// Random seed for choosing the file and the position. 0 chooses the middle of the largest file
     #[arg(long, value_name = "NUMBER", default_value = "0")]
     pub seed: u64,
-    /// Shell command to run in the VM first. `old-block` brings back content from before it
+    /// Shell command to run in the VM before the damage. `old-block` restores data from before this command
     #[arg(long, value_name = "COMMAND")]
     pub after: Option<String>,
     #[command(flatten)]
@@ -222,8 +222,8 @@ pub(crate) struct SearchArgs {
     /// Name of a running cluster or one of its VMs. Each plan runs on a fork of it
     #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::names))]
     pub name: String,
-    /// Host shell command that performs one operation, numbered `$FLEETBOX_OPERATION`. It is repeated while the plan
-    /// runs, and exit code 0 means that the operation was acknowledged
+    /// Host shell command that performs operation number `$FLEETBOX_OPERATION`. It is repeated while the plan runs, and
+    /// exit code 0 means that the operation was acknowledged
     #[arg(long, value_name = "COMMAND")]
     pub workload: String,
     /// Host shell command that checks the healed cluster. The file `$FLEETBOX_ACKNOWLEDGED` lists the acknowledged
@@ -239,7 +239,7 @@ pub(crate) struct SearchArgs {
     /// Run only this plan, `--repeats` times, instead of random plans
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub plan: Option<PathBuf>,
-    /// Treat warnings as inconclusive
+    /// Report the search as inconclusive if there are warnings
     #[arg(long)]
     pub strict: bool,
     /// Run the workload and the check inside the cluster's network, like `net run`
@@ -250,10 +250,10 @@ pub(crate) struct SearchArgs {
     /// Number of plans to try
     #[arg(long, value_name = "COUNT", default_value = "20")]
     pub max_plans: usize,
-    /// Start no new plan after this long
+    /// Do not start another plan after this long
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub max_time: Option<Duration>,
-    /// Number of runs to spend on shrinking a failing plan
+    /// Number of runs to spend on shrinking a failing plan to a smaller one that still fails
     #[arg(long, value_name = "COUNT", default_value = "20")]
     pub shrink_runs: usize,
     /// Number of times to repeat the shrunk plan, to measure how often it fails

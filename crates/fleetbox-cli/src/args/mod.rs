@@ -98,7 +98,7 @@ pub(crate) enum Command {
     /// Run a host command as a test against temporary VMs
     #[command(after_help = examples::TEST)]
     Test(Box<test::TestArgs>),
-    /// Wait until conditions hold in VMs
+    /// Wait for conditions in VMs, such as an active unit or an open port
     #[command(after_help = examples::WAIT, override_usage = "fleetbox wait [OPTIONS] <NAME>... <CONDITION>...")]
     Wait(Box<test::WaitArgs>),
     /// Check VMs for kernel errors, crashed processes and failed units
@@ -126,7 +126,7 @@ pub(crate) enum Command {
     /// Run a program in a VM, without a shell
     #[command(after_help = examples::EXEC)]
     Exec(Exec),
-    /// Run commands in, read the logs of, stop and start the container in a VM
+    /// Control a VM's container: run commands in it, read its logs, stop or start it
     #[command(subcommand, after_help = examples::CONTAINER)]
     Container(container::ContainerCommand),
     /// Copy a file or directory to or from a VM
@@ -153,7 +153,7 @@ pub(crate) enum Command {
     /// Inject and heal network faults, manage NICs and capture packets
     #[command(after_help = examples::NET)]
     Net(net::Net),
-    /// Test a replicated system under faults, or inject one: power cut, pause, disk, clock
+    /// Test a replicated system under faults, or inject a fault such as a power cut
     #[command(after_help = examples::FAULT)]
     Fault(fault::Fault),
     /// Test crash consistency by checking the disk states that a power cut could leave
@@ -171,7 +171,7 @@ pub(crate) enum Command {
     /// Manage images
     #[command(after_help = examples::IMAGE)]
     Image(image::Image),
-    /// Print the key and the paths for a CI cache
+    /// Print a cache key and the paths that are worth caching in CI
     #[command(after_help = examples::CACHE)]
     Cache(CacheArgs),
     /// Check whether this host can run VMs, and suggest fixes
@@ -183,7 +183,7 @@ pub(crate) enum Command {
         /// Communicate over standard input and output
         #[arg(long, required_unless_present = "until_idle")]
         stdio: bool,
-        /// Do not serve; exit after this long with no clients and no VMs (for use as a pod's main process)
+        /// Instead of serving, exit once there have been no clients and no VMs for this long (for a pod's main process)
         #[arg(long, value_name = "TIME", value_parser = value::time, conflicts_with = "stdio")]
         until_idle: Option<std::time::Duration>,
     },
@@ -208,10 +208,10 @@ pub(crate) enum Command {
     /// Keep a connection to a VM open for later commands to reuse
     #[command(hide = true)]
     Keeper { name: String },
-    /// Clean up after the command of a test
+    /// Clean up after a test's command
     #[command(hide = true)]
     Guard { directory: PathBuf },
-    /// Note since when a pytest session has been running, and which reports it writes
+    /// Record when a pytest session began, and which report files it writes
     #[command(hide = true)]
     NoteRun { began_unix_ns: u64, reports: Vec<PathBuf> },
 }
@@ -319,7 +319,7 @@ pub(crate) struct Doctor {
     /// With `--boot`, also try a lean boot, a crash test of a systemd service, and a container
     #[arg(long, requires = "boot")]
     pub full: bool,
-    /// Container image or archive for `--full`. It must keep running, and contain a shell
+    /// Container image or archive to try with `--full`. The container must keep running, and must contain a shell
     #[arg(
         long,
         value_name = "IMAGE",

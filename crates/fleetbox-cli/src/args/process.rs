@@ -75,7 +75,7 @@ pub(crate) struct Login {
     /// minutes
     #[arg(long)]
     pub new_login: bool,
-    /// How to reach the guest: ssh, or agent, which needs none of the guest's network, sshd or sudo [default:
+    /// How to reach the guest: `ssh`, or `agent`, which works without the guest's network, sshd or sudo [default:
     /// `FLEETBOX_VIA`, or ssh]
     #[arg(long, value_name = "WAY")]
     pub via: Option<Via>,

@@ -36,7 +36,7 @@ pub(crate) enum SnapshotCommand {
     /// Show what cached setups depend on
     #[command(after_help = examples::SNAPSHOT_INPUTS)]
     Inputs {
-        /// The name of a setup's snapshot, or a part of it [default: all setups]
+        /// Show only setups whose snapshot name contains this text [default: all setups]
         #[arg(add = ArgValueCompleter::new(complete::snapshots))]
         name: Option<String>,
         #[command(flatten)]

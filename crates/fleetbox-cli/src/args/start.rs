@@ -70,8 +70,9 @@ pub(crate) struct Up {
 /// How the guest's health affects the exit code.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Health {
-    /// Fail on any health problem, such as a kernel WARNING, a crashed process or a failed unit. Otherwise, only a
-    /// panic, oops, BUG or sanitizer report causes a failure, and only in `runner` and in `run` with `--kernel` or `--modules`
+    /// Fail on any health problem, such as a kernel WARNING, a crashed process or a failed unit. By default, only a
+    /// panic, oops, BUG or sanitizer report fails the command, and `run` only fails on these if you pass `--kernel` or
+    /// `--modules`
     #[arg(long, help_heading = "Health")]
     pub strict_health: bool,
     /// Ignore guest health problems that match this regular expression (repeatable)
@@ -82,12 +83,12 @@ pub(crate) struct Health {
 /// The host files that a command sees besides its workspace.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct HostFiles {
-    /// Show the workspace and this host file or directory at their host paths (repeatable). The guest's changes stay in
-    /// the guest
+    /// Make the workspace and this host path visible in the guest, at the same paths (repeatable). The guest's changes
+    /// stay in the guest
     #[arg(long, value_name = "PATH", help_heading = "Command")]
     pub share: Vec<PathBuf>,
-    /// Run in the host's root file system, so that make, cargo and compilers work. Of the home directories, only the
-    /// workspace and toolchains are visible
+    /// Run in the host's root file system, so that make, cargo and compilers work. Home directories are hidden, except
+    /// for the workspace and toolchains
     #[arg(long, help_heading = "Command")]
     pub host_root: bool,
 }
@@ -137,8 +138,8 @@ pub(crate) struct Runner {
     /// Redirect the command's standard input from /dev/null
     #[arg(short, long, help_heading = "Command")]
     pub no_stdin: bool,
-    /// Forward this environment variable even if it describes the host's session, or if the VM is on a remote host
-    /// (repeatable). All others are forwarded anyway
+    /// Forward this environment variable (repeatable). By default, all are forwarded except session variables such as
+    /// HOME, but a VM on a remote host gets only a few
     #[arg(long, value_name = "NAME", help_heading = "Command")]
     pub env: Vec<String>,
     /// After the run, copy this guest file or directory to the same path on the host (repeatable). Coverage profiles,
@@ -153,7 +154,7 @@ pub(crate) struct Runner {
     /// Like `--copy`, but leave the package directory empty
     #[arg(long, conflicts_with_all = ["share", "host_root"], help_heading = "Command")]
     pub no_sources: bool,
-    /// Give up on the program after this long, show where its threads wait, and exit with 124
+    /// Give up on the program after this long, show its threads' kernel stacks, and exit with 124
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Command")]
     pub command_timeout: Option<Duration>,
     #[command(flatten)]
@@ -164,7 +165,8 @@ pub(crate) struct Runner {
     /// Path to the program on the host
     #[arg(value_hint = ValueHint::ExecutablePath)]
     pub program: PathBuf,
-    /// Arguments for the program, even if they look like options of fleetbox. If they include `--list`, it runs on the host instead
+    /// Arguments for the program, even if they look like fleetbox options. If they include `--list`, the program runs
+    /// on the host instead
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     pub arguments: Vec<OsString>,
 }

@@ -25,7 +25,8 @@ pub(crate) struct TestArgs {
     pub name: Option<String>,
     #[command(flatten)]
     pub setup: SetupOptions,
-    /// Host shell command to run after the verdict, before the VMs are removed. --setup-timeout limits it too
+    /// Host shell command to run after the test has passed or failed, before the VMs are removed. `--setup-timeout`
+    /// also applies to it
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub teardown: Option<String>,
     /// Timeout for the command [default: `FLEETBOX_TEST_TIMEOUT`, or none]
@@ -37,16 +38,18 @@ pub(crate) struct TestArgs {
     /// Ignore guest health problems that match this regular expression (repeatable)
     #[arg(long, value_name = "PATTERN", help_heading = "Test")]
     pub allow_health: Vec<String>,
-    /// Fail instead of warning if the test has probably checked nothing, or after an unknown kernel report or an unexpected reset
+    /// Fail instead of warning if the test probably checked nothing, the kernel logged an unknown report, or a guest
+    /// reset itself
     #[arg(long, help_heading = "Test")]
     pub strict: bool,
     /// Add a group to the Ansible inventory, with these VMs or all of them (repeatable)
     #[arg(long, value_name = "NAME[=LABELS]", value_parser = group, help_heading = "Test")]
     pub group: Vec<InventoryGroup>,
-    /// Let the pytest plugin ask for verdicts. The test then ignores Ctrl-C, and ends when standard input closes
+    /// Let the pytest plugin ask for a verdict after each of its tests. This command then ignores Ctrl-C, and ends when
+    /// standard input closes
     #[arg(long, hide = true)]
     pub in_parts: bool,
-    /// Command for the failure bundle to suggest, when a test framework calls this one
+    /// Command that the failure bundle suggests for rerunning the test, for use by test frameworks
     #[arg(long, value_name = "COMMAND", hide = true)]
     pub reproduce: Option<String>,
     #[command(flatten)]
@@ -61,16 +64,18 @@ pub(crate) struct SetupOptions {
     /// Host shell command that prepares the VMs. It runs once, and later tests fork the result
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub setup: Option<String>,
-    /// A file or directory that the setup depends on, beside those that fleetbox finds (repeatable)
+    /// A file or directory that the setup depends on, besides the ones that fleetbox detects (repeatable)
     #[arg(long, value_name = "PATH", requires = "setup", help_heading = "Test")]
     pub setup_input: Vec<PathBuf>,
-    /// The setup reads only what is tracked or declared, so do not let it depend on the whole project
+    /// Promise that the setup reads only the inputs that you declare or that fleetbox detects, so that other changes in
+    /// the project never rerun it
     #[arg(long, requires = "setup", help_heading = "Test")]
     pub setup_inputs_complete: bool,
-    /// A pattern for the names of pytest's test modules, which are no inputs of the setup
+    /// Pattern for the file names of pytest's test modules, which do not count as inputs of the setup
     #[arg(long, value_name = "PATTERN", requires = "setup", hide = true)]
     pub setup_test_files: Vec<String>,
-    /// Do not run the setup again for paths that match this glob pattern, or variables that match `$PATTERN` (repeatable)
+    /// Do not rerun the setup for changes to paths that match this glob pattern. Write `$PATTERN` to match environment
+    /// variables instead (repeatable)
     #[arg(long, value_name = "PATTERN", requires = "setup", help_heading = "Test")]
     pub setup_exclude: Vec<String>,
     /// Run the setup again when this environment variable changes (repeatable)
@@ -79,13 +84,14 @@ pub(crate) struct SetupOptions {
     /// Set a variable for the setup, and keep a separate snapshot for each value (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = variable, requires = "setup", help_heading = "Test")]
     pub setup_value: Vec<(String, String)>,
-    /// A JSON object of the digests of a setup function's code and values, by name
+    /// JSON object with the digests of a setup function's code and values, by name
     #[arg(long, value_name = "JSON", value_parser = setup_parts, requires = "setup", hide = true)]
     pub setup_parts: Vec<BTreeMap<String, String>>,
     /// Run the setup even if its snapshot is up to date
     #[arg(long, requires = "setup", help_heading = "Test")]
     pub rerun_setup: bool,
-    /// Name of the setup in messages. A changed command then replaces the old snapshot [default: the command]
+    /// Name for the setup, used in messages. If the command changes but the name stays, the new snapshot replaces the
+    /// old one [default: the command]
     #[arg(long, value_name = "NAME", requires = "setup", help_heading = "Test")]
     pub setup_name: Option<String>,
     /// Timeout for the setup
@@ -181,7 +187,7 @@ pub(crate) struct WaitArgs {
     /// Wait for any one of the conditions instead of all
     #[arg(long)]
     pub any: bool,
-    /// Fail instead of warning if the unit of `--inactive` has never existed
+    /// Fail instead of warning if a unit given to `--inactive` has never existed
     #[arg(long)]
     pub strict: bool,
     /// Give up after this long

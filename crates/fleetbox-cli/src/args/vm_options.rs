@@ -37,7 +37,7 @@ pub(crate) struct VmOptions {
     #[arg(long, value_name = "HOST:GUEST", value_parser = fixture, value_hint = ValueHint::DirPath,
           help_heading = "VM")]
     pub fixture: Vec<Fixture>,
-    /// Enable KVM inside the guest (not guaranteed otherwise)
+    /// Enable KVM inside the guest. Without this option, it may or may not be available
     #[arg(long, help_heading = "VM")]
     pub nested: bool,
     /// Expose a host loopback port to the guest at host.fleetbox.internal (repeatable)
@@ -63,7 +63,7 @@ pub(crate) struct VmOptions {
     /// HTTP proxy for the guest's package manager and commands, as `http://host:port` [default: none]
     #[arg(long, value_name = "URL", help_heading = "Network")]
     pub proxy: Option<String>,
-    /// Let the guest send frames from MAC, IPv4 and ARP addresses other than its own, as routers and VRRP do
+    /// Let the guest send from MAC and IPv4 addresses other than its own, also in ARP, as routers and VRRP do
     #[arg(long, help_heading = "Network")]
     pub allow_foreign_senders: bool,
     /// Backend: cloud-hypervisor, qemu or vz [default: the first that works on this host]
@@ -76,8 +76,8 @@ pub(crate) struct VmOptions {
     /// How long to wait for the guest to become ready
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Startup")]
     pub timeout: Option<Duration>,
-    /// How commands and copies reach the guest: ssh, or agent, which needs none of the guest's network, sshd or sudo
-    /// [default: `FLEETBOX_VIA`, or ssh]
+    /// How commands and copies reach the guest: `ssh`, or `agent`, which works without the guest's network, sshd or
+    /// sudo [default: `FLEETBOX_VIA`, or ssh]
     #[arg(long, value_name = "WAY", help_heading = "Startup")]
     pub via: Option<Via>,
     /// Leave out the guest agent. Health checks, waits and snapshots then need SSH and sudo
