@@ -1,5 +1,6 @@
-//! Owns the grammar of what a user adds to a stock VM: a kernel, storage, hardware and user data. It must not run
-//! commands.
+//! Defines the options that customize a stock VM: its kernel, extra storage, hardware and first boot.
+//!
+//! They are part of `VmOptions`. Options such as `--file` and `--user-data` read their host file while they are parsed.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use clap::{Args as ClapArgs, ValueHint};
 use fleetbox::__private::value::{PathPair, Refused};
 use fleetbox::Firmware;
 
-/// The most bytes of a file that are read. The library takes less.
+/// `--file` reads at most this much. The library's own limit is lower, so a file that is cut off here is not accepted.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, ClapArgs)]
@@ -120,14 +121,16 @@ fn date(text: &str) -> Result<SystemTime, Refused> {
 }
 
 fn topology(text: &str) -> Result<[u32; 3], Refused> {
-    let numbers: Option<Vec<u32>> = text.split(',').map(|part| part.parse().ok()).collect();
-    let three = numbers.and_then(|numbers| numbers.try_into().ok());
-    three.ok_or_else(|| {
-        Refused::new("not three numbers", "use the format SOCKETS,CORES,THREADS, such as 2,2,1")
-    })
+    let invalid =
+        || Refused::new("not three numbers", "use the format SOCKETS,CORES,THREADS, such as 2,2,1");
+    let mut numbers = Vec::new();
+    for part in text.split(',') {
+        numbers.push(part.parse::<u32>().map_err(|_| invalid())?);
+    }
+    numbers.try_into().map_err(|_| invalid())
 }
 
-/// The guest's path, and the content of the host's file.
+/// Parses `HOST:GUEST`. Returns the guest path and the content of the host file.
 fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
     let PathPair { host, guest, .. } = PathPair::file(text)?;
     Ok((guest, read_file(host.as_ref())?))
@@ -137,9 +140,12 @@ fn read_user_data(path: &str) -> Result<String, fleetbox::Error> {
     fleetbox::read_user_data(path)
 }
 
+/// Reads a host file. Under sudo, it is opened with the rights of the user who called sudo.
 fn read_file(path: &Path) -> Result<Vec<u8>, Refused> {
+    let unreadable =
+        |error: std::io::Error| Refused::new(format!("not readable: {error}"), "check the path");
+    let file = fleetbox::__private::open_as_invoking(path).map_err(unreadable)?;
     let mut bytes = Vec::new();
-    let read = fleetbox::__private::open_as_invoking(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map(|_| bytes).map_err(|e| Refused::new(format!("not readable: {e}"), "check the path"))
+    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(unreadable)?;
+    Ok(bytes)
 }

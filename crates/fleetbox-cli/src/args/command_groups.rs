@@ -8,6 +8,7 @@ use clap::Command;
 
 struct CommandGroup {
     heading: &'static str,
+    /// The names of the group's subcommands, separated by spaces.
     names: &'static str,
 }
 
@@ -26,12 +27,14 @@ const GROUPS: [CommandGroup; 6] = [
     CommandGroup { heading: "Other commands:", names: "version completion man help" },
 ];
 
+/// Returns the root command with a help text that lists the subcommands under the headings of [`GROUPS`].
 pub(super) fn grouped(mut root: Command) -> Command {
-    // This adds the `help` command.
+    // Building the command adds the `help` subcommand, which is listed too.
     root.build();
     let header = *root.get_styles().get_header();
     let literal = *root.get_styles().get_literal();
-    let width = root.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or_default();
+    let name_lengths = root.get_subcommands().map(|command| command.get_name().len());
+    let width = name_lengths.max().unwrap_or_default();
 
     let mut list = String::new();
     for group in GROUPS {
@@ -41,7 +44,7 @@ pub(super) fn grouped(mut root: Command) -> Command {
             _ = writeln!(list, "  {literal}{name:width$}{literal:#}  {}", description(command));
         }
     }
-    // clap wraps `before_help` to the terminal's width, unlike the text of a template.
+    // The list goes into `before_help` because clap wraps that to the terminal's width, but not the template's text.
     root.before_help(list.trim().to_owned()).help_template(format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{{before-help}}{header}Options:{header:#}\n{{options}}{{after-help}}"
     ))

@@ -1,4 +1,4 @@
-//! Owns the grammar of a new VM's container, and of `container`. It must not run commands.
+//! Defines the options that run a container in a new VM, and the subcommands of `fleetbox container`.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -50,13 +50,14 @@ pub(crate) struct ContainerOptions {
     pub container_job: bool,
 }
 
+/// A parsed `--volume`: a named volume, or a copy of a host path. `path` is the mount point in the container.
 #[derive(Debug, Clone)]
 pub(crate) enum VolumeArgument {
     Named { name: String, path: String },
     Copy { host: String, path: String, is_read_only: bool },
 }
 
-/// As in Docker, a source is a host path if it starts with a slash or a dot.
+/// Parses `--volume`. As in Docker, the source is a host path if it starts with a slash or a dot.
 fn volume(text: &str) -> Result<VolumeArgument, Refused> {
     let is_copy = text.starts_with(['/', '.']);
     match text.split(':').collect::<Vec<_>>()[..] {

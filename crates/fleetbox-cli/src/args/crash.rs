@@ -1,4 +1,4 @@
-//! Owns the grammar of `crash`. It must not run commands.
+//! Defines the subcommands and options of `fleetbox crash`, which tests whether a program's data survives a power cut.
 
 use std::ffi::OsString;
 use std::time::Duration;

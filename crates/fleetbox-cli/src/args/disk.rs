@@ -1,4 +1,4 @@
-//! Owns the grammar of `disk`. It must not run commands.
+//! Defines the subcommands of `fleetbox disk`, which changes the disks of a running VM.
 
 use clap::Subcommand;
 use clap_complete::engine::ArgValueCompleter;

@@ -1,5 +1,9 @@
-//! Owns the last part of each command's help: examples, exit codes, the syntax of values. It must not describe options.
+//! Contains the text that follows the options in each command's help: examples, exit codes and the syntax of values.
+//!
+//! Each constant is named after its command. A shortened `-h` shows only the first two example lines (`short_help`).
+//! The options themselves are described where they are defined.
 
+/// The overview at the top of `fleetbox --help`.
 pub(super) const PURPOSES: &str = "
   fleetbox test         Run any test against disposable VMs
   fleetbox crash test   Check that a program's data survives a power cut

@@ -1,4 +1,4 @@
-//! Owns the grammar of commands about existing VMs. It must not run commands.
+//! Defines the options of the simple commands that act on existing VMs, such as `down`, `ls`, `cp`, `logs` and `rm`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -84,7 +84,7 @@ pub(crate) struct Cp {
 }
 
 impl Cp {
-    /// Whether the user gave any limit.
+    /// Whether the user gave any of the options that limit a copy from a VM.
     pub(crate) fn has_limits(&self) -> bool {
         self.max_bytes.is_some() || self.max_entries.is_some() || self.timeout.is_some()
     }

@@ -1,4 +1,6 @@
-//! Owns the grammar of `fault`. It must not run commands.
+//! Defines the subcommands and options of `fleetbox fault`, which injects faults into running VMs.
+//!
+//! A *fault plan* is a schedule of faults. The options of `fault test` and `fault scenario` are in `fault_test`.
 
 use std::path::PathBuf;
 use std::time::Duration;

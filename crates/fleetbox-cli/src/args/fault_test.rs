@@ -1,4 +1,7 @@
-//! The grammar of `fault test` and `fault scenario`.
+//! Defines the options of `fleetbox fault test` and `fleetbox fault scenario`.
+//!
+//! A fault test runs a replicated system while it injects faults, and checks what the clients observe. Each run follows
+//! a *plan*, which is a schedule of faults. A *scenario* is a built-in plan, such as isolating the leader.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -202,6 +205,7 @@ pub(crate) struct ScenarioArgs {
     pub output: Output,
 }
 
+/// A parsed `--step NAME=COMMAND`.
 #[derive(Debug, Clone)]
 pub(crate) struct NamedCommand {
     pub name: String,
@@ -213,9 +217,14 @@ fn named_command(text: &str) -> Result<NamedCommand, &'static str> {
     Ok(NamedCommand { name: name.to_owned(), command: command.to_owned() })
 }
 
+/// The IDs of all options that describe new VMs, which conflict with the name of an existing cluster. They are read
+/// from the definitions, by adding those to an empty command.
 fn options_of_new_vms() -> Vec<Id> {
-    let options = SetupOptions::augment_args(VmSource::augment_args(Command::new("")));
-    options.get_arguments().map(|option| option.get_id().clone()).chain([Id::from("vms")]).collect()
+    let command = VmSource::augment_args(Command::new(""));
+    let command = SetupOptions::augment_args(command);
+    let mut ids: Vec<Id> = command.get_arguments().map(|option| option.get_id().clone()).collect();
+    ids.push(Id::from("vms"));
+    ids
 }
 
 fn availability() -> impl TypedValueParser<Value = Availability> {
@@ -233,11 +242,13 @@ pub(super) fn damage_kind() -> impl TypedValueParser<Value = DamageKind> {
     one_of(DamageKind::all().collect(), DamageKind::as_str)
 }
 
+/// A parser that accepts the name of one of `values`. clap also lists these names in help and completions.
 fn one_of<T: Copy + Send + Sync + 'static>(
     values: Vec<T>,
-    word_of: fn(T) -> &'static str,
+    name_of: fn(T) -> &'static str,
 ) -> impl TypedValueParser<Value = T> {
-    PossibleValuesParser::new(values.iter().copied().map(word_of)).try_map(move |word| {
-        values.iter().copied().find(|value| word_of(*value) == word).ok_or("unknown value")
+    let names = PossibleValuesParser::new(values.iter().copied().map(name_of));
+    names.try_map(move |name| {
+        values.iter().copied().find(|value| name_of(*value) == name).ok_or("unknown value")
     })
 }

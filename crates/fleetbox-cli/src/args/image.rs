@@ -1,4 +1,4 @@
-//! Owns the grammar of `image`. It must not run commands.
+//! Defines the subcommands and options of `fleetbox image`, which manages the disk images that VMs boot from.
 
 use std::path::PathBuf;
 

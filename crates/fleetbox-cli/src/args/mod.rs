@@ -1,4 +1,15 @@
-//! Owns the grammar of the command line. It must not run commands.
+//! Defines the command line with clap: every command and option, and its help text. Nothing here runs a command.
+//!
+//! `main` takes a command line through these steps:
+//!
+//! 1. `program_words` inserts a `--` before the program of `fleetbox runner`, to protect that program's own options.
+//! 2. clap parses the words into [`Args`]. Each variant of [`Command`] has its options in the file of its topic, such
+//!    as `net` or `crash`. `vm_options` and `vm_names` are shared by many commands, and `value` parses option values.
+//! 3. If the user asked for help, [`help`] renders it with `short_help` (for `-h`) or `command_groups`, and `examples`.
+//!    If the command line is invalid, `usage` turns clap's error into a message and a hint.
+//!
+//! The doc comments on clap's fields and variants are the help texts. After changing one, regenerate the snapshots in
+//! `tests/help/` and the manual's command reference (`reference`) with `SNAPSHOTS=overwrite`.
 
 pub(crate) mod additions;
 mod command_groups;
@@ -40,17 +51,20 @@ use self::start::{Run, Runner, Up};
 /// Lists the global options after a command's own options, and before clap's `--help` (999).
 const GLOBAL_ORDER: usize = 900;
 
-/// Returns the help to print in place of clap's own, which is in `error`.
+/// Renders the help that `words` asked for, in our layout. clap returns help as an error, so `error` contains clap's
+/// own rendering, and the result is a replacement for it.
 pub(crate) fn help(error: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
-    // A man page needs a summary of one line, so the definition itself lacks the purposes.
+    // The overview is added only here, because man pages come from the same definition and need a one-line summary.
     let root = Args::command();
     let about = format!("{}\n{}", root.get_about()?, examples::PURPOSES);
     let root = root.about(about);
+
     let root = if short_help::is_requested(error, words) {
         short_help::shorten(root, "fleetbox")
     } else {
         command_groups::grouped(root)
     };
+    // Parsing the words again makes clap render the help of the same subcommand from the changed definition.
     root.try_get_matches_from(words).err()
 }
 
@@ -217,7 +231,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Whether the command reacts to Ctrl-C itself.
+    /// Whether the command reacts to Ctrl-C itself, so that `main` must not cancel it.
     pub(crate) fn handles_interrupt(&self) -> bool {
         matches!(
             self,
@@ -226,7 +240,7 @@ impl Command {
         )
     }
 
-    /// Whether the command exits with the exit code of a guest's command.
+    /// Whether the command runs a program of the user's, and exits with that program's exit code.
     pub(crate) fn passes_exit_code_on(&self) -> bool {
         matches!(
             self,
@@ -241,7 +255,7 @@ impl Command {
         )
     }
 
-    /// Whether the command deals with machines, images or snapshots, so that what killed processes left should be gone.
+    /// Whether to remove the leftovers of killed processes first, as commands that look at VMs, images or snapshots do.
     pub(crate) fn prunes_first(&self) -> bool {
         !matches!(
             self,
@@ -257,7 +271,7 @@ impl Command {
         )
     }
 
-    /// Whether the command needs an existing machine, so that an error should say how to create one.
+    /// Whether the command needs an existing VM, so that a "not found" error should say how to create one.
     pub(crate) fn needs_existing_vm(&self) -> bool {
         matches!(
             self,

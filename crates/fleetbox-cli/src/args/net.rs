@@ -1,4 +1,5 @@
-//! Owns the grammar of `net`. It must not run commands.
+//! Defines the subcommands and options of `fleetbox net`, which injects network faults, hot-plugs NICs and captures
+//! packets. It also parses the `--egress` option of other commands, which restricts outbound traffic.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -128,7 +129,7 @@ pub(crate) enum NetCommand {
     },
 }
 
-/// The scope of a fault.
+/// The option that limits a fault to one network.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct OnNetwork {
     /// Apply the fault only to this network: `main`, or one added with `--nic` [default: all networks]
@@ -203,16 +204,18 @@ pub(crate) enum PolicyWord {
     Only,
 }
 
-/// Parses the policy of a new machine: `allow`, `deny`, or destinations separated by commas.
+/// Parses `--egress`: `allow`, `deny`, or a comma-separated list of the destinations to allow.
 pub(super) fn policy(text: &str) -> Result<fleetbox::Egress, Refused> {
-    let word = |text: &str| PolicyWord::from_str(text, false).ok();
-    match word(text) {
+    let keyword = |text: &str| PolicyWord::from_str(text, false).ok();
+    match keyword(text) {
         Some(PolicyWord::Allow) => return Ok(fleetbox::Egress::Allow),
         Some(PolicyWord::Deny) => return Ok(fleetbox::Egress::Deny),
         Some(PolicyWord::Only) | None => {}
     }
+
+    // A keyword inside the list, as in `deny,x.org`, must not be taken for a host name.
     let destinations: Vec<&str> = text.split(',').collect();
-    if destinations.iter().any(|text| text.is_empty() || word(text).is_some()) {
+    if destinations.iter().any(|entry| entry.is_empty() || keyword(entry).is_some()) {
         let hint = "use deny, allow, or a list of destinations such as deb.debian.org,10.0.0.0/8";
         return Err(Refused::new("not an egress policy", hint));
     }

@@ -1,4 +1,7 @@
-//! Owns the grammar of commands that run something in an existing VM. It must not run commands.
+//! Defines the options of `fleetbox ssh` and `fleetbox exec`, which run a command in an existing VM.
+//!
+//! Other commands share two groups of them: [`Process`] says how the command runs, and [`Login`] how fleetbox reaches
+//! the guest.
 
 use std::ffi::OsString;
 
@@ -27,7 +30,7 @@ pub(crate) struct Process {
     /// Redirect the command's standard input from /dev/null
     #[arg(short, long, conflicts_with = "tty", help_heading = "Command")]
     pub no_stdin: bool,
-    // Has no effect, because standard input is passed on by default: accepted because people are used to `-it`.
+    // Accepted because Docker users type `-it`. It has no effect, since standard input is forwarded by default.
     #[arg(short, long, hide = true)]
     pub interactive: bool,
 }

@@ -1,7 +1,7 @@
-//! Keeps the words after the program of `fleetbox runner` from being read as fleetbox's options.
+//! Keeps the arguments after the program of `fleetbox runner` from being parsed as fleetbox's own options.
 //!
-//! Build tools append words such as `--quiet` or `--version` to the runner's command line, and clap would take any that it
-//! knows. A `--` before the program prevents that, so one is inserted here.
+//! Build tools append arguments such as `--quiet` or `--version` to the runner's command line, and clap would consume
+//! any that it knows. A `--` before the program prevents that, so one is inserted here, before clap runs.
 
 use std::ffi::OsString;
 
@@ -11,31 +11,39 @@ use super::Args;
 use crate::report;
 
 const RUNNER: &str = "runner";
-/// Many programs have these too, so after the program they are always its own.
+/// Many programs have options with these names too, so after the program they always belong to the program.
 const COMMON_OPTIONS: [&str; 6] = ["help", "version", "quiet", "verbose", "timeout", "host"];
 
-/// Returns the command line to parse.
+/// Returns the command line to parse. Any command other than `runner` is returned unchanged.
 pub(crate) fn insert_separator(mut words: Vec<OsString>) -> Vec<OsString> {
     if !words.iter().any(|word| word == RUNNER) {
         return words;
     }
+
+    // To find the program, we must skip the options before it, and so must know which of them take a value.
     let root = Args::command();
-    let of_runner = root.find_subcommand(RUNNER).into_iter().flat_map(clap::Command::get_arguments);
-    let options: Vec<_> = root.get_arguments().chain(of_runner).collect();
-    let Some(runner) = next_operand(&words, 1, &options).filter(|at| words[*at] == RUNNER) else {
+    let mut options: Vec<&Arg> = root.get_arguments().collect();
+    if let Some(runner) = root.find_subcommand(RUNNER) {
+        options.extend(runner.get_arguments());
+    }
+    let Some(subcommand_index) = next_operand(&words, 1, &options) else { return words };
+    if words[subcommand_index] != RUNNER {
+        return words;
+    }
+    let Some(program_index) = next_operand(&words, subcommand_index + 1, &options) else {
         return words;
     };
-    let Some(program) = next_operand(&words, runner + 1, &options) else { return words };
 
-    // Earlier releases read options on both sides of the program. Commands that were typed that way keep working.
-    // cargo never calls the runner like that.
+    // Earlier releases accepted fleetbox's options after the program too, as in `runner ./test --sudo -- ARGS`. Such a
+    // command line must keep working, so it gets no separator. cargo never calls the runner that way.
     let is_under_cargo = std::env::var_os("CARGO_MANIFEST_DIR").is_some();
-    if let Some(next) = words.get(program + 1).filter(|_| !is_under_cargo) {
-        let option = long_option(next, &options).and_then(Arg::get_long);
+    if !is_under_cargo && let Some(next) = words.get(program_index + 1) {
         if next == "--" {
             return words;
         }
-        if let Some(name) = option.filter(|name| !COMMON_OPTIONS.contains(name)) {
+        if let Some(name) = long_option(next, &options).and_then(Arg::get_long)
+            && !COMMON_OPTIONS.contains(&name)
+        {
             report::warning(&format!(
                 "taking --{name} as an option of fleetbox, which is deprecated after the program; move it before the \
                  program, or write `--` before the program if it is the program's own"
@@ -43,24 +51,32 @@ pub(crate) fn insert_separator(mut words: Vec<OsString>) -> Vec<OsString> {
             return words;
         }
     }
-    words.insert(program, "--".into());
+
+    words.insert(program_index, "--".into());
     words
 }
 
-/// The position of the first word that is neither an option nor an option's value. There is none after a `--`.
-fn next_operand(words: &[OsString], mut position: usize, options: &[&Arg]) -> Option<usize> {
+/// Finds the first word from `index` on that is neither an option nor an option's value. Returns `None` if the command
+/// line ends first, or if it already contains a `--` before that word.
+fn next_operand(words: &[OsString], mut index: usize, options: &[&Arg]) -> Option<usize> {
     loop {
-        let word = words.get(position).filter(|word| *word != "--")?;
-        if !word.as_encoded_bytes().starts_with(b"-") {
-            return Some(position);
+        let word = words.get(index)?;
+        if word == "--" {
+            return None;
         }
-        let has_value = word.as_encoded_bytes().contains(&b'=');
+        if !word.as_encoded_bytes().starts_with(b"-") {
+            return Some(index);
+        }
+
+        // Only long options of the runner take a value, and each takes exactly one. The test below checks that.
+        let has_inline_value = word.as_encoded_bytes().contains(&b'=');
         let takes_value =
-            long_option(word, options).is_some_and(|it| it.get_action().takes_values());
-        position += if takes_value && !has_value { 2 } else { 1 };
+            long_option(word, options).is_some_and(|option| option.get_action().takes_values());
+        index += if takes_value && !has_inline_value { 2 } else { 1 };
     }
 }
 
+/// Looks up the option that a word such as `--name` or `--name=value` refers to, by its name or an alias.
 fn long_option<'a>(word: &OsString, options: &[&'a Arg]) -> Option<&'a Arg> {
     let word = word.to_string_lossy();
     let name = word.strip_prefix("--")?.split('=').next()?;

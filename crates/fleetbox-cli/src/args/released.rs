@@ -1,4 +1,6 @@
-//! Owns the test that the commands, flags and values of each release are still there.
+//! Tests that every command, flag and value of an earlier release is still accepted.
+//!
+//! `releases/*/words.txt` lists them, one on each line, such as `flag up --cpus VALUE`.
 
 use std::path::Path;
 
@@ -14,7 +16,7 @@ fn is_called(arg: &Arg, flag: &str) -> bool {
         .any(|name| name == flag)
 }
 
-/// Whether a line of a release's `words.txt` holds.
+/// Whether the command, flag or value in this line of a `words.txt` still exists.
 fn holds(root: &clap::Command, line: &str) -> bool {
     let words: Vec<_> = line.split(' ').collect();
     let flag = words.iter().position(|word| word.starts_with('-')).unwrap_or(words.len());
@@ -29,7 +31,7 @@ fn holds(root: &clap::Command, line: &str) -> bool {
         "value" => arg().is_some_and(|arg| {
             arg.get_possible_values().iter().any(|value| value.matches(words[flag + 1], false))
         }),
-        // `cargo xtask releases check` has the variables.
+        // Environment variables are checked by `cargo xtask releases check` instead.
         kind => kind == "variable",
     }
 }

@@ -59,12 +59,19 @@ pub(super) fn shorten(command: Command, path: &str) -> Command {
     };
     let common: Vec<&str> = common.split(' ').collect();
     let footer = footer(&command, path);
-    command.after_help(footer).mut_args(|arg| show_if_common(arg, &common)).mut_subcommands(
-        |subcommand| match common.iter().position(|name| *name == subcommand.get_name()) {
-            Some(position) => subcommand.display_order(position),
-            None => subcommand.hide(true),
-        },
-    )
+    command
+        .after_help(footer)
+        .mut_args(|arg| show_if_common(arg, &common))
+        .mut_subcommands(|subcommand| show_subcommand_if_common(subcommand, &common))
+}
+
+/// Lists the common subcommands in the given order, and hides the rest.
+fn show_subcommand_if_common(subcommand: Command, common: &[&str]) -> Command {
+    let position = common.iter().position(|name| *name == subcommand.get_name());
+    match position {
+        Some(position) => subcommand.display_order(position),
+        None => subcommand.hide(true),
+    }
 }
 
 /// Lists the common options under one heading, in the given order, and hides the rest.

@@ -1,4 +1,4 @@
-//! Owns the grammar of `snapshot`. It must not run commands.
+//! Defines the subcommands of `fleetbox snapshot`, which saves the state of running VMs and restores it.
 
 use clap::{Args as ClapArgs, Subcommand};
 use clap_complete::engine::ArgValueCompleter;

@@ -1,4 +1,4 @@
-//! Owns the grammar of commands that start VMs. It must not run commands.
+//! Defines the options of the commands that start VMs: `up` for lasting VMs, and `run` and `runner` for temporary ones.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -80,7 +80,7 @@ pub(crate) struct Health {
     pub allow_health: Vec<String>,
 }
 
-/// The host files that a command sees besides its workspace.
+/// The options that make host files visible in the guest.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct HostFiles {
     /// Make the workspace and this host path visible in the guest, at the same paths (repeatable). The guest's changes
@@ -94,6 +94,7 @@ pub(crate) struct HostFiles {
 }
 
 impl HostFiles {
+    /// Whether the user gave `--share` or `--host-root`.
     pub(crate) fn is_requested(&self) -> bool {
         self.host_root || !self.share.is_empty()
     }

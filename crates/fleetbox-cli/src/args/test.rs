@@ -1,4 +1,7 @@
-//! The grammar of `test`, and of the commands that test scripts use: `wait` and `health`.
+//! Defines the options of `fleetbox test`, and of the commands that test scripts use most: `wait` and `health`.
+//!
+//! `fault test` shares two groups of them: [`VmSource`] describes the VMs, and [`SetupOptions`] the cached setup that
+//! prepares them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -129,30 +132,40 @@ pub(crate) struct VmSource {
     pub from: Option<String>,
 }
 
+/// The *labels* of a test's VMs, such as `web`. The test uses these instead of the VMs' generated, unique names.
 #[derive(Debug, Clone)]
 pub(crate) struct VmLabels(pub Vec<String>);
 
+/// Parses `--vms`: a number of VMs, or their comma-separated labels.
 pub(super) fn labels(text: &str) -> Result<VmLabels, Refused> {
-    if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Ok(VmLabels((1..=count(text)?).map(|number| format!("node-{number}")).collect()));
+    let is_count = text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_count {
+        let numbers = 1..=count(text)?;
+        return Ok(VmLabels(numbers.map(|number| format!("node-{number}")).collect()));
     }
-    Ok(VmLabels(text.split(',').map(|label| label.trim().to_owned()).collect()))
+    Ok(VmLabels(split_labels(text)))
 }
 
+fn split_labels(text: &str) -> Vec<String> {
+    text.split(',').map(|label| label.trim().to_owned()).collect()
+}
+
+/// A parsed `--group`: a group of VMs in the Ansible inventory that the test's command gets.
 #[derive(Debug, Clone)]
 pub(crate) struct InventoryGroup {
     pub name: String,
-    /// Empty for all VMs.
+    /// The labels of the group's VMs. An empty list means all VMs.
     pub members: Vec<String>,
 }
 
 fn group(text: &str) -> Result<InventoryGroup, Refused> {
     let (name, members) = match text.split_once('=') {
-        Some((name, labels)) => (name, labels.split(',').map(|it| it.trim().to_owned()).collect()),
+        Some((name, labels)) => (name, split_labels(labels)),
         None => (text, Vec::new()),
     };
-    let is_word = name.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
-    if !is_word || ["", "all", "ungrouped"].contains(&name) {
+    let has_valid_characters = name.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
+    // Ansible defines the groups `all` and `ungrouped` itself.
+    if !has_valid_characters || ["", "all", "ungrouped"].contains(&name) {
         return Err(Refused::new(
             "not a valid group name",
             "use a group such as webservers=web-1,web-2",
@@ -168,7 +181,9 @@ fn variable_name(text: &str) -> Result<String, Refused> {
             "use --setup-value for a KEY=VALUE pair",
         ));
     }
-    variable(&format!("{text}=")).map(|(name, _)| name)
+    // Parsing it as an assignment of an empty value checks the name.
+    let (name, _) = variable(&format!("{text}="))?;
+    Ok(name)
 }
 
 fn setup_parts(text: &str) -> serde_json::Result<BTreeMap<String, String>> {
@@ -233,6 +248,7 @@ pub(crate) struct WaitConditions {
     pub boot_finished: bool,
 }
 
+/// A parsed `--http PORT[/PATH]`. The path always starts with a slash.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpTarget {
     pub port: u16,

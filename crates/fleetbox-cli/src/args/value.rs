@@ -1,5 +1,8 @@
-//! Owns the parsers for values on the command line: sizes, counts, `KEY=VALUE`, `NAME:PATH`. Times and the grammar of
-//! sizes are the library's. It must not know which option a value belongs to.
+//! Parses the values of options and arguments, such as sizes, counts, `KEY=VALUE` and `NAME:PATH`.
+//!
+//! The syntax of times and sizes comes from the library; this file adds default units and ranges. A parser does not
+//! know which option it serves. Its error, a [`Refused`], completes the sentence "VALUE is ...", and `usage` adds the
+//! option's name.
 
 use std::net::SocketAddr;
 
@@ -9,41 +12,41 @@ pub(super) use fleetbox::__private::value::{
 };
 use fleetbox::{CPUS_MAX, DISK_GIB_MAX, Fixture, MEMORY_MIB_MAX, MEMORY_MIB_MIN, Nic};
 
-/// The maximum number of machines in a cluster.
+/// The maximum number of VMs in a cluster.
 const COUNT_MAX: usize = 240;
 
-/// A size in bytes; a number alone is bytes.
+/// Parses a size (default unit: bytes).
 pub(crate) fn bytes(text: &str) -> Result<u64, Refused> {
     fleetbox::__private::value::bytes(text, 1)
 }
 
-/// A machine's memory; a number alone is MiB.
+/// Parses a VM's memory size (default unit: MiB).
 pub(crate) fn memory_mib(text: &str) -> Result<u32, Refused> {
     whole(text, MIB, MEMORY_MIB_MIN, MEMORY_MIB_MAX)
 }
 
-/// Memory in MiB, from a size whose default unit is GiB.
+/// Parses a VM's memory size (default unit: GiB). The result is in MiB.
 pub(crate) fn memory_from_gib(text: &str) -> Result<u32, Refused> {
     let unit = if text.ends_with(|c: char| c.is_ascii_digit()) { "G" } else { "" };
     memory_mib(&format!("{text}{unit}"))
 }
 
-/// A machine's disk; a number alone is GiB.
+/// Parses a VM's disk size (default unit: GiB).
 pub(crate) fn disk_gib(text: &str) -> Result<u32, Refused> {
     whole(text, GIB, 1, DISK_GIB_MAX)
 }
 
-/// Any amount including zero; a number alone is MiB.
+/// Parses any size, including zero (default unit: MiB).
 pub(crate) fn amount_mib(text: &str) -> Result<u32, Refused> {
     whole(text, MIB, 0, u32::MAX)
 }
 
-/// An amount per second; a number alone is KiB.
+/// Parses a throughput per second (default unit: KiB).
 pub(crate) fn rate_kib(text: &str) -> Result<u64, Refused> {
     whole(text, KIB, 0, u32::MAX).map(u64::from)
 }
 
-/// A number of virtual CPUs.
+/// Parses a number of virtual CPUs.
 pub(crate) fn cpus(text: &str) -> Result<u32, Refused> {
     match text.parse() {
         Ok(0) => Err(Refused::bare("too low: it must be at least 1")),
@@ -53,7 +56,7 @@ pub(crate) fn cpus(text: &str) -> Result<u32, Refused> {
     }
 }
 
-/// A number of machines in a cluster.
+/// Parses a count from 1 to the maximum size of a cluster.
 pub(crate) fn count(text: &str) -> Result<usize, Refused> {
     match text.parse() {
         Ok(count @ 1..=COUNT_MAX) => Ok(count),
@@ -61,7 +64,7 @@ pub(crate) fn count(text: &str) -> Result<usize, Refused> {
     }
 }
 
-/// A TCP port.
+/// Parses a TCP port.
 pub(crate) fn port(text: &str) -> Result<u16, Refused> {
     match text.parse() {
         Ok(port @ 1..) => Ok(port),
@@ -69,13 +72,13 @@ pub(crate) fn port(text: &str) -> Result<u16, Refused> {
     }
 }
 
-/// An address of the host and a port.
+/// Parses a host address with a port.
 pub(crate) fn address(text: &str) -> Result<SocketAddr, Refused> {
     let hint = "use the format ADDRESS:PORT, such as 127.0.0.1:8080";
     text.parse().map_err(|_| Refused::new("not an address with a port", hint))
 }
 
-/// `KEY=VALUE` for a guest's environment; the value may be empty and may contain `=`.
+/// Parses `KEY=VALUE` for an environment variable. The value may be empty, and may contain `=`.
 pub(crate) fn variable(text: &str) -> Result<(String, String), Refused> {
     let Some((name, value)) = text.split_once('=') else {
         return Err(Refused::new("not a KEY=VALUE pair", "use a pair such as LANG=C"));
@@ -88,7 +91,7 @@ pub(crate) fn variable(text: &str) -> Result<(String, String), Refused> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// An absolute path in the guest.
+/// Accepts an absolute guest path.
 pub(crate) fn directory(text: &str) -> Result<String, Refused> {
     if text.starts_with('/') {
         return Ok(text.to_owned());
@@ -96,34 +99,34 @@ pub(crate) fn directory(text: &str) -> Result<String, Refused> {
     Err(Refused::new("not an absolute path", "use a path that starts with /, such as /tmp"))
 }
 
-/// `./site:/srv/site`, `./tools:/opt/tools:modes`.
+/// Parses a fixture, such as `./site:/srv/site` or `./tools:/opt/tools:modes`.
 pub(crate) fn fixture(text: &str) -> Result<Fixture, Refused> {
     let pair = PathPair::fixture(text)?;
     let fixture = Fixture::new(&pair.host, &pair.guest);
     Ok(if pair.has("modes") { fixture.preserve_modes() } else { fixture })
 }
 
-/// `back`, `back:bare`.
+/// Parses a network name with optional settings for the NIC, such as `back` or `back:bare`.
 pub(super) fn nic(text: &str) -> Result<Nic, Refused> {
     let hint =
         "use a lowercase network name with any options after a colon, such as back:bare,mtu=9000";
     text.parse().map_err(|_| Refused::new("not a valid NIC specification", hint))
 }
 
-/// How many devices can be attached later. The library knows the limit.
+/// Parses the number of devices that can be hot-plugged later. The library checks the upper limit.
 pub(super) fn slots(text: &str) -> Result<u8, Refused> {
     text.parse()
         .map_err(|_| Refused::new("not a valid slot count", "use a small number, such as 2"))
 }
 
-/// One side of a copy.
+/// The source or the destination of `fleetbox cp`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum CopyEndpoint {
     Host(String),
     Guest { vm: String, path: String },
 }
 
-/// Parses a side as scp does: text before a colon, if it has no slash, names a machine.
+/// Parses a host path or `NAME:PATH`. As in scp, the text before a colon names a VM unless it contains a slash.
 pub(crate) fn copy_endpoint(text: &str) -> Result<CopyEndpoint, Refused> {
     match text.split_once(':') {
         Some((vm, path)) if !vm.contains('/') && !vm.is_empty() => {

@@ -1,4 +1,7 @@
-//! Owns the grammar of the options of a new VM. It must not run commands.
+//! Defines the options of a new VM, which every command that starts VMs accepts.
+//!
+//! Most of them have no default here, because the library must be able to tell which ones the user gave.
+//! `commands/vm_options.rs` passes them to the library.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use super::net::policy;
 use super::value::{cpus, disk_gib, fixture, memory_mib, nic, port, slots, time};
 use crate::complete;
 
-/// The options of a machine to start.
+/// The options of a VM to start.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct VmOptions {
     /// Image alias, URL or path [default: debian-12]

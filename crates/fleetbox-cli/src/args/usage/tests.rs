@@ -1,4 +1,5 @@
-//! Tests with random words in every place that takes a value: no parser panics, and each message names the word.
+//! Tests the messages about invalid command lines. Random values for every option must not make a parser panic, and
+//! each message must quote the value.
 
 use clap::{FromArgMatches, Parser};
 
@@ -123,7 +124,8 @@ impl Dice {
 #[test]
 fn no_word_makes_a_parser_panic_and_errors_name_it() {
     let mut dice = Dice(0x9e37_79b9_7f4a_7c15);
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     // Building the parser takes much longer than using it.
     let mut parser = Args::command();
     for _ in 0..30 {
