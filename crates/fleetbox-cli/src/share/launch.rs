@@ -1,7 +1,7 @@
-//! Starts a program in a guest with its own directory and variables.
+//! Starts a program in a guest with a given working directory and environment variables.
 //!
-//! On a command line, the variables' values would end up in sudo's log and in fleetbox's messages. So they are written to
-//! a script in the guest, and the command only names that script.
+//! On a command line, the variables' values would end up in sudo's log and in fleetbox's messages. So they are written
+//! to a script in the guest, and the command only names that script.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,20 +11,22 @@ use fleetbox::{Result, Vm};
 
 use super::variables::Variables;
 
+/// Describes how to start a program.
 pub(crate) struct Launch {
-    /// Without one, the program starts in the user's home directory.
+    /// The working directory. Without one, the program starts in the user's home directory.
     pub dir: Option<PathBuf>,
     pub variables: Variables,
     /// The program and its arguments.
     pub words: Vec<OsString>,
 }
 
-/// A script in the guest that becomes the program.
+/// A script in the guest that prepares the environment, and then replaces itself with the program.
 pub(crate) struct LaunchScript {
     path: String,
 }
 
 impl Launch {
+    /// Writes the script to the guest. Only the login user and root can read it.
     pub(crate) async fn write(&self, vm: &Vm) -> Result<LaunchScript> {
         let script = LaunchScript { path: format!("/tmp/fleetbox-{}.sh", vm.name()) };
         let mut write = vm.command("sh");
@@ -33,13 +35,16 @@ impl Launch {
         Ok(script)
     }
 
+    /// Builds the script from bytes, because paths and variables need not be UTF-8.
     fn script(&self, pid_file: &str) -> Vec<u8> {
+        // `exec` keeps the shell's process ID, so this is also the program's.
         let mut text = format!("echo $$ >{pid_file}\n").into_bytes();
         match &self.dir {
             Some(dir) => text.extend([b"cd -- ", &quoted(dir)[..], b" || exit 255\n"].concat()),
             None => text.extend(b"cd 2>/dev/null || cd /\n"),
         }
-        // Unlike a shell, env(1) can set a variable such as CARGO_BIN_EXE_my-tool.
+
+        // The variables are set with env(1), because a shell rejects names such as CARGO_BIN_EXE_my-tool.
         text.extend(b"exec env -u OLDPWD -- PATH=");
         for dir in &self.variables.path {
             text.extend([&quoted(dir)[..], b":"].concat());
@@ -48,7 +53,9 @@ impl Launch {
         for (name, value) in &self.variables.values {
             text.extend([b" ", &quoted(name)[..], b"=", &quoted(value)].concat());
         }
-        // env would take a path with `=` for a variable, and succeed without running anything. nice just runs it.
+
+        // If the program's path contains `=`, env would take it for another variable, and succeed without running
+        // anything. So env runs `nice -n 0` instead, which runs the program and changes nothing else.
         if self.words[0].as_encoded_bytes().contains(&b'=') {
             text.extend(b" \"$(command -v nice)\" -n 0");
         }
@@ -60,7 +67,7 @@ impl Launch {
 }
 
 impl LaunchScript {
-    /// Holds the program's process ID once it has started.
+    /// The guest file that holds the program's process ID once it has started.
     pub(crate) fn pid_file(&self) -> String {
         format!("{}.pid", self.path)
     }
@@ -70,12 +77,13 @@ impl LaunchScript {
         vec!["sh".into(), (&self.path).into()]
     }
 
-    /// The command by which root runs the script as `user`, in the namespace of a share if that has one.
+    /// A command for root that runs the script as `user`, inside the share's mount namespace if there is one.
     pub(crate) fn words_as(&self, user: &str) -> Vec<OsString> {
         ["sh", "-c", &script_code(ENTER_NAMESPACE), "sh", user, &self.path].map(Into::into).into()
     }
 }
 
+/// Quotes text for the guest's shell.
 fn quoted(text: impl AsRef<Path>) -> Vec<u8> {
     shell_bytes(text.as_ref().as_os_str().as_encoded_bytes())
 }

@@ -1,12 +1,15 @@
-//! Shows host files in a guest, which reads them on demand and writes only to an overlay of its own.
+//! Makes host files visible in a guest, for `fleetbox runner`, and for `fleetbox run` with `--share` or `--host-root`.
 //!
-//! 1. `places.rs` finds the directories that a program needs, and the caller lists them in a [`SharePlan`].
-//! 2. [`Share::mount`] starts `guest/share/main.py`, which mounts a FUSE file system and puts an overlay on each directory.
+//! The guest reads the files on demand, through FUSE. It writes only to an overlay file system of its own, so the host's
+//! files never change.
+//!
+//! 1. `places.rs` finds the directories that a program needs, and the caller lists them in a [`SharePlan`] (`plan.rs`).
+//! 2. [`Share::mount`] starts `guest/share/main.py`, which mounts a FUSE file system and an overlay on each directory.
 //! 3. That program sends the guest kernel's FUSE requests to its standard output. `relay.rs` hands them to `server.rs`,
-//!    which answers from `tree.rs`, within the limits of `scope.rs`.
+//!    which answers from `tree.rs`. The *scope* (`scope.rs`) limits which paths the guest can see.
 //! 4. `launch.rs` starts the user's program, with the variables that `variables.rs` has chosen.
 //!
-//! Sharing is thus one long command, and works with every VMM, in forks, and on remote hosts.
+//! Sharing thus needs nothing but one long-running guest command, and works with every VMM, in forks and on remote hosts.
 
 pub(crate) mod launch;
 pub(crate) mod places;
@@ -36,9 +39,9 @@ use tokio::task::JoinHandle;
 pub(crate) use self::plan::{HostGlibc, SharePlan, user_mounts};
 use crate::report;
 
-/// Where the guest sees everything in the scope, read-only and below its host path.
+/// The guest's FUSE mount. Everything in the scope appears here, read-only, with its host path appended.
 const HOST_IN_GUEST: &str = "/run/fleetbox-share/host";
-/// Where the guest keeps what it has written to a shared directory, below its host path.
+/// The upper directories of the guest's overlays, which hold what it has written. The host path is appended.
 const CHANGES_IN_GUEST: &str = "/var/tmp/fleetbox-share/changes";
 const MOUNT_TIMEOUT: Duration = Duration::from_mins(5);
 const REPORT_BYTES_MAX: u64 = 64 * 1024;
@@ -51,26 +54,31 @@ pub(crate) enum Sharing {
     Mounted(Box<Share>),
     /// This host or guest cannot share files, for the given reason.
     Impossible(String),
-    /// A fake guest runs its commands on this host.
+    /// The fake backend runs guest commands on this host, where they see its files anyway.
     Unnecessary,
 }
 
-/// Host files that are mounted in a guest, for as long as this exists.
+/// Host files that are mounted in a guest. They stay available for as long as this value exists.
 pub(crate) struct Share {
-    /// The words of the guest's report, after `ready`.
+    /// The words after `ready` in the guest's report, which say what it found and did: `own-files`, `c-library`,
+    /// `namespace` and `program-taken`.
     remarks: Vec<String>,
-    /// Ends with the reason why the guest can no longer read the files.
+    /// The task that serves the files. If it ends, its result says why the guest can no longer read them.
     server: JoinHandle<io::Error>,
     unshared_links: UnsharedLinks,
+    /// The guest program that relays the FUSE messages.
     _relay: Child,
 }
 
 impl Share {
+    /// Starts the file server and the guest's relay, and waits until the guest has mounted the files.
     pub(crate) async fn mount(vm: &Vm, plan: &SharePlan) -> Result<Sharing> {
         let Some(mut command) = file_relay(vm) else { return Ok(Sharing::Unnecessary) };
         if !cfg!(target_os = "linux") {
             return Ok(Sharing::Impossible("only a Linux host can share files".to_owned()));
         }
+        // The relay reads the plan from its standard input, and then the FUSE replies. It writes the FUSE requests to
+        // its standard output, and its report to its standard error.
         let mut relay = command.stdin(Stdio::Piped).spawn().await?;
         let (Some(mut replies), Some(requests), Some(messages)) =
             (relay.stdin.take(), relay.stdout.take(), relay.stderr.take())
@@ -78,6 +86,7 @@ impl Share {
             unreachable!("all three streams are piped");
         };
         replies.write_all(&plan.encode(&vm.info().await?)).await?;
+        // Mounting an overlay already reads from the host, so the server must run before the report can arrive.
         let unshared_links = UnsharedLinks::default();
         let server = tokio::spawn(relay::serve(
             requests,
@@ -86,22 +95,25 @@ impl Share {
             unshared_links.clone(),
         ));
 
-        let late = |_| cannot_mount(&format!("the guest took longer than {MOUNT_TIMEOUT:?}"));
-        let report =
-            tokio::time::timeout(MOUNT_TIMEOUT, read_report(messages)).await.map_err(late)??;
+        let Ok(report) = tokio::time::timeout(MOUNT_TIMEOUT, read_report(messages)).await else {
+            return Err(cannot_mount(&format!("the guest took longer than {MOUNT_TIMEOUT:?}")));
+        };
+        let report = report?;
         let words: Vec<_> = report.split(' ').skip(1).map(str::to_owned).collect();
         if report.starts_with("unsupported") {
+            // In this case, the words name the missing file systems.
             let options = words.iter().map(|name| format!("CONFIG_{}_FS", name.to_uppercase()));
             let options = options.collect::<Vec<_>>().join(" and ");
             return Ok(Sharing::Impossible(format!("the guest's kernel lacks {options:.200}")));
         }
+
         let share = Self { remarks: words, server, unshared_links, _relay: relay };
         share.warn_about_surprises(plan);
         Ok(Sharing::Mounted(Box::new(share)))
     }
 
     fn has_remark(&self, remark: &str) -> bool {
-        self.remarks.iter().any(|it| it == remark)
+        self.remarks.iter().any(|reported| reported == remark)
     }
 
     fn warn_about_surprises(&self, plan: &SharePlan) {
@@ -110,7 +122,9 @@ impl Share {
                 "the guest already has files at a shared path; they hide the host's files of the same name",
             );
         }
-        if let Some(glibc) = plan.glibc.as_ref().filter(|_| self.has_remark("c-library")) {
+        if self.has_remark("c-library")
+            && let Some(glibc) = &plan.glibc
+        {
             report::warning(&format!(
                 "the program runs with the host's C library, because the guest's is older than glibc {}",
                 glibc.version
@@ -118,12 +132,13 @@ impl Share {
         }
     }
 
-    /// Whether the program must start in the mount namespace that has the host's root or C library.
+    /// Whether the guest has made a separate mount namespace with the host's root or C library. The program must then
+    /// start in that namespace.
     pub(crate) fn has_namespace(&self) -> bool {
         self.has_remark("namespace")
     }
 
-    /// The path by which to run the plan's program. That is its own, unless the guest has something else there.
+    /// The guest path by which to run the program. That is its host path, unless the guest has something else there.
     pub(crate) fn path_of_program(&self, program: &Path) -> io::Result<PathBuf> {
         if !self.has_remark("program-taken") {
             return Ok(program.to_owned());
@@ -136,23 +151,29 @@ impl Share {
         path_below(CHANGES_IN_GUEST, shared)
     }
 
-    /// Returns the guest path from which to collect `path`, or `None` if it is shared and unchanged. This deletes the
-    /// overlay's records of deletions there, so call it only after the program has exited.
+    /// Returns the guest path that holds what the guest has written to `path`, or `None` if `path` is shared and
+    /// unchanged. This deletes the overlay's records of deleted files there, so call it only after the program has exited.
     pub(crate) async fn changed_path(vm: &Vm, path: &Path) -> Result<Option<String>> {
         let found = root_script(vm, CHANGED_PATH).arg(path).run().await?.stdout_text();
-        Ok(Some(found).filter(|found| !found.is_empty()))
+        Ok(if found.is_empty() { None } else { Some(found) })
     }
 
-    /// Call this when the program has exited. Fails if the program may have missed files.
+    /// Checks whether the program may have missed files. Call this after it has exited.
+    ///
+    /// A link that leads out of the shared directories causes a warning. A file server that has ended is an error.
     pub(crate) async fn check_intact(&mut self) -> Result<()> {
-        for link in self.unshared_links.lock().iter().flat_map(|links| links.iter()) {
-            let target = link.canonicalize().unwrap_or_default();
-            report::warning(&format!(
-                "the link {} leads to {}, which the guest cannot see; add it with --share",
-                link.display(),
-                target.display()
-            ));
+        if let Ok(links) = self.unshared_links.lock() {
+            for link in links.iter() {
+                let target = link.canonicalize().unwrap_or_default();
+                report::warning(&format!(
+                    "the link {} leads to {}, which the guest cannot see; add it with --share",
+                    link.display(),
+                    target.display()
+                ));
+            }
         }
+
+        // The server normally runs until this process exits.
         if !self.server.is_finished() {
             return Ok(());
         }
@@ -163,11 +184,13 @@ impl Share {
     }
 }
 
+/// Appends an absolute path to `dir`. `Path::join` alone would replace `dir` with it.
 fn path_below(dir: &str, path: &Path) -> PathBuf {
     Path::new(dir).join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// Returns the guest's line that begins with `ready` or `unsupported`. Anything else that it prints explains a failure.
+/// Reads the relay's standard error up to its report, which is a line that begins with `ready` or `unsupported`. If
+/// there is no report, the last line explains the failure.
 async fn read_report(messages: ChildOutput) -> Result<String> {
     let mut lines = BufReader::new(messages.take(REPORT_BYTES_MAX)).split(b'\n');
     let mut last = "its helper has exited".to_owned();
@@ -189,7 +212,7 @@ fn cannot_mount(cause: &str) -> Error {
     new_error(ErrorKind::CommandFailed, message, Some(hint))
 }
 
-/// `fuser` speaks the FUSE dialect of the system that it is built for, which must be the guest's.
+/// A stub for other hosts. `fuser` implements the FUSE protocol of the system that it is built for, and guests run Linux.
 #[cfg(not(target_os = "linux"))]
 mod relay {
     pub(super) fn serve(

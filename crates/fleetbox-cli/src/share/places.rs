@@ -1,13 +1,14 @@
-//! Finds the directories that a program of this host needs: its workspace, its build output and its toolchain.
+//! Finds the host directories that a program needs: its workspace, its build output and its toolchain.
 //!
-//! These are guesses from marker files, so each is checked against the directories that must never be shared by accident.
+//! They are guessed from marker files such as `Cargo.lock` and `.git`. A wrong guess could expose a home directory or
+//! hide the guest's system files, so every candidate must pass [`Places::is_project_like`].
 
 use std::env;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-/// The root of a workspace has one of these. A member may have one too, so the outermost counts.
+/// The root of a workspace contains one of these. So may its members, which is why the outermost match counts.
 const WORKSPACE_MARKERS: [&str; 4] = ["Cargo.lock", "go.work", "go.mod", "meson-info"];
 const REPOSITORY_MARKERS: [&str; 4] = [".git", ".hg", ".jj", ".svn"];
 const MESON_INFO: &str = "meson-info/meson-info.json";
@@ -41,15 +42,15 @@ const SYSTEM_TREES: [&str; 22] = [
 ];
 /// A guest needs its own version of these, but a project may be below them.
 const SYSTEM_DIRS: [&str; 7] = ["/", "/home", "/tmp", "/usr", "/var", "/var/lib", "/var/tmp"];
-/// These hold many unrelated things.
+/// These directories hold many unrelated projects, so they are never shared as a whole without being asked for.
 const COLLECTIONS: [&str; 6] = ["/media", "/mnt", "/opt", "/srv", "/usr/local", "/usr/src"];
-/// These hold the state of the running host, or its users' data.
+/// These hold the state of the running host or its users' data, so `--host-root` hides them.
 const PRIVATE_DIRS: [&str; 8] =
     ["/dev", "/media", "/mnt", "/proc", "/run", "/sys", "/tmp", "/var/tmp"];
 /// The user IDs of people, as opposed to services (login.defs(5)).
 const REGULAR_UIDS: std::ops::RangeInclusive<u32> = 1000..=60_000;
 
-/// Toolchains that live outside the system's directories: the variable that names each, and its default in the home directory.
+/// The toolchains that are installed outside the system's directories. Cargo must come first, for [`secrets`].
 const TOOLCHAINS: [Toolchain; 4] = [
     Toolchain { variable: "CARGO_HOME", default: Some(".cargo") },
     Toolchain { variable: "RUSTUP_HOME", default: Some(".rustup") },
@@ -60,14 +61,20 @@ const TOOLCHAINS: [Toolchain; 4] = [
 const CARGO_SECRETS: [&str; 2] = ["credentials", "credentials.toml"];
 
 struct Toolchain {
+    /// The environment variable that names the toolchain's directory.
     variable: &'static str,
+    /// The directory if the variable is not set, relative to the home directory.
     default: Option<&'static str>,
 }
 
 impl Toolchain {
+    /// The toolchain's canonical directory, if it exists.
     fn dir(&self) -> Option<PathBuf> {
-        let default = || Some(env::home_dir()?.join(self.default?));
-        env::var_os(self.variable).map(PathBuf::from).or_else(default)?.canonicalize().ok()
+        let dir = match env::var_os(self.variable) {
+            Some(dir) => PathBuf::from(dir),
+            None => env::home_dir()?.join(self.default?),
+        };
+        dir.canonicalize().ok()
     }
 }
 
@@ -79,45 +86,56 @@ pub(crate) struct Places {
 impl Places {
     pub(crate) fn of_this_host() -> Self {
         let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let listed = accounts.lines().filter_map(home_of_regular_user);
-        let homes = listed.chain(env::home_dir()).chain(["/root".into(), "/home".into()]);
-        let homes = homes.filter_map(|home| home.canonicalize().ok());
-        // A container may give its user the root directory as a home.
+        let mut candidates: Vec<PathBuf> =
+            accounts.lines().filter_map(home_of_regular_user).collect();
+        candidates.extend(env::home_dir());
+        candidates.push("/root".into());
+        candidates.push("/home".into());
+
+        let homes = candidates.iter().filter_map(|home| home.canonicalize().ok());
+        // Skip `/`, which a container may give its user as a home.
         Self { homes: homes.filter(|home| home.parent().is_some()).collect() }
     }
 
     /// Whether a directory is specific enough to share without being asked.
     fn is_project_like(&self, dir: &Path) -> bool {
-        let is_collection = COLLECTIONS.iter().any(|it| dir == Path::new(it))
+        let is_collection = COLLECTIONS.iter().any(|collection| dir == Path::new(collection))
             || dir == env::temp_dir()
             || dir.parent() == Some(Path::new("/home"));
         let contains_a_home = self.homes.iter().any(|home| home.starts_with(dir));
         !is_system(dir) && !is_collection && !contains_a_home
     }
 
-    /// The repository or workspace around `dir`, or else `dir` itself.
+    /// The repository or workspace around `dir`, or else `dir` itself. Returns `None` if `dir` must not be shared.
     pub(crate) fn workspace_of(&self, dir: &Path) -> Option<PathBuf> {
-        let dir = dir.canonicalize().ok().filter(|dir| self.is_project_like(dir))?;
+        let dir = dir.canonicalize().ok()?;
+        if !self.is_project_like(&dir) {
+            return None;
+        }
+        // Take the outermost workspace, and then the innermost repository around that.
         let workspace = self.marked_ancestors(&dir, &WORKSPACE_MARKERS).last().unwrap_or(&dir);
         let repository = self.marked_ancestors(workspace, &REPOSITORY_MARKERS).next();
         Some(repository.unwrap_or(workspace).to_owned())
     }
 
-    /// The directory with everything that was built together with `program`.
+    /// The directory with everything that was built together with `program`: cargo's target directory, or else the
+    /// workspace around the program.
     pub(crate) fn build_output_of(&self, program: &Path) -> Option<PathBuf> {
         let dir = program.parent()?.canonicalize().ok()?;
-        let real = dir.join(program.file_name()?);
-        let marked = self.marked_ancestors(&dir, &[CARGO_TARGET_MARKER]).next();
-        let target = marked.or(cargo_target_dir(&real)).filter(|it| self.is_project_like(it));
-        target.map(Path::to_owned).or_else(|| self.workspace_of(&dir))
+        let program = dir.join(program.file_name()?);
+        let marked_target = self.marked_ancestors(&dir, &[CARGO_TARGET_MARKER]).next();
+        match marked_target.or(cargo_target_dir(&program)) {
+            Some(target) if self.is_project_like(target) => Some(target.to_owned()),
+            _ => self.workspace_of(&dir),
+        }
     }
 
     /// meson runs tests in its build directory, which may be anywhere. Returns the workspace of that build's sources.
     pub(crate) fn meson_sources_of(&self, dir: &Path) -> Option<PathBuf> {
         let dir = dir.canonicalize().ok()?;
         let build = self.marked_ancestors(&dir, &[MESON_INFO]).next()?;
-        let info: Value =
-            serde_json::from_slice(&std::fs::read(build.join(MESON_INFO)).ok()?).ok()?;
+        let json = std::fs::read(build.join(MESON_INFO)).ok()?;
+        let info: Value = serde_json::from_slice(&json).ok()?;
         self.workspace_of(info["directories"]["source"].as_str()?.as_ref())
     }
 
@@ -128,16 +146,18 @@ impl Places {
         dirs.filter(|dir| self.is_project_like(dir)).collect()
     }
 
-    /// What stays hidden from a guest that sees the host's root.
+    /// The directories that stay hidden from a guest that sees the host's root.
     pub(crate) fn private_dirs(&self) -> impl Iterator<Item = PathBuf> {
         PRIVATE_DIRS.map(PathBuf::from).into_iter().chain(self.homes.clone())
     }
 
+    /// The user's toolchains and `PATH` directories, which `--host-root` shows even inside a hidden home directory.
     pub(crate) fn toolchains(&self) -> Vec<PathBuf> {
         let named = TOOLCHAINS.iter().filter_map(Toolchain::dir).chain(go_root_in_path());
         named.filter(|dir| self.is_project_like(dir)).chain(self.own_dirs_in("PATH")).collect()
     }
 
+    /// Walks up from `dir` while the directories may be shared, and yields the ones that contain one of the markers.
     fn marked_ancestors<'a>(
         &'a self,
         dir: &'a Path,
@@ -156,7 +176,7 @@ fn go_root_in_path() -> Option<PathBuf> {
     root.join("pkg/tool").is_dir().then(|| root.to_owned())
 }
 
-/// Whether the guest would break if it had the host's version of this path.
+/// Whether the guest would break if the host's version of this path replaced its own.
 pub(crate) fn is_system(path: &Path) -> bool {
     SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
         || SYSTEM_DIRS.iter().any(|dir| path == Path::new(dir))
@@ -164,7 +184,7 @@ pub(crate) fn is_system(path: &Path) -> bool {
 
 /// The target directory that contains a test binary, if cargo or nextest has started this process.
 pub(crate) fn cargo_target_dir(program: &Path) -> Option<&Path> {
-    // Other projects have directories of the same names.
+    // Only trust the layout under cargo, because other projects also have directories named `deps` or `out`.
     env::var_os("CARGO_MANIFEST_DIR")?;
     target_dir_by_layout(program)
 }
@@ -180,7 +200,7 @@ fn target_dir_by_layout(program: &Path) -> Option<&Path> {
     below_profile.parent()?.parent()
 }
 
-/// The toolchains that this host has, by the variables that name them.
+/// The toolchains that are installed on this host: the variable that names each one, and its directory.
 pub(crate) fn toolchain_variables() -> impl Iterator<Item = (&'static str, PathBuf)> {
     TOOLCHAINS.iter().filter_map(|toolchain| Some((toolchain.variable, toolchain.dir()?)))
 }
@@ -188,17 +208,21 @@ pub(crate) fn toolchain_variables() -> impl Iterator<Item = (&'static str, PathB
 /// The files that stay hidden even inside a shared directory.
 pub(crate) fn secrets() -> Vec<PathBuf> {
     // The state directory holds the key that logs in to every VM, and the memory of other VMs.
-    let state = fleetbox::__private::state_dir().and_then(|dir| dir.canonicalize().ok());
-    let cargo_home = TOOLCHAINS[0].dir();
-    let tokens = cargo_home.iter().flat_map(|home| CARGO_SECRETS.map(|name| home.join(name)));
-    tokens.chain(state).collect()
+    let state_dir = fleetbox::__private::state_dir().and_then(|dir| dir.canonicalize().ok());
+    let mut secrets = Vec::new();
+    if let Some(cargo_home) = TOOLCHAINS[0].dir() {
+        secrets.extend(CARGO_SECRETS.map(|name| cargo_home.join(name)));
+    }
+    secrets.extend(state_dir);
+    secrets
 }
 
-/// Parses a line of passwd(5).
+/// Returns the home directory in a line of passwd(5), unless the account belongs to a service.
 fn home_of_regular_user(line: &str) -> Option<PathBuf> {
     let fields: Vec<_> = line.split(':').collect();
-    let uid: u32 = fields.get(2)?.parse().ok()?;
-    REGULAR_UIDS.contains(&uid).then_some(fields.get(5)?.into())
+    let [_name, _password, uid, _gid, _comment, home, ..] = fields[..] else { return None };
+    let uid: u32 = uid.parse().ok()?;
+    REGULAR_UIDS.contains(&uid).then(|| PathBuf::from(home))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Lists what a guest is to see of the host, and encodes that for `guest/share/plan.py`.
+//! Lists the host files that a guest should see, and encodes that list for the guest's `guest/share/plan.py`.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use super::places::{self, Places};
 use super::scope::Scope;
 use crate::args::start::HostFiles;
 
-/// The host's C library, for a program that the guest's is too old for.
+/// The host's C library. The guest uses it if its own is too old for the program.
 #[derive(Debug)]
 pub(crate) struct HostGlibc {
-    /// The oldest version that the program runs with.
+    /// The oldest glibc version that the program can run with.
     pub version: String,
     /// The paths by which the host's loader finds the library's parts.
     pub files: Vec<PathBuf>,
-    /// The loader, by the path that programs ask for.
+    /// The dynamic loader, by the path that is compiled into programs.
     pub loader: PathBuf,
 }
 
@@ -30,10 +30,13 @@ struct Link {
 
 #[derive(Debug, Default)]
 pub(crate) struct SharePlan {
+    /// Everything that the file server lets the guest read.
     pub scope: Scope,
-    /// The shared paths that appear at their host paths. The rest of the scope is only read by fleetbox's own mounts.
+    /// The paths that the guest mounts at their host paths, sorted, and none inside another. The rest of the scope, such
+    /// as the C library, is only used by fleetbox's own mounts.
     mounted: Vec<PathBuf>,
     links: Vec<Link>,
+    /// The host path of the program to run.
     pub program: Option<PathBuf>,
     /// Directories to create in the guest.
     pub directories: Vec<PathBuf>,
@@ -53,6 +56,7 @@ impl SharePlan {
             let real = checked_for_sharing(path)?;
             let given = std::path::absolute(path)?;
             plan.add(real.clone());
+            // The user's spelling of the path should work in the guest too, even if it leads through an unshared link.
             if !plan.scope.resolves_in_guest(&given) {
                 plan.links.push(Link { path: given, target: real });
             }
@@ -65,10 +69,11 @@ impl SharePlan {
         Ok(plan)
     }
 
-    /// `path` must be canonical.
+    /// Shares a file or directory. `path` must be canonical.
     pub(crate) fn add(&mut self, path: PathBuf) {
         self.scope.shared.push(path.clone());
         self.mounted.push(path);
+        // A path inside a mounted directory needs no mount of its own. Sorting puts it right after that directory.
         self.mounted.sort();
         self.mounted.dedup_by(|later, earlier| later.starts_with(earlier));
     }
@@ -84,13 +89,15 @@ impl SharePlan {
         self.mounted.iter().map(PathBuf::as_path).find(|mounted| path.starts_with(mounted))
     }
 
-    /// The guest decides whether it needs the library.
+    /// Lets the guest read the host's C library. The guest decides whether it needs it.
     pub(crate) fn offer_glibc(&mut self, glibc: HostGlibc) {
         let files = glibc.files.iter().chain([&glibc.loader]);
         self.scope.shared.extend(files.filter_map(|file| file.canonicalize().ok()));
         self.glibc = Some(glibc);
     }
 
+    /// Encodes the plan as a line with the length in bytes, followed by `key=value` fields that each end in a NUL byte.
+    /// A key is repeated for each item of a list.
     pub(super) fn encode(&self, vm: &VmInfo) -> Vec<u8> {
         let mut fields = Vec::new();
         let mut add = |key: &str, value: &dyn AsRef<OsStr>| {
@@ -120,8 +127,15 @@ impl SharePlan {
         }
         if let Some(glibc) = &self.glibc {
             add("glibc-version", &glibc.version);
-            let named = glibc.files.iter().filter_map(|file| Some((file.file_name()?, file)));
-            for (name, file) in named.chain([(glibc.loader.as_os_str(), &glibc.loader)]) {
+            let mut named_files: Vec<(&OsStr, &PathBuf)> = Vec::new();
+            for file in &glibc.files {
+                if let Some(name) = file.file_name() {
+                    named_files.push((name, file));
+                }
+            }
+            // A library is named by its file name, but the loader by its whole path.
+            named_files.push((glibc.loader.as_os_str(), &glibc.loader));
+            for (name, file) in named_files {
                 if let Ok(file) = file.canonicalize() {
                     add("glibc-name", &name);
                     add("glibc-file", &file);
@@ -138,9 +152,10 @@ pub(crate) fn user_mounts(vm: &VmInfo) -> impl Iterator<Item = &Path> {
     live.chain(vm.fixtures.iter().map(Fixture::guest)).map(Path::new)
 }
 
+/// Checks the value of a `--share` option, and returns its canonical path.
 fn checked_for_sharing(path: &Path) -> Result<PathBuf> {
-    let refuse = |why: &str, hint| {
-        let message = format!("cannot share {}: {why}", path.display());
+    let refuse = |reason: &str, hint| {
+        let message = format!("cannot share {}: {reason}", path.display());
         new_error(ErrorKind::InvalidPath, message, Some(hint))
     };
     let real = path

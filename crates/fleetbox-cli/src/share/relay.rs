@@ -20,7 +20,7 @@ const REQUEST_HEADER_BYTES: usize = 40;
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
 const REPLY_BYTES_MAX: usize = READ_BYTES_MAX as usize + 4096;
 
-/// Serves the guest until the connection ends or the guest sends nonsense. Returns the reason.
+/// Serves the guest until the connection ends or the guest sends an invalid message. Returns the reason.
 pub(super) async fn serve(
     requests: impl AsyncRead + Unpin,
     replies: impl AsyncWrite + Unpin,
@@ -37,18 +37,22 @@ async fn try_serve(
     scope: Scope,
     unshared_links: UnsharedLinks,
 ) -> io::Result<!> {
+    // Before its first request, the guest sends the IDs of its login user, who will own the shared files.
     let uid = requests.read_u32_le().await?;
     let gid = requests.read_u32_le().await?;
     let tree = Tree::new(scope, unshared_links)?;
-    let (ours, theirs) = std::os::unix::net::UnixDatagram::pair()?;
-    rustix::net::sockopt::set_socket_send_buffer_size(&theirs, 2 * REPLY_BYTES_MAX)?;
-    ours.set_nonblocking(true)?;
-    let socket = UnixDatagram::from_std(ours)?;
+    // A datagram must fit into the sender's buffer, so make room for the largest reply.
+    let (relay_socket, server_socket) = std::os::unix::net::UnixDatagram::pair()?;
+    rustix::net::sockopt::set_socket_send_buffer_size(&server_socket, 2 * REPLY_BYTES_MAX)?;
+    relay_socket.set_nonblocking(true)?;
+    let socket = UnixDatagram::from_std(relay_socket)?;
 
     let (report_end, server_end) = oneshot::channel();
-    // The thread ends with this process.
+    // `fuser` blocks, so it gets a thread, which ends with this process. Under sudo, it only has the file access of the
+    // user who called sudo.
     std::thread::Builder::new().name("file-server".to_owned()).spawn(move || {
-        let served = as_invoking(|| server::serve(theirs.into(), tree, GuestOwner { uid, gid }));
+        let served =
+            as_invoking(|| server::serve(server_socket.into(), tree, GuestOwner { uid, gid }));
         drop(report_end.send(served.flatten()));
     })?;
     tokio::select! {
@@ -61,6 +65,7 @@ async fn try_serve(
     }
 }
 
+/// Cuts the guest's stream into requests, and sends each to the server as one datagram.
 async fn pass_requests(mut guest: impl AsyncRead + Unpin, server: &UnixDatagram) -> io::Result<!> {
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     loop {
@@ -70,6 +75,7 @@ async fn pass_requests(mut guest: impl AsyncRead + Unpin, server: &UnixDatagram)
             let message = format!("the guest has sent a request of {length} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
+        // The length field is part of the request, but has already been read, so put it back in front.
         let (start, rest) = buffer[..length].split_at_mut(size_of::<u32>());
         start.copy_from_slice(&length_field.to_le_bytes());
         guest.read_exact(rest).await?;

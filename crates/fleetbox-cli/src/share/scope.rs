@@ -1,9 +1,13 @@
 //! Decides which host paths a guest may read.
+//!
+//! The decision is made one path component at a time, starting at the root, just as the guest's kernel looks up a path.
+//! A file inherits the [`Access`] of its directory, unless the [`Scope`] lists it as shared or hidden.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-/// insta appends its inline proposals to such files. The guest's start empty, so that only its own lines come back.
+/// The suffix of the files to which insta, a snapshot testing library, appends proposed changes to inline snapshots.
+/// The host's files are hidden, so that the guest's start empty and only its new lines are brought back.
 pub(crate) const INLINE_PROPOSALS: &str = ".pending-snap";
 
 /// The host paths that a guest may read. All of them are absolute and free of symbolic links.
@@ -20,11 +24,11 @@ pub(crate) struct Scope {
 /// How much of a path the guest sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// All of it, owned by the guest's login user.
+    /// Everything. The files appear to belong to the guest's login user.
     Shared,
-    /// What its permissions allow to every user.
+    /// Only what the permission bits let every user of the host read. This is used with `--host-root`.
     Public,
-    /// A directory that only contains the way to shared paths.
+    /// The directory appears to contain only the entries that lead to shared paths, such as `me` in `/home`.
     Passage,
 }
 
@@ -43,7 +47,9 @@ impl Scope {
         if parent != Access::Passage && !is_hidden {
             return Some(parent);
         }
-        self.shared.iter().any(|shared| shared.starts_with(path)).then_some(Access::Passage)
+        // The path itself is not visible, but the guest may have to pass through it to reach a shared one.
+        let leads_to_shared = self.shared.iter().any(|shared| shared.starts_with(path));
+        leads_to_shared.then_some(Access::Passage)
     }
 
     /// The entries of a directory whose access is [`Access::Passage`].
@@ -60,24 +66,32 @@ impl Scope {
         names
     }
 
-    /// Whether `path` leads to the same file in the guest. It may contain links, which the guest must then see as well.
+    /// Whether `path` leads to the same file in the guest as on the host. For that, the guest must see the file, and
+    /// also each symbolic link among the path's components.
     pub(crate) fn resolves_in_guest(&self, path: &Path) -> bool {
-        let shows_link = |link: &Path| {
-            let dir = link.parent().and_then(|dir| dir.canonicalize().ok());
-            dir.zip(link.file_name()).is_some_and(|(dir, name)| self.is_visible(&dir.join(name)))
-        };
-        path.canonicalize().is_ok_and(|real| self.is_visible(&real))
-            && path.ancestors().filter(|step| step.is_symlink()).all(shows_link)
+        let Ok(target) = path.canonicalize() else { return false };
+        let mut links = path.ancestors().filter(|ancestor| ancestor.is_symlink());
+        self.is_visible(&target) && links.all(|link| self.is_link_visible(link))
     }
 
-    /// Whether the guest sees this canonical path, apart from its permissions.
+    /// Whether the guest sees the link itself. Canonicalizing the link would follow it, so only its directory is.
+    fn is_link_visible(&self, link: &Path) -> bool {
+        let Some(dir) = link.parent() else { return false };
+        let Ok(dir) = dir.canonicalize() else { return false };
+        link.file_name().is_some_and(|name| self.is_visible(&dir.join(name)))
+    }
+
+    /// Whether the guest sees this canonical path, regardless of its permission bits.
     pub(crate) fn is_visible(&self, path: &Path) -> bool {
-        let mut way: Vec<_> = path.ancestors().collect();
-        way.pop();
-        let access = way
-            .into_iter()
-            .rev()
-            .try_fold(self.access_to_root(), |parent, step| self.access(parent, step));
-        matches!(access, Some(Access::Shared | Access::Public))
+        let mut ancestors: Vec<_> = path.ancestors().collect();
+        // The last one is the root, whose access is known.
+        ancestors.pop();
+
+        let mut access = self.access_to_root();
+        for ancestor in ancestors.into_iter().rev() {
+            let Some(next) = self.access(access, ancestor) else { return false };
+            access = next;
+        }
+        matches!(access, Access::Shared | Access::Public)
     }
 }

@@ -22,7 +22,7 @@ use super::tree::{NodeInfo, Tree};
 pub(super) const READ_BYTES_MAX: u32 = 128 * 1024;
 /// The kernel requires the guest's buffer for requests to hold a write of this size, although none is ever sent.
 const WRITE_BYTES_MAX: u32 = 4096;
-/// How long the guest may miss a change on the host.
+/// How long the guest may cache names and attributes, and so how long it may miss a change on the host.
 const CACHE_TIME: Duration = Duration::from_secs(2);
 
 /// The guest user who owns the shared files.
@@ -35,7 +35,7 @@ pub(super) struct GuestOwner {
 struct FileServer {
     tree: Mutex<Tree>,
     owner: GuestOwner,
-    /// What the guest's kernel has offered.
+    /// The FUSE features that the guest's kernel supports.
     capabilities: InitFlags,
 }
 
@@ -50,6 +50,7 @@ impl FileServer {
         self.tree.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Converts the host's metadata to FUSE attributes. The owner that the guest sees depends on its access.
     fn attributes(&self, NodeInfo { number, access, metadata }: NodeInfo) -> FileAttr {
         let permissions = (metadata.mode() & 0o7777) as u16;
         let modified = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
@@ -77,7 +78,8 @@ impl FileServer {
         }
     }
 
-    /// The tree needs no handles, so tell a kernel that can do without them to save those round trips.
+    /// The tree needs no file handles. A kernel with this capability takes `ENOSYS` to mean that it can stop sending
+    /// such open requests, which saves a round trip for each file.
     fn reply_to_open(&self, capability: InitFlags, reply: ReplyOpen) {
         if self.capabilities.contains(capability) {
             reply.error(Errno::ENOSYS);
@@ -94,7 +96,7 @@ fn kind_of(kind: std::fs::FileType) -> FileType {
 impl Filesystem for FileServer {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         self.capabilities = config.capabilities();
-        // The first makes the guest drop the cached pages of a file whose modification time has changed.
+        // `FUSE_AUTO_INVAL_DATA` makes the guest drop the cached pages of a file whose modification time has changed.
         let wanted = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS;
@@ -160,7 +162,8 @@ impl Filesystem for FileServer {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let listing = match self.tree().list(node.0, offset == 0) {
+        let is_first_request = offset == 0;
+        let listing = match self.tree().list(node.0, is_first_request) {
             Ok(listing) => listing,
             Err(e) => return reply.error(e.into()),
         };

@@ -1,8 +1,8 @@
 //! Reads the host's files for the file server, and never anything outside its [`Scope`].
 //!
-//! The guest names a file by the number of a *node*, which it gets by looking up one name in a directory's node. A path
-//! is opened one component at a time, without following symbolic links, so no link and no rename leads out of the scope.
-//! The guest resolves links itself.
+//! The guest names a file by the number of a *node*, which it gets by looking up one name in a directory's node. The
+//! guest is not trusted, so each path is opened one component at a time, without following symbolic links. That way,
+//! neither a link nor a rename can lead out of the scope. The guest resolves links itself.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -22,9 +22,9 @@ use super::scope::{Access, Scope};
 
 /// FUSE gives this number to the root directory.
 const ROOT: u64 = 1;
-/// At some 300 bytes each, this bounds the memory that a guest can make the server use.
+/// Nodes are never freed. At about 300 bytes each, this bounds the memory that a guest can make the server use.
 const NODES_MAX: usize = 2_000_000;
-/// How many files stay open. One that the host deletes or replaces remains readable while it is among them.
+/// How many files are kept open. If the host deletes or replaces one of them, the guest can still read it.
 const OPEN_FILES_MAX: usize = 256;
 const LISTINGS_MAX: usize = 64;
 const UNSHARED_LINKS_MAX: usize = 10;
@@ -51,13 +51,14 @@ pub(super) struct NodeInfo {
     pub metadata: Metadata,
 }
 
+/// One entry of a directory.
 pub(super) struct ListingEntry {
     pub name: OsString,
     pub number: u64,
     pub kind: std::fs::FileType,
 }
 
-/// The values for the most recently used nodes.
+/// Caches a value for each of the most recently used nodes, by node number. The most recent one comes first.
 struct LruCache<T> {
     entries: VecDeque<(u64, Arc<T>)>,
     capacity: usize,
@@ -83,8 +84,10 @@ impl<T> LruCache<T> {
     }
 }
 
+/// The nodes that the guest has looked up so far.
 pub(super) struct Tree {
     scope: Scope,
+    /// The node with the number `ROOT + i` is at index `i`.
     nodes: Vec<Node>,
     numbers: HashMap<NodeKey, u64>,
     open_files: LruCache<File>,
@@ -126,7 +129,7 @@ impl Tree {
         };
         let mut data = vec![0; size];
         let mut filled = 0;
-        // The guest takes a short read for the end of the file.
+        // The guest would take a short reply for the end of the file, so keep reading until the buffer is full.
         while filled < size {
             match file.read_at(&mut data[filled..], offset.saturating_add(filled as u64))? {
                 0 => break,
@@ -139,6 +142,8 @@ impl Tree {
 
     pub(super) fn read_link(&self, number: u64) -> io::Result<Vec<u8>> {
         let target = readlinkat(self.open(number, OFlags::PATH)?, "", Vec::new())?;
+        // Remember a link whose target the guest cannot see, to warn about it later. A link into a system directory is
+        // fine, because it leads to the guest's own file.
         let link = &self.node(number)?.key.path;
         if let Ok(resolved) = link.canonicalize()
             && !self.scope.is_visible(&resolved)
@@ -151,7 +156,8 @@ impl Tree {
         Ok(target.into_bytes())
     }
 
-    /// The entries of a directory. A guest reads a long listing in pieces, so only a `fresh` call reads it anew.
+    /// Lists a directory. The guest reads a long listing in several requests, so the listing is cached, and only a
+    /// `fresh` call reads the directory again.
     pub(super) fn list(&mut self, number: u64, fresh: bool) -> io::Result<Arc<Vec<ListingEntry>>> {
         if !fresh && let Some(listing) = self.listings.get(number) {
             return Ok(listing);
@@ -200,11 +206,15 @@ impl Tree {
         if kind.is_block_device() || kind.is_char_device() {
             return Err(Errno::NOENT.into());
         }
-        let is_closed = kind.is_dir() && metadata.mode() & OTHERS_MAY_LIST != OTHERS_MAY_LIST;
-        let access = if access == Access::Public && is_closed { Access::Passage } else { access };
+        // With `--host-root`, the guest may only list what every user may. Any other directory becomes a passage, which
+        // shows nothing but the way to shared paths.
+        let is_private_dir = kind.is_dir() && metadata.mode() & OTHERS_MAY_LIST != OTHERS_MAY_LIST;
+        let access =
+            if access == Access::Public && is_private_dir { Access::Passage } else { access };
         self.add(path, access, metadata)
     }
 
+    /// Returns the file's node, and creates it if the guest has not seen the file before.
     fn add(&mut self, path: PathBuf, access: Access, metadata: Metadata) -> io::Result<NodeInfo> {
         let key = NodeKey { path, device: metadata.dev(), inode: metadata.ino() };
         if let Some(&number) = self.numbers.get(&key) {
@@ -258,6 +268,7 @@ fn open_in(dir: &File, name: &OsStr, flags: OFlags) -> io::Result<File> {
     Ok(openat(dir, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
+/// Opens an absolute path one component at a time, because `O_NOFOLLOW` only applies to the last component.
 fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File> {
     let root = OFlags::PATH | OFlags::CLOEXEC;
     let mut dir = File::from(rustix::fs::open("/", root, Mode::empty())?);

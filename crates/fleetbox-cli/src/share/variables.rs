@@ -1,7 +1,7 @@
 //! Chooses the environment variables that a host program gets in a guest.
 //!
-//! It gets all of them, except for those that describe the host's session and would be wrong in the guest.
-//! `docs/src/runner.md` has the same lists.
+//! The program gets all of them, except the ones that describe the host's session and would be wrong in the guest. A
+//! guest on a remote host gets only a few. `docs/src/runner.md` documents the same lists.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -14,7 +14,7 @@ use crate::report;
 
 pub(crate) const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
-/// These are not forwarded. A final `*` stands for any ending.
+/// These variables are not forwarded. Each entry is a space-separated list of names, in which `*` matches any text.
 const SESSION_VARIABLES: [&str; 10] = [
     "HOME USER LOGNAME SHELL MAIL HOSTNAME",
     "PATH PWD OLDPWD SHLVL _ BASH_FUNC_* BASH_ENV ENV",
@@ -27,7 +27,7 @@ const SESSION_VARIABLES: [&str; 10] = [
     "http_proxy https_proxy all_proxy no_proxy HTTP_PROXY HTTPS_PROXY ALL_PROXY NO_PROXY",
     "FLEETBOX_* CARGO_TARGET_*_RUNNER",
 ];
-/// A remote host gets only these, because others may hold secrets.
+/// A remote host gets only these variables, because others may hold secrets.
 const REMOTE_ALLOWLIST: [&str; 1] = [
     "RUST_* CARGO_PKG_* CARGO_BIN_* CARGO_CRATE_NAME* CARGO_MANIFEST_* NEXTEST* PROPTEST_* INSTA_*",
 ];
@@ -37,36 +37,39 @@ pub(crate) struct Variables {
     pub values: BTreeMap<OsString, OsString>,
     /// Directories to search before those of the guest's `PATH`.
     pub path: Vec<PathBuf>,
-    /// The names that a local guest would have got, but a remote one does not.
+    /// The variables that were left out only because the guest is on a remote host.
     withheld: Vec<String>,
 }
 
 impl Variables {
-    /// `asked` are the names that are passed on in any case.
-    pub(crate) fn choose(scope: &Scope, asked: &[String], is_remote: bool) -> Self {
+    /// Chooses from this process's environment. The `requested` names, from `--env`, are always forwarded unchanged.
+    pub(crate) fn choose(scope: &Scope, requested: &[String], is_remote: bool) -> Self {
         let mut chosen = Self::default();
         for (name, value) in env::vars_os() {
-            let word = name.to_string_lossy().into_owned();
+            let name_text = name.to_string_lossy().into_owned();
             // The library path is filtered below.
-            let applies = word != LIBRARY_PATH && applies_in_guest(&word, &value, scope);
-            let may_be_sent = !is_remote || is_listed(&REMOTE_ALLOWLIST, &word);
-            if asked.contains(&word) || applies && may_be_sent {
+            let applies = name_text != LIBRARY_PATH && applies_in_guest(&name_text, &value, scope);
+            let may_be_sent = !is_remote || is_listed(&REMOTE_ALLOWLIST, &name_text);
+            if requested.contains(&name_text) || (applies && may_be_sent) {
                 chosen.values.insert(name, value);
             } else if applies {
-                chosen.withheld.push(word);
+                chosen.withheld.push(name_text);
             }
         }
         chosen.withheld.sort();
-        if !asked.iter().any(|name| name == "PATH") {
+
+        // The two search paths keep only the directories that the guest can see.
+        if !requested.iter().any(|name| name == "PATH") {
             chosen.path = visible_dirs_in("PATH", scope);
         }
-        if !asked.iter().any(|name| name == LIBRARY_PATH) {
+        if !requested.iter().any(|name| name == LIBRARY_PATH) {
             for dir in visible_dirs_in(LIBRARY_PATH, scope) {
                 chosen.add_library_dir(&dir);
             }
         }
+
         if scope.has_host_root {
-            // Their defaults are relative to HOME, which is the guest's.
+            // By default, toolchains are found relative to HOME. That differs in the guest, so name them explicitly.
             for (name, dir) in places::toolchain_variables() {
                 chosen.values.entry(name.into()).or_insert(dir.into());
             }
@@ -100,10 +103,11 @@ impl Variables {
     }
 }
 
+/// Whether the host's value of a variable also makes sense in the guest.
 fn applies_in_guest(name: &str, value: &OsStr, scope: &Scope) -> bool {
     match name {
         "TMPDIR" => scope.resolves_in_guest(value.as_ref()),
-        // A guest has no other locales, and its programs would complain about them.
+        // A guest only has the built-in locales, and its programs would complain about any other.
         _ if matches!(name, "LANG" | "LANGUAGE") || name.starts_with("LC_") => {
             scope.has_host_root || ["C", "POSIX", "C.UTF-8"].iter().any(|known| value == *known)
         }
@@ -111,6 +115,7 @@ fn applies_in_guest(name: &str, value: &OsStr, scope: &Scope) -> bool {
     }
 }
 
+/// Whether `name` matches a pattern in a list such as [`SESSION_VARIABLES`].
 fn is_listed(lines: &[&str], name: &str) -> bool {
     let matches = |pattern: &str| match pattern.split_once('*') {
         Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
@@ -119,14 +124,19 @@ fn is_listed(lines: &[&str], name: &str) -> bool {
     lines.iter().flat_map(|line| line.split(' ')).any(matches)
 }
 
-/// The directories of a search path that the guest sees. One that is named through an unshared link gets its real name.
+/// The directories of a search path that the guest can see.
 fn visible_dirs_in(variable: &str, scope: &Scope) -> Vec<PathBuf> {
     let value = env::var_os(variable).unwrap_or_default();
-    let name_in_guest = |dir: PathBuf| {
-        let real = dir.canonicalize().ok().filter(|real| scope.is_visible(real))?;
-        Some(if scope.resolves_in_guest(&dir) { dir } else { real })
-    };
-    env::split_paths(&value).filter_map(name_in_guest).collect()
+    let mut visible = Vec::new();
+    for dir in env::split_paths(&value) {
+        if let Ok(canonical) = dir.canonicalize()
+            && scope.is_visible(&canonical)
+        {
+            // If the directory is named through a link that the guest cannot see, use its canonical path instead.
+            visible.push(if scope.resolves_in_guest(&dir) { dir } else { canonical });
+        }
+    }
+    visible
 }
 
 #[cfg(test)]
