@@ -1,9 +1,11 @@
-//! Tells `fleetbox version` which commit it is built from. The variable is empty if that is unknown.
+//! Finds the commit that the CLI is built from, for `fleetbox version`.
+//!
+//! The result goes into the compile-time variable `SOURCE_COMMIT`, which is empty if the commit is unknown.
 
 use std::path::Path;
 use std::process::Command;
 
-/// What the executable is built from, relative to this crate.
+/// The paths that the executable is built from, relative to this crate. A change in any of them marks it as modified.
 const SOURCES: [&str; 7] = [
     "src",
     "../fleetbox/src",
@@ -21,23 +23,28 @@ fn main() {
     println!("cargo::rustc-env=SOURCE_COMMIT={commit}");
 }
 
-/// `cargo package` records the commit in a JSON file.
+/// The commit of a packaged crate. `cargo package` records it in a JSON file.
 fn commit_of_package() -> Option<String> {
     let info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
-    let (_, rest) = info.split_once("\"sha1\": \"")?;
-    format_commit(rest, info.contains("\"dirty\": true"))
+    let (_, from_hash_on) = info.split_once("\"sha1\": \"")?;
+    format_commit(from_hash_on, info.contains("\"dirty\": true"))
 }
 
+/// The commit of fleetbox's own Git checkout.
 fn commit_of_checkout() -> Option<String> {
     // A copy of the source inside another repository must not report that repository's commit.
     if git(&["rev-parse", "--show-prefix"])? != "crates/fleetbox-cli/" {
         return None;
     }
-    // A commit does not change `HEAD`, which names a branch, but it adds a line to the reflog.
+
+    // Run again when the commit or a source file changes. The file `HEAD` only names a branch, so a new commit does not
+    // change it, but each commit adds a line to the reflog.
     for file in ["HEAD", "logs/HEAD"] {
         rerun_if_changed(&git(&["rev-parse", "--git-path", file])?);
     }
-    SOURCES.into_iter().for_each(rerun_if_changed);
+    for path in SOURCES {
+        rerun_if_changed(path);
+    }
     let changes = git(&[&["status", "--porcelain", "--"], &SOURCES[..]].concat())?;
     format_commit(&git(&["rev-parse", "HEAD"])?, !changes.is_empty())
 }
@@ -47,13 +54,14 @@ fn format_commit(hash: &str, is_modified: bool) -> Option<String> {
     Some(format!("{}{suffix}", hash.get(..HASH_DIGITS)?))
 }
 
-/// Cargo would run this script for every build if the path were missing.
+/// Tells cargo to watch a path. A missing path is skipped, because cargo would then run this script for every build.
 fn rerun_if_changed(path: &str) {
     if Path::new(path).exists() {
         println!("cargo::rerun-if-changed={path}");
     }
 }
 
+/// Runs git and returns its trimmed output, or `None` if it fails.
 fn git(arguments: &[&str]) -> Option<String> {
     #[expect(clippy::disallowed_methods, reason = "only git knows the commit")]
     let output = Command::new("git").arg("--no-optional-locks").args(arguments).output().ok()?;

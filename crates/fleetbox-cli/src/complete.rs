@@ -1,5 +1,7 @@
-//! Owns the completions for the shell's Tab key: names that exist now. It must not fail: names that cannot be read are
-//! left out.
+//! Supplies the names of existing VMs, clusters, images and snapshots for the shell's Tab completion.
+//!
+//! Each function gets `current`, the part of the word that has been typed so far. Completion never reports an error:
+//! names that cannot be read are left out.
 
 use std::ffi::OsStr;
 
@@ -23,6 +25,7 @@ pub(crate) fn names(current: &OsStr) -> Vec<CompletionCandidate> {
     matching_prefix(current, vm_candidates(&infos).chain(clusters))
 }
 
+/// One candidate for each VM, with its state as the description.
 fn vm_candidates(infos: &[VmInfo]) -> impl Iterator<Item = CompletionCandidate> {
     infos.iter().map(|vm| CompletionCandidate::new(&vm.name).help(Some(vm.state.as_str().into())))
 }
@@ -32,8 +35,10 @@ fn matching_prefix(
     current: &OsStr,
     candidates: impl Iterator<Item = CompletionCandidate>,
 ) -> Vec<CompletionCandidate> {
-    let typed = current.to_string_lossy();
-    candidates.filter(|c| c.get_value().to_string_lossy().starts_with(&*typed)).collect()
+    let prefix = current.to_string_lossy();
+    candidates
+        .filter(|candidate| candidate.get_value().to_string_lossy().starts_with(&*prefix))
+        .collect()
 }
 
 /// Images on this host, and aliases that can be fetched.
@@ -57,21 +62,17 @@ pub(crate) fn images(current: &OsStr) -> Vec<CompletionCandidate> {
 pub(crate) fn snapshots(current: &OsStr) -> Vec<CompletionCandidate> {
     let snapshots = fleetbox::snapshots().unwrap_or_default();
     let named = snapshots.iter().flatten().filter(|snapshot| !snapshot.is_golden());
-    matching_prefix(
-        current,
-        named.map(|s| CompletionCandidate::new(s.name()).help(Some(s.members().join(" ").into()))),
-    )
+    let candidates = named.map(|snapshot| {
+        let members = snapshot.members().join(" ");
+        CompletionCandidate::new(snapshot.name()).help(Some(members.into()))
+    });
+    matching_prefix(current, candidates)
 }
 
-/// `NAME:/` for each VM, for the sides of a copy; the shell itself completes paths on the host.
+/// `NAME:/` for each VM, as a source or destination of `fleetbox cp`. The shell itself completes host paths.
 pub(crate) fn copy_endpoints(current: &OsStr) -> Vec<CompletionCandidate> {
-    let typed = current.to_string_lossy();
-    list_vms()
-        .into_iter()
-        .map(|vm| format!("{}:/", vm.name))
-        .filter(|side| side.starts_with(&*typed))
-        .map(CompletionCandidate::new)
-        .collect()
+    let endpoints = list_vms().into_iter().map(|vm| format!("{}:/", vm.name));
+    matching_prefix(current, endpoints.map(CompletionCandidate::new))
 }
 
 fn list_vms() -> Vec<VmInfo> {
@@ -79,6 +80,7 @@ fn list_vms() -> Vec<VmInfo> {
     listed.into_iter().flatten().collect()
 }
 
+/// Completion runs before `main` creates its runtime, so each lookup uses a temporary one.
 fn block_on<F: Future>(future: F) -> Option<F::Output> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     Some(runtime.block_on(future))

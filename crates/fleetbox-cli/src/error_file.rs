@@ -1,4 +1,7 @@
-//! `--error-file`: the errors of this call as JSON lines. Standard error cannot carry them, because guests write there too.
+//! Implements `--error-file`, which gives scripts the errors of this call as JSON lines.
+//!
+//! A script cannot get them from standard error, because guest commands write there too. `report` adds each error here
+//! as it prints it, and `main` writes the file at the end, when the hints and causes are complete.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -9,9 +12,12 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use serde::Serialize;
 
+use crate::exit_code;
+
 static FILE: OnceLock<File> = OnceLock::new();
 static ERRORS: Mutex<Vec<ErrorRow>> = Mutex::new(Vec::new());
 
+/// One line of the file.
 #[derive(Default, Serialize)]
 pub(crate) struct ErrorRow {
     pub kind: &'static str,
@@ -26,20 +32,23 @@ fn errors() -> MutexGuard<'static, Vec<ErrorRow>> {
     ERRORS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Finds the option in a command line that cannot be parsed.
+/// Finds the value of `--error-file` in a command line that clap could not parse.
 pub(crate) fn path_in_arguments(words: &[OsString]) -> Option<&Path> {
     let mut options = words.iter().take_while(|word| *word != "--");
     while let Some(word) = options.next() {
         if word == "--error-file" {
-            return options.next().filter(|path| !path.as_bytes().starts_with(b"-")).map(Path::new);
-        } else if let Some(path) = word.as_bytes().strip_prefix(b"--error-file=") {
+            let path = options.next()?;
+            let is_next_option = path.as_bytes().starts_with(b"-");
+            return if is_next_option { None } else { Some(Path::new(path)) };
+        }
+        if let Some(path) = word.as_bytes().strip_prefix(b"--error-file=") {
             return Some(OsStr::from_bytes(path).as_ref());
         }
     }
     None
 }
 
-/// Empties the file, so that an earlier error cannot be mistaken for one of this call.
+/// Creates or empties the file, so that an error of an earlier call cannot be mistaken for one of this call.
 pub(crate) fn open(path: &Path) -> io::Result<()> {
     let file = fleetbox::__private::as_invoking(|| File::create(path))??;
     FILE.get_or_init(|| file);
@@ -50,23 +59,31 @@ pub(crate) fn add(row: ErrorRow) {
     errors().push(row);
 }
 
-/// Adds something to the latest error.
+/// Changes the most recent error, for example to add its hint.
 pub(crate) fn amend_last(change: impl FnOnce(&mut ErrorRow)) {
     if let Some(row) = errors().last_mut() {
         change(row);
     }
 }
 
-/// The message of an error that shows a mistake in the call itself, if the caller only gets the exit code.
+/// Returns the message of an error that means that the call itself was wrong, if the caller may not notice that.
+///
+/// A test script often expects a guest command to fail, as in `! fleetbox exec web -- check`. With a misspelled VM name
+/// or option, that line succeeds too, so `main` reports such a mistake to the enclosing test. A caller that uses
+/// `--error-file` can tell the cases apart by itself.
 pub(crate) fn unnoticed_mistake(code: u8) -> Option<String> {
+    if FILE.get().is_some() {
+        return None;
+    }
     let is_mistake = |kind: &str| match kind {
-        // A script may well ask whether a VM exists, but not by running a command in it.
-        "not_found" => code == u8::MAX,
-        _ => matches!(kind, "usage" | "internal") || kind.starts_with("invalid_"),
+        // A script may well ask whether a VM exists, but not by running a command in it, which exits with this code.
+        "not_found" => code == exit_code::NO_RESULT,
+        "usage" | "internal" => true,
+        _ => kind.starts_with("invalid_"),
     };
     let errors = errors();
-    let refusal = errors.iter().find(|row| is_mistake(row.kind))?;
-    FILE.get().is_none().then(|| refusal.message.clone())
+    let mistake = errors.iter().find(|row| is_mistake(row.kind))?;
+    Some(mistake.message.clone())
 }
 
 pub(crate) fn write() -> io::Result<()> {

@@ -1,15 +1,18 @@
-//! Handles Ctrl-C and SIGTERM, also while the main thread is blocked on a remote host.
+//! Handles Ctrl-C and SIGTERM, even while the main thread is blocked on a remote host.
+//!
+//! A command normally waits for [`interrupted`] alongside its work. But lookups such as `Vm::find` are synchronous, and
+//! block the main thread until the remote host answers. A watchdog thread ends the process if a signal arrives then.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::waits;
+use crate::{exit_code, waits};
 
 static COMMAND_HANDLES_SIGNALS: AtomicBool = AtomicBool::new(false);
 
-/// Declares that the command now reacts to these signals itself.
+/// Tells the watchdog that the command now reacts to these signals itself.
 pub(crate) fn take_over() {
     COMMAND_HANDLES_SIGNALS.store(true, Ordering::SeqCst);
 }
@@ -26,8 +29,7 @@ pub(crate) async fn interrupted() {
     }
 }
 
-/// Runs a command. With a remote host, a watchdog thread ends the process on a signal that the command cannot react to:
-/// lookups such as `Vm::find` block the main thread until the host answers.
+/// Runs a command, and answers the watchdog's pings meanwhile. The watchdog only runs if the host is remote.
 pub(crate) async fn with_watchdog<T>(
     mut command: impl Future<Output = T> + Unpin,
     is_remote: bool,
@@ -39,32 +41,38 @@ pub(crate) async fn with_watchdog<T>(
     loop {
         tokio::select! {
             outcome = &mut command => return outcome,
-            // Dropping the sender is the reply.
+            // Dropping the sender is the reply. This only happens while the command does not block the thread.
             Some(reply) = pings.recv() => drop(reply),
         }
     }
 }
 
+/// Exits the process on a signal that the command cannot react to.
 #[expect(clippy::exit, reason = "the main thread is blocked, so it cannot return")]
 fn watchdog(ping: &mpsc::UnboundedSender<oneshot::Sender<()>>) -> std::io::Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let code = loop {
-            let default_code = tokio::select! {
-                _ = interrupt.recv() => 130,
-                _ = terminate.recv() => 143,
+            let signal_code = tokio::select! {
+                _ = interrupt.recv() => exit_code::INTERRUPTED,
+                _ = terminate.recv() => exit_code::TERMINATED,
             };
+            // Our handlers have replaced the signal's default action, so if nobody else listens, we must exit.
             if !COMMAND_HANDLES_SIGNALS.load(Ordering::SeqCst) {
-                break default_code;
+                break signal_code;
             }
+
+            // If the main thread answers a ping, it is not blocked, and the command will see the signal too.
             let (reply, replied) = oneshot::channel();
             drop(ping.send(reply));
             if tokio::time::timeout(waits::SIGNAL_RESPONSE, replied).await.is_err() {
-                break 130;
+                break exit_code::INTERRUPTED;
             }
         };
-        // Unlike death by a signal, this lets the library end its ssh processes and restore the terminal.
-        std::process::exit(code)
+
+        // Unlike being killed by the signal, exiting lets the library end its ssh processes and restore the terminal.
+        std::process::exit(i32::from(code))
     })
 }

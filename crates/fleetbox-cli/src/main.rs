@@ -1,13 +1,17 @@
-//! Owns the entry point of the `fleetbox` command: it parses the arguments, runs one command and turns the outcome
-//! into an exit code. It must not do a command's work itself.
+//! The entry point of the `fleetbox` command. It parses the arguments, runs one command, and exits with its code.
 //!
-//! `args/examples.rs` and `docs/src/cli.md` list the exit codes.
+//! `args` defines the command line, and `commands` implements each command on top of the library. Results go to
+//! standard output (`render`). Errors and warnings (`report`) and progress (`progress`) go to standard error.
+//!
+//! Two features are large enough for directories of their own: `harness` connects the host command of `fleetbox test`
+//! to its VMs, and `share` serves host files to the guest of `fleetbox runner`.
 #![expect(clippy::print_stderr, reason = "a command line prints")]
 
 mod args;
 mod commands;
 mod complete;
 mod error_file;
+mod exit_code;
 mod harness;
 mod interrupt;
 mod plan_progress;
@@ -19,11 +23,12 @@ mod terminal;
 mod waits;
 
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind as Usage;
+use clap::error::ErrorKind as ClapErrorKind;
 use clap::{CommandFactory, Parser};
-use fleetbox::{Blame, Error, ErrorKind};
+use fleetbox::{Error, ErrorKind};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::{Args, Command};
@@ -33,18 +38,20 @@ use crate::interrupt::interrupted;
 type Outcome = Result<u8, Error>;
 
 fn main() -> ExitCode {
-    // Without a row in the error file, the exit code of a panic would pass for a guest's.
+    // A panic must be reported like any other error. If the error file stayed empty, a script would take the exit code
+    // for the code of its guest command.
     let code = std::panic::catch_unwind(run).unwrap_or_else(|_| {
-        report::failed_with_kind(
-            ErrorKind::Internal.as_str(),
-            "fleetbox panicked; please report this bug",
-        );
-        70
+        let message = "fleetbox panicked; please report this bug";
+        report::failed_with_kind(ErrorKind::Internal.as_str(), message);
+        exit_code::INTERNAL
     });
+
+    // If this call was made from inside `fleetbox test`, tell that test how it ended.
     if let Some(message) = error_file::unnoticed_mistake(code) {
         harness::nested::record_refusal(message);
     }
     harness::nested::record_exit(code);
+
     if let Err(e) = error_file::write() {
         report::failed_with_cause("cannot write the error file", &e);
     }
@@ -56,6 +63,8 @@ fn run() -> u8 {
     clap_complete::CompleteEnv::with_factory(Args::command).complete();
     let words = args::program_words::insert_separator(std::env::args_os().collect());
     let parsed = Args::try_parse_from(&words);
+
+    // An invalid command line belongs in the error file too, so open that file even if parsing has failed.
     let error_path = match &parsed {
         Ok(args) => args.error_file.as_deref(),
         Err(_) => error_file::path_in_arguments(&words),
@@ -64,50 +73,63 @@ fn run() -> u8 {
         && let Err(e) = error_file::open(path)
     {
         report::failed_with_cause(&format!("cannot create {}", path.display()), &e);
-        return 2;
+        return exit_code::INVALID_REQUEST;
     }
+
     let args = match parsed {
         Ok(args) => args,
         Err(error) => return report_parse_error(&error, &words),
     };
-    if let Some(host) = args.host.as_ref().filter(|host| commands::remote_host() != **host) {
-        // The library, and the programs that commands start, read the variable.
-        let mut again =
-            tokio::process::Command::new(std::env::current_exe().unwrap_or_default()).into_std();
-        report::failed_with_cause(
-            "cannot use --host",
-            std::os::unix::process::CommandExt::exec(
-                again.args(&words[1..]).env(fleetbox::__private::HOST, host),
-            ),
-        );
-        return 70;
+    if let Some(host) = &args.host
+        && *host != commands::remote_host()
+    {
+        return restart_with_host(host, &words);
     }
+
     init_logging(args.verbose);
     fleetbox::__private::on_host_notice(report::warning);
-    let runtime = match build_runtime(&args.command) {
+    run_command(args.command)
+}
+
+/// Implements `--host`. The library, and the programs that commands start, read the host from `FLEETBOX_HOST`. So this
+/// process executes itself again with that variable set. It only returns if that fails.
+fn restart_with_host(host: &str, words: &[OsString]) -> u8 {
+    let executable = std::env::current_exe().unwrap_or_default();
+    let mut command = tokio::process::Command::new(executable).into_std();
+    let error = command.args(&words[1..]).env(fleetbox::__private::HOST, host).exec();
+    report::failed_with_cause("cannot use --host", error);
+    exit_code::INTERNAL
+}
+
+/// Runs the command until it ends or is interrupted, and reports its error, if any. Returns the exit code.
+fn run_command(command: Command) -> u8 {
+    let runtime = match build_runtime(&command) {
         Ok(runtime) => runtime,
         Err(e) => {
             report::failed_with_cause("cannot start the async runtime", &e);
-            return 70;
+            return exit_code::INTERNAL;
         }
     };
-    let passes_exit_code_on = args.command.passes_exit_code_on();
-    let needs_existing_vm = args.command.needs_existing_vm();
-    let takes_signals = passes_exit_code_on || args.command.handles_interrupt();
+    let passes_exit_code_on = command.passes_exit_code_on();
+    let needs_existing_vm = command.needs_existing_vm();
+    let handles_signals = passes_exit_code_on || command.handles_interrupt();
+
     let work = async {
-        if takes_signals {
-            // The command handles signals itself: it passes them on to the guest's command, or ends.
-            return commands::run(args.command).await;
+        if handles_signals {
+            // Such a command forwards signals to the user's program, or must finish its own work first.
+            return commands::run(command).await;
         }
+
+        // Any other command is cancelled by dropping it, which undoes its incomplete steps.
         tokio::select! {
-            // Polled first, so that signals are handled before the command creates anything.
+            // Polled first, so that the signal handlers are installed before the command creates anything.
             biased;
-            () = interrupted() => Ok(130),
-            outcome = commands::run(args.command) => outcome,
+            () = interrupted() => Ok(exit_code::INTERRUPTED),
+            outcome = commands::run(command) => outcome,
         }
     };
-    let outcome = runtime
-        .block_on(interrupt::with_watchdog(Box::pin(work), !commands::remote_host().is_empty()));
+    let outcome = runtime.block_on(interrupt::with_watchdog(Box::pin(work), commands::is_remote()));
+
     let code = match outcome {
         Ok(code) => code,
         Err(error) => {
@@ -116,15 +138,18 @@ fn run() -> u8 {
             } else {
                 report::error(&error);
             }
-            if passes_exit_code_on { 255 } else { code_of(&error) }
+            // The usual codes for errors would look like exit codes of the user's program.
+            if passes_exit_code_on { exit_code::NO_RESULT } else { exit_code::for_error(&error) }
         }
     };
+
     let limit = if passes_exit_code_on { waits::CLEANUP_OF_GUEST_COMMAND } else { waits::CLEANUP };
     runtime.shutdown_timeout(limit);
     code
 }
 
-/// Scripts call `ls` often, and it is over so soon that starting and ending worker threads would slow it down.
+/// `ls` gets a single-threaded runtime. Scripts call it often, and it is so short that starting and stopping worker
+/// threads would slow it down.
 fn build_runtime(command: &Command) -> std::io::Result<Runtime> {
     if matches!(command, Command::Ls(_)) {
         Builder::new_current_thread().enable_all().build()
@@ -133,33 +158,22 @@ fn build_runtime(command: &Command) -> std::io::Result<Runtime> {
     }
 }
 
-/// Prints help or the version if the user asked for it, otherwise what is wrong with the command line.
+/// Prints the help or the version, which clap returns as errors, or explains an invalid command line. Returns the exit
+/// code.
 fn report_parse_error(error: &clap::Error, words: &[OsString]) -> u8 {
-    let asked = matches!(error.kind(), Usage::DisplayHelp | Usage::DisplayVersion);
-    if asked || error.kind() == Usage::DisplayHelpOnMissingArgumentOrSubcommand {
+    let is_requested =
+        matches!(error.kind(), ClapErrorKind::DisplayHelp | ClapErrorKind::DisplayVersion);
+    let is_incomplete = error.kind() == ClapErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
+    if is_requested || is_incomplete {
         let help = args::help(error, words);
         let code = commands::finish_output(help.as_ref().unwrap_or(error).print());
-        return if asked { code } else { 2 };
+        return if is_requested { code } else { exit_code::INVALID_REQUEST };
     }
     report::usage_error(&args::usage::explain(error, words));
-    2
+    exit_code::INVALID_REQUEST
 }
 
-fn code_of(error: &Error) -> u8 {
-    code_of_kind(error.kind())
-}
-
-fn code_of_kind(kind: ErrorKind) -> u8 {
-    match (kind, kind.blame()) {
-        (ErrorKind::NotFound | ErrorKind::NotRunning | ErrorKind::Conflict, _) => 1,
-        (_, Blame::Request) => 2,
-        (_, Blame::Host) => 3,
-        (_, Blame::Guest) => 4,
-        (_, Blame::Internal) => 70,
-        _ => 1,
-    }
-}
-
+/// Sends the library's log to standard error. `verbose` is the number of `-v` flags.
 fn init_logging(verbose: u8) {
     let level = match verbose {
         0 => return,
@@ -172,8 +186,7 @@ fn init_logging(verbose: u8) {
         .format(|out, record| {
             use std::io::Write;
             let time = humantime::format_rfc3339_micros(std::time::SystemTime::now());
-            let (level, target) = (record.level(), record.target());
-            writeln!(out, "{time} {level:>5} {target}: {}", record.args())
+            writeln!(out, "{time} {:>5} {}: {}", record.level(), record.target(), record.args())
         })
         .init();
 }
@@ -200,7 +213,7 @@ mod tests {
             (ErrorKind::BootFailed, 4),
             (ErrorKind::Internal, 70),
         ] {
-            assert_eq!(code_of_kind(kind), code, "{kind:?}");
+            assert_eq!(exit_code::for_kind(kind), code, "{kind:?}");
             let row = page.lines().find(|line| line.starts_with(&format!("| {code} | "))).unwrap();
             let names = [format!("`ErrorKind::{kind:?}`"), format!("`Blame::{:?}`", kind.blame())];
             assert!(names.iter().any(|name| row.contains(name)), "{kind:?}: {row}");

@@ -1,4 +1,4 @@
-//! Runs a fault plan, and reports each step on standard error.
+//! Runs a fault plan, which is a schedule of faults, and prints each fault on standard error as it begins and heals.
 
 use std::io::Write;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> fleetbox::R
 fn print_event(event: &PlanEvent) {
     match event {
         PlanEvent::Began { step, at, .. } => {
-            print_line(&format!("{}  {}", format_offset(*at), step.fault))
+            print_line(&format!("{}  {}", format_offset(*at), step.fault));
         }
         PlanEvent::Healed { step, at, .. } => {
             print_line(&format!("{}  healed: {}", format_offset(*at), step.fault));
@@ -33,8 +33,9 @@ fn print_event(event: &PlanEvent) {
     }
 }
 
-fn format_offset(at: Duration) -> String {
-    format!("{:>9.3} s", at.as_secs_f64())
+/// Formats the time since the start of the plan, at a fixed width.
+fn format_offset(offset: Duration) -> String {
+    format!("{:>9.3} s", offset.as_secs_f64())
 }
 
 fn print_line(text: &str) {

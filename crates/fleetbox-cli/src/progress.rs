@@ -1,5 +1,8 @@
-//! Owns the display of progress on standard error: lines that are redrawn on a terminal, plain lines elsewhere. It must
-//! not write to standard output.
+//! Shows the progress of VM starts and image downloads on standard error.
+//!
+//! The library reports its progress as a series of *stages*, by calling a *sink* function with each event. On a
+//! terminal, every VM or image gets a line with a spinner that is redrawn. Elsewhere, such as in a CI log, only the
+//! slow stages are printed, as plain lines. Standard output is reserved for results.
 
 use std::collections::HashMap;
 use std::io::{IsTerminal, Write};
@@ -11,10 +14,13 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 /// How often a running transfer is reported if there is no terminal.
 const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const SPINNER_TICK: Duration = Duration::from_millis(100);
+const MIB: u64 = 1 << 20;
 
 /// Shows the progress of any number of VMs or images at once.
 #[derive(Clone)]
 pub(crate) struct ProgressDisplay {
+    /// `None` unless standard error is a terminal.
     bars: Option<MultiProgress>,
     /// Whether `-v` asked for every stage, under the name that `--timings` uses.
     verbose: bool,
@@ -50,10 +56,12 @@ impl ProgressDisplay {
     }
 }
 
+/// The progress of one VM or image.
 struct ProgressLine {
     display: ProgressDisplay,
     name: String,
     bar: Option<ProgressBar>,
+    /// The current stage, and when it began.
     stage: Option<(Stage, Instant)>,
     /// The finished stages and their durations, for the verbose summary.
     finished: Vec<String>,
@@ -78,10 +86,12 @@ impl ProgressLine {
     }
 
     fn handle(&mut self, event: Progress) {
+        if self.display.is_quiet {
+            return;
+        }
         match event {
-            _ if self.display.is_quiet => {}
             Progress::Begin(stage) => self.begin(stage),
-            // Its time counts for the enclosing stage, `golden`.
+            // A step in making a golden snapshot is only announced. Its time counts for the enclosing stage, `golden`.
             Progress::GoldenStage(stage) => self.announce(stage, "golden: "),
             Progress::Advance { stage, done, total } => self.advance(stage, done, total),
             Progress::Note(text) => self.print_line(&text),
@@ -97,7 +107,7 @@ impl ProgressLine {
     }
 
     fn begin(&mut self, stage: Stage) {
-        if self.stage.is_some_and(|(now, _)| now == stage) {
+        if self.stage.is_some_and(|(current, _)| current == stage) {
             return;
         }
         self.end_stage();
@@ -108,12 +118,13 @@ impl ProgressLine {
         if let Some(bars) = &self.display.bars {
             let bar = bars.add(ProgressBar::new_spinner().with_elapsed(self.began.elapsed()));
             bar.set_style(style("{spinner} {msg} {elapsed}"));
-            bar.enable_steady_tick(Duration::from_millis(100));
+            bar.enable_steady_tick(SPINNER_TICK);
             self.bar = Some(bar);
         }
         self.announce(stage, "");
     }
 
+    /// Shows that a stage has begun: next to the spinner, and as a line if the stage is slow or `-v` was given.
     fn announce(&mut self, stage: Stage, verbose_prefix: &str) {
         let description = stage.description();
         if let Some(bar) = &self.bar {
@@ -148,6 +159,7 @@ impl ProgressLine {
         }
     }
 
+    /// Shows that a transfer has reached `done` of `total` bytes.
     fn advance(&mut self, stage: Stage, done: u64, total: Option<u64>) {
         self.begin(stage);
         match (&self.bar, total) {
@@ -169,8 +181,8 @@ impl ProgressLine {
             return;
         }
         self.last_transfer_report = Instant::now();
-        let of_total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));
-        self.print_line(&format!("{}: {}{of_total} MiB", stage.description(), done >> 20));
+        let of_total = total.map_or_default(|total| format!(" of {}", total / MIB));
+        self.print_line(&format!("{}: {}{of_total} MiB", stage.description(), done / MIB));
     }
 
     fn print_line(&self, text: &str) {
@@ -184,7 +196,8 @@ impl ProgressLine {
     }
 }
 
-/// Whether a stage deserves a line in a log. The others occur in every warm start, or come with a note when they are slow.
+/// Whether a stage deserves a line in a log. The other stages occur in every warm start, or send a note if they are
+/// slow.
 fn is_slow(stage: Stage) -> bool {
     !matches!(
         stage,

@@ -1,5 +1,5 @@
-//! Owns the form of results on standard output: tables for people, JSON for programs. It must not
-//! fetch anything.
+//! Formats results for standard output: tables for people, and JSON for programs. It also formats command lines for
+//! reports. The callers fetch the data; nothing here asks the library for it.
 
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
@@ -8,10 +8,10 @@ use comfy_table::{Table, presets};
 use fleetbox::{ImageInfo, ImageState, State, Unusable, VmInfo};
 use serde::Serialize;
 
-/// The state of what is stored but cannot be used.
+/// The state that listings show for a stored VM, image or snapshot that cannot be used.
 pub(crate) const UNUSABLE: &str = "unusable";
 
-/// The JSON fields that scripts for the Go fleetbox read.
+/// Extra JSON fields, for scripts that were written for the earlier Go implementation of fleetbox.
 #[derive(Debug, Serialize)]
 pub(crate) struct GoFields {
     ip: String,
@@ -23,7 +23,7 @@ impl GoFields {
     pub(crate) fn new(info: &VmInfo) -> Self {
         let ip =
             if info.state == State::Stopped { String::new() } else { info.address.to_string() };
-        Self { ip, memory_mb: info.memory_mib, disk_mb: u64::from(info.disk_gib) << 10 }
+        Self { ip, memory_mb: info.memory_mib, disk_mb: u64::from(info.disk_gib) * 1024 }
     }
 }
 
@@ -56,9 +56,8 @@ pub(crate) fn vms_table(vms: &[VmInfo], unusable: &[Unusable]) -> io::Result<()>
     for vm in unusable {
         let cluster = vm.cluster.as_deref().unwrap_or("-");
         let host = vm.host().unwrap_or_default();
-        lines.push(
-            [&vm.name, UNUSABLE, "-", cluster, "", "", "", "", "", &host].map(str::to_owned).into(),
-        );
+        let cells = [&vm.name, UNUSABLE, "-", cluster, "", "", "", "", "", &host];
+        lines.push(cells.map(str::to_owned).into());
     }
     rows_with_hosts(
         &["NAME", "STATE", "ADDRESS", "CLUSTER", "IMAGE", "CPUS", "MEMORY", "DISK", "AGE"],
@@ -66,14 +65,17 @@ pub(crate) fn vms_table(vms: &[VmInfo], unusable: &[Unusable]) -> io::Result<()>
     )
 }
 
-/// Prints a table whose rows end with their host. That column is empty, and gets no heading, for the local host.
+/// Prints a table whose rows end with an extra cell for their host, which is empty for the local host. The column only
+/// gets a heading if some row is from a remote host.
 pub(crate) fn rows_with_hosts(
     header: &[&str],
     lines: impl IntoIterator<Item = Vec<String>>,
 ) -> io::Result<()> {
     let lines: Vec<_> = lines.into_iter().collect();
     let has_hosts = lines.iter().filter_map(|line| line.last()).any(|host| !host.is_empty());
-    rows(&[header, &[if has_hosts { "HOST" } else { "" }]].concat(), lines)
+    let mut header = header.to_vec();
+    header.push(if has_hosts { "HOST" } else { "" });
+    rows(&header, lines)
 }
 
 pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
@@ -103,15 +105,19 @@ pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
     print_table(&table)
 }
 
-/// How long ago an RFC 3339 time was, in the largest whole unit.
-pub(crate) fn age(at: &str) -> String {
-    let Ok(at) = humantime::parse_rfc3339(at) else { return "-".to_owned() };
-    let age = SystemTime::now().duration_since(at).unwrap_or(Duration::ZERO).as_secs();
-    match age {
-        0..60 => format!("{age}s"),
-        60..3600 => format!("{}m", age / 60),
-        3600..86_400 => format!("{}h", age / 3600),
-        _ => format!("{}d", age / 86_400),
+/// Formats how long ago an RFC 3339 time was, in the largest whole unit, such as `5m`.
+pub(crate) fn age(timestamp: &str) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+
+    let Ok(time) = humantime::parse_rfc3339(timestamp) else { return "-".to_owned() };
+    let seconds = SystemTime::now().duration_since(time).unwrap_or(Duration::ZERO).as_secs();
+    match seconds {
+        0..MINUTE => format!("{seconds}s"),
+        MINUTE..HOUR => format!("{}m", seconds / MINUTE),
+        HOUR..DAY => format!("{}h", seconds / HOUR),
+        _ => format!("{}d", seconds / DAY),
     }
 }
 
@@ -142,7 +148,7 @@ fn print_table(table: &Table) -> io::Result<()> {
     Ok(())
 }
 
-/// A word as one would type it in a shell.
+/// Quotes a word for a shell, unless it needs no quotes.
 pub(crate) fn shell_word(word: &std::ffi::OsStr) -> String {
     let word = word.to_string_lossy();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
@@ -153,20 +159,26 @@ pub(crate) fn shell_word(word: &std::ffi::OsStr) -> String {
     }
 }
 
-/// This process's command line for a failure page. The values of `--env` are hidden, because they often are secrets.
+/// Returns this process's command line, for a failure page. The values of `--env` are masked, because they are often
+/// secrets, and `--error-file=PATH` is left out.
 pub(crate) fn own_command_line() -> String {
     let mut shown = vec!["fleetbox".to_owned()];
-    let mut follows_env = false;
+    let mut follows_env_flag = false;
     for word in std::env::args_os().skip(1) {
         let text = word.to_string_lossy();
+        // `KEY=VALUE` is either the word after the flag, or attached to it as in `--env=KEY=VALUE` and `-eKEY=VALUE`.
         let attached = text.strip_prefix("--env=").or(text.strip_prefix("-e"));
-        let assignment = if follows_env { Some(&*text) } else { attached };
-        match assignment.and_then(|assignment| assignment.split_once('=')) {
-            Some((_, value)) => shown.push(format!("{}***", &text[..text.len() - value.len()])),
-            None if text.starts_with("--error-file=") => {}
-            None => shown.push(shell_word(&word)),
+        let assignment = if follows_env_flag { Some(&*text) } else { attached };
+
+        if let Some(assignment) = assignment
+            && let Some((_, value)) = assignment.split_once('=')
+        {
+            let before_value = &text[..text.len() - value.len()];
+            shown.push(format!("{before_value}***"));
+        } else if !text.starts_with("--error-file=") {
+            shown.push(shell_word(&word));
         }
-        follows_env = text == "-e" || text == "--env";
+        follows_env_flag = text == "-e" || text == "--env";
     }
     shown.join(" ")
 }

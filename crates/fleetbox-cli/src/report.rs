@@ -1,5 +1,8 @@
-//! Owns the form of errors on standard error: one line each for `error:`, `cause:` and `hint:`. It must not decide the
-//! exit code.
+//! Prints errors and warnings on standard error, and records each error for `--error-file`.
+//!
+//! An error is a line that starts with `error:`, followed by optional `cause:` and `hint:` lines. Messages may quote
+//! paths and the output of guests and servers, so their control characters are escaped with `fleetbox::harmless`. The
+//! caller chooses the exit code.
 
 use std::fmt;
 
@@ -16,11 +19,11 @@ pub(crate) fn error(error: &Error) {
 
 /// Reports an error of a command that needs a VM. If the VM does not exist, the hint says how to create it.
 pub(crate) fn error_with_up_hint(error: &Error) {
-    let make = match (error.kind(), error.vm_name()) {
+    let up_hint = match (error.kind(), error.vm_name()) {
         (ErrorKind::NotFound, Some(name)) => Some(format!("`fleetbox up {name}` creates it")),
         _ => None,
     };
-    error_with_extra_hint(error, make.as_deref());
+    error_with_extra_hint(error, up_hint.as_deref());
 }
 
 fn error_with_extra_hint(error: &Error, extra_hint: Option<&str>) {
@@ -37,13 +40,13 @@ fn error_with_extra_hint(error: &Error, extra_hint: Option<&str>) {
     });
 }
 
-/// The whole report, made harmless: paths and the output of guests and servers may contain any bytes.
-fn format_error(error: &Error, more: Option<&str>) -> String {
+/// Formats the message, the causes, the indented details and the hints, with a final newline.
+fn format_error(error: &Error, extra_hint: Option<&str>) -> String {
     let mut lines = vec![format!("error: {error}")];
     lines.extend(error.causes().iter().map(|cause| format!("cause: {cause}")));
     let detail = error.detail_text().unwrap_or_default();
     lines.extend(detail.trim_end().lines().map(|line| format!("  {line}")));
-    let hints: Vec<&str> = error.hint_text().into_iter().chain(more).collect();
+    let hints: Vec<&str> = error.hint_text().into_iter().chain(extra_hint).collect();
     if !hints.is_empty() {
         lines.push(format!("hint: {}", hints.join("; ")));
     }
@@ -52,35 +55,35 @@ fn format_error(error: &Error, more: Option<&str>) -> String {
 }
 
 /// Reports an invalid command line.
-pub(crate) fn usage_error(wrong: &UsageError) {
-    failed_with_kind("usage", &wrong.message);
-    hint(&wrong.hint);
+pub(crate) fn usage_error(error: &UsageError) {
+    failed_with_kind("usage", &error.message);
+    hint(&error.hint);
 }
 
-/// Reports a request that this command itself refuses.
+/// Reports a failure that is not an [`Error`] of the library, with a hint.
 pub(crate) fn failed_with_hint(message: &str, hint: &str) {
     failed(message);
     self::hint(hint);
 }
 
-/// Names the fix of the error that was just reported.
+/// Adds a hint to the error that was just reported.
 pub(crate) fn hint(hint: &str) {
     eprintln!("hint: {hint}");
     error_file::amend_last(|row| row.hint = Some(hint.to_owned()));
 }
 
-/// Reports a failure that has no [`Error`].
+/// Reports a failure that is not an [`Error`] of the library.
 pub(crate) fn failed(message: &str) {
     failed_with_kind("failed", message);
 }
 
-/// The same, with its kind for `--error-file`.
+/// Like [`failed`], with the `kind` that the error gets in `--error-file`.
 pub(crate) fn failed_with_kind(kind: &'static str, message: &str) {
     eprintln!("error: {}", fleetbox::harmless(message.as_bytes()));
     error_file::add(ErrorRow { kind, message: message.to_owned(), ..ErrorRow::default() });
 }
 
-/// Reports a failure that has no [`Error`], with its cause.
+/// Like [`failed`], with a `cause:` line.
 pub(crate) fn failed_with_cause(message: &str, cause: impl fmt::Display) {
     failed(message);
     eprintln!("cause: {}", fleetbox::harmless(cause.to_string().as_bytes()));
@@ -93,7 +96,7 @@ pub(crate) fn warning(message: &str) {
     eprintln!("warning: {}", fleetbox::harmless(message.as_bytes()));
 }
 
-/// Explains why standard output is empty.
+/// Prints a remark that is neither an error nor a warning, such as why a listing is empty.
 pub(crate) fn note(message: &str) {
     eprintln!("{message}");
 }

@@ -1,4 +1,4 @@
-//! `cache`: prints the key and the paths for a CI cache.
+//! `fleetbox cache` prints the key and the paths with which a CI system can keep fleetbox's caches between jobs.
 
 use std::io::Write;
 

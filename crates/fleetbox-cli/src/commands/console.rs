@@ -1,4 +1,5 @@
-//! Owns `console`: connects standard input and output to a VM's serial console, until the escape or the VM's end.
+//! `fleetbox console` connects standard input and output to a VM's serial console. It ends when the VM stops, the input
+//! ends, or the user types the escape sequence `~.` at the start of a line.
 
 use std::io::Write;
 
@@ -12,8 +13,10 @@ use crate::{Outcome, report};
 
 pub(super) async fn run(name: &str) -> Outcome {
     let vm = find_vm(name)?;
-    let (keyboard, screen) = (vm.console(), vm.console());
-    // This fails now if typing would.
+    let keyboard = vm.console();
+    let screen = vm.console();
+
+    // An empty write fails now if typing would fail later.
     keyboard.write("").await?;
     let is_terminal = terminal::is_interactive();
     if is_terminal {
@@ -21,16 +24,18 @@ pub(super) async fn run(name: &str) -> Outcome {
             "connected to {name}'s console; press Enter for a prompt, or Enter and then ~. to detach"
         ));
     }
-    let _raw = is_terminal.then(RawMode::enter).transpose()?;
+    let _raw_mode = if is_terminal { Some(RawMode::enter()?) } else { None };
     tokio::select! {
-        typed = forward_input(keyboard) => typed,
-        shown = forward_output(screen, is_terminal) => shown,
+        outcome = forward_input(keyboard) => outcome,
+        outcome = forward_output(screen, is_terminal) => outcome,
     }
 }
 
-/// Sends what the user types, until the escape or the end of the input.
+/// Sends what the user types to the guest, until the escape sequence or the end of the input.
 async fn forward_input(console: Console) -> Outcome {
-    let (mut input, mut escape, mut keys) = (tokio::io::stdin(), EscapeState::LineStart, [0; 1024]);
+    let mut input = tokio::io::stdin();
+    let mut escape = EscapeState::LineStart;
+    let mut keys = [0; 1024];
     loop {
         let count = input.read(&mut keys).await?;
         console.write(escape.filter_keys(&keys[..count])).await?;
@@ -40,25 +45,31 @@ async fn forward_input(console: Console) -> Outcome {
     }
 }
 
-/// A terminal gets the guest's control sequences, as with `ssh`: editors and boot menus need them.
+/// Prints the console's output until the VM stops.
 async fn forward_output(mut console: Console, is_terminal: bool) -> Outcome {
     loop {
         let mut bytes = console.read().await?;
         if bytes.is_empty() {
             return Ok(0);
         }
-        bytes.retain(|byte| is_terminal || *byte != b'\r');
-        let bytes = if is_terminal { bytes } else { harmless(&bytes).into_bytes() };
+
+        // A terminal gets the guest's control sequences unchanged, as with `ssh`, because editors and boot menus need
+        // them. Any other destination gets plain text.
+        if !is_terminal {
+            bytes.retain(|byte| *byte != b'\r');
+            bytes = harmless(&bytes).into_bytes();
+        }
         let written = std::io::stdout().write_all(&bytes).and_then(|()| std::io::stdout().flush());
         if written.is_err() {
             return Ok(finish_output(written));
         }
-        // A guest that writes without a pause must not keep the escape from being read.
+
+        // Give `forward_input` a turn. Otherwise, a guest that never stops writing would keep the user from leaving.
         tokio::task::yield_now().await;
     }
 }
 
-/// How much of `~.` at the start of a line was typed. `~~` there sends one tilde, as in ssh(1).
+/// How much of the escape sequence has been typed. As in ssh(1), `~~` at the start of a line sends a single tilde.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EscapeState {
     InLine,
@@ -68,21 +79,24 @@ enum EscapeState {
 }
 
 impl EscapeState {
-    /// The keys that are for the guest.
+    /// Advances the state over `keys`, and returns the ones to send to the guest.
     fn filter_keys(&mut self, keys: &[u8]) -> Vec<u8> {
-        let mut passed = Vec::new();
+        let mut for_guest = Vec::new();
         for &key in keys {
             *self = match (*self, key) {
                 (Self::Complete, _) | (Self::Tilde, b'.') => Self::Complete,
+                // Hold the tilde back until the next key shows whether it starts the escape sequence.
                 (Self::LineStart, b'~') => Self::Tilde,
-                (before, _) => {
-                    passed.extend((before == Self::Tilde && key != b'~').then_some(b'~'));
-                    passed.push(key);
+                (previous, _) => {
+                    if previous == Self::Tilde && key != b'~' {
+                        for_guest.push(b'~');
+                    }
+                    for_guest.push(key);
                     if b"\r\n".contains(&key) { Self::LineStart } else { Self::InLine }
                 }
             };
         }
-        passed
+        for_guest
     }
 }
 

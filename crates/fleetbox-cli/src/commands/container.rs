@@ -1,4 +1,5 @@
-//! Owns `container`, and turning the container options of a new VM into a [`Container`].
+//! `fleetbox container` controls the container that runs in a VM. This file also turns the container options of a new
+//! VM into the library's [`Container`].
 
 use std::io::Write;
 
@@ -17,9 +18,15 @@ pub(super) async fn run(command: ContainerCommand) -> Outcome {
             ssh::run_in_vm(&login.find_vm(&name)?, &process, &Program::InContainer(&command)).await
         }
         ContainerCommand::Logs { name, tail } => {
-            let mut text = harmless(find_vm(&name)?.container().logs().await?.as_bytes());
-            text.extend((!text.is_empty()).then_some('\n'));
-            let text = tail.map_or(text.as_str(), |lines| last_lines(&text, lines));
+            let logs = find_vm(&name)?.container().logs().await?;
+            let mut text = harmless(logs.as_bytes());
+            if !text.is_empty() {
+                text.push('\n');
+            }
+            let text = match tail {
+                Some(lines) => last_lines(&text, lines),
+                None => text.as_str(),
+            };
             Ok(finish_output(std::io::stdout().write_all(text.as_bytes())))
         }
         ContainerCommand::Stop(vms) => {
@@ -32,6 +39,7 @@ pub(super) async fn run(command: ContainerCommand) -> Outcome {
 }
 
 impl ContainerOptions {
+    /// Returns `None` unless `--container` was given.
     pub(super) fn to_container(&self) -> Option<Container> {
         let mut container = Container::new(self.container.as_ref()?).job(self.container_job);
         for (name, value) in &self.container_env {
@@ -54,8 +62,15 @@ impl ContainerOptions {
                 }
             };
         }
-        container = self.container_user.iter().fold(container, Container::user);
-        container = self.health_cmd.iter().fold(container, Container::health_check);
-        Some(self.container_timeout.into_iter().fold(container, Container::start_timeout))
+        if let Some(user) = &self.container_user {
+            container = container.user(user);
+        }
+        if let Some(command) = &self.health_cmd {
+            container = container.health_check(command);
+        }
+        if let Some(timeout) = self.container_timeout {
+            container = container.start_timeout(timeout);
+        }
+        Some(container)
     }
 }

@@ -1,4 +1,4 @@
-//! Owns `cp`: copies one file or directory to or from a VM.
+//! `fleetbox cp` copies one file or directory between the host and a VM, with paths written as for scp.
 
 use fleetbox::__private::{CopyPlacement, GuestUser, copy_in, copy_out};
 use fleetbox::{CopyLimits, Error, Vm};
@@ -6,18 +6,18 @@ use fleetbox::{CopyLimits, Error, Vm};
 use crate::args::existing::Cp;
 use crate::args::value::CopyEndpoint;
 use crate::harness::nested;
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
 /// The maximum length of a path in a guest (`PATH_MAX` of Linux), in bytes.
 const PATH_BYTES_MAX: u64 = 4096;
 
 pub(super) async fn run(args: Cp) -> Outcome {
-    let limited = args.has_limits();
+    let has_limits = args.has_limits();
     let limits = copy_limits(&args);
     let user = if args.sudo { GuestUser::Root } else { GuestUser::Own };
     let placement = if args.exact { CopyPlacement::Exact } else { CopyPlacement::LikeCp };
     match (args.from, args.to) {
-        (CopyEndpoint::Host(_), CopyEndpoint::Guest { .. }) if limited => refuse(
+        (CopyEndpoint::Host(_), CopyEndpoint::Guest { .. }) if has_limits => refuse(
             "limits apply only when copying from a VM",
             "remove --max-bytes, --max-entries and --timeout",
         ),
@@ -26,6 +26,7 @@ pub(super) async fn run(args: Cp) -> Outcome {
             let Some(path) = absolute_guest_path(&vm, &path).await? else {
                 return report_unknown_home(&vm);
             };
+            // If this copy is part of a setup, the setup's snapshot depends on the source.
             nested::record_input(host.as_ref())?;
             copy_in(&vm, host.as_ref(), &path, user, placement).await?;
             Ok(0)
@@ -37,10 +38,11 @@ pub(super) async fn run(args: Cp) -> Outcome {
             };
             nested::record_output(host.as_ref());
             let copied = copy_out(&vm, &path, host.as_ref(), limits, user, placement).await?;
+            // The library lists only the first few skipped links, and counts the rest.
             for link in &copied.left_out {
-                let (path, target) = (&link.path, &link.target);
                 report::warning(&format!(
-                    "skipped the link {path} -> {target}: it points outside the copy"
+                    "skipped the link {} -> {}: it points outside the copy",
+                    link.path, link.target
                 ));
             }
             let more = copied.left_out_count.saturating_sub(copied.left_out.len() as u64);
@@ -74,13 +76,13 @@ fn copy_limits(args: &Cp) -> CopyLimits {
     limits
 }
 
-fn refuse(what: &str, hint: &str) -> Outcome {
-    report::failed_with_hint(what, hint);
-    Ok(2)
+fn refuse(message: &str, hint: &str) -> Outcome {
+    report::failed_with_hint(message, hint);
+    Ok(exit_code::INVALID_REQUEST)
 }
 
-/// The absolute path in the guest. As with scp, a relative path starts at the home of the guest's user; the empty path
-/// and `~` are that home. `None` if the guest does not report its home.
+/// Makes a guest path absolute. As with scp, a relative path starts at the guest user's home, and the empty path and
+/// `~` mean the home itself. Returns `None` if the guest does not report a valid home.
 async fn absolute_guest_path(vm: &Vm, path: &str) -> Result<Option<String>, Error> {
     if path.starts_with('/') {
         return Ok(Some(path.to_owned()));
@@ -90,6 +92,7 @@ async fn absolute_guest_path(vm: &Vm, path: &str) -> Result<Option<String>, Erro
     Ok(join_to_home(&output.stdout, path))
 }
 
+/// `home` is the output of `pwd`. It comes from the guest, so it may be anything.
 fn join_to_home(home: &[u8], path: &str) -> Option<String> {
     let home = std::str::from_utf8(home).ok()?;
     let home = home.strip_suffix('\n').unwrap_or(home);
@@ -105,7 +108,7 @@ fn join_to_home(home: &[u8], path: &str) -> Option<String> {
 fn report_unknown_home(vm: &Vm) -> Outcome {
     let message = format!("{}: cannot determine the guest user's home directory", vm.name());
     report::failed_with_hint(&message, "use an absolute path, such as /tmp");
-    Ok(4)
+    Ok(exit_code::GUEST_FAILED)
 }
 
 #[cfg(test)]

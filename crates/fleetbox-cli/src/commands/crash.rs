@@ -1,5 +1,10 @@
-//! Owns `crash`: a crash test of three shell commands, and the ways back to its finding.
+//! `fleetbox crash` tests whether a program's data survives a power cut.
+//!
+//! `crash test` runs the library's [`CrashTest`] in a temporary VM, with three shell commands: a setup, a workload
+//! whose disk writes are recorded, and a check that runs on each *crash state*, which is a disk content that a power
+//! cut could leave. A failure is saved as a *finding*, which `crash replay` checks again and `crash shell` opens.
 
+use std::ffi::OsString;
 use std::io::Write;
 use std::time::Duration;
 
@@ -9,47 +14,81 @@ use fleetbox::testing::{
 };
 use serde_json::{Value, json};
 
-use super::run::{parse_program, start_temporary_vm, unique_name};
+use super::run::{destroy_temporary_vm, parse_program, start_temporary_vm, unique_name};
 use super::{finish_output, ssh};
 use crate::args::crash::{CrashArgs, CrashCommand};
 use crate::args::process::Process;
 use crate::args::{Format, Output};
-use crate::{Outcome, render, report};
+use crate::{Outcome, exit_code, render, report};
 
-const EXIT_FINDING: u8 = 1;
+const DEFAULT_MEMORY_MIB: u32 = 1024;
 
 pub(super) async fn run(command: CrashCommand) -> Outcome {
     match command {
         CrashCommand::Test(args) => test(*args).await,
-        CrashCommand::Replay { name, check, output } => Ok(print_report(
-            &CrashReplay::find(&name).await?.run_shell(check.as_deref()).await?,
-            &output,
-        )),
-        CrashCommand::Shell { name, command } => {
+        CrashCommand::Replay { name, check, output } => {
             let replay = CrashReplay::find(&name).await?;
-            let (vm, mounted) = replay.open().await?;
-            if let Err(e) = mounted {
-                report::warning(&e.report());
-            }
-            // The login user may not enter a service's private directory.
-            let can_enter =
-                vm.command("test").args(["-x", replay.mount_point()]).status().await?.success();
-            let workdir = if can_enter { replay.mount_point() } else { "/" };
-            let process = Process { workdir: Some(workdir.to_owned()), ..Process::default() };
-            let outcome = ssh::run_in_vm(&vm, &process, &parse_program(&command)).await;
-            vm.destroy().await.unwrap_or_else(|e| report::error(&e));
-            outcome
+            let report = replay.run_shell(check.as_deref()).await?;
+            Ok(print_report(&report, &output))
         }
+        CrashCommand::Shell { name, command } => shell(&name, &command).await,
     }
 }
 
+/// Runs a command or a shell in a new VM that has the finding's crash state mounted.
+async fn shell(finding: &str, command: &[OsString]) -> Outcome {
+    let replay = CrashReplay::find(finding).await?;
+    let (vm, mounted) = replay.open().await?;
+
+    // A crash state that cannot be mounted is still worth a look.
+    if let Err(e) = mounted {
+        report::warning(&e.report());
+    }
+
+    // The mount point may be a service's private directory, which the login user cannot enter.
+    let can_enter = vm.command("test").args(["-x", replay.mount_point()]).status().await?.success();
+    let workdir = if can_enter { replay.mount_point() } else { "/" };
+    let process = Process { workdir: Some(workdir.to_owned()), ..Process::default() };
+    let outcome = ssh::run_in_vm(&vm, &process, &parse_program(command)).await;
+    destroy_temporary_vm(&vm).await;
+    outcome
+}
+
 async fn test(mut args: CrashArgs) -> Outcome {
-    let test = CrashTest::new()
+    let test = build_test(&args);
+    // Reject invalid options before spending time on a VM.
+    test.validate()?;
+
+    let vm_options = &mut args.machine;
+    if vm_options.memory.is_none() {
+        vm_options.memory = Some(vm_options.mem.unwrap_or(DEFAULT_MEMORY_MIB));
+    }
+
+    // The test hot-plugs the disk that it records.
+    vm_options.additions.disk_slots.get_or_insert(1);
+    let started = start_temporary_vm(&unique_name("run"), &args.machine, false, args.quiet).await?;
+    let Some(vm) = started else { return Ok(exit_code::INTERRUPTED) };
+
+    // The block keeps an error from skipping the removal of the VM.
+    let testing = async {
+        if let Some(line) = &args.prepare {
+            vm.command("sh").args(["-ec", line]).timeout(args.workload_timeout).run().await?;
+        }
+        test.run_shell(&vm, &args.setup.unwrap_or_default(), &args.workload, &args.check).await
+    };
+    let report = testing.await;
+    destroy_temporary_vm(&vm).await;
+    Ok(print_report(&report?, &args.output))
+}
+
+fn build_test(args: &CrashArgs) -> CrashTest {
+    let is_quiet = args.quiet;
+    let mut test = CrashTest::new()
         .file_system(args.fs)
-        .mount_options(args.mount_options)
+        .mount_options(&args.mount_options)
         .portable(args.portable)
         .strict(args.strict)
-        .size(args.size)
+        .size(&args.size)
         .limit_mib(args.limit)
         .subsets(args.subsets)
         .seed(args.seed)
@@ -58,7 +97,7 @@ async fn test(mut args: CrashArgs) -> Outcome {
         .max_time(args.max_time.unwrap_or(Duration::MAX))
         .fresh_forks(args.fresh_forks)
         .real_boots(args.real_boots)
-        .io_errors(args.io_errors.unwrap_or_default())
+        .io_errors(args.io_errors.clone().unwrap_or_default())
         .max_faults(args.max_faults)
         .recovery(args.recovery)
         .max_recoveries(args.max_recoveries)
@@ -66,35 +105,36 @@ async fn test(mut args: CrashArgs) -> Outcome {
         .workload_timeout(args.workload_timeout)
         .check_timeout(args.check_timeout)
         .on_progress(move |line| {
-            if !args.quiet {
+            if !is_quiet {
                 drop(writeln!(std::io::stderr(), "crash: {line}"));
             }
         });
-    let test = args.flush_delay.into_iter().fold(test, CrashTest::flush_delay);
-    let test = args.forks.into_iter().fold(test, CrashTest::forks);
-    let test = args.allow_health.into_iter().fold(test, CrashTest::allow_health);
-    let test = args.allow_outside.into_iter().fold(test, CrashTest::allow_outside);
-    let test = args.mount_point.into_iter().fold(test, CrashTest::mount_point);
-    let test = args.models.into_iter().fold(test, CrashTest::models);
-    let test = if args.machine.container.container.is_some() { test.container() } else { test };
-    test.validate()?;
-    args.machine.memory.get_or_insert(args.machine.mem.unwrap_or(1024));
-    args.machine.additions.disk_slots.get_or_insert(1);
-    let Some(vm) = start_temporary_vm(&unique_name(), &args.machine, false, args.quiet).await?
-    else {
-        return Ok(130);
-    };
-    let tested = async {
-        if let Some(line) = &args.prepare {
-            vm.command("sh").args(["-ec", line]).timeout(args.workload_timeout).run().await?;
-        }
-        test.run_shell(&vm, &args.setup.unwrap_or_default(), &args.workload, &args.check).await
-    };
-    let report = tested.await;
-    vm.destroy().await.unwrap_or_else(|e| report::error(&e));
-    Ok(print_report(&report?, &args.output))
+
+    if let Some(delay) = args.flush_delay {
+        test = test.flush_delay(delay);
+    }
+    if let Some(forks) = args.forks {
+        test = test.forks(forks);
+    }
+    for pattern in &args.allow_health {
+        test = test.allow_health(pattern);
+    }
+    for path in &args.allow_outside {
+        test = test.allow_outside(path);
+    }
+    if let Some(path) = &args.mount_point {
+        test = test.mount_point(path);
+    }
+    if let Some(models) = &args.models {
+        test = test.models(models.clone());
+    }
+    if args.machine.container.container.is_some() {
+        test = test.container();
+    }
+    test
 }
 
+/// Prints the report as text or JSON, and returns the exit code.
 fn print_report(report: &CrashReport, output: &Output) -> u8 {
     let written = match output.output {
         Format::Text => writeln!(std::io::stdout(), "{report}"),
@@ -125,8 +165,8 @@ fn print_report(report: &CrashReport, output: &Output) -> u8 {
     };
     let code = match report.outcome() {
         CrashOutcome::Passed => 0,
-        CrashOutcome::Failed => EXIT_FINDING,
-        _ => super::verdict::INCONCLUSIVE,
+        CrashOutcome::Failed => exit_code::FAILED,
+        _ => exit_code::INCONCLUSIVE,
     };
     finish_output(written).max(code)
 }
@@ -166,8 +206,13 @@ fn warning_json(warning: &CrashWarning) -> Value {
     json!({ "kind": warning.kind.as_str(), "message": warning.message, "hint": warning.hint })
 }
 
-fn unrepeated_json(once: &UnrepeatedFailure) -> Value {
-    json!({ "when": once.when, "failure": once.failure.as_str(), "message": once.message })
+/// A failure that happened once, but could not be repeated.
+fn unrepeated_json(unrepeated: &UnrepeatedFailure) -> Value {
+    json!({
+        "when": unrepeated.when,
+        "failure": unrepeated.failure.as_str(),
+        "message": unrepeated.message,
+    })
 }
 
 fn file_json(file: &DifferingFile) -> Value {
@@ -179,26 +224,29 @@ fn file_json(file: &DifferingFile) -> Value {
     })
 }
 
-fn finding_json(found: &CrashFinding) -> Value {
-    let block = |it: &LostBlock| json!({ "offset": it.offset, "bytes": it.bytes, "file": it.file });
+fn block_json(block: &LostBlock) -> Value {
+    json!({ "offset": block.offset, "bytes": block.bytes, "file": block.file })
+}
+
+fn finding_json(finding: &CrashFinding) -> Value {
     json!({
-        "name": found.name,
-        "when": found.when,
-        "failure": found.failure.as_str(),
-        "message": found.message,
-        "marks": found.marks,
-        "next_mark": found.next_mark,
-        "model": found.model.as_str(),
-        "causes": found.causes,
-        "files": found.files.iter().map(file_json).collect::<Value>(),
-        "files_note": found.files_note,
-        "lost_marks": found.lost_marks,
-        "lost_blocks": found.lost_blocks.iter().map(block).collect::<Value>(),
-        "shrunk": found.is_shrunk,
-        "fault": found.fault,
-        "during_recovery": found.is_during_recovery,
-        "alike": found.alike,
-        "replay": found.replay,
-        "shell": found.shell,
+        "name": finding.name,
+        "when": finding.when,
+        "failure": finding.failure.as_str(),
+        "message": finding.message,
+        "marks": finding.marks,
+        "next_mark": finding.next_mark,
+        "model": finding.model.as_str(),
+        "causes": finding.causes,
+        "files": finding.files.iter().map(file_json).collect::<Value>(),
+        "files_note": finding.files_note,
+        "lost_marks": finding.lost_marks,
+        "lost_blocks": finding.lost_blocks.iter().map(block_json).collect::<Value>(),
+        "shrunk": finding.is_shrunk,
+        "fault": finding.fault,
+        "during_recovery": finding.is_during_recovery,
+        "alike": finding.alike,
+        "replay": finding.replay,
+        "shell": finding.shell,
     })
 }

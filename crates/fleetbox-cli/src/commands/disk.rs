@@ -1,4 +1,4 @@
-//! Owns `disk`: attaches, detaches and grows the disks of a running VM.
+//! `fleetbox disk` attaches, detaches and grows the disks of a running VM.
 
 use std::io::Write;
 
@@ -11,7 +11,10 @@ pub(super) async fn run(command: DiskCommand) -> Outcome {
     match command {
         DiskCommand::Attach { name, disk } => {
             let disk = fleetbox::Disk::from(disk.as_str());
-            disk.host_file().map(record_input).transpose()?;
+            // If this call is part of a setup, the setup's snapshot depends on the disk's file.
+            if let Some(file) = disk.host_file() {
+                record_input(file)?;
+            }
             let path = find_vm(&name)?.attach_disk(disk).await?;
             return Ok(finish_output(writeln!(std::io::stdout(), "{path}")));
         }

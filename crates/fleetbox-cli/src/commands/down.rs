@@ -1,4 +1,4 @@
-//! Owns `down`: stops VMs, all at once.
+//! `fleetbox down` stops VMs concurrently, and keeps their disks.
 
 use super::for_each_vm;
 use crate::Outcome;

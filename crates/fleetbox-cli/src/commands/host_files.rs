@@ -1,18 +1,20 @@
-//! Runs the command of `fleetbox run --host-root` or `--share` among the host's files, as `fleetbox runner` would.
+//! Runs the command of `fleetbox run` with the host's files visible in the guest, for `--share` and `--host-root`.
+//!
+//! The command then gets the host's working directory and variables, as it would under `fleetbox runner`.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use fleetbox::__private::new_error;
 use fleetbox::{ErrorKind, Vm};
 
 use super::process::Program;
 use super::ssh;
-use super::verdict::NOT_RUN;
 use crate::args::process::Process;
 use crate::share::launch::Launch;
 use crate::share::variables::Variables;
 use crate::share::{Share, SharePlan, Sharing};
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
 pub(super) async fn run(
     vm: &Vm,
@@ -38,22 +40,30 @@ pub(super) async fn run(
     for (name, value) in &options.env {
         variables.set(name, value);
     }
-    let current = std::env::current_dir().ok().filter(|dir| plan.scope.is_visible(dir));
-    let dir = options.workdir.as_ref().map(Into::into).or(current);
+    let dir = match &options.workdir {
+        Some(dir) => Some(PathBuf::from(dir)),
+        None => std::env::current_dir().ok().filter(|dir| plan.scope.is_visible(dir)),
+    };
     let words = program.words().into_iter().map(OsString::from).collect();
     let script = Launch { dir, variables, words }.write(vm).await?;
 
+    // The command starts as root, to enter the share's mount namespace, and then switches to the requested user. The
+    // script sets the variables and the directory.
     let words = script.words_as(options.user.as_ref().unwrap_or(&info.user));
+    // From here on, a login shell looks like any other program, so ask for its terminal explicitly.
+    let is_interactive_shell =
+        matches!(program, Program::LoginShell) && crate::terminal::is_interactive();
     let as_root = Process {
         env: Vec::new(),
         workdir: None,
         user: Some("root".to_owned()),
-        tty: options.tty
-            || matches!(program, Program::LoginShell) && crate::terminal::is_interactive(),
+        tty: options.tty || is_interactive_shell,
         ..options.clone()
     };
     let code = ssh::run_in_vm(vm, &as_root, &Program::Words(&words)).await?;
+
+    // A command that may have missed files must not count as a success.
     let Err(error) = share.check_intact().await else { return Ok(code) };
     report::error(&error);
-    Ok(if code == 0 { NOT_RUN } else { code })
+    Ok(if code == 0 { exit_code::NO_RESULT } else { code })
 }

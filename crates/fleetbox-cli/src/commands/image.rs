@@ -1,4 +1,4 @@
-//! Owns `image`: lists, fetches, deletes, imports and builds images.
+//! `fleetbox image` lists, downloads, deletes, imports and builds the disk images that VMs boot from.
 
 use std::io::Write;
 
@@ -16,21 +16,22 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
     match command {
         ImageCommand::Ls(args) => {
             let images = images::list().await?;
-            let worst = report_errors(
-                list_unusable(&[UnusableKind::Image])?.iter().map(|image| &image.error),
-            );
+            let unusable = list_unusable(&[UnusableKind::Image])?;
+            let worst = report_errors(unusable.iter().map(|image| &image.error));
             Ok(worst.max(finish_output(match args.output {
                 Format::Json => render::json(&images),
                 Format::Text => render::images_table(&images),
             })))
         }
         ImageCommand::Pull { image, arch, refresh } => {
-            let (arch, sink) = (arch.unwrap_or_else(Arch::host), display.sink(&image));
-            print_image(&if refresh {
+            let arch = arch.unwrap_or_else(Arch::host);
+            let sink = display.sink(&image);
+            let pulled = if refresh {
                 images::refresh(&image, arch, sink).await?
             } else {
                 images::pull(&image, arch, sink).await?
-            })
+            };
+            print_image(&pulled)
         }
         ImageCommand::Rm { images, force } => {
             for image in &images {
@@ -43,23 +44,26 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
             Ok(0)
         }
         ImageCommand::Import { path, alias, arch, backing } => {
-            let (arch, sink) = (arch.unwrap_or_else(Arch::host), display.sink(&alias));
-            print_image(&if backing {
+            let arch = arch.unwrap_or_else(Arch::host);
+            let sink = display.sink(&alias);
+            let imported = if backing {
                 images::import_with_backing(&path, &alias, arch, sink).await?
             } else {
                 images::import(&path, &alias, arch, sink).await?
-            })
+            };
+            print_image(&imported)
         }
         ImageCommand::Build(args) => print_image(&build(args, &display).await?),
     }
 }
 
+/// Builds a Debian image from packages or, with `--file`, derives an image from another by running a recipe.
 async fn build(args: ImageBuild, display: &ProgressDisplay) -> Result<ImageInfo, Error> {
     let ImageBuild { alias, file, name, arch, packages, mirror, cpus, memory, disk, egress } = args;
     let arch = arch.unwrap_or_else(Arch::host);
     let Some(file) = file else {
         let alias = alias.unwrap_or_default();
-        let shown = name.clone().unwrap_or_else(|| alias.clone());
+        let progress_name = name.clone().unwrap_or_else(|| alias.clone());
         let mut options = BuildOptions::default();
         for package in packages {
             options = options.package(package);
@@ -70,10 +74,11 @@ async fn build(args: ImageBuild, display: &ProgressDisplay) -> Result<ImageInfo,
         if let Some(mirror) = mirror {
             options = options.mirror(mirror);
         }
-        return images::build(&alias, arch, options, display.sink(&shown)).await;
+        return images::build(&alias, arch, options, display.sink(&progress_name)).await;
     };
-    let shown = name.clone().unwrap_or_else(|| "image".to_owned());
-    let mut image = ImageRecipe::from_file(file)?.arch(arch).on_progress(display.sink(&shown));
+    let progress_name = name.clone().unwrap_or_else(|| "image".to_owned());
+    let mut image =
+        ImageRecipe::from_file(file)?.arch(arch).on_progress(display.sink(&progress_name));
     if let Some(name) = name {
         image = image.name(name);
     }
@@ -86,10 +91,13 @@ async fn build(args: ImageBuild, display: &ProgressDisplay) -> Result<ImageInfo,
     if let Some(disk_gib) = disk {
         image = image.disk_gib(disk_gib);
     }
-    egress.into_iter().fold(image, ImageRecipe::egress).build().await
+    if let Some(policy) = egress {
+        image = image.egress(policy);
+    }
+    image.build().await
 }
 
 fn print_image(image: &ImageInfo) -> Outcome {
-    let path = image.path.as_deref().map_or_default(|p| p.display().to_string());
+    let path = image.path.as_deref().map_or_default(|path| path.display().to_string());
     Ok(finish_output(writeln!(std::io::stdout(), "{} {path}", image.reference)))
 }

@@ -1,4 +1,6 @@
-//! Owns `inspect`: prints all details of VMs. It must not change anything.
+//! `fleetbox inspect` prints all details of VMs, including their files on the host. It changes nothing.
+//!
+//! The text output is generated from the JSON output, so that the two always have the same fields.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -11,12 +13,12 @@ use crate::args::Format;
 use crate::args::existing::Inspect;
 use crate::{Outcome, render};
 
-/// One VM of `inspect -o json`.
+/// The details of one VM.
 #[derive(Debug, Serialize)]
 struct Inspected {
     #[serde(flatten)]
     info: VmInfo,
-    /// Only in JSON, because these repeat other fields.
+    /// Left out of the text output, because these fields repeat others.
     #[serde(flatten)]
     go: Option<render::GoFields>,
     arch: Arch,
@@ -40,21 +42,25 @@ struct File {
 }
 
 pub(super) async fn run(args: Inspect) -> Outcome {
-    let mut machines = Vec::new();
+    let mut vms = Vec::new();
     for vm in resolve_all(&args.names)? {
-        machines.push(inspect_vm(&vm, args.output.output).await?);
+        vms.push(inspect_vm(&vm, args.output.output).await?);
     }
     Ok(finish_output(match args.output.output {
-        Format::Json => render::json(&machines),
-        Format::Text => print_text(&machines),
+        Format::Json => render::json(&vms),
+        Format::Text => print_text(&vms),
     }))
 }
 
 async fn inspect_vm(vm: &Vm, format: Format) -> Result<Inspected, Error> {
     let info = vm.info().await?;
     let console = vm.console_path();
-    // The files of another engine's VM are not known.
-    let files = console.parent().map(list_files).transpose()?.unwrap_or_default();
+
+    // The console log is in the VM's directory. For a VM on a remote host, its path is empty and so has no parent.
+    let files = match console.parent() {
+        Some(directory) => list_files(directory)?,
+        None => Vec::new(),
+    };
     let directory = console.parent().unwrap_or(&console).to_owned();
     Ok(Inspected {
         go: (format == Format::Json).then(|| render::GoFields::new(&info)),
@@ -84,14 +90,14 @@ fn list_files(directory: &Path) -> io::Result<Vec<File>> {
     Ok(files)
 }
 
-/// Prints a block of `key: value` lines for each VM, with the same fields as the JSON output.
-fn print_text(machines: &[Inspected]) -> io::Result<()> {
+/// Prints each VM's name, followed by a block of `key: value` lines.
+fn print_text(vms: &[Inspected]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    for (place, machine) in machines.iter().enumerate() {
-        if place > 0 {
+    for (index, vm) in vms.iter().enumerate() {
+        if index > 0 {
             writeln!(out)?;
         }
-        let value = serde_json::to_value(machine)?;
+        let value = serde_json::to_value(vm)?;
         let name = value["name"].as_str().unwrap_or_default();
         writeln!(out, "{name}")?;
         write_fields(&mut out, &value, 2)?;
@@ -99,6 +105,7 @@ fn print_text(machines: &[Inspected]) -> io::Result<()> {
     Ok(())
 }
 
+/// Writes the fields of a JSON object, one on each line. Nested objects and the items of arrays are indented further.
 fn write_fields(out: &mut impl Write, value: &serde_json::Value, indent: usize) -> io::Result<()> {
     use serde_json::Value;
     let Value::Object(fields) = value else { return Ok(()) };
@@ -113,7 +120,7 @@ fn write_fields(out: &mut impl Write, value: &serde_json::Value, indent: usize) 
             Value::Array(items) => {
                 writeln!(out, "{key}")?;
                 for item in items {
-                    writeln!(out, "{:1$}{2}", "", indent + 2, format_value(item))?;
+                    writeln!(out, "{}{}", " ".repeat(indent + 2), format_value(item))?;
                 }
             }
             _ => writeln!(out, "{key:<26} {}", format_value(value))?,
@@ -122,7 +129,7 @@ fn write_fields(out: &mut impl Write, value: &serde_json::Value, indent: usize) 
     Ok(())
 }
 
-/// A value as text on one line. It is made harmless, because names of files may contain any characters.
+/// Formats a value on one line. Control characters are escaped, because a file name may contain any.
 fn format_value(value: &serde_json::Value) -> String {
     use serde_json::Value;
     match value {

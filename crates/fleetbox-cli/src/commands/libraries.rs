@@ -1,4 +1,7 @@
-//! Finds the shared libraries of a host program that runs in a guest. The user's own come along; the system's are the guest's.
+//! Finds the shared libraries that a host program needs in order to run in a guest, by parsing the output of `ldd -v`.
+//!
+//! The user's own libraries are copied into the guest, whereas system libraries come from the guest's image. The one
+//! exception is glibc: if the guest's is too old for the program, `share` can provide the host's.
 
 use std::ffi::OsStr;
 use std::io;
@@ -7,14 +10,14 @@ use std::process::Stdio;
 
 use fleetbox::{Error, Vm};
 
-use crate::report;
 use crate::share::HostGlibc;
 use crate::share::scope::Scope;
 use crate::share::variables::LIBRARY_PATH;
+use crate::{exit_code, report};
 
 const GUEST_DIR: &str = "/tmp/fleetbox-libraries";
 const SYSTEM_DIRS: [&str; 6] = ["/lib", "/lib32", "/lib64", "/usr/lib", "/usr/lib32", "/usr/lib64"];
-/// These use glibc's private symbols, so they only work with the `libc.so.6` of their own version.
+/// The libraries that make up glibc. They use its private symbols, so they only work with the matching `libc.so.6`.
 const GLIBC_PARTS: [&str; 12] = [
     "libc.so.6",
     "libanl.so.1",
@@ -41,13 +44,15 @@ impl Libraries {
     pub(super) async fn of_program(program: &Path) -> io::Result<Self> {
         let mut ldd = tokio::process::Command::new("ldd");
         ldd.arg("-v").arg(std::path::absolute(program)?).env("LC_ALL", "C").stdin(Stdio::null());
-        // Without ldd, or for a foreign program, nothing is listed. The guest's loader then names what it lacks.
+
+        // Without ldd, or for a program that the host cannot load, the listing is empty. If a library is then missing
+        // in the guest, its loader will say so.
         let listing = ldd.output().await.map_or_default(|output| output.stdout);
         Ok(Self { listing: String::from_utf8_lossy(&listing).into_owned() })
     }
 
-    /// Copies the libraries that the host finds outside its system directories, such as by `LD_LIBRARY_PATH` or an rpath,
-    /// unless the guest sees them anyway. If there are any, this returns their guest directory.
+    /// Copies the libraries that the host finds outside its system directories, such as by `LD_LIBRARY_PATH` or an
+    /// rpath, unless the guest sees them anyway. If there are any, this returns their guest directory.
     pub(super) async fn copy_in(
         &self,
         vm: &Vm,
@@ -60,7 +65,7 @@ impl Libraries {
         }
         vm.command("mkdir").args(["-p", GUEST_DIR]).run().await?;
         for library in libraries {
-            // The loader asks for the name of what is often a symbolic link.
+            // The path is often a symbolic link. Copy its target, but under the link's name, which the loader asks for.
             let name = library.file_name().unwrap_or_default().display();
             vm.copy_to(library.canonicalize()?, &format!("{GUEST_DIR}/{name}")).await?;
         }
@@ -82,40 +87,53 @@ impl Libraries {
         })
     }
 
-    /// The latest version that the program or one of its own libraries asks for.
+    /// The newest glibc version that the program or one of the user's libraries requires. System libraries do not
+    /// count, because the guest uses its own.
     ///
-    /// The listing has a heading such as `/usr/bin/ls:` for each file, and then lines such as `libc.so.6 (GLIBC_2.34) => …`.
+    /// This part of the listing has a heading such as `/usr/bin/ls:` for each file, followed by lines such as
+    /// `libc.so.6 (GLIBC_2.34) => /lib/libc.so.6`.
     fn glibc_version(&self) -> Option<&str> {
-        let (_, versions) = self.listing.split_once("Version information:\n")?;
-        let mut is_own = true;
-        let mut asked = Vec::new();
-        // The first heading is the program's.
-        for line in versions.lines().skip(1).map(str::trim) {
+        let (_, section) = self.listing.split_once("Version information:\n")?;
+        let mut required = Vec::new();
+
+        // The first heading is the program's, and always counts.
+        let mut file_counts = true;
+        for line in section.lines().skip(1).map(str::trim) {
             if let Some(file) = line.strip_suffix(':') {
-                is_own = self.user_libraries().any(|own| own == Path::new(file));
-            } else if is_own && let Some((_, rest)) = line.split_once("(GLIBC_") {
-                asked.extend(rest.split_once(") =>").map(|(version, _)| version));
+                file_counts = self.user_libraries().any(|library| library == Path::new(file));
+                continue;
+            }
+            // An optional version has `[WEAK]` before the arrow, so it does not match.
+            if file_counts
+                && let Some((_, rest)) = line.split_once("(GLIBC_")
+                && let Some((version, _)) = rest.split_once(") =>")
+            {
+                required.push(version);
             }
         }
-        let numbers = |version: &str| {
-            version.split('.').map(|part| part.parse::<u32>().ok()).collect::<Option<Vec<_>>>()
-        };
-        asked.retain(|version| numbers(version).is_some());
-        asked.into_iter().max_by_key(|version| numbers(version))
+
+        // Compare by number, since 2.34 is newer than 2.9. Names such as `GLIBC_ABI_DT_RELR` are not versions.
+        required.retain(|version| version_numbers(version).is_some());
+        required.into_iter().max_by_key(|version| version_numbers(version))
     }
 
-    /// Parses lines such as `libz.so.1 => /opt/lib/libz.so.1 (0x7f00)`.
+    /// The paths of all libraries, from lines such as `libz.so.1 => /opt/lib/libz.so.1 (0x7f00)`.
     fn paths(&self) -> impl Iterator<Item = &Path> {
-        let lines = self.listing.lines();
-        lines.filter_map(|line| Some(Path::new(line.split_once(" => ")?.1.rsplit_once(" (0x")?.0)))
+        self.listing.lines().filter_map(|line| {
+            let (_name, resolved) = line.split_once(" => ")?;
+            let (path, _address) = resolved.rsplit_once(" (0x")?;
+            Some(Path::new(path))
+        })
     }
 
     fn libc_dir(&self) -> Option<&Path> {
         self.paths().find(|path| path.ends_with("libc.so.6"))?.parent()
     }
 
+    /// The libraries outside the system's directories.
     fn user_libraries(&self) -> impl Iterator<Item = &Path> {
-        // The C library must match the guest's loader, wherever the host keeps it.
+        // The directory of the C library always counts as a system directory, wherever it is, because that library must
+        // match the guest's loader.
         let libc_dir = self.libc_dir();
         let is_system = move |path: &Path| {
             path.parent() == libc_dir || SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
@@ -124,28 +142,41 @@ impl Libraries {
     }
 }
 
-/// If a program has failed because the guest's loader cannot find a library, reports that with a hint.
+/// Parses `2.34` into `[2, 34]`.
+fn version_numbers(version: &str) -> Option<Vec<u32>> {
+    version.split('.').map(|part| part.parse::<u32>().ok()).collect()
+}
+
+/// Checks whether a program has failed because the guest's loader cannot satisfy its needs, and if so prints a hint.
+/// `program` is its guest path, and `search_path` the `LD_LIBRARY_PATH` that it ran with.
 pub(super) async fn explain_start_failure(
     vm: &Vm,
     code: u8,
-    guest: &Path,
+    program: &Path,
     search_path: Option<&OsStr>,
 ) {
-    if code != 1 && code != 127 {
+    // The loader exits with 127 if a library is missing, and with 1 if a library is too old.
+    if code != exit_code::PROGRAM_NOT_FOUND && code != 1 {
         return;
     }
     let mut ldd = vm.command("ldd");
-    ldd.arg(guest).envs(search_path.map(|path| (LIBRARY_PATH, path)));
-    // The program has failed either way.
+    ldd.arg(program);
+    if let Some(path) = search_path {
+        ldd.env(LIBRARY_PATH, path);
+    }
+
+    // This is only a diagnosis, so its own failure is not worth reporting.
     let Ok(output) = ldd.output().await else { return };
-    let said = [output.stdout_text(), output.stderr_text()].join("\n");
-    let Some(line) = said.lines().find(|line| line.contains("not found") && line.contains(".so"))
+    let text = [output.stdout_text(), output.stderr_text()].join("\n");
+    let Some(line) = text.lines().find(|line| line.contains("not found") && line.contains(".so"))
     else {
         return;
     };
-    let name = guest.file_name().unwrap_or_default().display();
+
+    let name = program.file_name().unwrap_or_default().display();
     report::failed_with_cause(&format!("{name} cannot start in the guest"), line.trim());
-    report::hint(if line.contains("=> not found") {
+    let is_library_missing = line.contains("=> not found");
+    report::hint(if is_library_missing {
         "install the library in the guest with --packages, or use the host's with --host-root"
     } else {
         "use --host-root or an image at least as recent as the host's OS, or build for x86_64-unknown-linux-musl"

@@ -1,4 +1,4 @@
-//! Owns `logs`: prints the console output, with control characters made harmless.
+//! `fleetbox logs` prints a VM's console output. The guest is not trusted, so control characters are escaped.
 
 use std::io::Write;
 
@@ -13,7 +13,10 @@ pub(super) async fn run(args: Logs) -> Outcome {
     let vm = find_vm(&args.name)?;
     let bytes = vm.console_log().await?;
     let text = harmless(&bytes);
-    let text = args.tail.map_or(text.as_str(), |lines| last_lines(&text, lines));
+    let text = match args.tail {
+        Some(lines) => last_lines(&text, lines),
+        None => text.as_str(),
+    };
     let written = std::io::stdout().write_all(text.as_bytes());
     if written.is_err() || !args.follow {
         return Ok(finish_output(written));
@@ -32,22 +35,27 @@ async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
         if written.is_err() {
             return Ok(finish_output(written));
         }
-        if bytes.is_empty() && vm.state().await? == State::Stopped {
-            return Ok(0);
-        }
         if bytes.is_empty() {
+            if vm.state().await? == State::Stopped {
+                return Ok(0);
+            }
             tokio::time::sleep(waits::CONSOLE_POLL).await;
         }
     }
 }
 
-pub(super) fn last_lines(text: &str, lines: usize) -> &str {
-    let body = text.strip_suffix('\n').unwrap_or(text);
-    let mut start = text.len();
-    if lines > 0 {
-        start = body.rmatch_indices('\n').nth(lines - 1).map_or(0, |(at, _)| at + 1);
+/// Returns the last `count` lines of the text, as `tail -n` would.
+pub(super) fn last_lines(text: &str, count: usize) -> &str {
+    if count == 0 {
+        return "";
     }
-    &text[start..]
+
+    // A final newline ends the last line, and does not begin another.
+    let body = text.strip_suffix('\n').unwrap_or(text);
+    match body.rmatch_indices('\n').nth(count - 1) {
+        Some((newline, _)) => &text[newline + 1..],
+        None => text,
+    }
 }
 
 #[cfg(test)]

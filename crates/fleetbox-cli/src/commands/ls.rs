@@ -1,8 +1,8 @@
-//! Owns `ls`: lists the VMs of this state directory.
+//! `fleetbox ls` lists VMs as a table, as JSON, or by name only. VMs that are stored but unusable are listed too.
 
 use std::io::Write;
 
-use fleetbox::{UnusableKind, VmInfo};
+use fleetbox::{Unusable, UnusableKind, VmInfo};
 use serde::Serialize;
 
 use super::{Selection, finish_output, list_unusable, report_errors, without_unreachable_hosts};
@@ -31,49 +31,65 @@ enum Row<'a> {
 }
 
 pub(super) async fn run(args: Ls) -> Outcome {
-    let chosen = Selection::resolve(&args.names, false)?;
-    let is_asked = |name: &str| args.names.is_empty() || chosen.names().contains(&name);
-    let (mut vms, mut worst) = (Vec::new(), 0);
-    for listed in without_unreachable_hosts(fleetbox::list().await?) {
-        match listed {
-            Ok(vm) if is_asked(&vm.name) => vms.push(vm),
-            Err(error) if error.vm_name().is_none_or(is_asked) => {
+    let selection = Selection::resolve(&args.names, false)?;
+    let is_selected = |name: &str| args.names.is_empty() || selection.names().contains(&name);
+
+    let mut vms = Vec::new();
+    let mut worst = 0;
+    for entry in without_unreachable_hosts(fleetbox::list().await?) {
+        match entry {
+            Ok(vm) if is_selected(&vm.name) => vms.push(vm),
+            // An error is reported unless it is about a VM that the user did not ask for.
+            Err(error) if error.vm_name().is_none_or(is_selected) => {
                 worst = worst.max(report_errors([&error]));
             }
             _ => {}
         }
     }
     let mut unusable = list_unusable(&[UnusableKind::Vm])?;
-    unusable.retain(|vm| is_asked(&vm.name));
-    if args.names.is_empty() && !args.quiet {
+    unusable.retain(|vm| is_selected(&vm.name));
+
+    if args.quiet {
+        return Ok(worst.max(finish_output(print_names(&vms, &unusable))));
+    }
+    if args.names.is_empty() {
         super::warn_about_go_vms();
     }
-    if vms.is_empty() && worst == 0 && !args.quiet {
+    if vms.is_empty() && worst == 0 {
         report::note("no VMs; `fleetbox up NAME` creates one");
     }
-    let code = finish_output(match args.output.output {
-        _ if args.quiet => {
-            let mut out = std::io::stdout().lock();
-            let mut names = vms.iter().map(|vm| &vm.name).chain(unusable.iter().map(|vm| &vm.name));
-            names.try_for_each(|name| writeln!(out, "{name}"))
-        }
-        Format::Json => {
-            let unusable = unusable.iter().map(|vm| Row::Unusable {
-                name: &vm.name,
-                cluster: vm.cluster.as_deref(),
-                state: render::UNUSABLE,
-                error: vm.error.message().to_owned(),
-                host: vm.host(),
-            });
-            render::json(
-                &vms.iter()
-                    .map(|info| Row::Vm { info, go: render::GoFields::new(info) })
-                    .chain(unusable)
-                    .collect::<Vec<_>>(),
-            )
-        }
+    let written = match args.output.output {
+        Format::Json => print_json(&vms, &unusable),
         Format::Text if vms.is_empty() && unusable.is_empty() => Ok(()),
         Format::Text => render::vms_table(&vms, &unusable),
-    });
-    Ok(worst.max(code))
+    };
+    Ok(worst.max(finish_output(written)))
+}
+
+fn print_names(vms: &[VmInfo], unusable: &[Unusable]) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    for vm in vms {
+        writeln!(out, "{}", vm.name)?;
+    }
+    for vm in unusable {
+        writeln!(out, "{}", vm.name)?;
+    }
+    Ok(())
+}
+
+fn print_json(vms: &[VmInfo], unusable: &[Unusable]) -> std::io::Result<()> {
+    let mut rows = Vec::new();
+    for info in vms {
+        rows.push(Row::Vm { info, go: render::GoFields::new(info) });
+    }
+    for vm in unusable {
+        rows.push(Row::Unusable {
+            name: &vm.name,
+            cluster: vm.cluster.as_deref(),
+            state: render::UNUSABLE,
+            error: vm.error.message().to_owned(),
+            host: vm.host(),
+        });
+    }
+    render::json(&rows)
 }

@@ -1,4 +1,19 @@
-//! Owns the dispatch from a parsed command to the module that runs it, and what several commands share.
+//! Implements the commands. [`run()`] passes a parsed command to the file of the same name.
+//!
+//! A command looks up its VMs, calls the library, prints the result, and returns an exit code. It returns an error only
+//! if it cannot go on, and `main` then reports that. A command that acts on several VMs reports each failure itself,
+//! continues with the others, and exits with the highest code. This file contains the functions for these common steps.
+//!
+//! Some files serve several commands:
+//!
+//! - `vm_options` applies the options of a new VM to the library's builder.
+//! - `process` builds a guest command, and `ssh` connects it to this process's streams and signals.
+//! - `run` and `runner` share `libraries` (a host program's shared libraries), `timeout` and `verdict` (the health
+//!   check).
+//! - `test` and `fault test` share `test_vms`.
+//!
+//! A command may be called from inside `fleetbox test`. `harness::nested` then translates the test's labels to VM
+//! names, and hands some operations to the test's process, which holds the VMs.
 
 mod cache;
 mod console;
@@ -10,14 +25,15 @@ mod doctor;
 mod down;
 mod fault;
 mod health;
+mod host_files;
 mod image;
 mod inspect;
 mod libraries;
 mod logs;
 mod ls;
-mod vm_options;
 mod net;
 mod net_run;
+mod net_show;
 mod port;
 mod process;
 mod prune;
@@ -26,42 +42,42 @@ mod resume;
 mod rm;
 mod run;
 mod runner;
-mod timeout;
-mod host_files;
 mod setup_inputs;
 mod shell;
 mod snapshot;
 mod ssh;
+mod ssh_config;
+mod ssh_proxy;
 mod test;
 mod test_vms;
+mod timeout;
 mod up;
 mod verdict;
+mod version;
+mod vm_options;
 mod wait;
 mod warm;
 
 use std::future::Future;
 use std::io::Write;
 
-use clap::CommandFactory;
-use fleetbox::__private::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
 use fleetbox::{Error, ErrorKind, Unusable, UnusableKind, Vm};
-use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::args::existing::Names;
-use crate::args::{Args, Command, CompletionShell, Format, Output};
+use crate::args::Command;
 use crate::harness::nested;
-use crate::{Outcome, render, report};
+use crate::{Outcome, exit_code, report};
 
 pub(crate) async fn run(command: Command) -> Outcome {
-    // An engine on another host does this itself.
-    if command.prunes_first() && remote_host().is_empty() {
-        // What killed processes left is gone before any command looks at the VMs. If that fails, the command
-        // reports what is wrong with the state directory.
-        if let Err(e) = fleetbox::prune().await {
-            log::warn!("remove what killed processes left: {}", e.report());
-        }
+    // Remove the leftovers of killed processes before the command looks at the VMs. A remote engine does that itself.
+    // A failure is only logged, because the command will then report what is wrong with the state directory.
+    if command.prunes_first()
+        && !is_remote()
+        && let Err(e) = fleetbox::prune().await
+    {
+        log::warn!("remove what killed processes left: {}", e.report());
     }
+
     match command {
         Command::Up(args) => up::run(*args).await,
         Command::Down(args) => down::run(args).await,
@@ -77,7 +93,8 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Wait(args) => wait::run(*args).await,
         Command::Health(args) => health::run(args).await,
         Command::Guard { directory } => {
-            Ok(crate::harness::guard::run(&directory).await.map(|()| 0)?)
+            crate::harness::guard::run(&directory).await?;
+            Ok(0)
         }
         Command::NoteRun { began_unix_ns, reports } => {
             let began = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(began_unix_ns);
@@ -88,7 +105,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Exec(args) => ssh::exec(args).await,
         Command::Container(command) => container::run(command).await,
         Command::Cp(args) => cp::run(args).await,
-        Command::SshConfig(args) => ssh_config(args).await,
+        Command::SshConfig(args) => ssh_config::run(args).await,
         Command::Logs(args) => logs::run(args).await,
         Command::Console(args) => console::run(&args.name).await,
         Command::Dump(args) => {
@@ -109,75 +126,95 @@ pub(crate) async fn run(command: Command) -> Outcome {
             fleetbox::__private::until_idle(idle).await.map(|()| 0)
         }
         Command::Serve { .. } => fleetbox::__private::serve_stdio().await.map(|()| 0),
-        Command::Version(args) => version(&args),
+        Command::Version(args) => version::run(&args),
         Command::Completion { shell } => shell::completion(shell),
         Command::Man { directory } => shell::man(&directory),
         Command::Keeper { name } => {
             fleetbox::__private::keep_connection(&Vm::find(&name)?).await.map(|()| 0)
         }
-        Command::Proxy { name, port } => ssh::proxy(&name, port).await,
+        Command::Proxy { name, port } => ssh_proxy::run(&name, port).await,
     }
 }
 
-/// The address of the other host; empty for this one.
+/// The value of `FLEETBOX_HOST`, which is empty if the VMs run on this host.
 pub(crate) fn remote_host() -> String {
     std::env::var(fleetbox::__private::HOST).unwrap_or_default()
 }
 
-/// The VMs that names of VMs and clusters stand for, in order and without duplicates.
+pub(crate) fn is_remote() -> bool {
+    !remote_host().is_empty()
+}
+
+/// The VMs that a list of VM and cluster names refers to, in order and without duplicates.
 #[derive(Default)]
 struct Selection {
     vms: Vec<Vm>,
+    /// VMs that are stored but cannot be used, for example because their record is unreadable. They have no [`Vm`]
+    /// handle, but can still be listed and removed.
     unusable: Vec<Unusable>,
 }
 
 impl Selection {
-    /// With `lenient`, a name that stands for nothing is no error.
-    fn resolve(names: &[String], lenient: bool) -> Result<Self, Error> {
-        let (mut chosen, mut unusable) = (Self::default(), list_unusable(&[UnusableKind::Vm])?);
+    /// Looks up the names. With `ignore_missing`, a name that does not exist is skipped instead of being an error.
+    fn resolve(names: &[String], ignore_missing: bool) -> Result<Self, Error> {
+        let mut selection = Self::default();
+        let mut all_unusable = list_unusable(&[UnusableKind::Vm])?;
         for name in names {
             let name = &nested::resolve(name);
-            let is_vm = !Vm::find(name).is_err_and(|e| e.kind() == ErrorKind::NotFound);
-            let is_named =
-                |vm: &Unusable| vm.name == *name || !is_vm && vm.cluster.as_ref() == Some(name);
-            chosen.unusable.extend(unusable.extract_if(.., |vm| is_named(vm)));
+
+            // `fleetbox::resolve` cannot return unusable VMs, so select them here by the same rule: a name refers to a
+            // cluster only if no VM has that name.
+            let is_cluster = Vm::find(name).is_err_and(|e| e.kind() == ErrorKind::NotFound);
+            let is_selected = |vm: &Unusable| {
+                vm.name == *name || (is_cluster && vm.cluster.as_ref() == Some(name))
+            };
+            selection.unusable.extend(all_unusable.extract_if(.., |vm| is_selected(vm)));
+
             let vms = match fleetbox::resolve(name) {
-                Err(e) if lenient && e.kind() == ErrorKind::NotFound => continue,
-                Err(e) if chosen.unusable.iter().any(|vm| e.vm_name() == Some(&vm.name)) => {
+                Ok(vms) => vms,
+                Err(e) if ignore_missing && e.kind() == ErrorKind::NotFound => continue,
+                // The error is about an unusable VM that has been selected. The caller decides what to do about it.
+                Err(e) if selection.unusable.iter().any(|vm| e.vm_name() == Some(&vm.name)) => {
                     continue;
                 }
-                vms => vms?,
+                Err(e) => return Err(e),
             };
             for vm in vms {
-                if chosen.vms.iter().all(|known| known.name() != vm.name()) {
-                    chosen.vms.push(vm);
+                if selection.vms.iter().all(|known| known.name() != vm.name()) {
+                    selection.vms.push(vm);
                 }
             }
         }
-        Ok(chosen)
+        Ok(selection)
     }
 
     fn names(&self) -> Vec<&str> {
-        self.vms
-            .iter()
-            .map(Vm::name)
-            .chain(self.unusable.iter().map(|vm| vm.name.as_str()))
-            .collect()
+        let usable = self.vms.iter().map(Vm::name);
+        let unusable = self.unusable.iter().map(|vm| vm.name.as_str());
+        usable.chain(unusable).collect()
     }
 }
 
-/// The names for `--all`. Fails if a host does not answer, because its VMs would be missed.
+/// The names of all VMs, for `--all`. Fails if a host does not answer, because its VMs would be missed.
 async fn all_names() -> Result<Vec<String>, Error> {
     warn_about_go_vms();
-    let name = |listed: Result<fleetbox::VmInfo, Error>| match listed {
-        Ok(vm) => Ok(vm.name),
-        Err(error) => error.vm_name().map(str::to_owned).ok_or(error),
-    };
-    fleetbox::list().await?.into_iter().map(name).collect()
+    let mut names = Vec::new();
+    for entry in fleetbox::list().await? {
+        match entry {
+            Ok(vm) => names.push(vm.name),
+            // An error that names a VM stands for an unusable VM, which `--all` includes.
+            Err(error) => match error.vm_name() {
+                Some(name) => names.push(name.to_owned()),
+                None => return Err(error),
+            },
+        }
+    }
+    Ok(names)
 }
 
+/// The earlier Go implementation uses the same state directory, but its VMs are neither listed nor changed.
 fn warn_about_go_vms() {
-    if remote_host().is_empty()
+    if !is_remote()
         && let Ok(names) = fleetbox::__private::go_vms()
         && let Some(first) = names.first()
     {
@@ -188,15 +225,20 @@ fn warn_about_go_vms() {
     }
 }
 
-/// The VMs that the names stand for. One that is unusable is the error.
+/// Looks up VM and cluster names. Fails if any of the VMs is unusable.
 fn resolve_all(names: &[String]) -> Result<Vec<Vm>, Error> {
     let Selection { vms, unusable } = Selection::resolve(names, false)?;
-    unusable.into_iter().next().map_or(Ok(vms), |vm| Err(vm.error))
+    match unusable.into_iter().next() {
+        Some(vm) => Err(vm.error),
+        None => Ok(vms),
+    }
 }
 
-/// What is stored, of those kinds, but cannot be used.
+/// Lists the items of these kinds that are stored but cannot be used.
 fn list_unusable(kinds: &[UnusableKind]) -> Result<Vec<Unusable>, Error> {
-    Ok(fleetbox::unusable()?.into_iter().filter(|found| kinds.contains(&found.kind)).collect())
+    let mut items = fleetbox::unusable()?;
+    items.retain(|item| kinds.contains(&item.kind));
+    Ok(items)
 }
 
 /// Drops the errors for hosts that did not answer from a listing. The user has already been warned about those.
@@ -209,98 +251,48 @@ fn without_unreachable_hosts<T>(mut listing: Vec<Result<T, Error>>) -> Vec<Resul
     listing
 }
 
-/// Reports each error, and returns the highest exit code.
+/// Reports each error, and returns the highest exit code, or 0 if there are no errors.
 fn report_errors<'a>(errors: impl IntoIterator<Item = &'a Error>) -> u8 {
-    errors.into_iter().inspect(|error| report::error(error)).map(crate::code_of).max().unwrap_or(0)
+    let mut worst = 0;
+    for error in errors {
+        report::error(error);
+        worst = worst.max(exit_code::for_error(error));
+    }
+    worst
 }
 
-/// Runs `act` on all VMs at once. Reports each failure and returns the highest exit code.
-async fn for_each_vm<F>(names: &[String], act: impl Fn(Vm) -> F) -> Outcome
+/// Runs `action` on all the named VMs concurrently. Reports each failure, and returns the highest exit code.
+async fn for_each_vm<F>(names: &[String], action: impl Fn(Vm) -> F) -> Outcome
 where
     F: Future<Output = Result<(), Error>> + Send + 'static,
 {
-    let mut acts = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let Selection { vms, unusable } = Selection::resolve(names, false)?;
     for vm in vms {
-        acts.spawn(act(vm));
+        tasks.spawn(action(vm));
     }
+
     let mut worst = report_errors(unusable.iter().map(|vm| &vm.error));
-    while let Some(joined) = acts.join_next().await {
+    while let Some(joined) = tasks.join_next().await {
         match joined {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                report::error(&error);
-                worst = worst.max(crate::code_of(&error));
-            }
-            Err(_) => worst = 70,
+            Ok(Err(error)) => worst = worst.max(report_errors([&error])),
+            // The task has panicked.
+            Err(_) => worst = exit_code::INTERNAL,
         }
     }
     Ok(worst)
 }
 
-/// The exit code of writing to standard output. A closed pipe, as `head` leaves behind, is not a failure.
+/// Flushes standard output, and turns the result of writing to it into an exit code. A closed pipe, as in
+/// `fleetbox ls | head`, is not a failure.
 #[must_use]
 pub(crate) fn finish_output(written: std::io::Result<()>) -> u8 {
     match written.and_then(|()| std::io::stdout().flush()) {
         Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
             report::failed_with_cause("cannot write to standard output", &e);
-            1
+            exit_code::FAILED
         }
         _ => 0,
     }
-}
-
-async fn ssh_config(args: Names) -> Outcome {
-    let mut worst = 0;
-    let vms = if args.names.is_empty() {
-        let mut vms = Vec::new();
-        for info in without_unreachable_hosts(fleetbox::list().await?) {
-            match info {
-                Ok(info) => vms.push(Vm::find(&info.name)?),
-                Err(error) => worst = worst.max(report_errors([&error])),
-            }
-        }
-        vms
-    } else {
-        resolve_all(&args.names)?
-    };
-    if vms.is_empty() && worst == 0 {
-        report::note("no VMs; `fleetbox up NAME` creates one");
-    }
-    let own = std::env::current_exe().unwrap_or_else(|_| "fleetbox".into());
-    let mut text = String::new();
-    for vm in &vms {
-        text.push_str(&vm.ssh_config(&own)?);
-    }
-    Ok(worst.max(finish_output(std::io::stdout().write_all(text.as_bytes()))))
-}
-
-#[derive(Serialize)]
-struct VersionReport {
-    version: &'static str,
-    protocol: u32,
-    engine_protocol: u32,
-    build: &'static str,
-    image_tag: &'static str,
-    commit: Option<&'static str>,
-}
-
-fn version(args: &Output) -> Outcome {
-    let version = VersionReport {
-        version: env!("CARGO_PKG_VERSION"),
-        protocol: fleetbox::PROTOCOL,
-        engine_protocol: ENGINE_PROTOCOL,
-        build: BUILD,
-        image_tag: IMAGE_TAG,
-        commit: Some(env!("SOURCE_COMMIT")).filter(|commit| !commit.is_empty()),
-    };
-    let origin = version.commit.map_or_default(|commit| format!(" from commit {commit}"));
-    Ok(finish_output(match args.output {
-        Format::Text => writeln!(
-            std::io::stdout(),
-            "fleetbox {} (engine protocol {ENGINE_PROTOCOL}, build {BUILD}){origin}",
-            version.version
-        ),
-        Format::Json => render::json(&version),
-    }))
 }

@@ -1,4 +1,5 @@
-//! `net run`: runs a host program in a cluster's network, and exits as a shell would.
+//! `fleetbox net run` runs a host program inside a cluster's network, where it can reach the VMs by name. It forwards
+//! SIGINT and SIGTERM to the program, and exits with the code that a shell would report.
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, IsTerminal};
@@ -8,7 +9,7 @@ use fleetbox::{Cluster, State};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
 pub(super) async fn run(cluster: &Cluster, words: &[OsString]) -> Outcome {
     let mut command = tokio::process::Command::from(cluster.host_command(&words[0]).await?);
@@ -18,10 +19,14 @@ pub(super) async fn run(cluster: &Cluster, words: &[OsString]) -> Outcome {
         Ok(child) => child,
         Err(e) => {
             report::failed_with_cause(&format!("cannot run {}", words[0].display()), &e);
-            return Ok(if e.kind() == ErrorKind::NotFound { 127 } else { 126 });
+            return Ok(match e.kind() {
+                ErrorKind::NotFound => exit_code::PROGRAM_NOT_FOUND,
+                _ => exit_code::CANNOT_EXECUTE,
+            });
         }
     };
-    // A terminal sends Ctrl-C to the program itself.
+
+    // A terminal sends Ctrl-C to the program directly, so forwarding it would deliver it twice.
     let has_terminal = std::io::stdin().is_terminal();
     let status = loop {
         let received = tokio::select! {
@@ -33,11 +38,14 @@ pub(super) async fn run(cluster: &Cluster, words: &[OsString]) -> Outcome {
             kill_process(pid, received).map_err(std::io::Error::from)?;
         }
     };
+
+    // The program is killed when the cluster stops, which would otherwise look mysterious.
     if status.signal() == Some(Signal::KILL.as_raw()) && !is_running(cluster).await {
         report::warning(&format!("the program was killed because {} has stopped", cluster.name()));
     }
-    let code = status.code().or(status.signal().map(|number| 128 + number));
-    Ok(code.and_then(|code| code.try_into().ok()).unwrap_or(255))
+    let signal_code = status.signal().map(|number| i32::from(exit_code::SIGNAL_BASE) + number);
+    let Some(code) = status.code().or(signal_code) else { return Ok(exit_code::NO_RESULT) };
+    Ok(u8::try_from(code).unwrap_or(exit_code::NO_RESULT))
 }
 
 async fn is_running(cluster: &Cluster) -> bool {

@@ -1,18 +1,20 @@
-//! Owns `port`: forwards an address of the host to a port of a VM. The holder relays the connections, so the address
-//! works for as long as the VM runs.
+//! `fleetbox port` forwards a host address to a port of a VM, and prints that address.
+//!
+//! For a local VM, the holder relays the connections, so the address keeps working after this command has exited. For a
+//! VM on a remote host, the process that opened the forward relays them, and must stay.
 
 use std::io::Write;
 
 use super::finish_output;
-use crate::Outcome;
 use crate::args::existing::Port;
 use crate::harness::nested::{self, find_vm};
 use crate::harness::protocol::NestedAction;
+use crate::{Outcome, report, waits};
 
 pub(super) async fn run(args: Port) -> Outcome {
     let vm = find_vm(&args.name)?;
     if args.publish.is_none() && nested::is_test_vm(vm.name()) {
-        // A forward to a remote host lasts as long as the process that opened it, so the test opens it.
+        // Let the test's process open the forward, so that it lasts for the whole test even on a remote host.
         let forward = NestedAction::Forward { port: args.port, listen: args.listen };
         let address: std::net::SocketAddr = nested::ask(&vm, forward).await?;
         return Ok(finish_output(writeln!(std::io::stdout(), "{address}")));
@@ -22,12 +24,12 @@ pub(super) async fn run(args: Port) -> Outcome {
         None => vm.forward_at(args.port, args.listen).await?,
     };
     let code = finish_output(writeln!(std::io::stdout(), "{address}"));
-    if !super::remote_host().is_empty() {
-        crate::report::warning(
+    if super::is_remote() {
+        report::warning(
             "the VM is on a remote host, so the address works only while this command runs",
         );
         while vm.state().await? != fleetbox::State::Stopped {
-            tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+            tokio::time::sleep(waits::REMOTE_VM_POLL).await;
         }
     }
     Ok(code)

@@ -1,4 +1,5 @@
-//! Owns building a guest's command from the options of `run` and `exec`, and telling whether those options kept it from starting.
+//! Builds a guest command with the user, working directory and variables that `run`, `exec` and similar commands were
+//! given. After a failure, it also finds out whether those options kept the program from starting at all.
 
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -7,10 +8,11 @@ use fleetbox::__private::{AGENT_HINT, SHARE_STREAMS, guest_script, new_error, vi
 use fleetbox::{Command, Error, ErrorKind, Via, Vm, harmless};
 
 use crate::args::process::Process;
+use crate::exit_code;
 
 /// Starts the login shell of the user that the command runs as.
 const LOGIN_SHELL: &str = "exec \"${SHELL:-/bin/sh}\" -l";
-/// Passes the first argument of `sh`, a shell command line, to the shell of the user that the command runs as.
+/// A script for `sh -c` that passes its first argument, a command line, to the shell of the user that it runs as.
 const RUN_SHELL_LINE: &str = "exec \"${SHELL:-/bin/sh}\" -c \"$1\"";
 
 const PROBE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -18,10 +20,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The command to run.
 pub(super) enum Program<'a> {
     LoginShell,
+    /// A command line for the user's shell.
     Line(&'a OsStr),
     /// A program and its arguments, which no shell interprets.
     Words(&'a [OsString]),
-    /// The same in the VM's container.
+    /// A program and its arguments, to run in the VM's container.
     InContainer(&'a [OsString]),
 }
 
@@ -53,30 +56,39 @@ pub(super) async fn build_command(
         }
         return Ok(command);
     }
-    let user = match &options.user {
-        Some(user) if *user != vm.info().await?.user => user,
-        _ => return Ok(as_login_user(vm, options, program)),
-    };
-    Ok(as_other_user(vm, options, user, program))
+    if let Some(user) = &options.user
+        && *user != vm.info().await?.user
+    {
+        return Ok(as_other_user(vm, options, user, program));
+    }
+    Ok(as_login_user(vm, options, program))
 }
 
-/// Fails if the exit code is not the program's own, because sudo refuses or its user, directory or container does not exist.
+/// Returns an error if the program never started, because sudo refused, or because its user, directory or container
+/// does not exist. `code` is the exit code that the command returned.
 ///
-/// sudo, `cd` and podman report that with codes that any program may use. So this tries `true` with the same options.
+/// sudo, `cd` and podman report these problems with exit codes that any program may use too. A test that expects its
+/// program to fail would then pass for the wrong reason. To tell the cases apart, this runs `true` with the same
+/// options.
 pub(super) async fn check_started(
     vm: &Vm,
     options: &Process,
     program: &Program<'_>,
     code: u8,
 ) -> Result<(), Error> {
-    let words = [OsString::from("true")];
+    // podman fails with 125 to 127 or 255, and sudo and `cd` with 1. Any other code is the program's own.
+    let probe_words = [OsString::from("true")];
     let probe = match program {
-        Program::InContainer(_) if matches!(code, 125..=127 | 255) => Program::InContainer(&words),
+        Program::InContainer(_) if matches!(code, 125..=127 | 255) => {
+            Program::InContainer(&probe_words)
+        }
         Program::InContainer(_) => return Ok(()),
-        _ if code == 1 => Program::Words(&words),
+        _ if code == 1 => Program::Words(&probe_words),
         _ => return Ok(()),
     };
-    if code == 127
+
+    // "Command not found" may mean that the VM has no container. Asking for its logs gives a clear error for that.
+    if code == exit_code::PROGRAM_NOT_FOUND
         && let Err(error) = vm.container().logs().await
         && error.kind() == ErrorKind::NotFound
     {
@@ -85,27 +97,33 @@ pub(super) async fn check_started(
     if options.user.is_none() && options.workdir.is_none() {
         return Ok(());
     }
-    let try_with = async |options: &Process| {
+
+    // The options are to blame if `true` fails with them in the same way as the program did...
+    let run_probe = async |options: &Process| {
         build_command(vm, options, &probe).await?.timeout(PROBE_TIMEOUT).run().await
     };
-    let Err(failure) = try_with(options).await else { return Ok(()) };
-    // A container may have no `true` at all.
-    if let Some(output) =
-        failure.output().filter(|output| output.status.code() == Some(code.into()))
-        && try_with(&Process::default()).await.is_ok()
-    {
-        let message =
-            format!("cannot start the command: {:.500}", harmless(output.stderr.trim_ascii()));
-        let as_root = Process { user: Some("root".to_owned()), ..Process::default() };
-        let uses_sudo = options.user.is_some() && via_of(vm) == Via::Ssh;
-        // That is the guest's state rather than a wrong request, so a test may expect it.
-        if uses_sudo && try_with(&as_root).await.is_err() {
-            return Err(new_error(ErrorKind::CommandFailed, message, Some(AGENT_HINT)));
-        }
-        let hint = "check that its user and working directory exist in the guest";
-        return Err(new_error(ErrorKind::InvalidSpec, message, Some(hint)));
+    let Err(failure) = run_probe(options).await else { return Ok(()) };
+    let Some(output) = failure.output() else { return Ok(()) };
+    if output.status.code() != Some(i32::from(code)) {
+        return Ok(());
     }
-    Ok(())
+
+    // ...and succeeds without them. A container may have no `true` at all.
+    if run_probe(&Process::default()).await.is_err() {
+        return Ok(());
+    }
+
+    let message =
+        format!("cannot start the command: {:.500}", harmless(output.stderr.trim_ascii()));
+    // If sudo does not even work for root, the cause is the guest's state rather than a wrong request. That gets
+    // another kind of error, because a test may expect it.
+    let as_root = Process { user: Some("root".to_owned()), ..Process::default() };
+    let uses_sudo = options.user.is_some() && via_of(vm) == Via::Ssh;
+    if uses_sudo && run_probe(&as_root).await.is_err() {
+        return Err(new_error(ErrorKind::CommandFailed, message, Some(AGENT_HINT)));
+    }
+    let hint = "check that its user and working directory exist in the guest";
+    Err(new_error(ErrorKind::InvalidSpec, message, Some(hint)))
 }
 
 fn as_login_user(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
@@ -130,23 +148,33 @@ fn as_login_user(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
     command
 }
 
-/// sudo clears the environment and does not change the directory, so a shell that sudo starts sets both. The shell's
-/// script contains only the names of variables; everything else is passed as arguments and needs no quoting.
+/// Builds a command that runs the program as a user other than the login user.
+///
+/// sudo clears the environment and does not change the directory, so it starts a shell whose script does both. The
+/// script contains only the names of the variables. The directory, the values and the program are its arguments, in
+/// that order, so they need no quoting.
 fn as_other_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Command {
-    let mut script = match options.workdir {
-        Some(_) => "cd -- \"$1\" || exit 1; shift; ".to_owned(),
-        // A user may have no home, and not be able to read the login's.
-        None => "cd 2>/dev/null || cd /; ".to_owned(),
-    };
-    let exports = options.env.iter();
-    script.extend(exports.map(|(name, _)| format!("{name}=$1; export {name}; shift; ")));
+    // sudo logs the script. This comment marks the log entry as fleetbox's own, so that `wait --journal` ignores it.
+    let mut script = "# FLEETBOX_COMMAND=\n".to_owned();
+    if options.workdir.is_some() {
+        script.push_str("cd -- \"$1\" || exit 1; shift; ");
+    } else {
+        // The user may have no home directory, and may not be able to read the login user's.
+        script.push_str("cd 2>/dev/null || cd /; ");
+    }
+    let names = options.env.iter().map(|(name, _)| name);
+    script.extend(names.map(|name| format!("{name}=$1; export {name}; shift; ")));
     script.push_str("exec \"$@\"");
-    // This comment tells `wait --journal` that what sudo logs here is fleetbox's own.
-    script.insert_str(0, "# FLEETBOX_COMMAND=\n");
+
     let mut command = shell_as(vm, user);
     command.args(["-c", &script, "sh"]);
-    command.args(&options.workdir).args(options.env.iter().map(|(_, value)| value));
+    if let Some(dir) = &options.workdir {
+        command.arg(dir);
+    }
+    command.args(options.env.iter().map(|(_, value)| value));
     command.args(program.words());
+
+    // Error messages should name the user's program, not this wrapper.
     let shown = match program {
         Program::LoginShell => "$SHELL".into(),
         Program::Line(line) => line.into(),
@@ -158,21 +186,26 @@ fn as_other_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) 
 
 /// A command that starts `sh` as that user. The caller adds the arguments.
 fn shell_as(vm: &Vm, user: &str) -> Command {
+    // The agent runs as root, and can switch users without sudo.
     if via_of(vm) == Via::Agent {
         let mut command = vm.command("sh");
         command.user(sudo_user(user));
         return command;
     }
-    let is_root = matches!(user, "root" | "0");
-    let mut command = if is_root { vm.command("sudo") } else { guest_script(vm, SHARE_STREAMS) };
-    if !is_root {
-        command.arg("sudo");
-    }
+    let mut command = if matches!(user, "root" | "0") {
+        vm.command("sudo")
+    } else {
+        // The command's pipes belong to the login user, so another user could not open /dev/stdout. This script opens
+        // them to everyone before it runs sudo.
+        let mut wrapper = guest_script(vm, SHARE_STREAMS);
+        wrapper.arg("sudo");
+        wrapper
+    };
     command.args(["-n", "-H"]).arg(format!("--user={}", sudo_user(user))).args(["--", "sh"]);
     command
 }
 
-/// The user as sudo expects it: a uid has a `#` before it.
+/// Writes a user as sudo and the agent expect it: a numeric user ID gets a `#` in front.
 fn sudo_user(user: &str) -> String {
     let is_uid = !user.is_empty() && user.bytes().all(|b| b.is_ascii_digit());
     if is_uid { format!("#{user}") } else { user.to_owned() }

@@ -1,4 +1,4 @@
-//! Owns `prune`: removes the leftovers of killed processes and unusable golden snapshots, and lists them.
+//! `fleetbox prune` removes the leftovers of killed processes and unusable golden snapshots, and lists what it removed.
 
 use std::io::Write;
 
@@ -13,7 +13,7 @@ pub(super) async fn run(args: &Output) -> Outcome {
     for golden in list_unusable(&[UnusableKind::Golden])? {
         match golden.remove().await {
             Ok(()) => removed.push(golden.path),
-            // VMs run on it.
+            // Running VMs still use it.
             Err(e) if e.kind() == ErrorKind::Conflict => {}
             Err(e) => return Err(e),
         }

@@ -1,4 +1,4 @@
-//! Owns `restart`: reboots running VMs and starts stopped ones, all at once.
+//! `fleetbox restart` reboots running VMs and starts stopped ones, concurrently.
 
 use fleetbox::__private::via_of;
 use fleetbox::{Error, State, Via, Vm};
@@ -18,6 +18,8 @@ pub(super) async fn run(args: Restart) -> Outcome {
 async fn restart(vm: Vm, via: Option<Via>, display: ProgressDisplay) -> Result<(), Error> {
     let via = via.unwrap_or(via_of(&vm));
     let vm = vm.via(via);
+
+    // A test's VM is restarted by the test's process, which holds it.
     if nested::is_test_vm(vm.name()) {
         return nested::change_power(vm, PowerChange::Restart(via)).await;
     }
@@ -26,6 +28,8 @@ async fn restart(vm: Vm, via: Option<Via>, display: ProgressDisplay) -> Result<(
         vm.on_progress(progress);
         return vm.reboot().await;
     }
+
+    // As with `up`, the VM is detached, so that it keeps running after this process exits.
     let vm = Vm::builder(vm.name()).via(via).detached(true).on_progress(progress).start().await?;
     vm.release().await;
     Ok(())

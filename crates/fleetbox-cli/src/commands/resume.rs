@@ -1,4 +1,6 @@
-//! Owns `resume`: lets tests go on that stand still. It must not touch their VMs.
+//! `fleetbox resume` lets tests continue that are paused at a breakpoint, and prints the names of their clusters.
+//!
+//! It does not affect the VMs themselves. A VM whose CPUs are paused needs `fleetbox fault resume`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -11,17 +13,23 @@ use crate::{Outcome, report};
 pub(super) async fn run(names: Vec<String>) -> Outcome {
     let mut vms = resolve_all(&names)?;
     if names.is_empty() {
-        // VMs of other tests come and go meanwhile.
-        vms.extend(fleetbox::list().await?.iter().flatten().flat_map(|info| Vm::find(&info.name)));
+        // Other tests create and delete VMs all the time, so skip any that has disappeared.
+        for info in fleetbox::list().await?.iter().flatten() {
+            if let Ok(vm) = Vm::find(&info.name) {
+                vms.push(vm);
+            }
+        }
     }
+
     let mut resumed = BTreeSet::new();
     for vm in vms {
-        // A test that was resumed may be at its next breakpoint already.
         let Ok(info) = vm.info().await else { continue };
+        // Resume each cluster only once. By the time we get to its next VM, the test may be at its next breakpoint.
         if !resumed.contains(&info.cluster) && vm.leave_breakpoint()? {
             resumed.insert(info.cluster);
         }
     }
+
     if resumed.is_empty() {
         report::note(
             "no test is paused at a breakpoint; to resume a paused VM, use `fleetbox fault resume`",

@@ -1,4 +1,4 @@
-//! Owns `rm`: deletes VMs after asking the user.
+//! `fleetbox rm` deletes VMs and their disks, including unusable VMs. It asks the user first, unless told not to.
 
 use std::io::{BufRead, IsTerminal, Write};
 
@@ -6,39 +6,43 @@ use super::{Selection, report_errors};
 use crate::args::existing::Rm;
 use crate::harness::nested;
 use crate::harness::protocol::PowerChange;
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
 pub(super) async fn run(args: Rm) -> Outcome {
     let names = if args.all { super::all_names().await? } else { args.names };
-    let chosen = Selection::resolve(&names, args.force || args.all)?;
-    let names = chosen.names().join(", ");
+    // With `--all`, a VM may have been deleted since it was listed.
+    let ignore_missing = args.force || args.all;
+    let selection = Selection::resolve(&names, ignore_missing)?;
+    let names = selection.names().join(", ");
     if names.is_empty() {
         return Ok(0);
     }
     if !args.force && !args.yes {
         match confirm(&names) {
             Some(true) => {}
-            Some(false) => return Ok(1),
+            Some(false) => return Ok(exit_code::FAILED),
             None => {
                 let message = format!("cannot confirm deleting {names} without a terminal");
                 report::failed_with_hint(&message, "add --yes to delete without asking");
-                return Ok(2);
+                return Ok(exit_code::INVALID_REQUEST);
             }
         }
     }
     let mut worst = 0;
-    for vm in &chosen.vms {
-        worst = worst.max(report_errors(
-            &nested::change_power(vm.clone(), PowerChange::Destroy).await.err(),
-        ));
+    for vm in &selection.vms {
+        if let Err(error) = nested::change_power(vm.clone(), PowerChange::Destroy).await {
+            worst = worst.max(report_errors([&error]));
+        }
     }
-    for vm in &chosen.unusable {
-        worst = worst.max(report_errors(&vm.remove().await.err()));
+    for vm in &selection.unusable {
+        if let Err(error) = vm.remove().await {
+            worst = worst.max(report_errors([&error]));
+        }
     }
     Ok(worst)
 }
 
-/// The user's answer, or `None` if standard input is not a terminal.
+/// Asks whether to delete the VMs. Returns `None` if there is no terminal to ask on.
 fn confirm(names: &str) -> Option<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {

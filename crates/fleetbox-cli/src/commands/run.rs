@@ -1,6 +1,10 @@
-//! Owns `run`: runs a command in a new VM, which is deleted when the command ends in any way.
+//! `fleetbox run` runs a command in a new VM, and deletes the VM however the command ends.
+//!
+//! The command normally comes from the guest's image. If it begins with `./NAME` and that file exists only on the host,
+//! the file is copied in first, with its libraries. With `--share` or `--host-root`, `host_files` runs the command
+//! instead. `runner` and `crash` use this file's functions for their temporary VMs too.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
@@ -9,7 +13,7 @@ use fleetbox::{Error, Vm};
 use super::libraries::{self, Libraries};
 use super::process::{self, Program};
 use super::timeout::with_command_timeout;
-use super::verdict::{FailOn, HealthPolicy, TIMED_OUT};
+use super::verdict::{FailOn, HealthPolicy};
 use super::{host_files, ssh};
 use crate::args::process::Process;
 use crate::args::start::Run;
@@ -19,23 +23,31 @@ use crate::share::SharePlan;
 use crate::share::places::Places;
 use crate::share::scope::Scope;
 use crate::share::variables::LIBRARY_PATH;
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
-/// Where a host program goes if it does not run in the login's home directory.
+/// The guest directory for a host program that does not run in the login user's home directory.
 const SHARED_DIR: &str = "/tmp/fleetbox-run";
 
 pub(super) async fn run(args: Run) -> Outcome {
     let additions = &args.machine.additions;
     let has_own_kernel = additions.kernel.is_some() || additions.modules.is_some();
     let fail_on = if has_own_kernel { FailOn::KernelFailure } else { FailOn::Nothing };
-    let Some(health) = HealthPolicy::from_args(&args.health, fail_on) else { return Ok(2) };
-    let Ok(plan) = share_plan(&args).inspect_err(report::error) else { return Ok(2) };
-    // A kernel often runs only once, and then a lean boot is faster than saving and restoring a golden snapshot.
-    let cold = args.cold || additions.lean;
-    let Some(vm) = start_temporary_vm(&unique_name(), &args.machine, cold, args.quiet).await?
-    else {
-        return Ok(130);
+
+    // Invalid options are reported here instead of being returned, because `main` would exit with 255 for an error.
+    let Some(health) = HealthPolicy::from_args(&args.health, fail_on) else {
+        return Ok(exit_code::INVALID_REQUEST);
     };
+    let Ok(plan) = share_plan(&args).inspect_err(report::error) else {
+        return Ok(exit_code::INVALID_REQUEST);
+    };
+
+    // A lean boot is not cached. Its kernel often runs only once, and booting is then faster than saving and restoring
+    // a golden snapshot.
+    let cold = args.cold || additions.lean;
+    let started = start_temporary_vm(&unique_name("run"), &args.machine, cold, args.quiet).await?;
+    let Some(vm) = started else { return Ok(exit_code::INTERRUPTED) };
+
+    // The command runs inside the timeout, which runs inside the health check.
     let command = Box::pin(async {
         match &plan {
             Some(plan) => {
@@ -44,82 +56,109 @@ pub(super) async fn run(args: Run) -> Outcome {
             None => run_in_guest(&vm, &args).await,
         }
     });
-    let limited = async {
-        with_command_timeout(&vm, args.command_timeout, None, command)
-            .await
-            .unwrap_or(Ok(TIMED_OUT))
+    let timed_command = async {
+        let finished = with_command_timeout(&vm, args.command_timeout, None, command).await;
+        finished.unwrap_or(Ok(exit_code::TIMED_OUT))
     };
-    let outcome = health.run_and_check(&vm, "run", limited).await;
-    // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
-    if let Err(e) = vm.destroy().await {
-        report::error(&e);
-    }
+    let outcome = health.run_and_check(&vm, "run", timed_command).await;
+    destroy_temporary_vm(&vm).await;
     outcome
 }
 
+/// Lists the host files to share, if the user asked for any.
 fn share_plan(args: &Run) -> Result<Option<SharePlan>, Error> {
-    let files = Some(&args.host_files).filter(|files| files.is_requested());
-    files.map(|files| SharePlan::new(files, &Places::of_this_host())).transpose()
+    if !args.host_files.is_requested() {
+        return Ok(None);
+    }
+    SharePlan::new(&args.host_files, &Places::of_this_host()).map(Some)
 }
 
 async fn run_in_guest(vm: &Vm, args: &Run) -> Outcome {
-    let host = host_program(&args.command);
-    let guest = match host {
-        Some(path) => copy_program_in(vm, args, path).await?,
-        None => None,
-    };
-    let (Some(host), Some(guest)) = (host, guest) else {
-        return ssh::run_in_vm(vm, &args.process, &parse_program(&args.command)).await;
-    };
-    let given = args.process.env.iter().rfind(|(name, _)| name == LIBRARY_PATH);
-    let copied = Libraries::of_program(host.as_ref()).await?.copy_in(vm, &Scope::default()).await?;
-    let given = given.map(|(_, path)| path.as_str());
-    let dirs: Vec<_> = given.into_iter().chain(copied.and_then(Path::to_str)).collect();
-    let search_path = (!dirs.is_empty()).then(|| dirs.join(":"));
+    if let Some(host_path) = host_program(&args.command)
+        && let Some(guest_path) = copy_program_in(vm, args, host_path).await?
+    {
+        return run_copied_program(vm, args, host_path, &guest_path).await;
+    }
+    ssh::run_in_vm(vm, &args.process, &parse_program(&args.command)).await
+}
+
+/// Runs a command whose program has been copied from `host_path` to `guest_path`.
+async fn run_copied_program(vm: &Vm, args: &Run, host_path: &str, guest_path: &str) -> Outcome {
+    let libraries = Libraries::of_program(host_path.as_ref()).await?;
+    let library_dir = libraries.copy_in(vm, &Scope::default()).await?;
+
+    // The loader searches the directories from the user's `--env` first, and then the copied libraries.
+    let mut library_dirs: Vec<&str> = Vec::new();
+    if let Some((_, given)) = args.process.env.iter().rfind(|(name, _)| name == LIBRARY_PATH) {
+        library_dirs.push(given);
+    }
+    library_dirs.extend(library_dir.and_then(Path::to_str));
+    let search_path = if library_dirs.is_empty() { None } else { Some(library_dirs.join(":")) };
     let mut options = args.process.clone();
-    options.env.extend(search_path.clone().map(|path| (LIBRARY_PATH.to_owned(), path)));
+    if let Some(path) = &search_path {
+        options.env.push((LIBRARY_PATH.to_owned(), path.clone()));
+    }
+
+    // The first word is either the program itself, or a shell command line that begins with it.
     let mut words = args.command.clone();
-    let is_line = words[0] != host;
-    words[0] = words[0].to_string_lossy().replacen(host, &guest, 1).into();
-    let program = if is_line { Program::Line(&words[0]) } else { Program::Words(&words) };
+    let is_shell_line = words[0] != host_path;
+    words[0] = words[0].to_string_lossy().replacen(host_path, guest_path, 1).into();
+    let program = if is_shell_line { Program::Line(&words[0]) } else { Program::Words(&words) };
+
     let code = ssh::run_in_vm(vm, &options, &program).await?;
-    libraries::explain_start_failure(
-        vm,
-        code,
-        guest.as_ref(),
-        search_path.as_ref().map(AsRef::as_ref),
-    )
-    .await;
+    let search_path = search_path.as_deref().map(OsStr::new);
+    libraries::explain_start_failure(vm, code, guest_path.as_ref(), search_path).await;
     Ok(code)
 }
 
-/// The file `./NAME` of this host with which the command or its shell line begins.
+/// Returns the path `./NAME` with which the command begins, if that is a file on this host.
 fn host_program(command: &[OsString]) -> Option<&str> {
-    let first = command.first()?.to_str().filter(|word| word.starts_with("./"))?;
+    let first = command.first()?.to_str()?;
+    if !first.starts_with("./") {
+        return None;
+    }
+    if Path::new(first).is_file() {
+        return Some(first);
+    }
+    if command.len() > 1 {
+        return None;
+    }
+
+    // A single argument is a shell command line, such as `./test | tail`, so try its first word.
     let ends_word = |c: char| c.is_whitespace() || ";&|<>".contains(c);
-    let in_line = first.split(ends_word).next().filter(|_| command.len() == 1);
-    [first].into_iter().chain(in_line).find(|path| Path::new(path).is_file())
+    let program = first.split(ends_word).next()?;
+    Path::new(program).is_file().then_some(program)
 }
 
-/// Copies in a program of this host, unless the guest has one of that name. Returns the path to run it by.
+/// Copies the host program `./NAME` into the guest, and returns the path by which to run it. Returns `None` if the
+/// guest has a file at that path already.
 async fn copy_program_in(vm: &Vm, args: &Run, path: &str) -> Result<Option<String>, Error> {
-    let place = Process { env: Vec::new(), ..args.process.clone() };
-    let test = ["test", "-e", path].map(OsString::from);
-    if process::build_command(vm, &place, &Program::Words(&test)).await?.status().await?.success() {
+    // The path is relative, so look for it as the command's user, and in the command's directory.
+    let options = Process { env: Vec::new(), ..args.process.clone() };
+    let test_words = ["test", "-e", path].map(OsString::from);
+    let mut test = process::build_command(vm, &options, &Program::Words(&test_words)).await?;
+    if test.status().await?.success() {
         return Ok(None);
     }
-    if place.user.is_none() && place.workdir.is_none() {
-        let mut prepare = vm.command("sh");
-        let home = prepare.args(["-c", r#"mkdir -p "${0%/*}" && pwd"#, path]).run().await?;
-        vm.copy_to(path, &format!("{}{}", home.stdout_text(), &path[1..])).await?;
+
+    // By default, the command runs in the login user's home, and the program keeps its relative path.
+    if options.user.is_none() && options.workdir.is_none() {
+        let mut make_parent = vm.command("sh");
+        make_parent.args(["-c", r#"mkdir -p "${0%/*}" && pwd"#, path]);
+        let home = make_parent.run().await?.stdout_text();
+        let without_dot = &path[1..];
+        vm.copy_to(path, &format!("{home}{without_dot}")).await?;
         return Ok(Some(path.to_owned()));
     }
-    // Another user may not enter the login's home, and another directory may be a mount of the host.
-    let guest = format!("{SHARED_DIR}/{}", path.rsplit('/').next().unwrap_or_default());
+
+    // Otherwise, it goes to a neutral place. Another user may be unable to enter the login user's home, and another
+    // working directory may be a live mount of a host directory.
+    let file_name = path.rsplit('/').next().unwrap_or_default();
+    let guest_path = format!("{SHARED_DIR}/{file_name}");
     vm.command("mkdir").args(["-p", SHARED_DIR]).run().await?;
-    vm.copy_to(path, &guest).await?;
+    vm.copy_to(path, &guest_path).await?;
     vm.command("chmod").args(["-R", "a+rX", SHARED_DIR]).run().await?;
-    Ok(Some(guest))
+    Ok(Some(guest_path))
 }
 
 /// A single word is run as a shell command line, several are passed on unchanged, and none means a login shell.
@@ -134,11 +173,11 @@ pub(super) fn parse_program(words: &[OsString]) -> Program<'_> {
 /// Starts a VM that is deleted when this process ends. Returns `None` if the start is interrupted by a signal.
 pub(super) async fn start_temporary_vm(
     name: &str,
-    machine: &VmOptions,
+    options: &VmOptions,
     cold: bool,
     quiet: bool,
 ) -> Result<Option<Vm>, Error> {
-    let mut builder = machine.apply_to(Vm::builder(name)).ephemeral(true).warm(!cold);
+    let mut builder = options.apply_to(Vm::builder(name)).ephemeral(true).warm(!cold);
     let display = (!quiet).then(ProgressDisplay::new);
     if let Some(display) = &display {
         builder = builder.on_progress(display.sink(name));
@@ -151,7 +190,16 @@ pub(super) async fn start_temporary_vm(
     }
 }
 
-/// The final x keeps the name from being read as a member of a cluster `run`.
-pub(super) fn unique_name() -> String {
-    format!("run-{:08x}x", RandomState::new().hash_one(0) as u32)
+/// Deletes a temporary VM, and reports any error. The VM would be deleted anyway once this process has ended, but the
+/// user's next command might still see it.
+pub(super) async fn destroy_temporary_vm(vm: &Vm) {
+    if let Err(e) = vm.destroy().await {
+        report::error(&e);
+    }
+}
+
+/// Makes a random VM name. The final `x` matters if the random part is all digits: a name such as `run-12345678` would
+/// be read as a member of the cluster `run`.
+pub(super) fn unique_name(prefix: &str) -> String {
+    format!("{prefix}-{:08x}x", RandomState::new().hash_one(0) as u32)
 }

@@ -1,4 +1,7 @@
-//! `snapshot inputs` shows what cached setups depend on.
+//! `fleetbox snapshot inputs` shows what each cached setup depends on.
+//!
+//! A setup's result is cached as a snapshot, and the setup runs again when one of its *inputs*, such as a file or a
+//! variable, changes.
 
 use std::io::{self, Write};
 
@@ -17,23 +20,27 @@ struct CachedSetup {
 }
 
 pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
+    // A snapshot's name contains the setup's name in normalized form, so normalize the search text too.
     let name_part = wanted.map_or_default(label_of);
     let mut setups = Vec::new();
     let mut code = 0;
-    for snapshot in without_unreachable_hosts(fleetbox::snapshots()?) {
-        match snapshot {
-            Ok(snapshot)
-                if snapshot.name().starts_with("setup-")
-                    && snapshot.name().contains(&name_part) =>
-            {
-                if let Some(inputs) = setup_inputs(&snapshot)? {
-                    setups.push(CachedSetup { snapshot: snapshot.name().to_owned(), inputs });
-                }
+    for entry in without_unreachable_hosts(fleetbox::snapshots()?) {
+        let snapshot = match entry {
+            Ok(snapshot) => snapshot,
+            Err(error) => {
+                code = code.max(report_errors([&error]));
+                continue;
             }
-            Ok(_) => {}
-            Err(error) => code = code.max(report_errors([&error])),
+        };
+        let name = snapshot.name();
+        if name.starts_with("setup-")
+            && name.contains(&name_part)
+            && let Some(inputs) = setup_inputs(&snapshot)?
+        {
+            setups.push(CachedSetup { snapshot: name.to_owned(), inputs });
         }
     }
+
     if setups.is_empty() {
         if let Some(wanted) = wanted {
             let message = format!("no cached setup has \"{wanted}\" in the name of its snapshot");

@@ -1,10 +1,16 @@
-//! Owns `completion` and `man`, whose output is generated from the grammar.
+//! `fleetbox completion` and `fleetbox man` generate shell completions and man pages from the definitions in `args`.
 
+use std::io::Write;
 use std::path::Path;
 
-use super::{Args, CommandFactory, CompletionShell, Outcome, finish_output, report};
+use clap::CommandFactory;
 
-/// Prints the code that makes the shell ask this command for completions. This way they include the names of VMs.
+use super::finish_output;
+use crate::args::{Args, CompletionShell};
+use crate::{Outcome, exit_code, report};
+
+/// Prints a script that makes the shell call this program for each completion. Unlike a static script, that can
+/// complete the names of existing VMs.
 pub(super) fn completion(shell: CompletionShell) -> Outcome {
     let name = match shell {
         CompletionShell::Bash => "bash",
@@ -16,14 +22,15 @@ pub(super) fn completion(shell: CompletionShell) -> Outcome {
     let shells = clap_complete::env::Shells::builtins();
     let Some(completer) = shells.completer(name) else {
         report::failed(&format!("completion is not available for {name}"));
-        return Ok(70);
+        return Ok(exit_code::INTERNAL);
     };
-    let mut code = Vec::new();
-    let registered =
-        completer.write_registration("COMPLETE", "fleetbox", "fleetbox", "fleetbox", &mut code);
-    Ok(finish_output(
-        registered.and_then(|()| std::io::Write::write_all(&mut std::io::stdout(), &code)),
-    ))
+
+    // The script sets the variable `COMPLETE` when it calls us, which `main` checks before anything else.
+    let mut script = Vec::new();
+    let generated =
+        completer.write_registration("COMPLETE", "fleetbox", "fleetbox", "fleetbox", &mut script);
+    let written = generated.and_then(|()| std::io::stdout().write_all(&script));
+    Ok(finish_output(written))
 }
 
 pub(super) fn man(directory: &Path) -> Outcome {
@@ -36,7 +43,7 @@ pub(super) fn man(directory: &Path) -> Outcome {
                 &format!("cannot write man pages to {}", directory.display()),
                 &e,
             );
-            Ok(1)
+            Ok(exit_code::FAILED)
         }
     }
 }

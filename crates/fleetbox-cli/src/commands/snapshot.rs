@@ -1,4 +1,7 @@
-//! Owns `snapshot`: saves, lists and deletes snapshots, and reverts VMs to them.
+//! `fleetbox snapshot` saves, lists and deletes snapshots, and reverts VMs to them.
+//!
+//! Besides the user's named snapshots there are *golden snapshots*, which fleetbox takes by itself after the first boot
+//! of a VM configuration. Their names are generated IDs.
 
 use std::io::Write;
 
@@ -14,6 +17,8 @@ use crate::progress::ProgressDisplay;
 use crate::{Outcome, render, report};
 
 const KINDS: [UnusableKind; 2] = [UnusableKind::Snapshot, UnusableKind::Golden];
+/// A golden snapshot's ID can be abbreviated to this many characters.
+const ID_PREFIX_MIN: usize = 4;
 
 pub(super) async fn run(command: SnapshotCommand) -> Outcome {
     match command {
@@ -23,25 +28,7 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
             let members = snapshot.members().join(" ");
             Ok(finish_output(writeln!(std::io::stdout(), "{name} {members} {mib} MiB")))
         }
-        SnapshotCommand::Revert { names } => {
-            let display = ProgressDisplay::new();
-            super::for_each_vm(&names, |vm| {
-                let sink = display.sink(vm.name());
-                // The stages of a revert are too short to show.
-                let notes = move |event| {
-                    if matches!(event, Progress::Note(_)) {
-                        sink(event);
-                    }
-                };
-                async move {
-                    if nested::is_test_vm(vm.name()) {
-                        return nested::change_power(vm, PowerChange::Revert).await;
-                    }
-                    vm.revert_with_progress(notes).await
-                }
-            })
-            .await
-        }
+        SnapshotCommand::Revert { names } => revert(&names).await,
         SnapshotCommand::Ls(args) => list(args.output),
         SnapshotCommand::Inputs { name, output } => {
             super::setup_inputs::run(name.as_deref(), output.output)
@@ -50,24 +37,46 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
     }
 }
 
+async fn revert(names: &[String]) -> Outcome {
+    let display = ProgressDisplay::new();
+    super::for_each_vm(names, |vm| {
+        let sink = display.sink(vm.name());
+        // The stages of a revert are too short to show.
+        let show_notes = move |event| {
+            if matches!(event, Progress::Note(_)) {
+                sink(event);
+            }
+        };
+        async move {
+            if nested::is_test_vm(vm.name()) {
+                return nested::change_power(vm, PowerChange::Revert).await;
+            }
+            vm.revert_with_progress(show_notes).await
+        }
+    })
+    .await
+}
+
+/// Takes a snapshot of the VM named `source` or, if there is no such VM, of the cluster with that name.
 async fn save(source: &str, name: &str) -> Result<Snapshot, Error> {
-    match find_vm(source) {
+    let vm_error = match find_vm(source) {
         Ok(vm) => {
-            // A new login would take an emulated guest as long as the rest of its preparation.
+            // Use the SSH connection that an earlier command has left open, if any. In an emulated guest, a new login
+            // takes as long as all the other preparation for the snapshot.
             if let Err(e) = fleetbox::__private::reuse_connection(&vm) {
                 log::info!("no kept connection is used: {}", e.report());
             }
-            vm.snapshot(name).await
+            return vm.snapshot(name).await;
         }
-        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => {
-            match Cluster::find(&nested::resolve(source)) {
-                Ok(cluster) => cluster.snapshot(name).await,
-                Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => Err(ambiguous),
-                // The error about the VM suggests the most similar name of a VM or cluster.
-                Err(_) => Err(e),
-            }
-        }
-        Err(e) => Err(e),
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => e,
+        Err(e) => return Err(e),
+    };
+
+    match Cluster::find(&nested::resolve(source)) {
+        Ok(cluster) => cluster.snapshot(name).await,
+        Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => Err(ambiguous),
+        // Prefer the error about the VM, because its hint suggests similar names of both VMs and clusters.
+        Err(_) => Err(vm_error),
     }
 }
 
@@ -83,7 +92,7 @@ struct Row {
     disk_bytes: u64,
     created_at: String,
     last_used_at: String,
-    /// Why it cannot be used. Its members and its image are not known then.
+    /// Why the snapshot cannot be used. Its members and image are then unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     unusable: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,7 +100,8 @@ struct Row {
 }
 
 fn list(format: Format) -> Outcome {
-    let (mut rows, mut worst) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut worst = 0;
     for snapshot in without_unreachable_hosts(fleetbox::snapshots()?) {
         match snapshot.and_then(|snapshot| snapshot_row(&snapshot)) {
             Ok(row) => rows.push(row),
@@ -127,6 +137,8 @@ fn snapshot_row(snapshot: &Snapshot) -> Result<Row, Error> {
 
 fn unusable_row(found: &Unusable) -> Row {
     let last_used_at = humantime::format_rfc3339_seconds(found.last_used).to_string();
+    let mut reasons = vec![found.error.to_string()];
+    reasons.extend(found.error.causes());
     Row {
         name: found.name.clone(),
         kind: if found.kind == UnusableKind::Golden { "golden" } else { "snapshot" },
@@ -136,7 +148,7 @@ fn unusable_row(found: &Unusable) -> Row {
         disk_bytes: found.disk_bytes,
         created_at: last_used_at.clone(),
         last_used_at,
-        unusable: Some([vec![found.error.to_string()], found.error.causes()].concat().join(": ")),
+        unusable: Some(reasons.join(": ")),
         host: found.host(),
     }
 }
@@ -167,28 +179,37 @@ fn print_table(rows: &[Row]) -> std::io::Result<()> {
 async fn remove(names: &[String], force: bool) -> Outcome {
     let mut worst = 0;
     for name in names {
-        let failed =
-            remove_one(name).await.err().filter(|e| !(force && e.kind() == ErrorKind::NotFound));
-        worst = worst.max(report_errors(&failed));
+        match remove_one(name).await {
+            Ok(()) => {}
+            Err(error) if force && error.kind() == ErrorKind::NotFound => {}
+            Err(error) => worst = worst.max(report_errors([&error])),
+        }
     }
     Ok(worst)
 }
 
-/// Deletes a snapshot by its name, or a golden snapshot by at least the first 4 digits of its number.
+/// Deletes a snapshot by its name, or a golden snapshot by the beginning of its ID.
 async fn remove_one(name: &str) -> Result<(), Error> {
-    let error = match Snapshot::find(name) {
+    let lookup_error = match Snapshot::find(name) {
         Ok(snapshot) => return snapshot.remove(),
         Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => return Err(ambiguous),
         Err(error) => error,
     };
-    let is_named = |own: &str, is_golden: bool| {
-        own == name || is_golden && name.len() >= 4 && own.starts_with(name)
+
+    // `Snapshot::find` knows neither unusable snapshots nor abbreviated IDs, so search the listings for those.
+    let is_match = |candidate: &str, is_golden: bool| {
+        let is_abbreviation = name.len() >= ID_PREFIX_MIN && candidate.starts_with(name);
+        candidate == name || (is_golden && is_abbreviation)
     };
-    if let Some(found) =
-        list_unusable(&KINDS)?.iter().find(|it| is_named(&it.name, it.kind == UnusableKind::Golden))
-    {
-        return found.remove().await;
+    for unusable in list_unusable(&KINDS)? {
+        if is_match(&unusable.name, unusable.kind == UnusableKind::Golden) {
+            return unusable.remove().await;
+        }
     }
-    let mut all = fleetbox::snapshots()?.into_iter().flatten();
-    all.find(|it| is_named(it.name(), it.is_golden())).ok_or(error)?.remove()
+    for snapshot in fleetbox::snapshots()?.into_iter().flatten() {
+        if is_match(snapshot.name(), snapshot.is_golden()) {
+            return snapshot.remove();
+        }
+    }
+    Err(lookup_error)
 }

@@ -1,5 +1,8 @@
-//! Owns `ssh`, `exec`, the command of `run` and the proxy for OpenSSH: connects a guest's command to this process's
-//! standard streams, and exits with the command's exit code.
+//! `fleetbox ssh` and `fleetbox exec` run a command in a guest as if it were a local program. `run`, `runner` and other
+//! commands use the same functions.
+//!
+//! The command gets this process's standard streams and signals, and its exit code becomes ours. `process` builds the
+//! command; this file runs it, with a terminal or with pipes.
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
@@ -10,18 +13,18 @@ use fleetbox::__private::{
 };
 use fleetbox::{Child, Command, Signal, Stdio, Via, Vm};
 use rustix::fs::{FileType, fstat};
-use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal as UnixSignal, SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 
 use super::process::{self, Program};
 use crate::args::process::{Exec, Login, Process, Ssh};
-use crate::harness::nested::{self, find_vm};
+use crate::harness::nested;
 use crate::terminal::{self, RawMode};
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
-/// Signals by name, with their numbers: like a shell, this command exits with 128 plus the number.
+/// The Linux numbers of the signals that can kill a command. The guest reports only a name, but the exit code needs
+/// the number.
 const SIGNALS: &[(&str, u8)] = &[
     ("HUP", 1),
     ("INT", 2),
@@ -48,28 +51,28 @@ const SIGNALS: &[(&str, u8)] = &[
     ("PWR", 30),
     ("SYS", 31),
 ];
-/// The exit code of a program that wrote to a closed pipe: 128 plus SIGPIPE.
-const UNREAD: u8 = 141;
-/// The exit code of a command whose end or output is not known, as that of ssh(1).
-const LOST: u8 = 255;
+const PUMP_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Whether the command has printed anything.
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 impl Login {
-    /// Finds the VM.
+    /// Finds the VM in which to run a command or copy files, and chooses how to connect to it.
     pub(super) fn find_vm(&self, name: &str) -> Result<Vm, fleetbox::Error> {
         let vm = Vm::find(&nested::resolve_for(name, true))?;
         let vm = vm.via(self.via.unwrap_or(via_of(&vm)));
-        // The agent needs no login that would be worth keeping.
+
+        // The agent needs no login, so there is no connection worth keeping.
         if via_of(&vm) == Via::Agent {
             return Ok(vm);
         }
+
+        // To save the login, commands share an SSH connection that a background process, the keeper, holds open.
+        // Passing no keeper gives that connection up.
         let mut keeper = tokio::process::Command::new(std::env::current_exe()?);
         keeper.args(["keeper", vm.name()]);
-        if let Err(e) =
-            fleetbox::__private::share_connection(&vm, (!self.new_login).then_some(keeper))
-        {
+        let keeper = if self.new_login { None } else { Some(keeper) };
+        if let Err(e) = fleetbox::__private::share_connection(&vm, keeper) {
             log::info!("no connection is kept: {}", e.report());
         }
         Ok(vm)
@@ -96,12 +99,16 @@ pub(super) async fn run_in_vm(vm: &Vm, options: &Process, program: &Program<'_>)
             "not allocating a terminal: standard input and output must both be terminals",
         );
     }
-    let in_terminal = (options.tty || matches!(program, Program::LoginShell))
-        && has_terminal
-        && !options.no_stdin;
+    let wants_terminal = options.tty || matches!(program, Program::LoginShell);
+    let in_terminal = wants_terminal && has_terminal && !options.no_stdin;
+
     let mut command = process::build_command(vm, options, program).await?;
     command.stdin(stdin_mode(options.no_stdin));
-    if let Some(file) = path_of(io::stdin()).filter(|_| !options.no_stdin) {
+
+    // If a setup redirects a file into the command, its snapshot depends on that file.
+    if !options.no_stdin
+        && let Some(file) = path_of(io::stdin())
+    {
         nested::record_input(&file)?;
     }
     let code = if in_terminal {
@@ -110,7 +117,9 @@ pub(super) async fn run_in_vm(vm: &Vm, options: &Process, program: &Program<'_>)
     } else {
         run_piped(vm, &mut command).await?
     };
-    // Whatever keeps a program from starting says so, so a silent failure is the program's own.
+
+    // The exit code might come from sudo, `cd` or podman instead of the program. They all print a message when they
+    // fail, so there is no need to check after a command without output.
     if HAS_OUTPUT.load(Ordering::Relaxed) {
         Box::pin(process::check_started(vm, options, program, code)).await?;
     }
@@ -123,10 +132,12 @@ pub(super) fn stdin_mode(no_stdin: bool) -> Stdio {
 
 async fn run_in_terminal(command: &mut Command) -> Outcome {
     let mut child = command.spawn().await?;
-    let raw =
-        RawMode::enter().map_err(|e| report::failed_with_cause("cannot use the terminal", &e)).ok();
+    // Without raw mode, the command still runs.
+    let raw_mode = RawMode::enter()
+        .inspect_err(|e| report::failed_with_cause("cannot use the terminal", e))
+        .ok();
     let code = forward_until_exit(&mut child).await;
-    drop(raw);
+    drop(raw_mode);
     code
 }
 
@@ -136,122 +147,144 @@ pub(super) async fn run_piped(vm: &Vm, command: &mut Command) -> Outcome {
     forward_until_exit(&mut child).await
 }
 
+/// Describes where this process's output goes, so that the library can give the guest command matching streams.
 fn local_streams() -> io::Result<LocalStreams> {
     let stdout = fstat(io::stdout())?;
     let stderr = fstat(io::stderr())?;
+
+    // Some systems give no inode numbers to pipes or sockets, so two zeros prove nothing.
+    let is_same_destination =
+        stdout.st_ino != 0 && stdout.st_ino == stderr.st_ino && stdout.st_dev == stderr.st_dev;
+    // Unlike a pipe or a terminal, a file or a device such as /dev/null has no reader that could pause.
     let is_file = matches!(
         FileType::from_raw_mode(stdout.st_mode),
         FileType::RegularFile | FileType::CharacterDevice
     );
     Ok(LocalStreams {
-        // Some systems give no inode numbers to pipes or sockets.
-        merged: stdout.st_ino != 0
-            && stdout.st_ino == stderr.st_ino
-            && stdout.st_dev == stderr.st_dev,
+        merged: is_same_destination,
         drained: is_file && !io::stdout().is_terminal(),
     })
 }
 
-/// Copies data both ways until the command has ended and all its output is written. If nobody reads this process's
-/// output any more, the command is ended, as SIGPIPE would end it here.
+/// Forwards input, output and signals until the command has ended and all of its output is written. Returns its exit
+/// code.
 async fn forward_until_exit(child: &mut Child) -> Outcome {
-    // This comes before any output: who reads it may send a signal at once.
+    // Listen before forwarding any output, because whoever reads that output may react with a signal at once.
     let mut signals = Signals::listen()?;
-    if let Some(mut guest) = child.stdin.take() {
-        // This task may wait for input for ever; it ends with the process.
-        tokio::spawn(async move {
-            terminal::until_foreground().await;
-            // Only a failed read has an OS error. Any other error means that the command has stopped reading, or that it
-            // has ended and the runtime is shutting down.
-            if let Err(e) = pump(tokio::io::stdin(), &mut guest, false).await
-                && e.raw_os_error().is_some()
-            {
-                report::warning(&format!("the command's input was truncated: {e}"));
-            }
-        });
-    }
-    let mut output = JoinSet::new();
-    if let Some(stdout) = child.stdout.take() {
-        output.spawn(pump_observed(stdout, tokio::io::stdout(), true, |bytes| {
-            HAS_OUTPUT.store(true, Ordering::Relaxed);
-            nested::record_stdout(bytes);
-        }));
-    }
-    if let Some(stderr) = child.stderr.take() {
-        output.spawn(pump_observed(stderr, tokio::io::stderr(), true, |bytes| {
-            HAS_OUTPUT.store(true, Ordering::Relaxed);
-            nested::record_stderr(bytes);
-        }));
-    }
-    let mut interrupted = false;
+    spawn_input_pump(child);
+    let mut output_pumps = spawn_output_pumps(child);
+
+    let mut was_interrupted = false;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            Some(written) = output.join_next() => if let Err(e) = flatten_join(written) {
-                // A lost connection is the command's own error, which says more.
-                let is_lost = e.kind() == io::ErrorKind::ConnectionReset;
-                if is_lost {
+            Some(joined) = output_pumps.join_next() => if let Err(e) = flatten_join(joined) {
+                if e.kind() == io::ErrorKind::ConnectionReset {
+                    // The connection to the guest is lost. Waiting for the command gives a more helpful error.
                     child.wait().await?;
                 } else {
+                    // Our output cannot be written, usually because nobody reads it any more. End the command, as
+                    // SIGPIPE would end a local program.
                     hang_up(child).await;
                 }
                 return Ok(output_error_code(&e));
             },
-            told = signals.next() => match told {
+            received = signals.next() => match received {
                 ReceivedSignal::Resized => {
                     let (columns, rows) = terminal::size();
                     child.resize(columns, rows);
                 }
                 ReceivedSignal::Other(signal) => child.signal(signal).await?,
-                // The command gets the first signal, as Ctrl-C in a terminal would send it; the second kills it.
-                ReceivedSignal::End(_) if interrupted => break child.kill().await?,
+                // The first such signal is forwarded, as a terminal would send it. The second one kills the command.
+                ReceivedSignal::End(_) if was_interrupted => break child.kill().await?,
                 ReceivedSignal::End(signal) => {
-                    interrupted = true;
+                    was_interrupted = true;
                     child.signal(signal).await?;
                 }
             },
         }
     };
-    while let Some(written) = output.join_next().await {
-        if let Err(e) = flatten_join(written) {
+
+    // The command has ended, but some of its output may still be on the way.
+    while let Some(joined) = output_pumps.join_next().await {
+        if let Err(e) = flatten_join(joined) {
             return Ok(output_error_code(&e));
         }
     }
     Ok(match (status.code(), status.signal()) {
-        (Some(code), _) => u8::try_from(code & 0xff).unwrap_or(255),
+        (Some(code), _) => u8::try_from(code & 0xff).unwrap_or(exit_code::NO_RESULT),
         (None, Some(name)) => exit_code_for_signal(name),
-        (None, None) => 255,
+        (None, None) => exit_code::NO_RESULT,
     })
 }
 
+/// Starts copying standard input to the command. The task is never joined, because it may wait for input forever. It
+/// ends with the process.
+fn spawn_input_pump(child: &mut Child) {
+    let Some(mut guest_stdin) = child.stdin.take() else { return };
+    tokio::spawn(async move {
+        terminal::until_foreground().await;
+        // Only a failed read has an OS error. Any other error means that the command has stopped reading, or that it
+        // has ended and the runtime is shutting down.
+        if let Err(e) = pump(tokio::io::stdin(), &mut guest_stdin, false).await
+            && e.raw_os_error().is_some()
+        {
+            report::warning(&format!("the command's input was truncated: {e}"));
+        }
+    });
+}
+
+/// Starts copying the command's two output streams to ours. Inside a test, the output also goes into its timeline.
+fn spawn_output_pumps(child: &mut Child) -> JoinSet<io::Result<()>> {
+    let mut pumps = JoinSet::new();
+    if let Some(stdout) = child.stdout.take() {
+        pumps.spawn(pump_observed(stdout, tokio::io::stdout(), true, |bytes| {
+            HAS_OUTPUT.store(true, Ordering::Relaxed);
+            nested::record_stdout(bytes);
+        }));
+    }
+    if let Some(stderr) = child.stderr.take() {
+        pumps.spawn(pump_observed(stderr, tokio::io::stderr(), true, |bytes| {
+            HAS_OUTPUT.store(true, Ordering::Relaxed);
+            nested::record_stderr(bytes);
+        }));
+    }
+    pumps
+}
+
+/// Returns 128 plus the number of the signal that killed the command, as a shell would.
 fn exit_code_for_signal(name: &str) -> u8 {
     if let Some((_, number)) = SIGNALS.iter().find(|(known, _)| *known == name) {
-        return 128 + number;
+        return exit_code::SIGNAL_BASE + number;
     }
     report::failed_with_hint(
         "the command was killed by a signal that sshd does not identify, such as SIGBUS or SIGSYS",
         "to get the signal number, run the command from a shell: sh -c 'COMMAND; exit $?'",
     );
-    LOST
+    exit_code::NO_RESULT
 }
 
-fn flatten_join(written: Result<io::Result<()>, JoinError>) -> io::Result<()> {
-    written.map_err(io::Error::other)?
+fn flatten_join(joined: Result<io::Result<()>, JoinError>) -> io::Result<()> {
+    joined.map_err(io::Error::other)?
 }
 
-/// The exit code after output that could not be copied. A reader that has closed this process's output is no error.
+/// Returns the exit code for output that could not be forwarded. A reader that has closed the pipe gets no error
+/// message.
 fn output_error_code(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::BrokenPipe {
-        return UNREAD;
+        return exit_code::BROKEN_PIPE;
     }
     report::failed_with_cause("cannot forward the command's output", error);
-    LOST
+    exit_code::NO_RESULT
 }
 
 /// A signal that this process received while a command ran.
 enum ReceivedSignal {
+    /// The terminal's size has changed.
     Resized,
+    /// A signal that asks the command to end.
     End(Signal),
+    /// A signal that is only forwarded.
     Other(Signal),
 }
 
@@ -259,7 +292,7 @@ struct Signals {
     resized: UnixSignal,
     interrupt: UnixSignal,
     terminate: UnixSignal,
-    /// `None` under nohup.
+    /// `None` under nohup, where SIGHUP must stay ignored.
     hang_up: Option<UnixSignal>,
     quit: UnixSignal,
     user_1: UnixSignal,
@@ -273,7 +306,7 @@ impl Signals {
             resized: signal(SignalKind::window_change())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
-            hang_up: (!ignores_hang_up()).then(|| signal(SignalKind::hangup())).transpose()?,
+            hang_up: if ignores_hang_up() { None } else { Some(signal(SignalKind::hangup())?) },
             quit: signal(SignalKind::quit())?,
             user_1: signal(SignalKind::user_defined1())?,
             user_2: signal(SignalKind::user_defined2())?,
@@ -293,7 +326,8 @@ impl Signals {
     }
 }
 
-async fn pump(
+/// Copies a stream to its end, and then shuts down the destination. With `flush`, each chunk is flushed at once.
+pub(super) async fn pump(
     from: impl AsyncRead + Unpin,
     to: impl AsyncWrite + Unpin,
     flush: bool,
@@ -301,13 +335,14 @@ async fn pump(
     pump_observed(from, to, flush, |_| ()).await
 }
 
+/// Like [`pump`], but also shows each chunk to `observe`.
 async fn pump_observed(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     flush: bool,
     observe: fn(&[u8]),
 ) -> io::Result<()> {
-    let mut buffer = vec![0; 64 * 1024];
+    let mut buffer = vec![0; PUMP_BUFFER_BYTES];
     loop {
         let count = from.read(&mut buffer).await?;
         if count == 0 {
@@ -318,55 +353,5 @@ async fn pump_observed(
         if flush {
             to.flush().await?;
         }
-    }
-}
-
-/// Passes a connected socket to the OpenSSH client over this process's standard output (`ssh_config(5)`,
-/// `ProxyUseFdpass`). Other clients give this process pipes; then it copies data both ways.
-pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
-    if ignores_hang_up() {
-        return relay(name, port).await;
-    }
-    // OpenSSH ends its proxy with SIGHUP. If that killed this process, a remote engine would wait for it to reconnect.
-    let mut hung_up = signal(SignalKind::hangup())?;
-    tokio::select! {
-        _ = hung_up.recv() => Ok(0),
-        outcome = relay(name, port) => outcome,
-    }
-}
-
-async fn relay(name: &str, port: u16) -> Outcome {
-    let mut stream = find_vm(name)?.connect(port).await?;
-    // A connection to another host ends with this process.
-    let passed = if super::remote_host().is_empty() {
-        fleetbox::pass_connection(io::stdout(), &stream)
-    } else {
-        Err(Errno::NOTSOCK.into())
-    };
-    match passed {
-        Ok(()) => return Ok(0),
-        Err(e) if e.raw_os_error() == Some(Errno::NOTSOCK.raw_os_error()) => {}
-        Err(e) => {
-            report::failed_with_cause("cannot pass the connection to the SSH client", &e);
-            return Ok(1);
-        }
-    }
-    let (from, to) = stream.split();
-    // The guest's side ends the conversation. Until then it may answer what was sent before the input ended.
-    let sent = async {
-        // If the guest reads no more, it may still have something to say.
-        drop(pump(tokio::io::stdin(), to, false).await);
-        std::future::pending().await
-    };
-    let copied = tokio::select! {
-        received = pump(from, tokio::io::stdout(), true) => received,
-        failed = sent => failed,
-    };
-    match copied {
-        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            report::failed_with_cause("lost the connection to the VM", &e);
-            Ok(1)
-        }
-        _ => Ok(0),
     }
 }

@@ -1,4 +1,11 @@
-//! `test`: runs a host command as the body of a [`Test`], and turns the verdict into an exit code.
+//! `fleetbox test` runs a host command as the body of a [`Test`], and turns the verdict into an exit code.
+//!
+//! The library starts the VMs, checks their health afterwards, and writes the failure page, as it does for a Rust test.
+//! The command runs in a [`CommandScope`], which describes the VMs in its environment and answers the `fleetbox` calls
+//! that it makes.
+//!
+//! The pytest plugin uses the hidden option `--in-parts`. The command is then only a connection to pytest, which asks
+//! for a verdict after each *part*: a test, its teardown, or a later test that shares the VMs.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::PermissionsExt;
@@ -14,55 +21,60 @@ use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::test_vms::{TestVms, on_own_thread};
-use super::verdict::{INCONCLUSIVE, TIMED_OUT, UNHEALTHY};
 use crate::args::test::TestArgs;
 use crate::harness::inventory::check_groups;
 use crate::harness::scope::{CommandScope, ScopeOptions, check_network_access, search_path};
 use crate::harness::variables;
-use crate::{Outcome, render, report};
+use crate::{Outcome, exit_code, render, report};
 
-/// The exit code that shells use for this case.
-const NOT_FOUND: u8 = 127;
+/// The label of the only VM, if the user names none.
+const DEFAULT_LABEL: &str = "vm";
+/// How much of the failure's text the teardown gets. It goes into a variable, which Linux limits to 128 KiB.
+const FAILURE_CHARS_MAX: usize = 20_000;
 
-/// How far the test's command got.
+/// How far the test's command got. The library's verdict only says that the test failed, so this decides the exit code.
 #[derive(Clone, Copy)]
 enum CommandState {
     NotRun,
     Running,
     Exited(u8),
-    /// It succeeded, but `--strict` does not believe it.
+    /// It succeeded but probably checked nothing, which `--strict` does not accept.
     Inconclusive,
 }
 
 pub(super) async fn run(args: TestArgs) -> Outcome {
+    // Catch mistakes in the command line before spending time on VMs.
     check_network_access(args.in_network)?;
-    // The labels of a snapshot or a Compose file are not known yet.
+    // The labels in a snapshot or a Compose file are not known yet, so their groups are checked later.
     if args.source.from.is_none() && args.source.compose.is_none() {
-        check_groups(
-            &args.group,
-            &args.vms.clone().map_or_else(|| vec!["vm".to_owned()], |it| it.0),
-        )?;
+        let labels = match &args.vms {
+            Some(labels) => labels.0.clone(),
+            None => vec![DEFAULT_LABEL.to_owned()],
+        };
+        check_groups(&args.group, &labels)?;
     }
     if !is_runnable(&args.command[0]) {
         let message = format!("no executable named \"{}\" on this host", args.command[0].display());
         let hint =
             "check the name and its permissions; for a shell command, use `-- sh -ec COMMAND`";
         report::error(&new_error(ErrorKind::NotFound, message, Some(hint)));
-        return Ok(NOT_FOUND);
+        return Ok(exit_code::PROGRAM_NOT_FOUND);
     }
     let in_parts = args.in_parts;
     tokio::select! {
         biased;
-        // When this process exits, the holder removes the VMs and the guard ends the command.
-        () = crate::interrupted(), if !in_parts => Ok(130),
-        ended = until_pytest_leaves(), if in_parts => ended.map(|()| 130),
+        // An interrupt needs no cleanup here. When this process exits, the holder removes the VMs, and the guard
+        // process (`harness::guard`) kills the command.
+        () = crate::interrupted(), if !in_parts => Ok(exit_code::INTERRUPTED),
+        ended = until_pytest_leaves(), if in_parts => ended.map(|()| exit_code::INTERRUPTED),
         outcome = on_own_thread(move || run_test(args)) => outcome,
     }
 }
 
-/// Returns when pytest is gone or ends this process. After Ctrl-C, it still needs the VMs to tear down its fixtures.
+/// Returns when pytest closes our standard input, for example by dying, or sends SIGTERM.
 async fn until_pytest_leaves() -> Result<()> {
     crate::interrupt::take_over();
+    // Ignore Ctrl-C. pytest gets it too, and still needs the VMs to tear down its fixtures.
     let _ignored = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut stdin = tokio::io::stdin();
@@ -83,24 +95,30 @@ fn run_test(args: TestArgs) -> Outcome {
     let test = Test::new(args.name.unwrap_or_else(|| program.display().to_string()));
     let vms = TestVms {
         labels: args.vms,
-        default_labels: &["vm"],
+        default_labels: &[DEFAULT_LABEL],
         source: args.source,
         setup: &args.setup,
     };
-    let test = vms.add_to(test, &options);
-    let test = args.test_timeout.into_iter().fold(test, Test::timeout);
-    let test = args.allow_health.iter().fold(test, Test::allow_health);
+    let mut test = vms.add_to(test, &options);
+    if let Some(timeout) = args.test_timeout {
+        test = test.timeout(timeout);
+    }
+    for pattern in &args.allow_health {
+        test = test.allow_health(pattern);
+    }
     let command_line = args.reproduce.unwrap_or_else(render::own_command_line);
     if args.in_parts {
         run_in_parts(test, command_line, async |cluster, parts| {
             let scope =
                 CommandScope::open(cluster, ScopeOptions { parts: Some(parts), ..options }).await?;
-            let code =
-                scope.run(scope.program(&args.command[0]).await?.args(&args.command[1..])).await?;
+            let mut command = scope.program(&args.command[0]).await?;
+            let code = scope.run(command.args(&args.command[1..])).await?;
             scope.conclude("the connection to pytest", code).await
         })?;
         return Ok(0);
     }
+
+    // `--in-network` applies only to the command, not to the setup or the teardown.
     let body_options = ScopeOptions { in_network: args.in_network, ..options.clone() };
     let mut state = CommandState::NotRun;
     let verdict = run_external(
@@ -114,20 +132,29 @@ fn run_test(args: TestArgs) -> Outcome {
             None => Ok(()),
         },
     )?;
-    let Some(failure) = verdict.failure else { return Ok(0) };
-    let (kind, code) = match state {
-        CommandState::NotRun if verdict.has_failed_kernel => ("unhealthy", UNHEALTHY),
-        CommandState::NotRun => ("failed", u8::MAX),
-        CommandState::Running => (ErrorKind::TimedOut.as_str(), TIMED_OUT),
-        CommandState::Inconclusive => ("inconclusive", INCONCLUSIVE),
-        CommandState::Exited(0) if verdict.is_inconclusive => ("inconclusive", INCONCLUSIVE),
-        CommandState::Exited(0) => ("unhealthy", UNHEALTHY),
-        CommandState::Exited(code) => ("test_failed", code),
-    };
-    report::failed_with_kind(kind, &failure);
-    Ok(code)
+    Ok(report_verdict(&verdict, state))
 }
 
+/// Reports the test's failure, if any, and returns the exit code.
+fn report_verdict(verdict: &TestVerdict, state: CommandState) -> u8 {
+    let Some(failure) = &verdict.failure else { return 0 };
+    let (error_kind, code) = match state {
+        CommandState::NotRun if verdict.has_failed_kernel => ("unhealthy", exit_code::GUEST_FAILED),
+        CommandState::NotRun => ("failed", exit_code::NO_RESULT),
+        CommandState::Running => (ErrorKind::TimedOut.as_str(), exit_code::TIMED_OUT),
+        CommandState::Inconclusive => ("inconclusive", exit_code::INCONCLUSIVE),
+        // The command succeeded, so it was the health check that failed the test.
+        CommandState::Exited(0) if verdict.is_inconclusive => {
+            ("inconclusive", exit_code::INCONCLUSIVE)
+        }
+        CommandState::Exited(0) => ("unhealthy", exit_code::GUEST_FAILED),
+        CommandState::Exited(code) => ("test_failed", code),
+    };
+    report::failed_with_kind(error_kind, failure);
+    code
+}
+
+/// The body of the test. It records its progress in `state`.
 async fn run_command(
     cluster: &Cluster,
     words: &[OsString],
@@ -135,16 +162,19 @@ async fn run_command(
     state: &mut CommandState,
 ) -> Result<(), FailureText> {
     let is_strict = options.is_strict;
-    // The timeout drops this future, which leaves the state as it is.
+    // On a timeout, the library drops this future. The state then stays `Running`, which is how we recognize that case.
     *state = CommandState::Running;
     let run = async {
         let scope = CommandScope::open(cluster, options).await?;
-        let code = scope.run(scope.program(&words[0]).await?.args(&words[1..])).await?;
+        let mut command = scope.program(&words[0]).await?;
+        let code = scope.run(command.args(&words[1..])).await?;
         Result::Ok((scope, code))
     };
     let (scope, code) =
         run.await.inspect_err(|_: &fleetbox::Error| *state = CommandState::NotRun)?;
     *state = CommandState::Exited(code);
+
+    // A success is in doubt if, for example, the command never contacted its VMs.
     let program = words[0].display().to_string();
     let doubt = scope.doubt().map(|doubt| format!("the command `{program}` {doubt}"));
     scope.conclude(&program, code).await?;
@@ -159,6 +189,7 @@ async fn run_command(
     Ok(())
 }
 
+/// Runs the `--teardown` command, and tells it in variables whether and why the test has failed.
 async fn tear_down(
     cluster: &Cluster,
     options: ScopeOptions,
@@ -169,8 +200,7 @@ async fn tear_down(
     let scope = CommandScope::open(cluster, options).await?;
     let mut command = scope.shell(line).await?;
     let failure = fleetbox::harmless(verdict.failure.as_deref().unwrap_or_default().as_bytes());
-    // Linux limits a variable to 128 KiB.
-    command.env(variables::FAILURE, format!("{failure:.20000}"));
+    command.env(variables::FAILURE, format!("{failure:.FAILURE_CHARS_MAX$}"));
     command.env(variables::FAILURE_PAGE, verdict.page.clone().unwrap_or_default());
     let Ok(code) = tokio::time::timeout(timeout, scope.run(&mut command)).await else {
         let message = "the teardown timed out".to_owned();
@@ -179,6 +209,7 @@ async fn tear_down(
     scope.conclude("the teardown", code?).await
 }
 
+/// Whether the program is an executable file, or the name of one in `PATH`.
 fn is_runnable(program: &OsStr) -> bool {
     let is_executable = |path: &Path| {
         path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
@@ -186,7 +217,8 @@ fn is_runnable(program: &OsStr) -> bool {
     if program.as_encoded_bytes().contains(&b'/') {
         return is_executable(program.as_ref());
     }
-    // The command's PATH will always contain this program.
+
+    // `CommandScope` adds fleetbox itself to the command's PATH.
     program == "fleetbox"
         || std::env::split_paths(&search_path()).any(|dir| is_executable(&dir.join(program)))
 }

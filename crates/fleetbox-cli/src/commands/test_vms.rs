@@ -1,4 +1,7 @@
-//! What `test` and `fault test` share: the options that describe their VMs and their setup.
+//! Turns the options that `test` and `fault test` share into the library's [`Test`]: its VMs, and its setup.
+//!
+//! A *setup* is a host command that prepares the VMs. It runs once, and its result is cached as a snapshot until one of
+//! its inputs changes.
 
 use fleetbox::__private::{FailureText, SetupEnvironment, TestSources, new_error};
 use fleetbox::testing::{Setup, Test};
@@ -9,12 +12,14 @@ use crate::args::test::{SetupOptions, VmLabels, VmSource};
 use crate::harness::scope::{CommandScope, ScopeOptions};
 use crate::{Outcome, report};
 
-/// A JSON object of the variables that a pytest test has changed, which apply to its setup but not to fleetbox.
+/// The pytest plugin sets this to a JSON object of the variables that a test has changed. They apply to the test's
+/// setup, but not to fleetbox itself.
 const PATCHED_VARIABLES: &str = "PYTEST_FLEETBOX_PATCHED";
-/// Unoptimized builds keep large futures on the stack. This is what a main thread gets.
+/// The stack size of a main thread. The default for other threads is too small, because unoptimized builds keep large
+/// futures on the stack.
 const STACK_BYTES: usize = 8 << 20;
 
-/// A test drives its own runtime, so it needs its own thread.
+/// Runs a test on a new thread. A test blocks on an async runtime of its own, which is not possible inside ours.
 pub(super) async fn on_own_thread(test: impl FnOnce() -> Outcome + Send + 'static) -> Outcome {
     let (sender, outcome) = oneshot::channel();
     std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || drop(sender.send(test())))?;
@@ -23,6 +28,7 @@ pub(super) async fn on_own_thread(test: impl FnOnce() -> Outcome + Send + 'stati
     })
 }
 
+/// The options that describe a test's VMs.
 pub(super) struct TestVms<'a> {
     pub labels: Option<VmLabels>,
     pub default_labels: &'a [&'a str],
@@ -44,7 +50,10 @@ impl TestVms<'_> {
         if let Some(line) = &self.setup.setup {
             test = test.setup(build_setup(self.setup, line, options));
         }
-        from.iter().fold(test, Test::from).vm(move |vm| {
+        if let Some(snapshot) = &from {
+            test = test.from(snapshot);
+        }
+        test.vm(move |vm| {
             let vm = machine.apply_to(vm).warm(!cold);
             if durable { vm.durable(true) } else { vm }
         })
@@ -53,16 +62,20 @@ impl TestVms<'_> {
 
 fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup {
     let name = args.setup_name.clone().unwrap_or_else(|| format!("`{line}`"));
+    let test_sources = match args.setup_test_files.as_slice() {
+        [] => TestSources::Unknown,
+        patterns => TestSources::Pytest(patterns.to_vec()),
+    };
+
+    // The setup sees this process's environment, with pytest's changes and the `--setup-value` pairs on top.
     let patched = std::env::var(PATCHED_VARIABLES).unwrap_or_default();
     let mut environment = SetupEnvironment(serde_json::from_str(&patched).unwrap_or_default());
     let values = args.setup_value.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
     environment.0.extend(values.clone());
-    let tests = match args.setup_test_files.as_slice() {
-        [] => TestSources::Unknown,
-        patterns => TestSources::Pytest(patterns.to_vec()),
-    };
+
+    // A setup can also be a Python function. That runs inside pytest, which already has the changed variables, and the
+    // command here only waits for it.
     let is_function = !args.setup_parts.is_empty();
-    // A function runs in pytest, which has that environment already. Its command only waits for it.
     let for_command =
         if is_function { SetupEnvironment(values.collect()) } else { environment.clone() };
     let command = SetupCommand {
@@ -72,15 +85,20 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
         options: ScopeOptions { environment: for_command, ..options.clone() },
     };
     let mut setup = Setup::new(&name, line, move |cluster| command.clone().run(cluster))
-        .external(tests, environment)
+        .external(test_sources, environment)
         .inputs_complete(args.setup_inputs_complete)
         .inputs(&args.setup_input)
         .exclude(&args.setup_exclude)
         .env(&args.setup_env)
         .rerun(args.rerun_setup)
         .timeout(args.setup_timeout);
-    setup = args.setup_value.iter().fold(setup, Setup::value);
-    setup = options.groups.iter().fold(setup, Setup::value);
+    // Each value gets a snapshot of its own. That includes the Ansible groups, which the setup sees in its inventory.
+    for pair in &args.setup_value {
+        setup = setup.value(pair);
+    }
+    for group in &options.groups {
+        setup = setup.value(group);
+    }
     for (name, digest) in args.setup_parts.iter().flatten() {
         setup = setup.part(name, digest);
     }
@@ -99,10 +117,15 @@ impl SetupCommand {
     async fn run(self, cluster: Cluster) -> Result<(), FailureText> {
         let is_strict = self.options.is_strict;
         let scope = CommandScope::open(&cluster, self.options).await?;
+
+        // The files and variables that a shell command mentions become inputs of the setup.
         if !self.is_function {
             scope.record_command(&self.line)?;
         }
         let code = scope.run_setup(&self.line).await?;
+
+        // A success is in doubt if, for example, the command never contacted the VMs. The errors say "it", because the
+        // library puts the setup's name before them.
         let doubt = scope.doubt();
         scope.conclude("it", code).await?;
         match doubt {

@@ -1,4 +1,4 @@
-//! Gives up on a guest's command after `--command-timeout`, and shows where it hangs.
+//! Implements `--command-timeout` for `run` and `runner`: it gives up on a guest command, and shows where it hangs.
 
 use std::time::Duration;
 
@@ -8,8 +8,11 @@ use fleetbox::{ErrorKind, Vm};
 use crate::{Outcome, report};
 
 const SSH_PORT: u16 = 22;
+/// The diagnosis comes from the guest, so its length is limited.
+const DIAGNOSIS_CHARS_MAX: usize = 40_000;
 
-/// Returns `None` after it has reported a timeout. `pid_file` is a guest file with the process ID of the program.
+/// Runs the command, and returns its outcome. If it takes longer than `limit`, this reports the timeout and returns
+/// `None`. `pid_file` is a guest file with the program's process ID, which lets the report include its threads.
 pub(super) async fn with_command_timeout(
     vm: &Vm,
     limit: Option<Duration>,
@@ -20,23 +23,32 @@ pub(super) async fn with_command_timeout(
     if let Ok(outcome) = tokio::time::timeout(limit, &mut command).await {
         return Some(outcome);
     }
-    // Dropping the command ends it, which may wake the very task that hangs.
-    let threads = async { Some(Box::pin(program_stacks(vm, pid_file?)).await) };
-    let (threads, blocked, ssh_port) =
-        tokio::join!(threads, Box::pin(blocked_tasks(vm)), Box::pin(vm.connect(SSH_PORT)));
+
+    // Collect the kernel stacks before dropping the command. Dropping ends it, which may wake the very task that hangs.
+    let thread_stacks = async { Some(Box::pin(program_stacks(vm, pid_file?)).await) };
+    let (thread_stacks, blocked_stacks, ssh_connection) =
+        tokio::join!(thread_stacks, Box::pin(blocked_tasks(vm)), Box::pin(vm.connect(SSH_PORT)));
     drop(command);
 
-    let mut findings = Vec::new();
-    // The agent answers even if SSH is blocked, so report that too.
-    findings.extend(ssh_port.err().map(|e| e.report()));
-    findings.extend(threads.and_then(Result::ok).filter(|threads| !threads.is_empty()));
-    findings.push(match blocked {
+    let mut diagnosis = Vec::new();
+    // The stacks come through the guest agent, which answers even if SSH is blocked. So report a blocked SSH port too.
+    if let Err(e) = ssh_connection {
+        diagnosis.push(e.report());
+    }
+    if let Some(Ok(stacks)) = thread_stacks
+        && !stacks.is_empty()
+    {
+        diagnosis.push(stacks);
+    }
+    diagnosis.push(match blocked_stacks {
         Ok(stacks) if stacks.is_empty() => "no task is blocked in the kernel".to_owned(),
         Ok(stacks) => stacks,
         Err(e) => e.report(),
     });
-    let findings = findings.join("\n");
-    let message = format!("the command did not finish within {limit:?}\n{findings:.40000}");
+
+    let diagnosis = diagnosis.join("\n");
+    let message =
+        format!("the command did not finish within {limit:?}\n{diagnosis:.DIAGNOSIS_CHARS_MAX$}");
     report::failed_with_kind(ErrorKind::TimedOut.as_str(), &message);
     None
 }

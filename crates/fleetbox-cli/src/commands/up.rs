@@ -1,4 +1,7 @@
-//! Owns `up`: starts VMs concurrently and prints their state and addresses.
+//! `fleetbox up` starts VMs that keep running after it exits, and prints their states and addresses.
+//!
+//! The options decide what a name stands for: a VM, a cluster of numbered VMs (`-n`), a fork of a snapshot (`--from`)
+//! or a Compose project. Independent starts run concurrently, and the failure of one does not stop the others.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -9,91 +12,114 @@ use fleetbox::{
 };
 use tokio::task::JoinSet;
 
-use super::finish_output;
+use super::{finish_output, report_errors};
 use crate::args::Format;
 use crate::args::start::Up;
 use crate::harness::nested;
 use crate::progress::ProgressDisplay;
-use crate::{Outcome, render, report};
+use crate::{Outcome, exit_code, render, report};
 
 pub(super) async fn run(args: Up) -> Outcome {
-    // `up` would detach the VM, so that it outlives its test.
+    // `up` would detach a test's VM, which would then outlive its test.
     if let Some(name) = args.names.iter().find(|name| nested::is_test_vm(name)) {
         let hint = format!("`fleetbox restart {name}` starts it if it is stopped");
         report::failed_with_hint(&format!("{name} belongs to the running test"), &hint);
-        return Ok(2);
+        return Ok(exit_code::INVALID_REQUEST);
     }
     let display = if args.quiet { ProgressDisplay::quiet() } else { ProgressDisplay::new() };
-    let timings = args.timings;
     if let Some(path) = &args.compose {
         return up_compose(&args, &display, path).await;
     }
-    let mut starts: JoinSet<(usize, Result<Vec<VmInfo>, Error>)> = JoinSet::new();
+
+    let mut starts = begin_starts(&args, &display)?;
+    let mut started = Vec::new();
+    let mut worst = 0;
+    while let Some(joined) = starts.tasks.join_next().await {
+        match joined {
+            Ok((position, Ok(vms))) => started.push((position, vms)),
+            Ok((_, Err(error))) => worst = worst.max(report_errors([&error])),
+            // The task has panicked.
+            Err(_) => worst = exit_code::INTERNAL,
+        }
+    }
+
+    // The starts finish in any order, but the VMs are printed in the order of the command line.
+    started.sort_by_key(|(position, _)| *position);
+    let vms: Vec<VmInfo> = started.into_iter().flat_map(|(_, vms)| vms).collect();
+    Ok(worst.max(finish_output(print_vms(&vms, args.output.output))))
+}
+
+/// The starts that are in progress. Each task returns its position among them, and the VMs that it has started.
+struct Starts {
+    tasks: JoinSet<(usize, Result<Vec<VmInfo>, Error>)>,
+    show_timings: bool,
+}
+
+impl Starts {
+    fn add_vm(&mut self, builder: VmBuilder) {
+        let position = self.tasks.len();
+        let show_timings = self.show_timings;
+        self.tasks.spawn(async move { (position, start_vm(builder, show_timings).await) });
+    }
+
+    fn add_cluster(&mut self, builder: ClusterBuilder) {
+        let position = self.tasks.len();
+        let show_timings = self.show_timings;
+        self.tasks.spawn(async move { (position, start_cluster(builder, show_timings).await) });
+    }
+}
+
+/// Spawns a task for each VM or cluster that the command line describes.
+fn begin_starts(args: &Up, display: &ProgressDisplay) -> Result<Starts, Error> {
     let mut names: Vec<&String> = Vec::new();
     for name in &args.names {
         if !names.contains(&name) {
             names.push(name);
         }
     }
-    match (args.count, names.as_slice()) {
-        (None, names) if args.from.is_some() => {
-            for (place, name) in names.iter().enumerate() {
-                match fork_builder(&args, &display, name)? {
-                    ForkBuilder::Vm(vm) => {
-                        starts.spawn(async move { (place, start_vm(vm, timings).await) })
-                    }
-                    ForkBuilder::Cluster(all) => {
-                        starts.spawn(async move { (place, start_cluster(all, timings).await) })
-                    }
-                };
+
+    let mut starts = Starts { tasks: JoinSet::new(), show_timings: args.timings };
+    if let Some(count) = args.count {
+        for name in names {
+            let cluster = Cluster::builder(name).size(count);
+            starts.add_cluster(configure_cluster(args, display, cluster));
+        }
+    } else if let Some(snapshot_name) = args.from.as_deref() {
+        // Each name gets a fork of its own, which is a cluster if the snapshot contains several VMs.
+        for name in names {
+            let snapshot = Snapshot::find(snapshot_name)?;
+            if snapshot.members().len() == 1 {
+                let vm = configure_vm(args, snapshot.fork(name.as_str())?);
+                starts.add_vm(vm.on_progress(display.sink(name)));
+            } else {
+                let cluster = snapshot.fork_cluster(name.as_str())?;
+                starts.add_cluster(configure_cluster(args, display, cluster));
             }
         }
-        (None, [name]) => {
-            let vm = configure_vm(&args, Vm::builder(*name)).on_progress(display.sink(name));
-            starts.spawn(async move { (0, start_vm(vm, timings).await) });
-        }
-        (None, names) => {
-            let cluster = configure_cluster(&args, &display, Cluster::of(names.iter().copied())?);
-            starts.spawn(async move { (0, start_cluster(cluster, timings).await) });
-        }
-        (Some(count), prefixes) => {
-            for (place, prefix) in prefixes.iter().enumerate() {
-                let cluster = Cluster::builder(*prefix).size(count);
-                let cluster = configure_cluster(&args, &display, cluster);
-                starts.spawn(async move { (place, start_cluster(cluster, timings).await) });
-            }
-        }
+    } else if let [name] = names[..] {
+        let vm = configure_vm(args, Vm::builder(name));
+        starts.add_vm(vm.on_progress(display.sink(name)));
+    } else {
+        // VMs that are listed together form one cluster.
+        let cluster = Cluster::of(names.iter().copied())?;
+        starts.add_cluster(configure_cluster(args, display, cluster));
     }
-    let mut infos: Vec<(usize, Vec<VmInfo>)> = Vec::new();
-    let mut worst = 0;
-    while let Some(joined) = starts.join_next().await {
-        match joined {
-            Ok((place, Ok(started))) => infos.push((place, started)),
-            Ok((_, Err(error))) => {
-                report::error(&error);
-                worst = worst.max(crate::code_of(&error));
-            }
-            Err(_) => worst = 70,
-        }
-    }
-    infos.sort_by_key(|(place, _)| *place);
-    let infos: Vec<VmInfo> = infos.into_iter().flat_map(|(_, infos)| infos).collect();
-    Ok(worst.max(finish_output(print_vms(&infos, args.output.output))))
+    Ok(starts)
 }
 
+/// Starts a cluster with one VM for each service of a Compose file, and forwards the ports that the file publishes.
 async fn up_compose(args: &Up, display: &ProgressDisplay, path: &Path) -> Outcome {
     if args.names.len() > 1 {
         report::failed_with_hint("--compose starts one cluster", "give at most one name");
-        return Ok(2);
+        return Ok(exit_code::INVALID_REQUEST);
     }
     let compose = Compose::read_services(path, &args.services).await?;
     for warning in compose.warnings() {
         report::warning(warning);
     }
     let name = args.names.first().map_or(compose.name(), String::as_str);
-    let infos =
-        start_cluster(configure_cluster(args, display, compose.cluster(name)), args.timings)
-            .await?;
+    let builder = configure_cluster(args, display, compose.cluster(name));
+    let infos = start_cluster(builder, args.timings).await?;
     let started = Cluster::find(name)?;
     for port in compose.ports() {
         publish(&started.vm(&port.service)?, &port).await?;
@@ -101,7 +127,7 @@ async fn up_compose(args: &Up, display: &ProgressDisplay, path: &Path) -> Outcom
     Ok(finish_output(print_vms(&infos, args.output.output)))
 }
 
-/// Forwards the port that the file names, or else any free one.
+/// Forwards a host port to a service. It uses the port from the Compose file if it can, and otherwise any free one.
 async fn publish(vm: &Vm, port: &PublishedPort) -> Result<(), Error> {
     let PublishedPort { service, target, .. } = port;
     if port.is_udp {
@@ -123,28 +149,14 @@ async fn publish(vm: &Vm, port: &PublishedPort) -> Result<(), Error> {
     Ok(())
 }
 
-/// The VM or cluster that `--from` starts from a snapshot.
-enum ForkBuilder {
-    Vm(VmBuilder),
-    Cluster(ClusterBuilder),
-}
-
-fn fork_builder(args: &Up, display: &ProgressDisplay, name: &str) -> Result<ForkBuilder, Error> {
-    let snapshot = Snapshot::find(args.from.as_deref().unwrap_or_default())?;
-    Ok(if snapshot.members().len() == 1 {
-        let vm = configure_vm(args, snapshot.fork(name)?);
-        ForkBuilder::Vm(vm.on_progress(display.sink(name)))
-    } else {
-        ForkBuilder::Cluster(configure_cluster(args, display, snapshot.fork_cluster(name)?))
-    })
-}
-
 /// Starts a single VM. If the start fails, the VM is kept for inspection.
-async fn start_vm(vm: VmBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
-    let vm = vm.start().await?;
-    if timings {
+async fn start_vm(builder: VmBuilder, show_timings: bool) -> Result<Vec<VmInfo>, Error> {
+    let vm = builder.start().await?;
+    if show_timings {
         print_timings(&vm).await?;
     }
+
+    // Release the VM even if its details cannot be read.
     let info = vm.info().await;
     vm.release().await;
     Ok(vec![info?])
@@ -155,29 +167,29 @@ async fn print_timings(vm: &Vm) -> Result<(), Error> {
     let stages = vm.timings().stages();
     let report = match vm.boot_report().await {
         Ok(report) => report.to_string(),
-        // The start itself has succeeded.
+        // The start itself has succeeded, so this is only a warning.
         Err(e) => format!("warning: {}", e.report()),
     };
     let rows = stages.iter().filter(|(_, took)| !took.is_zero());
-    let rows = rows.map(|(stage, took)| {
-        let (stage, seconds) = (stage.as_str(), took.as_secs_f64());
-        format!("{stage:<18} {seconds:>8.2} s\n")
-    });
+    let rows =
+        rows.map(|(stage, took)| format!("{:<18} {:>8.2} s\n", stage.as_str(), took.as_secs_f64()));
     let text = rows.collect::<Vec<_>>().concat();
     let total = vm.timings().total().as_secs_f64();
     eprintln!("{}: ready after {total:.2} s\n{text}{report}", vm.name());
     Ok(())
 }
 
-async fn start_cluster(cluster: ClusterBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
-    let cluster = cluster.start().await?;
+async fn start_cluster(builder: ClusterBuilder, show_timings: bool) -> Result<Vec<VmInfo>, Error> {
+    let cluster = builder.start().await?;
     let mut infos = Vec::new();
     for vm in &cluster {
-        if timings {
+        if show_timings {
             print_timings(&vm).await?;
         }
         infos.push(vm.info().await);
     }
+
+    // The VMs are detached, so they keep running.
     cluster.close().await;
     infos.into_iter().collect()
 }
@@ -194,6 +206,7 @@ fn configure_cluster(
     }
 }
 
+/// Applies the options that the user gave. A *detached* VM keeps running after this process has exited.
 fn configure_vm(args: &Up, vm: VmBuilder) -> VmBuilder {
     let mut builder = args.machine.apply_to(vm.detached(true));
     if args.warm {

@@ -1,4 +1,8 @@
-//! Owns the verdict of `run` and `runner`: the program's exit code, combined with the guest's health.
+//! Decides the result of `run` and `runner`, by combining the program's exit code with a health check of the guest.
+//!
+//! A program can succeed although it has made the kernel oops, or has crashed another process. The health check
+//! searches the guest's logs for such problems, and the [`HealthPolicy`] says which of them turn a success into a
+//! failure. The others are only warnings.
 
 use fleetbox::__private::{
     AllowedHealth, HealthCheck, fails_kernel_check, health_report, keep_console,
@@ -6,16 +10,9 @@ use fleetbox::__private::{
 use fleetbox::{Error, Finding, Vm};
 
 use crate::args::start::Health;
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
-/// The exit code if the program has succeeded in an unhealthy guest. Other commands use it for guest failures too.
-pub(super) const UNHEALTHY: u8 = 4;
-pub(super) const INCONCLUSIVE: u8 = 5;
-/// As with timeout(1).
-pub(super) const TIMED_OUT: u8 = 124;
-pub(super) const NOT_RUN: u8 = 255;
-
-/// The findings that turn a success into a failure.
+/// The health problems that turn a success into a failure.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailOn {
     Nothing,
@@ -24,53 +21,59 @@ pub(super) enum FailOn {
 }
 
 pub(super) struct HealthPolicy {
+    /// The problems that `--allow-health` ignores.
     allowed: AllowedHealth,
     fail_on: FailOn,
 }
 
 impl HealthPolicy {
-    /// Reports an invalid pattern, and then returns `None`.
+    /// `default` applies without `--strict-health`. If a pattern is invalid, this reports that and returns `None`.
     pub(super) fn from_args(args: &Health, default: FailOn) -> Option<Self> {
         let allowed = AllowedHealth::new(&args.allow_health).inspect_err(report::error).ok()?;
         let fail_on = if args.strict_health { FailOn::Anything } else { default };
         Some(Self { allowed, fail_on })
     }
 
-    /// Runs the work, and reports the guest's problems. Its console log is then kept under `name`.
+    /// Runs the work, reports the guest's problems, and returns the exit code. If anything went wrong, the guest's
+    /// console log is saved under `log_name`.
     pub(super) async fn run_and_check(
         &self,
         vm: &Vm,
-        name: &str,
+        log_name: &str,
         work: impl Future<Output = Outcome>,
     ) -> Outcome {
         let check = Box::pin(self.begin(vm)).await?;
+        // After a module has crashed while it was loaded, `modprobe` would wait for it forever.
         let outcome = if check.crash_at_boot().is_some() && self.fail_on != FailOn::Nothing {
             report::warning("the command is not run, because a module crashed during the boot");
-            Ok(UNHEALTHY)
+            Ok(exit_code::GUEST_FAILED)
         } else {
+            // An error does not end this function, because the guest's logs may explain it.
             work.await.inspect_err(report::error)
         };
-        let code = *outcome.as_ref().unwrap_or(&NOT_RUN);
+        let code = *outcome.as_ref().unwrap_or(&exit_code::NO_RESULT);
 
-        let can_fail = code == 0 && self.fail_on != FailOn::Nothing;
-        let findings = async {
-            if can_fail { check.findings().await } else { check.findings_at_hand().await }
+        // Only wait long for the guest's answer, and insist on one, if it can change the exit code.
+        let decides_result = code == 0 && self.fail_on != FailOn::Nothing;
+        let search = async {
+            if decides_result { check.findings().await } else { check.findings_at_hand().await }
         };
-        let mut findings = tokio::select! {
-            findings = findings => match findings {
-                Ok(findings) => self.allowed.unexpected(&findings),
-                Err(e) if can_fail => return Err(e),
-                Err(e) => {
-                    report::warning(&format!("cannot check the guest's health: {e}"));
-                    return Ok(code);
-                }
-            },
-            () = crate::interrupted() => return Ok(130),
+        let found = tokio::select! {
+            found = search => found,
+            () = crate::interrupted() => return Ok(exit_code::INTERRUPTED),
+        };
+        let mut findings = match found {
+            Ok(findings) => self.allowed.unexpected(&findings),
+            Err(e) if decides_result => return Err(e),
+            Err(e) => {
+                report::warning(&format!("cannot check the guest's health: {e}"));
+                return Ok(code);
+            }
         };
         if let Err(error) = &outcome {
-            // The error has already shown the panic's trace.
+            // If the work failed because of a kernel panic, its error has already shown the trace.
             let shown = error.detail_text().unwrap_or_default();
-            findings.retain(|it| !shown.contains(&it.line));
+            findings.retain(|finding| !shown.contains(&finding.line));
         }
 
         let is_unhealthy = findings.iter().any(|finding| self.fails_on(finding));
@@ -81,24 +84,32 @@ impl HealthPolicy {
         } else if !findings.is_empty() {
             report::warning(&problems);
         }
-        let unused = HealthCheck::unused_modules(std::iter::once(&check)).filter(|_| code == 0);
-        for warning in check.build_warnings().iter().chain(&unused) {
+        for warning in &check.build_warnings() {
             report::warning(warning);
         }
+
+        // A success may mean nothing if the user's kernel modules were never loaded.
+        if code == 0
+            && let Some(warning) = HealthCheck::unused_modules(std::iter::once(&check))
+        {
+            report::warning(&warning);
+        }
+
         if outcome.is_err() || !findings.is_empty() {
-            match keep_console(vm, name).await {
+            match keep_console(vm, log_name).await {
                 Ok(path) => eprintln!("console log: {}", path.display()),
                 Err(e) => report::warning(&format!("cannot save the console log: {}", e.report())),
             }
         }
-        Ok(if code == 0 && is_unhealthy { UNHEALTHY } else { code })
+        Ok(if code == 0 && is_unhealthy { exit_code::GUEST_FAILED } else { code })
     }
 
     async fn begin(&self, vm: &Vm) -> Result<HealthCheck, Error> {
         if self.fail_on == FailOn::Anything {
             HealthCheck::begin(vm, &self.allowed).await?.including_boot().await
         } else {
-            // Reading the journal twice would cost an emulated guest as much as its start.
+            // Watch only the kernel. The full check reads the journal before and after the work, which takes an
+            // emulated guest as long as its start.
             HealthCheck::of_kernel(vm, &self.allowed).await?.including_risky_boot().await
         }
     }

@@ -1,14 +1,19 @@
-//! Owns applying the options of the command line to the builder of a VM. It must not start the VM.
+//! Applies the command line's VM options to the library's [`VmBuilder`]. The caller starts the VM.
+//!
+//! The builder remembers which of its setters were called, and takes each call as an explicit request. For example, it
+//! reports a request that an existing VM does not meet. So a setter is only called for an option that the user gave,
+//! and never with a default value.
 
 use fleetbox::VmBuilder;
 
 use crate::args::additions::Additions;
 use crate::args::vm_options::VmOptions;
 
-/// A builder that gets only the options that the user gave. Any call would tell the library that the VM is to be so.
+/// Wraps a builder, to call its setters only for the options that were given.
 struct GivenOptions(VmBuilder);
 
 impl GivenOptions {
+    /// Calls the setter once for each value. `values` is an `Option`, or a list for a repeatable option.
     fn each<T>(
         self,
         values: impl IntoIterator<Item = T>,
@@ -17,8 +22,9 @@ impl GivenOptions {
         Self(values.into_iter().fold(self.0, set))
     }
 
+    /// Calls the setter with `true` if the flag was given.
     fn flag(self, is_given: bool, set: fn(VmBuilder, bool) -> VmBuilder) -> Self {
-        self.each(is_given.then_some(true), set)
+        if is_given { Self(set(self.0, true)) } else { self }
     }
 }
 
@@ -64,12 +70,11 @@ impl Additions {
             .each(&self.add_disk, |vm, disk| vm.disk(disk.as_str()))
             .each(self.disk_slots, VmBuilder::disk_slots)
             .each(&self.mount, |vm, mount| {
-                let add = if mount.is_read_only() {
-                    VmBuilder::mount_read_only
+                if mount.is_read_only() {
+                    vm.mount_read_only(&mount.host, &mount.guest)
                 } else {
-                    VmBuilder::mount
-                };
-                add(vm, &mount.host, &mount.guest)
+                    vm.mount(&mount.host, &mount.guest)
+                }
             })
             .each(self.firmware, VmBuilder::firmware)
             .flag(self.tpm, VmBuilder::tpm)

@@ -1,4 +1,4 @@
-//! `wait`: waits until conditions hold in each of the named VMs.
+//! `fleetbox wait` waits until conditions, such as an active unit or an open port, hold in each of the named VMs.
 
 use fleetbox::__private::new_error;
 use fleetbox::wait::{self, Condition};
@@ -21,7 +21,7 @@ pub(super) async fn run(args: WaitArgs) -> Outcome {
     super::for_each_vm(&args.machines.names, wait).await
 }
 
-/// The library's hint names a Rust method.
+/// Replaces the hint of a timeout. The library's hint names a Rust method, which is of no use on the command line.
 fn with_timeout_hint(error: Error) -> Error {
     if error.kind() != ErrorKind::TimedOut {
         return error;
@@ -34,10 +34,13 @@ fn with_timeout_hint(error: Error) -> Error {
     )
 }
 
+/// Combines the conditions on the command line into one.
 fn build_condition(args: &WaitArgs) -> Result<Condition> {
     let given = &args.conditions;
     let mut all: Vec<Condition> = Vec::new();
     all.extend(given.unit.iter().map(|name| wait::unit(name).active()));
+
+    // Unlike `inactive`, `stopped` does not accept a unit that has never existed.
     let inactive = if args.strict { wait::Unit::stopped } else { wait::Unit::inactive };
     all.extend(given.inactive.iter().map(|name| inactive(wait::unit(name))));
     all.extend(given.port.iter().copied().map(wait::port));
@@ -53,8 +56,12 @@ fn build_condition(args: &WaitArgs) -> Result<Condition> {
     for pattern in &given.console {
         all.push(wait::console(pattern)?);
     }
-    all.extend(given.healthy.then(wait::healthy));
-    all.extend(given.boot_finished.then(wait::boot_finished));
+    if given.healthy {
+        all.push(wait::healthy());
+    }
+    if given.boot_finished {
+        all.push(wait::boot_finished());
+    }
     Ok(match all.as_slice() {
         [only] => only.clone(),
         _ if args.any => wait::any(all),

@@ -1,7 +1,7 @@
 //! Makes host files visible in a guest, for `fleetbox runner`, and for `fleetbox run` with `--share` or `--host-root`.
 //!
-//! The guest reads the files on demand, through FUSE. It writes only to an overlay file system of its own, so the host's
-//! files never change.
+//! The guest reads the files on demand, through FUSE. It writes only to an overlay file system of its own, so the
+//! host's files never change.
 //!
 //! 1. `places.rs` finds the directories that a program needs, and the caller lists them in a [`SharePlan`] (`plan.rs`).
 //! 2. [`Share::mount`] starts `guest/share/main.py`, which mounts a FUSE file system and an overlay on each directory.
@@ -9,7 +9,8 @@
 //!    which answers from `tree.rs`. The *scope* (`scope.rs`) limits which paths the guest can see.
 //! 4. `launch.rs` starts the user's program, with the variables that `variables.rs` has chosen.
 //!
-//! Sharing thus needs nothing but one long-running guest command, and works with every VMM, in forks and on remote hosts.
+//! Sharing thus needs nothing but one long-running guest command, and works with every VMM, in forks and on remote
+//! hosts.
 
 pub(crate) mod launch;
 pub(crate) mod places;
@@ -152,7 +153,8 @@ impl Share {
     }
 
     /// Returns the guest path that holds what the guest has written to `path`, or `None` if `path` is shared and
-    /// unchanged. This deletes the overlay's records of deleted files there, so call it only after the program has exited.
+    /// unchanged. This deletes the overlay's records of deleted files there, so call it only after the program has
+    /// exited.
     pub(crate) async fn changed_path(vm: &Vm, path: &Path) -> Result<Option<String>> {
         let found = root_script(vm, CHANGED_PATH).arg(path).run().await?.stdout_text();
         Ok(if found.is_empty() { None } else { Some(found) })
@@ -212,7 +214,8 @@ fn cannot_mount(cause: &str) -> Error {
     new_error(ErrorKind::CommandFailed, message, Some(hint))
 }
 
-/// A stub for other hosts. `fuser` implements the FUSE protocol of the system that it is built for, and guests run Linux.
+/// A stub for other hosts. `fuser` implements the FUSE protocol of the system that it is built for, and guests run
+/// Linux.
 #[cfg(not(target_os = "linux"))]
 mod relay {
     pub(super) fn serve(

@@ -32,8 +32,8 @@ struct Link {
 pub(crate) struct SharePlan {
     /// Everything that the file server lets the guest read.
     pub scope: Scope,
-    /// The paths that the guest mounts at their host paths, sorted, and none inside another. The rest of the scope, such
-    /// as the C library, is only used by fleetbox's own mounts.
+    /// The paths that the guest mounts at their host paths, sorted, and none inside another. The rest of the scope,
+    /// such as the C library, is only used by fleetbox's own mounts.
     mounted: Vec<PathBuf>,
     links: Vec<Link>,
     /// The host path of the program to run.

@@ -1,7 +1,7 @@
 //! Connects the file server to a guest.
 //!
-//! The guest's FUSE messages arrive on a byte stream, but `fuser` expects one whole message from each read, as /dev/fuse
-//! gives. A pair of datagram sockets provides that, and this module cuts the stream into datagrams.
+//! The guest's FUSE messages arrive on a byte stream, but `fuser` expects one whole message from each read, as
+//! /dev/fuse gives. A pair of datagram sockets provides that, and this module cuts the stream into datagrams.
 
 use std::io;
 

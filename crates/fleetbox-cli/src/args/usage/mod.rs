@@ -1,4 +1,5 @@
-//! Turns clap's error about an invalid command line into a one-line message and a hint, like every other fleetbox error.
+//! Turns clap's error about an invalid command line into a one-line message and a hint, like every other fleetbox
+//! error.
 //!
 //! clap attaches the details of an error as *context*: the argument, the value, similar names and so on. The messages
 //! here are built from that context. Nothing here prints; `report::usage_error` does.

@@ -1,4 +1,6 @@
-//! The steps that `--full` adds. Each starts its own VM, so one failure does not hide the other results.
+//! The steps that `doctor --boot --full` adds: a lean boot, a crash test and a container.
+//!
+//! Each step starts its own VM, so that one failure does not hide the other results, and returns the text for its row.
 
 use std::cell::Cell;
 use std::io::Write;
@@ -7,6 +9,8 @@ use fleetbox::__private::{DOCTOR_SERVICE, guest_script, new_error};
 use fleetbox::testing::{CrashModel, CrashOutcome, CrashTest};
 use fleetbox::{Capability, Container, ErrorKind, Result, VmBuilder};
 
+/// Starts the `ledger` service twice. Each start appends a line to `/data/synced` and syncs it, and appends another to
+/// `/data/unsynced` without a sync.
 const WORKLOAD: &str = "for n in 1 2; do sudo systemctl start ledger; mark $n; done";
 
 pub(super) async fn lean(vm: VmBuilder) -> Result<String> {
@@ -16,6 +20,8 @@ pub(super) async fn lean(vm: VmBuilder) -> Result<String> {
     Ok(format!("{kernel} started without systemd"))
 }
 
+/// Runs a crash test of a small systemd service. It succeeds if the synced data survives every crash, and some crash
+/// loses unsynced data, which proves that the test can detect a loss.
 pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
     let vm = vm.needs(Capability::DiskLoss).disk_slots(1).warm(true).start().await?;
     let test = CrashTest::new()
@@ -23,16 +29,19 @@ pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
         .forks(1)
         .strict(false)
         .on_progress(|line| drop(writeln!(std::io::stderr(), "crash-test: {line}")));
-    // The check only notes the expected loss. A finding would be stored, and could displace one of the user's.
+    // The check records the expected loss here instead of failing. A failure would be stored as a finding, and since
+    // only a few findings are kept, it could displace one of the user's.
     let has_seen_loss = Cell::new(false);
     let run = test.run(
         &vm,
         async |vm| guest_script(vm, DOCTOR_SERVICE).sudo().run().await.map(drop),
         async |_, marks| marks.shell(WORKLOAD).await,
         async |vm, marks| {
+            // Each mark stands for one start of the service, and so for one line in each file.
             let count = marks.len();
             let line = format!("[ $(wc -l </data/synced) -ge {count} ] && cat /data/unsynced && sudo systemctl start ledger");
-            if vm.ssh(&line).await?.lines().count() < count {
+            let unsynced = vm.ssh(&line).await?;
+            if unsynced.lines().count() < count {
                 has_seen_loss.set(true);
             }
             Ok(())
@@ -40,13 +49,13 @@ pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
     );
     let report = Box::pin(run).await?;
     vm.destroy().await?;
-    let wrong =
+    let internal_error =
         |message| Err(new_error(ErrorKind::Internal, message, Some("please report this table")));
     if report.outcome() != CrashOutcome::Passed {
-        return wrong(format!("a correct service did not pass: {report}"));
+        return internal_error(format!("a correct service did not pass: {report}"));
     }
     if !has_seen_loss.get() {
-        return wrong("no crash state lost the data that was not synced".to_owned());
+        return internal_error("no crash state lost the data that was not synced".to_owned());
     }
     Ok("a systemd service kept its synced data, and lost the rest".to_owned())
 }
@@ -64,7 +73,8 @@ mod tests {
 
     use super::*;
 
-    /// The whole trial needs five boots, so CI runs only this step. Its VM shares a golden snapshot with the crash cases.
+    /// The whole trial needs five boots, so CI runs only this step. Its VM shares a golden snapshot with the crash
+    /// cases.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "./check --part journeys prepares it"]
     async fn the_crash_step_passes_on_a_real_guest() {

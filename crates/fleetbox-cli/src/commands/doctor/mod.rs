@@ -1,4 +1,7 @@
-//! Owns `doctor`: the checks of the host, and with `--boot` a trial with real VMs, as one table.
+//! `fleetbox doctor` checks whether this host can run VMs, and prints a table with a verdict and a fix for each check.
+//!
+//! The library's [`host::check`] inspects the host. With `--boot`, a *trial* follows, which takes real VMs through the
+//! [`STEPS`] and adds a row for each. `features` contains the steps that only `--full` runs.
 
 mod features;
 
@@ -14,9 +17,10 @@ use serde::Serialize;
 use super::finish_output;
 use crate::args::{Doctor, Format};
 use crate::progress::ProgressDisplay;
-use crate::{Outcome, render, report, waits};
+use crate::{Outcome, exit_code, render, report, waits};
 
 const MEMORY_MIB: u32 = 1024;
+/// The steps of the trial, in order. A step gets its name from here, by the number of rows before it.
 const STEPS: [&str; 10] = [
     "boot",
     "stop",
@@ -29,8 +33,9 @@ const STEPS: [&str; 10] = [
     "crash-test",
     "container",
 ];
-/// These steps run without `--full`. Each needs the one before.
+/// The first seven steps run without `--full`. Each of them depends on the one before.
 const BASIC_STEPS: usize = 7;
+/// Prints the versions of the guest's distribution, kernel, systemd, OpenSSH and cloud-init.
 const VERSIONS_SCRIPT: &str = r#". /etc/os-release; echo "$PRETTY_NAME"; uname -sr
 systemctl --version | head -n 1; ssh -V 2>&1 | cut -d , -f 1; cloud-init --version 2>&1 | sed 's|.*/||'"#;
 const DETAIL_CHARS_MAX: usize = 400;
@@ -46,41 +51,51 @@ struct DoctorRow {
     seconds: Option<f64>,
 }
 
+impl DoctorRow {
+    fn from_check(check: host::Check) -> Self {
+        let host::Check { name, verdict, detail, fix, .. } = check;
+        Self { name, verdict, detail, fix, seconds: None }
+    }
+}
+
 pub(super) async fn run(args: &Doctor) -> Outcome {
-    let row = |host::Check { name, verdict, detail, fix, .. }| DoctorRow {
-        name,
-        verdict,
-        detail,
-        fix,
-        seconds: None,
-    };
-    let mut rows: Vec<_> = host::check().await.into_iter().map(row).collect();
-    let is_missing = |rows: &[DoctorRow]| rows.iter().any(|row| row.verdict == Verdict::Missing);
-    let mut code = if is_missing(&rows) { 3 } else { 0 };
+    let mut rows: Vec<_> = host::check().await.into_iter().map(DoctorRow::from_check).collect();
+    let mut code = if has_failure(&rows) { exit_code::HOST_UNSUITABLE } else { 0 };
+
     if let Some(image) = &args.boot {
         let mut trial = Trial { rows: Vec::new(), step_began: Instant::now() };
-        let failed = match trial.run(image, args.strict).await {
-            Ok(()) if is_missing(&trial.rows) => 4,
-            Ok(()) if args.strict && trial.rows.iter().any(|row| row.verdict != Verdict::Good) => 3,
+        let trial_code = match trial.run(image, args.strict).await {
+            Ok(()) if has_failure(&trial.rows) => exit_code::GUEST_FAILED,
+            Ok(()) if args.strict && trial.rows.iter().any(|row| row.verdict != Verdict::Good) => {
+                exit_code::HOST_UNSUITABLE
+            }
             Ok(()) => 0,
             Err(error) => trial.fail_step(&error),
         };
-        code = code.max(failed);
+        code = code.max(trial_code);
         if args.full {
             code = code.max(Box::pin(trial.run_features(image, args)).await);
         }
         rows.insert(0, own_version());
         rows.extend(trial.rows);
     }
+
     Ok(code.max(finish_output(match args.output.output {
         Format::Text => print_table(&rows),
         Format::Json => render::json(&rows),
     })))
 }
 
+/// `Missing` is the verdict of a failed check or step.
+fn has_failure(rows: &[DoctorRow]) -> bool {
+    rows.iter().any(|row| row.verdict == Verdict::Missing)
+}
+
 fn own_version() -> DoctorRow {
-    let (os, arch) = (std::env::consts::OS, std::env::consts::ARCH);
-    // A Mac has no such file, and a row of its own.
+    let os = std::env::consts::OS;
+    let arch = std::env::consts::ARCH;
+
+    // macOS has no such file, but its version is in a row of its own.
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let detail = format!("{} on {arch} {os} {kernel}", env!("CARGO_PKG_VERSION")).trim().to_owned();
     DoctorRow { name: "fleetbox", verdict: Verdict::Good, detail, fix: None, seconds: None }
@@ -103,19 +118,22 @@ fn configure_vm(vm: VmBuilder, image: &str, strict: bool) -> VmBuilder {
     if strict { without_fallback(vm) } else { vm }
 }
 
-/// The steps that are done, and when the next one began.
+/// The rows of the finished steps, and when the current step began.
 struct Trial {
     rows: Vec<DoctorRow>,
     step_began: Instant,
 }
 
 impl Trial {
-    /// The VMs are ephemeral, so they go with this process, however it ends.
+    /// Runs the basic steps. An error leaves VMs behind, but they are ephemeral, and disappear when this process ends.
     async fn run(&mut self, image: &str, strict: bool) -> Result<(), Error> {
         use Verdict::{Good, Limited, Missing};
-        let (display, random) = (ProgressDisplay::new(), RandomState::new().hash_one(0) as u32);
-        let shape = |vm| configure_vm(vm, image, strict);
-        let cold = shape(Vm::builder(format!("doctor-{random:08x}x")));
+        let display = ProgressDisplay::new();
+        let random = RandomState::new().hash_one(0) as u32;
+        let configure = |vm| configure_vm(vm, image, strict);
+
+        // Steps `boot` and `stop` use a VM that boots from scratch.
+        let cold = configure(Vm::builder(format!("doctor-{random:08x}x")));
         let cold = cold.on_progress(display.sink("boot")).start().await?;
         let backend = cold.info().await?.backend;
         let has_guest = backend != Backend::Fake;
@@ -123,6 +141,7 @@ impl Trial {
             if has_guest { cold.ssh(VERSIONS_SCRIPT).await? } else { "no guest".to_owned() };
         self.finish_step(Good, &format!("{image} on {backend}: {}", versions.replace('\n', "; ")));
 
+        // `stop_within` also succeeds if it has to cut the power, so only the elapsed time shows what happened.
         cold.stop_within(waits::DOCTOR_STOP).await?;
         if self.step_began.elapsed() < waits::DOCTOR_STOP {
             self.finish_step(Good, "the guest shut down on request");
@@ -131,19 +150,25 @@ impl Trial {
         }
         cold.destroy().await?;
 
+        // Step `fork` starts two VMs from a golden snapshot. All later steps use them.
         let forks =
-            Cluster::builder(format!("doctor-{random:08x}y")).size(2).every(shape).warm(true);
+            Cluster::builder(format!("doctor-{random:08x}y")).size(2).every(configure).warm(true);
         let forks = forks.on_progress(display.cluster_sink()).start().await?;
-        // The second member has another address than the VM that was saved.
-        let (first, vm) = (&forks[0], &forks[1]);
+
+        // The second member is the harder case, because its address differs from the one in the snapshot.
+        let peer = &forks[0];
+        let vm = &forks[1];
         let stages = vm.timings().stages();
+
+        // Only a real boot goes through the firmware. The stages before the restore may include making the snapshot, so
+        // they do not count.
         let is_restored = stages.iter().all(|(stage, _)| *stage != Stage::Firmware);
-        let own = stages.iter().skip_while(|(stage, _)| *stage != Stage::Restore);
-        let own_s: f64 = own.map(|(_, time)| time.as_secs_f64()).sum();
+        let from_restore = stages.iter().skip_while(|(stage, _)| *stage != Stage::Restore);
+        let restore_s: f64 = from_restore.map(|(_, time)| time.as_secs_f64()).sum();
         if is_restored {
             self.finish_step(
                 Good,
-                &format!("two warm starts; restore and login took {own_s:.1} s"),
+                &format!("two warm starts; restore and login took {restore_s:.1} s"),
             );
         } else {
             self.finish_step(
@@ -152,10 +177,11 @@ impl Trial {
             );
         }
 
+        // Step `cluster`. The later step `health` searches the logs from this point on.
         let mark = vm.health_mark().await?;
         if has_guest {
-            let dial = format!("timeout 60 bash -c 'head -c 4 </dev/tcp/{}/22'", vm.name());
-            first.ssh(&dial).await?;
+            let connect = format!("timeout 60 bash -c 'head -c 4 </dev/tcp/{}/22'", vm.name());
+            peer.ssh(&connect).await?;
             self.finish_step(Good, "one VM reached the other by name");
         } else {
             self.finish_step(Limited, "VMs without a guest OS have no network");
@@ -183,25 +209,27 @@ impl Trial {
         Ok(())
     }
 
-    /// Returns the exit code.
+    /// Runs the steps of `--full`, and returns the exit code. They are all skipped if not even the first boot has
+    /// worked.
     async fn run_features(&mut self, image: &str, args: &Doctor) -> u8 {
         if self.rows[0].verdict == Verdict::Missing {
             self.skip_until(STEPS.len());
             return 0;
         }
         let display = ProgressDisplay::new();
-        let vm = |step: &str| {
+        let builder = |step: &str| {
             let random = RandomState::new().hash_one(0) as u32;
             configure_vm(Vm::builder(format!("doctor-{random:08x}z")), image, args.strict)
                 .on_progress(display.sink(step))
         };
-        let lean = self.finish_feature(features::lean(vm("lean")).await);
-        let crash = self.finish_feature(features::crash_test(vm("crash-test")).await);
+        let lean = self.finish_feature(features::lean(builder("lean")).await);
+        let crash = self.finish_feature(features::crash_test(builder("crash-test")).await);
         let container =
-            self.finish_feature(features::container(vm("container"), &args.container).await);
+            self.finish_feature(features::container(builder("container"), &args.container).await);
         lean.max(crash).max(container)
     }
 
+    /// Adds the row for a step of `--full`, and returns its exit code.
     fn finish_feature(&mut self, result: Result<String, Error>) -> u8 {
         match result {
             Ok(detail) => {
@@ -212,7 +240,7 @@ impl Trial {
         }
     }
 
-    /// Ends the current step. The detail may have a guest's words.
+    /// Adds the row for the current step. `detail` may contain guest output, so it is cleaned and shortened.
     fn finish_step(&mut self, verdict: Verdict, detail: &str) {
         let detail = detail.chars().filter(|c| !c.is_control()).take(DETAIL_CHARS_MAX).collect();
         let time = std::mem::replace(&mut self.step_began, Instant::now()).elapsed();
@@ -226,19 +254,20 @@ impl Trial {
         });
     }
 
-    /// Ends the current step with that error, and skips the steps that need it. Returns the exit code.
+    /// Adds a failed row for the current step, and skips the remaining basic steps, which depend on it. Returns the
+    /// exit code.
     fn fail_step(&mut self, error: &Error) -> u8 {
         report::error(error);
         let step = self.rows.len();
-        self.finish_step(
-            Verdict::Missing,
-            &[vec![error.message().to_owned()], error.causes()].concat().join(": "),
-        );
+        let mut reasons = vec![error.message().to_owned()];
+        reasons.extend(error.causes());
+        self.finish_step(Verdict::Missing, &reasons.join(": "));
         self.rows[step].fix = error.hint_text().map(str::to_owned);
         self.skip_until(BASIC_STEPS);
-        crate::code_of(error)
+        exit_code::for_error(error)
     }
 
+    /// Marks steps as not tried, until there are `count` rows.
     fn skip_until(&mut self, count: usize) {
         for name in STEPS.iter().take(count).skip(self.rows.len()) {
             let detail = "not tried".to_owned();

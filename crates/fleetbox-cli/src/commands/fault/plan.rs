@@ -1,9 +1,11 @@
-//! Owns `fault plan` and `fault replay`: they print a schedule of faults so that it can be replayed, and carry it out.
-//! Only the schedule goes to standard output; progress goes to standard error.
+//! `fleetbox fault plan` generates a random schedule of faults and runs it, and `fault replay` runs a saved one.
+//!
+//! Only the generated plan goes to standard output, so that it can be saved for a replay. Progress goes to standard
+//! error.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use fleetbox::{Cluster, FaultPlan, FaultPlanBuilder};
 
@@ -15,9 +17,9 @@ use crate::{Outcome, plan_progress};
 
 impl PlanOptions {
     pub(super) fn builder(&self, cluster: &Cluster) -> FaultPlanBuilder {
-        // Half of the bits are enough, and make a seed that is easy to copy.
-        let drawn = || RandomState::new().hash_one(0) >> 32;
-        FaultPlan::builder(self.seed.unwrap_or_else(drawn))
+        // 32 random bits are enough, and make a seed that is easy to copy.
+        let random_seed = || RandomState::new().hash_one(0) >> 32;
+        FaultPlan::builder(self.seed.unwrap_or_else(random_seed))
             .over(self.over)
             .kinds(self.kinds.clone().unwrap_or_else(|| cluster.plan_kinds()))
             .mean_gap(self.mean_gap)
@@ -37,13 +39,14 @@ pub(super) async fn run(args: Plan) -> Outcome {
 }
 
 pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
-    let from = if file == "-" { Path::new("/dev/stdin") } else { file }.to_owned();
-    // Reading from a terminal may never end, so it runs on a thread of its own: Ctrl-C still ends the command.
-    let read = tokio::task::spawn_blocking(|| FaultPlan::from_file(from)).await;
+    let path = if file == "-" { PathBuf::from("/dev/stdin") } else { file.to_owned() };
+    // Reading from a terminal may block forever. It runs on another thread, so that Ctrl-C can still end the command.
+    let read = tokio::task::spawn_blocking(|| FaultPlan::from_file(path)).await;
     let plan = read.map_err(std::io::Error::other)??;
     run_plan(&net::find_cluster(name).await?, &plan).await
 }
 
+/// Runs the plan here or, if the cluster belongs to a test, in the test's process, which holds the VMs.
 async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
     match cluster.iter().find(|vm| nested::is_test_vm(vm.name())) {
         Some(vm) => nested::ask(&vm, NestedAction::RunPlan { plan: plan.to_string() }).await?,

@@ -1,4 +1,4 @@
-//! `fault scenario`: prints a scenario's plan without starting a VM.
+//! `fleetbox fault scenario` prints the plan of one of `fault test`'s built-in scenarios, without starting a VM.
 
 use std::io::Write;
 
@@ -12,15 +12,24 @@ use crate::args::fault_test::ScenarioArgs;
 use crate::commands::finish_output;
 use crate::{Outcome, render};
 
+const NO_OP: &str = ":";
+
 pub(super) fn run(args: &ScenarioArgs) -> Outcome {
-    // The test never runs, so it only matters which commands it has.
-    let test =
-        if args.unthrottled { FaultTest::with_client(":") } else { FaultTest::new(":", ":") };
-    let test = if args.no_leader { test } else { test.leader(":") };
-    // `fault test` takes a step as NAME=COMMAND, so that form works here too.
-    let step_names = args.step.iter().filter_map(|step| step.split('=').next());
-    let test = step_names.fold(test, |test, name| test.step(name, ":"));
-    let test = args.damage.iter().fold(test, FaultTest::damage);
+    // A scenario's plans depend on which commands the test has, but not on what they do. So describe a test that never
+    // runs, with the shell's no-op for each command.
+    let mut test =
+        if args.unthrottled { FaultTest::with_client(NO_OP) } else { FaultTest::new(NO_OP, NO_OP) };
+    if !args.no_leader {
+        test = test.leader(NO_OP);
+    }
+    for step in &args.step {
+        // `fault test` takes a step as NAME=COMMAND, so accept that form here too.
+        let name = step.split('=').next().unwrap_or_default();
+        test = test.step(name, NO_OP);
+    }
+    for pattern in &args.damage {
+        test = test.damage(pattern);
+    }
     let plans = test.plans_of(args.scenario, &args.vms.0, args.fault_length)?;
 
     let ScenarioArgs { scenario, number, .. } = args;

@@ -1,4 +1,8 @@
-//! `fault search`: a [`FaultSearch`] whose workload and check are host commands.
+//! `fleetbox fault search` looks for a fault plan under which a cluster fails the user's check.
+//!
+//! The library's [`FaultSearch`] forks the cluster for each run, and runs the workload while it injects faults. It then
+//! heals them and runs the check. The first run, the *baseline*, has no faults. This file supplies the workload and the
+//! check, which are both host shell commands.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -15,13 +19,13 @@ use crate::commands::net;
 use crate::harness::scope::{CommandScope, ScopeOptions, check_network_access};
 use crate::harness::variables;
 
-/// How long the workload goes on after healing, unless an operation is acknowledged.
+/// After the faults are healed, the workload keeps trying for this long to get one more operation acknowledged.
 const RECOVERY_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(args: SearchArgs) -> Outcome {
     check_network_access(args.in_network)?;
     let cluster = net::find_cluster(&args.name).await?;
-    let search = FaultSearch::new(args.options.builder(&cluster))
+    let mut search = FaultSearch::new(args.options.builder(&cluster))
         .max_plans(args.max_plans)
         .shrink_runs(args.shrink_runs)
         .repeats(args.repeats)
@@ -29,12 +33,21 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
         .strict(args.strict || is_strict())
         .control(true)
         .on_progress(|line| eprintln!("{line}"));
-    let search = args.max_time.into_iter().fold(search, FaultSearch::max_time);
-    let search = args.ready.iter().fold(search, FaultSearch::ready);
-    let search = args.start.iter().fold(search, FaultSearch::start);
-    let plan = args.plan.as_ref().map(FaultPlan::from_file).transpose()?;
-    let search = plan.into_iter().fold(search, FaultSearch::plan);
-    let search = args.allow_health.iter().fold(search, FaultSearch::allow_health);
+    if let Some(time) = args.max_time {
+        search = search.max_time(time);
+    }
+    if let Some(line) = &args.ready {
+        search = search.ready(line);
+    }
+    if let Some(line) = &args.start {
+        search = search.start(line);
+    }
+    if let Some(path) = &args.plan {
+        search = search.plan(FaultPlan::from_file(path)?);
+    }
+    for pattern in &args.allow_health {
+        search = search.allow_health(pattern);
+    }
 
     let commands = SearchCommands {
         args: &args,
@@ -60,44 +73,58 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
             "look up each number in the file $FLEETBOX_ACKNOWLEDGED",
         ));
     }
-    // Standard output stays a plan file.
+
+    // The summary goes to standard error, so that standard output can be saved as a plan file.
     eprintln!("{}", report.summary());
     Ok(print_report(&report, &report.to_string(), &args.output))
 }
 
+/// The user's workload and check, with the state that passes between them. They run one after the other.
 struct SearchCommands<'a> {
     args: &'a SearchArgs,
-    /// The operations of the latest workload that succeeded.
+    /// The numbers of the operations that succeeded in the current run.
     acknowledged: RefCell<Vec<u64>>,
-    /// The first run has no faults.
+    /// Whether this is still the first run, which has no faults.
     is_baseline: Cell<bool>,
+    /// Whether the check has accepted an operation that never ran.
     check_ignores_loss: Cell<bool>,
     options: ScopeOptions,
 }
 
 impl SearchCommands<'_> {
+    /// Repeats the workload command, with increasing operation numbers, until the cluster has recovered from the
+    /// faults.
     async fn workload(&self, fork: &Cluster, history: &History) -> Result<()> {
         let scope = CommandScope::open(fork, self.options.clone()).await?;
-        let mut acknowledged = Vec::new();
-        let mut healed = None;
-        // Waiting for the recovery must not run into the timeout of the workload.
-        let recovery = if self.is_baseline.get() {
+        // The baseline has nothing to recover from. In other runs, the wait must end well before `--timeout` does.
+        let recovery_wait = if self.is_baseline.get() {
             Duration::ZERO
         } else {
             RECOVERY_WAIT.min(self.args.timeout / 4)
         };
+
+        let mut acknowledged = Vec::new();
+        let mut healed_at: Option<Instant> = None;
         for number in 1..=u64::MAX {
-            // At least one operation runs on the healed cluster, so even a very short plan has one.
-            healed = healed.or(history.faults_are_over().then(Instant::now));
+            // Look for the end of the faults before the operation, not after it. That way, at least one operation runs
+            // on the healed cluster, however short the plan is.
+            if healed_at.is_none() && history.faults_are_over() {
+                healed_at = Some(Instant::now());
+            }
+
             let mut command = scope.shell(&self.args.workload).await?;
             command.env(variables::OPERATION, number.to_string());
+            // A failed command may still have had an effect, so its operation is dropped with an unknown outcome.
             let operation = history.invoke(0, "add", number);
             let is_acknowledged = scope.run(&mut command).await? == 0;
             if is_acknowledged {
                 operation.ok();
                 acknowledged.push(number);
             }
-            if healed.is_some_and(|at| is_acknowledged || at.elapsed() >= recovery) {
+
+            if let Some(healed_at) = healed_at
+                && (is_acknowledged || healed_at.elapsed() >= recovery_wait)
+            {
                 break;
             }
         }
@@ -112,17 +139,23 @@ impl SearchCommands<'_> {
                 .await
         };
         check(&acknowledged).await?;
-        if !self.is_baseline.replace(false) {
+        let was_baseline = self.is_baseline.replace(false);
+        if !was_baseline {
             return Ok(());
         }
-        // Two controls, for a search that could never fail.
+
+        // After the baseline, make sure that the search is able to fail at all. First, the workload must succeed at
+        // least once, or there is nothing to lose.
         if acknowledged.is_empty() {
             let message = "the workload never exited with code 0".to_owned();
             return Err(new_error(ErrorKind::CommandFailed, message, None));
         }
+
+        // Second, the check must notice a loss. Operations are numbered from 1, so claiming operation 0 simulates one.
         eprintln!("control: the check should fail for operation 0, which never ran");
         acknowledged.insert(0, 0);
-        self.check_ignores_loss.set(check(&acknowledged).await.is_ok());
+        let has_passed = check(&acknowledged).await.is_ok();
+        self.check_ignores_loss.set(has_passed);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Prints the report of `fault test` or `fault search`.
+//! Prints the report of `fleetbox fault test` or `fault search`, as text or JSON, and chooses the exit code.
 
 use std::io::Write;
 
@@ -7,20 +7,20 @@ use serde_json::{Value, json};
 
 use crate::args::{Format, Output};
 use crate::commands::finish_output;
-use crate::commands::verdict::INCONCLUSIVE;
-use crate::render;
+use crate::{exit_code, render};
 
-/// Prints `text` or JSON, and returns the exit code.
+/// Prints the report as JSON, or else prints `text`. Returns the exit code.
 pub(super) fn print_report(report: &SearchReport, text: &str, output: &Output) -> u8 {
     let written = match output.output {
         Format::Text => writeln!(std::io::stdout(), "{}", text.trim_end()),
         Format::Json => render::json(&to_json(report)),
     };
-    finish_output(written).max(match report.outcome() {
+    let code = match report.outcome() {
         SearchOutcome::Passed => 0,
-        SearchOutcome::Failed => 1,
-        _ => INCONCLUSIVE,
-    })
+        SearchOutcome::Failed => exit_code::FAILED,
+        _ => exit_code::INCONCLUSIVE,
+    };
+    finish_output(written).max(code)
 }
 
 fn to_json(report: &SearchReport) -> Value {

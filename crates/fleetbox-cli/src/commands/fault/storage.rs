@@ -1,4 +1,5 @@
-//! `fault damage` and `fault cut-at-flush`.
+//! Injects the two faults that aim at stored data: `fleetbox fault damage` corrupts a file in a guest, and
+//! `fault cut-at-flush` cuts the power while a disk flush is in progress.
 
 use std::io::Write;
 
@@ -15,6 +16,7 @@ pub(super) async fn damage(args: DamageArgs) -> Outcome {
     let vm = nested::find_vm(&args.name)?;
     let damage = vm.damage(args.pattern, args.kind).seed(args.seed);
     let mut file = match &args.after {
+        // Prepare before the command, so that `old-block` can restore the content that the command overwrites.
         Some(line) => {
             let prepared = damage.prepare().await?;
             vm.ssh(line).await?;
@@ -22,14 +24,19 @@ pub(super) async fn damage(args: DamageArgs) -> Outcome {
         }
         None => damage.apply().await?,
     };
+
+    // A read error is an active fault, which would be healed when this process exits.
     if let Some(fault) = file.fault.take() {
         fault.keep().await?;
     }
     Ok(finish_output(match args.output.output {
         Format::Text => writeln!(std::io::stdout(), "{file}"),
-        Format::Json => render::json(
-            &json!({ "vm": vm.label(), "path": file.path, "kind": file.kind.as_str(), "offset": file.offset }),
-        ),
+        Format::Json => render::json(&json!({
+            "vm": vm.label(),
+            "path": file.path,
+            "kind": file.kind.as_str(),
+            "offset": file.offset,
+        })),
     }))
 }
 
@@ -38,6 +45,8 @@ pub(super) async fn cut_at_flush(args: FlushCutArgs) -> Outcome {
     let vms = resolve_all(&machines.names)?;
     let names = vms.iter().map(|vm| vm.name().to_owned()).collect();
     let cut = AimedCut { names, nth, from_kib, torn, during, timeout };
+
+    // The power of a test's VMs is cut by the test's process, which holds them.
     match vms.iter().find(|vm| nested::is_test_vm(vm.name())) {
         Some(vm) => nested::ask(vm, NestedAction::CutAtFlush(cut)).await?,
         None => cut.apply(&net::find_cluster(&machines.names[0]).await?).await?,

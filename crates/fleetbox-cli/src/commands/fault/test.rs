@@ -1,4 +1,7 @@
-//! `fault test`: a [`FaultTest`] on new VMs, or on forks of a running cluster.
+//! `fleetbox fault test` tests a replicated system under faults.
+//!
+//! The library's [`FaultTest`] does the work. This file builds it from the options, runs it on new VMs or on forks of a
+//! running cluster, and supplies the optional `--check`, which is a host command.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -27,16 +30,18 @@ pub(super) async fn run(args: FaultTestArgs) -> Outcome {
     outcome
 }
 
-/// Prints what the test has covered so far when it is dropped, which is how Ctrl-C ends a command.
+/// Prints what the test has covered so far if it is interrupted. Ctrl-C ends a command by dropping its future, so this
+/// has to happen in `drop`.
 struct InterruptedReport {
-    /// `None` once the test has ended by itself.
+    /// The library's partial report, which it updates as the test runs. `None` once the test has ended by itself.
     latest: Option<Arc<Mutex<Option<SearchReport>>>>,
     output: Output,
 }
 
 impl Drop for InterruptedReport {
     fn drop(&mut self) {
-        let report = self.latest.take().and_then(|latest| latest.lock().ok()?.take());
+        let Some(latest) = self.latest.take() else { return };
+        let report = latest.lock().ok().and_then(|mut report| report.take());
         let Some(mut report) = report else { return };
         let hint = "to end a test early with a verdict, use --max-time";
         let kind = SearchWarningKind::Unfinished;
@@ -77,7 +82,13 @@ fn build_test(args: &FaultTestArgs) -> Result<FaultTest> {
             args.read.clone().unwrap_or_default(),
         ),
     };
-    let test = test
+
+    // The failure page suggests this command line for a rerun. Inside `fleetbox test`, that would be useless, because
+    // the enclosing test's cluster is gone by the time that anybody reads the page.
+    let is_nested = std::env::var_os(variables::TEST_DIR).is_some();
+    let command_line = if is_nested { None } else { Some(render::own_command_line()) };
+
+    let mut test = test
         .client_cas(args.client_cas)
         .preload(args.preload)
         .fresh_servers(args.fresh_servers)
@@ -87,10 +98,7 @@ fn build_test(args: &FaultTestArgs) -> Result<FaultTest> {
         .allow_divergence(args.allow_divergence)
         .allow_exit(args.allow_exit.iter().copied())
         .require_all_reads(args.require_all_reads)
-        // The cluster of an enclosing test is gone by the time that anybody reads the page.
-        .command_line(
-            std::env::var_os(variables::TEST_DIR).is_none().then(render::own_command_line),
-        )
+        .command_line(command_line)
         .availability(args.availability)
         .members(&args.members)
         .clients(args.clients)
@@ -102,26 +110,71 @@ fn build_test(args: &FaultTestArgs) -> Result<FaultTest> {
         .on_progress(move |line| {
             drop(writeln!(std::io::stderr(), "{line} ({} s)", began.elapsed().as_secs()));
         });
-    let test = args.start.iter().fold(test, FaultTest::start);
-    let test = args.interval.into_iter().fold(test, FaultTest::interval);
-    let test = args.jobs.into_iter().fold(test, FaultTest::jobs);
-    let test = args.preload_command.iter().fold(test, FaultTest::preload_command);
-    let test = args.step.iter().fold(test, |test, step| test.step(&step.name, &step.command));
-    let test = args.leader.iter().fold(test, FaultTest::leader);
-    let test = args.cas.iter().fold(test, FaultTest::cas);
-    let test = args.scenarios.iter().cloned().fold(test, FaultTest::scenarios);
-    let test = if args.no_scenarios { test.scenarios([]) } else { test };
-    let test = args.ready.iter().fold(test, FaultTest::ready);
-    let test = args.damage.iter().fold(test, FaultTest::damage);
-    let test = args.damage_kinds.iter().cloned().fold(test, FaultTest::damage_kinds);
-    let test = args.seed.into_iter().fold(test, FaultTest::seed);
-    let test = args.max_time.into_iter().fold(test, FaultTest::max_time);
-    let test = args.operation_timeout.into_iter().fold(test, FaultTest::operation_timeout);
-    let test = args.allow_health.iter().fold(test, FaultTest::allow_health);
-    let plan = args.plan.as_ref().map(FaultPlan::from_file).transpose()?;
-    Ok(plan.into_iter().fold(test, FaultTest::plan))
+    if let Some(interval) = args.interval {
+        test = test.interval(interval);
+    }
+    if let Some(jobs) = args.jobs {
+        test = test.jobs(jobs);
+    }
+    if let Some(timeout) = args.operation_timeout {
+        test = test.operation_timeout(timeout);
+    }
+    for pattern in &args.allow_health {
+        test = test.allow_health(pattern);
+    }
+    add_faults(add_guest_commands(test, args), args)
 }
 
+/// Adds the optional commands that run in the members.
+fn add_guest_commands(mut test: FaultTest, args: &FaultTestArgs) -> FaultTest {
+    if let Some(line) = &args.start {
+        test = test.start(line);
+    }
+    if let Some(line) = &args.preload_command {
+        test = test.preload_command(line);
+    }
+    for step in &args.step {
+        test = test.step(&step.name, &step.command);
+    }
+    if let Some(line) = &args.leader {
+        test = test.leader(line);
+    }
+    if let Some(line) = &args.cas {
+        test = test.cas(line);
+    }
+    if let Some(line) = &args.ready {
+        test = test.ready(line);
+    }
+    test
+}
+
+/// Adds the options that choose the faults. Fails if the plan file cannot be read.
+fn add_faults(mut test: FaultTest, args: &FaultTestArgs) -> Result<FaultTest> {
+    if let Some(scenarios) = &args.scenarios {
+        test = test.scenarios(scenarios.clone());
+    }
+    if args.no_scenarios {
+        test = test.scenarios([]);
+    }
+    for pattern in &args.damage {
+        test = test.damage(pattern);
+    }
+    if let Some(kinds) = &args.damage_kinds {
+        test = test.damage_kinds(kinds.clone());
+    }
+    if let Some(seed) = args.seed {
+        test = test.seed(seed);
+    }
+    if let Some(time) = args.max_time {
+        test = test.max_time(time);
+    }
+    if let Some(path) = &args.plan {
+        test = test.plan(FaultPlan::from_file(path)?);
+    }
+    Ok(test)
+}
+
+/// The check that the library calls after each run. It runs the command of `--check`, if there is one.
 fn host_check(
     line: Option<String>,
     options: ScopeOptions,
@@ -132,6 +185,8 @@ fn host_check(
     }
 }
 
+/// Runs a host shell command that checks one run, and fails if that command does. The command gets the run's history in
+/// a file, and for `fault search` also the numbers of the acknowledged operations.
 pub(super) async fn run_check(
     fork: &Cluster,
     history: &History,
@@ -141,6 +196,8 @@ pub(super) async fn run_check(
 ) -> Result<()> {
     let scope = CommandScope::open(fork, options).await?;
     let mut command = scope.shell(line).await?;
+
+    // Writes a file for the command, and names it in a variable.
     let mut provide = |variable: &str, name: &str, content: String| {
         command.env(variable, scope.file(name));
         std::fs::write(scope.file(name), content)

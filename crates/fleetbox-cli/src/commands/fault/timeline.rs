@@ -1,4 +1,6 @@
-//! Owns `fault timeline`: prints the history of a cluster. It must not ask the cluster's holder.
+//! `fleetbox fault timeline` prints a cluster's history: its faults, boots, stops, power cuts and so on.
+//!
+//! The history is read from the state directory rather than from the cluster's holder, so no VM needs to be running.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,8 +14,9 @@ use crate::{Outcome, render, report};
 /// A row of `fault timeline -o json`. Fields that an event does not have are left out.
 #[derive(Debug, Default, Serialize)]
 struct Row {
-    /// RFC 3339 in UTC.
+    /// When the event happened, as RFC 3339 in UTC.
     at: String,
+    /// The time since the cluster's holder started, which was at `holder_started`.
     since_start_us: u64,
     holder_started: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,26 +80,26 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn format_time(at: SystemTime) -> String {
-    humantime::format_rfc3339_micros(at).to_string()
+fn format_time(time: SystemTime) -> String {
+    humantime::format_rfc3339_micros(time).to_string()
 }
 
 pub(super) async fn run(name: &str, output: &Output) -> Outcome {
     let entries = net::find_cluster(name).await?.timeline()?;
-    let nothing = entries.is_empty();
-    if nothing {
+    let is_empty = entries.is_empty();
+    if is_empty {
         report::note("the cluster has no history yet");
     }
     let rows = entries.into_iter().map(Row::new);
     Ok(finish_output(match output.output {
         Format::Json => render::json(&rows.collect::<Vec<_>>()),
-        Format::Text if nothing => Ok(()),
+        Format::Text if is_empty => Ok(()),
         Format::Text => render::rows(
             &["TIME", "SINCE START", "VM", "EVENT"],
             rows.map(|row| {
                 let since = Duration::from_micros(row.since_start_us).as_secs_f64();
                 let vm = row.vm.unwrap_or_else(|| "-".to_owned());
-                // The last output of a VMM may contain any characters.
+                // An event can quote the last output of a VMM, which may contain control characters.
                 let event = fleetbox::harmless(row.summary.as_bytes());
                 vec![row.at, format!("{since:.6} s"), vm, event]
             }),

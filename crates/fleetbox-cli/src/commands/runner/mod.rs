@@ -1,15 +1,15 @@
-//! `fleetbox runner` runs a program of this host, such as a test binary, in a new VM. Build tools call it in place of the
-//! program, so it has the program's arguments, variables, standard streams and exit code.
+//! `fleetbox runner` runs a host program, such as a test binary, in a new VM. Build tools call it in place of the
+//! program, so it passes on the program's arguments, variables, standard streams and exit code.
 //!
-//! The program's files reach the guest in one of two ways. `shared.rs` mounts the whole workspace, and `copied.rs` copies a
-//! part of it where that is impossible. Either way, `outputs.rs` then brings back what the program has written.
+//! The program's files reach the guest in one of two ways. `shared.rs` mounts the whole workspace, and `copied.rs`
+//! copies a part of it where that is impossible. Either way, `outputs.rs` then brings back what the program has
+//! written.
 
 mod copied;
 mod outputs;
 mod shared;
 
 use std::env;
-use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,20 +18,20 @@ use fleetbox::__private::show_as;
 use fleetbox::{Result, Vm};
 
 use self::outputs::Outputs;
-use super::run::start_temporary_vm;
+use super::run::{destroy_temporary_vm, start_temporary_vm, unique_name};
 use super::timeout::with_command_timeout;
-use super::verdict::{FailOn, HealthPolicy, NOT_RUN, TIMED_OUT};
+use super::verdict::{FailOn, HealthPolicy};
 use super::{libraries, ssh};
 use crate::args::start::Runner;
 use crate::share::launch::Launch;
 use crate::share::scope::Scope;
 use crate::share::variables::{LIBRARY_PATH, Variables};
 use crate::share::{Share, SharePlan};
-use crate::{Outcome, report};
+use crate::{Outcome, exit_code, report};
 
 /// The guest's directory for coverage profiles, and for a program that is copied.
 const GUEST_DIR: &str = "/tmp/fleetbox-runner";
-/// How long bringing back files may take after `--command-timeout`, when the whole guest may hang.
+/// How long collecting the program's files may take after `--command-timeout`, when the whole guest may be hanging.
 const COLLECTING_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the program and its files are in the guest.
@@ -51,47 +51,53 @@ enum FileSource {
 }
 
 pub(super) async fn run(args: Runner) -> Outcome {
+    // With `--list`, a test binary only prints the names of its tests, which needs no VM. nextest asks every binary for
+    // that before it runs any test.
     if args.arguments.iter().any(|word| word == "--list") {
-        // With `--list`, libtest only prints the names of its tests; nextest asks for that before it runs them.
         return Ok(exec_on_host(&args));
     }
-    let Some(name) = args.program.file_name().filter(|_| args.program.is_file()) else {
+
+    // Invalid options are reported here instead of being returned, because `main` would exit with 255 for an error.
+    let Some(program_name) = args.program.file_name().filter(|_| args.program.is_file()) else {
         let message = format!("cannot find the program {}", args.program.display());
         report::failed_with_hint(&message, "pass the path to an executable on this host");
-        return Ok(2);
+        return Ok(exit_code::INVALID_REQUEST);
     };
     let Some(health) = HealthPolicy::from_args(&args.health, FailOn::KernelFailure) else {
-        return Ok(2);
+        return Ok(exit_code::INVALID_REQUEST);
     };
     let outputs = Outputs::from_args(&args)?;
     let libraries = libraries::Libraries::of_program(&args.program).await?;
     let Ok(plan) = shared::plan(&args, &outputs, &libraries).inspect_err(report::error) else {
-        return Ok(2);
+        return Ok(exit_code::INVALID_REQUEST);
     };
-    let vm_name = format!("runner-{:08x}x", RandomState::new().hash_one(0) as u32);
-    // A suite has many binaries, so even a lean boot is worth a golden snapshot.
+
+    // Unlike `run`, this uses a golden snapshot even for a lean boot, because a test suite has many binaries.
+    let vm_name = unique_name("runner");
     let Some(vm) = start_temporary_vm(&vm_name, &args.machine, args.cold, args.quiet).await? else {
-        return Ok(130);
+        return Ok(exit_code::INTERRUPTED);
     };
-    // Only a few logs are kept for each name, and under nextest the first plain argument is the test.
-    let test = args.arguments.iter().find(|word| !word.as_encoded_bytes().starts_with(b"-"));
-    let test = test.map_or_default(|test| format!("-{}", test.display()));
-    let log_name = format!("{}{test}", name.display());
+
+    // Only a few console logs are kept for each name, so include the test's name if possible. nextest passes it as the
+    // first argument that is not an option.
+    let test_name = args.arguments.iter().find(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    let log_name = match test_name {
+        Some(test_name) => format!("{}-{}", program_name.display(), test_name.display()),
+        None => program_name.display().to_string(),
+    };
+
     let job = Job { vm: &vm, args: &args, plan, outputs, libraries };
     let outcome = health.run_and_check(&vm, &log_name, Box::pin(job.run())).await;
-    // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
-    if let Err(e) = vm.destroy().await {
-        report::error(&e);
-    }
+    destroy_temporary_vm(&vm).await;
     outcome
 }
 
-/// Runs the program on this host.
+/// Replaces this process with the program. It only returns, with an exit code, if that fails.
 fn exec_on_host(args: &Runner) -> u8 {
     #[expect(clippy::disallowed_methods, reason = "the user's own program takes this process over")]
     let error = std::process::Command::new(&args.program).args(&args.arguments).exec();
     report::failed_with_cause(&format!("cannot run {}", args.program.display()), &error);
-    255
+    exit_code::NO_RESULT
 }
 
 /// The directory of the package under test, if cargo or nextest has started this process.
@@ -99,7 +105,7 @@ fn cargo_package() -> Option<PathBuf> {
     env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from)
 }
 
-/// The package's binaries. cargo and nextest name them in variables.
+/// The package's binaries, which cargo and nextest name in variables such as `CARGO_BIN_EXE_tool`.
 fn cargo_binaries() -> Vec<PathBuf> {
     let variables = env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"));
     let mut paths: Vec<_> =
@@ -129,6 +135,8 @@ impl Job<'_> {
         let launch = self.build_launch(&files, info.host.is_some()).await?;
         let script = launch.write(vm).await?;
 
+        // With the host's root or C library, the program must run in the share's mount namespace. Only root can enter
+        // that, so the command then starts as root, and switches to the user afterwards.
         let has_namespace =
             matches!(&files.source, FileSource::Shared(share) if share.has_namespace());
         let user = if args.sudo { "root" } else { &info.user };
@@ -145,20 +153,23 @@ impl Job<'_> {
             with_command_timeout(vm, args.command_timeout, Some(&pid_file), program).await
         else {
             self.collect_after_timeout(&mut files).await;
-            return Ok(TIMED_OUT);
+            return Ok(exit_code::TIMED_OUT);
         };
         let code = code?;
 
+        // The diagnosis runs `ldd` outside the namespace, so it only applies to a program that ran there too.
         if !has_namespace {
             let search_path = launch.variables.get(LIBRARY_PATH);
             libraries::explain_start_failure(vm, code, &files.program, search_path).await;
         }
         let Err(error) = self.collect_results(&mut files).await else { return Ok(code) };
         report::error(&error);
-        // The program's own failure tells more.
-        Ok(if code == 0 { NOT_RUN } else { code })
+
+        // Missing files turn a success into a failure. If the program has failed, its own code says more.
+        Ok(if code == 0 { exit_code::NO_RESULT } else { code })
     }
 
+    /// Chooses the program's variables, and copies in the libraries that the guest cannot see.
     async fn build_launch(&self, files: &GuestFiles, is_remote: bool) -> Result<Launch> {
         let scope = match files.source {
             FileSource::Shared(_) => &self.plan.scope,
@@ -169,8 +180,10 @@ impl Job<'_> {
         if let Some(dir) = self.libraries.copy_in(self.vm, scope).await? {
             variables.add_library_dir(dir);
         }
+
+        // Send coverage profiles to the directory from which `Outputs` collects them.
         variables.set("LLVM_PROFILE_FILE", format!("{GUEST_DIR}/%p-%m.profraw"));
-        // insta would ask cargo, which the guest does not have.
+        // The snapshot testing library insta would run cargo to find the workspace, but the guest has no cargo.
         if env::var_os("INSTA_WORKSPACE_ROOT").is_none()
             && let Some(package) = cargo_package()
             && let Some(root) = package.ancestors().find(|dir| dir.join("Cargo.lock").exists())
@@ -182,7 +195,7 @@ impl Job<'_> {
         Ok(Launch { dir: Some(files.dir.clone()), variables, words })
     }
 
-    /// What the program has written so far may show why it hangs.
+    /// Collects the files that the program has written so far, because they may show why it hangs.
     async fn collect_after_timeout(&self, files: &mut GuestFiles) {
         match tokio::time::timeout(COLLECTING_AFTER_TIMEOUT, Box::pin(self.collect_results(files)))
             .await
@@ -193,18 +206,23 @@ impl Job<'_> {
         }
     }
 
+    /// Brings back insta's new snapshots, and then the other output files.
     async fn collect_results(&self, files: &mut GuestFiles) -> Result<()> {
         let package = cargo_package();
         match &mut files.source {
             FileSource::Shared(share) => {
                 share.check_intact().await?;
-                let workspace = package.and_then(|package| package.canonicalize().ok());
-                if let Some(workspace) = workspace.and_then(|it| self.plan.mount_of(&it)) {
+                // The overlay keeps the guest's changes to the workspace apart, so only new snapshots are found there.
+                if let Some(package) = package
+                    && let Ok(package) = package.canonicalize()
+                    && let Some(workspace) = self.plan.mount_of(&package)
+                {
                     let changes = Share::changes_to(workspace);
                     outputs::collect_insta_snapshots(self.vm, &changes, workspace).await?;
                 }
             }
             FileSource::Copied { has_package: true } => {
+                // Here, the new snapshots are mixed with the copies of the host's files, so delete those copies first.
                 copied::delete_unchanged(self.vm, &files.dir).await?;
                 outputs::collect_insta_snapshots(self.vm, &files.dir, &files.dir).await?;
             }
@@ -214,7 +232,7 @@ impl Job<'_> {
     }
 }
 
-/// The text of a guest path, for the calls that take no other.
+/// Converts a guest path to a string, for the library calls that take guest paths as text.
 fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

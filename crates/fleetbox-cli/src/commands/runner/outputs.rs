@@ -1,5 +1,8 @@
-//! Brings back the files that the program has written for the host: coverage profiles, Go's profiles, insta's snapshots,
-//! and what the user asked for. Anything else stays in the guest.
+//! Brings back the files that the program has written for the host. Anything else stays in the guest.
+//!
+//! These are LLVM's coverage profiles, the profiles that `go test` asks for, the paths of `--collect`, and the new
+//! snapshots of insta. insta is a Rust library that compares values with stored *snapshots*, and writes the new value
+//! to a file for review if they differ. Those snapshots have nothing to do with VM snapshots.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -15,7 +18,7 @@ use crate::report;
 use crate::share::Share;
 use crate::share::scope::INLINE_PROPOSALS;
 
-/// insta proposes each snapshot in a file of its own.
+/// insta writes each proposed snapshot to a file with this suffix.
 const NEW_SNAPSHOT_SUFFIX: &str = ".snap.new";
 /// The flags by which `go test` names a file that the test binary writes, relative to `-test.outputdir`.
 const GO_PROFILES: [&str; 7] = [
@@ -28,10 +31,11 @@ const GO_PROFILES: [&str; 7] = [
     "trace",
 ];
 
+/// The files to bring back, apart from LLVM's profiles and insta's snapshots, which are searched for.
 pub(super) struct Outputs {
     /// Files and directories. A relative path is relative to the working directory, both in the guest and on the host.
     paths: Vec<PathBuf>,
-    /// Those of `paths` that the user has named.
+    /// The subset of `paths` that came from `--collect`.
     requested: Vec<PathBuf>,
     /// The directories that Go expects to exist.
     go_dirs: Vec<PathBuf>,
@@ -39,20 +43,30 @@ pub(super) struct Outputs {
 
 impl Outputs {
     pub(super) fn from_args(args: &Runner) -> io::Result<Self> {
-        let output_dir = std::path::absolute(go_flag(&args.arguments, "outputdir").unwrap_or("."))?;
-        let named = GO_PROFILES.iter().filter_map(|flag| go_flag(&args.arguments, flag));
-        let profiles: Vec<_> = named.map(|name| output_dir.join(name)).collect();
-        let counters = go_flag(&args.arguments, "gocoverdir").map(OsString::from);
-        let counters = counters.into_iter().chain(env::var_os("GOCOVERDIR"));
-        let counters: Vec<_> = counters.filter_map(|dir| std::path::absolute(dir).ok()).collect();
-
-        let parents = profiles.iter().filter_map(|file| file.parent()).map(Path::to_owned);
-        let go_dirs = parents.chain(counters.clone()).collect();
         let requested: Vec<_> = args.collect.iter().map(PathBuf::from).collect();
-        let paths = requested.iter().cloned().chain(profiles).chain(counters).collect();
+        let mut paths = requested.clone();
+        let mut go_dirs = Vec::new();
+
+        // Each of Go's profiles is a single file.
+        let output_dir = std::path::absolute(go_flag(&args.arguments, "outputdir").unwrap_or("."))?;
+        for name in GO_PROFILES.iter().filter_map(|flag| go_flag(&args.arguments, flag)) {
+            let profile = output_dir.join(name);
+            go_dirs.extend(profile.parent().map(Path::to_owned));
+            paths.push(profile);
+        }
+
+        // Go's coverage counters fill a whole directory, which a flag or a variable names.
+        let from_flag = go_flag(&args.arguments, "gocoverdir").map(OsString::from);
+        for dir in [from_flag, env::var_os("GOCOVERDIR")].into_iter().flatten() {
+            if let Ok(dir) = std::path::absolute(dir) {
+                go_dirs.push(dir.clone());
+                paths.push(dir);
+            }
+        }
         Ok(Self { paths, requested, go_dirs })
     }
 
+    /// The directories to create in the guest before the program runs.
     pub(super) fn directories(&self) -> Vec<PathBuf> {
         self.go_dirs.clone()
     }
@@ -61,7 +75,8 @@ impl Outputs {
         vm.collect_coverage(GUEST_DIR).await?;
         for (number, path) in self.paths.iter().enumerate() {
             let guest = files.dir.join(path);
-            // The guest's view of the host's own files must not replace them, since they may have changed.
+            // In a shared directory, take only what the guest has written. It also sees the host's own files there, and
+            // copying those back could undo a change that was made on the host in the meantime.
             let written = match files.source {
                 FileSource::Shared(_) => Share::changed_path(vm, &guest).await?,
                 FileSource::Copied { .. } => Some(path_text(&guest)),
@@ -71,7 +86,7 @@ impl Outputs {
                 Some(written) => copy_out(vm, written, spare, path).await?,
                 None => false,
             };
-            // This is no error, because all programs of a suite get the same options.
+            // This is only a warning, because all programs of a suite get the same options, but few may write the file.
             if !is_copied && self.requested.contains(path) {
                 let path = path.display();
                 report::warning(&format!("not collecting {path}: the program has not written it"));
@@ -88,39 +103,51 @@ fn go_flag<'a>(arguments: &'a [OsString], name: &str) -> Option<&'a str> {
     values.next_back().filter(|value| !value.is_empty())
 }
 
-/// Returns whether `guest` exists. If the login user cannot read all of it, it is first copied to `spare`.
+/// Copies the guest's file or directory to the host's `path`. Returns `false` if it does not exist.
 async fn copy_out(vm: &Vm, guest: String, spare: String, path: &Path) -> Result<bool> {
-    let said = guest_script(vm, COLLECT_FILE).args([&guest, &spare]).run().await?.stdout_text();
-    if said.is_empty() {
+    // The script prints `file` or `directory`, or nothing if the path is missing. If the login user cannot read all of
+    // it, as after `--sudo`, the script first makes a readable copy at `spare`, and prints `copied`.
+    let answer = guest_script(vm, COLLECT_FILE).args([&guest, &spare]).run().await?.stdout_text();
+    if answer.is_empty() {
         return Ok(false);
     }
-    let mut guest = if said.starts_with("copied") { spare } else { guest };
-    if said.ends_with("directory") {
-        guest.push_str("/.");
+    let mut source = if answer.starts_with("copied") { spare } else { guest };
+    if answer.ends_with("directory") {
+        // As with cp, this copies the directory's contents, even if the destination exists.
+        source.push_str("/.");
     }
+
     let host = std::path::absolute(path)?;
     fs::create_dir_all(host.parent().unwrap_or(&host))?;
-    for link in vm.copy_from(&guest, host).await?.left_out {
+    for link in vm.copy_from(&source, host).await?.left_out {
         let path = path.display();
         report::warning(&format!("skipped the link {}: it points outside {path}", link.path));
     }
     Ok(true)
 }
 
-/// Moves insta's new snapshots from a guest directory that holds only new files, to the same places below `host`.
+/// Copies insta's new snapshots from the directory `guest` to the same relative paths below `host`. That guest
+/// directory must contain only files that the program has written.
 pub(super) async fn collect_insta_snapshots(vm: &Vm, guest: &Path, host: &Path) -> Result<()> {
-    let updates = env::var("INSTA_UPDATE")
-        .is_ok_and(|how| ["always", "1", "force", "unseen"].contains(&&*how));
-    let endings: Vec<_> =
-        updates.then_some(".snap").into_iter().chain([NEW_SNAPSHOT_SUFFIX]).collect();
-    // Most tests propose nothing, and this one command then saves the others.
+    // In these modes, insta updates the accepted `.snap` files directly.
+    let updates_in_place = env::var("INSTA_UPDATE")
+        .is_ok_and(|mode| ["always", "1", "force", "unseen"].contains(&mode.as_str()));
+    let mut suffixes = Vec::new();
+    if updates_in_place {
+        suffixes.push(".snap");
+    }
+    suffixes.push(NEW_SNAPSHOT_SUFFIX);
+
+    // Most tests write no snapshots. One quick search then saves the commands below.
     let mut search = root_script(vm, fleetbox::__private::FIND_PROPOSALS);
     if search.arg(guest).run().await?.stdout.is_empty() {
         return Ok(());
     }
     let guest = path_text(guest);
-    vm.collect_files(&guest, &endings, host).await?;
-    // Other tests add their lines to the same files.
+    vm.collect_files(&guest, &suffixes, host).await?;
+
+    // Changes to inline snapshots are lines in one file for each source file, to which other tests add their lines too.
+    // So append ours to the host's file instead of replacing it.
     let stage = as_invoking(tempfile::tempdir)??;
     for staged in vm.collect_files(&guest, &[INLINE_PROPOSALS], &stage).await? {
         let file = staged.strip_prefix(&stage).map_err(io::Error::other)?;

@@ -1,4 +1,7 @@
-//! Gives the program its workspace and build output by sharing them, so that every file is at its host path.
+//! Shares the program's workspace and build output with the guest, so that every file appears at its host path.
+//!
+//! [`plan`] decides what to share before the VM starts, and [`mount`] mounts it. `crate::share` does the actual
+//! sharing.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -21,32 +24,43 @@ pub(super) fn plan(args: &Runner, outputs: &Outputs, libraries: &Libraries) -> R
     let mut plan = SharePlan::new(&args.host_files, &places)?;
     plan.add_all(cargo_package().and_then(|package| places.workspace_of(&package)));
     let given = std::path::absolute(&args.program)?;
-    let real = given.canonicalize()?;
+    let canonical = given.canonicalize()?;
     for built in cargo_binaries().iter().chain([&given]) {
         plan.add_all(places.build_output_of(built));
     }
-    plan.add(real.clone());
-    // A directory with a C library would break the guest's own programs.
+    plan.add(canonical.clone());
+
+    // Leave out a library directory that contains a C library, because it would break the guest's own programs.
     let library_dirs = places.own_dirs_in(LIBRARY_PATH).into_iter();
     plan.add_all(library_dirs.filter(|dir| !dir.join("libc.so.6").exists()));
 
-    // The given path may lead through links, which the guest can only follow inside the shared directories.
+    // The program should run by the path that it was given. But that path may lead through links, which the guest can
+    // only follow inside the shared directories. Use the canonical path in that case.
     let has_parent_step = given.iter().any(|name| name == "..");
     let is_usable =
         !has_parent_step && plan.mount_of(&given).is_some() && plan.scope.resolves_in_guest(&given);
-    plan.program = Some(if is_usable { given } else { real.clone() });
-    plan.scratch = cargo_target_dir(&real)
+    plan.program = Some(if is_usable { given } else { canonical.clone() });
+
+    // `CARGO_TARGET_TMPDIR` starts empty on the guest's own file system, for tests that do not work on an overlay.
+    plan.scratch = cargo_target_dir(&canonical)
         .filter(|target| plan.mount_of(target).is_some())
         .map(|target| target.join("tmp"));
     plan.directories = outputs.directories();
     plan.directories.push(GUEST_DIR.into());
-    if let Some(glibc) = libraries.glibc().filter(|_| !args.host_files.host_root) {
+
+    // With `--host-root`, the program gets the host's C library anyway.
+    if !args.host_files.host_root
+        && let Some(glibc) = libraries.glibc()
+    {
         plan.offer_glibc(glibc);
     }
     Ok(plan)
 }
 
-/// Returns `None` if the files must be copied instead, and then says what the program will lack.
+/// Mounts the planned files in the guest. Returns `None` if they must be copied instead.
+///
+/// If sharing is impossible, that is an error if the user asked for it, and otherwise a warning about what the program
+/// will lack.
 pub(super) async fn mount(
     vm: &Vm,
     info: &VmInfo,
@@ -56,8 +70,10 @@ pub(super) async fn mount(
     if args.copy || args.no_sources {
         return Ok(None);
     }
-    let is_asked = args.host_files.is_requested();
-    let sharing = if info.host.is_some() && !is_asked {
+    let is_requested = args.host_files.is_requested();
+
+    // The workspace may contain secrets, so another host only gets it on request.
+    let sharing = if info.host.is_some() && !is_requested {
         Sharing::Impossible("a remote host only gets the workspace with `--share .`".to_owned())
     } else {
         Share::mount(vm, plan).await?
@@ -69,7 +85,7 @@ pub(super) async fn mount(
             Ok(Some(GuestFiles { program, dir, source: FileSource::Shared(share) }))
         }
         Sharing::Unnecessary => Ok(None),
-        Sharing::Impossible(reason) if is_asked => {
+        Sharing::Impossible(reason) if is_requested => {
             let message = format!("cannot share the host's files: {reason}");
             Err(new_error(ErrorKind::Unsupported, message, Some("copy files with --fixture")))
         }
@@ -84,11 +100,13 @@ pub(super) async fn mount(
     }
 }
 
-/// The host's working directory, or else the login user's home.
+/// The program's working directory: the same as on the host if the guest can see that, or else the login user's home.
 fn working_dir(info: &VmInfo, plan: &SharePlan) -> Result<PathBuf> {
     let dir = env::current_dir()?;
     let home = Path::new("/home").join(&info.user);
-    // Outside Cargo, earlier releases started in the home directory, and told users to put their fixtures there.
+
+    // Outside Cargo, earlier releases started the program in the home directory, and told users to put their fixtures
+    // there. Such a command line must keep working.
     if cargo_package().is_none() && user_mounts(info).any(|point| point.starts_with(&home)) {
         report::warning(&format!(
             "the program starts in {}, because a fixture or mount is there; to start in {}, put that elsewhere",

@@ -1,0 +1,36 @@
+//! `fleetbox ssh-config` prints an OpenSSH configuration with which `ssh`, `scp` and `rsync` can reach VMs.
+
+use std::io::Write;
+
+use fleetbox::Vm;
+
+use super::{finish_output, report_errors, resolve_all, without_unreachable_hosts};
+use crate::args::existing::Names;
+use crate::{Outcome, report};
+
+pub(super) async fn run(args: Names) -> Outcome {
+    let mut worst = 0;
+    let vms = if args.names.is_empty() {
+        let mut vms = Vec::new();
+        for entry in without_unreachable_hosts(fleetbox::list().await?) {
+            match entry {
+                Ok(info) => vms.push(Vm::find(&info.name)?),
+                Err(error) => worst = worst.max(report_errors([&error])),
+            }
+        }
+        vms
+    } else {
+        resolve_all(&args.names)?
+    };
+    if vms.is_empty() && worst == 0 {
+        report::note("no VMs; `fleetbox up NAME` creates one");
+    }
+
+    // The configuration runs this executable as its proxy (`ssh_proxy`).
+    let executable = std::env::current_exe().unwrap_or_else(|_| "fleetbox".into());
+    let mut config = String::new();
+    for vm in &vms {
+        config.push_str(&vm.ssh_config(&executable)?);
+    }
+    Ok(worst.max(finish_output(std::io::stdout().write_all(config.as_bytes()))))
+}
