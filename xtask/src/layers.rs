@@ -46,6 +46,7 @@ const LIBRARY_WITHOUT_CYCLES: &[&str] = &[
     "api::",
     "api::health::",
     "api::inputs::",
+    "api::inputs::project::",
     "disk::",
     "holder::",
     "engine::launch::",
