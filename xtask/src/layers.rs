@@ -29,7 +29,6 @@ const LAYERS: &[&str] = &[
     "container",
     "testing",
     "fuzz",
-    "bench",
     "host",
     "__private",
 ];

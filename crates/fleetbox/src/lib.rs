@@ -95,13 +95,6 @@ mod holder;
 mod engine;
 mod api;
 pub mod testing;
-/// A network and a disk server that run without VMs, for benchmarks.
-#[cfg(feature = "unstable-bench")]
-#[doc(hidden)]
-pub mod bench {
-    pub use crate::holder::backend::block::serve_blank_disk;
-    pub use crate::holder::net::lab::{LabGuest, NetLab};
-}
 #[cfg(feature = "unstable-fuzz")]
 #[doc(hidden)]
 pub mod fuzz;

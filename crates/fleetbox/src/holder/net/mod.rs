@@ -15,7 +15,7 @@
 //!
 //! Beside that path, `capture` writes frames to a file in the `pcapng` format, `identity_channel` talks to the snapshot
 //! helper in a guest, `liveness` probes a guest with ARP, and `leases` finds a guest's DHCP address on macOS. `wake`
-//! interrupts a polling thread, and `lab` runs the network without VMs. `agent_link` is a separate network for each VM,
+//! interrupts a polling thread, and `lab` tests the network without VMs. `agent_link` is a separate network for each VM,
 //! which only carries the connections to its guest agent.
 
 mod agent_link;
@@ -29,8 +29,8 @@ mod gateway_service;
 mod host_proxy;
 mod identity_channel;
 mod impairment;
-#[cfg(all(feature = "unstable-bench", target_os = "linux"))]
-pub(crate) mod lab;
+#[cfg(all(test, feature = "unstable-bench", target_os = "linux"))]
+mod lab;
 mod leases;
 #[cfg(target_os = "linux")]
 mod linux;

@@ -72,13 +72,13 @@ impl Network {
     }
 
     /// Adds a switch port on an existing descriptor, which must carry one frame per read or write.
-    #[cfg(feature = "unstable-bench")]
+    #[cfg(all(test, feature = "unstable-bench"))]
     pub(super) fn attach(&self, number: u32, end: OwnedFd) -> io::Result<()> {
         self.switch.attach(number, end)
     }
 
     /// Connects a network namespace to the kernel network, through a new interface in that namespace.
-    #[cfg(feature = "unstable-bench")]
+    #[cfg(all(test, feature = "unstable-bench"))]
     pub(super) async fn attach_namespace(
         &self,
         number: u32,

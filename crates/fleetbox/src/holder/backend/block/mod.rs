@@ -108,13 +108,5 @@ async fn lock(file: &File) -> io::Result<()> {
     }
 }
 
-/// Serves an empty disk with a write cache until the client disconnects, for benchmarks.
-#[cfg(feature = "unstable-bench")]
-pub fn serve_blank_disk(socket: &UnixStream, size_bytes: u64) -> io::Result<()> {
-    enlarge_buffers(socket)?;
-    let mut cache = cache::Cache::new(tempfile::tempfile()?, size_bytes, tempfile::tempfile()?);
-    protocol::serve(socket, &mut cache, size_bytes).map(drop)
-}
-
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,5 @@
-//! Runs a cluster's network with network namespaces in place of VMs, to benchmark and test the network and the gateway
-//! alone. It is not meant for anything else, and needs root, `ip` and `nsenter`.
+//! Runs a cluster's network with network namespaces in place of VMs, to test the network and the gateway alone. It needs
+//! root, `ip` and `nsenter`.
 //!
 //! A program started with [`LabGuest::command`] sends through the host kernel's own stack to the namespace's interface,
 //! which is a port of the bridge or the switch. From there, its frames take the same path as a VM's.
@@ -8,7 +8,6 @@ use std::fs::File;
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::process::Command;
-use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use tokio::runtime::Runtime;
@@ -26,8 +25,7 @@ use crate::sys;
 const INTERFACE: &str = "guest0";
 
 /// A network and its guests.
-#[derive(Debug)]
-pub struct NetLab {
+struct NetLab {
     guests: Vec<LabGuest>,
     /// Keeps the gateway running.
     _network: Network,
@@ -35,23 +33,15 @@ pub struct NetLab {
 }
 
 /// A namespace that is connected as a VM would be.
-#[derive(Debug)]
-pub struct LabGuest {
+struct LabGuest {
     address: Ipv4Addr,
     namespace: File,
 }
 
 impl LabGuest {
-    /// The guest's address.
-    #[must_use]
-    pub fn address(&self) -> Ipv4Addr {
-        self.address
-    }
-
     /// A command that runs a program in the guest.
-    #[must_use]
-    #[expect(clippy::disallowed_methods, reason = "a measurement runs programs in the guest")]
-    pub fn command(&self, program: &str) -> Command {
+    #[expect(clippy::disallowed_methods, reason = "a test runs programs in the guest")]
+    fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         // The namespace has no name, so `nsenter` finds it through this process's descriptor.
         let namespace = format!("/proc/{}/fd/{}", std::process::id(), self.namespace.as_raw_fd());
@@ -66,7 +56,7 @@ impl NetLab {
     ///
     /// # Errors
     /// If this process is not permitted to create the network or the namespaces.
-    pub fn start(kind: &str, guests: usize, host_ports: &[u16]) -> Result<Self> {
+    fn start(kind: &str, guests: usize, host_ports: &[u16]) -> Result<Self> {
         let kind: NetworkKind = kind.parse()?;
         let failed =
             |e| Error::new(ErrorKind::HostUnsupported, "cannot make the network").source(e);
@@ -105,31 +95,8 @@ impl NetLab {
         Ok(Self { guests, _network: network, _runtime: runtime })
     }
 
-    /// Measures how long it takes to create a network with a port for each member.
-    ///
-    /// # Errors
-    /// If this process is not permitted to create the network.
-    pub fn time_to_connect(kind: &str, members: usize) -> Result<Duration> {
-        let kind: NetworkKind = kind.parse()?;
-        let failed =
-            |e| Error::new(ErrorKind::HostUnsupported, "cannot make the network").source(e);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(failed)?.block_on(async {
-            let started = Instant::now();
-            let (network, _requests) = Network::start(kind)?;
-            let mut guest_ends = Vec::new();
-            for (number, index) in (1..).zip(0..members) {
-                let member = address::place(index)?;
-                admit(&network, number, &member).await.map_err(failed)?;
-                guest_ends.push(network.port(number).await?);
-            }
-            Ok(started.elapsed())
-        })
-    }
-
     /// The guests, in the order of their addresses.
-    #[must_use]
-    pub fn guests(&self) -> &[LabGuest] {
+    fn guests(&self) -> &[LabGuest] {
         &self.guests
     }
 }

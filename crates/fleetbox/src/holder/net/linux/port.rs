@@ -116,7 +116,7 @@ impl KernelNetwork {
     }
 
     /// Attaches a namespace in place of a guest, through a veth pair whose end in that namespace is named `interface`.
-    #[cfg(feature = "unstable-bench")]
+    #[cfg(all(test, feature = "unstable-bench"))]
     pub(crate) async fn attach_namespace(
         &self,
         number: u32,

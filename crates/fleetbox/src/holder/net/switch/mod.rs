@@ -161,7 +161,7 @@ impl Switch {
     }
 
     /// Creates a port from an existing descriptor.
-    #[cfg(feature = "unstable-bench")]
+    #[cfg(all(test, feature = "unstable-bench"))]
     pub(crate) fn attach(&self, number: u32, end: OwnedFd) -> io::Result<()> {
         self.send(SwitchCommand::Port(number, end, false))
     }
