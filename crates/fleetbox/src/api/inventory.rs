@@ -7,7 +7,7 @@ use super::host::Host;
 use super::snapshot::Snapshot;
 use super::unusable::Unusable;
 use super::vm::Vm;
-use super::vm::info::{VmInfo, info};
+use super::vm::info::{VmInfo, vm_info};
 use crate::base::error::Result;
 use crate::engine::pool::{Gathered, OnHost};
 use crate::engine::{Engine, HostPool, now};
@@ -21,7 +21,7 @@ use crate::ErrorKind;
 impl Host {
     /// [`Vm::find`] on this host.
     pub async fn find(&self, name: &str) -> Result<Vm> {
-        Vm::on(&self.0, &Name::new(name)?).await
+        Vm::find_on(&self.0, &Name::new(name)?).await
     }
 
     /// [`Cluster::find`] on this host.
@@ -46,7 +46,7 @@ impl Host {
         let Gathered { items, failures } = self.0.gather(Engine::list).await?;
         let vms = items.into_iter().map(|listed| {
             let (record, status) = listed.value?;
-            Ok(info(&record, status.as_ref()).on_host(listed.engine.host_name()))
+            Ok(vm_info(&record, status.as_ref()).on_host(listed.engine.host_name()))
         });
         Ok(vms.chain(failures.into_iter().map(Err)).collect())
     }
@@ -54,8 +54,9 @@ impl Host {
     /// [`snapshots`] on this host.
     pub async fn snapshots(&self) -> Result<Vec<Result<Snapshot>>> {
         let Gathered { items, failures } = self.0.gather(Engine::snapshots).await?;
-        let snapshots =
-            items.into_iter().map(|listed| Ok(Snapshot::of(&listed.engine, listed.value?)));
+        let snapshots = items
+            .into_iter()
+            .map(|listed| Ok(Snapshot::from_record(&listed.engine, listed.value?)));
         Ok(snapshots.chain(failures.into_iter().map(Err)).collect())
     }
 
@@ -67,7 +68,7 @@ impl Host {
     /// [`unusable`] on this host.
     pub async fn unusable(&self) -> Result<Vec<Unusable>> {
         let found = self.0.gather(Engine::unusable).await?.items;
-        Ok(found.into_iter().map(|entry| Unusable::of(entry.engine, entry.value)).collect())
+        Ok(found.into_iter().map(|entry| Unusable::from_entry(entry.engine, entry.value)).collect())
     }
 
     /// [`prune`] on this host.

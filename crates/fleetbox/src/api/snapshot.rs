@@ -62,10 +62,10 @@ impl Snapshot {
     pub(crate) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
         let OnHost { engine, value: record } =
             hosts.locate(&Name::new(name)?, Engine::snapshot).await?;
-        Ok(Self::of(&engine, (SnapshotId::named(name), record)))
+        Ok(Self::from_record(&engine, (SnapshotId::named(name), record)))
     }
 
-    pub(super) fn of(engine: &Engine, (id, record): (SnapshotId, SnapshotRecord)) -> Self {
+    pub(super) fn from_record(engine: &Engine, (id, record): (SnapshotId, SnapshotRecord)) -> Self {
         Self { engine: engine.clone(), id, record, forking: Forking::RestoreOrBoot, via: None }
     }
 

@@ -48,7 +48,7 @@ pub struct Unusable {
 }
 
 impl Unusable {
-    pub(super) fn of(engine: Engine, entry: UnusableEntry) -> Self {
+    pub(super) fn from_entry(engine: Engine, entry: UnusableEntry) -> Self {
         let UnusableEntry { kind, name, cluster, path, disk_bytes, last_used, error, alias } =
             entry;
         Self { kind, name, cluster, path, disk_bytes, last_used, error, alias, engine }

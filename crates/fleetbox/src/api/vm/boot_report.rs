@@ -25,7 +25,7 @@ impl Vm {
     pub async fn boot_report(&self) -> Result<BootReport> {
         let mut times = String::new();
         if self.is_able(|can| can.guest) && self.state().await? == State::Running {
-            let answer = boot_units::ask(self.session()).await;
+            let answer = boot_units::query_times(self.session()).await;
             times =
                 answer.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?;
         }

@@ -11,18 +11,18 @@ use crate::base::untrusted::console::harmless;
 use crate::ssh::{Command, Session};
 
 /// How long a guest's systemd may take to tell the times of its boot, emulated on a busy host.
-const ALL_UNITS_ANSWER: Duration = Duration::from_mins(5);
+const QUERY_TIMEOUT: Duration = Duration::from_mins(5);
 const UNITS_SHOWN: usize = 8;
 /// Prints the system's times, a blank line, and then the times of the units in its arguments. These are systemd's D-Bus
 /// properties (`org.freedesktop.systemd1(5)`), in microseconds of the guest's monotonic clock.
-const ASK: &str =
+const SHOW_TIMES: &str =
     "[ ! -d /run/systemd/system ] || { systemctl show -p UserspaceTimestampMonotonic && echo &&
 systemctl show -p Id -p InactiveExitTimestampMonotonic -p ActiveEnterTimestampMonotonic";
 /// An emulated guest needs seconds for these few hundred answers.
-const ALL: &str = "'*.service' '*.mount' '*.socket' '*.target'";
+const ALL_UNITS: &str = "'*.service' '*.mount' '*.socket' '*.target'";
 
 /// The units whose start is a stage.
-const STAGES: &[(&str, Stage)] = &[
+const STAGE_UNITS: &[(&str, Stage)] = &[
     ("cloud-init-local.service", Stage::CloudInitLocal),
     ("network.target", Stage::Network),
     ("cloud-init.service", Stage::CloudInit),
@@ -35,18 +35,18 @@ const STAGES: &[(&str, Stage)] = &[
 
 /// The shell command that prints the times of the stages only.
 pub(crate) fn stages_command() -> String {
-    let units: Vec<&str> = STAGES.iter().map(|(unit, _)| *unit).collect();
-    command(&units.join(" "))
+    let units: Vec<&str> = STAGE_UNITS.iter().map(|(unit, _)| *unit).collect();
+    times_command(&units.join(" "))
 }
 
-fn command(units: &str) -> String {
-    format!("{ASK} {units}; }}")
+fn times_command(units: &str) -> String {
+    format!("{SHOW_TIMES} {units}; }}")
 }
 
 /// Asks for the times of all units.
-pub(super) async fn ask(session: &Session) -> Result<String> {
-    let mut ask = Command::shell(session.clone(), command(ALL));
-    ask.for_fleetbox().timeout(ALL_UNITS_ANSWER).output_limit_bytes(4 << 20);
+pub(super) async fn query_times(session: &Session) -> Result<String> {
+    let mut ask = Command::shell(session.clone(), times_command(ALL_UNITS));
+    ask.for_fleetbox().timeout(QUERY_TIMEOUT).output_limit_bytes(4 << 20);
     Ok(ask.run().await?.stdout_text())
 }
 
@@ -61,15 +61,15 @@ pub(super) fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
             Some(Duration::from_micros(us))
         };
         if let Some(userspace) = time("UserspaceTimestampMonotonic") {
-            stages.push(at(Stage::Init, userspace));
+            stages.push(stage_at(Stage::Init, userspace));
         }
         let (Some(id), Some(began)) = (value("Id"), time("InactiveExitTimestampMonotonic")) else {
             continue;
         };
-        if let Some((_, stage)) = STAGES.iter().find(|(unit, _)| *unit == id)
+        if let Some((_, stage)) = STAGE_UNITS.iter().find(|(unit, _)| *unit == id)
             && stages.iter().all(|known| known.stage != *stage)
         {
-            stages.push(at(*stage, began));
+            stages.push(stage_at(*stage, began));
         }
         let took = time("ActiveEnterTimestampMonotonic").and_then(|end| end.checked_sub(began));
         if let Some(took) = took.filter(|took| !took.is_zero()) {
@@ -81,7 +81,7 @@ pub(super) fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
     (stages, units)
 }
 
-fn at(stage: Stage, guest_clock: Duration) -> BootStage {
+fn stage_at(stage: Stage, guest_clock: Duration) -> BootStage {
     BootStage { stage, guest_clock: Some(guest_clock), since_power_on: None }
 }
 

@@ -60,20 +60,20 @@ impl Vm {
         self.act(MemberAction::NoteClockJump { by_ms }).await
     }
 
-    /// Prepares the guest for [`Vm::set_clock_right`], before the VM stands still.
-    pub(super) async fn note_clock(&self) {
-        self.with_time("note-lead").await;
+    /// Prepares the guest for [`Vm::restore_clock_offset`], before the VM stands still.
+    pub(super) async fn save_clock_offset(&self) {
+        self.run_with_host_time("note-lead").await;
     }
 
     /// Moves the guest's clock forward by the time for which the VM stood still, if the clock stood still, too.
     /// Jumps that the clock had made before stay.
-    pub(super) async fn set_clock_right(&self) {
-        self.with_time("restore-lead").await;
+    pub(super) async fn restore_clock_offset(&self) {
+        self.run_with_host_time("restore-lead").await;
     }
 
     /// Runs `clock.py` and tells it the host's time. A guest that does not answer may
     /// still be paused and resumed, so a failure is only logged.
-    async fn with_time(&self, verb: &str) {
+    async fn run_with_host_time(&self, verb: &str) {
         if !self.is_able(|can| can.clock) {
             return;
         }

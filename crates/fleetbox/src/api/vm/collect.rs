@@ -13,10 +13,10 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::{nofollow, random, user};
 
 /// How long the files of a program may take to come back from a guest.
-const COLLECT: Duration = Duration::from_mins(10);
+const COLLECT_TIMEOUT: Duration = Duration::from_mins(10);
 const FILES_MAX: usize = 1000;
-const BYTES_MAX: u64 = 1 << 30;
-const NAMES_BYTES_MAX: u64 = 1 << 20;
+const TOTAL_BYTES_MAX: u64 = 1 << 30;
+const LISTING_BYTES_MAX: u64 = 1 << 20;
 /// The beginning of a raw profile of a 64-bit program (LLVM's `InstrProfData.inc`).
 const PROFILE_MAGIC: &[u8] = b"\x81rforpl\xff";
 
@@ -44,9 +44,7 @@ impl Vm {
         let beginning = name.split('%').next().unwrap_or_default();
         let place = |name: &str, content: &[u8]| {
             if !content.starts_with(PROFILE_MAGIC) {
-                return Err(unacceptable(format!(
-                    "the guest's {name:?} is not a coverage profile"
-                )));
+                return Err(rejected(format!("the guest's {name:?} is not a coverage profile")));
             }
             Ok(format!("{beginning}guest-{}.profraw", random::hex::<8>()?))
         };
@@ -84,7 +82,7 @@ impl Vm {
             let mut dirs =
                 Path::new(name).ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
             if dirs.any(|dir| host.join(dir).is_symlink()) {
-                return Err(unacceptable(format!(
+                return Err(rejected(format!(
                     "the guest's {name:?} would be written through a symlink on the host"
                 )));
             }
@@ -109,7 +107,7 @@ impl Vm {
                 .sudo()
                 .prefer_agent()
                 .for_fleetbox()
-                .timeout(COLLECT.saturating_sub(began.elapsed()));
+                .timeout(COLLECT_TIMEOUT.saturating_sub(began.elapsed()));
             command
         };
         let mut find = in_dir("find");
@@ -117,9 +115,9 @@ impl Vm {
         for ending in endings {
             find.args(["-o", "-name", &format!("*{ending}")]);
         }
-        let found = find.args([")", "-print0"]).output_limit_bytes(NAMES_BYTES_MAX).run().await?;
+        let found = find.args([")", "-print0"]).output_limit_bytes(LISTING_BYTES_MAX).run().await?;
         let (names, mut left_bytes, mut written) =
-            (checked(&found.stdout, endings)?, BYTES_MAX, Vec::new());
+            (parse_listing(&found.stdout, endings)?, TOTAL_BYTES_MAX, Vec::new());
         for name in &names {
             let content = in_dir("cat")
                 .arg(format!("./{name}"))
@@ -130,7 +128,7 @@ impl Vm {
             left_bytes = left_bytes.saturating_sub(content.len() as u64);
             let file = place(name, &content)?;
             let path = host.join(&file);
-            user::as_invoking(|| write(host, file.as_ref(), &content))
+            user::as_invoking(|| replace_file(host, file.as_ref(), &content))
                 .flatten()
                 .map_err(|e| Error::io("write", &path, e))?;
             written.push(path);
@@ -142,13 +140,13 @@ impl Vm {
     }
 }
 
-fn unacceptable(message: String) -> Error {
+fn rejected(message: String) -> Error {
     Error::new(ErrorKind::Copy, message)
         .hint("choose a directory that contains only the program's files")
 }
 
 /// The relative paths in the output of `find -print0`.
-fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
+fn parse_listing<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
     let plain = |name: &'a [u8]| {
         let name = str::from_utf8(name).ok()?.strip_prefix("./")?;
         let is_below = name.rsplit('/').skip(1).all(|dir| !dir.is_empty() && !dir.starts_with('.'));
@@ -157,10 +155,10 @@ fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
     };
     let names: Vec<_> = found.split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
     if names.len() > FILES_MAX {
-        return Err(unacceptable(format!("the guest has more than {FILES_MAX} matching files")));
+        return Err(rejected(format!("the guest has more than {FILES_MAX} matching files")));
     }
     let odd = |name: &[u8]| {
-        unacceptable(format!(
+        rejected(format!(
             "the guest listed an unexpected file: \"{:.200}\"",
             name.escape_ascii().to_string()
         ))
@@ -169,7 +167,7 @@ fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
 }
 
 /// Replaces a file below `host` as a whole.
-fn write(host: &Path, file: &Path, content: &[u8]) -> io::Result<()> {
+fn replace_file(host: &Path, file: &Path, content: &[u8]) -> io::Result<()> {
     // The dot stands for an empty path.
     let host = Path::new(".").join(host);
     std::fs::DirBuilder::new().recursive(true).create(&host)?;
@@ -200,9 +198,9 @@ mod tests {
         for name in ["file", "dir/secret", "dir/new"] {
             assert!(nofollow::append_below(host, name.as_ref()).is_err(), "{name}");
         }
-        assert!(write(host, "dir/secret".as_ref(), b"theirs").is_err());
+        assert!(replace_file(host, "dir/secret".as_ref(), b"theirs").is_err());
         for name in ["file", "new/below/file"] {
-            write(host, name.as_ref(), b"a").unwrap();
+            replace_file(host, name.as_ref(), b"a").unwrap();
             nofollow::append_below(host, name.as_ref()).unwrap().write_all(b"b").unwrap();
             assert_eq!(std::fs::read(host.join(name)).unwrap(), b"ab");
         }
@@ -213,7 +211,7 @@ mod tests {
     #[test]
     fn a_guest_names_only_files_that_were_asked_for() {
         assert_eq!(
-            checked(b"./a.snap\0./b/.c.snap\0", &[".snap"]).unwrap(),
+            parse_listing(b"./a.snap\0./b/.c.snap\0", &[".snap"]).unwrap(),
             ["a.snap", "b/.c.snap"]
         );
         let many = "./a.snap\0".repeat(FILES_MAX + 1);
@@ -227,7 +225,7 @@ mod tests {
             &many,
         ] {
             assert_eq!(
-                checked(hostile.as_bytes(), &[".snap"]).unwrap_err().kind(),
+                parse_listing(hostile.as_bytes(), &[".snap"]).unwrap_err().kind(),
                 ErrorKind::Copy
             );
         }

@@ -14,11 +14,11 @@ use crate::engine::now;
 use crate::model::request::LogKind;
 
 /// How long a console is read for an expected text, unless the caller sets a limit.
-const CONSOLE_EXPECT: Duration = Duration::from_mins(2);
+const DEFAULT_EXPECT_TIMEOUT: Duration = Duration::from_mins(2);
 /// The pauses between looks at a console that is read. A person who types notices longer ones.
-const CONSOLE_POLL: Backoff = Backoff::from_millis(2, 30);
+const POLL_BACKOFF: Backoff = Backoff::from_millis(2, 30);
 /// How often the reader of a silent console asks whether the VM still runs.
-const CONSOLE_ALIVE: Duration = Duration::from_secs(1);
+const STATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most bytes that are read or sent at once.
 const CHUNK_BYTES: usize = 16 << 10;
 /// The most bytes that are kept while a text is expected.
@@ -56,7 +56,7 @@ impl Vm {
     pub fn console(&self) -> Console {
         // An engine that does not answer fails the first read, too.
         let offset = now(self.log_length(LogKind::Console)).unwrap_or(0);
-        Console { vm: self.clone(), offset, pending: Vec::new(), timeout: CONSOLE_EXPECT }
+        Console { vm: self.clone(), offset, pending: Vec::new(), timeout: DEFAULT_EXPECT_TIMEOUT }
     }
 }
 
@@ -94,7 +94,7 @@ impl Console {
     /// [`ErrorKind::Io`] if the console cannot be read.
     pub async fn read(&mut self) -> Result<Vec<u8>> {
         if self.pending.is_empty() {
-            self.fill().await?;
+            self.fill_pending().await?;
         }
         Ok(std::mem::take(&mut self.pending))
     }
@@ -116,23 +116,24 @@ impl Console {
             )
             .source(e)
         })?;
-        let (kind, why) = match tokio::time::timeout(self.timeout, self.until(&regex)).await {
-            Ok(found) => match found? {
-                Some(text) => return Ok(text),
-                None => (ErrorKind::NotRunning, "before the VM stopped".to_owned()),
-            },
-            Err(_) => (
-                ErrorKind::TimedOut,
-                format!("within {}", humantime::format_duration(self.timeout)),
-            ),
-        };
+        let (kind, why) =
+            match tokio::time::timeout(self.timeout, self.read_until_match(&regex)).await {
+                Ok(found) => match found? {
+                    Some(text) => return Ok(text),
+                    None => (ErrorKind::NotRunning, "before the VM stopped".to_owned()),
+                },
+                Err(_) => (
+                    ErrorKind::TimedOut,
+                    format!("within {}", humantime::format_duration(self.timeout)),
+                ),
+            };
         let error = Error::new(kind, format!("the console did not show {pattern:?} {why}"))
             .detail(self.vm.console_tail().await)
             .hint("open the console before the guest writes the text, or use `since_start`");
         Err(self.vm.mine(error))
     }
 
-    async fn until(&mut self, regex: &Regex) -> Result<Option<String>> {
+    async fn read_until_match(&mut self, regex: &Regex) -> Result<Option<String>> {
         loop {
             let mut text = uncoloured(&String::from_utf8_lossy(&self.pending)).into_owned();
             if let Some(end) = regex.find(&text).map(|found| found.end()) {
@@ -143,22 +144,22 @@ impl Console {
                 .drain(..self.pending.len().saturating_sub(PENDING_BYTES_MAX - CHUNK_BYTES));
             // A guest that writes without a pause must not keep the time limit from being seen.
             tokio::task::yield_now().await;
-            if !self.fill().await? {
+            if !self.fill_pending().await? {
                 return Ok(None);
             }
         }
     }
 
     /// Waits until more bytes are pending. Returns false if the VM has ended and all were read.
-    async fn fill(&mut self) -> Result<bool> {
-        let (mut backoff, mut asked, mut runs) = (CONSOLE_POLL, Instant::now(), true);
+    async fn fill_pending(&mut self) -> Result<bool> {
+        let (mut backoff, mut asked, mut runs) = (POLL_BACKOFF, Instant::now(), true);
         loop {
             let bytes = self.vm.log(LogKind::Console, &mut self.offset, CHUNK_BYTES as u64).await?;
             if !bytes.is_empty() || !runs {
                 self.pending.extend_from_slice(&bytes);
                 return Ok(!bytes.is_empty());
             }
-            if asked.elapsed() > CONSOLE_ALIVE {
+            if asked.elapsed() > STATE_CHECK_INTERVAL {
                 (runs, asked) = (self.vm.state().await? != State::Stopped, Instant::now());
             }
             backoff.pause().await;

@@ -19,7 +19,7 @@ pub(crate) const VOLUMES_DIR: &str = "/var/lib/fleetbox/volumes";
 
 const CONTROL_TIMEOUT: Duration = Duration::from_mins(5);
 /// No verb of the control script exits with this code.
-const NO_CONTAINER: i32 = 99;
+const EXIT_NO_CONTAINER: i32 = 99;
 const LOG_LINES_MAX: &str = "100000";
 const LOG_LINES_IN_ERROR: &str = "30";
 
@@ -86,7 +86,7 @@ impl VmContainer {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the VM has no container.
     pub async fn stop(&self) -> Result<()> {
-        self.noted("stop").await
+        self.control_with_transcript("stop").await
     }
 
     /// Starts the container unless it is running. Use [`wait::healthy`](crate::wait::healthy) to wait until it is ready.
@@ -94,11 +94,11 @@ impl VmContainer {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the VM has no container.
     pub async fn start(&self) -> Result<()> {
-        self.noted("start").await
+        self.control_with_transcript("start").await
     }
 
     /// Runs a verb, with a row in the test's timeline.
-    async fn noted(&self, verb: &str) -> Result<()> {
+    async fn control_with_transcript(&self, verb: &str) -> Result<()> {
         let row = self.vm.session().note(&format!("{verb} the container"));
         let done = self.control(&[verb]).await.map(drop);
         if let Some(row) = row {
@@ -122,7 +122,7 @@ impl VmContainer {
 
     /// Runs a verb of `guest/container/control.sh`.
     pub(crate) async fn ask(&self, words: &[&str]) -> Result<Output> {
-        let script = format!(r#"[ -e "$0" ] || exit {NO_CONTAINER}; exec sh "$0" "$@""#);
+        let script = format!(r#"[ -e "$0" ] || exit {EXIT_NO_CONTAINER}; exec sh "$0" "$@""#);
         let mut command = self.vm.command("sh");
         command
             .args(["-c", &script, CONTROL_SCRIPT])
@@ -131,7 +131,7 @@ impl VmContainer {
             .prefer_agent()
             .for_fleetbox();
         let output = command.timeout(CONTROL_TIMEOUT).output().await?;
-        if output.status.code() == Some(NO_CONTAINER) {
+        if output.status.code() == Some(EXIT_NO_CONTAINER) {
             return Err(self.vm.mine(
                 Error::new(ErrorKind::NotFound, "the VM has no container")
                     .hint("create the VM with `container`, or with --container or --compose"),

@@ -15,9 +15,9 @@ use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::{DiskImpairment, NTH_REQUEST_MAX};
 
 /// The file in the guest that [`Vm::fill_disk`] makes.
-const FILL: &str = "/.fleetbox-fill";
+const FILL_FILE: &str = "/.fleetbox-fill";
 /// The most MiB that are written, rather than reserved, when the disk is filled completely.
-const WRITTEN_MIB: u32 = 32;
+const FILL_WRITTEN_MIB: u32 = 32;
 /// No disk serves more requests, and QEMU's own limit is not much higher.
 const IOPS_MAX: u64 = 10_000_000;
 const KIB_PER_S_MAX: u64 = 1 << 30;
@@ -246,7 +246,7 @@ impl Vm {
         if !self.is_able(|can| can.disk_fill) {
             return Ok(());
         }
-        self.command("rm").args(["-f", FILL]).sudo().prefer_agent().run().await.map(drop)
+        self.command("rm").args(["-f", FILL_FILE]).sudo().prefer_agent().run().await.map(drop)
     }
 
     /// Fills the guest's root file system until only `left_mib` MiB are available to unprivileged users, so that larger
@@ -278,7 +278,7 @@ impl Vm {
     pub async fn fill_disk(&self, left_mib: u32) -> Result<()> {
         self.able("fill a disk", |can| can.disk_fill)?;
         let mut fill = self.script(guest::faults::FILL_DISK);
-        fill.args([FILL, &left_mib.to_string(), &WRITTEN_MIB.to_string()])
+        fill.args([FILL_FILE, &left_mib.to_string(), &FILL_WRITTEN_MIB.to_string()])
             .sudo()
             .prefer_agent()
             .run()

@@ -9,10 +9,10 @@ use crate::model::caller::FromCaller;
 use crate::model::disk::{Disk, PlacedDisk, ROOT};
 
 /// How long a guest may take to show a disk that was attached, and the pause between its looks.
-const DISK_APPEARS: Duration = Duration::from_mins(1);
-const DISK_LOOK: Duration = Duration::from_millis(50);
+const DEVICE_TIMEOUT: Duration = Duration::from_mins(1);
+const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Grows the root partition and its file system in the way of the first boot.
-const GROW: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";
+const GROW_ROOT_SCRIPT: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";
 
 impl Vm {
     /// Hot-plugs a disk, waits for it to appear in the guest, and returns its [path](crate::VmDisk::path). Requires a
@@ -41,14 +41,14 @@ impl Vm {
     /// ```
     pub async fn attach_disk(&self, disk: impl Into<Disk>) -> Result<String> {
         let disk = disk.into();
-        self.can_change("attach disks").await?;
+        self.check_can_change_disks("attach disks").await?;
         if let Some(file) = disk.host_file() {
             InputRecorder::note_copy(self, file);
         }
         let (sent_disk, sent) =
             self.engine().send_disk(FromCaller::argument(&disk), self.record().spec.arch).await?;
         self.engine().attach_disk(self.id(), sent_disk, sent).await.map_err(|e| self.mine(e))?;
-        let (path, pause) = (disk.guest_path(), DISK_LOOK.as_secs_f64());
+        let (path, pause) = (disk.guest_path(), DEVICE_POLL_INTERVAL.as_secs_f64());
         // The link appears with the first of two controllers.
         let both = match disk.controllers() {
             1 => String::new(),
@@ -58,7 +58,7 @@ impl Vm {
             ),
         };
         let mut waiting = self.shell(format!("until [ -b {path} ]{both}; do sleep {pause}; done"));
-        waiting.timeout(DISK_APPEARS).run().await.map_err(|e| {
+        waiting.timeout(DEVICE_TIMEOUT).run().await.map_err(|e| {
             self.mine(e.within(format!("{path} did not appear in the guest"))).hint(
                 "the guest needs udev, CONFIG_HOTPLUG_PCI_ACPI and a driver for the disk's bus",
             )
@@ -75,7 +75,7 @@ impl Vm {
     /// - [`ErrorKind::Conflict`] if the VM is paused.
     /// - [`ErrorKind::TimedOut`] if the guest does not react.
     pub async fn detach_disk(&self, name: &str) -> Result<()> {
-        self.can_change("detach disks").await?;
+        self.check_can_change_disks("detach disks").await?;
         let name = self.placed_disk(name).await?.name;
         self.engine().detach_disk(self.id(), name).await.map_err(|e| self.mine(e))
     }
@@ -92,12 +92,12 @@ impl Vm {
     ///
     /// All but the last are checked up front.
     pub async fn grow_disk_gib(&self, disk_gib: u32) -> Result<()> {
-        self.can_change("grow disks").await?;
+        self.check_can_change_disks("grow disks").await?;
         self.engine().grow_disk(self.id(), disk_gib).await.map_err(|e| self.mine(e))?;
-        self.shell(GROW).sudo().prefer_agent().run().await.map(drop)
+        self.shell(GROW_ROOT_SCRIPT).sudo().prefer_agent().run().await.map(drop)
     }
 
-    async fn can_change(&self, what: &str) -> Result<()> {
+    async fn check_can_change_disks(&self, what: &str) -> Result<()> {
         self.able(what, |can| can.disks)?;
         match self.state().await? {
             State::Running => Ok(()),

@@ -155,7 +155,7 @@ pub struct DiskInfo {
 }
 
 impl DiskInfo {
-    fn of(placed: &PlacedDisk) -> Self {
+    fn from_placed(placed: &PlacedDisk) -> Self {
         let PlacedDisk { name, disk, size_bytes, .. } = placed;
         let path = placed.is_attached().then(|| disk.guest_path());
         Self { name: name.to_string(), size_bytes: *size_bytes, bus: disk.bus, path }
@@ -163,13 +163,13 @@ impl DiskInfo {
 }
 
 impl NicInfo {
-    pub(super) fn of(PlacedNic { network, mac, address, .. }: PlacedNic) -> Self {
+    pub(super) fn from_placed(PlacedNic { network, mac, address, .. }: PlacedNic) -> Self {
         Self { network, address, mac }
     }
 }
 
 /// Joins the facts from a VM's record with its holder's status.
-pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
+pub(crate) fn vm_info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
     let running = status.and_then(|status| status.running(&record.name));
     let state = match running {
         Some(member) if member.paused => State::Paused,
@@ -195,8 +195,8 @@ pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
         allow_foreign_senders: record.spec.allow_foreign_senders,
         egress: record.spec.egress.clone(),
         fixtures: record.spec.fixtures.iter().filter_map(FixtureSpec::asked).collect(),
-        nics: record.nics().into_iter().map(NicInfo::of).collect(),
-        disks: record.placed_disks.iter().map(DiskInfo::of).collect(),
+        nics: record.nics().into_iter().map(NicInfo::from_placed).collect(),
+        disks: record.placed_disks.iter().map(DiskInfo::from_placed).collect(),
         mounts: record.spec.mounts.clone(),
         kernel: record.spec.kernel.file.clone(),
         firmware: record.spec.hardware.firmware,
@@ -219,6 +219,6 @@ mod tests {
         let image = "https://me:word@h/x.img?token=1".to_owned();
         let spec = VmSpec { image, ..VmSpec::default() };
         let record = VmRecord::described(&spec, Backend::Qemu).unwrap();
-        assert_eq!(info(&record, None).image, "https://***@h/x.img?token=***");
+        assert_eq!(vm_info(&record, None).image, "https://***@h/x.img?token=***");
     }
 }

@@ -9,11 +9,11 @@ use crate::model::agent::Via;
 use crate::ssh::lockout;
 
 /// sshd locks out a host that fails too often (`PerSourcePenalties`).
-const RETRY: Backoff = Backoff::from_millis(1_000, 5_000);
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(1_000, 5_000);
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// How long sshd may refuse logins after a setup, whose last step may have restarted it.
-const GRACE: Duration = Duration::from_secs(10);
+const SSHD_RESTART_GRACE: Duration = Duration::from_secs(10);
 
 impl Vm {
     /// Runs a command on a connection of its own. Only a VM that needs SSH waits for a lockout to end.
@@ -22,7 +22,7 @@ impl Vm {
             return Ok(());
         }
         let began = Instant::now();
-        let mut backoff = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         let needs_login = self.session().via() == Via::Ssh;
         let may_pass = |error: &Error| {
             // A login that succeeds, but runs no command, has nothing to do with a restart.
@@ -31,7 +31,9 @@ impl Vm {
         loop {
             let fresh = Self::found(self.engine(), self.record().clone())?.via(Via::Ssh);
             match fresh.command("true").timeout(COMMAND_TIMEOUT).run().await {
-                Err(e) if may_pass(&e) && began.elapsed() < GRACE => backoff.pause().await,
+                Err(e) if may_pass(&e) && began.elapsed() < SSHD_RESTART_GRACE => {
+                    backoff.pause().await;
+                }
                 outcome => return outcome.map(drop),
             }
         }

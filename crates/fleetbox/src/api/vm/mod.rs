@@ -125,10 +125,10 @@ impl Vm {
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM. The hint suggests the closest names.
     pub fn find(name: &str) -> Result<Self> {
         let name = Name::new(name)?;
-        now(Self::on(&HostPool::from_env()?, &name))
+        now(Self::find_on(&HostPool::from_env()?, &name))
     }
 
-    pub(super) async fn on(hosts: &HostPool, name: &Name) -> Result<Self> {
+    pub(super) async fn find_on(hosts: &HostPool, name: &Name) -> Result<Self> {
         let found = hosts.locate(name, Engine::find).await?;
         Self::found(&found.engine, found.value)
     }
@@ -267,7 +267,7 @@ impl Vm {
     /// Fails if the holder does not respond.
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
-        let info = info::info(&self.current_record().await?, status.as_ref());
+        let info = info::vm_info(&self.current_record().await?, status.as_ref());
         let gdb = match info.gdb {
             Some(stub) => Some(self.engine().gdb(self.id(), stub).await?),
             None => None,
@@ -419,7 +419,7 @@ impl Vm {
     }
 
     /// The builder for a later boot of this VM.
-    fn builder_again(&self) -> VmBuilder {
+    fn builder_for_restart(&self) -> VmBuilder {
         let mut builder = Self::builder(self.name()).via(self.session.via());
         builder.choice = self.inner.choice;
         builder

@@ -192,7 +192,7 @@ impl Vm {
         self.able("attach a NIC", |can| can.hot_plug)?;
         let (nic, vm) = (nic.into(), &self.inner.record.name);
         let attached = self.inner.client.attach_nic(vm, nic).await;
-        attached.map(NicInfo::of).map_err(|e| self.mine(e))
+        attached.map(NicInfo::from_placed).map_err(|e| self.mine(e))
     }
 
     /// Detaches a NIC added with [`Vm::attach_nic`], and waits for the guest to release it.

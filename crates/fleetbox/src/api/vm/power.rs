@@ -18,9 +18,9 @@ use crate::model::spec::MEMORY_MIB_MIN;
 use crate::ssh::agent;
 
 /// How long the console may be silent between a kernel's last line and the next boot. An emulated firmware takes some seconds.
-const RESTART_SILENCE: Duration = Duration::from_secs(90);
+const RESTART_SILENCE_MAX: Duration = Duration::from_secs(90);
 /// Prints an ID that the kernel draws at each boot (random(4)).
-const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 
 impl Vm {
     /// Calls `f` with progress events from every later [reboot](Vm::reboot), [reset](Vm::reset) and
@@ -129,7 +129,7 @@ impl Vm {
         self.engine().find(self.id().name).await?;
         let detached =
             self.inner.detached.load(Ordering::Relaxed) && self.state().await? == State::Stopped;
-        let request = self.builder_again().detached(detached).request()?;
+        let request = self.builder_for_restart().detached(detached).request()?;
         let engine = self.engine().telling([self.progress()]);
         let mut launched = engine.start(engine.send_files(request).await?).await?;
         let (_, hold) = engine.take_over(&mut launched.value).await?;
@@ -171,7 +171,7 @@ impl Vm {
             self.resume().await?;
         }
         self.require_agent_if_chosen()?;
-        let mut read_id = self.shell(BOOT_ID);
+        let mut read_id = self.shell(READ_BOOT_ID);
         let before = match read_id.prefer_agent().run().await {
             Ok(id) => id,
             Err(e) if e.kind() == ErrorKind::NotRunning => return Err(e),
@@ -188,7 +188,7 @@ impl Vm {
             // sshd may end the session before the command's status arrives. Only a new boot id proves the reboot.
             _ => {}
         }
-        self.booted_again(Some(&before.stdout_text())).await
+        self.wait_for_next_boot(Some(&before.stdout_text())).await
     }
 
     /// A handle that uses the agent could never see the next boot of a VM without one.
@@ -231,16 +231,16 @@ impl Vm {
 
     async fn press_reset(&self) -> Result<()> {
         self.act(MemberAction::Reset).await?;
-        self.booted_again(None).await
+        self.wait_for_next_boot(None).await
     }
 
     /// Waits until the guest answers and its boot id is not `before`, which is `None` after a reset.
-    async fn booted_again(&self, before: Option<&str>) -> Result<()> {
+    async fn wait_for_next_boot(&self, before: Option<&str>) -> Result<()> {
         let (progress, engine) = (self.progress(), self.engine().telling([self.progress()]));
-        self.note_kept_builds().await;
+        self.warn_about_old_builds().await;
         progress.begin(Stage::Firmware);
         tokio::select! {
-            answered = self.answers_again(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
+            answered = self.poll_for_new_boot_id(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
             late = engine.follow_reboot(self.id(), before.is_none()) => late.map_err(|e| self.mine(e))?,
         }
         let error = Error::new(ErrorKind::TimedOut, "the guest did not respond after the reboot");
@@ -251,7 +251,7 @@ impl Vm {
     }
 
     /// A reboot stays in the same VMM, which still has the kernel and the modules of its start.
-    async fn note_kept_builds(&self) {
+    async fn warn_about_old_builds(&self) {
         if !self.record().spec.has_own_kernel_code() {
             return;
         }
@@ -268,13 +268,13 @@ impl Vm {
         self.progress().note(format!("{kept}; to load new builds, stop the VM and start it again"));
     }
 
-    async fn answers_again(&self, before: Option<&str>) -> Result<()> {
+    async fn poll_for_new_boot_id(&self, before: Option<&str>) -> Result<()> {
         self.session.reset();
         let mut backoff = timeouts::REBOOT_POLL;
-        let mut restart = RestartWatch::default();
+        let mut restart = RestartHangDetector::default();
         loop {
             backoff.pause().await;
-            if restart.hangs(&self.console_tail().await, Instant::now()) {
+            if restart.needs_reset(&self.console_tail().await, Instant::now()) {
                 self.progress().note(format!(
                     "{} hung between shutdown and boot, so it is being reset",
                     self.label()
@@ -298,7 +298,7 @@ impl Vm {
     async fn id_of_usable_boot(&self) -> Result<String> {
         match self.session.via() {
             Via::Agent => agent::finished_boot_id(&self.session).await,
-            Via::Ssh => Ok(self.shell(BOOT_ID).polling().run().await?.stdout_text()),
+            Via::Ssh => Ok(self.shell(READ_BOOT_ID).polling().run().await?.stdout_text()),
         }
     }
 
@@ -329,7 +329,7 @@ impl Vm {
         self.able("pause", |can| can.pause)?;
         // A guest that stands still already would not answer.
         if self.state().await? == State::Running {
-            self.note_clock().await;
+            self.save_clock_offset().await;
         }
         self.act(MemberAction::Pause).await
     }
@@ -343,7 +343,7 @@ impl Vm {
         let is_paused = self.state().await? == State::Paused;
         self.act(MemberAction::Resume).await?;
         if is_paused {
-            self.set_clock_right().await;
+            self.restore_clock_offset().await;
         }
         Ok(())
     }
@@ -415,18 +415,18 @@ impl Vm {
 /// OVMF 2022.11 in QEMU 7.2's emulation, for an unknown reason. The file systems are unmounted by then, so a reset loses
 /// nothing.
 #[derive(Default)]
-struct RestartWatch {
+struct RestartHangDetector {
     silent_since: Option<Instant>,
-    is_told: bool,
+    has_reported: bool,
 }
 
-impl RestartWatch {
+impl RestartHangDetector {
     /// Whether the VM with that console needs a reset now. The answer is yes only once.
-    fn hangs(&mut self, console: &str, now: Instant) -> bool {
+    fn needs_reset(&mut self, console: &str, now: Instant) -> bool {
         let is_down = console.trim_end().ends_with("reboot: machine restart");
         self.silent_since = is_down.then(|| self.silent_since.unwrap_or(now));
-        let hangs = self.silent_since.is_some_and(|since| now - since >= RESTART_SILENCE);
-        hangs && !std::mem::replace(&mut self.is_told, true)
+        let hangs = self.silent_since.is_some_and(|since| now - since >= RESTART_SILENCE_MAX);
+        hangs && !std::mem::replace(&mut self.has_reported, true)
     }
 }
 
@@ -438,9 +438,9 @@ mod tests {
     fn only_a_long_silence_after_the_shutdown_is_a_hang() {
         let down = "[  119.355216] reboot: machine restart\n";
         let boots = format!("{down}BdsDxe: loading Boot0001");
-        let (mut watch, began) = (RestartWatch::default(), Instant::now());
+        let (mut watch, began) = (RestartHangDetector::default(), Instant::now());
         let looks = (0..).zip(["Stopping", "Stopping", down, &boots, down, down, down]);
-        let hangs = looks.map(|(n, said)| watch.hangs(said, began + RESTART_SILENCE * n));
+        let hangs = looks.map(|(n, said)| watch.needs_reset(said, began + RESTART_SILENCE_MAX * n));
         assert_eq!(hangs.collect::<Vec<_>>(), [false, false, false, false, false, true, false]);
     }
 }

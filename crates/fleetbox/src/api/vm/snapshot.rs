@@ -66,16 +66,16 @@ impl Vm {
         &self,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<()> {
-        self.ready_to_save().await?;
+        self.check_can_snapshot().await?;
         self.save_findings().await;
-        let request = self.builder_again().request()?;
+        let request = self.builder_for_restart().request()?;
         let engine = self.engine().telling([ProgressSink::new(progress)]);
         let reverted =
             engine.revert(engine.send_files(request).await?, Some(self.session().clone())).await;
         reverted.map_err(|e| self.mine(e))
     }
 
-    async fn ready_to_save(&self) -> Result<()> {
+    async fn check_can_snapshot(&self) -> Result<()> {
         self.able("snapshot a VM", |can| can.snapshot)?;
         if self.state().await? == State::Stopped {
             return Err(Error::not_running(self.name()));
@@ -89,11 +89,11 @@ impl Vm {
 pub(crate) async fn save(engine: &Engine, vms: &[Vm], whole: bool, name: &str) -> Result<Snapshot> {
     let checked = Name::new(name)?;
     for vm in vms {
-        vm.ready_to_save().await?;
+        vm.check_can_snapshot().await?;
     }
     let (ids, sessions) = vms.iter().map(|vm| (vm.id(), vm.session().clone())).unzip();
     let record = engine.save(ids, sessions, whole, checked).await?;
-    let mut snapshot = Snapshot::of(engine, (SnapshotId::named(name), record));
+    let mut snapshot = Snapshot::from_record(engine, (SnapshotId::named(name), record));
     snapshot.via = vms.iter().map(|vm| vm.session().via()).find(|via| *via == Via::Agent);
     Ok(snapshot)
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use regex_lite::Regex;
 
-use super::outside::{passing, until};
+use super::outside::{poll_until, tolerate_transient};
 use super::sudo_lines::SudoLines;
-use super::{LastSeen, never};
+use super::{LastSeen, wait_failed};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::output::Output;
@@ -23,24 +23,28 @@ use crate::ssh::Command;
 
 /// The pauses between checks inside of the guest, in seconds, as sleep(1) takes them. The first script ends soon, so
 /// that something is known soon. All further scripts take about five seconds.
-const CONDITION_GUEST_FIRST_PAUSES: &str = "0.02 0.05 0.1 0.2";
-const CONDITION_GUEST_PAUSES: &str =
-    "0.2 0.2 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3";
+const FIRST_PAUSES_S: &str = "0.02 0.05 0.1 0.2";
+const LATER_PAUSES_S: &str = "0.2 0.2 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3";
 /// How long only the new lines of a journal are read, before all of it is read again. The time doubles with each round.
-const CONDITION_JOURNAL_AGAIN: Duration = Duration::from_secs(3);
+const JOURNAL_REREAD_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a script may take beyond its own pauses, on a slow guest.
-const CONDITION_GUEST_ANSWER: Duration = Duration::from_mins(3);
-const HOLDS: Option<i32> = Some(0);
-const NEVER: Option<i32> = Some(1);
+const SCRIPT_TIMEOUT: Duration = Duration::from_mins(3);
+const EXIT_MET: Option<i32> = Some(0);
+const EXIT_FAILED: Option<i32> = Some(1);
 const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// `unit.sh` prints this for a unit that is only inactive because it has never existed.
 const UNKNOWN_UNIT: &str = "unknown unit";
 
 /// Runs the script until the condition holds or can no longer come true. `seen` gets what the script saw last.
-async fn ask(vm: &Vm, script: Script, args: &[&str], seen: &LastSeen) -> Result<Output> {
+async fn run_check_script(
+    vm: &Vm,
+    script: Script,
+    args: &[&str],
+    seen: &LastSeen,
+) -> Result<Output> {
     let mut backoff = timeouts::CONDITION_POLL;
-    let mut pauses = CONDITION_GUEST_FIRST_PAUSES;
+    let mut pauses = FIRST_PAUSES_S;
     let has_agent = vm.record().agent == AgentState::Running;
     let next_via = if has_agent && vm.session().via() == Via::Ssh { "ssh" } else { "" };
     loop {
@@ -48,33 +52,33 @@ async fn ask(vm: &Vm, script: Script, args: &[&str], seen: &LastSeen) -> Result<
         let mut command =
             Command::hidden_script(vm.session(), script, &[&[pauses, next_via], args].concat());
         command.sudo().prefer_agent().for_fleetbox();
-        command.timeout(CONDITION_GUEST_ANSWER).output_limit_bytes(OUTPUT_BYTES_MAX);
+        command.timeout(SCRIPT_TIMEOUT).output_limit_bytes(OUTPUT_BYTES_MAX);
         match command.output().await {
-            Ok(output) if output.status.code() == HOLDS => return Ok(output),
-            Ok(output) if output.status.code() == NEVER => return Err(refused(&output)),
+            Ok(output) if output.status.code() == EXIT_MET => return Ok(output),
+            Ok(output) if output.status.code() == EXIT_FAILED => return Err(unit_failed(&output)),
             Ok(output) => {
                 // A script that has nothing to tell leaves what was seen before.
-                let text = told(&output);
+                let text = combined_output(&output);
                 if !text.is_empty() {
                     seen.set(&text);
                 }
-                pauses = CONDITION_GUEST_PAUSES;
+                pauses = LATER_PAUSES_S;
             }
             Err(e) => {
                 // The guest may be rebooting.
-                passing(e, seen)?;
+                tolerate_transient(e, seen)?;
                 backoff.pause().await;
             }
         }
     }
 }
 
-fn told(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     [output.stdout_text(), output.stderr_text()].concat()
 }
 
-fn refused(output: &Output) -> Error {
-    never("the unit failed").detail(harmless(told(output).as_bytes()))
+fn unit_failed(output: &Output) -> Error {
+    wait_failed("the unit failed").detail(harmless(combined_output(output).as_bytes()))
 }
 
 pub(super) async fn unit(
@@ -85,7 +89,7 @@ pub(super) async fn unit(
     seen: &LastSeen,
 ) -> Result<()> {
     let hint = format!("see `fleetbox ssh {} -- journalctl -u {name}`", vm.name());
-    let output = ask(vm, UNIT, &[name, state], seen)
+    let output = run_check_script(vm, UNIT, &[name, state], seen)
         .await
         .map_err(|e| if e.kind() == crate::ErrorKind::WaitFailed { e.hint(hint) } else { e })?;
     if output.stdout_text().starts_with(UNKNOWN_UNIT) {
@@ -94,7 +98,7 @@ pub(super) async fn unit(
             name.escape_debug()
         );
         if is_strict {
-            return Err(never(doubt).hint("check the unit's name"));
+            return Err(wait_failed(doubt).hint("check the unit's name"));
         }
         vm.progress().note(doubt);
     }
@@ -102,13 +106,13 @@ pub(super) async fn unit(
 }
 
 pub(super) async fn path(vm: &Vm, test: &str, path: &str, seen: &LastSeen) -> Result<()> {
-    ask(vm, PATH, &[test, path], seen).await.map(drop)
+    run_check_script(vm, PATH, &[test, path], seen).await.map(drop)
 }
 
 /// journalctl silently leaves out a file that journald renames at that moment, as it does when it rotates or restarts. A
 /// cursor would skip those lines for ever, so the whole journal is read again, ever more rarely.
 pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
-    let mut again = CONDITION_JOURNAL_AGAIN;
+    let mut again = JOURNAL_REREAD_INTERVAL;
     loop {
         let mut cursor = String::new();
         let mut sudo_lines = SudoLines::new(&vm.record().user, pattern.as_str());
@@ -138,7 +142,7 @@ async fn journal_matches(
     sudo_lines: &mut SudoLines,
     seen: &LastSeen,
 ) -> Result<bool> {
-    let output = ask(vm, JOURNAL, &[cursor], seen).await?;
+    let output = run_check_script(vm, JOURNAL, &[cursor], seen).await?;
     for line in output.stdout_text().lines() {
         match line.strip_prefix("-- cursor: ") {
             Some(place) => place.clone_into(cursor),
@@ -151,7 +155,7 @@ async fn journal_matches(
 }
 
 pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move {
+    poll_until(seen, || async move {
         // If the line were the shell's argument, `pgrep -f server >/dev/null` would always find that shell.
         let mut command = vm.shell("eval \"$fleetbox_condition\"");
         command.env("fleetbox_condition", line);
@@ -164,19 +168,21 @@ pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> 
 }
 
 pub(super) async fn healthy(vm: &Vm, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move {
+    poll_until(seen, || async move {
         let output = vm.container().ask(&["healthy"]).await?;
         match output.status.code() {
-            HOLDS => Ok(None),
-            NEVER => Err(never(format!("{:.200}", harmless(told(&output).as_bytes())))),
-            _ => Ok(Some(told(&output))),
+            EXIT_MET => Ok(None),
+            EXIT_FAILED => {
+                Err(wait_failed(format!("{:.200}", harmless(combined_output(&output).as_bytes()))))
+            }
+            _ => Ok(Some(combined_output(&output))),
         }
     })
     .await
 }
 
 pub(super) async fn boot_finished(vm: &Vm, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move {
+    poll_until(seen, || async move {
         vm.script(BOOT).prefer_agent().for_fleetbox().run().await.map(|_| None)
     })
     .await

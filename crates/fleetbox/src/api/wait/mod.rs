@@ -34,9 +34,9 @@ use crate::base::mutex::unpoisoned;
 use crate::base::{env, timeouts};
 
 /// How long a condition is waited for by default.
-const CONDITION: Duration = Duration::from_mins(2);
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(2);
 /// The most characters of the last observation that an error shows.
-const SEEN_CHARS: usize = 2000;
+const LAST_SEEN_CHARS_MAX: usize = 2000;
 
 /// A condition to wait for in a guest. `Display` gives a short description.
 ///
@@ -173,7 +173,7 @@ impl Line {
 /// # Errors
 /// [`ErrorKind::InvalidSpec`] if the pattern is not a valid regular expression.
 pub fn console(pattern: &str) -> Result<Condition> {
-    Ok(Condition(ConditionKind::Console(regex(pattern)?)))
+    Ok(Condition(ConditionKind::Console(parse_pattern(pattern)?)))
 }
 
 /// Waits for a journal line from the current boot to match a regular expression. Lines are formatted as by
@@ -183,7 +183,7 @@ pub fn console(pattern: &str) -> Result<Condition> {
 /// # Errors
 /// [`ErrorKind::InvalidSpec`] if the pattern is not a valid regular expression.
 pub fn journal(pattern: &str) -> Result<Condition> {
-    Ok(Condition(ConditionKind::Journal(regex(pattern)?)))
+    Ok(Condition(ConditionKind::Journal(parse_pattern(pattern)?)))
 }
 
 /// Waits for systemd to finish starting units and for cloud-init to finish, successfully or not.
@@ -209,7 +209,7 @@ pub fn any<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condi
     Condition(ConditionKind::Any(conditions.into_iter().map(Into::into).collect()))
 }
 
-fn regex(pattern: &str) -> Result<Regex> {
+fn parse_pattern(pattern: &str) -> Result<Regex> {
     Regex::new(pattern).map_err(|e| {
         let message = format!("cannot use the pattern \"{}\"", pattern.escape_debug());
         Error::new(ErrorKind::InvalidSpec, message).source(e).hint("use a valid regular expression")
@@ -286,7 +286,7 @@ impl Vm {
     /// # }
     /// ```
     pub fn wait(&self, condition: impl Into<Condition>) -> Wait {
-        Wait { vm: self.clone(), condition: condition.into(), limit: CONDITION }
+        Wait { vm: self.clone(), condition: condition.into(), limit: DEFAULT_TIMEOUT }
     }
 }
 
@@ -305,13 +305,14 @@ impl IntoFuture for Wait {
     fn into_future(self) -> Self::IntoFuture {
         let Self { vm, condition, limit } = self;
         Box::pin(async move {
-            condition.check().map_err(|e| vm.mine(e))?;
+            condition.validate().map_err(|e| vm.mine(e))?;
             let place = vm.session().note(&format!("wait for {condition}"));
             let seen = LastSeen::default();
-            let waited = match tokio::time::timeout(limit, condition.holds(&vm, &seen)).await {
-                Ok(waited) => waited.map_err(|e| condition.failed(e)),
-                Err(_) => Err(late(&condition, limit, &seen)),
-            };
+            let waited =
+                match tokio::time::timeout(limit, condition.wait_until_met(&vm, &seen)).await {
+                    Ok(waited) => waited.map_err(|e| condition.wrap_error(e)),
+                    Err(_) => Err(timeout_error(&condition, limit, &seen)),
+                };
             let waited = match (waited, &condition.0) {
                 (Err(e), ConditionKind::Healthy) => Err(Box::pin(vm.container().with_log(e)).await),
                 (waited, _) => waited,
@@ -325,7 +326,7 @@ impl IntoFuture for Wait {
     }
 }
 
-fn late(condition: &Condition, limit: Duration, seen: &LastSeen) -> Error {
+fn timeout_error(condition: &Condition, limit: Duration, seen: &LastSeen) -> Error {
     let limit = humantime::format_duration(limit);
     let error = Error::new(
         ErrorKind::TimedOut,
@@ -345,7 +346,7 @@ struct LastSeen(Arc<Mutex<Option<String>>>);
 impl LastSeen {
     fn set(&self, text: &str) {
         let text = crate::base::untrusted::console::harmless(text.trim().as_bytes());
-        let from = text.char_indices().rev().nth(SEEN_CHARS).map_or(0, |(at, _)| at);
+        let from = text.char_indices().rev().nth(LAST_SEEN_CHARS_MAX).map_or(0, |(at, _)| at);
         *unpoisoned(&self.0) = Some(text[from..].to_owned());
     }
 
@@ -355,18 +356,18 @@ impl LastSeen {
 }
 
 /// The error for a condition that can no longer come true.
-fn never(why: impl Into<String>) -> Error {
+fn wait_failed(why: impl Into<String>) -> Error {
     Error::new(ErrorKind::WaitFailed, why)
 }
 
 impl Condition {
     /// Names the condition in the error that ended the wait for it.
-    fn failed(&self, error: Error) -> Error {
+    fn wrap_error(&self, error: Error) -> Error {
         error.within(format!("the wait for {self} failed"))
     }
 
     /// Refuses invalid conditions before any work.
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         let (what, hint) = match &self.0 {
             ConditionKind::Unit { name, .. }
                 if name.is_empty() || name.starts_with('-') || name.contains('\0') =>
@@ -379,12 +380,12 @@ impl Condition {
                 (what, "use an absolute path")
             }
             ConditionKind::Port(0) => ("0 is not a port".into(), "use a port from 1 to 65535"),
-            ConditionKind::Http(http) => return outside::check(http),
+            ConditionKind::Http(http) => return outside::validate_http(http),
             ConditionKind::All(all) | ConditionKind::Any(all) if all.is_empty() => {
                 ("`all` and `any` need at least one condition".into(), "add a condition")
             }
             ConditionKind::All(all) | ConditionKind::Any(all) => {
-                return all.iter().try_for_each(Condition::check);
+                return all.iter().try_for_each(Condition::validate);
             }
             _ => return Ok(()),
         };
@@ -424,22 +425,27 @@ impl Condition {
                 ConditionKind::Journal(pattern) => guest::journal(vm, pattern, seen).await,
                 ConditionKind::BootFinished => guest::boot_finished(vm, seen).await,
                 ConditionKind::Healthy => guest::healthy(vm, seen).await,
-                ConditionKind::All(all) => join(all, vm, seen, true).await,
-                ConditionKind::Any(any) => join(any, vm, seen, false).await,
+                ConditionKind::All(all) => wait_for_group(all, vm, seen, true).await,
+                ConditionKind::Any(any) => wait_for_group(any, vm, seen, false).await,
             }
         })
     }
 }
 
 /// Waits for all conditions at the same time or, if `all` is false, for the first that holds.
-async fn join(conditions: &[Condition], vm: &Vm, seen: &LastSeen, all: bool) -> Result<()> {
+async fn wait_for_group(
+    conditions: &[Condition],
+    vm: &Vm,
+    seen: &LastSeen,
+    all: bool,
+) -> Result<()> {
     let own: Vec<LastSeen> = conditions.iter().map(|_| LastSeen::default()).collect();
     let mut waits = TaskSet::new();
     for (condition, own) in conditions.iter().cloned().zip(own.iter().cloned()) {
         let vm = vm.clone();
         waits.spawn(async move {
-            let held = condition.holds(&vm, &own).await;
-            held.map_err(|e| condition.failed(e))
+            let held = condition.wait_until_met(&vm, &own).await;
+            held.map_err(|e| condition.wrap_error(e))
         });
     }
     let mut failed = None;

@@ -15,7 +15,7 @@ use crate::base::untrusted::console::LineCutter;
 use crate::model::request::LogKind;
 
 /// How long an HTTP server may take to answer before it is asked again.
-const CONDITION_HTTP_ANSWER: Duration = Duration::from_secs(10);
+const HTTP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes of a console that are read at a time.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -30,14 +30,14 @@ where
         match look().await {
             Ok(None) => return Ok(()),
             Ok(Some(observed)) => seen.set(&observed),
-            Err(e) => passing(e, seen)?,
+            Err(e) => tolerate_transient(e, seen)?,
         }
         backoff.pause().await;
     }
 }
 
 /// Notes errors that may go away by themselves. All others end the wait.
-pub(super) fn passing(error: Error, seen: &LastSeen) -> Result<()> {
+pub(super) fn tolerate_transient(error: Error, seen: &LastSeen) -> Result<()> {
     use ErrorKind as K;
     match error.kind() {
         K::Connect | K::ConnectionLost | K::TimedOut => {
@@ -49,10 +49,10 @@ pub(super) fn passing(error: Error, seen: &LastSeen) -> Result<()> {
 }
 
 pub(super) async fn port(vm: &Vm, port: u16, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move { vm.dial(port).await.map(|_| None) }).await
+    poll_until(seen, || async move { vm.dial(port).await.map(|_| None) }).await
 }
 
-pub(super) fn check(http: &Http) -> Result<()> {
+pub(super) fn validate_http(http: &Http) -> Result<()> {
     let visible = http.path.bytes().all(|b| (0x21..=0x7e).contains(&b));
     if http.port > 0 && http.path.starts_with('/') && visible && (100..600).contains(&http.status) {
         return Ok(());
@@ -68,8 +68,8 @@ pub(super) fn check(http: &Http) -> Result<()> {
 }
 
 pub(super) async fn http(vm: &Vm, wanted: &Http, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move {
-        let answer = tokio::time::timeout(CONDITION_HTTP_ANSWER, ask(vm, wanted)).await;
+    poll_until(seen, || async move {
+        let answer = tokio::time::timeout(HTTP_RESPONSE_TIMEOUT, request_status(vm, wanted)).await;
         Ok(match answer.unwrap_or_else(|_| Ok(Err("connected, but no response".to_owned())))? {
             Ok(status) if status == wanted.status => None,
             Ok(status) => Some(format!("status {status}")),
@@ -80,7 +80,7 @@ pub(super) async fn http(vm: &Vm, wanted: &Http, seen: &LastSeen) -> Result<()> 
 }
 
 /// The status of the answer, or why there is none although the port is open.
-async fn ask(vm: &Vm, wanted: &Http) -> Result<std::result::Result<u16, String>> {
+async fn request_status(vm: &Vm, wanted: &Http) -> Result<std::result::Result<u16, String>> {
     let stream = vm.dial(wanted.port).await?;
     let request = Request::get(format!("http://{}:{}{}", vm.address(), wanted.port, wanted.path))
         .header("user-agent", "fleetbox")
@@ -114,7 +114,7 @@ pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
             backoff = timeouts::CONDITION_POLL;
         } else if vm.state().await? == crate::State::Stopped {
             // A VM that has ended writes nothing more.
-            return Err(super::never("the VM is not running, and no console line matches"));
+            return Err(super::wait_failed("the VM is not running, and no console line matches"));
         } else {
             backoff.pause().await;
         }

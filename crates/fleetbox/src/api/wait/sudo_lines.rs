@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 /// Each command that fleetbox passes to sudo sets this variable.
-const MARK: &str = "FLEETBOX_COMMAND=";
+const COMMAND_MARKER: &str = "FLEETBOX_COMMAND=";
 const SUDO_WORDS: [&str; 3] = ["sudo", "COMMAND=", "USER="];
 const PROCESSES_MAX: usize = 256;
 
@@ -16,7 +16,7 @@ pub(super) struct SudoLines {
     /// testinfra and Ansible. `None` if the wait is about sudo's log itself.
     login: Option<String>,
     /// The latest sudo processes that fleetbox started. Only the first entry of each contains the mark.
-    pids: VecDeque<u32>,
+    own_pids: VecDeque<u32>,
     is_in_own_entry: bool,
 }
 
@@ -24,7 +24,7 @@ impl SudoLines {
     pub(super) fn new(login: &str, pattern: &str) -> Self {
         let is_about_sudo = SUDO_WORDS.iter().any(|word| pattern.contains(word));
         let login = (!is_about_sudo).then(|| login.to_owned());
-        Self { login, pids: VecDeque::new(), is_in_own_entry: false }
+        Self { login, own_pids: VecDeque::new(), is_in_own_entry: false }
     }
 
     /// Whether the journal's next line is such a line.
@@ -34,14 +34,15 @@ impl SudoLines {
             return self.is_in_own_entry;
         }
         let pid = sudo_pid(line);
-        if line.contains(MARK) {
-            self.pids.extend(pid);
+        if line.contains(COMMAND_MARKER) {
+            self.own_pids.extend(pid);
         }
-        if self.pids.len() > PROCESSES_MAX {
-            self.pids.pop_front();
+        if self.own_pids.len() > PROCESSES_MAX {
+            self.own_pids.pop_front();
         }
         let repeats_command = self.login.is_some() && invoking_user(line) == self.login.as_deref();
-        self.is_in_own_entry = pid.is_some_and(|pid| repeats_command || self.pids.contains(&pid));
+        self.is_in_own_entry =
+            pid.is_some_and(|pid| repeats_command || self.own_pids.contains(&pid));
         self.is_in_own_entry
     }
 }

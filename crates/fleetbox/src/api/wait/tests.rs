@@ -25,7 +25,7 @@ fn what_cannot_be_is_refused_before_any_work() {
         http(80, "/a b\r\nX: y").into(),
         http(0, "/").into(),
     ] {
-        let error = condition.check().unwrap_err();
+        let error = condition.validate().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{condition}");
         assert!(error.hint_text().is_some());
     }
@@ -38,5 +38,5 @@ fn what_was_seen_last_is_bounded_and_harmless() {
     assert_eq!(seen.last(), None);
     seen.set(&format!("{}\x1b[2J", "ä".repeat(10_000)));
     let last = seen.last().unwrap();
-    assert!(last.chars().count() <= SEEN_CHARS + 1 && last.ends_with("^[[2J"));
+    assert!(last.chars().count() <= LAST_SEEN_CHARS_MAX + 1 && last.ends_with("^[[2J"));
 }

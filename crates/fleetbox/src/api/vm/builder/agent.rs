@@ -19,7 +19,7 @@ impl VmBuilder {
     ///
     /// Health checks, waits, snapshots and faults then use SSH and sudo, so a test must leave those working.
     pub fn no_agent(self, no_agent: bool) -> Self {
-        self.given("no_agent", move |spec| spec.no_agent = no_agent)
+        self.add_option("no_agent", move |spec| spec.no_agent = no_agent)
     }
 
     /// Chooses SSH or the agent, unless the caller does.

@@ -27,7 +27,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn firmware(self, firmware: Firmware) -> Self {
-        self.given("hardware.firmware", move |spec| spec.hardware.firmware = Some(firmware))
+        self.add_option("hardware.firmware", move |spec| spec.hardware.firmware = Some(firmware))
     }
 
     /// Adds a TPM 2 device. Default: `false`.
@@ -36,13 +36,13 @@ impl VmBuilder {
     /// and is included in snapshots, so forks and warm starts of the same VM share their keys. The TPM has no
     /// endorsement certificate.
     pub fn tpm(self, tpm: bool) -> Self {
-        self.given("hardware.tpm", move |spec| spec.hardware.tpm = tpm)
+        self.add_option("hardware.tpm", move |spec| spec.hardware.tpm = tpm)
     }
 
     /// Adds an SMBIOS OEM string (type 11), such as `io.systemd.credential:name=value`. The string appears on the VMM
     /// command line, where every user on the host can read it.
     pub fn smbios_string(self, text: impl Into<String>) -> Self {
-        self.with("hardware.smbios_strings", text.into(), |spec, text| {
+        self.add_option_with("hardware.smbios_strings", text.into(), |spec, text| {
             spec.hardware.smbios_strings.push(text);
         })
     }
@@ -53,13 +53,13 @@ impl VmBuilder {
     /// date. A VM with this option cannot be snapshotted.
     pub fn rtc_base(self, time: SystemTime) -> Self {
         let seconds = time.duration_since(UNIX_EPOCH).map_or(u64::MAX, |since| since.as_secs());
-        self.given("hardware.rtc_base_s", move |spec| spec.hardware.rtc_base_s = Some(seconds))
+        self.add_option("hardware.rtc_base_s", move |spec| spec.hardware.rtc_base_s = Some(seconds))
     }
 
     /// Sets the CPU model, in the syntax of QEMU's `-cpu` option: for example, `Nehalem` or `max,avx2=off`. Default:
     /// the host's model, or the best one that can be emulated.
     pub fn cpu_model(self, model: impl Into<String>) -> Self {
-        self.with("hardware.cpu_model", model.into(), |spec, model| {
+        self.add_option_with("hardware.cpu_model", model.into(), |spec, model| {
             spec.hardware.cpu_model = Some(model);
         })
     }
@@ -68,20 +68,20 @@ impl VmBuilder {
     /// count](VmBuilder::cpus). Default: one socket per NUMA node and one thread per core.
     pub fn cpu_topology(self, sockets: u32, cores: u32, threads: u32) -> Self {
         let cpus = sockets.saturating_mul(cores).saturating_mul(threads);
-        self.cpus(cpus).given("hardware.topology", move |spec| {
+        self.cpus(cpus).add_option("hardware.topology", move |spec| {
             spec.hardware.topology = Some([sockets, cores, threads]);
         })
     }
 
     /// Splits CPUs and memory evenly across NUMA nodes. Default: none. A VM with NUMA nodes cannot be snapshotted.
     pub fn numa_nodes(self, nodes: u32) -> Self {
-        self.given("hardware.numa_nodes", move |spec| spec.hardware.numa_nodes = Some(nodes))
+        self.add_option("hardware.numa_nodes", move |spec| spec.hardware.numa_nodes = Some(nodes))
     }
 
     /// Backs guest memory with huge pages. Default: `false`. This requires a Linux host with enough pages reserved
     /// (`vm.nr_hugepages`). A VM with huge pages cannot be snapshotted.
     pub fn hugepages(self, hugepages: bool) -> Self {
-        self.given("hardware.hugepages", move |spec| spec.hardware.hugepages = hugepages)
+        self.add_option("hardware.hugepages", move |spec| spec.hardware.hugepages = hugepages)
     }
 
     /// Selects QEMU and appends arguments to its command line.
@@ -90,14 +90,15 @@ impl VmBuilder {
     /// in any release. The VMM can only see the files they refer to if `FLEETBOX_MONITOR_FILES` lists them.
     pub fn qemu_args<I: IntoIterator<Item: Into<String>>>(self, args: I) -> Self {
         let args: Vec<String> = args.into_iter().map(Into::into).collect();
-        self.backend(Backend::Qemu)
-            .with("hardware.qemu_args", args, |spec, args| spec.hardware.qemu_args.extend(args))
+        self.backend(Backend::Qemu).add_option_with("hardware.qemu_args", args, |spec, args| {
+            spec.hardware.qemu_args.extend(args);
+        })
     }
 
     /// Like [`VmBuilder::qemu_args`], but for cloud-hypervisor.
     pub fn cloud_hypervisor_args<I: IntoIterator<Item: Into<String>>>(self, args: I) -> Self {
         let args: Vec<String> = args.into_iter().map(Into::into).collect();
-        self.backend(Backend::CloudHypervisor).with(
+        self.backend(Backend::CloudHypervisor).add_option_with(
             "hardware.cloud_hypervisor_args",
             args,
             |spec, args| spec.hardware.cloud_hypervisor_args.extend(args),

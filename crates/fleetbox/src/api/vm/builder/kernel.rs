@@ -38,14 +38,16 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn kernel(self, path: impl Into<PathBuf>) -> Self {
-        self.with("kernel.file", absolute(path.into()), |spec, path| spec.kernel.file = Some(path))
+        self.add_option_with("kernel.file", absolute(path.into()), |spec, path| {
+            spec.kernel.file = Some(path);
+        })
     }
 
     /// Boots with a custom initrd, which is read the same way as a custom [kernel](VmBuilder::kernel). By default, the
     /// image's kernel uses the image's initrd, and a custom kernel gets a small initramfs with the modules it needs to
     /// boot.
     pub fn initrd(self, path: impl Into<PathBuf>) -> Self {
-        self.with("kernel.initrd", absolute(path.into()), |spec, path| {
+        self.add_option_with("kernel.initrd", absolute(path.into()), |spec, path| {
             spec.kernel.initrd = Some(path);
         })
     }
@@ -56,7 +58,9 @@ impl VmBuilder {
     ///
     /// `fleetbox.omit=NAME,NAME` removes arguments that fleetbox adds itself, such as `mitigations` and `fsck.mode`.
     pub fn kernel_args(self, args: &str) -> Self {
-        self.with("kernel.args", format!(" {args}"), |spec, args| spec.kernel.args += &args)
+        self.add_option_with("kernel.args", format!(" {args}"), |spec, args| {
+            spec.kernel.args += &args;
+        })
     }
 
     /// Adds modules to `/lib/modules/RELEASE`, for the image's kernel or a custom [kernel](VmBuilder::kernel). They are
@@ -79,7 +83,7 @@ impl VmBuilder {
     /// one full boot of the image, shared by all kernels; user data is applied during that boot. Waiting for a unit or
     /// the journal fails with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
     pub fn lean(self, lean: bool) -> Self {
-        self.given("kernel.lean", move |spec| spec.kernel.lean = lean)
+        self.add_option("kernel.lean", move |spec| spec.kernel.lean = lean)
     }
 
     /// Starts a gdb stub on a free loopback port on the host. Default: `false`. Requires
@@ -89,7 +93,7 @@ impl VmBuilder {
     /// loader. A progress event shows the command to connect with, and [`VmInfo::gdb`](crate::VmInfo::gdb) contains the
     /// address. Any user on the host can connect to the stub and take control of the VM.
     pub fn gdb(self, gdb: bool) -> Self {
-        self.given("hardware.gdb", move |spec| spec.hardware.gdb = gdb)
+        self.add_option("hardware.gdb", move |spec| spec.hardware.gdb = gdb)
     }
 
     /// Leaves the VM running, [detached](VmBuilder::detached), if its boot or user data fails. Default: `false`.

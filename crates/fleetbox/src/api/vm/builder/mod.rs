@@ -66,7 +66,7 @@ pub struct VmBuilder {
     network: Option<NetworkKind>,
     origin: Origin,
     /// Whether the caller has chosen between a warm start and a boot.
-    is_origin_given: bool,
+    is_origin_chosen: bool,
     payload: Option<Arc<dyn Payload>>,
     index: Option<usize>,
     label: Option<Name>,
@@ -92,7 +92,7 @@ impl VmBuilder {
             choice: BackendChoice::default(),
             network: None,
             origin: Origin::Boot,
-            is_origin_given: false,
+            is_origin_chosen: false,
             payload: None,
             index: None,
             label: None,
@@ -107,7 +107,7 @@ impl VmBuilder {
         }
     }
 
-    fn given(
+    fn add_option(
         mut self,
         key: &'static str,
         set: impl Fn(&mut VmSpec) + Send + Sync + 'static,
@@ -117,16 +117,16 @@ impl VmBuilder {
     }
 
     /// An option that gives the spec a value.
-    fn with<T: Clone + Send + Sync + 'static>(
+    fn add_option_with<T: Clone + Send + Sync + 'static>(
         self,
         key: &'static str,
         value: T,
         set: fn(&mut VmSpec, T),
     ) -> Self {
-        self.given(key, move |spec| set(spec, value.clone()))
+        self.add_option(key, move |spec| set(spec, value.clone()))
     }
 
-    fn applied_to(&self, mut spec: VmSpec) -> VmSpec {
+    fn apply_options(&self, mut spec: VmSpec) -> VmSpec {
         self.options.iter().for_each(|(_, set)| set(&mut spec));
         spec
     }
@@ -148,28 +148,28 @@ impl VmBuilder {
     /// Sets the image: an alias such as `debian-12`, a URL or a path. Default: `debian-12`.
     pub fn image(self, image: impl Into<String>) -> Self {
         let image = image.into();
-        self.given("image", move |spec| spec.image.clone_from(&image))
+        self.add_option("image", move |spec| spec.image.clone_from(&image))
     }
 
     /// Sets the guest architecture. Default: the host architecture. Any other architecture is emulated.
     pub fn arch(self, arch: Arch) -> Self {
-        self.given("arch", move |spec| spec.arch = arch)
+        self.add_option("arch", move |spec| spec.arch = arch)
     }
 
     /// Sets the number of virtual CPUs, from 1 to 255. Default: 2.
     pub fn cpus(self, cpus: u32) -> Self {
-        self.given("cpus", move |spec| spec.cpus = cpus)
+        self.add_option("cpus", move |spec| spec.cpus = cpus)
     }
 
     /// Sets the memory size in MiB, at least 128. Default: 4096.
     pub fn memory_mib(self, memory_mib: u32) -> Self {
-        self.given("memory_mib", move |spec| spec.memory_mib = memory_mib)
+        self.add_option("memory_mib", move |spec| spec.memory_mib = memory_mib)
     }
 
     /// Sets the disk size in GiB. Default: 20. The disk is sparse, so only data that the guest writes takes up space on
     /// the host.
     pub fn disk_gib(self, disk_gib: u32) -> Self {
-        self.given("disk_gib", move |spec| spec.disk_gib = disk_gib)
+        self.add_option("disk_gib", move |spec| spec.disk_gib = disk_gib)
     }
 
     /// Enables KVM inside the guest. Default: `false`, in which case KVM may or may not be available there.
@@ -178,7 +178,7 @@ impl VmBuilder {
     /// [`nested_virt_supported`](crate::nested_virt_supported) returns `false`, the start fails with
     /// [`ErrorKind::HostUnsupported`].
     pub fn nested_virt(self, nested_virt: bool) -> Self {
-        self.given("nested_virt", move |spec| spec.nested_virt = nested_virt)
+        self.add_option("nested_virt", move |spec| spec.nested_virt = nested_virt)
     }
 
     /// Makes the disk handle flushes like a real disk, so that a power cut loses unflushed writes. Default: `false`.
@@ -190,7 +190,7 @@ impl VmBuilder {
     ///
     /// This requires [`Capability::DiskLoss`] and selects a backend that supports it, as [`VmBuilder::needs`] does.
     pub fn durable(self, durable: bool) -> Self {
-        self.given("durable", move |spec| spec.durable = durable)
+        self.add_option("durable", move |spec| spec.durable = durable)
     }
 
     /// Exposes a host loopback port to the guest at `host.fleetbox.internal`, over TCP and UDP. Each call adds a port.
@@ -212,7 +212,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn host_port(self, port: u16) -> Self {
-        self.given("host_ports", move |spec| {
+        self.add_option("host_ports", move |spec| {
             if let Err(place) = spec.host_ports.binary_search(&port) {
                 spec.host_ports.insert(place, port);
             }
@@ -247,19 +247,19 @@ impl VmBuilder {
     /// ```
     pub fn nic(self, nic: impl Into<Nic>) -> Self {
         let nic = nic.into();
-        self.given("nics", move |spec| spec.nics.push(nic.clone()))
+        self.add_option("nics", move |spec| spec.nics.push(nic.clone()))
     }
 
     /// Sets the MTU of the guest's first NIC, which is fixed when the VM is created. See [`Nic::mtu`] for the valid
     /// range, the default, and how to set the MTU of extra NICs. The path out of the cluster has an MTU of 1500 bytes.
     pub fn mtu(self, bytes: u32) -> Self {
-        self.given("mtu", move |spec| spec.mtu = Some(bytes))
+        self.add_option("mtu", move |spec| spec.mtu = Some(bytes))
     }
 
     /// Reserves up to 8 slots for hot-plugging NICs with [`Vm::attach_nic`]. Default: none. Slots are fixed when the VM
     /// is created and require a backend with [`Capability::HotPlug`].
     pub fn nic_slots(self, slots: u8) -> Self {
-        self.given("nic_slots", move |spec| spec.nic_slots = slots)
+        self.add_option("nic_slots", move |spec| spec.nic_slots = slots)
     }
 
     /// Sets the policy for outbound traffic from the guest. Default: `FLEETBOX_EGRESS`, or [`Egress::Allow`] if that is
@@ -283,7 +283,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn egress(self, policy: Egress) -> Self {
-        self.given("egress", move |spec| spec.egress.clone_from(&policy))
+        self.add_option("egress", move |spec| spec.egress.clone_from(&policy))
     }
 
     /// Adds the certificates in a PEM file on the host to the guest's trust store. Each call adds a file. Programs with
@@ -329,7 +329,7 @@ impl VmBuilder {
     /// [`ErrorKind::InvalidSpec`].
     pub fn proxy(self, url: impl Into<String>) -> Self {
         let url = url.into();
-        self.given("proxy", move |spec| spec.proxy = Some(url.clone()))
+        self.add_option("proxy", move |spec| spec.proxy = Some(url.clone()))
     }
 
     /// Lets the guest send frames from addresses other than its own. Default: `false`.
@@ -344,7 +344,7 @@ impl VmBuilder {
     /// [`ErrorKind::HostUnsupported`] if the host kernel lacks nftables bridge
     /// support, which `fleetbox doctor` checks.
     pub fn allow_foreign_senders(self, allow: bool) -> Self {
-        self.given("allow_foreign_senders", move |spec| spec.allow_foreign_senders = allow)
+        self.add_option("allow_foreign_senders", move |spec| spec.allow_foreign_senders = allow)
     }
 
     /// Requires a backend with this capability. Can be called repeatedly.
@@ -368,7 +368,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn needs(self, capability: Capability) -> Self {
-        self.given("needs", move |spec| {
+        self.add_option("needs", move |spec| {
             spec.needs.insert(capability);
         })
     }
@@ -405,7 +405,7 @@ impl VmBuilder {
     /// space, the VM boots normally and a progress event reports this.
     pub fn warm(mut self, warm: bool) -> Self {
         self.origin = if warm { Origin::Warm } else { Origin::Boot };
-        self.is_origin_given = true;
+        self.is_origin_chosen = true;
         self
     }
 
@@ -413,7 +413,7 @@ impl VmBuilder {
     pub(crate) fn restored(mut self, spec: &VmSpec, origin: Origin) -> Self {
         self.base = spec.clone();
         self.origin = origin;
-        self.is_origin_given = true;
+        self.is_origin_chosen = true;
         self
     }
 
@@ -547,7 +547,7 @@ impl fmt::Debug for VmBuilder {
         let mut shown = f.debug_struct("VmBuilder");
         shown
             .field("name", name)
-            .field("spec", &self.applied_to(self.base.clone()))
+            .field("spec", &self.apply_options(self.base.clone()))
             .field("origin", origin);
         shown.field("backend", &choice.backend).finish_non_exhaustive()
     }

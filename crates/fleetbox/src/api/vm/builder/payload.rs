@@ -32,7 +32,7 @@ impl VmBuilder {
     /// Also makes the start warm, unless the caller has chosen otherwise.
     pub(crate) fn with_payload(self, payload: impl Payload) -> Self {
         let builder = Self { payload: Some(std::sync::Arc::new(payload)), ..self };
-        if builder.is_origin_given { builder } else { builder.warm(true) }
+        if builder.is_origin_chosen { builder } else { builder.warm(true) }
     }
 
     pub(crate) fn payload(&self) -> Option<&dyn Payload> {

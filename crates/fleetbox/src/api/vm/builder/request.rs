@@ -40,7 +40,7 @@ impl VmBuilder {
         if !matches!(self.origin, Origin::Snapshot(..)) {
             spec.egress = if crate::base::env::denies_egress()? {
                 // The variable keeps tests off the internet. A port that the caller opens is still meant to work.
-                Egress::only_host_ports(&self.applied_to(spec.clone()).host_ports)
+                Egress::only_host_ports(&self.apply_options(spec.clone()).host_ports)
             } else {
                 Egress::Allow
             };
@@ -52,11 +52,11 @@ impl VmBuilder {
                 self.hosts()?.only_here("start a fork without its snapshot")?;
             }
         }
-        let mut spec = self.applied_to(spec);
+        let mut spec = self.apply_options(spec);
         let mut given: BTreeSet<_> =
             self.options.iter().map(|(key, _)| (*key).to_owned()).collect();
         for path in &self.ca_certificates {
-            spec.ca_certificates.push(certificates(path)?);
+            spec.ca_certificates.push(read_certificates(path)?);
             given.insert("ca_certificates".to_owned());
         }
         if let Some(path) = spec.kernel.file.clone().filter(|path| brings_guest_files(path))
@@ -79,7 +79,7 @@ impl VmBuilder {
         if crate::base::env::denies_emulation()? {
             fallback = fallback.max(Fallback::Accelerated);
         }
-        let named = self.applied_to(VmSpec { image: String::new(), ..VmSpec::default() });
+        let named = self.apply_options(VmSpec { image: String::new(), ..VmSpec::default() });
         Ok(StartRequest {
             name,
             spec,
@@ -106,7 +106,7 @@ impl VmBuilder {
 }
 
 /// Reads a file with the rights of the user who asks, and not much more than may be in it.
-fn certificates(path: &Path) -> Result<String> {
+fn read_certificates(path: &Path) -> Result<String> {
     let read = || -> io::Result<String> {
         let mut text = String::new();
         File::open(path)?.take(CA_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;

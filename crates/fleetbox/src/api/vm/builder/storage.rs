@@ -56,7 +56,7 @@ impl VmBuilder {
     pub fn fixtures<I: IntoIterator<Item: Into<Fixture>>>(self, fixtures: I) -> Self {
         let fixtures = fixtures.into_iter().map(|fixture| FixtureSpec::of(fixture.into()));
         let fixtures: Vec<_> = fixtures.collect();
-        self.given("fixtures", move |spec| spec.fixtures.extend_from_slice(&fixtures))
+        self.add_option("fixtures", move |spec| spec.fixtures.extend_from_slice(&fixtures))
     }
 
     /// Mounts a host directory read-write in the guest. Each call adds a directory, up to eight.
@@ -94,7 +94,7 @@ impl VmBuilder {
 
     fn live_mount(self, host: PathBuf, guest: &str, read_only: bool) -> Self {
         let mount = LiveMount { host: absolute(host), guest: fixture::tidy(guest), read_only };
-        self.with("mounts", mount, |spec, mount| spec.mounts.push(mount))
+        self.add_option_with("mounts", mount, |spec, mount| spec.mounts.push(mount))
     }
 
     /// Adds an extra disk, given as a [`Disk`] or in its string form. Requires
@@ -119,12 +119,12 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn disk(self, disk: impl Into<Disk>) -> Self {
-        self.with("disks", disk.into(), |spec, disk| spec.disks.push(disk))
+        self.add_option_with("disks", disk.into(), |spec, disk| spec.disks.push(disk))
     }
 
     /// Reserves slots for hot-plugging disks with [`Vm::attach_disk`](crate::Vm::attach_disk). Default: none. A VM can
     /// have 16 slots and disks in total; a multipath disk counts as two.
     pub fn disk_slots(self, slots: u8) -> Self {
-        self.given("disk_slots", move |spec| spec.disk_slots = slots)
+        self.add_option("disk_slots", move |spec| spec.disk_slots = slots)
     }
 }

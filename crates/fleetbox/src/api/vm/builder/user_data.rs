@@ -36,13 +36,15 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn user_data(self, text: impl Into<String>) -> Self {
-        self.with("user_data.parts", text.into(), |spec, text| spec.user_data.parts.push(text))
+        self.add_option_with("user_data.parts", text.into(), |spec, text| {
+            spec.user_data.parts.push(text);
+        })
     }
 
     /// Sets the vendor data, in the same format as [user data](VmBuilder::user_data). User data takes precedence where
     /// both set a key.
     pub fn vendor_data(self, text: impl Into<String>) -> Self {
-        self.with("user_data.vendor_data", text.into(), |spec, text| {
+        self.add_option_with("user_data.vendor_data", text.into(), |spec, text| {
             spec.user_data.vendor_data = Some(text);
         })
     }
@@ -50,14 +52,14 @@ impl VmBuilder {
     /// Sets the time zone, such as `Europe/Lisbon`. The image must include the tzdata package. Default: the image's
     /// time zone.
     pub fn timezone(self, zone: impl Into<String>) -> Self {
-        self.with("user_data.timezone", zone.into(), |spec, zone| {
+        self.add_option_with("user_data.timezone", zone.into(), |spec, zone| {
             spec.user_data.timezone = Some(zone);
         })
     }
 
     /// Sets the locale, such as `de_DE.UTF-8`. Default: the image's locale.
     pub fn locale(self, locale: impl Into<String>) -> Self {
-        self.with("user_data.locale", locale.into(), |spec, locale| {
+        self.add_option_with("user_data.locale", locale.into(), |spec, locale| {
             spec.user_data.locale = Some(locale);
         })
     }
@@ -66,14 +68,16 @@ impl VmBuilder {
     /// called repeatedly.
     pub fn packages<I: IntoIterator<Item: Into<String>>>(self, names: I) -> Self {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
-        self.with("user_data.packages", names, |spec, names| spec.user_data.packages.extend(names))
+        self.add_option_with("user_data.packages", names, |spec, names| {
+            spec.user_data.packages.extend(names);
+        })
     }
 
     /// Writes a file to an absolute guest path, before the guest user is created. The file is owned by root, with mode
     /// 0644.
     pub fn file(self, path: impl Into<String>, content: impl AsRef<[u8]>) -> Self {
         let file = (path.into(), data_encoding::BASE64.encode(content.as_ref()));
-        self.with("user_data.files", file, |spec, file| spec.user_data.files.push(file))
+        self.add_option_with("user_data.files", file, |spec, file| spec.user_data.files.push(file))
     }
 
     /// Runs a script with `sh -e` as root. Each call adds a script. Scripts run in order, even if an earlier one fails.
@@ -87,7 +91,7 @@ impl VmBuilder {
     /// The password is stored in plain text in the VM's record. sshd also accepts it if password authentication is
     /// enabled.
     pub fn console_login(self, password: impl Into<String>) -> Self {
-        self.with("user_data.password", password.into(), |spec, password| {
+        self.add_option_with("user_data.password", password.into(), |spec, password| {
             spec.user_data.password = Some(password);
         })
     }

@@ -159,12 +159,13 @@ impl FileDamage {
             disks.push(placed.name.to_string());
             command.arg(placed.disk.guest_path());
         }
-        let mut program = DamageProgram::start(&mut command).await.map_err(|e| self.explain(e))?;
-        program.call::<()>("prepare").await.map_err(|e| self.explain(e))?;
+        let mut program =
+            DamageProgram::start(&mut command).await.map_err(|e| self.wrap_error(e))?;
+        program.call::<()>("prepare").await.map_err(|e| self.wrap_error(e))?;
         Ok(PreparedDamage { damage: self, program, disks })
     }
 
-    fn explain(&self, error: Error) -> Error {
+    fn wrap_error(&self, error: Error) -> Error {
         self.vm.mine(error.within(format!("cannot damage {:?}", self.pattern)))
     }
 }
@@ -175,21 +176,21 @@ impl PreparedDamage {
     /// # Errors
     /// Same as [`FileDamage::apply`].
     pub async fn apply(mut self) -> Result<DamagedFile> {
-        Box::pin(self.inject()).await.map_err(|e| self.damage.explain(e))
+        Box::pin(self.inject()).await.map_err(|e| self.damage.wrap_error(e))
     }
 
     pub(crate) async fn wait_for_change(&mut self) -> Result<()> {
-        self.program.call("wait_for_change").await.map_err(|e| self.damage.explain(e))
+        self.program.call("wait_for_change").await.map_err(|e| self.damage.wrap_error(e))
     }
 
     /// Makes a bit flip with an even seed hit one of the [`RECOGNIZABLE_VALUES`], if the files contain any.
     pub(crate) async fn prefer_test_values(&mut self) -> Result<()> {
-        self.program.call("prefer_test_values").await.map_err(|e| self.damage.explain(e))
+        self.program.call("prefer_test_values").await.map_err(|e| self.damage.wrap_error(e))
     }
 
     /// The number of files that the seed chooses from.
     pub(crate) async fn count_files(mut self) -> Result<u64> {
-        self.program.call("count").await.map_err(|e| self.damage.explain(e))
+        self.program.call("count").await.map_err(|e| self.damage.wrap_error(e))
     }
 
     /// Fails if the files are on a file system on which no read error can be placed, such as btrfs.
