@@ -14,29 +14,33 @@
 //! # }
 //! ```
 
+// This file defines the conditions. When a `Wait` is awaited, `evaluate` validates its condition, applies the timeout,
+// and calls the function for that kind of condition. `guest` checks conditions with commands in the guest, and
+// `outside` checks ports, HTTP and the console from the host. `poll` contains their retry loop and the last
+// observation, which a timeout reports. `sudo_lines` keeps a log search from matching fleetbox's own commands.
+mod evaluate;
 mod guest;
 mod outside;
+mod poll;
 mod sudo_lines;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use regex_lite::Regex;
 
 use crate::api::vm::Vm;
-use crate::base::erased::task::TaskSet;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::mutex::unpoisoned;
-use crate::base::{env, timeouts};
 
-/// How long a condition is waited for by default.
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(2);
-/// The most characters of the last observation that an error shows.
-const LAST_SEEN_CHARS_MAX: usize = 2000;
+/// The `test(1)` operator for "a file of any type exists".
+const TEST_EXISTS: &str = "-e";
+/// The `test(1)` operator for "a socket exists".
+const TEST_IS_SOCKET: &str = "-S";
 
 /// A condition to wait for in a guest. `Display` gives a short description.
 ///
@@ -53,12 +57,21 @@ const LAST_SEEN_CHARS_MAX: usize = 2000;
 #[must_use = "a condition does nothing until it is passed to `Vm::wait`"]
 pub struct Condition(ConditionKind);
 
-/// The state of a unit is systemd's word for it. A path fulfils `test` of the shell with the option `-e` or `-S`.
 #[derive(Debug, Clone)]
 enum ConditionKind {
-    Unit { name: String, state: &'static str, is_strict: bool },
+    Unit {
+        name: String,
+        /// The `ActiveState` that systemd must report.
+        state: &'static str,
+        /// Whether the wait fails for a unit that is only inactive because it has never existed.
+        is_strict: bool,
+    },
     Port(u16),
-    Path { test: &'static str, path: String },
+    Path {
+        /// [`TEST_EXISTS`] or [`TEST_IS_SOCKET`].
+        test: &'static str,
+        path: String,
+    },
     Http(Http),
     Command(String),
     Console(Regex),
@@ -113,12 +126,12 @@ pub fn port(port: u16) -> Condition {
 
 /// Waits for a Unix socket to exist at this absolute path.
 pub fn socket(path: impl Into<String>) -> Condition {
-    Condition(ConditionKind::Path { test: "-S", path: path.into() })
+    Condition(ConditionKind::Path { test: TEST_IS_SOCKET, path: path.into() })
 }
 
 /// Waits for a file of any type to exist at this absolute path.
 pub fn file(path: impl Into<String>) -> Condition {
-    Condition(ConditionKind::Path { test: "-e", path: path.into() })
+    Condition(ConditionKind::Path { test: TEST_EXISTS, path: path.into() })
 }
 
 /// The response expected from an HTTP server in the guest, returned by [`http()`].
@@ -218,14 +231,13 @@ fn parse_pattern(pattern: &str) -> Result<Regex> {
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let texts = |all: &[Condition]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
         match &self.0 {
             ConditionKind::Unit { name, state, .. } => {
                 write!(f, "unit {} {state}", name.escape_debug())
             }
             ConditionKind::Port(port) => write!(f, "port {port}"),
             ConditionKind::Path { test, path } => {
-                let kind = if *test == "-S" { "socket" } else { "file" };
+                let kind = if *test == TEST_IS_SOCKET { "socket" } else { "file" };
                 write!(f, "{kind} {}", path.escape_debug())
             }
             ConditionKind::Http(http) => write!(
@@ -240,10 +252,14 @@ impl fmt::Display for Condition {
             ConditionKind::Journal(pattern) => write!(f, "\"{pattern}\" in the journal"),
             ConditionKind::BootFinished => f.write_str("the end of the boot"),
             ConditionKind::Healthy => f.write_str("a healthy container"),
-            ConditionKind::All(all) => f.write_str(&texts(all).join(" and ")),
-            ConditionKind::Any(any) => f.write_str(&texts(any).join(" or ")),
+            ConditionKind::All(all) => f.write_str(&describe_each(all).join(" and ")),
+            ConditionKind::Any(any) => f.write_str(&describe_each(any).join(" or ")),
         }
     }
+}
+
+fn describe_each(conditions: &[Condition]) -> Vec<String> {
+    conditions.iter().map(ToString::to_string).collect()
 }
 
 /// A pending wait for a [`Condition`], returned by [`Vm::wait`]. It does nothing until awaited.
@@ -304,167 +320,6 @@ impl IntoFuture for Wait {
 
     fn into_future(self) -> Self::IntoFuture {
         let Self { vm, condition, limit } = self;
-        Box::pin(async move {
-            condition.validate().map_err(|e| vm.mine(e))?;
-            let place = vm.session().note(&format!("wait for {condition}"));
-            let seen = LastSeen::default();
-            let waited =
-                match tokio::time::timeout(limit, condition.wait_until_met(&vm, &seen)).await {
-                    Ok(waited) => waited.map_err(|e| condition.wrap_error(e)),
-                    Err(_) => Err(timeout_error(&condition, limit, &seen)),
-                };
-            let waited = match (waited, &condition.0) {
-                (Err(e), ConditionKind::Healthy) => Err(Box::pin(vm.container().with_log(e)).await),
-                (waited, _) => waited,
-            };
-            let waited = waited.map_err(|e| vm.mine(e));
-            if let Some(place) = place {
-                place.finish(waited.as_ref().err().map(Error::report));
-            }
-            waited
-        })
-    }
-}
-
-fn timeout_error(condition: &Condition, limit: Duration, seen: &LastSeen) -> Error {
-    let limit = humantime::format_duration(limit);
-    let error = Error::new(
-        ErrorKind::TimedOut,
-        format!("the wait for {condition} took longer than {limit}"),
-    )
-    .hint("if this host needs more time, set a longer timeout with `.within(…)`");
-    match seen.last() {
-        Some(last) => error.detail(format!("last seen: {last}")),
-        None => error,
-    }
-}
-
-/// The last observation, with control characters made visible.
-#[derive(Debug, Clone, Default)]
-struct LastSeen(Arc<Mutex<Option<String>>>);
-
-impl LastSeen {
-    fn set(&self, text: &str) {
-        let text = crate::base::untrusted::console::harmless(text.trim().as_bytes());
-        let from = text.char_indices().rev().nth(LAST_SEEN_CHARS_MAX).map_or(0, |(at, _)| at);
-        *unpoisoned(&self.0) = Some(text[from..].to_owned());
-    }
-
-    fn last(&self) -> Option<String> {
-        unpoisoned(&self.0).clone().filter(|text| !text.is_empty())
-    }
-}
-
-/// The error for a condition that can no longer come true.
-fn wait_failed(why: impl Into<String>) -> Error {
-    Error::new(ErrorKind::WaitFailed, why)
-}
-
-impl Condition {
-    /// Names the condition in the error that ended the wait for it.
-    fn wrap_error(&self, error: Error) -> Error {
-        error.within(format!("the wait for {self} failed"))
-    }
-
-    /// Refuses invalid conditions before any work.
-    fn validate(&self) -> Result<()> {
-        let (what, hint) = match &self.0 {
-            ConditionKind::Unit { name, .. }
-                if name.is_empty() || name.starts_with('-') || name.contains('\0') =>
-            {
-                let what = format!("\"{}\" is not a valid unit name", name.escape_debug());
-                (what, "use a unit name, such as nginx")
-            }
-            ConditionKind::Path { path, .. } if !path.starts_with('/') || path.contains('\0') => {
-                let what = format!("the path \"{}\" is not absolute", path.escape_debug());
-                (what, "use an absolute path")
-            }
-            ConditionKind::Port(0) => ("0 is not a port".into(), "use a port from 1 to 65535"),
-            ConditionKind::Http(http) => return outside::validate_http(http),
-            ConditionKind::All(all) | ConditionKind::Any(all) if all.is_empty() => {
-                ("`all` and `any` need at least one condition".into(), "add a condition")
-            }
-            ConditionKind::All(all) | ConditionKind::Any(all) => {
-                return all.iter().try_for_each(Condition::validate);
-            }
-            _ => return Ok(()),
-        };
-        Err(Error::new(ErrorKind::InvalidSpec, what).hint(hint))
-    }
-
-    /// Returns when the condition holds, or with an error when it can no longer come true.
-    fn holds<'a>(
-        &'a self,
-        vm: &'a Vm,
-        seen: &'a LastSeen,
-    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>> {
-        Box::pin(async move {
-            match &self.0 {
-                ConditionKind::Unit { .. } | ConditionKind::Journal(_)
-                    if vm.record().spec.kernel.lean =>
-                {
-                    let error = Error::new(
-                        ErrorKind::Unsupported,
-                        "a lean VM has no systemd, so it has no units or journal",
-                    );
-                    Err(vm
-                        .mine(error)
-                        .hint("wait for a port, a command or the console, or leave out `lean`"))
-                }
-                ConditionKind::BootFinished if vm.record().is_lean() => {
-                    guest::command(vm, "true", seen).await
-                }
-                ConditionKind::Unit { name, state, is_strict } => {
-                    guest::unit(vm, name, state, *is_strict, seen).await
-                }
-                ConditionKind::Port(port) => outside::port(vm, *port, seen).await,
-                ConditionKind::Path { test, path } => guest::path(vm, test, path, seen).await,
-                ConditionKind::Http(http) => outside::http(vm, http, seen).await,
-                ConditionKind::Command(line) => guest::command(vm, line, seen).await,
-                ConditionKind::Console(pattern) => outside::console(vm, pattern, seen).await,
-                ConditionKind::Journal(pattern) => guest::journal(vm, pattern, seen).await,
-                ConditionKind::BootFinished => guest::boot_finished(vm, seen).await,
-                ConditionKind::Healthy => guest::healthy(vm, seen).await,
-                ConditionKind::All(all) => wait_for_group(all, vm, seen, true).await,
-                ConditionKind::Any(any) => wait_for_group(any, vm, seen, false).await,
-            }
-        })
-    }
-}
-
-/// Waits for all conditions at the same time or, if `all` is false, for the first that holds.
-async fn wait_for_group(
-    conditions: &[Condition],
-    vm: &Vm,
-    seen: &LastSeen,
-    all: bool,
-) -> Result<()> {
-    let own: Vec<LastSeen> = conditions.iter().map(|_| LastSeen::default()).collect();
-    let mut waits = TaskSet::new();
-    for (condition, own) in conditions.iter().cloned().zip(own.iter().cloned()) {
-        let vm = vm.clone();
-        waits.spawn(async move {
-            let held = condition.wait_until_met(&vm, &own).await;
-            held.map_err(|e| condition.wrap_error(e))
-        });
-    }
-    let mut failed = None;
-    let mut tell = tokio::time::interval(timeouts::CONDITION_POLL.longest());
-    loop {
-        tokio::select! {
-            next = waits.join_next() => match next {
-                None => return failed.map_or(Ok(()), Err),
-                Some(Err(e)) => return Err(Error::new(ErrorKind::Internal, "a wait task died").source(e)),
-                Some(Ok(Ok(()))) if !all => return Ok(()),
-                Some(Ok(Err(e))) if all => return Err(e),
-                Some(Ok(held)) => failed = held.err().or(failed),
-            },
-            _ = tell.tick() => {
-                let words: Vec<String> = conditions.iter().zip(&own)
-                    .filter_map(|(condition, own)| Some(format!("{condition}: {}", own.last()?)))
-                    .collect();
-                seen.set(&words.join("; "));
-            }
-        }
+        Box::pin(async move { evaluate::wait(&vm, &condition, limit).await })
     }
 }

@@ -1,58 +1,68 @@
-//! Owns recognizing the journal lines that sudo writes when fleetbox runs a command as root.
+//! Recognizes the log lines that sudo writes for the commands of fleetbox and the test, so that waits can skip them.
 //!
-//! sudo logs the whole command line, and that includes the script that reads the journal. If these lines counted, a wait
-//! for "done" would be satisfied by its own script.
+//! sudo logs the whole command line. If those lines counted, a wait for "done" in the journal would be met by any
+//! command that contains that word, before the command has done anything.
 
 use std::collections::VecDeque;
 
-/// Each command that fleetbox passes to sudo sets this variable.
+/// Each command that fleetbox passes to sudo sets this variable, so the text appears in the logged command line.
 const COMMAND_MARKER: &str = "FLEETBOX_COMMAND=";
+/// A pattern that contains one of these is taken to search for sudo's own log lines.
 const SUDO_WORDS: [&str; 3] = ["sudo", "COMMAND=", "USER="];
+/// How many sudo processes are remembered.
 const PROCESSES_MAX: usize = 256;
 
-/// Follows the output of `journalctl -o short`.
+/// Classifies the lines of `journalctl -o short`. It must see all lines in order, because one command can span several
+/// entries, and one entry can span several lines.
 pub(super) struct SudoLines {
-    /// The login user. The test's commands also reach sudo without the mark: as part of a shell command, or through
-    /// testinfra and Ansible. `None` if the wait is about sudo's log itself.
+    /// The login user, whose sudo commands are skipped even without the marker. A test can also reach sudo from within
+    /// a shell command, or through testinfra and Ansible. `None` if the wait is about sudo's log itself.
     login: Option<String>,
-    /// The latest sudo processes that fleetbox started. Only the first entry of each contains the mark.
+    /// The latest sudo processes that fleetbox started. Only the first entry of each contains the marker.
     own_pids: VecDeque<u32>,
+    /// Whether the current entry is skipped.
     is_in_own_entry: bool,
 }
 
 impl SudoLines {
     pub(super) fn new(login: &str, pattern: &str) -> Self {
         let is_about_sudo = SUDO_WORDS.iter().any(|word| pattern.contains(word));
-        let login = (!is_about_sudo).then(|| login.to_owned());
+        let login = if is_about_sudo { None } else { Some(login.to_owned()) };
         Self { login, own_pids: VecDeque::new(), is_in_own_entry: false }
     }
 
-    /// Whether the journal's next line is such a line.
+    /// Takes the next line, and returns whether sudo wrote it for a command of fleetbox or the test.
     pub(super) fn is_own(&mut self, line: &str) -> bool {
-        // journalctl indents the later lines of an entry.
+        // journalctl indents the continuation lines of an entry.
         if line.starts_with(' ') {
             return self.is_in_own_entry;
         }
-        let pid = sudo_pid(line);
+        let Some(pid) = sudo_pid(line) else {
+            self.is_in_own_entry = false;
+            return false;
+        };
+
         if line.contains(COMMAND_MARKER) {
-            self.own_pids.extend(pid);
+            self.own_pids.push_back(pid);
         }
         if self.own_pids.len() > PROCESSES_MAX {
             self.own_pids.pop_front();
         }
-        let repeats_command = self.login.is_some() && invoking_user(line) == self.login.as_deref();
-        self.is_in_own_entry =
-            pid.is_some_and(|pid| repeats_command || self.own_pids.contains(&pid));
+
+        let is_from_login = self.login.is_some() && invoking_user(line) == self.login.as_deref();
+        self.is_in_own_entry = is_from_login || self.own_pids.contains(&pid);
         self.is_in_own_entry
     }
 }
 
-/// sudo begins each part of a logged command with "USER : ".
+/// Returns the user who called sudo. sudo begins each part of a logged command with `USER : `.
 fn invoking_user(line: &str) -> Option<&str> {
     let (_head, message) = line.split_once("]: ")?;
-    Some(message.split_once(" : ")?.0.trim_start())
+    let (user, _command) = message.split_once(" : ")?;
+    Some(user.trim_start())
 }
 
+/// Returns the process ID in a line of the form `TIME HOST sudo[PID]: MESSAGE`, and `None` for other programs' lines.
 fn sudo_pid(line: &str) -> Option<u32> {
     let (head, _message) = line.split_once(": ")?;
     let (_time_and_host, pid) = head.split_once(" sudo[")?;

@@ -1,5 +1,6 @@
-//! Tests of how conditions are described and checked.
+//! Tests how conditions are described and validated, and how their last observation is stored.
 
+use super::poll::{LAST_SEEN_CHARS_MAX, LastSeen};
 use super::*;
 
 #[test]
