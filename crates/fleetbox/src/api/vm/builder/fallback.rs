@@ -1,10 +1,13 @@
-//! Owns the options that limit what may run a VM.
+//! The [`VmBuilder`] options that limit fallbacks.
+//!
+//! If the best way to run a VM does not work on a host, a start normally falls back to another backend, and finally to
+//! emulation. These options make it fail instead.
 
 use super::VmBuilder;
 use crate::model::machine::Backend;
 use crate::model::request::Fallback;
 
-/// The caller's limits. A handle keeps them for its later boots.
+/// The backend that the caller requested, and the fallbacks that are allowed. A handle keeps both for its later boots.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BackendChoice {
     pub backend: Option<Backend>,

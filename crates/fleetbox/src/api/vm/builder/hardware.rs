@@ -1,4 +1,7 @@
-//! Owns the options of a [`VmBuilder`] for firmware, processors and further devices. It must not check them.
+//! The [`VmBuilder`] options for virtual hardware: firmware, a TPM, the real-time clock, CPUs, NUMA and raw VMM
+//! arguments.
+//!
+//! The setters only store their values. The start validates them.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -52,6 +55,7 @@ impl VmBuilder {
     /// A guest that can reach a time server corrects its clock, and systemd does not accept a time before its own build
     /// date. A VM with this option cannot be snapshotted.
     pub fn rtc_base(self, time: SystemTime) -> Self {
+        // A setter cannot fail, so a time before 1970 becomes a value that the start rejects.
         let seconds = time.duration_since(UNIX_EPOCH).map_or(u64::MAX, |since| since.as_secs());
         self.add_option("hardware.rtc_base_s", move |spec| spec.hardware.rtc_base_s = Some(seconds))
     }

@@ -1,4 +1,7 @@
-//! Owns the options of a [`VmBuilder`] for people who bring or debug a kernel. It must not check them.
+//! The [`VmBuilder`] options for booting a custom kernel or modules, and for debugging them.
+//!
+//! The setters only store their values. The start validates them. Modules reach the guest as a fixture at
+//! `/lib/modules/RELEASE`, here called the *modules drive*.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,6 +11,9 @@ use super::VmBuilder;
 use crate::model::kernel::{CONFIG_BYTES_MAX, MODULES, is_package};
 use crate::model::spec::absolute;
 use crate::sys::user;
+
+/// The drivers that a kernel needs to reach its root disk and the network.
+const BOOT_DRIVERS: [&str; 4] = ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "EXT4_FS"];
 
 impl VmBuilder {
     /// Boots the image with a custom kernel. Default: the kernel in the image.
@@ -106,18 +112,21 @@ impl VmBuilder {
     }
 }
 
-/// Whether a kernel comes with modules or a configuration, which the guest gets on the drive of the modules.
+/// Whether the path given to [`VmBuilder::kernel`] should also provide the modules drive, because it comes with modules
+/// or a kernel configuration for the guest.
 pub(super) fn brings_guest_files(kernel: &Path) -> bool {
-    if is_package(kernel) || kernel.join("modules.order").exists() {
+    let has_modules = is_package(kernel) || kernel.join("modules.order").exists();
+    if has_modules {
         return true;
     }
-    // A tree without built modules may rely on the image's, which the drive would hide. It gets the drive only if it boots
-    // without any module.
-    let path = kernel.join(".config");
-    let read = || io::read_to_string(File::open(&path)?.take(CONFIG_BYTES_MAX));
-    path.is_file()
-        && user::as_invoking(read).flatten().is_ok_and(|config| {
-            let is_built_in = |driver| config.contains(&format!("CONFIG_{driver}=y\n"));
-            ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "EXT4_FS"].into_iter().all(is_built_in)
-        })
+
+    // A build tree without built modules only offers its configuration. Its kernel may rely on the image's modules,
+    // which the drive would hide. So it only gets the drive if it can boot without any module.
+    let config_path = kernel.join(".config");
+    if !config_path.is_file() {
+        return false;
+    }
+    let read = || io::read_to_string(File::open(&config_path)?.take(CONFIG_BYTES_MAX));
+    let Ok(config) = user::as_invoking(read).flatten() else { return false };
+    BOOT_DRIVERS.iter().all(|driver| config.contains(&format!("CONFIG_{driver}=y\n")))
 }

@@ -1,10 +1,21 @@
-//! Owns [`VmBuilder`], the options of a VM before its start. It must not start the VM itself: `launch` does.
+//! [`VmBuilder`], which collects the options of a VM and then asks an engine to start it.
+//!
+//! A *spec* (`VmSpec`) describes a VM's configuration. Most setters do not change one directly. They store a named
+//! closure, and the closures are later applied to a base spec. This has two advantages. The same options can be applied
+//! to another base, such as the spec in a snapshot. And the names show which settings the caller chose, even where the
+//! value equals the default, so the engine can report those that an existing VM does not match.
+//!
+//! This file contains the general options, and `agent`, `fallback`, `hardware`, `kernel`, `network`, `storage` and
+//! `user_data` add the others. No setter validates its value. [`VmBuilder::start`] turns the options into a start
+//! request (`request`), chooses a host, and sends the request to its engine, which checks it and starts the VM
+//! (`engine/launch/`). If the VM has a container, the `container` layer takes over the start instead (`payload`).
 
 mod agent;
 pub(crate) mod payload;
 pub(crate) mod fallback;
 mod hardware;
 mod kernel;
+mod network;
 mod request;
 mod storage;
 mod user_data;
@@ -23,12 +34,11 @@ use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::{Engine, HostPool};
 use crate::model::agent::Via;
 use crate::model::caller::EngineImage;
-use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
-use crate::model::nic::Nic;
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Arch, Name, VmSpec};
 
+/// Applies one option to a spec.
 type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 
 /// Configures and starts a VM. Created by [`Vm::builder`].
@@ -54,20 +64,24 @@ type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
 pub struct VmBuilder {
     name: String,
-    /// The spec without the caller's options: the default one, or that of a saved VM.
+    /// The spec to which the options are applied: the default spec, or the saved VM's spec for a fork.
     base: VmSpec,
-    /// The caller's options in their order, each with the name of its setting in a record.
+    /// The caller's options in the order of the calls. Each has the key of its setting, such as `kernel.initrd`.
     options: Vec<(&'static str, SpecChange)>,
+    /// `None` means the default host.
     hosts: Option<HostPool>,
+    /// Overrides the spec's image. See [`VmBuilder::engine_image`].
     engine_image: Option<EngineImage>,
-    /// Files with certificates.
+    /// The PEM files to trust. They are not in `options`, because reading them can fail.
     ca_certificates: Vec<PathBuf>,
     pub(crate) choice: BackendChoice,
     network: Option<NetworkKind>,
+    /// Whether a new VM boots, starts warm, or is a fork of a snapshot.
     origin: Origin,
-    /// Whether the caller has chosen between a warm start and a boot.
+    /// Whether `origin` was set explicitly. Otherwise a payload changes it to a warm start.
     is_origin_chosen: bool,
     payload: Option<Arc<dyn Payload>>,
+    /// The preferred index among the cluster's members, which determines the address.
     index: Option<usize>,
     label: Option<Name>,
     detached: bool,
@@ -76,6 +90,7 @@ pub struct VmBuilder {
     keep_failed: bool,
     timeout: Option<Duration>,
     via: Option<Via>,
+    /// See [`VmBuilder::trusting_login`].
     trusts_login: bool,
     pub(crate) progress: ProgressSink,
 }
@@ -107,6 +122,7 @@ impl VmBuilder {
         }
     }
 
+    /// Stores an option. `key` is the name of the setting that `set` changes.
     fn add_option(
         mut self,
         key: &'static str,
@@ -116,7 +132,8 @@ impl VmBuilder {
         self
     }
 
-    /// An option that gives the spec a value.
+    /// Like [`VmBuilder::add_option`], for a value that is not `Copy`. An option can be applied many times, so `set`
+    /// gets a clone each time.
     fn add_option_with<T: Clone + Send + Sync + 'static>(
         self,
         key: &'static str,
@@ -127,7 +144,9 @@ impl VmBuilder {
     }
 
     fn apply_options(&self, mut spec: VmSpec) -> VmSpec {
-        self.options.iter().for_each(|(_, set)| set(&mut spec));
+        for (_key, set) in &self.options {
+            set(&mut spec);
+        }
         spec
     }
 
@@ -136,11 +155,13 @@ impl VmBuilder {
         Self { hosts: Some(host.0.clone()), ..self }
     }
 
+    /// Restricts the start to the host of this engine.
     pub(crate) fn on(self, engine: &Engine) -> Self {
         Self { hosts: Some(HostPool::of(engine)), ..self }
     }
 
-    /// Like [`VmBuilder::image`], for an image that the engine already knows. No local file is opened for it.
+    /// Like [`VmBuilder::image`], for a reference that came from the engine. It is never opened as a local path,
+    /// because a remote host is untrusted.
     pub(crate) fn engine_image(self, image: EngineImage) -> Self {
         Self { engine_image: Some(image), ..self }
     }
@@ -193,160 +214,6 @@ impl VmBuilder {
         self.add_option("durable", move |spec| spec.durable = durable)
     }
 
-    /// Exposes a host loopback port to the guest at `host.fleetbox.internal`, over TCP and UDP. Each call adds a port.
-    /// The guest cannot reach any other service on the host's `127.0.0.1` or `::1`. An [egress
-    /// policy](crate::Cluster::egress) can still block the port.
-    ///
-    /// The ports are fixed when the VM is created. A fork inherits them from its snapshot and can add more. Port 0 is
-    /// rejected up front with [`ErrorKind::InvalidSpec`].
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::Vm;
-    ///
-    /// let registry = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    /// let port = registry.local_addr().expect("an address").port();
-    /// let vm = Vm::builder("web").host_port(port).start().await?;
-    /// vm.ssh(&format!("curl -sf http://host.fleetbox.internal:{port}/")).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn host_port(self, port: u16) -> Self {
-        self.add_option("host_ports", move |spec| {
-            if let Err(place) = spec.host_ports.binary_search(&port) {
-                spec.host_ports.insert(place, port);
-            }
-        })
-    }
-
-    /// Adds a NIC on an extra network in the VM's cluster. Each call adds a NIC, up to seven.
-    ///
-    /// A network is created as soon as a VM joins it, and VMs that use the same network name can reach each other on
-    /// it. Extra networks have no gateway and are not connected to the host.
-    ///
-    /// Each NIC gets an address in the network's subnet ([`Vm::address_on`]), unless you use [`Nic::without_address`].
-    /// Members resolve each other there as `NAME.NETWORK`, such as `db.back`, or as `NAME.NETWORK.ip6` for IPv6.
-    /// Partitions, cuts, isolation and link impairments affect all of a member's NICs, unless you select one network
-    /// with [`Cluster::on_network`](crate::Cluster::on_network).
-    ///
-    /// NICs are fixed when the VM is created, and a fork inherits them from its snapshot. The start fails up front
-    /// with:
-    /// - [`ErrorKind::InvalidName`] if the network name is invalid.
-    /// - [`ErrorKind::InvalidSpec`] if there are too many NICs, two NICs with addresses
-    ///   on the same network, an invalid MTU or MAC address, or more than fifteen extra networks.
-    /// - [`ErrorKind::Conflict`] if another member already uses the MAC address.
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::{Nic, Vm};
-    ///
-    /// let router = Vm::builder("router").nic("front").nic(Nic::on("back").without_address()).start().await?;
-    /// assert_eq!(router.ssh("ls /sys/class/net | grep -vc lo").await?, "3");
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn nic(self, nic: impl Into<Nic>) -> Self {
-        let nic = nic.into();
-        self.add_option("nics", move |spec| spec.nics.push(nic.clone()))
-    }
-
-    /// Sets the MTU of the guest's first NIC, which is fixed when the VM is created. See [`Nic::mtu`] for the valid
-    /// range, the default, and how to set the MTU of extra NICs. The path out of the cluster has an MTU of 1500 bytes.
-    pub fn mtu(self, bytes: u32) -> Self {
-        self.add_option("mtu", move |spec| spec.mtu = Some(bytes))
-    }
-
-    /// Reserves up to 8 slots for hot-plugging NICs with [`Vm::attach_nic`]. Default: none. Slots are fixed when the VM
-    /// is created and require a backend with [`Capability::HotPlug`].
-    pub fn nic_slots(self, slots: u8) -> Self {
-        self.add_option("nic_slots", move |spec| spec.nic_slots = slots)
-    }
-
-    /// Sets the policy for outbound traffic from the guest. Default: `FLEETBOX_EGRESS`, or [`Egress::Allow`] if that is
-    /// unset. Unlike [`Egress::Deny`], the variable leaves [host ports](Self::host_port) open.
-    ///
-    /// On every start, the policy applies from the guest's first frame until the VM stops.
-    /// [`Cluster::egress`](crate::Cluster::egress) overrides it for the lifetime of the returned guard.
-    ///
-    /// The policy is fixed when the VM is created. Starting an existing VM whose policy is more permissive fails with
-    /// [`ErrorKind::Conflict`]. A fork inherits the snapshot's policy unless you set
-    /// another. Invalid destinations are rejected up front with
-    /// [`ErrorKind::InvalidSpec`].
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::{Egress, Vm};
-    ///
-    /// let vm = Vm::builder("sample").egress(Egress::Deny).start().await?;
-    /// # drop(vm);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn egress(self, policy: Egress) -> Self {
-        self.add_option("egress", move |spec| spec.egress.clone_from(&policy))
-    }
-
-    /// Adds the certificates in a PEM file on the host to the guest's trust store. Each call adds a file. Programs with
-    /// their own trust store, such as browsers and the JVM, ignore them.
-    ///
-    /// Certificates are fixed when the VM is created, and a fork inherits them from its snapshot. The start fails up
-    /// front with [`ErrorKind::Io`] if the file cannot be read, and with
-    /// [`ErrorKind::InvalidSpec`] if it contains no certificate or the files total more
-    /// than 256 KiB.
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::Vm;
-    ///
-    /// let vm = Vm::builder("web")
-    ///     .ca_certificate("/etc/ssl/example-corp.pem")
-    ///     .proxy("http://proxy.example.org:3128")
-    ///     .start()
-    ///     .await?;
-    /// vm.ssh("curl -sf https://intranet.example.org").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn ca_certificate(mut self, path: impl Into<PathBuf>) -> Self {
-        self.ca_certificates.push(path.into());
-        self
-    }
-
-    /// Configures an HTTP proxy in the guest. Default: none.
-    ///
-    /// The package manager uses the proxy, and all commands get `http_proxy`, `https_proxy` and `no_proxy` in both
-    /// lowercase and uppercase, even under `sudo`. Connections to cluster members by address or fully qualified name
-    /// bypass the proxy.
-    ///
-    /// You do not need this option just because the host is behind a proxy (`HTTPS_PROXY`). Connections that cannot be
-    /// made directly are tunnelled through that proxy with `CONNECT`, although some proxies only allow this for port
-    /// number 443. The exception is a proxy on the host itself, which could give a guest access to the host's loopback
-    /// interface. To use such a proxy, expose its port with [`VmBuilder::host_port`] and pass
-    /// `http://host.fleetbox.internal:PORT` here.
-    ///
-    /// The proxy is fixed when the VM is created, and a fork inherits it from its snapshot. Every user in the guest can
-    /// read the URL, including any password. An invalid URL is rejected up front with
-    /// [`ErrorKind::InvalidSpec`].
-    pub fn proxy(self, url: impl Into<String>) -> Self {
-        let url = url.into();
-        self.add_option("proxy", move |spec| spec.proxy = Some(url.clone()))
-    }
-
-    /// Lets the guest send frames from addresses other than its own. Default: `false`.
-    ///
-    /// By default, the kernel drops frames with a spoofed source MAC address, and IPv4 and ARP packets with a spoofed
-    /// source address, so members cannot impersonate each other. With this option, a guest can act as a bridge or
-    /// router, take over a virtual address (VRRP), or attack other members. Egress policies, cuts and isolation still
-    /// apply, because they identify the guest by its bridge port. An impaired [link between two
-    /// members](crate::Cluster::link_between) may not apply, because it identifies the peer by MAC address.
-    ///
-    /// This setting is fixed when the VM is created. The start fails with
-    /// [`ErrorKind::HostUnsupported`] if the host kernel lacks nftables bridge
-    /// support, which `fleetbox doctor` checks.
-    pub fn allow_foreign_senders(self, allow: bool) -> Self {
-        self.add_option("allow_foreign_senders", move |spec| spec.allow_foreign_senders = allow)
-    }
-
     /// Requires a backend with this capability. Can be called repeatedly.
     ///
     /// By default, fleetbox picks the best backend that works on the host. If that backend lacks a capability,
@@ -380,15 +247,6 @@ impl VmBuilder {
         self
     }
 
-    /// Selects the implementation of the cluster network. `FLEETBOX_NETWORK` overrides this. Default: kernel
-    /// networking, or the userspace switch if tap devices or namespaces are unavailable.
-    ///
-    /// This only affects the start that creates the network. VMs that join later use the existing one.
-    pub fn network_kind(mut self, kind: NetworkKind) -> Self {
-        self.network = Some(kind);
-        self
-    }
-
     /// Restores the VM from a *golden snapshot* instead of booting it. Default: `false`.
     ///
     /// The first warm start boots a VM and saves it for all processes that share the state directory. Later starts
@@ -409,7 +267,8 @@ impl VmBuilder {
         self
     }
 
-    /// Restores a saved VM. The VM has the VM's spec, changed by the options before and after this call.
+    /// Makes the VM a fork of a saved VM with this spec. All options still apply on top of that spec, whether they are
+    /// set before or after this call.
     pub(crate) fn restored(mut self, spec: &VmSpec, origin: Origin) -> Self {
         self.base = spec.clone();
         self.origin = origin;
@@ -417,18 +276,20 @@ impl VmBuilder {
         self
     }
 
+    /// Requests an index among the cluster's members, so that a fork gets the address of the saved VM.
     pub(crate) fn at_index(mut self, index: usize) -> Self {
         self.index = Some(index);
         self
     }
 
-    /// Sets the memory of a VM whose caller does not.
+    /// Changes the default memory size. [`VmBuilder::memory_mib`] still takes precedence.
     pub(crate) fn default_memory_mib(mut self, memory_mib: u32) -> Self {
         self.base.memory_mib = memory_mib;
         self
     }
 
-    /// Forgets the options of the VM, for a fork of one that was made with them.
+    /// Removes the options that configure the VM, for a VM or snapshot that was already created with them. Options for
+    /// the start itself, such as the host and the timeout, are kept.
     pub(crate) fn without_options(self) -> Self {
         Self { options: Vec::new(), ca_certificates: Vec::new(), payload: None, ..self }
     }
@@ -449,24 +310,6 @@ impl VmBuilder {
     /// then, the disk survives stops and power cuts. Guest writes may be lost if the host crashes.
     pub fn ephemeral(mut self, ephemeral: bool) -> Self {
         self.ephemeral = ephemeral;
-        self
-    }
-
-    /// Gives the VM an address that the host can reach directly, for example with `ping` or `curl`. Default: `false`.
-    /// Requires root.
-    ///
-    /// The option applies to every member of the cluster until the last one stops, and must be set again at the next
-    /// start. [`Vm::host_address`] returns the address, which comes from an unused /24 in 198.19.0.0/16. The host's
-    /// forwarding and firewall settings are left alone, so other computers cannot reach the VM. The VM sees the host as
-    /// its gateway.
-    ///
-    /// On macOS, this requires [`Backend::Vz`] instead of root. A new VM gets a permanent extra NIC on the macOS NAT
-    /// network. Faults and egress policies do not apply to that NIC, and the VM cannot be snapshotted.
-    ///
-    /// The start fails with [`ErrorKind::HostUnsupported`] if the host does not
-    /// support this. Missing root privileges are detected up front.
-    pub fn host_routable(mut self, host_routable: bool) -> Self {
-        self.host_routable = host_routable;
         self
     }
 
@@ -505,37 +348,40 @@ impl VmBuilder {
     /// If the future is dropped early, no VM is left running.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidName`],
-    ///   [`ErrorKind::InvalidSpec`],
-    ///   [`ErrorKind::InvalidSetting`] or
+    /// - [`ErrorKind::InvalidName`], [`ErrorKind::InvalidSpec`], [`ErrorKind::InvalidSetting`] or
     ///   [`ErrorKind::UnknownImage`] if the input is invalid. This is checked up front.
-    /// - [`ErrorKind::HostUnsupported`] or
-    ///   [`ErrorKind::BackendUnavailable`] if the host cannot run the VM. This is
+    /// - [`ErrorKind::HostUnsupported`] or [`ErrorKind::BackendUnavailable`] if the host cannot run the VM. This is
     ///   checked next.
-    /// - [`ErrorKind::BootFailed`] if the boot fails. The error shows the stage reached
-    ///   and the last console lines.
+    /// - [`ErrorKind::BootFailed`] if the boot fails. The error shows the stage reached and the last console lines.
     pub async fn start(self) -> Result<Vm> {
         let request = self.request()?;
+        // With several hosts, the start must go to the one that already has this VM or its cluster, if any does.
         let names = [request.name.likely_cluster(), request.name.clone()];
         let engine = self.hosts()?.place(&names, std::slice::from_ref(&request), &[]).await?;
+
         let Some(payload) = self.payload.clone() else {
             return self.launch(&engine, request).await;
         };
-        let started = payload.start(&engine, &StartGroup::Alone, &[self.on(&engine)]).await?.pop();
-        started.ok_or_else(|| Error::new(ErrorKind::Internal, "the start returned no VM"))
+        // A payload starts a group of VMs, which here has one member.
+        let members = [self.on(&engine)];
+        let mut vms = payload.start(&engine, &StartGroup::Alone, &members).await?;
+        vms.pop().ok_or_else(|| Error::new(ErrorKind::Internal, "the start returned no VM"))
     }
 
-    /// Starts the VM on this host, without its container.
+    /// Starts the VM on this engine's host, and ignores its payload. A payload calls this to get the bare VM.
     pub(crate) async fn start_on(&self, engine: &Engine) -> Result<Vm> {
-        self.launch(&engine.telling([self.progress.clone()]), self.request()?).await
+        let engine = engine.telling([self.progress.clone()]);
+        self.launch(&engine, self.request()?).await
     }
 
+    /// Uploads the request's files if the host is remote, starts the VM, and creates its handle.
     async fn launch(&self, engine: &Engine, request: StartRequest) -> Result<Vm> {
-        let launched = engine.start(engine.send_files(request).await?).await?;
+        let request = engine.send_files(request).await?;
+        let launched = engine.start(request).await?;
         Vm::launched(engine, launched.value, self).await
     }
 
-    /// The same options for another VM.
+    /// Returns a builder with the same options, for a VM with another name.
     pub(crate) fn named(&self, name: &Name) -> Self {
         Self { name: name.to_string(), ..self.clone() }
     }
@@ -543,12 +389,11 @@ impl VmBuilder {
 
 impl fmt::Debug for VmBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, origin, choice, .. } = self;
-        let mut shown = f.debug_struct("VmBuilder");
-        shown
-            .field("name", name)
+        f.debug_struct("VmBuilder")
+            .field("name", &self.name)
             .field("spec", &self.apply_options(self.base.clone()))
-            .field("origin", origin);
-        shown.field("backend", &choice.backend).finish_non_exhaustive()
+            .field("origin", &self.origin)
+            .field("backend", &self.choice.backend)
+            .finish_non_exhaustive()
     }
 }

@@ -1,4 +1,7 @@
-//! The seam through which a higher layer takes over a start. Containers are its only user.
+//! Lets a higher layer take over the start of a VM or cluster. Containers are the only user.
+//!
+//! `VmBuilder::start` must not return until the VM's container runs, but `api` may not import the `container` layer,
+//! which is built on top of it. So that layer stores a [`Payload`] in the builder, and the start calls it.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -11,7 +14,7 @@ use crate::base::error::Result;
 use crate::engine::Engine;
 use crate::model::spec::Name;
 
-/// How the caller starts the VMs.
+/// Whether the caller is starting a single VM or a cluster.
 pub(crate) enum StartGroup {
     Alone,
     Cluster { name: Name, boots_at_once: Option<usize> },
@@ -19,7 +22,8 @@ pub(crate) enum StartGroup {
 
 /// Something that must run in a VM before its start returns.
 pub(crate) trait Payload: Any + Debug + Send + Sync {
-    /// Starts all members with their payloads, which may depend on each other. Only the first payload is called.
+    /// Starts all members and their payloads. Payloads may depend on each other, so this is called only once, on the
+    /// first payload, which finds the others in `members`.
     fn start<'a>(
         &self,
         engine: &'a Engine,
@@ -29,7 +33,7 @@ pub(crate) trait Payload: Any + Debug + Send + Sync {
 }
 
 impl VmBuilder {
-    /// Also makes the start warm, unless the caller has chosen otherwise.
+    /// Sets the payload. This also makes the start warm, unless the caller has already chosen how the VM starts.
     pub(crate) fn with_payload(self, payload: impl Payload) -> Self {
         let builder = Self { payload: Some(std::sync::Arc::new(payload)), ..self };
         if builder.is_origin_chosen { builder } else { builder.warm(true) }

@@ -1,4 +1,7 @@
-//! Owns the options of a [`VmBuilder`] for directories of the host and for extra disks. It must not check them.
+//! The [`VmBuilder`] options that give a guest more storage: fixtures (read-only copies of host directories), live
+//! mounts of host directories, and extra disks.
+//!
+//! The setters only store their values. The start validates them.
 
 use std::path::PathBuf;
 
@@ -54,9 +57,9 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn fixtures<I: IntoIterator<Item: Into<Fixture>>>(self, fixtures: I) -> Self {
-        let fixtures = fixtures.into_iter().map(|fixture| FixtureSpec::of(fixture.into()));
-        let fixtures: Vec<_> = fixtures.collect();
-        self.add_option("fixtures", move |spec| spec.fixtures.extend_from_slice(&fixtures))
+        let added: Vec<_> =
+            fixtures.into_iter().map(|fixture| FixtureSpec::of(fixture.into())).collect();
+        self.add_option("fixtures", move |spec| spec.fixtures.extend_from_slice(&added))
     }
 
     /// Mounts a host directory read-write in the guest. Each call adds a directory, up to eight.

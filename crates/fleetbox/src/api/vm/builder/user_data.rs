@@ -1,4 +1,6 @@
-//! Owns the options of a [`VmBuilder`] for what cloud-init does at the first boot. It must not check them.
+//! The [`VmBuilder`] options that cloud-init applies at a VM's first boot: user data, packages, files and scripts.
+//!
+//! The setters only store their values. The start validates them, and writes them to the cloud-init seed.
 
 use super::VmBuilder;
 
@@ -76,7 +78,9 @@ impl VmBuilder {
     /// Writes a file to an absolute guest path, before the guest user is created. The file is owned by root, with mode
     /// 0644.
     pub fn file(self, path: impl Into<String>, content: impl AsRef<[u8]>) -> Self {
-        let file = (path.into(), data_encoding::BASE64.encode(content.as_ref()));
+        let path: String = path.into();
+        let content_base64 = data_encoding::BASE64.encode(content.as_ref());
+        let file = (path, content_base64);
         self.add_option_with("user_data.files", file, |spec, file| spec.user_data.files.push(file))
     }
 
