@@ -1,4 +1,7 @@
-//! Owns [`Capture`], the handle to a running packet capture. It must not read packets; the holder does.
+//! [`Capture`], the handle to a running packet capture.
+//!
+//! This process only opens the output file and passes its descriptor to the holder, which reads the frames and writes
+//! them. The capture lasts as long as the connection that requested it, so dropping the handle ends it.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
@@ -25,6 +28,7 @@ use crate::sys::nofollow;
 #[derive(Debug)]
 #[must_use = "the capture ends when this is dropped"]
 pub struct Capture {
+    /// The connection to the holder that keeps the capture running.
     hold: CaptureHold,
     /// The path of the file, or `None` if the caller opened it.
     path: Option<PathBuf>,
@@ -42,24 +46,27 @@ pub struct Captured {
 }
 
 impl Capture {
-    /// Captures at a member's port, or everywhere; on one network, or on the main one.
+    /// Creates or truncates the file at `path`, and starts a capture into it.
+    ///
+    /// `scope` is `(vm, network)`. Without a VM, all members are captured. Without a network, the main one is used.
     pub(crate) async fn to_path(
         client: &Client,
-        place: (Option<&Name>, Option<&Name>),
+        scope: (Option<&Name>, Option<&Name>),
         path: &Path,
     ) -> Result<Self> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let file = nofollow::open_file(path, flags).map_err(|e| Error::io("write", path, e))?;
-        let capture = Self::to_file(client, place, file.as_fd()).await?;
+        let capture = Self::to_file(client, scope, file.as_fd()).await?;
         Ok(Self { path: Some(path.to_owned()), ..capture })
     }
 
+    /// Like [`Capture::to_path`], for a file or pipe that is already open.
     pub(crate) async fn to_file(
         client: &Client,
-        place: (Option<&Name>, Option<&Name>),
+        scope: (Option<&Name>, Option<&Name>),
         file: BorrowedFd<'_>,
     ) -> Result<Self> {
-        Ok(Self { hold: client.capture(place, file).await?, path: None })
+        Ok(Self { hold: client.capture(scope, file).await?, path: None })
     }
 
     /// Flushes the captured frames and stops the capture.
@@ -91,11 +98,11 @@ impl Capture {
     /// ```
     pub async fn discard(self) -> Result<()> {
         let Self { hold, path } = self;
-        // An error of writing does not matter, because the file is removed.
+        // A write error does not matter, because the capture is not wanted.
         drop(hold.stop().await);
+
         let Some(path) = path else { return Ok(()) };
-        absent_is_none(nofollow::remove_file(&path))
-            .map(drop)
-            .map_err(|e| Error::io("remove", &path, e))
+        absent_is_none(nofollow::remove_file(&path)).map_err(|e| Error::io("remove", &path, e))?;
+        Ok(())
     }
 }

@@ -1,4 +1,6 @@
-//! Owns the names that a release had and that have a successor. They are never removed. It must not have behaviour of its own.
+//! Keeps the public names of earlier releases that have since been replaced, so that old programs still compile.
+//!
+//! These names are never removed. Each one only forwards to its successor.
 
 use super::derive::ImageRecipe;
 use super::vm::Vm;

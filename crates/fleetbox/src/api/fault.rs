@@ -1,5 +1,7 @@
-//! Owns [`FaultGuard`], which keeps a fault of a network or a disk active until it is healed or dropped. It must not
-//! cause a fault itself; the holder does.
+//! [`FaultGuard`], which keeps a network or disk fault active until it is healed or dropped.
+//!
+//! The holder applies the fault, and ties it to the connection that requested it. The guard owns that connection, so it
+//! needs no `Drop` code, and the fault also heals if this process is killed.
 
 use std::fmt;
 
@@ -27,10 +29,12 @@ use crate::model::spec::Name;
 #[must_use = "the fault is healed when this is dropped"]
 pub struct FaultGuard {
     client: Client,
+    /// The connection that keeps the fault active.
     hold: FaultHold,
 }
 
 impl FaultGuard {
+    /// Asks the holder to inject a fault. `network` limits a network fault to one of the cluster's networks.
     pub(crate) async fn cause(
         client: Client,
         fault: FaultKind,
@@ -60,9 +64,9 @@ impl FaultGuard {
     /// Fails if the holder cannot be reached, or cannot undo the fault.
     pub async fn heal(self) -> Result<()> {
         match self.client.heal(FaultFilter::One { id: self.hold.id }).await {
-            // Without a holder there is no network, and no fault.
+            // The holder has exited, and no fault outlives its holder.
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(()),
-            healed => healed,
+            outcome => outcome,
         }
     }
 

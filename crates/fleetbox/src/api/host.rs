@@ -1,4 +1,7 @@
-//! [`Host`], the place where VMs run. `inventory` has the methods that look into it.
+//! [`Host`], the handle that selects where VMs run and are stored: a local state directory, or one or more remote
+//! hosts.
+//!
+//! This file only creates the handle. The methods that find and list things on a host are in `inventory`.
 
 use std::path::Path;
 

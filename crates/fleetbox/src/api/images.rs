@@ -12,6 +12,10 @@
 //! # }
 //! ```
 
+// `FLEETBOX_HOST` can name several hosts, each with its own cache. The functions that add an image therefore pass a
+// closure to `HostPool::make_image`, which runs it on every host. Remote hosts are untrusted, so `checked_image`
+// rejects an answer whose reference the caller would later open as a local path.
+
 use std::path::Path;
 
 #[cfg(doc)]
@@ -65,9 +69,11 @@ pub async fn pull(
     hosts.make_image(None, |engine| pull_on(engine, reference, arch, false)).await
 }
 
+/// Pulls an image on one host. If `reference` is a local file and the host is remote, the file is uploaded first.
 async fn pull_on(engine: Engine, reference: &str, arch: Arch, refresh: bool) -> Result<ImageInfo> {
-    let image = engine.send_image(FromCaller::argument(reference), arch).await?;
-    engine.checked_image(engine.pull(image.for_request(), arch, refresh).await?, reference)
+    let source = engine.send_image(FromCaller::argument(reference), arch).await?;
+    let image = engine.pull(source.for_request(), arch, refresh).await?;
+    engine.checked_image(image, reference)
 }
 
 /// Like [`pull`], but checks the server for a newer version of a cached image and downloads it. This applies to URLs
@@ -137,19 +143,20 @@ pub async fn import(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
-    let import = |engine: Engine| async move {
-        let sent = engine.send_file(FromCaller::argument(path)).await?;
-        let is_uploaded = sent.is_some();
-        match engine.import(path.to_owned(), sent, alias.to_owned(), arch, false).await {
-            Ok(image) => engine.checked_image(image, alias),
-            // The host only knows the file by its digest.
-            Err(error) if is_uploaded => {
-                Err(error.within(format!("cannot import {}", path.display())))
-            }
-            Err(error) => Err(error),
-        }
-    };
-    hosts.make_image(Some(alias), import).await
+    hosts.make_image(Some(alias), |engine| import_on(engine, path, alias, arch)).await
+}
+
+/// Imports a disk on one host. If the host is remote, the file is uploaded first.
+async fn import_on(engine: Engine, path: &Path, alias: &str, arch: Arch) -> Result<ImageInfo> {
+    let upload = engine.send_file(FromCaller::argument(path)).await?;
+    let is_uploaded = upload.is_some();
+    let with_backing = false;
+    match engine.import(path.to_owned(), upload, alias.to_owned(), arch, with_backing).await {
+        Ok(image) => engine.checked_image(image, alias),
+        // A remote host only knows the file by its digest, so its error does not name the user's path.
+        Err(error) if is_uploaded => Err(error.within(format!("cannot import {}", path.display()))),
+        Err(error) => Err(error),
+    }
 }
 
 /// Like [`import`], but flattens a qcow2 disk and its backing files into one image. The backing files must be in the
@@ -175,7 +182,8 @@ pub async fn import_with_backing(
 ) -> Result<ImageInfo> {
     let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
     let engine = hosts.only_here("import a disk with its backing files")?;
-    engine.import(path.to_owned(), None, alias.to_owned(), arch, true).await
+    let with_backing = true;
+    engine.import(path.to_owned(), None, alias.to_owned(), arch, with_backing).await
 }
 
 /// Builds `alias` (debian-12 or debian-13) with mmdebstrap from the host's Debian package sources, in about a minute.
@@ -210,5 +218,6 @@ pub async fn build(
         let image = engine.build_image(alias.to_owned(), arch, options.clone()).await?;
         engine.checked_image(image, alias)
     };
-    hosts.make_image(Some(options.name.as_deref().unwrap_or(alias)), build).await
+    let image_name = options.name.as_deref().unwrap_or(alias);
+    hosts.make_image(Some(image_name), build).await
 }

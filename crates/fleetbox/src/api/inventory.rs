@@ -1,4 +1,8 @@
-//! Finds and lists what a [`Host`] has. The free functions use the default host.
+//! Finds and lists the VMs, clusters, snapshots and images of a [`Host`], and cleans up its state directory. The free
+//! functions do the same on the default host.
+//!
+//! A `Host` can be a pool of several hosts. `HostPool::locate` finds the host that stores a name, and
+//! `HostPool::gather` collects the items of all hosts. Each result keeps its host's engine for later calls.
 
 use std::path::PathBuf;
 
@@ -48,16 +52,20 @@ impl Host {
             let (record, status) = listed.value?;
             Ok(vm_info(&record, status.as_ref()).on_host(listed.engine.host_name()))
         });
-        Ok(vms.chain(failures.into_iter().map(Err)).collect())
+        // A host that did not respond becomes an entry, so that a partial list cannot pass for a complete one.
+        let host_errors = failures.into_iter().map(Err);
+        Ok(vms.chain(host_errors).collect())
     }
 
     /// [`snapshots`] on this host.
     pub async fn snapshots(&self) -> Result<Vec<Result<Snapshot>>> {
         let Gathered { items, failures } = self.0.gather(Engine::snapshots).await?;
-        let snapshots = items
-            .into_iter()
-            .map(|listed| Ok(Snapshot::from_record(&listed.engine, listed.value?)));
-        Ok(snapshots.chain(failures.into_iter().map(Err)).collect())
+        let snapshots = items.into_iter().map(|listed| {
+            let (id, record) = listed.value?;
+            Ok(Snapshot::from_record(&listed.engine, id, record))
+        });
+        let host_errors = failures.into_iter().map(Err);
+        Ok(snapshots.chain(host_errors).collect())
     }
 
     /// [`images::list`](crate::images::list) on this host.
@@ -139,14 +147,18 @@ pub async fn prune() -> Result<Vec<PathBuf>> {
 /// ```
 #[must_use]
 pub fn nested_virt_supported() -> bool {
-    HostPool::from_env().is_ok_and(|pool| now(pool.any_meets(&[Requirement::Nested])))
+    any_default_host_meets(&[Requirement::Nested])
 }
 
 /// Like [`nested_virt_supported`], but false if the guests would be emulated. In a test, use `requires(kvm, nested)`.
 #[must_use]
 pub fn hardware_nested_virt_supported() -> bool {
-    HostPool::from_env()
-        .is_ok_and(|pool| now(pool.any_meets(&[Requirement::Kvm, Requirement::Nested])))
+    any_default_host_meets(&[Requirement::Kvm, Requirement::Nested])
+}
+
+fn any_default_host_meets(requirements: &[Requirement]) -> bool {
+    let Ok(pool) = HostPool::from_env() else { return false };
+    now(pool.any_meets(requirements))
 }
 
 /// Lists all VMs in the state directory, sorted by cluster and name.

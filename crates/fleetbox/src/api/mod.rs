@@ -1,4 +1,15 @@
-//! Owns what a caller holds: hosts, VMs, clusters, snapshots and images. It reaches them through an engine only.
+//! The public types of the library: hosts, VMs, clusters, snapshots and images.
+//!
+//! These types are handles. They never touch the state directory, which may be on another host. A call goes to an
+//! engine, to the cluster's holder, or over a session into the guest.
+//!
+//! - `host` chooses where VMs run. `inventory` and `unusable` find and list what is stored there.
+//! - `vm` and `cluster` start VMs and operate on them. `wait` waits for something to happen in a guest, and `health`
+//!   searches its logs for problems.
+//! - `snapshot`, `fault` and `capture` contain the handles that those operations return.
+//! - `images` manages the image cache, and `derive` builds images from recipes.
+//! - `setup_cache` reuses the snapshot of a test's setup while the files that it read (`inputs`) are unchanged.
+//! - `blocking` serves synchronous callers, and `deprecated` keeps the names of earlier releases.
 
 pub mod blocking;
 pub(crate) mod capture;

@@ -1,4 +1,7 @@
-//! Owns [`Snapshot`], the handle of saved VMs.
+//! [`Snapshot`], the handle to a saved VM or cluster: finding it, reading its properties and removing it.
+//!
+//! Saving and forking are in `vm/snapshot.rs` and `vm/fork.rs`, and in the files of the same names in `cluster/`. Most
+//! methods here are synchronous, so they block on the engine's operations with `now`.
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -43,8 +46,9 @@ pub struct Snapshot {
     pub(crate) engine: Engine,
     id: SnapshotId,
     record: SnapshotRecord,
+    /// Whether forks restore the saved memory or boot from the saved disks.
     pub(crate) forking: Forking,
-    /// Set if the snapshot was saved through a handle that uses the agent. Its forks then do so too.
+    /// Set if the snapshot was saved through a handle that uses the agent. Its forks then use the agent too.
     pub(crate) via: Option<Via>,
 }
 
@@ -59,13 +63,14 @@ impl Snapshot {
         now(Self::on(&HostPool::from_env()?, name))
     }
 
+    /// [`Snapshot::find`] on the given hosts.
     pub(crate) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
         let OnHost { engine, value: record } =
             hosts.locate(&Name::new(name)?, Engine::snapshot).await?;
-        Ok(Self::from_record(&engine, (SnapshotId::named(name), record)))
+        Ok(Self::from_record(&engine, SnapshotId::named(name), record))
     }
 
-    pub(super) fn from_record(engine: &Engine, (id, record): (SnapshotId, SnapshotRecord)) -> Self {
+    pub(super) fn from_record(engine: &Engine, id: SnapshotId, record: SnapshotRecord) -> Self {
         Self { engine: engine.clone(), id, record, forking: Forking::RestoreOrBoot, via: None }
     }
 

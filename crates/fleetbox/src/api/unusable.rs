@@ -1,4 +1,7 @@
-//! Owns [`Unusable`].
+//! [`Unusable`], the handle to a VM, snapshot or image that is stored but cannot be used, usually because its record is
+//! unreadable.
+//!
+//! The ordinary handles need a readable record, so this one exists to list and remove such items.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -42,7 +45,8 @@ pub struct Unusable {
     pub last_used: SystemTime,
     /// Why it cannot be used.
     pub error: Error,
-    /// The name by which only it is removed.
+    /// The name that selects exactly this item for removal. It differs from `name` only for an image, where `name` is
+    /// the reference that the user knows, and this one is derived from the image's file names.
     alias: String,
     engine: Engine,
 }
@@ -66,13 +70,14 @@ impl Unusable {
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a running VM is using the snapshot, or if something
     /// depends on the image.
     pub async fn remove(&self) -> Result<()> {
-        let (alias, golden) = (self.alias.clone(), self.kind == UnusableKind::Golden);
+        let alias = self.alias.clone();
         match self.kind {
             UnusableKind::Vm => {
                 let cluster = Name::new(self.cluster.as_deref().unwrap_or_default())?;
                 self.engine.destroy(VmId { cluster, name: Name::new(&alias)? }).await
             }
             UnusableKind::Snapshot | UnusableKind::Golden => {
+                let golden = self.kind == UnusableKind::Golden;
                 self.engine.remove_snapshot(SnapshotId { name: FileWord(alias), golden }).await
             }
             UnusableKind::Image => self.engine.remove_image(alias, false).await.map(drop),

@@ -1,4 +1,7 @@
-//! Owns [`Vm::boot_report`]. It must not interpret the console: `diagnose` does.
+//! [`Vm::boot_report`], which shows when each stage of a guest's boot began, and which units were slowest.
+//!
+//! There are two sources. The engine finds the stages in the console log (`engine/diagnose/`), and `boot_units` gets
+//! exact times from the guest's systemd. This file merges them.
 
 use super::{State, Vm, boot_units};
 use crate::base::erased::sort::Sort;
@@ -23,34 +26,40 @@ impl Vm {
     /// # }
     /// ```
     pub async fn boot_report(&self) -> Result<BootReport> {
-        let mut times = String::new();
-        if self.is_able(|can| can.guest) && self.state().await? == State::Running {
-            let answer = boot_units::query_times(self.session()).await;
-            times =
-                answer.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?;
-        }
+        let can_query_guest =
+            self.is_able(|can| can.guest) && self.state().await? == State::Running;
+        let times = if can_query_guest {
+            let output = boot_units::query_times(self.session()).await;
+            output.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?
+        } else {
+            String::new()
+        };
         self.boot_report_with(&times).await
     }
 
-    /// The report from the console and from `times`, which is the output of a command in [`boot_units`] or empty.
+    /// Merges the console's report with `times`, which is the output of a command from [`boot_units`], or empty.
     pub(crate) async fn boot_report_with(&self, times: &str) -> Result<BootReport> {
-        let shown = self.engine().boot_report(self.id()).await.map_err(|e| self.mine(e))?;
-        let (asked, units) = boot_units::parse(times);
-        if asked.is_empty() {
-            return Ok(shown);
+        let console_report =
+            self.engine().boot_report(self.id()).await.map_err(|e| self.mine(e))?;
+        let (systemd_stages, units) = boot_units::parse(times);
+        if systemd_stages.is_empty() {
+            return Ok(console_report);
         }
-        let mut stages = shown.stages;
-        // systemd knows the times of stages for which the console shows none.
-        for known in asked {
-            match stages.iter_mut().find(|stage| stage.stage == known.stage) {
-                Some(stage) => stage.guest_clock = known.guest_clock,
-                None => stages.push(known),
+
+        // The console lacks some stages, and shows no time for others. Where systemd knows a time, it takes precedence.
+        let mut stages = console_report.stages;
+        for from_systemd in systemd_stages {
+            match stages.iter_mut().find(|stage| stage.stage == from_systemd.stage) {
+                Some(stage) => stage.guest_clock = from_systemd.guest_clock,
+                None => stages.push(from_systemd),
             }
         }
         stages.order_by_key(|stage| stage.stage);
-        // The console of a restored VM lacks the beginning of the boot.
-        let begins_here = stages.iter().any(|stage| stage.stage == Stage::Kernel);
-        let restored = self.record().machine_id.is_some() && !begins_here;
+
+        // A fork is given its machine-id by fleetbox. If its console also lacks the kernel's start, it has not booted
+        // since it was restored, and the times describe the boot before the snapshot.
+        let has_kernel_stage = stages.iter().any(|stage| stage.stage == Stage::Kernel);
+        let restored = self.record().machine_id.is_some() && !has_kernel_stage;
         Ok(BootReport { stages, units, cause: None, evidence: None, restored })
     }
 }

@@ -1,5 +1,7 @@
-//! Owns asking a guest's systemd when the stages of the boot began and which units took longest. It must not fail if
-//! the guest has no systemd: the answer is then empty.
+//! Asks a guest's systemd when each stage of the boot began and which units took longest, and parses the output.
+//!
+//! `systemctl show` prints one block of `NAME=VALUE` lines for each unit, with blank lines between the blocks. A guest
+//! without systemd prints nothing, which is not an error.
 
 use std::time::Duration;
 
@@ -10,18 +12,20 @@ use crate::base::progress::Stage;
 use crate::base::untrusted::console::harmless;
 use crate::ssh::{Command, Session};
 
-/// How long a guest's systemd may take to tell the times of its boot, emulated on a busy host.
+/// How long the query for all units may take. This allows for an emulated guest on a busy host.
 const QUERY_TIMEOUT: Duration = Duration::from_mins(5);
+const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 const UNITS_SHOWN: usize = 8;
-/// Prints the system's times, a blank line, and then the times of the units in its arguments. These are systemd's D-Bus
-/// properties (`org.freedesktop.systemd1(5)`), in microseconds of the guest's monotonic clock.
+/// Prints the time at which systemd started, a blank line, and then the times of some units. [`times_command`] appends
+/// the units and the closing brace. The times are systemd's D-Bus properties (`org.freedesktop.systemd1(5)`), in
+/// microseconds of the guest's monotonic clock.
 const SHOW_TIMES: &str =
     "[ ! -d /run/systemd/system ] || { systemctl show -p UserspaceTimestampMonotonic && echo &&
 systemctl show -p Id -p InactiveExitTimestampMonotonic -p ActiveEnterTimestampMonotonic";
-/// An emulated guest needs seconds for these few hundred answers.
+/// These patterns match a few hundred units, which take an emulated guest seconds to list.
 const ALL_UNITS: &str = "'*.service' '*.mount' '*.socket' '*.target'";
 
-/// The units whose start is a stage.
+/// The units whose start marks the beginning of a boot stage.
 const STAGE_UNITS: &[(&str, Stage)] = &[
     ("cloud-init-local.service", Stage::CloudInitLocal),
     ("network.target", Stage::Network),
@@ -33,7 +37,7 @@ const STAGE_UNITS: &[(&str, Stage)] = &[
     ("ssh.socket", Stage::Ssh),
 ];
 
-/// The shell command that prints the times of the stages only.
+/// Returns a shell command that prints only the times of [`STAGE_UNITS`], which is faster than [`query_times`].
 pub(crate) fn stages_command() -> String {
     let units: Vec<&str> = STAGE_UNITS.iter().map(|(unit, _)| *unit).collect();
     times_command(&units.join(" "))
@@ -43,42 +47,59 @@ fn times_command(units: &str) -> String {
     format!("{SHOW_TIMES} {units}; }}")
 }
 
-/// Asks for the times of all units.
+/// Queries the times of all units, and returns the text for [`parse`].
 pub(super) async fn query_times(session: &Session) -> Result<String> {
-    let mut ask = Command::shell(session.clone(), times_command(ALL_UNITS));
-    ask.for_fleetbox().timeout(QUERY_TIMEOUT).output_limit_bytes(4 << 20);
-    Ok(ask.run().await?.stdout_text())
+    let mut command = Command::shell(session.clone(), times_command(ALL_UNITS));
+    command.for_fleetbox().timeout(QUERY_TIMEOUT).output_limit_bytes(OUTPUT_BYTES_MAX);
+    Ok(command.run().await?.stdout_text())
 }
 
-/// The slowest units come first.
+/// Returns the stages in the output, and its slowest units, slowest first. Anything unexpected is ignored.
 pub(super) fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
-    let (mut stages, mut units) = (Vec::<BootStage>::new(), Vec::new());
+    let mut stages: Vec<BootStage> = Vec::new();
+    let mut units = Vec::new();
     for block in text.split("\n\n") {
-        let value =
-            |name: &str| block.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-        let time = |name: &str| {
-            let us = value(name)?.parse().ok().filter(|us: &u64| *us > 0)?;
-            Some(Duration::from_micros(us))
-        };
-        if let Some(userspace) = time("UserspaceTimestampMonotonic") {
-            stages.push(stage_at(Stage::Init, userspace));
+        // Only the first block, which describes systemd itself, has this property.
+        if let Some(systemd_start) = timestamp(block, "UserspaceTimestampMonotonic") {
+            stages.push(stage_at(Stage::Init, systemd_start));
         }
-        let (Some(id), Some(began)) = (value("Id"), time("InactiveExitTimestampMonotonic")) else {
-            continue;
-        };
-        if let Some((_, stage)) = STAGE_UNITS.iter().find(|(unit, _)| *unit == id)
+
+        // A unit begins to start when it leaves the inactive state, and has finished when it becomes active.
+        let Some(unit_name) = property(block, "Id") else { continue };
+        let Some(began) = timestamp(block, "InactiveExitTimestampMonotonic") else { continue };
+
+        // Several units can mark the same stage. The first one in the output is used.
+        if let Some((_, stage)) = STAGE_UNITS.iter().find(|(name, _)| *name == unit_name)
             && stages.iter().all(|known| known.stage != *stage)
         {
             stages.push(stage_at(*stage, began));
         }
-        let took = time("ActiveEnterTimestampMonotonic").and_then(|end| end.checked_sub(began));
-        if let Some(took) = took.filter(|took| !took.is_zero()) {
-            units.push(BootUnit { name: harmless(id.as_bytes()), took });
+
+        if let Some(finished) = timestamp(block, "ActiveEnterTimestampMonotonic")
+            && let Some(took) = finished.checked_sub(began)
+            && !took.is_zero()
+        {
+            units.push(BootUnit { name: harmless(unit_name.as_bytes()), took });
         }
     }
+
     units.order_by_key(|unit| std::cmp::Reverse(unit.took));
     units.truncate(UNITS_SHOWN);
     (stages, units)
+}
+
+/// Returns the value of the block's `NAME=VALUE` line.
+fn property<'a>(block: &'a str, name: &str) -> Option<&'a str> {
+    block.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Parses a property as a time. systemd prints 0 for an event that has not happened.
+fn timestamp(block: &str, name: &str) -> Option<Duration> {
+    let micros: u64 = property(block, name)?.parse().ok()?;
+    if micros == 0 {
+        return None;
+    }
+    Some(Duration::from_micros(micros))
 }
 
 fn stage_at(stage: Stage, guest_clock: Duration) -> BootStage {

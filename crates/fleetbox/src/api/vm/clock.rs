@@ -1,5 +1,8 @@
-//! Owns the guest's wall clock: jumps, and setting it right after the VM has stood still. It must not know how a
-//! backend pauses a VM.
+//! Changes a guest's wall clock: deliberate jumps, and the correction after a pause. `guest/faults/clock.py` sets it.
+//!
+//! The guest's clock may stop while the VM is paused, depending on the backend. Setting it to the host's time
+//! afterwards would undo any earlier jump. So the guest saves its *offset* from the host's clock before a pause (the
+//! script calls it the lead), and restores that offset after it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -55,47 +58,49 @@ impl Vm {
         self.note_jump(by_ms).await
     }
 
-    /// Puts a jump on the timeline.
+    /// Records a jump on the cluster's timeline.
     pub(crate) async fn note_jump(&self, by_ms: i64) -> Result<()> {
         self.act(MemberAction::NoteClockJump { by_ms }).await
     }
 
-    /// Prepares the guest for [`Vm::restore_clock_offset`], before the VM stands still.
+    /// Before a pause, makes the guest save its clock's offset for [`Vm::restore_clock_offset`].
     pub(super) async fn save_clock_offset(&self) {
         self.run_with_host_time("note-lead").await;
     }
 
-    /// Moves the guest's clock forward by the time for which the VM stood still, if the clock stood still, too.
-    /// Jumps that the clock had made before stay.
+    /// After a pause, sets the guest's clock to the host's time plus the saved offset.
     pub(super) async fn restore_clock_offset(&self) {
         self.run_with_host_time("restore-lead").await;
     }
 
-    /// Runs `clock.py` and tells it the host's time. A guest that does not answer may
-    /// still be paused and resumed, so a failure is only logged.
-    async fn run_with_host_time(&self, verb: &str) {
+    /// Runs a subcommand of `clock.py` that needs the host's time. A failure is only logged, because it must be
+    /// possible to pause and resume a guest that does not respond.
+    async fn run_with_host_time(&self, subcommand: &str) {
         if !self.is_able(|can| can.clock) {
             return;
         }
-        let told = async {
+
+        let run = async {
             let mut command = self.python(&CLOCK);
-            command.prefer_agent().arg(verb).stdin(Stdio::Piped).stdout(Stdio::Piped);
+            command.prefer_agent().arg(subcommand).stdin(Stdio::Piped).stdout(Stdio::Piped);
             let mut child = command.spawn().await?;
-            let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-            let (Some(mut stdin), Some(mut stdout)) = (stdin, stdout) else {
-                return Err(Error::new(ErrorKind::Internal, "the command has no pipes"));
-            };
-            // If the program ends without a word, its status says why.
+            let no_pipes = || Error::new(ErrorKind::Internal, "the command has no pipes");
+            let mut stdin = child.stdin.take().ok_or_else(no_pipes)?;
+            let mut stdout = child.stdout.take().ok_or_else(no_pipes)?;
+
+            // A time passed as an argument would be stale by the time Python has started. So the program prints a
+            // newline when it is ready, and only then gets the time. If it has exited instead, the read or the write
+            // fails. Both errors are ignored, because the exit status reports the failure.
             if stdout.read_u8().await.is_ok() {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 let line = format!("{}\n", now.as_secs_f64());
-                // A program that is gone by now has a status, too.
                 let _ = stdin.write_all(line.as_bytes()).await;
             }
             drop(stdin);
             child.wait().await
         };
-        match tokio::time::timeout(timeouts::CLOCK_ANSWER, told).await {
+
+        match tokio::time::timeout(timeouts::CLOCK_ANSWER, run).await {
             Ok(Ok(status)) if status.success() => {}
             Ok(Ok(status)) => log::warn!("the clock of {} may be off: {status}", self.name()),
             Ok(Err(e)) => log::warn!("the clock of {} may be off: {}", self.name(), e.report()),

@@ -1,5 +1,8 @@
-//! Owns [`Console`], a conversation with a guest's serial console. It reads the console's file, so a reader that stalls
-//! holds up neither the guest nor other readers. It must not print what the guest writes.
+//! Reads and writes a guest's serial console, either as a whole log or interactively through [`Console`].
+//!
+//! Input goes through the holder. Output is read by polling the console's log file, and each reader keeps its own
+//! offset. A reader that stalls therefore holds up neither the guest nor other readers. The output is untrusted, and
+//! nothing here prints it.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +16,17 @@ use crate::control::message::MemberAction;
 use crate::engine::now;
 use crate::model::request::LogKind;
 
-/// How long a console is read for an expected text, unless the caller sets a limit.
 const DEFAULT_EXPECT_TIMEOUT: Duration = Duration::from_mins(2);
-/// The pauses between looks at a console that is read. A person who types notices longer ones.
+/// The pauses between reads of a silent console. A person who types would notice longer ones.
 const POLL_BACKOFF: Backoff = Backoff::from_millis(2, 30);
-/// How often the reader of a silent console asks whether the VM still runs.
+/// How often the reader of a silent console checks that the VM is still running.
 const STATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The most bytes that are read or sent at once.
+/// The size limit of one read or write.
 const CHUNK_BYTES: usize = 16 << 10;
-/// The most bytes that are kept while a text is expected.
+/// How much unmatched output [`Console::expect`] keeps.
 const PENDING_BYTES_MAX: usize = 64 << 10;
+/// The size limit of [`Vm::console_log`]. The holder deallocates the beginning of a larger log.
+const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// A VM's serial console, returned by [`Vm::console`].
 ///
@@ -45,16 +49,35 @@ const PENDING_BYTES_MAX: usize = 64 << 10;
 #[must_use]
 pub struct Console {
     vm: Vm,
+    /// The position of the next read in the log file.
     offset: u64,
-    /// What was read from the file, and has not been returned yet.
+    /// Output that has been read from the file, but not yet returned.
     pending: Vec<u8>,
     timeout: Duration,
 }
 
 impl Vm {
+    /// Returns the serial console output since the VM last started, up to the last 64 MiB. If the guest wrote more than
+    /// that, all but the last 16 MiB may read as zeros. The output may contain control characters, so pass it through
+    /// [`crate::harmless`] before displaying it.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`] if the log cannot be read. A VM that has never run returns an empty log.
+    pub async fn console_log(&self) -> Result<Vec<u8>> {
+        self.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await
+    }
+
+    /// Returns the path of the file behind [`Vm::console_log`], for programs that want to follow it. Once the file
+    /// exceeds 64 MiB, its oldest part is deallocated and reads as zeros. The path is empty for a VM on a remote host
+    /// ([`Host::connect`](crate::Host::connect)).
+    #[must_use]
+    pub fn console_path(&self) -> std::path::PathBuf {
+        self.engine().console_path(&self.id()).unwrap_or_default()
+    }
+
     /// Opens the guest's serial console. It receives all output from now until the VM stops.
     pub fn console(&self) -> Console {
-        // An engine that does not answer fails the first read, too.
+        // The error can be ignored here: if the engine does not respond, the first read fails too.
         let offset = now(self.log_length(LogKind::Console)).unwrap_or(0);
         Console { vm: self.clone(), offset, pending: Vec::new(), timeout: DEFAULT_EXPECT_TIMEOUT }
     }
@@ -79,9 +102,12 @@ impl Console {
     /// - [`ErrorKind::TimedOut`] if the guest has not read earlier input for a long time.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) -> Result<()> {
         self.vm.able("write to a console", |can| can.console)?;
-        let mut chunks = bytes.as_ref().chunks(CHUNK_BYTES);
-        // Without any bytes the holder still tells whether the VM runs.
-        for chunk in [chunks.next().unwrap_or_default()].into_iter().chain(chunks) {
+        let bytes = bytes.as_ref();
+        if bytes.is_empty() {
+            // Send a request anyway, so that the call still fails if the VM is not running.
+            return self.vm.act(MemberAction::TypeIn { bytes: Vec::new() }).await;
+        }
+        for chunk in bytes.chunks(CHUNK_BYTES) {
             self.vm.act(MemberAction::TypeIn { bytes: chunk.to_vec() }).await?;
         }
         Ok(())
@@ -110,39 +136,46 @@ impl Console {
     ///   include the last console lines.
     pub async fn expect(&mut self, pattern: &str) -> Result<String> {
         let regex = Regex::new(pattern).map_err(|e| {
-            Error::refused(
-                format!("cannot use the pattern {pattern:?}"),
-                "use a valid regular expression",
-            )
-            .source(e)
+            let message = format!("cannot use the pattern {pattern:?}");
+            Error::refused(message, "use a valid regular expression").source(e)
         })?;
-        let (kind, why) =
-            match tokio::time::timeout(self.timeout, self.read_until_match(&regex)).await {
-                Ok(found) => match found? {
-                    Some(text) => return Ok(text),
-                    None => (ErrorKind::NotRunning, "before the VM stopped".to_owned()),
-                },
-                Err(_) => (
-                    ErrorKind::TimedOut,
-                    format!("within {}", humantime::format_duration(self.timeout)),
-                ),
-            };
-        let error = Error::new(kind, format!("the console did not show {pattern:?} {why}"))
+
+        let outcome = tokio::time::timeout(self.timeout, self.read_until_match(&regex)).await;
+        let problem = format!("the console did not show {pattern:?}");
+        let error = match outcome {
+            Ok(Ok(Some(text))) => return Ok(text),
+            Ok(Err(e)) => return Err(e),
+            Ok(Ok(None)) => {
+                Error::new(ErrorKind::NotRunning, format!("{problem} before the VM stopped"))
+            }
+            Err(_) => {
+                let timeout = humantime::format_duration(self.timeout);
+                Error::new(ErrorKind::TimedOut, format!("{problem} within {timeout}"))
+            }
+        };
+        let error = error
             .detail(self.vm.console_tail().await)
             .hint("open the console before the guest writes the text, or use `since_start`");
         Err(self.vm.mine(error))
     }
 
+    /// Returns the output up to the end of the first match, or `None` if the VM stops first.
     async fn read_until_match(&mut self, regex: &Regex) -> Result<Option<String>> {
         loop {
+            // A match or a colour code can span two reads, so all pending output is searched each time.
             let mut text = uncoloured(&String::from_utf8_lossy(&self.pending)).into_owned();
-            if let Some(end) = regex.find(&text).map(|found| found.end()) {
+            let match_end = regex.find(&text).map(|found| found.end());
+            if let Some(end) = match_end {
                 self.pending = text.split_off(end).into_bytes();
                 return Ok(Some(text));
             }
-            self.pending
-                .drain(..self.pending.len().saturating_sub(PENDING_BYTES_MAX - CHUNK_BYTES));
-            // A guest that writes without a pause must not keep the time limit from being seen.
+
+            // Drop the oldest output, so that the next chunk fits within the limit.
+            let excess_bytes = self.pending.len().saturating_sub(PENDING_BYTES_MAX - CHUNK_BYTES);
+            self.pending.drain(..excess_bytes);
+
+            // A timeout can only fire while this future is suspended. If the guest writes without a pause, no read ever
+            // has to wait, so yield explicitly.
             tokio::task::yield_now().await;
             if !self.fill_pending().await? {
                 return Ok(None);
@@ -150,26 +183,36 @@ impl Console {
         }
     }
 
-    /// Waits until more bytes are pending. Returns false if the VM has ended and all were read.
+    /// Waits for more output, and appends it to `pending`. Returns false if the VM has stopped and all its output has
+    /// been read.
     async fn fill_pending(&mut self) -> Result<bool> {
-        let (mut backoff, mut asked, mut runs) = (POLL_BACKOFF, Instant::now(), true);
+        let mut backoff = POLL_BACKOFF;
+        let mut last_state_check = Instant::now();
+        let mut has_stopped = false;
         loop {
             let bytes = self.vm.log(LogKind::Console, &mut self.offset, CHUNK_BYTES as u64).await?;
-            if !bytes.is_empty() || !runs {
+            if !bytes.is_empty() {
                 self.pending.extend_from_slice(&bytes);
-                return Ok(!bytes.is_empty());
+                return Ok(true);
             }
-            if asked.elapsed() > STATE_CHECK_INTERVAL {
-                (runs, asked) = (self.vm.state().await? != State::Stopped, Instant::now());
+            // This is only checked after another read, because the guest may have written just before it stopped.
+            if has_stopped {
+                return Ok(false);
+            }
+
+            if last_state_check.elapsed() > STATE_CHECK_INTERVAL {
+                has_stopped = self.vm.state().await? == State::Stopped;
+                last_state_check = Instant::now();
             }
             backoff.pause().await;
         }
     }
 }
 
-/// The console's next bytes, for `fleetbox logs --follow`. What the host no longer keeps is skipped.
+/// Reads the console from `offset` and advances the offset, for `fleetbox logs --follow`. It skips the beginning of a
+/// large log, which the holder has deallocated.
 pub async fn console_from(vm: &Vm, offset: &mut u64) -> Result<Vec<u8>> {
-    let kept = vm.log_length(LogKind::Console).await?.saturating_sub(super::CONSOLE_BYTES_MAX);
-    *offset = kept.max(*offset);
+    let oldest_kept = vm.log_length(LogKind::Console).await?.saturating_sub(CONSOLE_BYTES_MAX);
+    *offset = oldest_kept.max(*offset);
     vm.log(LogKind::Console, offset, u64::MAX).await
 }

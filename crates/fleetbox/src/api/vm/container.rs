@@ -1,4 +1,8 @@
-//! Owns [`VmContainer`], the handle to the container that a VM runs.
+//! [`VmContainer`], the handle to the container that runs inside a VM.
+//!
+//! The `container` layer installs two programs in the guest along with the container, and this file only calls them.
+//! The *control script* (`guest/container/control.sh`) takes an action such as `start`, `logs` or `healthy`.
+//! `in-container` runs a command inside the container.
 
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -10,7 +14,7 @@ use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::secrets;
 use crate::ssh::Command;
 
-/// The scripts in `guest/` have these paths too.
+// The scripts in `guest/` hard-code these paths too.
 pub(crate) const CONTAINER_DIR: &str = "/var/lib/fleetbox/container";
 pub(crate) const CONTROL_SCRIPT: &str = "/var/lib/fleetbox/container/control";
 pub(crate) const EXEC_PROGRAM: &str = "/usr/local/bin/in-container";
@@ -18,8 +22,9 @@ pub(crate) const EXEC_PROGRAM: &str = "/usr/local/bin/in-container";
 pub(crate) const VOLUMES_DIR: &str = "/var/lib/fleetbox/volumes";
 
 const CONTROL_TIMEOUT: Duration = Duration::from_mins(5);
-/// No verb of the control script exits with this code.
+/// The exit code for "the control script is not installed". No action of the script uses it.
 const EXIT_NO_CONTAINER: i32 = 99;
+// These are arguments of the `logs` action.
 const LOG_LINES_MAX: &str = "100000";
 const LOG_LINES_IN_ERROR: &str = "30";
 
@@ -89,7 +94,8 @@ impl VmContainer {
         self.control_with_transcript("stop").await
     }
 
-    /// Starts the container unless it is running. Use [`wait::healthy`](crate::wait::healthy) to wait until it is ready.
+    /// Starts the container unless it is running. Use [`wait::healthy`](crate::wait::healthy) to wait until it is
+    /// ready.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if the VM has no container.
@@ -97,60 +103,63 @@ impl VmContainer {
         self.control_with_transcript("start").await
     }
 
-    /// Runs a verb, with a row in the test's timeline.
-    async fn control_with_transcript(&self, verb: &str) -> Result<()> {
-        let row = self.vm.session().note(&format!("{verb} the container"));
-        let done = self.control(&[verb]).await.map(drop);
-        if let Some(row) = row {
-            row.finish(done.as_ref().err().map(Error::report));
+    /// Runs an action of the control script, and records it in the test's transcript.
+    async fn control_with_transcript(&self, action: &str) -> Result<()> {
+        let transcript_entry = self.vm.session().note(&format!("{action} the container"));
+        let outcome = self.control(&[action]).await.map(drop);
+        if let Some(entry) = transcript_entry {
+            entry.finish(outcome.as_ref().err().map(Error::report));
         }
-        done
+        outcome
     }
 
-    /// Runs a verb of `guest/container/control.sh`, which must succeed.
-    pub(crate) async fn control(&self, words: &[&str]) -> Result<Output> {
-        let output = self.ask(words).await?;
+    /// Runs the control script, and fails unless it succeeds. The first argument is the action.
+    pub(crate) async fn control(&self, args: &[&str]) -> Result<Output> {
+        let output = self.ask(args).await?;
         if output.status.success() {
             return Ok(output);
         }
-        let error = Error::new(
-            ErrorKind::CommandFailed,
-            format!("the container's `{}` action failed", words[0]),
-        );
-        Err(self.vm.mine(error.because(&format!("{:.2000}", harmless(&output.stderr)))))
+
+        let message = format!("the container's `{}` action failed", args[0]);
+        let reason = format!("{:.2000}", harmless(&output.stderr));
+        Err(self.vm.mine(Error::new(ErrorKind::CommandFailed, message).because(&reason)))
     }
 
-    /// Runs a verb of `guest/container/control.sh`.
-    pub(crate) async fn ask(&self, words: &[&str]) -> Result<Output> {
-        let script = format!(r#"[ -e "$0" ] || exit {EXIT_NO_CONTAINER}; exec sh "$0" "$@""#);
+    /// Runs the control script, and returns its output whatever its exit code is. This suits actions that answer a
+    /// question with that code.
+    pub(crate) async fn ask(&self, args: &[&str]) -> Result<Output> {
+        // A VM without a container has no control script. This wrapper, which gets the script's path as `$0`, tells
+        // that case apart from an action that fails.
+        let wrapper = format!(r#"[ -e "$0" ] || exit {EXIT_NO_CONTAINER}; exec sh "$0" "$@""#);
         let mut command = self.vm.command("sh");
-        command
-            .args(["-c", &script, CONTROL_SCRIPT])
-            .args(words)
-            .sudo()
-            .prefer_agent()
-            .for_fleetbox();
+        command.args(["-c", &wrapper, CONTROL_SCRIPT]).args(args);
+        command.sudo().prefer_agent().for_fleetbox();
+
         let output = command.timeout(CONTROL_TIMEOUT).output().await?;
         if output.status.code() == Some(EXIT_NO_CONTAINER) {
-            return Err(self.vm.mine(
-                Error::new(ErrorKind::NotFound, "the VM has no container")
-                    .hint("create the VM with `container`, or with --container or --compose"),
-            ));
+            let error = Error::new(ErrorKind::NotFound, "the VM has no container")
+                .hint("create the VM with `container`, or with --container or --compose");
+            return Err(self.vm.mine(error));
         }
         Ok(output)
     }
 
-    /// Adds the end of the container's log to an error about it.
+    /// Appends the end of the container's log to an error's detail. If the log cannot be read, the error is unchanged.
     pub(crate) async fn with_log(&self, error: Error) -> Error {
-        let Ok(log) = self.control(&["logs", LOG_LINES_IN_ERROR]).await else { return error };
-        let log = harmless(log.stdout.trim_ascii());
-        let earlier = error.detail_text().map_or_default(|text| format!("{text}\n"));
-        let log = if log.is_empty() {
+        let Ok(output) = self.control(&["logs", LOG_LINES_IN_ERROR]).await else { return error };
+        let log = harmless(output.stdout.trim_ascii());
+        let log_section = if log.is_empty() {
             "its log is empty".to_owned()
         } else {
             format!("its log ends with:\n{log}")
         };
-        let detail = secrets::redacted(&format!("{earlier}{log}"));
+
+        let detail = match error.detail_text() {
+            Some(earlier) => format!("{earlier}\n{log_section}"),
+            None => log_section,
+        };
+        // A container may log its Compose secrets.
+        let detail = secrets::redacted(&detail);
         error.detail(format!("{detail:.8000}"))
     }
 }

@@ -1,4 +1,7 @@
 //! Copies files between the host and a VM.
+//!
+//! The public methods differ only in their limits and in how they treat the destination, so all of them call
+//! [`copy_in`] or [`copy_out`]. `ssh/copy/` does the transfer, and checks what the guest sends.
 
 use std::path::Path;
 
@@ -85,7 +88,8 @@ impl Vm {
     }
 }
 
-/// Every form of [`Vm::copy_to`]. During a setup, the source becomes one of its inputs.
+/// Implements all variants of [`Vm::copy_to`], and those of the CLI. During a setup, the source is recorded as an
+/// input, so that a change to it invalidates the setup's snapshot.
 pub async fn copy_in(
     vm: &Vm,
     host: &Path,
@@ -97,7 +101,7 @@ pub async fn copy_in(
     copy::copy_to(vm.session(), host, guest, user, placement).await.map_err(|e| vm.mine(e))
 }
 
-/// Every form of [`Vm::copy_from`].
+/// Implements all variants of [`Vm::copy_from`], and those of the CLI.
 pub async fn copy_out(
     vm: &Vm,
     guest: &str,

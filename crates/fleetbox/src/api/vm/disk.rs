@@ -1,5 +1,7 @@
-//! Owns faults of a [`Vm`]'s disk: [`VmDisk`], which describes a slow or failing disk, and filling the disk. It must not
-//! know how a backend impairs a disk.
+//! Injects disk faults into a [`Vm`]: a slow or failing disk ([`VmDisk`]), and a full file system ([`Vm::fill_disk`]).
+//!
+//! An *impairment* is a set of limits and errors for one disk. This file validates it and sends it to the holder, whose
+//! backend applies it. Filling a disk needs no backend: a script in the guest allocates a large file.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,14 +16,15 @@ use crate::model::disk::{ROOT, not_durable};
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::{DiskImpairment, NTH_REQUEST_MAX};
 
-/// The file in the guest that [`Vm::fill_disk`] makes.
+/// The guest file with which [`Vm::fill_disk`] takes up the space.
 const FILL_FILE: &str = "/.fleetbox-fill";
-/// The most MiB that are written, rather than reserved, when the disk is filled completely.
+/// How much is written, rather than preallocated, to fill a disk completely. A file system refuses to preallocate its
+/// last blocks.
 const FILL_WRITTEN_MIB: u32 = 32;
 /// No disk serves more requests, and QEMU's own limit is not much higher.
 const IOPS_MAX: u64 = 10_000_000;
 const KIB_PER_S_MAX: u64 = 1 << 30;
-/// QEMU flushes when it pauses a guest, and must answer in time.
+/// QEMU flushes the disks when it pauses a guest. With a longer delay, it would not respond to that request in time.
 const FLUSH_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// A handle for injecting faults into one of a VM's disks, returned by [`Vm::disk`]. Configure how the disk should slow
@@ -47,6 +50,7 @@ const FLUSH_DELAY_MAX: Duration = Duration::from_secs(10);
 pub struct VmDisk {
     vm: Vm,
     name: String,
+    /// The controller of a multipath disk to impair, or `None` for all.
     controller: Option<usize>,
     impairment: DiskImpairment,
 }
@@ -61,7 +65,8 @@ impl VmDisk {
         if self.name == ROOT {
             return Ok("/dev/vda".to_owned());
         }
-        Ok(now(self.vm.placed_disk(&self.name))?.disk.guest_path())
+        let placed = now(self.vm.placed_disk(&self.name))?;
+        Ok(placed.disk.guest_path())
     }
 
     /// Impairs only one controller of a [multipath](crate::Disk::multipath) disk: 0 or 1. Default: both.
@@ -100,8 +105,8 @@ impl VmDisk {
         self
     }
 
-    /// Makes one write fail with an I/O error: the `nth` that the disk receives from now on, from 1 to 10,000. The write
-    /// changes nothing on the disk.
+    /// Makes one write fail with an I/O error: the `nth` that the disk receives from now on, from 1 to 10,000. The
+    /// write changes nothing on the disk.
     ///
     /// Requests are counted as the guest's kernel sends them, including those of the file system's journal. The count
     /// restarts if the VM is powered on again. This cannot be combined with other errors on the same disk, and does not
@@ -111,8 +116,8 @@ impl VmDisk {
         self
     }
 
-    /// Like [`VmDisk::fail_write`], but for a flush. The unflushed writes stay in the disk's cache. A flush that follows
-    /// no write is not counted. This requires QEMU.
+    /// Like [`VmDisk::fail_write`], but for a flush. The unflushed writes stay in the disk's cache. A flush that
+    /// follows no write is not counted. This requires QEMU.
     pub fn fail_flush(mut self, nth: u64) -> Self {
         self.impairment.fail_flush = Some(nth);
         self
@@ -158,11 +163,40 @@ impl VmDisk {
     /// - [`ErrorKind::NotFound`] if the VM has no disk with this name.
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn apply(self) -> Result<FaultGuard> {
+        self.validate().await?;
+
         let Self { vm, name, controller, impairment } = self;
-        check(&impairment).map_err(|e| vm.mine(e))?;
+        // In the holder's protocol, the root disk has no name.
+        let name = if name == ROOT { None } else { Some(name) };
+        let fault =
+            FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
+        let guard = FaultGuard::cause(vm.inner.client.clone(), fault.clone(), None)
+            .await
+            .map_err(|e| vm.mine(e))?;
+
+        // The holder may be from an earlier release, which silently ignores the fields that it does not know. The test
+        // would then run without its fault. So read the active faults back, and look for exactly this one.
+        let uses_newer_fields = impairment.fails_once() || impairment.bad_sector.is_some();
+        if uses_newer_fields {
+            let active_faults = vm.inner.client.faults().await?;
+            if !active_faults.iter().any(|active| active.what == fault) {
+                let message = "an earlier release of fleetbox runs this VM";
+                let error = Error::new(ErrorKind::ProtocolMismatch, message)
+                    .hint("stop the VMs of its cluster, and start them again");
+                return Err(vm.mine(error));
+            }
+        }
+        Ok(guard)
+    }
+
+    /// Checks that the impairment is valid, and that this disk and the VM's backend support it.
+    async fn validate(&self) -> Result<()> {
+        let Self { vm, name, controller, impairment } = self;
+        check(impairment).map_err(|e| vm.mine(e))?;
         vm.able("impair a disk", |can| can.disk_faults)?;
+
         if impairment.flush_delay.is_some() {
-            vm.durable_disks(Some(&name)).await?;
+            vm.durable_disks(Some(name.as_str())).await?;
             if controller.is_some() {
                 return Err(vm.mine(Error::refused(
                     "both controllers share the disk's cache",
@@ -170,41 +204,26 @@ impl VmDisk {
                 )));
             }
         }
-        let name = (name != ROOT).then_some(name);
-        let controllers = match &name {
-            Some(name) => vm.placed_disk(name).await?.disk.controllers(),
-            None => 1,
-        };
-        if let Some(number) = controller.filter(|number| *number >= controllers) {
+
+        let controller_count =
+            if name.as_str() == ROOT { 1 } else { vm.placed_disk(name).await?.disk.controllers() };
+        if let Some(number) = *controller
+            && number >= controller_count
+        {
             let message = format!("the disk has no controller {number}");
-            return Err(
-                vm.mine(Error::refused(message, "a multipath disk has controllers 0 and 1"))
-            );
+            let hint = "a multipath disk has controllers 0 and 1";
+            return Err(vm.mine(Error::refused(message, hint)));
         }
-        if impairment.fails_once() && controllers > 1 {
+        if impairment.fails_once() && controller_count > 1 {
             let message = "the requests of a multipath disk cannot be counted";
             return Err(vm.mine(Error::refused(message, "use a disk with one controller")));
         }
+
         if impairment.fail_flush.is_some() {
-            // Apple's framework sends no flushes.
+            // This excludes the `vz` backend, because Apple's framework sends no flushes to the disk.
             vm.able("fail a flush", |can| can.disk_loss)?;
         }
-        let fault =
-            FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
-        let guard = FaultGuard::cause(vm.inner.client.clone(), fault.clone(), None)
-            .await
-            .map_err(|e| vm.mine(e))?;
-        // The holder of an earlier release ignores the fields that it does not know.
-        if (impairment.fails_once() || impairment.bad_sector.is_some())
-            && vm.inner.client.faults().await?.iter().all(|active| active.what != fault)
-        {
-            let error = Error::new(
-                ErrorKind::ProtocolMismatch,
-                "an earlier release of fleetbox runs this VM",
-            );
-            return Err(vm.mine(error.hint("stop the VMs of its cluster, and start them again")));
-        }
-        Ok(guard)
+        Ok(())
     }
 }
 
@@ -219,17 +238,30 @@ impl Vm {
         }
     }
 
-    /// The names of the durable disks. It is an error if there is none, or if the `needed` one is not among them.
-    pub(crate) async fn durable_disks(&self, needed: Option<&str>) -> Result<Vec<String>> {
+    /// Returns the names of the VM's attached durable disks. Fails if there are none, or if `required` is not among
+    /// them.
+    pub(crate) async fn durable_disks(&self, required: Option<&str>) -> Result<Vec<String>> {
         self.able("lose unflushed writes", |can| can.disk_loss)?;
         let record = self.current_record().await?;
-        let extra =
-            record.attached_disks().filter(|it| it.disk.durable).map(|it| it.name.to_string());
-        let all: Vec<_> = extra.chain(record.spec.durable.then(|| ROOT.to_owned())).collect();
-        if all.iter().any(|name| needed.is_none_or(|needed| needed == name)) {
-            return Ok(all);
+
+        let mut names = Vec::new();
+        for placed in record.attached_disks() {
+            if placed.disk.durable {
+                names.push(placed.name.to_string());
+            }
         }
-        Err(self.mine(not_durable(needed.unwrap_or(ROOT))))
+        if record.spec.durable {
+            names.push(ROOT.to_owned());
+        }
+
+        let is_satisfied = match required {
+            Some(required) => names.iter().any(|name| name == required),
+            None => !names.is_empty(),
+        };
+        if !is_satisfied {
+            return Err(self.mine(not_durable(required.unwrap_or(ROOT))));
+        }
+        Ok(names)
     }
 
     /// Heals all faults injected through [`Vm::disk`] by any process, including [kept](FaultGuard::keep) faults, and
@@ -243,6 +275,7 @@ impl Vm {
         let vm = self.inner.record.name.clone();
         let healed = self.inner.client.heal(FaultFilter::Disk { vm }).await;
         healed.map_err(|e| self.mine(e))?;
+
         if !self.is_able(|can| can.disk_fill) {
             return Ok(());
         }
@@ -278,18 +311,16 @@ impl Vm {
     pub async fn fill_disk(&self, left_mib: u32) -> Result<()> {
         self.able("fill a disk", |can| can.disk_fill)?;
         let mut fill = self.script(guest::faults::FILL_DISK);
-        fill.args([FILL_FILE, &left_mib.to_string(), &FILL_WRITTEN_MIB.to_string()])
-            .sudo()
-            .prefer_agent()
-            .run()
-            .await
-            .map(drop)
+        fill.args([FILL_FILE, &left_mib.to_string(), &FILL_WRITTEN_MIB.to_string()]);
+        fill.sudo().prefer_agent().run().await.map(drop)
     }
 }
 
+/// Rejects an impairment that is invalid on any disk. Fault plans and crash tests also call this, before they have a
+/// VM.
 pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
-    if let Some(delay) =
-        impairment.flush_delay.filter(|delay| delay.is_zero() || *delay > FLUSH_DELAY_MAX)
+    if let Some(delay) = impairment.flush_delay
+        && (delay.is_zero() || delay > FLUSH_DELAY_MAX)
     {
         let message = format!("a flush cannot be delayed by {}", humantime::format_duration(delay));
         return Err(Error::refused(message, "use a nonzero delay of at most 10s"));
@@ -300,31 +331,36 @@ pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
             "limit IOPS or throughput, or make reads or writes fail",
         ));
     }
-    if let Some(nth) = impairment.fail_write.or(impairment.fail_flush) {
-        let has_both = impairment.fail_write.is_some() && impairment.fail_flush.is_some();
-        if has_both || impairment.read_errors || impairment.write_errors {
-            let message = "a single failing request cannot be combined with other errors";
-            return Err(Error::refused(message, "choose one kind of error"));
-        }
-        if !(1..=NTH_REQUEST_MAX).contains(&nth) {
-            return Err(Error::refused(
-                format!("request {nth} cannot be made to fail"),
-                format!("use 1 to {NTH_REQUEST_MAX}"),
-            ));
-        }
+    check_single_failure(impairment)?;
+    check_rate_limit(impairment.iops, IOPS_MAX, "requests")?;
+    check_rate_limit(impairment.kib_per_s, KIB_PER_S_MAX, "KiB")
+}
+
+/// Checks the options that make only the nth write or flush fail.
+fn check_single_failure(impairment: &DiskImpairment) -> Result<()> {
+    let Some(nth) = impairment.fail_write.or(impairment.fail_flush) else { return Ok(()) };
+    let has_both = impairment.fail_write.is_some() && impairment.fail_flush.is_some();
+    if has_both || impairment.read_errors || impairment.write_errors {
+        let message = "a single failing request cannot be combined with other errors";
+        return Err(Error::refused(message, "choose one kind of error"));
     }
-    for (what, limit, max) in
-        [("requests", impairment.iops, IOPS_MAX), ("KiB", impairment.kib_per_s, KIB_PER_S_MAX)]
+    if !(1..=NTH_REQUEST_MAX).contains(&nth) {
+        return Err(Error::refused(
+            format!("request {nth} cannot be made to fail"),
+            format!("use 1 to {NTH_REQUEST_MAX}"),
+        ));
+    }
+    Ok(())
+}
+
+fn check_rate_limit(limit: Option<u64>, max: u64, unit: &str) -> Result<()> {
+    if let Some(limit) = limit
+        && !(1..=max).contains(&limit)
     {
-        if limit.is_some_and(|limit| !(1..=max).contains(&limit)) {
-            return Err(Error::refused(
-                format!(
-                    "a disk cannot have a limit of {} {what} per second",
-                    limit.unwrap_or_default()
-                ),
-                format!("use 1 to {max}; to stop the disk, make reads and writes fail"),
-            ));
-        }
+        return Err(Error::refused(
+            format!("a disk cannot have a limit of {limit} {unit} per second"),
+            format!("use 1 to {max}; to stop the disk, make reads and writes fail"),
+        ));
     }
     Ok(())
 }

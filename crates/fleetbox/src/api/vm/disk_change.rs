@@ -1,4 +1,7 @@
-//! Owns changing the disks of a running [`Vm`]: attaching, detaching and growing them. It must not know their files.
+//! Attaches, detaches and grows the disks of a running [`Vm`].
+//!
+//! The engine changes the disk files and the VM's hardware. This file then does the guest's part: it waits for a new
+//! device to appear, or grows the partition and file system.
 
 use std::time::Duration;
 
@@ -8,10 +11,10 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::caller::FromCaller;
 use crate::model::disk::{Disk, PlacedDisk, ROOT};
 
-/// How long a guest may take to show a disk that was attached, and the pause between its looks.
+/// How long an attached disk may take to appear in the guest.
 const DEVICE_TIMEOUT: Duration = Duration::from_mins(1);
 const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Grows the root partition and its file system in the way of the first boot.
+/// Grows the root partition and its file system, by running the cloud-init modules that did so at the first boot.
 const GROW_ROOT_SCRIPT: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";
 
 impl Vm {
@@ -45,20 +48,31 @@ impl Vm {
         if let Some(file) = disk.host_file() {
             InputRecorder::note_copy(self, file);
         }
-        let (sent_disk, sent) =
+
+        // If the host is remote, it first needs a copy of the disk's source file.
+        let (sent_disk, uploads) =
             self.engine().send_disk(FromCaller::argument(&disk), self.record().spec.arch).await?;
-        self.engine().attach_disk(self.id(), sent_disk, sent).await.map_err(|e| self.mine(e))?;
-        let (path, pause) = (disk.guest_path(), DEVICE_POLL_INTERVAL.as_secs_f64());
-        // The link appears with the first of two controllers.
-        let both = match disk.controllers() {
+        self.engine().attach_disk(self.id(), sent_disk, uploads).await.map_err(|e| self.mine(e))?;
+        self.wait_for_device(&disk).await
+    }
+
+    /// Waits until the guest has found a newly attached disk, and returns its device path.
+    async fn wait_for_device(&self, disk: &Disk) -> Result<String> {
+        let path = disk.guest_path();
+        // udev creates the link as soon as the first controller of a multipath disk appears. Each controller is a block
+        // device with the same World Wide Name, so count those to wait for all of them.
+        let and_all_controllers = match disk.controllers() {
             1 => String::new(),
-            all => format!(
-                " && [ $(lsblk -dno WWN | grep -c {:016x}) = {all} ]",
+            count => format!(
+                " && [ $(lsblk -dno WWN | grep -c {:016x}) = {count} ]",
                 disk.world_wide_name()
             ),
         };
-        let mut waiting = self.shell(format!("until [ -b {path} ]{both}; do sleep {pause}; done"));
-        waiting.timeout(DEVICE_TIMEOUT).run().await.map_err(|e| {
+        let pause_s = DEVICE_POLL_INTERVAL.as_secs_f64();
+        let script = format!("until [ -b {path} ]{and_all_controllers}; do sleep {pause_s}; done");
+
+        let mut command = self.shell(script);
+        command.timeout(DEVICE_TIMEOUT).run().await.map_err(|e| {
             self.mine(e.within(format!("{path} did not appear in the guest"))).hint(
                 "the guest needs udev, CONFIG_HOTPLUG_PCI_ACPI and a driver for the disk's bus",
             )
@@ -97,28 +111,31 @@ impl Vm {
         self.shell(GROW_ROOT_SCRIPT).sudo().prefer_agent().run().await.map(drop)
     }
 
-    async fn check_can_change_disks(&self, what: &str) -> Result<()> {
-        self.able(what, |can| can.disks)?;
+    /// Fails unless the backend can change disks and the VM is running. `action` completes the message "cannot …".
+    async fn check_can_change_disks(&self, action: &str) -> Result<()> {
+        self.able(action, |can| can.disks)?;
         match self.state().await? {
             State::Running => Ok(()),
             State::Stopped => Err(Error::not_running(self.name())),
             State::Paused => {
-                let error = Error::new(
-                    ErrorKind::Conflict,
-                    format!("cannot {what} while the VM is paused"),
-                );
-                Err(self.mine(error.hint("resume it first")))
+                let message = format!("cannot {action} while the VM is paused");
+                Err(self.mine(Error::new(ErrorKind::Conflict, message).hint("resume it first")))
             }
         }
     }
 
+    /// Looks up an extra disk, attached or not, in the VM's current record.
     pub(super) async fn placed_disk(&self, name: &str) -> Result<PlacedDisk> {
         let disks = self.current_record().await?.placed_disks;
-        disks.iter().find(|placed| placed.name.as_str() == name).cloned().ok_or_else(|| {
-            let names: Vec<&str> =
-                [ROOT].into_iter().chain(disks.iter().map(|disk| disk.name.as_str())).collect();
-            let error = Error::new(ErrorKind::NotFound, format!("there is no extra disk {name:?}"));
-            self.mine(error.hint(format!("available disks: {}", names.join(", "))))
-        })
+        if let Some(placed) = disks.iter().find(|placed| placed.name.as_str() == name) {
+            return Ok(placed.clone());
+        }
+
+        let mut names = vec![ROOT];
+        for placed in &disks {
+            names.push(placed.name.as_str());
+        }
+        let error = Error::new(ErrorKind::NotFound, format!("there is no extra disk {name:?}"));
+        Err(self.mine(error.hint(format!("available disks: {}", names.join(", ")))))
     }
 }

@@ -1,4 +1,7 @@
-//! Owns [`Vm::dump_memory`]. It must not read the dump.
+//! [`Vm::dump_memory`], which saves a guest's memory for a kernel debugger.
+//!
+//! This process creates the file, and passes its descriptor to the holder, which has the VMM fill it. Nothing here
+//! reads the dump.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -29,17 +32,20 @@ impl Vm {
     pub async fn dump_memory(&self, path: impl AsRef<Path>) -> Result<()> {
         self.able("dump memory", |can| can.debug)?;
         let path = path.as_ref();
-        let failed = |e| self.mine(Error::io("write", path, e));
-        // A device or a pipe must not be replaced.
-        if path.metadata().is_ok_and(|there| !there.is_file()) {
-            return Err(failed(std::io::Error::other("it is not a regular file")));
+        let write_error = |e| self.mine(Error::io("write", path, e));
+        // The final rename would replace a device or a pipe, rather than write to it.
+        if path.metadata().is_ok_and(|existing| !existing.is_file()) {
+            return Err(write_error(std::io::Error::other("it is not a regular file")));
         }
-        let make = || tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path));
-        let file = user::as_invoking(make).flatten().map_err(failed)?;
+
+        // Dump into a temporary file in the same directory, so that `path` only ever contains a complete dump. Under
+        // sudo, the file is created and renamed with the rights of the invoking user.
+        let create = || tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path));
+        let file = user::as_invoking(create).flatten().map_err(write_error)?;
         let dumped = self.inner.client.dump_memory(&self.inner.record.name, file.as_fd()).await;
         dumped.map_err(|e| self.mine(e))?;
-        user::as_invoking(|| file.persist(path).map(drop).map_err(|e| e.error))
-            .flatten()
-            .map_err(failed)
+
+        let rename = || file.persist(path).map(drop).map_err(|e| e.error);
+        user::as_invoking(rename).flatten().map_err(write_error)
     }
 }

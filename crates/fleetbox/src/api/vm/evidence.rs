@@ -1,45 +1,21 @@
-//! Owns the evidence about a [`Vm`] for someone who investigates a failure: logs and properties. It must not ask
-//! the guest.
+//! Reads the logs and properties of a [`Vm`] that help to investigate a failure.
+//!
+//! Everything comes from the host's files through the engine. Nothing here contacts the guest, so it also works for a
+//! VM that has hung or stopped.
 
 use super::Vm;
 use crate::base::error::Result;
 use crate::base::untrusted::credentials::without_credentials;
-use crate::control::message::MemberAction;
 use crate::engine::answer::LogPiece;
 use crate::model::request::LogKind;
 
 impl Vm {
-    /// Keeps the VM running after its last handle is gone, as if it had been started
-    /// [detached](crate::VmBuilder::detached). It then runs until you stop it. Does nothing if the VM is already
-    /// detached.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
-    ///
-    /// ```no_run
-    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
-    /// vm.detach().await?;
-    /// println!("inspect it with: fleetbox ssh {}", vm.name());
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn detach(&self) -> Result<()> {
-        self.engine().keep_disk(self.id()).await.map_err(|e| self.mine(e))?;
-        self.act(MemberAction::Detach).await
-    }
-
-    /// Makes the VM and this handle behave as if the VM had been started detached.
-    pub(crate) async fn become_detached(&self) -> Result<()> {
-        self.inner.detached.store(true, std::sync::atomic::Ordering::Relaxed);
-        self.act(MemberAction::Detach).await
-    }
-
     pub(crate) async fn log_length(&self, log: LogKind) -> Result<u64> {
         self.engine().log_length(self.id(), log).await.map_err(|e| self.mine(e))
     }
 
-    /// The next bytes of a log, at most `max`; moves the offset behind them. A log that is shorter than the offset was started
-    /// again, and is read from its beginning.
+    /// Reads up to `max` bytes of a log from `offset`, and advances the offset. If the log is shorter than the offset,
+    /// it has been started again, and is read from its beginning.
     pub(crate) async fn log(&self, log: LogKind, offset: &mut u64, max: u64) -> Result<Vec<u8>> {
         let piece = self.engine().log(self.id(), log, *offset, max).await;
         let LogPiece { bytes, end } = piece.map_err(|e| self.mine(e))?;
@@ -47,24 +23,27 @@ impl Vm {
         Ok(bytes)
     }
 
+    /// Reads the last `bytes_max` bytes of a log, or all of it if it is shorter.
     pub(crate) async fn log_end(&self, log: LogKind, bytes_max: u64) -> Result<Vec<u8>> {
-        let (mut offset, mut all) =
-            (self.log_length(log).await?.saturating_sub(bytes_max), Vec::new());
+        let mut offset = self.log_length(log).await?.saturating_sub(bytes_max);
+        let mut tail = Vec::new();
+        // The engine may return less than was requested. The limit also ends the loop for a log that keeps growing.
         loop {
-            let bytes = self.log(log, &mut offset, bytes_max - all.len() as u64).await?;
-            all.extend_from_slice(&bytes);
-            if bytes.is_empty() || all.len() as u64 >= bytes_max {
-                return Ok(all);
+            let remaining_bytes = bytes_max - tail.len() as u64;
+            let bytes = self.log(log, &mut offset, remaining_bytes).await?;
+            tail.extend_from_slice(&bytes);
+            if bytes.is_empty() || tail.len() as u64 >= bytes_max {
+                return Ok(tail);
             }
         }
     }
 
-    /// The console's last lines, for an error.
+    /// The console's last lines, for an error's detail. If they cannot be read, the text says why.
     pub(crate) async fn console_tail(&self) -> String {
         self.engine().console_tail(self.id()).await.unwrap_or_else(|e| format!("(no console: {e})"))
     }
 
-    /// The properties that the VM was created with.
+    /// The properties that the VM was created with, as labels and values for the failure bundle.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let record = &self.inner.record;
         vec![

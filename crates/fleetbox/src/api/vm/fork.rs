@@ -1,5 +1,6 @@
-//! Owns [`Snapshot::fork`], which describes a VM that is made from a snapshot. It must not restore the VM: its
-//! start does.
+//! [`Snapshot::fork`], which returns a builder for a new VM that is restored from a snapshot.
+//!
+//! The builder begins with the saved VM's spec, on the snapshot's host. Nothing is restored until it is started.
 
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
@@ -29,7 +30,7 @@ impl Snapshot {
         Ok(builder.restored(&member.record.spec, origin))
     }
 
-    /// The origin for a fork of the snapshot's VM `vm`.
+    /// Returns the origin of a start request that forks the saved VM `vm`. Fails for a golden snapshot.
     pub(crate) fn origin(&self, vm: &Name) -> Result<Origin> {
         if self.is_golden() {
             return Err(Error::refused(

@@ -1,4 +1,7 @@
-//! Owns [`VmInfo`] and [`State`]. It must not change anything.
+//! [`VmInfo`] and [`State`], the read-only description of a VM that `Vm::info` and `fleetbox ls` return.
+//!
+//! The configuration comes from the VM's stored record, and the state from its holder. The serialized field names are
+//! the CLI's JSON output, so they must not change. Nothing here does I/O.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -119,7 +122,8 @@ pub struct VmInfo {
 }
 
 impl VmInfo {
-    /// Drops what only has a meaning on a remote host. A program would otherwise use it as a local address or process.
+    /// Sets the host. For a remote host, this also clears the addresses and the process ID that are only valid there,
+    /// because a program would use them as if they were local.
     pub(crate) fn on_host(self, host: Option<String>) -> Self {
         if host.is_none() {
             return self;
@@ -168,7 +172,7 @@ impl NicInfo {
     }
 }
 
-/// Joins the facts from a VM's record with its holder's status.
+/// Combines a VM's record with its holder's status, which is `None` if the cluster has no holder.
 pub(crate) fn vm_info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
     let running = status.and_then(|status| status.running(&record.name));
     let state = match running {
@@ -176,7 +180,9 @@ pub(crate) fn vm_info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInf
         Some(_) => State::Running,
         None => State::Stopped,
     };
-    let holder_pid = running.and(status).and_then(|status| status.pid);
+    // A stopped VM has no holder of its own, even if one is running for other members of its cluster.
+    let holder_pid = if running.is_some() { status.and_then(|status| status.pid) } else { None };
+
     VmInfo {
         name: record.name.to_string(),
         cluster: record.cluster.to_string(),

@@ -1,4 +1,7 @@
-//! Finds the recorder of the setup that is preparing a VM.
+//! Connects a VM to the [`InputRecorder`] of the setup that is preparing it.
+//!
+//! A setup's snapshot may only be reused while the host files that the setup used are unchanged. So every method that
+//! sends a host file to a guest calls [`InputRecorder::note_copy`], which does nothing outside a setup.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,16 +12,16 @@ use crate::api::inputs::{InputExtent, InputPath, InputRecorder, SetupRead};
 use crate::base::mutex::unpoisoned;
 use crate::model::spec::Name;
 
-/// The setups that run in this process, by cluster. A setup can get further handles to its VMs, for example from
-/// `Vm::cluster`, so a recorder cannot be a field of the handle.
+/// The recorders of the setups that are running in this process, by cluster name. A recorder cannot be a field of the
+/// handle, because a setup can get independent handles to its VMs, for example from `Vm::cluster`.
 static RECORDERS: Mutex<BTreeMap<Name, Weak<InputRecorder>>> = Mutex::new(BTreeMap::new());
 
 impl InputRecorder {
-    /// Receives the reads for this VM's cluster, until the recorder is dropped.
+    /// Registers this recorder for all VMs of `vm`'s cluster, until the recorder is dropped.
     pub(crate) fn attach(self: &Arc<Self>, vm: &Vm) {
-        let mut running = unpoisoned(&RECORDERS);
-        running.retain(|_, recorder| recorder.strong_count() > 0);
-        running.insert(vm.record().cluster.clone(), Arc::downgrade(self));
+        let mut recorders = unpoisoned(&RECORDERS);
+        recorders.retain(|_, recorder| recorder.strong_count() > 0);
+        recorders.insert(vm.record().cluster.clone(), Arc::downgrade(self));
     }
 
     /// The recorder of the setup that is preparing this VM, if there is one.
@@ -26,7 +29,7 @@ impl InputRecorder {
         unpoisoned(&RECORDERS).get(&vm.record().cluster)?.upgrade()
     }
 
-    /// If a setup is preparing the VM, makes it depend on a path that is about to be sent there.
+    /// If a setup is preparing the VM, records that it depends on `host`, a path that is about to be sent to the guest.
     pub(crate) fn note_copy(vm: &Vm, host: &Path) {
         if let Some(recorder) = Self::of(vm) {
             recorder.add(SetupRead::Path(InputPath {

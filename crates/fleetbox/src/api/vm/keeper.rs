@@ -1,4 +1,8 @@
-//! Owns the calls by which the command `fleetbox` keeps its connections, and runs commands over them.
+//! The functions with which the CLI shares one SSH connection between its invocations, and runs commands over it.
+//!
+//! Each `fleetbox` command is a new process, which would have to log in again. A *keeper* is a background process that
+//! keeps the connection open instead. `engine/keeper.rs` implements it, and these functions expose it through
+//! `__private`.
 
 use super::Vm;
 use crate::base::error::Result;
@@ -6,8 +10,8 @@ use crate::model::agent::Via;
 use crate::ssh::attached::{self, LocalStreams};
 use crate::ssh::{Child, Command};
 
-/// Makes the handle's commands use the kept connection. `keeper` is a process that calls [`keep_connection`]; without one
-/// the kept connection is given up.
+/// Routes the handle's commands through the VM's keeper. If none is running, `keeper` is the command that starts one;
+/// it must call [`keep_connection`]. With `None`, the existing keeper is abandoned, and later commands log in again.
 pub fn share_connection(vm: &Vm, keeper: Option<tokio::process::Command>) -> Result<()> {
     match keeper {
         Some(keeper) => vm.engine().use_keeper(vm.record(), vm.session(), keeper),
@@ -15,22 +19,22 @@ pub fn share_connection(vm: &Vm, keeper: Option<tokio::process::Command>) -> Res
     }
 }
 
-/// Makes the handle's commands use the kept connection, if an earlier command has left one.
+/// Routes the handle's commands through the VM's keeper if one is already running. It never starts one.
 pub fn reuse_connection(vm: &Vm) -> Result<()> {
     vm.engine().join_keeper(vm.record(), vm.session())
 }
 
-/// The way that the handle's commands take.
+/// Returns whether the handle's commands use SSH or the agent.
 pub fn via_of(vm: &Vm) -> Via {
     vm.session().via()
 }
 
-/// Keeps the VM's connection for other processes.
+/// Runs this process as the VM's keeper, until it has been idle for a while or the VM stops.
 pub async fn keep_connection(vm: &Vm) -> Result<()> {
     vm.engine().keep(vm.record(), vm.session()).await
 }
 
-/// Starts a command of this VM in place of a local process.
+/// Starts a guest command that stands in for a local process, with `streams` as its standard streams.
 pub async fn spawn_attached(
     vm: &Vm,
     command: &mut Command,
@@ -39,7 +43,7 @@ pub async fn spawn_attached(
     if vm.is_able(|can| can.guest) {
         attached::spawn(command, streams).await
     } else {
-        // A fake guest must see a command's text, to replace the paths of fixtures.
+        // The fake backend runs commands on the host. It must see a command's text to rewrite the paths of fixtures.
         command.spawn().await
     }
 }

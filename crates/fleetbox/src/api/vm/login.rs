@@ -1,4 +1,7 @@
-//! Checks whether a guest accepts a new SSH login, which a connection that is already open cannot show.
+//! Checks whether a guest accepts a new SSH login.
+//!
+//! A setup can break logins without noticing, because its own connection is already open. Every fork of its snapshot
+//! needs a new login, so this check runs at the end of a setup.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +11,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::agent::Via;
 use crate::ssh::lockout;
 
-/// sshd locks out a host that fails too often (`PerSourcePenalties`).
+/// The pauses are long because sshd locks out a client that fails too often (`PerSourcePenalties`).
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(1_000, 5_000);
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(3);
 
@@ -16,26 +19,35 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(3);
 const SSHD_RESTART_GRACE: Duration = Duration::from_secs(10);
 
 impl Vm {
-    /// Runs a command on a connection of its own. Only a VM that needs SSH waits for a lockout to end.
+    /// Runs a command over a new SSH connection, and retries for a few seconds if sshd may only be restarting.
     pub(crate) async fn try_new_login(&self) -> Result<()> {
         if !self.is_able(|can| can.guest) {
             return Ok(());
         }
+
         let began = Instant::now();
         let mut backoff = RETRY_BACKOFF;
         let needs_login = self.session().via() == Via::Ssh;
-        let may_pass = |error: &Error| {
-            // A login that succeeds, but runs no command, has nothing to do with a restart.
-            error.kind() != ErrorKind::CommandFailed && (needs_login || lockout::was_restart(error))
-        };
         loop {
+            // An independent handle has a session of its own, so it cannot reuse this handle's connection.
             let fresh = Self::found(self.engine(), self.record().clone())?.via(Via::Ssh);
-            match fresh.command("true").timeout(COMMAND_TIMEOUT).run().await {
-                Err(e) if may_pass(&e) && began.elapsed() < SSHD_RESTART_GRACE => {
-                    backoff.pause().await;
-                }
-                outcome => return outcome.map(drop),
+            let outcome = fresh.command("true").timeout(COMMAND_TIMEOUT).run().await;
+            let Err(error) = outcome else { return Ok(()) };
+
+            if !is_worth_retrying(&error, needs_login) || began.elapsed() >= SSHD_RESTART_GRACE {
+                return Err(error);
             }
+            backoff.pause().await;
         }
     }
+}
+
+fn is_worth_retrying(error: &Error, needs_login: bool) -> bool {
+    // sshd accepted the login but did not run the command, so it was not restarting.
+    if error.kind() == ErrorKind::CommandFailed {
+        return false;
+    }
+    // A VM that is used through the agent may have locked SSH out on purpose. It is only worth the delay if the agent
+    // has seen that sshd was restarting.
+    needs_login || lockout::was_restart(error)
 }

@@ -1,5 +1,25 @@
-//! Owns [`Vm`], the handle to one VM. Its methods are spread over the files in `vm/`. It must not do the work
-//! itself: every method calls the module that does.
+//! [`Vm`], the handle to one VM. This file creates and releases handles, and contains the basics that the other files
+//! in this directory share. Each of those adds the methods for one topic.
+//!
+//! A handle does little work itself. A method passes its request to one of three places:
+//!
+//! - The *engine* manages everything that is stored: starts, records, disks, snapshots and logs.
+//! - The *client* talks to the cluster's holder, which runs the VMM and the network: pauses, resets, faults and
+//!   sockets.
+//! - The *session* runs commands and copies in the guest, over SSH or through the guest agent.
+//!
+//! A typical method checks a capability of the backend with `Vm::able`, makes its request, and adds the VM's label to
+//! any error with `Vm::mine`. A handle that started its VM also owns a *hold*: a connection to the holder that keeps a
+//! VM running unless it is detached.
+//!
+//! A VM's life begins in `builder`, or in `fork` for a saved VM. From there:
+//!
+//! - `copy`, `collect`, `network`, `console` and `container` reach into the guest. `programs` starts fleetbox's own
+//!   guest programs, `login` tests a fresh SSH login, and `keeper` shares a connection between CLI commands.
+//! - `power`, `clock`, `disk` and `damage` inject faults. `disk_change` attaches and grows disks, `recording` records
+//!   their writes, and `snapshot` saves and reverts the VM.
+//! - `info`, `evidence`, `boot_report`, `boot_units` and `dump` describe the VM.
+//! - `watcher` and `inputs` connect it to a test's health check and setup.
 
 pub(crate) mod boot_units;
 pub(crate) mod builder;
@@ -27,13 +47,10 @@ pub(crate) mod watcher;
 mod inputs;
 
 use std::ffi::OsStr;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd;
+use std::net::IpAddr;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-
-use tokio::net::TcpStream;
 
 use self::builder::VmBuilder;
 use self::builder::fallback::BackendChoice;
@@ -41,23 +58,22 @@ pub(crate) use self::clock::JUMP_MS_MAX;
 pub use self::console::{Console, console_from};
 pub use self::disk::VmDisk;
 use self::info::{State, VmInfo};
+pub use self::network::pass_connection;
 use self::watcher::LogWatcher;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;
 use crate::base::timings::Timings;
 use crate::control::client::Client;
+use crate::control::message::MemberAction;
 use crate::engine::answer::Launched;
 use crate::engine::held::{FoundWatch, WatchedHold};
 use crate::engine::{Engine, HostPool, now};
 use crate::model::agent::Via;
+use crate::model::machine::{Backend, Capabilities};
 use crate::model::record::{VmId, VmRecord};
-use crate::model::request::LogKind;
 use crate::model::spec::Name;
 use crate::ssh::{self, Command, Session};
-
-/// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
-const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// A Linux VM with a real kernel, systemd and sshd. Use it to run commands, copy files, open connections and inject
 /// faults.
@@ -84,20 +100,24 @@ const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 #[derive(Clone)]
 pub struct Vm {
     inner: Arc<VmInner>,
-    /// A clone of the VM's session, with this handle's way into the guest.
+    /// A clone of the VM's session. It is not part of `inner`, so that each handle can choose SSH or the agent.
     session: Session,
 }
 
+/// The state that all clones of a handle share.
 struct VmInner {
+    /// The record as it was when the handle was created. See [`Vm::current_record`].
     record: VmRecord,
     engine: Engine,
     client: Client,
+    /// The hold on the VM. `None` if the handle has not started the VM, or has released it.
     held: Mutex<Option<WatchedHold>>,
     timings: Timings,
-    /// Whether the VM is to outlive this handle if the handle starts it again.
+    /// Whether [`Vm::power_on`] starts the VM detached.
     detached: AtomicBool,
-    /// The receiver of the events of later boots.
+    /// Receives the progress events of later boots.
     progress: Mutex<ProgressSink>,
+    /// The builder's limits on the backend, which also apply to later boots.
     choice: BackendChoice,
     /// The health check of the test that this VM belongs to.
     watcher: Mutex<Option<Weak<dyn LogWatcher>>>,
@@ -128,28 +148,36 @@ impl Vm {
         now(Self::find_on(&HostPool::from_env()?, &name))
     }
 
+    /// [`Vm::find`] on the given hosts.
     pub(super) async fn find_on(hosts: &HostPool, name: &Name) -> Result<Self> {
         let found = hosts.locate(name, Engine::find).await?;
         Self::found(&found.engine, found.value)
     }
 
-    /// A handle to the VM of this record. It does not keep the VM running.
+    /// Creates a handle from a VM's record. It has no hold, so it does not keep the VM running.
     pub(super) fn found(engine: &Engine, record: VmRecord) -> Result<Self> {
+        // Without a hold, nothing would tell the session that the VM has stopped, and its commands would wait for a
+        // guest that is gone. A `FoundWatch` cuts off the connections instead. The watch and the session refer to each
+        // other, so the watch gets its session afterwards.
         let watch = Arc::new(FoundWatch::new(engine.client(&record.cluster), record.name.clone()));
         let session = engine.session(&record, Some(watch.clone()))?.with_via(Via::from_env()?);
         watch.of(&session);
+
+        // No start took place, so there are no timings and no login to take over.
         let found =
             Launched { record, timings: Timings::default(), detached: true, login: 0, live: None };
         Ok(Self::new(engine, found, session, None, BackendChoice::default()))
     }
 
-    /// A new handle to the VM, if it still exists. A handle stays closed even if another one starts its VM again.
+    /// Returns a new handle to the VM, if the VM still exists. Stopping a VM closes the handle's session, and it stays
+    /// closed even if an unrelated handle starts the VM again.
     pub(crate) async fn reopened(&self) -> Result<Option<Self>> {
-        let record = self.engine().record(self.id()).await?;
-        let found = record.map(|record| Self::found(self.engine(), record)).transpose()?;
-        Ok(found.map(|vm| vm.via(self.session.via())))
+        let Some(record) = self.engine().record(self.id()).await? else { return Ok(None) };
+        let vm = Self::found(self.engine(), record)?;
+        Ok(Some(vm.via(self.session.via())))
     }
 
+    /// Creates the handle for a VM that `builder` has just started. It takes over the start's login and hold.
     pub(super) async fn launched(
         engine: &Engine,
         mut launched: Launched,
@@ -163,33 +191,33 @@ impl Vm {
 
     fn new(
         engine: &Engine,
-        vm: Launched,
+        launched: Launched,
         session: Session,
         held: Option<WatchedHold>,
         choice: BackendChoice,
     ) -> Self {
-        let Launched { record, timings, detached, .. } = vm;
-        let (engine, client) = (engine.telling([]), engine.client(&record.cluster));
-        let (held, progress) = (Mutex::new(held), Mutex::default());
+        let Launched { record, timings, detached, .. } = launched;
+        let client = engine.client(&record.cluster);
         let inner = VmInner {
             record,
-            engine,
+            // The start's progress callback must not receive the events of later operations.
+            engine: engine.telling([]),
             client,
-            held,
+            held: Mutex::new(held),
             timings,
-            detached: detached.into(),
-            progress,
+            detached: AtomicBool::new(detached),
+            progress: Mutex::default(),
             choice,
             watcher: Mutex::default(),
         };
         Self { inner: Arc::new(inner), session }
     }
 
-    /// Returns a handle to the same VM whose commands and copies take that way into the guest. Default:
-    /// [`VmBuilder::via`].
+    /// Returns a handle to the same VM whose commands and copies reach the guest as `via` specifies: over SSH or
+    /// through the guest agent. Default: [`VmBuilder::via`].
     ///
-    /// With [`Via::Agent`] they work even if the guest has broken its network, sshd, PAM or sudo, and the handle's reboots
-    /// and reverts do not insist on a login. [`Command::via`] describes the differences.
+    /// With [`Via::Agent`] they work even if the guest has broken its network, sshd, PAM or sudo, and the handle's
+    /// reboots and reverts do not insist on a login. [`Command::via`] describes the differences.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -218,7 +246,7 @@ impl Vm {
         self.inner.record.label().as_str()
     }
 
-    /// Whether both are clones of one handle.
+    /// Whether `other` is a clone of this handle, rather than an independent handle to the same VM.
     pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
@@ -232,35 +260,6 @@ impl Vm {
         IpAddr::V4(self.inner.record.address)
     }
 
-    /// Returns the VM's address on an extra network added with [`VmBuilder::nic`].
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotFound`] if the VM has no address on a network with that name.
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::Cluster;
-    ///
-    /// let pair = Cluster::builder("pair").size(2).nic("back").start().await?;
-    /// let there = pair.vm("pair-2")?.address_on("back")?;
-    /// pair.vm("pair-1")?.ssh(&format!("ping -c 1 {there}")).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn address_on(&self, network: &str) -> Result<IpAddr> {
-        let nics = self.inner.record.nics();
-        let there = nics.iter().filter(|nic| nic.network == network).find_map(|nic| nic.address);
-        there.map(IpAddr::V4).ok_or_else(|| {
-            let known: Vec<&str> = nics.iter().map(|nic| nic.network.as_str()).collect();
-            let hint = match crate::base::text::nearest(network, known.iter().copied()) {
-                Some(nearest) => format!("did you mean {nearest}?"),
-                None => format!("the VM's extra networks: {}", known.join(", ")),
-            };
-            let message = format!("no address on network \"{}\"", network.escape_debug());
-            self.mine(Error::new(ErrorKind::NotFound, message).hint(hint))
-        })
-    }
-
     /// Returns the VM's configuration and current state.
     ///
     /// # Errors
@@ -268,6 +267,7 @@ impl Vm {
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
         let info = info::vm_info(&self.current_record().await?, status.as_ref());
+        // The holder reports the stub's address on the VM's host. The engine returns one that works for the caller.
         let gdb = match info.gdb {
             Some(stub) => Some(self.engine().gdb(self.id(), stub).await?),
             None => None,
@@ -320,62 +320,6 @@ impl Vm {
         Command::shell(self.session.clone(), line)
     }
 
-    /// Connects to a TCP port in the guest. No route is needed: the holder opens the connection inside the cluster
-    /// network and passes it to this process.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::Connect`](crate::ErrorKind::Connect) if nothing listens on the port.
-    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
-    pub async fn connect(&self, port: u16) -> Result<TcpStream> {
-        let row = self.session.note(&format!("connect to port {port}"));
-        let connected = self.dial(port).await;
-        if let Some(row) = row {
-            row.finish(connected.as_ref().err().map(Error::report));
-        }
-        connected
-    }
-
-    /// [`Vm::connect`] without a row in a test's report.
-    pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
-        self.inner.client.connect_tcp(&self.inner.record.name, port).await.map_err(|e| self.mine(e))
-    }
-
-    /// Forwards a host loopback port to a guest TCP port until the VM stops, and returns the host address. Repeated
-    /// calls for the same port return the same address. It stays valid across a [revert](Vm::revert).
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
-    pub async fn forward(&self, port: u16) -> Result<SocketAddr> {
-        self.forward_at(port, (Ipv4Addr::LOCALHOST, 0).into()).await
-    }
-
-    /// Like [`Vm::forward`], but listens on the given loopback address. Port 0 selects a free port.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken.
-    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
-    pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
-        self.engine().forward(self.id(), port, listen, false).await.map_err(|e| self.mine(e))
-    }
-
-    /// Returns the serial console output since the VM last started, up to the last 64 MiB. If the guest wrote more than
-    /// that, all but the last 16 MiB may read as zeros. The output may contain control characters, so pass it through
-    /// [`crate::harmless`] before displaying it.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Io`] if the log cannot be read. A VM that has never run returns an empty log.
-    pub async fn console_log(&self) -> Result<Vec<u8>> {
-        self.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await
-    }
-
-    /// Returns the path of the file behind [`Vm::console_log`], for programs that want to follow it. Once the file
-    /// exceeds 64 MiB, its oldest part is deallocated and reads as zeros. The path is empty for a VM on a remote host
-    /// ([`Host::connect`](crate::Host::connect)).
-    #[must_use]
-    pub fn console_path(&self) -> std::path::PathBuf {
-        self.engine().console_path(&self.id()).unwrap_or_default()
-    }
-
     /// Returns an OpenSSH client configuration for this VM, with a pinned host key, for use with `ssh -F` or in
     /// `~/.ssh/config`. `fleetbox` is the path to the `fleetbox` binary, which OpenSSH connects through.
     ///
@@ -412,13 +356,14 @@ impl Vm {
         &self.inner.record
     }
 
-    /// The record as it is now. The disks in [`Vm::record`] are outdated after a revert, for example.
+    /// Reads the record again, because [`Vm::record`] can be outdated: a revert changes its disks, for example. If the
+    /// VM no longer exists, this returns the old record.
     async fn current_record(&self) -> Result<VmRecord> {
-        let read = self.engine().record(self.id()).await.map_err(|e| self.mine(e))?;
-        Ok(read.unwrap_or_else(|| self.record().clone()))
+        let stored = self.engine().record(self.id()).await.map_err(|e| self.mine(e))?;
+        Ok(stored.unwrap_or_else(|| self.record().clone()))
     }
 
-    /// The builder for a later boot of this VM.
+    /// Returns a builder for starting or reverting this VM. It needs few options, because an existing VM keeps its own.
     fn builder_for_restart(&self) -> VmBuilder {
         let mut builder = Self::builder(self.name()).via(self.session.via());
         builder.choice = self.inner.choice;
@@ -429,8 +374,66 @@ impl Vm {
         &self.session
     }
 
+    /// Makes an error name this VM by its label.
     pub(crate) fn mine(&self, error: Error) -> Error {
         error.labelled(self.name(), self.label())
+    }
+
+    /// Asks the holder to perform an action on this VM.
+    async fn act(&self, action: MemberAction) -> Result<()> {
+        self.inner.client.act(&self.inner.record.name, action).await.map_err(|e| self.mine(e))
+    }
+
+    pub(crate) fn backend(&self) -> Backend {
+        self.inner.record.backend
+    }
+
+    /// Whether the VM's backend has the capability that `select` reads, as in `|can| can.pause`.
+    pub(crate) fn is_able(&self, select: impl FnOnce(Capabilities) -> bool) -> bool {
+        select(self.backend().capabilities())
+    }
+
+    /// Fails with [`ErrorKind::Unsupported`] unless the VM's backend has a capability. `action` completes the message
+    /// "the backend cannot …".
+    pub(crate) fn able(
+        &self,
+        action: &str,
+        select: impl FnOnce(Capabilities) -> bool,
+    ) -> Result<()> {
+        if self.is_able(select) {
+            return Ok(());
+        }
+        let message = format!("the backend {} cannot {action}", self.backend());
+        let error = Error::new(ErrorKind::Unsupported, message).hint(
+            "request this capability with `needs` when starting the VM, to get a backend that supports it",
+        );
+        Err(self.mine(error))
+    }
+
+    /// Keeps the VM running after its last handle is gone, as if it had been started
+    /// [detached](crate::VmBuilder::detached). It then runs until you stop it. Does nothing if the VM is already
+    /// detached.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.detach().await?;
+    /// println!("inspect it with: fleetbox ssh {}", vm.name());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn detach(&self) -> Result<()> {
+        // Stopping a VM whose start has failed would otherwise delete its disk.
+        self.engine().keep_disk(self.id()).await.map_err(|e| self.mine(e))?;
+        self.act(MemberAction::Detach).await
+    }
+
+    /// Makes the VM and this handle behave as if the VM had been started detached.
+    pub(crate) async fn become_detached(&self) -> Result<()> {
+        self.inner.detached.store(true, Ordering::Relaxed);
+        self.act(MemberAction::Detach).await
     }
 
     /// Releases this handle's hold on the VM. A bound VM stops unless another handle holds it, and a detached VM keeps
@@ -441,7 +444,7 @@ impl Vm {
         }
     }
 
-    /// Takes the hold away from this handle and all its clones.
+    /// Closes the session, and takes the hold away from this handle and all its clones.
     pub(crate) fn take_hold(&self) -> Option<WatchedHold> {
         self.session.close();
         unpoisoned(&self.inner.held).take()
@@ -474,22 +477,4 @@ impl std::fmt::Debug for Vm {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Vm").field("name", &self.name()).field("address", &self.address()).finish()
     }
-}
-
-/// Sends a connection over a unix socket to the process at its other end. The OpenSSH client expects this of a
-/// `ProxyCommand` with `ProxyUseFdpass yes` (`ssh_config(5)`).
-///
-/// # Errors
-/// Fails if `socket` is not a unix socket, or its other end is closed.
-///
-/// ```no_run
-/// # async fn example(vm: fleetbox::Vm) -> Result<(), Box<dyn std::error::Error>> {
-/// let connection = vm.connect(22).await?;
-/// fleetbox::pass_connection(std::io::stdout(), &connection)?;
-/// # Ok(())
-/// # }
-/// ```
-pub fn pass_connection(socket: impl AsFd, connection: &TcpStream) -> std::io::Result<()> {
-    // A file descriptor can only be sent together with at least one byte of data (unix(7)).
-    crate::sys::fd::send(socket.as_fd(), &[0], Some(connection.as_fd())).map(|_| ())
 }

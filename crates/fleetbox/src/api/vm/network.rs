@@ -1,11 +1,14 @@
-//! Owns a [`Vm`]'s connections other than TCP from this host: UDP, published ports, captures, and NICs while it runs. It must not open them
-//! itself: the holder does.
+//! Connects the host to a [`Vm`]'s network: TCP and UDP sockets, forwarded ports and packet captures. It also looks up
+//! addresses, and unplugs, attaches and detaches NICs.
+//!
+//! Guests are on a private network to which this process has no route. So the holder opens each socket inside that
+//! network, and passes its file descriptor back.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use tokio::net::UdpSocket;
+use tokio::net::{TcpStream, UdpSocket};
 
 use super::info::NicInfo;
 use super::{State, Vm};
@@ -17,6 +20,76 @@ use crate::model::fault::FaultKind;
 use crate::model::nic::Nic;
 
 impl Vm {
+    /// Connects to a TCP port in the guest. No route is needed: the holder opens the connection inside the cluster
+    /// network and passes it to this process.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Connect`](crate::ErrorKind::Connect) if nothing listens on the port.
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    pub async fn connect(&self, port: u16) -> Result<TcpStream> {
+        let transcript_entry = self.session.note(&format!("connect to port {port}"));
+        let connected = self.dial(port).await;
+        if let Some(entry) = transcript_entry {
+            entry.finish(connected.as_ref().err().map(Error::report));
+        }
+        connected
+    }
+
+    /// Like [`Vm::connect`], but without an entry in the test's transcript.
+    pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
+        self.inner.client.connect_tcp(&self.inner.record.name, port).await.map_err(|e| self.mine(e))
+    }
+
+    /// Forwards a host loopback port to a guest TCP port until the VM stops, and returns the host address. Repeated
+    /// calls for the same port return the same address. It stays valid across a [revert](Vm::revert).
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    pub async fn forward(&self, port: u16) -> Result<SocketAddr> {
+        self.forward_at(port, (Ipv4Addr::LOCALHOST, 0).into()).await
+    }
+
+    /// Like [`Vm::forward`], but listens on the given loopback address. Port 0 selects a free port.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken.
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
+    pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
+        let is_published = false;
+        self.engine().forward(self.id(), port, listen, is_published).await.map_err(|e| self.mine(e))
+    }
+
+    /// Returns the VM's address on an extra network added with [`VmBuilder::nic`](crate::VmBuilder::nic).
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the VM has no address on a network with that name.
+    ///
+    /// ```no_run
+    /// # async fn example() -> fleetbox::Result<()> {
+    /// use fleetbox::Cluster;
+    ///
+    /// let pair = Cluster::builder("pair").size(2).nic("back").start().await?;
+    /// let there = pair.vm("pair-2")?.address_on("back")?;
+    /// pair.vm("pair-1")?.ssh(&format!("ping -c 1 {there}")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn address_on(&self, network: &str) -> Result<IpAddr> {
+        let nics = self.inner.record.nics();
+        let address = nics.iter().filter(|nic| nic.network == network).find_map(|nic| nic.address);
+        if let Some(address) = address {
+            return Ok(IpAddr::V4(address));
+        }
+
+        let networks: Vec<&str> = nics.iter().map(|nic| nic.network.as_str()).collect();
+        let hint = match crate::base::text::nearest(network, networks.iter().copied()) {
+            Some(nearest) => format!("did you mean {nearest}?"),
+            None => format!("the VM's extra networks: {}", networks.join(", ")),
+        };
+        let message = format!("no address on network \"{}\"", network.escape_debug());
+        Err(self.mine(Error::new(ErrorKind::NotFound, message).hint(hint)))
+    }
+
     /// The address at which the host can reach the VM. It is `None` unless the VM was started with
     /// [`VmBuilder::host_routable`](crate::VmBuilder::host_routable), which needs root.
     ///
@@ -69,14 +142,16 @@ impl Vm {
     }
 
     async fn udp_socket(&self, port: u16, kind: SocketKind) -> Result<UdpSocket> {
-        let fd = self.inner.client.connect(&self.inner.record.name, port, kind).await;
-        let socket = std::net::UdpSocket::from(fd.map_err(|e| self.mine(e))?);
-        socket.set_nonblocking(true).and_then(|()| UdpSocket::from_std(socket)).map_err(|e| {
-            self.mine(
-                Error::new(ErrorKind::Connect, format!("cannot use the socket to port {port}"))
-                    .source(e),
-            )
-        })
+        let name = &self.inner.record.name;
+        let fd = self.inner.client.connect(name, port, kind).await.map_err(|e| self.mine(e))?;
+
+        let unusable = |e: std::io::Error| {
+            let message = format!("cannot use the socket to port {port}");
+            self.mine(Error::new(ErrorKind::Connect, message).source(e))
+        };
+        let socket = std::net::UdpSocket::from(fd);
+        socket.set_nonblocking(true).map_err(unusable)?;
+        UdpSocket::from_std(socket).map_err(unusable)
     }
 
     /// Publishes a guest TCP port on the host address `listen` until the VM stops, and returns the bound address. Port
@@ -97,7 +172,8 @@ impl Vm {
     /// # }
     /// ```
     pub async fn publish(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
-        self.engine().forward(self.id(), port, listen, true).await.map_err(|e| self.mine(e))
+        let is_published = true;
+        self.engine().forward(self.id(), port, listen, is_published).await.map_err(|e| self.mine(e))
     }
 
     /// Captures every frame that the guest sends or receives, including traffic with the host, to a pcapng file for
@@ -120,9 +196,9 @@ impl Vm {
     /// # }
     /// ```
     pub async fn capture(&self, path: impl AsRef<Path>) -> Result<Capture> {
-        let (client, vm) = (&self.inner.client, &self.inner.record.name);
         self.session.note_capture(path.as_ref());
-        Capture::to_path(client, (Some(vm), None), path.as_ref()).await.map_err(|e| self.mine(e))
+        let scope = (Some(&self.inner.record.name), None);
+        Capture::to_path(&self.inner.client, scope, path.as_ref()).await.map_err(|e| self.mine(e))
     }
 
     /// Like [`Vm::capture`], but writes to an open file or pipe. The size limit does not apply to pipes.
@@ -130,8 +206,8 @@ impl Vm {
     /// # Errors
     /// Same as [`Vm::capture`].
     pub async fn capture_to(&self, file: impl AsFd) -> Result<Capture> {
-        let (client, vm) = (&self.inner.client, &self.inner.record.name);
-        Capture::to_file(client, (Some(vm), None), file.as_fd()).await.map_err(|e| self.mine(e))
+        let scope = (Some(&self.inner.record.name), None);
+        Capture::to_file(&self.inner.client, scope, file.as_fd()).await.map_err(|e| self.mine(e))
     }
 
     /// Unplugs a NIC's cable until the returned guard is healed or dropped. The guest sees the link go down.
@@ -190,8 +266,7 @@ impl Vm {
     /// ```
     pub async fn attach_nic(&self, nic: impl Into<Nic>) -> Result<NicInfo> {
         self.able("attach a NIC", |can| can.hot_plug)?;
-        let (nic, vm) = (nic.into(), &self.inner.record.name);
-        let attached = self.inner.client.attach_nic(vm, nic).await;
+        let attached = self.inner.client.attach_nic(&self.inner.record.name, nic.into()).await;
         attached.map(NicInfo::from_placed).map_err(|e| self.mine(e))
     }
 
@@ -203,8 +278,24 @@ impl Vm {
     /// - [`ErrorKind::TimedOut`] if the guest does not release the NIC.
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn detach_nic(&self, mac: &str) -> Result<()> {
-        let (action, vm) =
-            (MemberAction::DetachNic { mac: mac.to_owned() }, &self.inner.record.name);
-        self.inner.client.act(vm, action).await.map_err(|e| self.mine(e))
+        self.act(MemberAction::DetachNic { mac: mac.to_owned() }).await
     }
+}
+
+/// Sends a connection over a Unix socket to the process at its other end. The OpenSSH client expects this of a
+/// `ProxyCommand` with `ProxyUseFdpass yes` (`ssh_config(5)`).
+///
+/// # Errors
+/// Fails if `socket` is not a Unix socket, or its other end is closed.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> Result<(), Box<dyn std::error::Error>> {
+/// let connection = vm.connect(22).await?;
+/// fleetbox::pass_connection(std::io::stdout(), &connection)?;
+/// # Ok(())
+/// # }
+/// ```
+pub fn pass_connection(socket: impl AsFd, connection: &TcpStream) -> std::io::Result<()> {
+    // A file descriptor can only be sent together with at least one byte of data (unix(7)).
+    crate::sys::fd::send(socket.as_fd(), &[0], Some(connection.as_fd())).map(|_| ())
 }

@@ -1,5 +1,8 @@
-//! Owns what a user can do to a running [`Vm`] from outside: stop, power cut, reboot, reset, pause, resume, balloon and
-//! clock. It must not create or destroy a VM.
+//! Controls a [`Vm`] from outside: stop, power cut, power on, reboot, reset, pause, resume and the memory balloon.
+//!
+//! Stopping ends the VMM, so [`Vm::power_on`] is a new start whose result is attached to the existing handle. A reboot
+//! or reset stays within the same VMM, and counts as complete once the guest responds with a new boot ID. Nothing here
+//! creates or destroys a VM.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,13 +16,15 @@ use crate::base::timeouts;
 use crate::control::message::MemberAction;
 use crate::engine::held::WatchedHold;
 use crate::model::agent::Via;
-use crate::model::machine::{Backend, Capabilities};
+#[cfg(doc)]
+use crate::model::machine::Capabilities;
 use crate::model::spec::MEMORY_MIB_MIN;
 use crate::ssh::agent;
 
-/// How long the console may be silent between a kernel's last line and the next boot. An emulated firmware takes some seconds.
+/// How long the console may be silent between the old kernel's last line and the next boot. Emulated firmware needs a
+/// few seconds of that.
 const RESTART_SILENCE_MAX: Duration = Duration::from_secs(90);
-/// Prints an ID that the kernel draws at each boot (random(4)).
+/// Prints the random ID that the kernel generates at each boot (random(4)).
 const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 
 impl Vm {
@@ -42,8 +47,8 @@ impl Vm {
 
     /// Shuts the VM down gracefully by pressing its power button, and cuts the power if it is still running after 60 s.
     ///
-    /// If the guest does not react within a tenth of that time, fleetbox also requests a shutdown from inside. A paused VM
-    /// is resumed first. The disk is kept for [`Vm::power_on`]. Does nothing if the VM is already stopped.
+    /// If the guest does not react within a tenth of that time, fleetbox also requests a shutdown from inside. A paused
+    /// VM is resumed first. The disk is kept for [`Vm::power_on`]. Does nothing if the VM is already stopped.
     ///
     /// # Errors
     /// Fails if the holder does not respond.
@@ -56,7 +61,8 @@ impl Vm {
     /// # Errors
     /// Same as [`Vm::stop`].
     pub async fn stop_within(&self, grace: Duration) -> Result<()> {
-        // A caller who gives less time wants the guest gone, and a power cut must come at once.
+        // Reading the guest's logs for the health check takes time. A caller who shortens the grace period does not
+        // want to wait for that, and a power cut must be immediate.
         if grace >= timeouts::STOP_GRACE {
             self.save_findings().await;
         }
@@ -70,8 +76,8 @@ impl Vm {
     /// [durable](crate::VmBuilder::durable) disk, it is always lost. The next start boots from this disk. An
     /// [ephemeral](crate::VmBuilder::ephemeral) VM only keeps its disk while a handle holds it.
     ///
-    /// In a test, the guest's journal is checked first, because the cut loses it. That is skipped if the VM has a durable
-    /// disk or one of the test's commands is running, so that the delay cannot hide a lost write.
+    /// In a test, the guest's journal is checked first, because the cut loses it. That is skipped if the VM has a
+    /// durable disk or one of the test's commands is running, so that the delay cannot hide a lost write.
     ///
     /// If the future is dropped after the request was sent, the power is still cut.
     ///
@@ -100,11 +106,10 @@ impl Vm {
     /// not running. Fails later if the host cannot write the surviving blocks.
     pub async fn power_cut_torn(&self, seed: u64) -> Result<()> {
         self.durable_disks(None).await?;
-        self.inner
-            .client
-            .power_cut(vec![self.id().name], Some(seed), false)
-            .await
-            .map_err(|e| self.mine(e))?;
+
+        let vms = vec![self.id().name];
+        self.inner.client.power_cut(vms, Some(seed), false).await.map_err(|e| self.mine(e))?;
+        // The holder has cut the power. The ordinary path still has to close this handle's connections.
         self.power_cut().await
     }
 
@@ -126,17 +131,24 @@ impl Vm {
     /// # }
     /// ```
     pub async fn power_on(&self) -> Result<()> {
+        // A start would create a VM that does not exist, so check that it has not been destroyed.
         self.engine().find(self.id().name).await?;
+
         let detached =
             self.inner.detached.load(Ordering::Relaxed) && self.state().await? == State::Stopped;
         let request = self.builder_for_restart().detached(detached).request()?;
         let engine = self.engine().telling([self.progress()]);
-        let mut launched = engine.start(engine.send_files(request).await?).await?;
+        let request = engine.send_files(request).await?;
+        let mut launched = engine.start(request).await?;
+
+        // Take only the new hold, and keep the old session, which this handle's clones share.
         let (_, hold) = engine.take_over(&mut launched.value).await?;
-        let held = WatchedHold::new(hold, self.id().name, &self.session)?;
-        let before = unpoisoned(&self.inner.held).replace(held);
-        if let Some(before) = before {
-            before.retire().await;
+        let new_hold = WatchedHold::new(hold, self.id().name, &self.session)?;
+        let old_hold = unpoisoned(&self.inner.held).replace(new_hold);
+        if let Some(old_hold) = old_hold {
+            // If the old hold were simply dropped, its watcher would conclude that the holder has exited, and cut off
+            // the session's connections.
+            old_hold.retire().await;
         }
         self.session.reopen();
         Ok(())
@@ -158,8 +170,8 @@ impl Vm {
     /// if it stays silent for 90 s after the kernel has shut down; this appears on the timeline. Either kind of reset
     /// is reported as a [`Progress::Note`].
     ///
-    /// The guest must accept a login afterwards. If this handle goes [through the agent](Vm::via), it is enough that the
-    /// boot ends.
+    /// The guest must accept a login afterwards. If this handle goes [through the agent](Vm::via), it is enough that
+    /// the boot ends.
     ///
     /// # Errors
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
@@ -171,27 +183,30 @@ impl Vm {
             self.resume().await?;
         }
         self.require_agent_if_chosen()?;
+
         let mut read_id = self.shell(READ_BOOT_ID);
-        let before = match read_id.prefer_agent().run().await {
-            Ok(id) => id,
+        let old_boot_id = match read_id.prefer_agent().run().await {
+            Ok(output) => output.stdout_text(),
             Err(e) if e.kind() == ErrorKind::NotRunning => return Err(e),
             Err(e) => return self.reset_instead(&e.line()).await,
         };
         self.save_findings().await;
+
+        // A lean guest has no systemd. Its init reboots on SIGINT.
         let line = if self.record().is_lean() { "kill -INT 1" } else { "systemctl reboot" };
-        match self.command("sh").args(["-c", line]).sudo().prefer_agent().output().await {
-            // An exit code below 128 means that systemctl refused. A shutdown that has begun ends the command by a
-            // signal.
-            Ok(output) if output.status.code().is_some_and(|code| (1..128).contains(&code)) => {
-                return self.reset_instead(&format!("`{line}` ended with {}", output.status)).await;
-            }
-            // sshd may end the session before the command's status arrives. Only a new boot id proves the reboot.
-            _ => {}
+        let outcome = self.command("sh").args(["-c", line]).sudo().prefer_agent().output().await;
+        // A shutdown that has begun may kill the command with a signal (a code from 128), or close the connection
+        // before the status arrives. Only an ordinary failure code means that the guest refused. Anything else proves
+        // nothing, so the new boot ID decides.
+        if let Ok(output) = outcome
+            && output.status.code().is_some_and(|code| (1..128).contains(&code))
+        {
+            return self.reset_instead(&format!("`{line}` ended with {}", output.status)).await;
         }
-        self.wait_for_next_boot(Some(&before.stdout_text())).await
+        self.wait_for_next_boot(Some(&old_boot_id)).await
     }
 
-    /// A handle that uses the agent could never see the next boot of a VM without one.
+    /// Fails if this handle uses the agent but the VM has none. The handle could never see the next boot finish.
     fn require_agent_if_chosen(&self) -> Result<()> {
         match self.session.via() {
             Via::Agent => self.session.agent_state().require().map_err(|e| self.mine(e)),
@@ -199,10 +214,10 @@ impl Vm {
         }
     }
 
-    /// Resets a guest that cannot reboot. The caller must learn that no shutdown took place.
-    async fn reset_instead(&self, why: &str) -> Result<()> {
+    /// Resets a guest that cannot reboot, with a note, because the caller must learn that no shutdown took place.
+    async fn reset_instead(&self, reason: &str) -> Result<()> {
         self.progress().note(format!(
-            "{} cannot reboot, so it is being reset without a shutdown: {why}",
+            "{} cannot reboot, so it is being reset without a shutdown: {reason}",
             self.label()
         ));
         self.press_reset().await
@@ -234,15 +249,28 @@ impl Vm {
         self.wait_for_next_boot(None).await
     }
 
-    /// Waits until the guest answers and its boot id is not `before`, which is `None` after a reset.
-    async fn wait_for_next_boot(&self, before: Option<&str>) -> Result<()> {
-        let (progress, engine) = (self.progress(), self.engine().telling([self.progress()]));
+    /// Waits until the guest is usable again, and reports the stages of its boot as progress events.
+    ///
+    /// `old_boot_id` is `None` after a reset, which ends the old boot at once, so that any response is from the new
+    /// one.
+    async fn wait_for_next_boot(&self, old_boot_id: Option<&str>) -> Result<()> {
+        let progress = self.progress();
+        let engine = self.engine().telling([self.progress()]);
+        let is_reset = old_boot_id.is_none();
         self.warn_about_old_builds().await;
         progress.begin(Stage::Firmware);
+
+        // The polling has no time limit of its own. The engine follows the console meanwhile: it returns `Ok` when the
+        // boot has taken too long, and an error as soon as it is clear that the guest will not come back.
         tokio::select! {
-            answered = self.poll_for_new_boot_id(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
-            late = engine.follow_reboot(self.id(), before.is_none()) => late.map_err(|e| self.mine(e))?,
+            outcome = self.poll_for_new_boot_id(old_boot_id) => {
+                outcome?;
+                progress.send(Progress::Ready);
+                return Ok(());
+            }
+            timed_out = engine.follow_reboot(self.id(), is_reset) => timed_out.map_err(|e| self.mine(e))?,
         }
+
         let error = Error::new(ErrorKind::TimedOut, "the guest did not respond after the reboot");
         let console = self.inner.record.console_place();
         let hint =
@@ -250,12 +278,13 @@ impl Vm {
         Err(self.mine(error.detail(self.console_tail().await).hint(hint)))
     }
 
-    /// A reboot stays in the same VMM, which still has the kernel and the modules of its start.
+    /// Tells a user with a custom kernel or modules that a reboot does not load new builds. It stays in the same VMM,
+    /// which still has the files that it was started with.
     async fn warn_about_old_builds(&self) {
         if !self.record().spec.has_own_kernel_code() {
             return;
         }
-        let kept = match self.engine().given_code(self.id(), None).await {
+        let warning = match self.engine().given_code(self.id(), None).await {
             Ok(Some(code)) if !code.was_uploaded => {
                 let Some(path) = code.rebuilt_path() else { return };
                 format!(
@@ -263,38 +292,45 @@ impl Vm {
                     path.display()
                 )
             }
+            // The engine cannot tell whether anything was rebuilt, for example because the files were uploaded to it.
             _ => "a reboot keeps the kernel and modules that the VM was started with".to_owned(),
         };
-        self.progress().note(format!("{kept}; to load new builds, stop the VM and start it again"));
+        self.progress()
+            .note(format!("{warning}; to load new builds, stop the VM and start it again"));
     }
 
-    async fn poll_for_new_boot_id(&self, before: Option<&str>) -> Result<()> {
+    /// Polls the guest until it is usable and its boot ID differs from the old one. A guest that is shutting down may
+    /// still respond, so a response alone is not enough.
+    async fn poll_for_new_boot_id(&self, old_boot_id: Option<&str>) -> Result<()> {
         self.session.reset();
         let mut backoff = timeouts::REBOOT_POLL;
-        let mut restart = RestartHangDetector::default();
+        let mut hang_detector = RestartHangDetector::default();
         loop {
             backoff.pause().await;
-            if restart.needs_reset(&self.console_tail().await, Instant::now()) {
+            if hang_detector.needs_reset(&self.console_tail().await, Instant::now()) {
                 self.progress().note(format!(
                     "{} hung between shutdown and boot, so it is being reset",
                     self.label()
                 ));
                 self.act(MemberAction::Reset).await?;
             }
+
             match self.id_of_usable_boot().await {
-                Ok(id) if before != Some(&id) => return Ok(()),
+                Ok(id) if old_boot_id != Some(id.as_str()) => return Ok(()),
                 Err(e)
                     if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HostKeyMismatch) =>
                 {
                     return Err(e);
                 }
-                // The guest is still in the old boot, or does not answer yet.
+                // The guest is still in the old boot, or does not respond yet. A connection to the old boot would not
+                // survive the reboot, so the next attempt opens a new one.
                 _ => self.session.reset(),
             }
         }
     }
 
-    /// A boot is usable once it accepts a login or, through the agent, once it has ended.
+    /// Reads the boot ID. This only succeeds once the guest accepts a login or, through the agent, once its boot has
+    /// ended.
     async fn id_of_usable_boot(&self) -> Result<String> {
         match self.session.via() {
             Via::Agent => agent::finished_boot_id(&self.session).await,
@@ -327,7 +363,7 @@ impl Vm {
     /// ```
     pub async fn pause(&self) -> Result<()> {
         self.able("pause", |can| can.pause)?;
-        // A guest that stands still already would not answer.
+        // Saving the offset runs a command, which a guest that is already paused would not answer.
         if self.state().await? == State::Running {
             self.save_clock_offset().await;
         }
@@ -372,61 +408,44 @@ impl Vm {
     pub async fn set_balloon_mib(&self, mib: u32) -> Result<()> {
         self.able("reclaim guest memory", |can| can.balloon)?;
         let memory_mib = self.inner.record.spec.memory_mib;
-        let most_mib = memory_mib.saturating_sub(MEMORY_MIB_MIN);
-        if mib > most_mib {
+        let max_mib = memory_mib.saturating_sub(MEMORY_MIB_MIN);
+        if mib > max_mib {
             return Err(self.mine(Error::refused(
                 format!(
                     "reclaiming {mib} of {memory_mib} MiB would leave the guest too little memory"
                 ),
-                format!("reclaim at most {most_mib} MiB"),
+                format!("reclaim at most {max_mib} MiB"),
             )));
         }
         self.act(MemberAction::Balloon { mib }).await
     }
-
-    pub(super) async fn act(&self, action: MemberAction) -> Result<()> {
-        self.inner.client.act(&self.inner.record.name, action).await.map_err(|e| self.mine(e))
-    }
-
-    /// Fails with [`ErrorKind::Unsupported`] if the VM's backend lacks a capability. `what` reads on after "cannot".
-    pub(crate) fn able(&self, what: &str, asked: impl FnOnce(Capabilities) -> bool) -> Result<()> {
-        if self.is_able(asked) {
-            return Ok(());
-        }
-        let backend = self.backend();
-        Err(self.mine(
-            Error::new(ErrorKind::Unsupported, format!("the backend {backend} cannot {what}"))
-                .hint(
-                    "request this capability with `needs` when starting the VM, to get a backend that supports it",
-                ),
-        ))
-    }
-
-    pub(crate) fn is_able(&self, asked: impl FnOnce(Capabilities) -> bool) -> bool {
-        asked(self.backend().capabilities())
-    }
-
-    pub(crate) fn backend(&self) -> Backend {
-        self.inner.record.backend
-    }
 }
 
-/// Notices a VM that does not get from its kernel's last line to the first one of its next boot. That happened with
-/// OVMF 2022.11 in QEMU 7.2's emulation, for an unknown reason. The file systems are unmounted by then, so a reset loses
-/// nothing.
+/// Detects a VM that hangs between the old kernel's last console line and the first line of its next boot.
+///
+/// That has happened with OVMF 2022.11 under QEMU 7.2's emulation, for an unknown reason. The file systems are
+/// unmounted by then, so a reset loses nothing.
 #[derive(Default)]
 struct RestartHangDetector {
+    /// Since when the console has ended with the kernel's last line.
     silent_since: Option<Instant>,
     has_reported: bool,
 }
 
 impl RestartHangDetector {
-    /// Whether the VM with that console needs a reset now. The answer is yes only once.
+    /// Takes the current end of the console, and returns whether to reset the VM. Returns true at most once.
     fn needs_reset(&mut self, console: &str, now: Instant) -> bool {
-        let is_down = console.trim_end().ends_with("reboot: machine restart");
-        self.silent_since = is_down.then(|| self.silent_since.unwrap_or(now));
-        let hangs = self.silent_since.is_some_and(|since| now - since >= RESTART_SILENCE_MAX);
-        hangs && !std::mem::replace(&mut self.has_reported, true)
+        if !console.trim_end().ends_with("reboot: machine restart") {
+            self.silent_since = None;
+            return false;
+        }
+
+        let silent_since = *self.silent_since.get_or_insert(now);
+        if self.has_reported || now - silent_since < RESTART_SILENCE_MAX {
+            return false;
+        }
+        self.has_reported = true;
+        true
     }
 }
 
@@ -438,7 +457,8 @@ mod tests {
     fn only_a_long_silence_after_the_shutdown_is_a_hang() {
         let down = "[  119.355216] reboot: machine restart\n";
         let boots = format!("{down}BdsDxe: loading Boot0001");
-        let (mut watch, began) = (RestartHangDetector::default(), Instant::now());
+        let mut watch = RestartHangDetector::default();
+        let began = Instant::now();
         let looks = (0..).zip(["Stopping", "Stopping", down, &boots, down, down, down]);
         let hangs = looks.map(|(n, said)| watch.needs_reset(said, began + RESTART_SILENCE_MAX * n));
         assert_eq!(hangs.collect::<Vec<_>>(), [false, false, false, false, false, true, false]);

@@ -1,4 +1,7 @@
-//! Starts the programs of `guest/` in a [`Vm`].
+//! Builds the commands that run fleetbox's own scripts and Python programs (`guest/`) in a [`Vm`].
+//!
+//! A program's text travels with its command, so nothing has to be installed in the guest. The methods serve the
+//! library, and the free functions serve the CLI through `__private`.
 
 use std::time::Duration;
 
@@ -10,22 +13,23 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_mins(10);
 const SCRIPT_OUTPUT_BYTES_MAX: u64 = 64 * 1024;
 
 impl Vm {
+    /// Returns a command that runs a shell script as the login user.
     pub(crate) fn script(&self, script: Script) -> Command {
         Command::script(self.session(), script)
     }
 
-    /// The program runs as root.
+    /// Returns a command that runs a Python program as root.
     pub(crate) fn python(&self, program: &PythonProgram) -> Command {
         Command::python(self.session(), program)
     }
 }
 
-/// Prepares one of fleetbox's own scripts, for the CLI.
+/// Returns a command that runs one of fleetbox's scripts as the login user.
 pub fn guest_script(vm: &Vm, script: Script) -> Command {
     vm.script(script)
 }
 
-/// The same as root, and through the agent if there is one.
+/// Returns a command that runs a script as root, through the agent if there is one, with limits on time and output.
 pub fn root_script(vm: &Vm, script: Script) -> Command {
     let mut command = vm.script(script);
     command
@@ -42,9 +46,13 @@ pub fn script_code(script: Script) -> String {
     script.code()
 }
 
-/// Prepares the program that mounts the host's files. A fake guest runs on the host, and gets none.
+/// Returns the command for the file relay, which mounts the host's files in the guest. Returns `None` on the fake
+/// backend, whose commands run on the host.
 pub fn file_relay(vm: &Vm) -> Option<Command> {
+    if !vm.is_able(|can| can.guest) {
+        return None;
+    }
     let mut command = vm.python(&guest::share::RELAY);
     command.prefer_agent().for_fleetbox();
-    vm.is_able(|can| can.guest).then_some(command)
+    Some(command)
 }

@@ -1,4 +1,7 @@
-//! Owns [`Recording`], and placing marks in one. It must not read a recording.
+//! [`Recording`], the handle to a running recording of a durable disk's writes, and the marks that can be added to one.
+//!
+//! A *mark* is a line of text that the holder inserts between the writes, to show how far a workload had got. Crash
+//! tests add marks through the `Vm` methods here. Nothing here reads a recording.
 
 use std::path::Path;
 
@@ -9,6 +12,9 @@ use crate::base::error::{Error, Result};
 use crate::control::message::MemberAction;
 use crate::engine::answer::FileRecording;
 use crate::model::crash::{END_MARK, MARK_BYTES_MAX, RecordingNote};
+
+/// How much of an invalid mark its error quotes.
+const EXCERPT_BYTES_MAX: usize = 40;
 
 /// A recording of disk writes, started by [`VmDisk::record`](crate::VmDisk::record). The file uses the Linux
 /// dm-log-writes format and is incomplete until you call [`Recording::stop`].
@@ -63,20 +69,23 @@ impl Recording {
 }
 
 impl Vm {
+    /// Adds a user's mark to the recording of `disk`. The text that ends a recording is reserved.
     pub(crate) async fn place_mark(&self, disk: &str, text: String) -> Result<()> {
         if text.len() > MARK_BYTES_MAX || text.contains(['\n', '\0']) || text == END_MARK {
-            let message =
-                format!("{:?} is not a valid mark", &text[..text.floor_char_boundary(40)]);
+            let excerpt = &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)];
+            let message = format!("{excerpt:?} is not a valid mark");
             let hint = format!("use a single line of at most {MARK_BYTES_MAX} bytes");
             return Err(self.mine(Error::refused(message, hint)));
         }
         self.act(MemberAction::Mark { disk: disk.to_owned(), text }).await
     }
 
+    /// Adds one of fleetbox's own events, such as the beginning of the workload, encoded as a mark.
     pub(crate) async fn place_note(&self, disk: &str, note: &RecordingNote) -> Result<()> {
         self.act(MemberAction::Mark { disk: disk.to_owned(), text: note.text() }).await
     }
 
+    /// Adds the reserved mark that makes the holder end the recording.
     pub(crate) async fn end_recording(&self, disk: &str) -> Result<()> {
         self.act(MemberAction::Mark { disk: disk.to_owned(), text: END_MARK.to_owned() }).await
     }

@@ -1,5 +1,7 @@
-//! Owns saving a [`Vm`] as a snapshot and taking it back to one. It must not know what can be made from a snapshot:
-//! [`Snapshot`] does.
+//! Saves running VMs as a [`Snapshot`], and reverts a [`Vm`] to its snapshot.
+//!
+//! The engine does both. It gets the handles' sessions, so that it can use their connections to the guests. Creating
+//! new VMs from a snapshot is in `fork`.
 
 use std::slice;
 
@@ -68,13 +70,15 @@ impl Vm {
     ) -> Result<()> {
         self.check_can_snapshot().await?;
         self.save_findings().await;
+
+        // A revert restores the VM as a start would, so the engine takes a start request.
         let request = self.builder_for_restart().request()?;
         let engine = self.engine().telling([ProgressSink::new(progress)]);
-        let reverted =
-            engine.revert(engine.send_files(request).await?, Some(self.session().clone())).await;
-        reverted.map_err(|e| self.mine(e))
+        let request = engine.send_files(request).await?;
+        engine.revert(request, Some(self.session().clone())).await.map_err(|e| self.mine(e))
     }
 
+    /// Fails unless the backend supports snapshots, and the VM is running or paused.
     async fn check_can_snapshot(&self) -> Result<()> {
         self.able("snapshot a VM", |can| can.snapshot)?;
         if self.state().await? == State::Stopped {
@@ -84,16 +88,26 @@ impl Vm {
     }
 }
 
-/// Saves the VMs as they are at the same instant, as a snapshot with this name. `whole` says that they
-/// are all of their cluster.
-pub(crate) async fn save(engine: &Engine, vms: &[Vm], whole: bool, name: &str) -> Result<Snapshot> {
-    let checked = Name::new(name)?;
+/// Saves the VMs at one instant, as a snapshot with this name.
+pub(crate) async fn save(
+    engine: &Engine,
+    vms: &[Vm],
+    is_whole_cluster: bool,
+    name: &str,
+) -> Result<Snapshot> {
+    let valid_name = Name::new(name)?;
     for vm in vms {
         vm.check_can_snapshot().await?;
     }
-    let (ids, sessions) = vms.iter().map(|vm| (vm.id(), vm.session().clone())).unzip();
-    let record = engine.save(ids, sessions, whole, checked).await?;
-    let mut snapshot = Snapshot::from_record(engine, (SnapshotId::named(name), record));
-    snapshot.via = vms.iter().map(|vm| vm.session().via()).find(|via| *via == Via::Agent);
+
+    let ids = vms.iter().map(Vm::id).collect();
+    let sessions = vms.iter().map(|vm| vm.session().clone()).collect();
+    let record = engine.save(ids, sessions, is_whole_cluster, valid_name).await?;
+
+    let mut snapshot = Snapshot::from_record(engine, SnapshotId::named(name), record);
+    // A guest that is used through the agent may not accept SSH logins, so its forks default to the agent too.
+    if vms.iter().any(|vm| vm.session().via() == Via::Agent) {
+        snapshot.via = Some(Via::Agent);
+    }
     Ok(snapshot)
 }

@@ -1,4 +1,7 @@
 //! Lets a test's health check read a guest's logs before a reboot, stop or revert loses them.
+//!
+//! The health check registers itself on the VM as a [`LogWatcher`]. Each method that is about to lose logs first calls
+//! [`Vm::save_findings`], which does nothing outside a test.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
@@ -9,7 +12,9 @@ use super::Vm;
 use crate::base::erased::join::join_all;
 use crate::base::mutex::unpoisoned;
 
+/// The health check, as seen from a VM. It is a trait because `api::health` imports this module, not the reverse.
 pub(crate) trait LogWatcher: Any + Send + Sync {
+    /// Searches the guest's logs now, and keeps any health problems for the test's verdict.
     fn save_findings(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -29,18 +34,25 @@ impl Vm {
     }
 }
 
-/// Saves the findings before a power cut or reset loses the guests' journals.
+/// Runs the health checks before a power cut or reset loses the journals of these guests.
 ///
-/// That takes a moment, in which a program could finish a write or sync it late. So it is skipped where the instant of
-/// the cut is the point of the test: on durable disks, and while one of the test's commands is running.
+/// That takes a moment, in which a program could finish a write or sync it late, and so hide a lost write. All checks
+/// are therefore skipped where the exact instant of the cut matters: if any of the VMs has a durable disk, or while one
+/// of the test's commands is running.
 pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
     for vm in vms {
         let is_watched = vm.watcher().is_some();
-        if !is_watched || vm.session().is_test_working() || vm.durable_disks(None).await.is_ok() {
+        if !is_watched || vm.session().is_test_working() {
+            return;
+        }
+        let has_durable_disk = vm.durable_disks(None).await.is_ok();
+        if has_durable_disk {
             return;
         }
     }
-    // A lean guest has no journal, and its console survives the cut. That is not enough to judge a user's kernel code.
+
+    // A lean guest has no journal to lose, and its console log survives the cut, so it needs no check now. The
+    // exception is a guest with the user's own kernel or modules, for which the console alone is not enough.
     let loses_evidence =
         |vm: &&Vm| !vm.record().is_lean() || vm.record().spec.has_own_kernel_code();
     join_all(vms.iter().filter(loses_evidence).map(Vm::save_findings)).await;

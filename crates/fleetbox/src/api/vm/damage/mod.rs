@@ -1,11 +1,18 @@
-//! Damages a file that a guest has stored.
+//! Damages a file in a guest as a failing disk would, to test whether a program notices.
+//!
+//! A Python program in the guest (`guest/damage/`) chooses the file and the position, and `program` talks to it. Damage
+//! takes two steps. [`FileDamage::prepare`] starts the program, which remembers the files' content if it will have to
+//! bring an old block back. [`PreparedDamage::apply`] then tells it to do the damage.
+//!
+//! The program writes most kinds of damage through the guest's file system. Only a read error needs the host, which
+//! makes one sector of the virtual disk fail.
 
 mod program;
 
 use std::fmt;
 use std::str::FromStr;
 
-use self::program::{DamageProgram, DamagedPlace};
+use self::program::{DamageProgram, DamagedPlace, DiskSector};
 use super::Vm;
 use crate::api::fault::FaultGuard;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -15,7 +22,8 @@ use crate::guest;
 use crate::model::disk::ROOT;
 
 const PATTERN_BYTES_MAX: usize = 4096;
-/// The guest program can find the numbers from this one on in a file.
+/// The first of about a thousand numbers that the guest program can recognize in a file. A test that stores these
+/// numbers lets a bit flip aim at its data. See [`PreparedDamage::prefer_test_values`].
 pub(crate) const RECOGNIZABLE_VALUES: u32 = 96_000;
 
 words! {
@@ -27,9 +35,9 @@ words! {
         FlipBit = "flip-bit",
         /// One block becomes zeros.
         ZeroBlock = "zero-block",
-        /// One block gets back its earlier content, as if the disk had dropped the writes to it.
+        /// One block reverts to its earlier content, as if the disk had dropped the writes to it.
         OldBlock = "old-block",
-        /// The file loses its end.
+        /// The file is cut short.
         Truncate = "truncate",
         /// Reading one block fails until the fault is healed. This requires QEMU, and ext4 or XFS directly on a disk or
         /// partition. A disk can have one such fault at a time.
@@ -47,10 +55,14 @@ impl DamageKind {
             .into_iter()
     }
 
+    /// Fails if the VM's backend cannot do this kind of damage.
     pub(crate) fn check_backend(self, vm: &Vm) -> Result<()> {
-        // The fake backend's commands run on the host.
+        // This excludes the fake backend, whose commands run on the host and would damage the host's files.
         vm.able("damage a file", |can| can.disk_fill)?;
-        vm.able("fail the reads of a block", |can| can.disk_loss || self != Self::ReadError)
+        if self == Self::ReadError {
+            vm.able("fail the reads of a block", |can| can.disk_loss)?;
+        }
+        Ok(())
     }
 }
 
@@ -59,10 +71,10 @@ impl FromStr for DamageKind {
 
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
-            let words: Vec<_> = Self::all().map(Self::as_str).collect();
+            let names: Vec<_> = Self::all().map(Self::as_str).collect();
             Error::refused(
                 format!("{text:?} is not a kind of damage"),
-                format!("use {}", words.join(", ")),
+                format!("use {}", names.join(", ")),
             )
         })
     }
@@ -93,6 +105,7 @@ pub struct FileDamage {
 pub struct PreparedDamage {
     damage: FileDamage,
     program: DamageProgram,
+    /// The names of the VM's disks, in the order in which the program got their device paths.
     disks: Vec<String>,
 }
 
@@ -112,19 +125,21 @@ pub struct DamagedFile {
 }
 
 impl Vm {
-    /// Describes damage to one of the files that `pattern` matches. The pattern may contain `*`, `?`, `[…]` and `**`, and
-    /// a directory stands for all files below it. A relative pattern starts in the login user's home.
+    /// Describes damage to one of the files that `pattern` matches. The pattern may contain `*`, `?`, `[…]` and `**`,
+    /// and a directory stands for all files below it. A relative pattern starts in the login user's home.
     ///
-    /// The damage avoids holes and runs of zeros. It reaches both the page cache and the disk, so it also syncs the file.
-    /// The modification time stays the same. Only this VM's own disks change, never an image or an existing snapshot.
+    /// The damage avoids holes and runs of zeros. It reaches both the page cache and the disk, so it also syncs the
+    /// file. The modification time stays the same. Only this VM's own disks change, never an image or an existing
+    /// snapshot.
     pub fn damage(&self, pattern: impl Into<String>, kind: DamageKind) -> FileDamage {
         FileDamage { vm: self.clone(), pattern: pattern.into(), kind, seed: 0 }
     }
 }
 
 impl FileDamage {
-    /// Chooses the place. The default, 0, is the middle of the largest file's data. Each further seed takes another
-    /// position in the next of the 16 largest files. The same seed and the same files give the same damage.
+    /// Selects the file and the position to damage. The default, 0, is the middle of the largest file's data.
+    /// Successive seeds cycle through the 16 largest files, at a different position each time. The same seed and the
+    /// same files give the same damage.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
@@ -135,7 +150,8 @@ impl FileDamage {
     /// # Errors
     /// In these cases, nothing is damaged:
     /// - [`ErrorKind::NotFound`] if no matching file has suitable data.
-    /// - [`ErrorKind::Unsupported`] if the file is not on one of the VM's own disks, or a read error cannot be injected.
+    /// - [`ErrorKind::Unsupported`] if the file is not on one of the VM's own disks, or a read error cannot be
+    ///   injected.
     /// - [`ErrorKind::Conflict`] if a program has mapped the block of a read error, which then stays cached.
     pub async fn apply(self) -> Result<DamagedFile> {
         let mut prepared = self.prepare().await?;
@@ -143,22 +159,26 @@ impl FileDamage {
         prepared.apply().await
     }
 
-    /// Remembers the files' present content, which [`DamageKind::OldBlock`] later brings back. Up to 16 MiB are kept, from
-    /// the ends of the most recently modified files. The guest must not reboot in between.
+    /// Remembers the files' present content, which [`DamageKind::OldBlock`] later brings back. Up to 16 MiB are kept,
+    /// from the ends of the most recently modified files. The guest must not reboot in between.
     ///
     /// # Errors
     /// Same as [`FileDamage::apply`].
     pub async fn prepare(self) -> Result<PreparedDamage> {
         check_pattern(&self.pattern)?;
         self.kind.check_backend(&self.vm)?;
+
         let mut command = self.vm.python(&guest::faults::DAMAGE);
         command.prefer_agent().args([self.kind.as_str(), &self.pattern, &self.seed.to_string()]);
+
+        // The program only knows device paths, and names a disk by its position among these arguments.
         let mut disks = vec![ROOT.to_owned()];
         command.arg(self.vm.disk(ROOT).path()?);
         for placed in self.vm.current_record().await?.attached_disks() {
             disks.push(placed.name.to_string());
             command.arg(placed.disk.guest_path());
         }
+
         let mut program =
             DamageProgram::start(&mut command).await.map_err(|e| self.wrap_error(e))?;
         program.call::<()>("prepare").await.map_err(|e| self.wrap_error(e))?;
@@ -179,11 +199,14 @@ impl PreparedDamage {
         Box::pin(self.inject()).await.map_err(|e| self.damage.wrap_error(e))
     }
 
+    /// For [`DamageKind::OldBlock`], waits until a block differs from its remembered content. Otherwise returns at
+    /// once.
     pub(crate) async fn wait_for_change(&mut self) -> Result<()> {
         self.program.call("wait_for_change").await.map_err(|e| self.damage.wrap_error(e))
     }
 
-    /// Makes a bit flip with an even seed hit one of the [`RECOGNIZABLE_VALUES`], if the files contain any.
+    /// Makes a bit flip with an even seed hit one of the [`RECOGNIZABLE_VALUES`], if the files contain any. A random
+    /// bit often belongs to a length or an index, whose damage a program notices even without a checksum.
     pub(crate) async fn prefer_test_values(&mut self) -> Result<()> {
         self.program.call("prefer_test_values").await.map_err(|e| self.damage.wrap_error(e))
     }
@@ -201,25 +224,34 @@ impl PreparedDamage {
     async fn inject(&mut self) -> Result<DamagedFile> {
         let DamagedPlace { path, offset, place } = self.program.call("apply").await?;
         let kind = self.damage.kind;
-        let mut fault = None;
-        if kind == DamageKind::ReadError {
-            let place = place.filter(|place| place.disk < self.disks.len()).ok_or_else(|| {
-                Error::new(ErrorKind::CommandFailed, "the guest named no valid disk")
-            })?;
-            let disk = self.damage.vm.disk(&self.disks[place.disk]);
-            let guard = disk.bad_sector(place.sector).apply().await?;
-            if let Err(error) = self.program.call::<()>("evict").await {
-                guard.heal().await?;
-                return Err(error);
-            }
-            fault = Some(guard);
+        // For a read error, the program has changed nothing. It has only located the block on a disk.
+        let fault = match kind {
+            DamageKind::ReadError => Some(self.fail_sector(place).await?),
+            _ => None,
+        };
+
+        // The path comes from the guest, and must fit on one line.
+        let path = harmless(path.as_bytes()).replace('\n', "\\n");
+        Ok(DamagedFile { path, kind, offset, fault })
+    }
+
+    /// Makes reads of the sector that the program has located fail.
+    async fn fail_sector(&mut self, place: Option<DiskSector>) -> Result<FaultGuard> {
+        let place = match place {
+            Some(place) if place.disk < self.disks.len() => place,
+            _ => return Err(Error::new(ErrorKind::CommandFailed, "the guest named no valid disk")),
+        };
+        let disk = self.damage.vm.disk(&self.disks[place.disk]);
+        let guard = disk.bad_sector(place.sector).apply().await?;
+
+        // While the block is in the guest's page cache, reading it never reaches the disk. The program evicts it, and
+        // confirms that a read now fails. If it cannot, heal the fault, because an error promises that nothing is
+        // damaged.
+        if let Err(error) = self.program.call::<()>("evict").await {
+            guard.heal().await?;
+            return Err(error);
         }
-        Ok(DamagedFile {
-            path: harmless(path.as_bytes()).replace('\n', "\\n"),
-            kind,
-            offset,
-            fault,
-        })
+        Ok(guard)
     }
 }
 

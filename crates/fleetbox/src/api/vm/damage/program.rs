@@ -1,4 +1,7 @@
-//! The conversation with `guest/damage/main.py`.
+//! Calls the guest program that damages files (`guest/damage/main.py`), and turns its refusals into errors.
+//!
+//! The program keeps running between calls. Each request is the name of one of its methods, and each response is a JSON
+//! line with either the method's result or a [`DamageRefusal`].
 
 use std::time::Duration;
 
@@ -18,30 +21,39 @@ pub(super) struct DamageProgram {
     channel: ProgramChannel,
 }
 
+/// The result of the `apply` method.
 #[derive(Deserialize)]
 pub(super) struct DamagedPlace {
     pub path: String,
     pub offset: u64,
-    /// Only for a read error.
+    /// Where the block is stored. It is only set for a read error.
     pub place: Option<DiskSector>,
 }
 
 #[derive(Deserialize)]
 pub(super) struct DiskSector {
-    /// An index of the disks in the program's arguments.
+    /// The position of the disk among the device paths in the program's arguments.
     pub disk: usize,
     pub sector: u64,
 }
 
+/// Why the program did not do the damage. Each variant contains the program's message, which is untrusted.
 #[derive(Deserialize)]
 #[serde(tag = "reason", content = "message", rename_all = "snake_case")]
 enum DamageRefusal {
+    /// The pattern matches no file.
     NoMatch(String),
+    /// The pattern matches too many files.
     TooMany(String),
+    /// The files are empty, or contain only holes and zeros.
     NoData(String),
+    /// No block has changed, so there is no older content to restore.
     Unchanged(String),
+    /// The file is on a file system that might be shared with the host.
     NotLocal(String),
+    /// The block of a read error cannot be traced to a sector of a disk.
     Unmappable(String),
+    /// The block of a read error stays in the page cache.
     Cached(String),
     Io(String),
 }
@@ -52,6 +64,7 @@ impl DamageProgram {
         Ok(Self { channel: answer_within(ANSWER_TIMEOUT, opened).await? })
     }
 
+    /// Calls a method of the program's `Damage` class, and returns its result.
     pub(super) async fn call<T: DeserializeOwned>(&mut self, method: &str) -> Result<T> {
         let exchange = async {
             self.channel.requests.send(method).await?;
@@ -62,6 +75,7 @@ impl DamageProgram {
             Err(e) if e.kind() == ErrorKind::TimedOut => {
                 Err(e.hint("use a narrower pattern, and check that the VM is not paused"))
             }
+            // The program has exited, or its response is garbled.
             Err(e) => Err(e
                 .of_kind(ErrorKind::CommandFailed)
                 .hint("the guest must keep running, and needs sudo and Python 3.6 or later")),
@@ -73,19 +87,19 @@ impl DamageRefusal {
     fn into_error(self) -> Error {
         let error = |kind, message: String| Error::new(kind, harmless(message.as_bytes()));
         match self {
-            Self::NoMatch(why) => error(ErrorKind::NotFound, why)
+            Self::NoMatch(message) => error(ErrorKind::NotFound, message)
                 .hint("name files in the guest, and quote the pattern; a relative one starts in the login user's home"),
-            Self::TooMany(why) => error(ErrorKind::InvalidSpec, why).hint("use a narrower pattern"),
-            Self::NoData(why) => error(ErrorKind::NotFound, why).hint("let the program store data first"),
-            Self::Unchanged(why) => error(ErrorKind::NotFound, why)
+            Self::TooMany(message) => error(ErrorKind::InvalidSpec, message).hint("use a narrower pattern"),
+            Self::NoData(message) => error(ErrorKind::NotFound, message).hint("let the program store data first"),
+            Self::Unchanged(message) => error(ErrorKind::NotFound, message)
                 .hint("name files that the program keeps writing to, or choose another kind of damage"),
-            Self::NotLocal(why) => error(ErrorKind::Unsupported, why)
+            Self::NotLocal(message) => error(ErrorKind::Unsupported, message)
                 .hint("keep the data on the root disk or on an extra disk"),
-            Self::Unmappable(why) => error(ErrorKind::Unsupported, why)
+            Self::Unmappable(message) => error(ErrorKind::Unsupported, message)
                 .hint("use ext4 or XFS directly on a disk or partition, or choose another kind of damage"),
-            Self::Cached(why) => error(ErrorKind::Conflict, why)
+            Self::Cached(message) => error(ErrorKind::Conflict, message)
                 .hint("stop the program that has mapped the file first"),
-            Self::Io(why) => error(ErrorKind::CommandFailed, why)
+            Self::Io(message) => error(ErrorKind::CommandFailed, message)
                 .hint("the file must be readable and writable, and not a running program"),
         }
     }
