@@ -11,7 +11,7 @@ use crate::store::whole::{GONE, HALF_MADE};
 use crate::store::{lock, optional};
 
 /// Cleans up after a holder that has ended.
-pub(super) fn after(dir: &ClusterPaths, label: &str) {
+pub(super) fn after_holder_exit(dir: &ClusterPaths, label: &str) {
     // The warden does not write to the log any more, so errors are dropped; the next command sweeps again.
     drop(crate::holder::net::remove_host_links(label));
     drop(sweep_if_free(dir));
@@ -30,7 +30,7 @@ pub(crate) fn sweep_if_free(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     let Some(_cluster) = lock::try_lock(&dir.lock())? else { return Ok(Vec::new()) };
     let Some(_holder) = lock::try_lock(&dir.holder_lock())? else { return Ok(Vec::new()) };
     let mut removed = remove_leftovers(dir)?;
-    if is_without_members(dir)? {
+    if has_no_members(dir)? {
         optional::remove_whole_dir(dir.dir())?;
         removed.push(dir.dir().to_owned());
     }
@@ -62,7 +62,7 @@ fn remove_leftovers(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
         optional::remove_file(&dir.socket())?;
         removed.push(dir.socket());
     }
-    for entry in entries(dir.dir())? {
+    for entry in member_dirs(dir.dir())? {
         if remove_if_done(&MemberPaths::at(entry.clone()))? {
             removed.push(entry);
         }
@@ -87,7 +87,7 @@ pub(super) fn remove_if_done(member: &MemberPaths) -> Result<bool> {
 /// Removes the directory of a cluster that has neither members nor a living holder (whose warden would remove it).
 /// The caller holds the cluster's lock.
 pub(crate) fn remove_if_empty(dir: &ClusterPaths) -> Result<()> {
-    if !is_without_members(dir)? {
+    if !has_no_members(dir)? {
         return Ok(());
     }
     match lock::try_lock(&dir.holder_lock())? {
@@ -115,12 +115,12 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// Whether the cluster's directory has only files of its own, whose names have a dot. What a user put in a member's
 /// place, such as a link, is left alone.
-fn is_without_members(dir: &ClusterPaths) -> Result<bool> {
+fn has_no_members(dir: &ClusterPaths) -> Result<bool> {
     let is_own = |name: OsString| name.as_encoded_bytes().contains(&b'.');
     Ok(optional::entries(dir.dir())?.into_iter().all(|entry| is_own(entry.file_name())))
 }
 
 /// The member directories of a cluster.
-fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+fn member_dirs(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(optional::subdirectories(dir)?.into_iter().map(|name| dir.join(name)).collect())
 }

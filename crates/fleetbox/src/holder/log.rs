@@ -6,17 +6,17 @@ use std::time::SystemTime;
 
 use log::{LevelFilter, Log, Metadata, Record};
 
-struct LogLines;
+struct HolderLogger;
 
 /// Starts writing this process's log records.
 pub(super) fn start() {
     // Nothing else in this process sets a logger.
-    if log::set_logger(&LogLines).is_ok() {
+    if log::set_logger(&HolderLogger).is_ok() {
         log::set_max_level(LevelFilter::Info);
     }
 }
 
-impl Log for LogLines {
+impl Log for HolderLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.level() <= LevelFilter::Info && metadata.target().starts_with("fleetbox")
     }

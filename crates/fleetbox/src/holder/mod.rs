@@ -27,7 +27,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use self::warden::{Begun, Opening};
+use self::warden::{HolderConfig, StartOutcome};
 use crate::base::absent::absent_is_none;
 use crate::base::erased::json;
 use crate::base::error::wire::WireError;
@@ -48,53 +48,53 @@ use self::no_privileges as privileges;
 
 /// How long a new holder waits for the lock of the holder before it: the warden of a holder that just exited may still
 /// be cleaning up.
-const HOLDER_LOCK: Duration = Duration::from_mins(1);
+const HOLDER_LOCK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs in that role and never returns. It must be called before `main`, while the process has one thread.
 pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
     process::ignore_sigpipe();
-    let begin: fn(Opening, &UnixStream) -> Result<Begun> = match role {
-        Role::Warden => warden::begin,
-        Role::Holder => |opening, _| warden::take_over(opening),
+    let begin: fn(HolderConfig, &UnixStream) -> Result<StartOutcome> = match role {
+        Role::Warden => warden::start_holder,
+        Role::Holder => |config, _| warden::become_holder(config),
         Role::Vmm => backend::run_vz_vmm(control),
     };
     system::files::close_from(4);
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    raise_descriptors();
+    raise_descriptor_limit();
     // The gateway has two buffers for each connection of a guest.
     crate::sys::memory::map_large_blocks();
     // A fresh process may always do this; a failure would leave it in the session of the process that started it.
     let _ = rustix::process::setsid();
-    match Opening::read(&control).and_then(|opening| begin(opening, &control)) {
-        Ok(Begun::Warden(warden)) => {
+    match HolderConfig::read(&control).and_then(|config| begin(config, &control)) {
+        Ok(StartOutcome::Warden(warden)) => {
             drop(control);
             warden.wait();
             process::exit_now(0)
         }
-        Ok(Begun::Holder(opening, caller)) => {
+        Ok(StartOutcome::Holder(config, caller)) => {
             let mut control = caller.unwrap_or(control);
             if let Err(error) = privileges::limit_holder() {
-                refuse(&mut control, &error);
+                send_error(&mut control, &error);
                 process::exit_now(1)
             }
             // tokio must not run on a thread whose locals were never set up by `main`.
             let run = std::thread::Builder::new()
                 .name("holder".into())
-                .spawn(move || run(&opening, control));
+                .spawn(move || run(&config, control));
             // This thread only waits and exits, so it may ignore a failure to give up its privileges.
-            drop(privileges::limit_waiting());
+            drop(privileges::limit_main_thread());
             let run = run.map(std::thread::JoinHandle::join);
             process::exit_now(i32::from(!matches!(run, Ok(Ok(Ok(()))))))
         }
         Err(error) => {
-            refuse(&mut control, &error);
+            send_error(&mut control, &error);
             process::exit_now(1)
         }
     }
 }
 
 /// Raises the limit of descriptors to the most allowed: the usual limit is for programs that use select(2).
-fn raise_descriptors() {
+fn raise_descriptor_limit() {
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     // On macOS the hard limit is infinite, and a soft limit above `OPEN_MAX` may be refused (setrlimit(2)).
     limit.current = limit.maximum.or(limit.current.map(|now| now.max(10_240)));
@@ -103,21 +103,21 @@ fn raise_descriptors() {
 }
 
 /// Parses a request after checking its protocol version: a request of another release may have any form.
-fn envelope(said: &serde_json::Value) -> Result<Envelope> {
+fn parse_envelope(said: &serde_json::Value) -> Result<Envelope> {
     // The requests of release 0d87953, which has protocol 1, are a part of today's.
     let protocol = said["protocol"].as_u64();
     if let Some(protocol) =
         protocol.filter(|protocol| !(1..=u64::from(PROTOCOL)).contains(protocol))
     {
-        return Err(other_protocol(
+        return Err(protocol_mismatch_error(
             protocol,
             said["version"].as_str().unwrap_or("from another release"),
         ));
     }
-    json::from_value(said).map_err(not_understood)
+    json::from_value(said).map_err(malformed_request_error)
 }
 
-fn not_understood(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+fn malformed_request_error(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     let version = env!("CARGO_PKG_VERSION");
     Error::new(ErrorKind::ProtocolMismatch, "cannot understand the request")
         .hint(format!("use fleetbox {version}, the version of this holder; check FLEETBOX_HOLDER and the fleetbox on PATH"))
@@ -125,7 +125,7 @@ fn not_understood(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -
 }
 
 /// The refusal for a peer of another protocol version.
-fn other_protocol(protocol: u64, version: &str) -> Error {
+fn protocol_mismatch_error(protocol: u64, version: &str) -> Error {
     Error::new(
         ErrorKind::ProtocolMismatch,
         format!(
@@ -139,7 +139,7 @@ fn other_protocol(protocol: u64, version: &str) -> Error {
     ))
 }
 
-fn refuse(control: &mut UnixStream, error: &Error) {
+fn send_error(control: &mut UnixStream, error: &Error) {
     let reply = Reply::Error(WireError::from(error));
     if let Ok(mut line) = json::to_vec(&reply) {
         line.push(b'\n');
@@ -149,17 +149,17 @@ fn refuse(control: &mut UnixStream, error: &Error) {
 }
 
 /// Runs the holder itself.
-fn run(opening: &Opening, mut control: UnixStream) -> Result<()> {
-    let Opening { dir, network, label, began, .. } = opening;
+fn run(config: &HolderConfig, mut control: UnixStream) -> Result<()> {
+    let HolderConfig { dir, network, label, started, .. } = config;
     log::start();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| Error::new(ErrorKind::Internal, "cannot start a runtime").source(e))?;
     let outcome = runtime.block_on(async {
-        let ready = make_ready(dir, *network, *began).await.inspect_err(|error| {
+        let ready = acquire_parts(dir, *network, *started).await.inspect_err(|error| {
             ::log::error!("{}", error.report());
-            refuse(&mut control, error);
+            send_error(&mut control, error);
         })?;
         server::serve(dir, label.clone(), ready, control).await
     });
@@ -177,24 +177,24 @@ struct HolderParts {
     timeline: Appender,
 }
 
-async fn make_ready(
+async fn acquire_parts(
     dir: &ClusterPaths,
     network: NetworkKind,
-    began: Instant,
+    started: Instant,
 ) -> Result<HolderParts> {
     let lock_path = dir.holder_lock();
-    let lock = tokio::time::timeout(HOLDER_LOCK, lock::lock(&lock_path, || ())).await.map_err(
-        |_| {
+    let lock = tokio::time::timeout(HOLDER_LOCK_TIMEOUT, lock::lock(&lock_path, || ()))
+        .await
+        .map_err(|_| {
             Error::new(
                 ErrorKind::Conflict,
                 format!("another holder is already running {}", dir.dir().display()),
             )
             .hint("the holder may be hung; check holder.log, and stop it with `fleetbox down`")
-        },
-    )??;
+        })??;
     let (network, requests) = Network::start(network)?;
-    privileges::limit_thread()?;
-    ::log::info!("the network is ready after {} us", began.elapsed().as_micros());
+    privileges::limit_runtime_thread()?;
+    ::log::info!("the network is ready after {} us", started.elapsed().as_micros());
     let listener = bind(&dir.socket()).map_err(|e| Error::io("listen on", &dir.socket(), e))?;
     let timeline = Appender::open(dir)?;
     Ok(HolderParts { lock, listener, network, requests, timeline })

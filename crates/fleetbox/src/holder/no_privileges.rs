@@ -9,5 +9,6 @@ pub(super) fn limit_holder() -> Result<()> {
 }
 
 pub(super) use self::{
-    limit_holder as limit_thread, limit_holder as limit_waiting, limit_holder as limit_warden,
+    limit_holder as limit_runtime_thread, limit_holder as limit_main_thread,
+    limit_holder as limit_warden,
 };

@@ -38,12 +38,12 @@ pub(super) fn limit_holder() -> Result<()> {
 }
 
 /// Limits the thread that starts all threads but `network`, once the network is set up.
-pub(super) fn limit_thread() -> Result<()> {
+pub(super) fn limit_runtime_thread() -> Result<()> {
     keep(NETWORK, HOLDER)
 }
 
 /// Limits the holder's first thread, which only waits for the others.
-pub(super) fn limit_waiting() -> Result<()> {
+pub(super) fn limit_main_thread() -> Result<()> {
     keep(NETWORK, CapabilitySet::empty())
 }
 

@@ -47,24 +47,24 @@ pub(super) async fn answer(
             reply = Reply::Connected;
         }
         Request::Fault { fault, network } => {
-            break_until_hung_up(frames, state, fault, network).await?;
+            serve_fault(frames, state, fault, network).await?;
         }
         Request::Lend { vm, ports } => {
             state.lend(&vm, &ports).await;
             if frames.send(&Reply::Done, None).await.is_ok() {
-                hung_up(frames, &mut None).await;
+                wait_for_hangup(frames, &mut None).await;
             }
             state.withdraw(&vm, &ports).await;
         }
         Request::Outage { vm, outage } => {
             let away = state.begin_outage(&vm, outage).await?;
-            stay_away(frames, state, vec![(vm, away)]).await?;
+            serve_outages(frames, state, vec![(vm, away)]).await?;
         }
         Request::PowerCut { vms, seed, lasts } => {
-            stay_away(frames, state, state.cut_power(&vms, seed, lasts).await?).await?;
+            serve_outages(frames, state, state.cut_power(&vms, seed, lasts).await?).await?;
         }
         Request::StallFlush { vms, aim } => {
-            stall_until_hung_up(frames, state, &vms, aim).await?;
+            serve_flush_stall(frames, state, &vms, aim).await?;
             return Ok(None);
         }
         Request::FlushSizes { vm } => {
@@ -74,12 +74,14 @@ pub(super) async fn answer(
             );
         }
         Request::Record { vm, disk, bytes_max } => {
-            let ended =
-                state.durable_disk(&vm, &disk)?.record(file_of(frames)?.into(), bytes_max).await?;
+            let ended = state
+                .durable_disk(&vm, &disk)?
+                .record(take_attached_fd(frames)?.into(), bytes_max)
+                .await?;
             frames.send(&Reply::Done, None).await?;
             let mut process = None;
             tokio::select! {
-                () = hung_up(frames, &mut process) => return Ok(None),
+                () = wait_for_hangup(frames, &mut process) => return Ok(None),
                 ended = ended => reply = Reply::Recorded { entries: ended.map_err(|_| Error::not_running(vm.as_str()))?? },
             }
         }
@@ -97,7 +99,7 @@ pub(super) async fn answer(
         Request::Heal { only } => state.heal(&only).await?,
         Request::Faults => reply = Reply::Faults(state.active_faults().await),
         Request::AttachNic { vm, nic } => reply = Reply::Nic(state.attach_nic(&vm, &nic).await?),
-        Request::DumpMemory { vm } => state.dump_memory(&vm, file_of(frames)?).await?,
+        Request::DumpMemory { vm } => state.dump_memory(&vm, take_attached_fd(frames)?).await?,
         Request::Traffic => reply = Reply::Traffic(state.traffic().await?),
         Request::RouteToHost => state.route_to_host().await?,
         Request::Save { members } => reply = Reply::Saved(state.save(members, None).await?),
@@ -112,7 +114,7 @@ pub(super) async fn answer(
     Ok(Some((reply, socket)))
 }
 
-fn file_of(frames: &mut Frames) -> Result<OwnedFd> {
+fn take_attached_fd(frames: &mut Frames) -> Result<OwnedFd> {
     frames.take_fd().ok_or_else(|| {
         Error::new(ErrorKind::ProtocolMismatch, "a request arrived without its file descriptor")
     })
@@ -161,7 +163,7 @@ pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: Hold
                 Err(tokio::sync::broadcast::error::RecvError::Lagged(_)) => {}
                 Err(tokio::sync::broadcast::error::RecvError::Closed) => break,
             },
-            () = hung_up(frames, &mut process) => break,
+            () = wait_for_hangup(frames, &mut process) => break,
         }
     }
     drop(holding);
@@ -169,9 +171,9 @@ pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: Hold
 
 /// Waits until the caller ends its side of the connection, or its process ends: a process that it forked may still have
 /// the connection. The caller may send a descriptor of its process, which is kept in `process`, and nothing else.
-async fn hung_up(frames: &mut Frames, process: &mut Option<AsyncFd<OwnedFd>>) {
+async fn wait_for_hangup(frames: &mut Frames, process: &mut Option<AsyncFd<OwnedFd>>) {
     if process.is_none()
-        && let Ok(Some(end)) = system::process::end_of_peer(AsFd::as_fd(frames))
+        && let Ok(Some(end)) = system::process::peer_exit_fd(AsFd::as_fd(frames))
     {
         *process = fd::waited_for(end).ok();
     }
@@ -197,7 +199,7 @@ async fn hung_up(frames: &mut Frames, process: &mut Option<AsyncFd<OwnedFd>>) {
 }
 
 /// Breaks the network or a disk until the caller closes the connection.
-async fn break_until_hung_up(
+async fn serve_fault(
     frames: &mut Frames,
     state: &Arc<HolderState>,
     fault: FaultKind,
@@ -205,13 +207,13 @@ async fn break_until_hung_up(
 ) -> Result<()> {
     let (id, seed) = state.fault(fault, network).await?;
     if frames.send(&Reply::Fault { id, seed }, None).await.is_ok() {
-        hung_up(frames, &mut None).await;
+        wait_for_hangup(frames, &mut None).await;
     }
     state.heal_unless_kept(id).await;
     Ok(())
 }
 
-async fn stall_until_hung_up(
+async fn serve_flush_stall(
     frames: &mut Frames,
     state: &HolderState,
     vms: &[Name],
@@ -227,21 +229,21 @@ async fn stall_until_hung_up(
     frames.send(&Reply::Done, None).await?;
     let mut process = None;
     tokio::select! {
-        () = hung_up(frames, &mut process) => return Ok(()),
+        () = wait_for_hangup(frames, &mut process) => return Ok(()),
         () = sprung.notified() => frames.send(&Reply::Done, None).await?,
     }
-    hung_up(frames, &mut process).await;
+    wait_for_hangup(frames, &mut process).await;
     Ok(())
 }
 
 /// Ends the outages when the caller ends its side of the connection.
-async fn stay_away(
+async fn serve_outages(
     frames: &mut Frames,
     state: &Arc<HolderState>,
     outages: Vec<(Name, OutageState)>,
 ) -> Result<()> {
     if frames.send(&Reply::Done, None).await.is_ok() {
-        hung_up(frames, &mut None).await;
+        wait_for_hangup(frames, &mut None).await;
     }
     let mut outcome = Ok(());
     for (vm, away) in outages {
@@ -260,11 +262,11 @@ async fn capture(
     state: &HolderState,
     place: (Option<&Name>, Option<&Name>),
 ) -> Result<Reply> {
-    let mut capture = state.capture(place, file_of(frames)?).await?;
+    let mut capture = state.capture(place, take_attached_fd(frames)?).await?;
     let mut process = None;
     let failed = match frames.send(&Reply::Done, None).await {
         Ok(()) => tokio::select! {
-            () = hung_up(frames, &mut process) => None,
+            () = wait_for_hangup(frames, &mut process) => None,
             failed = capture.failed() => Some(failed),
         },
         Err(_) => None,

@@ -22,13 +22,13 @@ use crate::model::policy::Rules;
 use crate::model::timeline::TimelineEvent;
 use crate::store::paths::ClusterPaths;
 use crate::sys::nofollow;
-use crate::sys::process::ended_child;
+use crate::sys::process::exited_child;
 
 /// How long a dead child of the holder may stay a zombie before the holder reaps it as an orphan that pid 1 inherited:
 /// tokio reaps its own children at once.
-const HOLDER_ORPHAN: Duration = Duration::from_secs(1);
+const ORPHAN_GRACE: Duration = Duration::from_secs(1);
 /// How long a holder waits before it exits, so that replies on their way arrive.
-const HOLDER_FAREWELL: Duration = Duration::from_millis(200);
+const EXIT_DELAY: Duration = Duration::from_millis(200);
 
 /// Serves until the holder's life is over, then kills its VMs.
 pub(super) async fn serve(
@@ -40,10 +40,10 @@ pub(super) async fn serve(
     let HolderParts { lock, listener, network, requests, timeline } = ready;
     let internal = |e| Error::new(ErrorKind::Internal, "cannot start serving requests").source(e);
     let names = MemberAddresses::default();
-    let budgets = Budgets::of(descriptors());
+    let budgets = Budgets::of(descriptor_limit());
     let incoming = budgets.incoming.clone();
     let state = HolderState::new(dir.clone(), label, network, names.clone(), incoming, timeline);
-    serve_guests(requests, names, state.rules.subscribe(), &budgets);
+    spawn_gateway_service(requests, names, state.rules.subscribe(), &budgets);
     let listener = UnixListener::from_std(listener).map_err(internal)?;
     caller.set_nonblocking(true).map_err(internal)?;
     let mut caller = Frames::new(UnixStream::from_std(caller).map_err(internal)?);
@@ -60,7 +60,7 @@ pub(super) async fn serve(
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((socket, _)) => {
-                    task::spawn(connection(Frames::new(socket), state.clone()));
+                    task::spawn(serve_connection(Frames::new(socket), state.clone()));
                 }
                 Err(e) => {
                     log::warn!("cannot accept a connection: {e}");
@@ -79,7 +79,7 @@ pub(super) async fn serve(
     state.kill_all().await;
     state.leave_host().await;
     state.note(None, TimelineEvent::HolderEnded);
-    tokio::time::sleep(HOLDER_FAREWELL).await;
+    tokio::time::sleep(EXIT_DELAY).await;
     // The warden does the same afterwards, unless it was killed. The lock is free before, so that of this process and one
     // that removes the last member the later one finds both locks free.
     drop(lock);
@@ -90,11 +90,11 @@ pub(super) async fn serve(
 }
 
 /// How many descriptors this process may have.
-fn descriptors() -> u64 {
+fn descriptor_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-fn serve_guests(
+fn spawn_gateway_service(
     requests: GatewayRequests,
     names: MemberAddresses,
     rules: Rules,
@@ -114,9 +114,9 @@ fn serve_guests(
 async fn reap_orphans() {
     let Ok(mut children) = signal(SignalKind::child()) else { return };
     while children.recv().await.is_some() {
-        while let Some(pid) = ended_child() {
-            tokio::time::sleep(HOLDER_ORPHAN).await;
-            if ended_child() == Some(pid) {
+        while let Some(pid) = exited_child() {
+            tokio::time::sleep(ORPHAN_GRACE).await;
+            if exited_child() == Some(pid) {
                 // It may be reaped already, which is as good.
                 let _ = waitpid(Some(pid), WaitOptions::NOHANG);
             }
@@ -124,15 +124,15 @@ async fn reap_orphans() {
     }
 }
 
-async fn connection(mut frames: Frames, state: Arc<HolderState>) {
+async fn serve_connection(mut frames: Frames, state: Arc<HolderState>) {
     // In a user namespace only this process's own user maps to its id.
     let own = rustix::process::geteuid().as_raw();
     if frames.peer_uid().ok() != Some(own) {
         return;
     }
     let said = match tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive()).await {
-        Ok(Ok(Some(said))) => super::envelope(&said),
-        Ok(Err(e)) => Err(super::not_understood(e)),
+        Ok(Ok(Some(said))) => super::parse_envelope(&said),
+        Ok(Err(e)) => Err(super::malformed_request_error(e)),
         Ok(Ok(None)) | Err(_) => return,
     };
     let answered = match said {

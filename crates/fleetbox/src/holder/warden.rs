@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use rustix::process::Pid;
 
-use super::{cleanup, envelope, not_understood, privileges};
+use super::{cleanup, malformed_request_error, parse_envelope, privileges};
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
@@ -25,32 +25,32 @@ use crate::sys::reexec::{self, Role};
 use crate::sys::system::{self, namespace};
 
 /// The opening message is a few hundred bytes.
-const OPENING_BYTES_MAX: usize = 64 * 1024;
+const OPEN_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
 /// What the first message asks for.
-pub(super) struct Opening {
+pub(super) struct HolderConfig {
     pub dir: ClusterPaths,
     pub network: NetworkKind,
     /// By this the warden finds what a dead holder left in the host's network.
     pub label: String,
-    pub began: Instant,
+    pub started: Instant,
     /// The connection to the process that wants the holder, if a warden passed it on.
     caller: Option<UnixStream>,
 }
 
-impl Opening {
+impl HolderConfig {
     /// Reads the opening message. The caller sends nothing else before it has the reply.
     pub(super) fn read(control: &UnixStream) -> Result<Self> {
-        let began = Instant::now();
+        let started = Instant::now();
         let (line, caller) = read_line(control).map_err(|e| {
             Error::new(ErrorKind::HolderUnavailable, "cannot read the first request").source(e)
         })?;
-        let said = json::from_slice(&line).map_err(not_understood)?;
-        match envelope(&said)?.request {
+        let said = json::from_slice(&line).map_err(malformed_request_error)?;
+        match parse_envelope(&said)?.request {
             Request::Open { dir, network } => {
                 let dir = ClusterPaths::at(dir);
                 let label = format!("{}{}", dir.link_label(), std::process::id());
-                Ok(Self { dir, network, label, began, caller })
+                Ok(Self { dir, network, label, started, caller })
             }
             other => Err(Error::new(
                 ErrorKind::Internal,
@@ -67,7 +67,7 @@ fn read_line(control: &UnixStream) -> io::Result<(Vec<u8>, Option<UnixStream>)> 
     while line.last() != Some(&b'\n') {
         let mut part = [0; 4096];
         let (length, fd) = fd::receive(control.as_fd(), &mut part)?;
-        if length == 0 || line.len() > OPENING_BYTES_MAX {
+        if length == 0 || line.len() > OPEN_REQUEST_BYTES_MAX {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         line.extend_from_slice(&part[..length]);
@@ -78,38 +78,40 @@ fn read_line(control: &UnixStream) -> io::Result<(Vec<u8>, Option<UnixStream>)> 
 }
 
 /// What this process is after the holder has been started.
-pub(super) enum Begun {
+pub(super) enum StartOutcome {
     Warden(Warden),
     /// With the caller's connection, if it is not the one that the opening message came by.
-    Holder(Opening, Option<UnixStream>),
+    Holder(HolderConfig, Option<UnixStream>),
 }
 
 /// Starts the holder. A fork returns in both processes.
-pub(super) fn begin(opening: Opening, control: &UnixStream) -> Result<Begun> {
+pub(super) fn start_holder(config: HolderConfig, control: &UnixStream) -> Result<StartOutcome> {
     // A switch needs no namespace.
-    if opening.network == NetworkKind::Switch && !namespace::is_usable() {
-        let holder = start_apart(&opening, control).map_err(no_process)?;
-        return Ok(Begun::Warden(Warden { opening, holder, leads: true }));
+    if config.network == NetworkKind::Switch && !namespace::is_usable() {
+        let holder = spawn_holder_process(&config, control).map_err(holder_start_error)?;
+        return Ok(StartOutcome::Warden(Warden { config, holder, holder_leads_group: true }));
     }
-    namespace::enter().map_err(|e| no_namespace(&e))?;
-    Ok(match process::fork().map_err(no_process)? {
-        Forked::Parent(holder) => Begun::Warden(Warden { opening, holder, leads: false }),
-        Forked::Child => Begun::Holder(opening, None),
+    namespace::enter().map_err(|e| namespace_error(&e))?;
+    Ok(match process::fork().map_err(holder_start_error)? {
+        Forked::Parent(holder) => {
+            StartOutcome::Warden(Warden { config, holder, holder_leads_group: false })
+        }
+        Forked::Child => StartOutcome::Holder(config, None),
     })
 }
 
-fn no_process(source: io::Error) -> Error {
+fn holder_start_error(source: io::Error) -> Error {
     Error::new(ErrorKind::HostUnsupported, "cannot start the holder process").source(source)
 }
 
 /// Starts this executable as the holder, and passes the caller's connection on to it.
-fn start_apart(opening: &Opening, control: &UnixStream) -> io::Result<Pid> {
-    let name = opening.dir.dir().file_name().unwrap_or_default().to_string_lossy();
+fn spawn_holder_process(config: &HolderConfig, control: &UnixStream) -> io::Result<Pid> {
+    let name = config.dir.dir().file_name().unwrap_or_default().to_string_lossy();
     let title = format!("fleetbox-holder {name}");
     let log = io::stderr().as_fd().try_clone_to_owned()?;
     let executable = system::process::own_executable();
     let (child, socket) = reexec::spawn(&executable, Role::Holder, &title, log)?;
-    let request = Request::Open { dir: opening.dir.dir().to_owned(), network: opening.network };
+    let request = Request::Open { dir: config.dir.dir().to_owned(), network: config.network };
     let mut line = json::to_vec(&Envelope::new(request))?;
     line.push(b'\n');
     let sent = fd::send(socket.as_fd(), &line, Some(control.as_fd()))?;
@@ -125,9 +127,9 @@ fn start_apart(opening: &Opening, control: &UnixStream) -> io::Result<Pid> {
 }
 
 /// Becomes the holder that a warden has started in a process of its own.
-pub(super) fn take_over(mut opening: Opening) -> Result<Begun> {
-    match opening.caller.take() {
-        Some(caller) => Ok(Begun::Holder(opening, Some(caller))),
+pub(super) fn become_holder(mut config: HolderConfig) -> Result<StartOutcome> {
+    match config.caller.take() {
+        Some(caller) => Ok(StartOutcome::Holder(config, Some(caller))),
         None => Err(Error::new(
             ErrorKind::Internal,
             "the warden did not pass a connection to the holder",
@@ -137,10 +139,10 @@ pub(super) fn take_over(mut opening: Opening) -> Result<Begun> {
 
 /// A warden whose holder runs.
 pub(super) struct Warden {
-    opening: Opening,
+    config: HolderConfig,
     holder: Pid,
     /// Whether the holder leads a process group, which ends with it.
-    leads: bool,
+    holder_leads_group: bool,
 }
 
 impl Warden {
@@ -148,17 +150,17 @@ impl Warden {
     pub(super) fn wait(self) {
         // If this fails, the warden may lack rights to remove things; the next command removes them.
         drop(privileges::limit_warden());
-        if self.leads {
-            process::await_leader(self.holder);
+        if self.holder_leads_group {
+            process::await_group_leader(self.holder);
         } else {
             process::await_child(self.holder);
         }
-        cleanup::after(&self.opening.dir, &self.opening.label);
+        cleanup::after_holder_exit(&self.config.dir, &self.config.label);
     }
 }
 
 /// The error for a kernel or policy that forbids the namespaces (`user_namespaces(7)`), with the fix.
-fn no_namespace(failed: &StepError) -> Error {
+fn namespace_error(failed: &StepError) -> Error {
     let error = Error::new(ErrorKind::HostUnsupported, format!("cannot {}", failed.step));
     match failed.source.raw_os_error() {
         // The usual text of ENOSPC is about a full disk and would mislead here.

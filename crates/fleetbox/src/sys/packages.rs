@@ -6,7 +6,7 @@ use super::which::which;
 use crate::model::spec::Arch;
 
 /// Each manager's program, and its command. Homebrew is last, because Linux hosts may have it beside their own.
-const MANAGERS: [(&str, &str); 5] = [
+const PACKAGE_MANAGERS: [(&str, &str); 5] = [
     ("apt-get", "sudo apt-get install"),
     ("dnf", "sudo dnf install"),
     ("zypper", "sudo zypper install"),
@@ -32,7 +32,7 @@ pub(crate) enum HostPackage {
 }
 
 impl HostPackage {
-    /// Its names, in the order of [`MANAGERS`]. A name is empty where none is known.
+    /// Its names, in the order of [`PACKAGE_MANAGERS`]. A name is empty where none is known.
     fn names(self) -> [&'static str; 5] {
         // Enterprise Linux has only this one.
         let dnf = |arch, name| if arch == Arch::host() { "qemu-kvm" } else { name };
@@ -83,7 +83,7 @@ impl HostPackage {
 
     fn hint_with(self, has: impl Fn(&str) -> bool) -> String {
         let names = self.names();
-        match MANAGERS.iter().zip(names).find(|((program, _), _)| has(program)) {
+        match PACKAGE_MANAGERS.iter().zip(names).find(|((program, _), _)| has(program)) {
             Some(((_, command), name)) if !name.is_empty() => {
                 format!("install it with `{command} {name}`")
             }

@@ -109,7 +109,7 @@ fn await_exit(child: Pid, options: WaitIdOptions) {
 
 /// Waits until the child has exited, and then kills all processes of the group that it led. The child is reaped last: as
 /// long as it is not, no other group can have its number.
-pub(crate) fn await_leader(child: Pid) {
+pub(crate) fn await_group_leader(child: Pid) {
     await_exit(child, WaitIdOptions::NOWAIT);
     // The group may be empty.
     let _ = kill_process_group(child, Signal::KILL);
@@ -117,7 +117,7 @@ pub(crate) fn await_leader(child: Pid) {
 }
 
 /// A child that has exited and is not reaped yet. A process that inherits orphans finds them so.
-pub(crate) fn ended_child() -> Option<Pid> {
+pub(crate) fn exited_child() -> Option<Pid> {
     // SAFETY: all-zero is a valid siginfo_t; waitid only writes to it.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
     let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
@@ -141,24 +141,24 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::zombie_processes, reason = "`await_leader` reaps the child")]
+    #[expect(clippy::zombie_processes, reason = "`await_group_leader` reaps the child")]
     fn what_a_leader_started_ends_with_it() {
         // The pipe stays open as long as the background process lives.
         let mut leader = Command::new("sh");
         leader.args(["-c", "sleep 1000 & kill -s KILL $$"]).stdout(Stdio::piped()).process_group(0);
         let mut leader = leader.spawn().unwrap();
-        await_leader(Pid::from_child(&leader));
+        await_group_leader(Pid::from_child(&leader));
         assert_eq!(leader.stdout.take().unwrap().read(&mut [0]).unwrap(), 0);
     }
 
     #[test]
-    #[expect(clippy::zombie_processes, reason = "`await_leader` reaps the child")]
+    #[expect(clippy::zombie_processes, reason = "`await_group_leader` reaps the child")]
     fn a_leader_that_is_stopped_has_not_ended() {
         let script = "while sleep 0.2; do kill -s CONT $$; done & kill -s STOP $$; echo on";
         let mut leader = Command::new("sh");
         let mut leader =
             leader.args(["-c", script]).stdout(Stdio::piped()).process_group(0).spawn().unwrap();
-        await_leader(Pid::from_child(&leader));
+        await_group_leader(Pid::from_child(&leader));
         assert_eq!(io::read_to_string(leader.stdout.take().unwrap()).unwrap(), "on\n");
     }
 }

@@ -64,11 +64,11 @@ pub(crate) fn started_as() -> Option<(Role, UnixStream)> {
     }
     let (role, token) = said.split_once(' ')?;
     let role = Role::ALL.into_iter().find(|known| known.as_str() == role)?;
-    Some((role, genuine(token)?))
+    Some((role, verified_control_connection(token)?))
 }
 
 /// The control connection, if the token of the variable also comes over it.
-fn genuine(token: &str) -> Option<UnixStream> {
+fn verified_control_connection(token: &str) -> Option<UnixStream> {
     if token.len() != TOKEN_BYTES || !fd::is_open(CONTROL_FD) {
         return None;
     }

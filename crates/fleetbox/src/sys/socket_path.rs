@@ -36,7 +36,7 @@ impl SocketPath {
         if lengths.iter().all(|length| *length <= ADDRESS_BYTES_MAX) {
             return Ok(Self { path: path.to_owned(), _dir: None });
         }
-        let short = short_dir()?;
+        let short = short_temp_dir()?;
         Ok(Self { path: short.path().join(name), _dir: Some(Box::new(short)) })
     }
 
@@ -46,7 +46,7 @@ impl SocketPath {
 }
 
 /// A private directory with a short path. On a Mac the directory for temporary files has a long one.
-pub(super) fn short_dir() -> io::Result<tempfile::TempDir> {
+pub(super) fn short_temp_dir() -> io::Result<tempfile::TempDir> {
     let private = PermissionsExt::from_mode(0o700);
     tempfile::Builder::new().prefix("fleetbox").permissions(private).tempdir_in("/tmp")
 }

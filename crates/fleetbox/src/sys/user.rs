@@ -56,7 +56,7 @@ pub fn as_invoking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
 
 /// The box keeps this from being compiled for each caller.
 fn with_file_rights((uid, gid): (u32, u32), work: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
-    let groups = groups(uid, gid);
+    let groups = user_groups(uid, gid);
     // The user whose rights count for files belongs to a thread (setfsuid(2)).
     std::thread::scope(|scope| {
         let thread =
@@ -71,10 +71,10 @@ pub fn open_as_invoking(path: &Path) -> io::Result<File> {
 }
 
 /// The groups of a user; only `gid` if the password database does not know the user.
-fn groups(uid: u32, gid: u32) -> Vec<libc::gid_t> {
+fn user_groups(uid: u32, gid: u32) -> Vec<libc::gid_t> {
     let mut groups = vec![gid; GROUPS_MAX.into()];
     let mut count = libc::c_int::from(GROUPS_MAX);
-    let Some(name) = passwd(uid, |entry| entry.pw_name) else { return vec![gid] };
+    let Some(name) = passwd_field(uid, |entry| entry.pw_name) else { return vec![gid] };
     #[cfg(target_os = "macos")]
     let gid = gid.cast_signed();
     // SAFETY: the name is a live C string, and `count` is the length of `groups`.
@@ -103,7 +103,7 @@ pub(crate) fn is_privileged() -> bool {
     }
     // Without this file there are no user namespaces.
     let Ok(map) = std::fs::read_to_string("/proc/self/uid_map") else { return true };
-    let has = several_users(&map);
+    let has = maps_several_users(&map);
     HAS_SEVERAL_USERS.store(has, Ordering::Relaxed);
     has
 }
@@ -113,18 +113,18 @@ pub(crate) fn is_privileged() -> bool {
 pub(super) static HAS_SEVERAL_USERS: AtomicBool = AtomicBool::new(false);
 
 /// The last number of each line is the number of users (`user_namespaces(7)`).
-fn several_users(map: &str) -> bool {
+fn maps_several_users(map: &str) -> bool {
     let counts = map.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u64>().ok());
     counts.fold(0, u64::saturating_add) != 1
 }
 
 fn passwd_home(uid: u32) -> Option<PathBuf> {
-    let home = passwd(uid, |entry| entry.pw_dir)?;
+    let home = passwd_field(uid, |entry| entry.pw_dir)?;
     Some(PathBuf::from(std::ffi::OsStr::from_bytes(home.to_bytes())))
 }
 
 /// A text of the user's entry in the password database.
-fn passwd(uid: u32, text: fn(&libc::passwd) -> *mut libc::c_char) -> Option<CString> {
+fn passwd_field(uid: u32, text: fn(&libc::passwd) -> *mut libc::c_char) -> Option<CString> {
     let mut buffer = vec![0; 16 * 1024];
     // SAFETY: an all-zero passwd is a valid value for getpwuid_r to overwrite.
     let mut entry: libc::passwd = unsafe { std::mem::zeroed() };
@@ -146,9 +146,9 @@ mod tests {
 
     #[test]
     fn root_of_a_namespace_with_one_user_is_that_user() {
-        assert!(several_users("         0          0 4294967295\n"));
-        assert!(several_users("0 1000 1\n1 100000 65536\n"));
-        assert!(!several_users("         0       1000          1\n"));
-        assert!(several_users(""));
+        assert!(maps_several_users("         0          0 4294967295\n"));
+        assert!(maps_several_users("0 1000 1\n1 100000 65536\n"));
+        assert!(!maps_several_users("         0       1000          1\n"));
+        assert!(maps_several_users(""));
     }
 }

@@ -25,10 +25,10 @@ impl UserFile<'_> {
     }
 
     pub(crate) fn text(self) -> Result<String> {
-        self.decoded(&self.bytes()?)
+        self.decode(&self.read_bytes()?)
     }
 
-    fn bytes(self) -> Result<Vec<u8>> {
+    fn read_bytes(self) -> Result<Vec<u8>> {
         let (mut bytes, limit) = (Vec::new(), self.bytes_max as u64 + 1);
         // A socket, or a pipe of another user, cannot be opened again by its path.
         let read = if self.path == Path::new("/dev/stdin") {
@@ -37,22 +37,22 @@ impl UserFile<'_> {
             user::open_as_invoking(self.path)
                 .and_then(|file| file.take(limit).read_to_end(&mut bytes))
         };
-        read.map_err(|e| self.unreadable("check the path").source(e))?;
+        read.map_err(|e| self.read_error("check the path").source(e))?;
         if bytes.len() > self.bytes_max {
             let why = format!("it is too large: the limit is {} KiB", self.bytes_max >> 10);
-            return Err(self.unreadable("check the path, or use a smaller file").because(&why));
+            return Err(self.read_error("check the path, or use a smaller file").because(&why));
         }
         Ok(bytes)
     }
 
-    fn decoded(self, bytes: &[u8]) -> Result<String> {
+    fn decode(self, bytes: &[u8]) -> Result<String> {
         let wrong = |line| {
-            self.unreadable("save it as UTF-8").because(&format!("line {line} is not UTF-8"))
+            self.read_error("save it as UTF-8").because(&format!("line {line} is not UTF-8"))
         };
         text::decoded(bytes).map_err(wrong)
     }
 
-    fn unreadable(self, hint: &str) -> Error {
+    fn read_error(self, hint: &str) -> Error {
         Error::new(ErrorKind::InvalidPath, format!("cannot read {}", self.name())).hint(hint)
     }
 }
@@ -71,7 +71,7 @@ impl UserFile<'_> {
 pub fn read_user_data(path: impl AsRef<Path>) -> Result<String> {
     let file = UserFile { path: path.as_ref(), what: "user data", bytes_max: user_data::BYTES_MAX };
     let named = |e: Error| e.within(format!("cannot use {}", file.name()));
-    let text = file.decoded(&user_data::unpacked(file.bytes()?).map_err(named)?)?;
+    let text = file.decode(&user_data::unpacked(file.read_bytes()?).map_err(named)?)?;
     UserData { parts: vec![text.clone()], ..UserData::default() }.read().map_err(named)?;
     Ok(text)
 }
@@ -91,7 +91,9 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
     let named: Vec<_> = spec.kernel.files().chain(disks).chain(fixtures).chain(mounts).collect();
     let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
     for mount in writable.filter_map(|mount| mount.host.canonicalize().ok()) {
-        if let Some(link) = named.iter().find_map(|path| way_out(path, &mount, LINKS_MAX)) {
+        if let Some(link) =
+            named.iter().find_map(|path| find_escaping_link(path, &mount, LINKS_MAX))
+        {
             let message = format!(
                 "the link {} points outside the writable mount {}",
                 link.display(),
@@ -106,7 +108,7 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
 }
 
 /// The link by which a path leaves a directory. The path may enter it by so many links.
-fn way_out(path: &Path, dir: &Path, links: u8) -> Option<PathBuf> {
+fn find_escaping_link(path: &Path, dir: &Path, links: u8) -> Option<PathBuf> {
     let is_inside = |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(dir));
     // With a slash at its end the path of a link would name its target.
     path.ancestors().map(|step| step.components().as_path()).find_map(|step| {
@@ -114,6 +116,6 @@ fn way_out(path: &Path, dir: &Path, links: u8) -> Option<PathBuf> {
         if is_inside(parent) {
             return (!is_inside(step)).then(|| step.to_owned());
         }
-        way_out(&parent.join(text), dir, links.checked_sub(1)?)
+        find_escaping_link(&parent.join(text), dir, links.checked_sub(1)?)
     })
 }

@@ -34,7 +34,7 @@ pub(crate) fn available_mib(root: &Path) -> Option<u64> {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).ok();
     let (groups, mounts) = (read("proc/self/cgroup")?, read("proc/self/mountinfo")?);
     let free = mounts.lines().filter_map(|mount| {
-        let (files, top, group) = group_of(mount, &groups)?;
+        let (files, top, group) = parse_cgroup_mount(mount, &groups)?;
         let below = |dir: &PathBuf| dir.starts_with(top);
         let ways = std::iter::successors(Some(group), |dir| dir.parent().map(Path::to_owned));
         let inside = |dir: PathBuf| Some(root.join(dir.strip_prefix("/").ok()?));
@@ -45,7 +45,10 @@ pub(crate) fn available_mib(root: &Path) -> Option<u64> {
 
 /// The directory where a line of `mountinfo` mounts control groups, and this process's own group below it. In a
 /// container the mount may begin at that group (`proc_pid_mountinfo(5)`).
-fn group_of<'a>(mount: &'a str, groups: &str) -> Option<(&'static MemoryFiles, &'a Path, PathBuf)> {
+fn parse_cgroup_mount<'a>(
+    mount: &'a str,
+    groups: &str,
+) -> Option<(&'static MemoryFiles, &'a Path, PathBuf)> {
     let (place, kind) = mount.split_once(" - ")?;
     let mut place = place.split(' ').skip(3);
     let (begins, top) = (place.next()?, Path::new(place.next()?));

@@ -35,7 +35,7 @@ use crate::base::error::Result;
 /// A limit of one byte keeps the kernel from writing a core file, and also from starting the program of a `|` pattern:
 /// `do_coredump` takes exactly this value for a crash of that program. 0 would only mean that the file may have no
 /// bytes, which such programs need not obey (core(5)).
-const CORE_BYTES: u64 = 1;
+const CORE_LIMIT_BYTES: u64 = 1;
 
 /// The user a child becomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,9 +126,9 @@ impl Confinement {
 
     fn enter(&self, parent: Pid) -> io::Result<()> {
         if !self.core_files {
-            limit(Resource::Core, CORE_BYTES)?;
+            set_limit(Resource::Core, CORE_LIMIT_BYTES)?;
         }
-        limit(Resource::Nofile, self.descriptors_max)?;
+        set_limit(Resource::Nofile, self.descriptors_max)?;
         if self.namespaces {
             enter_namespaces()?;
         }
@@ -155,7 +155,7 @@ impl Confinement {
             return Err(io::ErrorKind::NotFound.into());
         }
         no_new_privileges()?;
-        super::landlock::keep_signals_inside()?;
+        super::landlock::scope_signals()?;
         if let Files::Landlock(rules) = &self.files {
             super::landlock::restrict(rules)?;
         }
@@ -177,7 +177,7 @@ pub(crate) fn no_new_privileges() -> io::Result<()> {
     Ok(thread::set_no_new_privs(true)?)
 }
 
-fn limit(resource: Resource, most: u64) -> io::Result<()> {
+fn set_limit(resource: Resource, most: u64) -> io::Result<()> {
     let most = Some(getrlimit(resource).maximum.map_or(most, |now| now.min(most)));
     Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
 }
@@ -193,14 +193,14 @@ fn make_root(stage: &CStr, steps: &[RootStep]) -> io::Result<()> {
     pivot_root(c".", c".host")?;
     chdir(c"/")?;
     for step in steps {
-        take(step)?;
+        apply_root_step(step)?;
     }
     unmount(OLD_ROOT_C, UnmountFlags::DETACH)?;
     rustix::fs::rmdir(OLD_ROOT_C)?;
     Ok(mount_remount(c"/", flags | MountFlags::BIND | MountFlags::RDONLY, c"")?)
 }
 
-fn take(step: &RootStep) -> io::Result<()> {
+fn apply_root_step(step: &RootStep) -> io::Result<()> {
     let made = match step {
         RootStep::Dir(at) => rustix::fs::mkdir(&**at, Mode::from_raw_mode(0o755)),
         RootStep::File(at) => {
@@ -276,11 +276,11 @@ fn make_all_read_only(target: &CStr) -> bool {
 /// Whether a child of this process can have namespaces and a root directory of its own; if not, the error says why.
 /// The first call tries it on a thread of its own, and later calls return the same answer.
 pub(crate) fn can_make_root() -> Result<(), String> {
-    static TRIED: OnceLock<Result<(), String>> = OnceLock::new();
+    static PROBE_RESULT: OnceLock<Result<(), String>> = OnceLock::new();
     if env::without_namespaces() {
         return Err(format!("{}=off", env::NAMESPACES));
     }
-    TRIED.get_or_init(|| try_root(Vec::new()).map_err(|e| e.to_string())).clone()
+    PROBE_RESULT.get_or_init(|| try_root(Vec::new()).map_err(|e| e.to_string())).clone()
 }
 
 /// Whether a child's root directory can have that node. It cannot without `CAP_MKNOD` in the host's user namespace.

@@ -9,7 +9,7 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use crate::sys::nofollow;
 
 /// Opens a directory in order to reach its entries, without the right to list it (open(2)).
-pub(crate) const PLACE: OFlags = OFlags::PATH;
+pub(crate) const TRAVERSE: OFlags = OFlags::PATH;
 /// The extended attribute with which macOS marks a download, as it is called on a copy here.
 pub(crate) const QUARANTINE: &str = "user.com.apple.quarantine";
 

@@ -54,7 +54,7 @@ pub(crate) fn join_network(
     let entry = NetworkEntry {
         holder: pidfd_open(holder, PidfdFlags::empty())?,
         caller: pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?,
-        network: cluster_network(holder_pid)?,
+        network: open_cluster_namespace(holder_pid)?,
         user_namespace: File::open(format!("/proc/{holder_pid}/ns/user"))?,
         hosts,
         nsswitch: std::fs::read("/etc/nsswitch.conf").ok().map(|text| with_files_first(&text)),
@@ -73,7 +73,7 @@ fn with_files_first(nsswitch: &[u8]) -> String {
 }
 
 /// Only the holder's thread `network` is in the cluster's namespace.
-fn cluster_network(holder_pid: u32) -> io::Result<File> {
+fn open_cluster_namespace(holder_pid: u32) -> io::Result<File> {
     for thread in std::fs::read_dir(format!("/proc/{holder_pid}/task"))? {
         let thread = thread?.path();
         if std::fs::read(thread.join("comm")).is_ok_and(|name| name == b"network\n") {
@@ -105,7 +105,7 @@ impl NetworkEntry {
 
         self.mount_private_files()?;
         if is_unprivileged {
-            self.become_the_user()?;
+            self.restore_user_ids()?;
         }
         signals.unblock();
         Ok(())
@@ -116,10 +116,10 @@ impl NetworkEntry {
         mount_change(c"/", MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?;
         // The hosts file lives on a tmpfs, so that nothing is left on disk. Any existing directory can hold that for a moment.
         mount(c"tmpfs", c"/proc", c"tmpfs", MountFlags::empty(), None)?;
-        write(c"/proc/hosts", &self.hosts)?;
+        write_file(c"/proc/hosts", &self.hosts)?;
         mount_bind(c"/proc/hosts", c"/etc/hosts")?;
         if let Some(nsswitch) = &self.nsswitch {
-            write(c"/proc/nsswitch.conf", nsswitch.as_bytes())?;
+            write_file(c"/proc/nsswitch.conf", nsswitch.as_bytes())?;
             mount_bind(c"/proc/nsswitch.conf", c"/etc/nsswitch.conf")?;
         }
         unmount(c"/proc", UnmountFlags::DETACH)?;
@@ -137,12 +137,12 @@ impl NetworkEntry {
     }
 
     /// A nested user namespace restores the uid, and has no rights over the cluster's network.
-    fn become_the_user(&self) -> io::Result<()> {
+    fn restore_user_ids(&self) -> io::Result<()> {
         // This lets ping work without a raw socket. It fails where /proc/sys is read-only.
-        drop(write(c"/proc/sys/net/ipv4/ping_group_range", b"0 0"));
+        drop(write_file(c"/proc/sys/net/ipv4/ping_group_range", b"0 0"));
         unshare(UnshareFlags::NEWUSER)?;
-        write(c"/proc/self/uid_map", self.uid_map.as_bytes())?;
-        write(c"/proc/self/gid_map", self.gid_map.as_bytes())?;
+        write_file(c"/proc/self/uid_map", self.uid_map.as_bytes())?;
+        write_file(c"/proc/self/gid_map", self.gid_map.as_bytes())?;
         confine::no_new_privileges()
     }
 }
@@ -238,7 +238,7 @@ fn unshare(flags: UnshareFlags) -> io::Result<()> {
     Ok(unsafe { unshare_unsafe(flags) }?)
 }
 
-fn write(path: &CStr, content: &[u8]) -> io::Result<()> {
+fn write_file(path: &CStr, content: &[u8]) -> io::Result<()> {
     let file = rustix::fs::open(
         path,
         OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC,

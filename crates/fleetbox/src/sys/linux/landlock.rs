@@ -10,14 +10,14 @@ use landlock::{
 };
 
 /// `LANDLOCK_CREATE_RULESET_VERSION`.
-const VERSION: libc::c_uint = 1;
+const QUERY_VERSION: libc::c_uint = 1;
 
 /// The version of the kernel's landlock interface; 0 if the kernel has none.
 pub(crate) fn version() -> u32 {
     let (no_attributes, no_size): (*const libc::c_void, usize) = (std::ptr::null(), 0);
     // SAFETY: with this flag the call reads no memory and makes nothing; it only answers.
     let answer = unsafe {
-        libc::syscall(libc::SYS_landlock_create_ruleset, no_attributes, no_size, VERSION)
+        libc::syscall(libc::SYS_landlock_create_ruleset, no_attributes, no_size, QUERY_VERSION)
     };
     u32::try_from(answer).unwrap_or(0)
 }
@@ -43,7 +43,7 @@ pub(crate) fn rules<'f>(
 
 /// Keeps this thread, and what it starts, from sending signals to other processes, if the kernel can do this (Linux
 /// 6.12). Safe between fork and exec.
-pub(super) fn keep_signals_inside() -> io::Result<()> {
+pub(super) fn scope_signals() -> io::Result<()> {
     let set = Ruleset::default().scope(Scope::Signal).and_then(Ruleset::create);
     restrict(&set.map_err(|_| io::Error::last_os_error())?)
 }
@@ -69,7 +69,7 @@ mod tests {
         let pid = rustix::process::Pid::from_child(&other);
         let signalled = std::thread::spawn(move || {
             crate::sys::linux::confine::no_new_privileges().unwrap();
-            keep_signals_inside().unwrap();
+            scope_signals().unwrap();
             rustix::process::test_kill_process(pid)
         });
         let signalled = signalled.join().unwrap();

@@ -20,11 +20,11 @@ pub(crate) struct AvailableMemory {
 /// The memory that the host can give without swapping, by the system's own estimate, or what the control groups of this
 /// process leave it, whichever is less.
 pub(crate) fn available() -> Option<AvailableMemory> {
-    let host = std::fs::read_to_string(MEMINFO).ok().and_then(|text| available_of(&text));
-    least(host, cgroup::available_mib(Path::new("/")))
+    let host = std::fs::read_to_string(MEMINFO).ok().and_then(|text| parse_available_mib(&text));
+    lower_available(host, cgroup::available_mib(Path::new("/")))
 }
 
-fn least(host_mib: Option<u64>, group_mib: Option<u64>) -> Option<AvailableMemory> {
+fn lower_available(host_mib: Option<u64>, group_mib: Option<u64>) -> Option<AvailableMemory> {
     match (host_mib, group_mib) {
         (host, Some(mib)) if host.is_none_or(|host| mib < host) => {
             Some(AvailableMemory { mib, of_group: true })
@@ -39,8 +39,8 @@ pub(crate) fn out_of_memory_kills() -> Option<u64> {
     counts.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
 }
 
-fn available_of(meminfo: &str) -> Option<u64> {
-    Some(kib(meminfo, "MemAvailable:")? / 1024)
+fn parse_available_mib(meminfo: &str) -> Option<u64> {
+    Some(parse_kib_field(meminfo, "MemAvailable:")? / 1024)
 }
 
 /// The memory that the children of each process have touched, private or shared, in MiB by the parent's pid. Mapped
@@ -53,7 +53,7 @@ pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
         let is_process = process.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
         if is_process
             && let Ok(status) = std::fs::read_to_string(process.path().join("status"))
-            && let Some((parent, kib)) = resident_of(&status)
+            && let Some((parent, kib)) = parse_parent_and_resident_kib(&status)
         {
             *kib_by_parent.entry(parent).or_default() += kib;
         }
@@ -62,12 +62,12 @@ pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
 }
 
 /// The parent's pid and the resident KiB, from `proc_pid_status(5)`. `None` for a zombie, which has no memory.
-fn resident_of(status: &str) -> Option<(u32, u64)> {
+fn parse_parent_and_resident_kib(status: &str) -> Option<(u32, u64)> {
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
-    Some((parent, kib(status, "RssAnon:")? + kib(status, "RssShmem:")?))
+    Some((parent, parse_kib_field(status, "RssAnon:")? + parse_kib_field(status, "RssShmem:")?))
 }
 
-fn kib(text: &str, name: &str) -> Option<u64> {
+fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
@@ -89,22 +89,25 @@ mod tests {
     #[test]
     fn memory_is_read_as_the_kernel_writes_it() {
         let text = "MemTotal:       16316416 kB\nMemFree:  1 kB\nMemAvailable:    2097152 kB\n";
-        assert_eq!(available_of(text), Some(2048));
-        assert_eq!(available_of("MemTotal: 1 kB\n"), None);
-        assert_eq!(available_of("MemAvailable: much\n"), None);
+        assert_eq!(parse_available_mib(text), Some(2048));
+        assert_eq!(parse_available_mib("MemTotal: 1 kB\n"), None);
+        assert_eq!(parse_available_mib("MemAvailable: much\n"), None);
         assert!(available().unwrap().mib > 0);
         let of = |mib, of_group| Some(AvailableMemory { mib, of_group });
-        assert_eq!(least(Some(2048), Some(300)), of(300, true));
-        assert_eq!(least(Some(2048), Some(4096)), of(2048, false));
-        assert_eq!((least(Some(7), None), least(None, Some(7))), (of(7, false), of(7, true)));
+        assert_eq!(lower_available(Some(2048), Some(300)), of(300, true));
+        assert_eq!(lower_available(Some(2048), Some(4096)), of(2048, false));
+        assert_eq!(
+            (lower_available(Some(7), None), lower_available(None, Some(7))),
+            (of(7, false), of(7, true))
+        );
     }
 
     #[test]
     fn what_a_process_has_is_counted_without_its_files() {
         let status = "Name:\tqemu\nPPid:\t7\nVmRSS:\t   9999 kB\nRssAnon:\t    2048 kB\n\
                       RssFile:\t    5000 kB\nRssShmem:\t    1024 kB\n";
-        assert_eq!(resident_of(status), Some((7, 3072)));
-        assert_eq!(resident_of("Name:\tzombie\nPPid:\t7\n"), None);
+        assert_eq!(parse_parent_and_resident_kib(status), Some((7, 3072)));
+        assert_eq!(parse_parent_and_resident_kib("Name:\tzombie\nPPid:\t7\n"), None);
     }
 
     #[test]

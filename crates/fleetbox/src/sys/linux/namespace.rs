@@ -14,14 +14,14 @@ use crate::sys::process::{self, StepError};
 
 /// The rights with which the holder makes its namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tier {
+enum NamespaceMode {
     /// An ordinary user, through a user namespace.
     User,
     /// Root itself.
     Root,
 }
 
-fn step<T>(
+fn label_step<T>(
     step: &'static str,
     limit: Option<&'static str>,
     result: io::Result<T>,
@@ -33,33 +33,37 @@ fn step<T>(
 /// some hosts forbid user namespaces even to root, else through a user namespace. The process must have one thread.
 pub(crate) fn enter() -> Result<(), StepError> {
     if !rustix::process::geteuid().is_root() {
-        return enter_as(Tier::User);
+        return enter_as(NamespaceMode::User);
     }
-    match enter_as(Tier::Root) {
+    match enter_as(NamespaceMode::Root) {
         // Root without `CAP_SYS_ADMIN`, as in a container, may still have user namespaces.
-        Err(e) if e.source.kind() == io::ErrorKind::PermissionDenied => enter_as(Tier::User),
+        Err(e) if e.source.kind() == io::ErrorKind::PermissionDenied => {
+            enter_as(NamespaceMode::User)
+        }
         entered => entered,
     }
 }
 
 /// In tier `User` this process first enters a user namespace in which it is root.
-fn enter_as(tier: Tier) -> Result<(), StepError> {
+fn enter_as(tier: NamespaceMode) -> Result<(), StepError> {
     let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
     let (flags, what, limit) = match tier {
-        Tier::User => (
+        NamespaceMode::User => (
             UnshareFlags::NEWUSER | UnshareFlags::NEWPID,
             "create a user namespace",
             "user.max_user_namespaces",
         ),
-        Tier::Root => (UnshareFlags::NEWPID, "create a pid namespace", "user.max_pid_namespaces"),
+        NamespaceMode::Root => {
+            (UnshareFlags::NEWPID, "create a pid namespace", "user.max_pid_namespaces")
+        }
     };
     // SAFETY: no flag here changes what file descriptors or memory the process shares.
     let unshared = unsafe { unshare_unsafe(flags) };
-    step(what, Some(limit), unshared.map_err(io::Error::from))?;
-    if tier == Tier::User {
+    label_step(what, Some(limit), unshared.map_err(io::Error::from))?;
+    if tier == NamespaceMode::User {
         crate::sys::user::HAS_SEVERAL_USERS.store(false, std::sync::atomic::Ordering::Relaxed);
-        for (what, path, text) in &become_root(uid, gid) {
-            step(what, None, write(path, text))?;
+        for (what, path, text) in &root_mapping_writes(uid, gid) {
+            label_step(what, None, write_proc_file(path, text))?;
         }
     }
     Ok(())
@@ -67,7 +71,7 @@ fn enter_as(tier: Tier) -> Result<(), StepError> {
 
 /// What makes this user root in its own user namespace: the step, the file, and what to write there. setgroups must be
 /// denied before an unprivileged `gid_map` is accepted (`user_namespaces(7)`).
-fn become_root(uid: u32, gid: u32) -> [(&'static str, &'static CStr, String); 3] {
+fn root_mapping_writes(uid: u32, gid: u32) -> [(&'static str, &'static CStr, String); 3] {
     [
         ("deny setgroups", c"/proc/self/setgroups", "deny".to_owned()),
         ("map the user", c"/proc/self/uid_map", format!("0 {uid} 1")),
@@ -76,7 +80,7 @@ fn become_root(uid: u32, gid: u32) -> [(&'static str, &'static CStr, String); 3]
 }
 
 /// Allocates no memory, so that a child may call it whatever threads its parent has.
-fn write(path: &CStr, text: &str) -> io::Result<()> {
+fn write_proc_file(path: &CStr, text: &str) -> io::Result<()> {
     let file = rustix::fs::open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::write(file, text.as_bytes())?;
     Ok(())
@@ -85,12 +89,12 @@ fn write(path: &CStr, text: &str) -> io::Result<()> {
 /// Whether this process may make the namespaces of a holder. The first call tries it in a child. Some hosts allow a user
 /// namespace and no rights in it, so the child also makes a network.
 pub(crate) fn is_usable() -> bool {
-    static TRIED: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    static IS_USABLE: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
     if env::without_namespaces() {
         return false;
     }
-    *TRIED.get_or_init(|| {
-        let maps = become_root(getuid().as_raw(), getgid().as_raw());
+    *IS_USABLE.get_or_init(|| {
+        let maps = root_mapping_writes(getuid().as_raw(), getgid().as_raw());
         // SAFETY: the child only makes system calls, which is allowed whatever threads this process has.
         match unsafe { libc::fork() } {
             0 => {
@@ -99,7 +103,8 @@ pub(crate) fn is_usable() -> bool {
                 let entered = unsafe {
                     unshare_unsafe(own).or_else(|_| {
                         unshare_unsafe(UnshareFlags::NEWUSER)?;
-                        let mapped = maps.iter().all(|(_, path, text)| write(path, text).is_ok());
+                        let mapped =
+                            maps.iter().all(|(_, path, text)| write_proc_file(path, text).is_ok());
                         if mapped { unshare_unsafe(own) } else { Err(Errno::PERM) }
                     })
                 };

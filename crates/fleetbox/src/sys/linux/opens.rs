@@ -39,7 +39,7 @@ impl OpenWatch {
             }
         }
         let (stopped, stop) = io::pipe()?;
-        let reader = std::thread::spawn(move || collect(&events, &stopped, &watched));
+        let reader = std::thread::spawn(move || collect_events(&events, &stopped, &watched));
         Ok(Self { stop, reader })
     }
 
@@ -50,7 +50,7 @@ impl OpenWatch {
     }
 }
 
-fn collect(
+fn collect_events(
     events: &OwnedFd,
     stopped: &PipeReader,
     watched: &HashMap<i32, PathBuf>,

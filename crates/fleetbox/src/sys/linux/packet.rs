@@ -21,7 +21,7 @@ const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 pub(crate) fn listen(interface: u32) -> io::Result<OwnedFd> {
     // With protocol 0 the socket receives nothing until it is bound, so it gets no frames of other interfaces.
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, FLAGS, None)?;
-    set(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, &1i32)?;
+    set_option(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, &1i32)?;
     // The larger buffer is optional; an old kernel refuses it in a user namespace.
     let _ = set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES);
     let address = LinkAddress::new(interface, libc::ETH_P_ALL as u16)?;
@@ -29,7 +29,7 @@ pub(crate) fn listen(interface: u32) -> io::Result<OwnedFd> {
     let mut promiscuous: libc::packet_mreq = unsafe { zeroed() };
     promiscuous.mr_ifindex = address.0.sll_ifindex;
     promiscuous.mr_type = libc::PACKET_MR_PROMISC as u16;
-    set(&socket, libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &promiscuous)?;
+    set_option(&socket, libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &promiscuous)?;
     rustix::net::bind(&socket, &address)?;
     Ok(socket)
 }
@@ -79,7 +79,7 @@ pub(crate) fn send_to_all(
     Ok(())
 }
 
-fn set<T>(socket: &OwnedFd, level: i32, name: i32, value: &T) -> io::Result<()> {
+fn set_option<T>(socket: &OwnedFd, level: i32, name: i32, value: &T) -> io::Result<()> {
     // SAFETY: the value has the length given, and lives through the call.
     let outcome = unsafe {
         libc::setsockopt(

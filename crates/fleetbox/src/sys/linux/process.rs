@@ -31,7 +31,7 @@ pub(crate) fn own_end() -> io::Result<Option<OwnedFd>> {
 
 /// Not needed here: a caller sends [`own_end`], which works between pid namespaces, too.
 #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
-pub(crate) fn end_of_peer(_socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
+pub(crate) fn peer_exit_fd(_socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     Ok(None)
 }
 

@@ -11,7 +11,7 @@ use seccompiler::{
 
 /// Refuses the calls of x32, which are the same calls with `__X32_SYSCALL_BIT` in their numbers. seccompiler takes them for
 /// calls of x86-64, and has no ranges of numbers.
-const NO_X32: [(u32, u32, u8); 4] = [
+const REFUSE_X32: [(u32, u32, u8); 4] = [
     (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
     (libc::BPF_JMP | libc::BPF_JGE, 0x4000_0000, 1),
     (libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EPERM.cast_unsigned(), 0),
@@ -71,7 +71,7 @@ const REFUSED: &[libc::c_long] = &[
 
 /// Further calls that are refused to a process without namespaces, because landlock does not concern them. A VMM gets all
 /// of its sockets from the holder, and must not reach the user's D-Bus, ssh-agent or Docker, or the holder's own socket.
-const REFUSED_IN_HOST: &[libc::c_long] = &[
+const REFUSED_WITHOUT_NAMESPACES: &[libc::c_long] = &[
     libc::SYS_connect,
     libc::SYS_bind,
     // A ring makes calls that no filter sees.
@@ -115,24 +115,25 @@ pub(crate) struct Filter(Vec<BpfProgram>);
 
 impl Filter {
     /// A filter that refuses the calls above, and kills a process that makes calls of another architecture. Without
-    /// `may_connect` it also refuses [`REFUSED_IN_HOST`].
+    /// `may_connect` it also refuses [`REFUSED_WITHOUT_NAMESPACES`].
     pub(crate) fn for_vmms(may_connect: bool) -> Self {
         let always = |call: &libc::c_long| (*call, Vec::new());
         let mut refused: Vec<_> = REFUSED.iter().map(always).collect();
-        refused.push((libc::SYS_clone, NEW_NAMESPACES.map(|flag| rule([has(0, flag)])).into()));
+        refused
+            .push((libc::SYS_clone, NEW_NAMESPACES.map(|flag| rule([has_flag(0, flag)])).into()));
         let mut programs = vec![
-            NO_X32.map(|(code, k, jf)| sock_filter { code: code as u16, jt: 0, jf, k }).into(),
+            REFUSE_X32.map(|(code, k, jf)| sock_filter { code: code as u16, jt: 0, jf, k }).into(),
             // A filter cannot read the flags of clone3, which are in memory. Without that call the C library uses clone.
-            failing(libc::ENOSYS, [always(&libc::SYS_clone3)]),
+            errno_program(libc::ENOSYS, [always(&libc::SYS_clone3)]),
         ];
         if !may_connect {
-            refused.extend(REFUSED_IN_HOST.iter().map(always));
+            refused.extend(REFUSED_WITHOUT_NAMESPACES.iter().map(always));
             // cloud-hypervisor asks a tap for its MTU by a local socket.
             refused.push((libc::SYS_socket, vec![rule([(0, Is::Ne, libc::AF_UNIX as u64)])]));
             // swtpm ends if this fails, so it does nothing and reports success.
-            programs.push(failing(0, [always(&libc::SYS_fchmod)]));
+            programs.push(errno_program(0, [always(&libc::SYS_fchmod)]));
         }
-        programs.push(failing(libc::EPERM, refused));
+        programs.push(errno_program(libc::EPERM, refused));
         Self(programs)
     }
 
@@ -140,10 +141,10 @@ impl Filter {
     /// the clusters of a disk, are still made.
     pub(crate) fn keeping_pages(mut self) -> Self {
         let page = rule([
-            has(1, libc::FALLOC_FL_PUNCH_HOLE),
+            has_flag(1, libc::FALLOC_FL_PUNCH_HOLE),
             (3, Is::Eq, rustix::param::page_size() as u64),
         ]);
-        self.0.push(failing(libc::EOPNOTSUPP, [(libc::SYS_fallocate, vec![page])]));
+        self.0.push(errno_program(libc::EOPNOTSUPP, [(libc::SYS_fallocate, vec![page])]));
         self
     }
 
@@ -156,7 +157,10 @@ impl Filter {
 }
 
 /// A program by which each call returns `errno` if it has no rules, or if one of them holds.
-fn failing(errno: i32, calls: impl IntoIterator<Item = (i64, Vec<SeccompRule>)>) -> BpfProgram {
+fn errno_program(
+    errno: i32,
+    calls: impl IntoIterator<Item = (i64, Vec<SeccompRule>)>,
+) -> BpfProgram {
     let (calls, fail) = (calls.into_iter().collect(), SeccompAction::Errno(errno.cast_unsigned()));
     let filter = |arch| SeccompFilter::new(calls, SeccompAction::Allow, fail, arch)?.try_into();
     std::env::consts::ARCH.try_into().and_then(filter).expect("the filters are valid")
@@ -172,7 +176,7 @@ fn rule<const N: usize>(all: [(u8, Is, u64); N]) -> SeccompRule {
         .expect("the rules are valid")
 }
 
-fn has(argument: u8, flag: libc::c_int) -> (u8, Is, u64) {
+fn has_flag(argument: u8, flag: libc::c_int) -> (u8, Is, u64) {
     let flag = flag.cast_unsigned().into();
     (argument, Is::MaskedEq(flag), flag)
 }

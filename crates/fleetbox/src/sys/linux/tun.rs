@@ -12,13 +12,13 @@ pub(crate) const PATH: &str = "/dev/net/tun";
 /// and its copies: it is not persistent, so nothing is left when the last process dies.
 pub(crate) fn tap(name: &str) -> io::Result<OwnedFd> {
     // VNET_HDR lets the guest send large segments without checksums; both VMMs need it.
-    make(name, libc::IFF_VNET_HDR)
+    create_tap(name, libc::IFF_VNET_HDR)
 }
 
 /// Like [`tap`], for a program that reads and writes frames as they would be on a wire: without offloads the kernel
 /// splits large segments and fills in checksums before the frames are read.
 pub(crate) fn plain_tap(name: &str) -> io::Result<OwnedFd> {
-    make(name, 0)
+    create_tap(name, 0)
 }
 
 /// Lets a program that reads a tap with headers get segments as large as guests send them, without their checksums.
@@ -41,7 +41,7 @@ pub(crate) fn is_usable() -> bool {
     open().is_ok()
 }
 
-fn make(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
+fn create_tap(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
     let name = CString::new(name)?;
     let file = open()?;
     // SAFETY: all-zero is a valid ifreq.

@@ -10,7 +10,7 @@ use rustix::process::{Resource, getrlimit};
 use crate::sys::{nofollow, socket_path};
 
 /// Opens a directory in order to reach its entries.
-pub(crate) const PLACE: OFlags = OFlags::RDONLY;
+pub(crate) const TRAVERSE: OFlags = OFlags::RDONLY;
 /// The extended attribute with which macOS marks a download.
 pub(crate) const QUARANTINE: &str = "com.apple.quarantine";
 
@@ -52,7 +52,7 @@ impl ShortPath {
     /// The way through a link in a private directory.
     pub(crate) fn to(dir: &Path) -> io::Result<Self> {
         nofollow::open_dir(dir)?;
-        let link = socket_path::short_dir()?;
+        let link = socket_path::short_temp_dir()?;
         let path = link.path().join("d");
         std::os::unix::fs::symlink(dir, &path)?;
         Ok(Self { path, _link: link })

@@ -30,7 +30,7 @@ pub(crate) fn out_of_memory_kills() -> Option<u64> {
 pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     let mut bytes_by_parent: HashMap<u32, u64> = HashMap::new();
     for pid in pids() {
-        if let Some((parent, bytes)) = resident_of(pid) {
+        if let Some((parent, bytes)) = parent_and_resident_bytes(pid) {
             *bytes_by_parent.entry(parent).or_default() += bytes;
         }
     }
@@ -50,7 +50,7 @@ fn pids() -> Vec<libc::pid_t> {
 }
 
 /// The parent's pid and the resident bytes.
-fn resident_of(pid: libc::pid_t) -> Option<(u32, u64)> {
+fn parent_and_resident_bytes(pid: libc::pid_t) -> Option<(u32, u64)> {
     // SAFETY: all-zero is a valid value of a structure of numbers.
     let mut info: libc::proc_taskallinfo = unsafe { std::mem::zeroed() };
     let bytes = libc::c_int::try_from(size_of_val(&info)).ok()?;

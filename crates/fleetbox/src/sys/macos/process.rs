@@ -28,7 +28,7 @@ pub(crate) fn has_rights_of_its_file() -> bool {
     unsafe { libc::issetugid() != 0 }
 }
 
-/// No descriptor for a process can be sent here. A holder asks [`end_of_peer`].
+/// No descriptor for a process can be sent here. A holder asks [`peer_exit_fd`].
 #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
 pub(crate) fn own_end() -> io::Result<Option<OwnedFd>> {
     Ok(None)
@@ -36,7 +36,7 @@ pub(crate) fn own_end() -> io::Result<Option<OwnedFd>> {
 
 /// A descriptor that becomes readable when the process at the other end of the socket ends (kqueue(2), `NOTE_EXIT`). A
 /// process that has ended already is an error.
-pub(crate) fn end_of_peer(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
+pub(crate) fn peer_exit_fd(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     let mut pid: libc::pid_t = 0;
     let mut length = size_of::<libc::pid_t>() as libc::socklen_t;
     // SAFETY: the value has the length given, and lives through the call.

@@ -32,11 +32,12 @@ const DEPTH_MAX: usize = 64;
 const ATTEMPTS_MAX: usize = 100;
 
 /// The flags to open a directory in order to reach its entries.
-const PLACE: OFlags = system::files::PLACE.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const TRAVERSE_DIR: OFlags =
+    system::files::TRAVERSE.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Opens a directory as the head of this file describes.
 pub(crate) fn open_dir(path: &Path) -> io::Result<OwnedFd> {
-    if is_privileged() { walk(path) } else { plain(path) }
+    if is_privileged() { open_dir_strict(path) } else { open_dir_following_links(path) }
 }
 
 /// Opens a file, or a directory if the flags have `DIRECTORY`. A new file is readable by its owner only.
@@ -46,7 +47,7 @@ pub(crate) fn open_file(path: &Path, flags: OFlags) -> io::Result<File> {
 
 fn open_file_as(path: &Path, flags: OFlags, strict: bool) -> io::Result<File> {
     if strict {
-        let (dir, name) = parent(path)?;
+        let (dir, name) = open_parent(path)?;
         return open_checked(&dir, name, flags, is_named_by_owner);
     }
     let mode = Mode::RUSR | Mode::WUSR;
@@ -56,7 +57,7 @@ fn open_file_as(path: &Path, flags: OFlags, strict: bool) -> io::Result<File> {
 /// Opens a file in a directory that a confined process can write to. The process may have put anything there, such as a
 /// link to a file of the host, so the name is not trusted even if this process runs as an ordinary user.
 pub(crate) fn open_strange_file(path: &Path, flags: OFlags) -> io::Result<File> {
-    let (dir, name) = parent(path)?;
+    let (dir, name) = open_parent(path)?;
     open_checked(&dir, name, flags, |file, _| file.st_nlink == 1)
 }
 
@@ -76,7 +77,7 @@ pub(crate) fn parent_below<'f>(
     file: &'f Path,
     make: bool,
 ) -> io::Result<(OwnedFd, &'f OsStr)> {
-    let mut dir = plain(base)?;
+    let mut dir = open_dir_following_links(base)?;
     for part in file.parent().unwrap_or(file).components() {
         let Component::Normal(name) = part else { return Err(io::ErrorKind::InvalidInput.into()) };
         if make
@@ -123,7 +124,7 @@ fn open_checked(
         ));
     }
     if flags.contains(OFlags::CREATE) {
-        give_to_invoking(&file, &stat, &above);
+        chown_to_invoking_user(&file, &stat, &above);
     }
     if flags.contains(OFlags::TRUNC) {
         file.set_len(0)?;
@@ -139,7 +140,7 @@ fn is_named_by_owner(file: &Stat, dir: &Stat) -> bool {
 }
 
 /// Gives what root made to the user who called sudo, if it is in a directory of that user.
-fn give_to_invoking(made: impl AsFd, stat: &Stat, dir: &Stat) {
+fn chown_to_invoking_user(made: impl AsFd, stat: &Stat, dir: &Stat) {
     if stat.st_uid == 0 && dir.st_uid != 0 && user::invoking_uid() == Some(dir.st_uid) {
         let (uid, gid) = (Uid::from_raw(dir.st_uid), Gid::from_raw(dir.st_gid));
         // Some file systems have no owners. What stays root's is given away when the command ends, if possible.
@@ -149,14 +150,14 @@ fn give_to_invoking(made: impl AsFd, stat: &Stat, dir: &Stat) {
 
 /// Makes a directory for its owner only. It is an error if it exists.
 pub(crate) fn make_dir(path: &Path) -> io::Result<()> {
-    let (dir, name) = parent(path)?;
+    let (dir, name) = open_parent(path)?;
     Ok(make_child_dir(&dir, name)?)
 }
 
 fn make_child_dir(dir: &OwnedFd, name: &OsStr) -> rustix::io::Result<()> {
     rustix::fs::mkdirat(dir, name, Mode::RWXU)?;
     let made = open_child_dir(dir, name)?;
-    give_to_invoking(&made, &rustix::fs::fstat(&made)?, &rustix::fs::fstat(dir)?);
+    chown_to_invoking_user(&made, &rustix::fs::fstat(&made)?, &rustix::fs::fstat(dir)?);
     Ok(())
 }
 
@@ -170,7 +171,7 @@ fn make_dirs_as(path: &Path, strict: bool) -> io::Result<()> {
     // The name may exist when the directory is made, and be gone when it is opened.
     let is_race =
         |e: &io::Error| matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists);
-    against_others(is_race, || make_missing_dirs(path, strict))
+    retry_on_race(is_race, || make_missing_dirs(path, strict))
 }
 
 fn make_missing_dirs(path: &Path, strict: bool) -> io::Result<()> {
@@ -178,22 +179,22 @@ fn make_missing_dirs(path: &Path, strict: bool) -> io::Result<()> {
     if !strict {
         return std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     }
-    if absent_is_none(walk(path))?.is_some() {
+    if absent_is_none(open_dir_strict(path))?.is_some() {
         return Ok(());
     }
     if let Some(above) = path.parent() {
         make_missing_dirs(above, strict)?;
     }
-    let (dir, name) = parent(path)?;
+    let (dir, name) = open_parent(path)?;
     match make_child_dir(&dir, name) {
         // Another process may have made it meanwhile.
-        Ok(()) | Err(Errno::EXIST) => walk(path).map(drop),
+        Ok(()) | Err(Errno::EXIST) => open_dir_strict(path).map(drop),
         Err(e) => Err(e.into()),
     }
 }
 
 /// Repeats `change` while it fails in a way that another process's change at the same moment causes.
-fn against_others(
+fn retry_on_race(
     is_race: impl Fn(&io::Error) -> bool,
     change: impl Fn() -> io::Result<()>,
 ) -> io::Result<()> {
@@ -208,32 +209,32 @@ fn against_others(
 
 /// Renames a file or directory within one file system.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let ((from_dir, from), (to_dir, to)) = (parent(from)?, parent(to)?);
+    let ((from_dir, from), (to_dir, to)) = (open_parent(from)?, open_parent(to)?);
     Ok(rustix::fs::renameat(&from_dir, from, &to_dir, to)?)
 }
 
 /// Exchanges two names of one file system. Both names exist at every instant.
 pub(crate) fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     use rustix::fs::{RenameFlags, renameat_with};
-    let ((one_dir, one), (other_dir, other)) = (parent(one)?, parent(other)?);
+    let ((one_dir, one), (other_dir, other)) = (open_parent(one)?, open_parent(other)?);
     Ok(renameat_with(&one_dir, one, &other_dir, other, RenameFlags::EXCHANGE)?)
 }
 
 /// Gives a file a second name. If `from` is a symbolic link, the link itself gets the name.
 pub(crate) fn hard_link(from: &Path, to: &Path) -> io::Result<()> {
-    let ((from_dir, from), (to_dir, to)) = (parent(from)?, parent(to)?);
+    let ((from_dir, from), (to_dir, to)) = (open_parent(from)?, open_parent(to)?);
     Ok(rustix::fs::linkat(&from_dir, from, &to_dir, to, AtFlags::empty())?)
 }
 
 /// Makes a symbolic link to `target`.
 pub(crate) fn symlink(target: &Path, link: &Path) -> io::Result<()> {
-    let (dir, name) = parent(link)?;
+    let (dir, name) = open_parent(link)?;
     Ok(rustix::fs::symlinkat(target, &dir, name)?)
 }
 
 /// Removes a file or a link.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
-    let (dir, name) = parent(path)?;
+    let (dir, name) = open_parent(path)?;
     Ok(rustix::fs::unlinkat(&dir, name, AtFlags::empty())?)
 }
 
@@ -241,25 +242,25 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 /// targets stay.
 pub(crate) fn remove_dir_all(path: &Path) -> io::Result<()> {
     let is_race = |e: &io::Error| e.kind() == io::ErrorKind::DirectoryNotEmpty;
-    against_others(is_race, || remove_present(path))
+    retry_on_race(is_race, || remove_dir_all_once(path))
 }
 
-fn remove_present(path: &Path) -> io::Result<()> {
+fn remove_dir_all_once(path: &Path) -> io::Result<()> {
     if !is_privileged() {
         // The standard library holds each directory open and does not follow links, either.
         return std::fs::remove_dir_all(path);
     }
-    let (dir, name) = parent(path)?;
+    let (dir, name) = open_parent(path)?;
     remove_below(&dir, &c_string(name)?)
 }
 
 /// Removes a directory by its name in the open directory `dir`, and everything in it. Links are not followed.
 pub(crate) fn remove_below(dir: &OwnedFd, name: &CStr) -> io::Result<()> {
-    empty(&open_child_dir(dir, name)?, DEPTH_MAX)?;
+    remove_entries(&open_child_dir(dir, name)?, DEPTH_MAX)?;
     Ok(rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?)
 }
 
-fn empty(dir: &OwnedFd, depth: usize) -> io::Result<()> {
+fn remove_entries(dir: &OwnedFd, depth: usize) -> io::Result<()> {
     for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -269,7 +270,7 @@ fn empty(dir: &OwnedFd, depth: usize) -> io::Result<()> {
         match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
             // `unlink` of a directory fails with EISDIR on Linux, with EPERM elsewhere (unlink(2)).
             Err(Errno::ISDIR | Errno::PERM) if depth > 0 => {
-                empty(&open_child_dir(dir, name)?, depth - 1)?;
+                remove_entries(&open_child_dir(dir, name)?, depth - 1)?;
                 rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?;
             }
             Err(e) if e != Errno::NOENT => return Err(e.into()),
@@ -289,25 +290,25 @@ pub(crate) fn open_child_dir(
 }
 
 /// The open parent directory of a path, and the path's last name.
-fn parent(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
+fn open_parent(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let above = path.parent().filter(|above| !above.as_os_str().is_empty());
     Ok((open_dir(above.unwrap_or(Path::new(".")))?, name))
 }
 
-fn plain(path: &Path) -> io::Result<OwnedFd> {
-    Ok(rustix::fs::openat(CWD, path, PLACE, Mode::empty())?)
+fn open_dir_following_links(path: &Path) -> io::Result<OwnedFd> {
+    Ok(rustix::fs::openat(CWD, path, TRAVERSE_DIR, Mode::empty())?)
 }
 
 /// Opens the directory that the path names.
-fn walk(path: &Path) -> io::Result<OwnedFd> {
+fn open_dir_strict(path: &Path) -> io::Result<OwnedFd> {
     let path = std::path::absolute(path)?;
-    let mut left: Vec<OsString> = names(&path);
-    let mut here = plain(Path::new("/"))?;
+    let mut left: Vec<OsString> = reversed_components(&path);
+    let mut here = open_dir_following_links(Path::new("/"))?;
     let mut links = 0;
     while let Some(name) = left.pop() {
         let name = name.as_os_str();
-        match rustix::fs::openat(&here, name, PLACE | OFlags::NOFOLLOW, Mode::empty()) {
+        match rustix::fs::openat(&here, name, TRAVERSE_DIR | OFlags::NOFOLLOW, Mode::empty()) {
             Ok(dir) => here = dir,
             // The name is a link: Linux returns ENOTDIR, other systems ELOOP (open(2)).
             Err(e @ (Errno::NOTDIR | Errno::LOOP)) => {
@@ -320,9 +321,9 @@ fn walk(path: &Path) -> io::Result<OwnedFd> {
                 let target = rustix::fs::readlinkat(&here, name, Vec::new())?;
                 let target = OsString::from_vec(target.into_bytes());
                 if Path::new(&target).is_absolute() {
-                    here = plain(Path::new("/"))?;
+                    here = open_dir_following_links(Path::new("/"))?;
                 }
-                left.extend(names(Path::new(&target)));
+                left.extend(reversed_components(Path::new(&target)));
             }
             Err(e) => return Err(e.into()),
         }
@@ -331,7 +332,7 @@ fn walk(path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// The names of a path, the last one first.
-fn names(path: &Path) -> Vec<OsString> {
+fn reversed_components(path: &Path) -> Vec<OsString> {
     let parts = path.components().rev();
     parts
         .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir))

@@ -36,7 +36,7 @@ pub(super) fn run() -> io::Result<()> {
 }
 
 /// Creating a VM and running a vCPU fail with EINTR if a signal is pending, which says nothing about KVM.
-pub(super) fn retrying(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+pub(super) fn retry_if_interrupted(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     const ATTEMPTS: usize = 100;
     for _ in 1..ATTEMPTS {
         match attempt() {
@@ -53,7 +53,7 @@ mod tests {
     fn an_interrupted_probe_is_repeated_until_it_has_a_real_answer() {
         let mut errors =
             [libc::EINTR, libc::EINTR, libc::EACCES].map(kvm_ioctls::Error::new).into_iter();
-        let error = super::retrying(|| Err(errors.next().unwrap().into())).unwrap_err();
+        let error = super::retry_if_interrupted(|| Err(errors.next().unwrap().into())).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EACCES));
     }
 }

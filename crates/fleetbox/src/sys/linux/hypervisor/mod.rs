@@ -12,7 +12,7 @@ use crate::base::digest::Sha256;
 use crate::model::machine::Accel;
 
 /// How long a probe of KVM may take: long enough for a busy host. A dead KVM never returns at all.
-const KVM_PROBE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How guests use the host's processor here.
 pub(crate) const ACCEL: Accel = Accel::Kvm;
 /// The provider of hardware virtualization.
@@ -24,7 +24,7 @@ pub(crate) enum NoHypervisor {
     Absent,
     NotPermitted,
     /// The device exists, but no guest makes progress on it.
-    Useless(String),
+    Broken(String),
 }
 
 impl fmt::Display for NoHypervisor {
@@ -34,7 +34,7 @@ impl fmt::Display for NoHypervisor {
             NoHypervisor::NotPermitted => {
                 f.write_str("this user does not have permission to open /dev/kvm")
             }
-            NoHypervisor::Useless(why) => write!(f, "/dev/kvm exists but {why}"),
+            NoHypervisor::Broken(why) => write!(f, "/dev/kvm exists but {why}"),
         }
     }
 }
@@ -48,33 +48,33 @@ impl NoHypervisor {
             NoHypervisor::NotPermitted => {
                 "add the user to the kvm group, or run `sudo chmod 666 /dev/kvm`"
             }
-            NoHypervisor::Useless(_) => "ask your hosting provider to enable nested virtualization",
+            NoHypervisor::Broken(_) => "ask your hosting provider to enable nested virtualization",
         }
     }
 }
 
 /// Whether KVM works for guests of this host's architecture. It is tried once in each process.
 pub(crate) fn probe() -> Result<(), NoHypervisor> {
-    static ANSWER: OnceLock<Result<(), NoHypervisor>> = OnceLock::new();
-    ANSWER.get_or_init(probe_now).clone()
+    static PROBE_RESULT: OnceLock<Result<(), NoHypervisor>> = OnceLock::new();
+    PROBE_RESULT.get_or_init(probe_now).clone()
 }
 
 fn probe_now() -> Result<(), NoHypervisor> {
     open(Path::new("/dev/kvm"))?;
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    cpu_can_virtualize(&cpuinfo)?;
+    check_cpu_flags(&cpuinfo)?;
     // A dead KVM may never return from KVM_RUN: then the thread stays until the process exits.
     let (sender, receiver) = mpsc::channel();
     let spawned = std::thread::Builder::new()
         .name("fleetbox-kvm-probe".into())
-        .spawn(move || sender.send(guest::retrying(guest::run)));
+        .spawn(move || sender.send(guest::retry_if_interrupted(guest::run)));
     if let Err(e) = spawned {
-        return Err(NoHypervisor::Useless(format!("the probe could not start: {e}")));
+        return Err(NoHypervisor::Broken(format!("the probe could not start: {e}")));
     }
-    match receiver.recv_timeout(KVM_PROBE) {
+    match receiver.recv_timeout(PROBE_TIMEOUT) {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(e)) => Err(NoHypervisor::Useless(format!("a guest cannot run: {e}"))),
-        Err(_) => Err(NoHypervisor::Useless("a guest instruction makes no progress".into())),
+        Ok(Err(e)) => Err(NoHypervisor::Broken(format!("a guest cannot run: {e}"))),
+        Err(_) => Err(NoHypervisor::Broken("a guest instruction makes no progress".into())),
     }
 }
 
@@ -94,25 +94,25 @@ pub(crate) fn processor() -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let what = format!("{}{}{}", line("flags"), line("Features"), line("microcode"));
     let digest = crate::base::text::hex(&Sha256::digest(what)[..4]);
-    format!("{} ({digest}) on Linux {}", field(&cpuinfo, "model name"), kernel.trim())
+    format!("{} ({digest}) on Linux {}", cpuinfo_field(&cpuinfo, "model name"), kernel.trim())
 }
 
 /// The host's processor, as far as the speed of its counter depends on it.
 pub(crate) fn counter() -> String {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     // Clouds give many processors one name. On x86 this number is twice the counter's speed in MHz, as measured at boot.
-    let bogomips = field(&cpuinfo, "bogomips").parse().unwrap_or(0.0);
-    format!("{} ({:.0}00 BogoMIPS)", field(&cpuinfo, "model name"), bogomips / 100.0)
+    let bogomips = cpuinfo_field(&cpuinfo, "bogomips").parse().unwrap_or(0.0);
+    format!("{} ({:.0}00 BogoMIPS)", cpuinfo_field(&cpuinfo, "model name"), bogomips / 100.0)
 }
 
-fn field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
+fn cpuinfo_field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
     let line = cpuinfo.lines().find(|line| line.starts_with(name));
     line.and_then(|line| line.split(": ").nth(1)).unwrap_or("unknown")
 }
 
 /// On x86-64 the processor itself must have the feature (flags of /proc/cpuinfo): a paravirtual KVM may run a few
 /// instructions but no kernel.
-fn cpu_can_virtualize(cpuinfo: &str) -> Result<(), NoHypervisor> {
+fn check_cpu_flags(cpuinfo: &str) -> Result<(), NoHypervisor> {
     if !cfg!(target_arch = "x86_64") {
         return Ok(());
     }
@@ -120,7 +120,7 @@ fn cpu_can_virtualize(cpuinfo: &str) -> Result<(), NoHypervisor> {
     if flags.split_whitespace().any(|f| f == "vmx" || f == "svm") {
         Ok(())
     } else {
-        Err(NoHypervisor::Useless("the CPU reports neither vmx nor svm".into()))
+        Err(NoHypervisor::Broken("the CPU reports neither vmx nor svm".into()))
     }
 }
 
@@ -149,12 +149,11 @@ mod tests {
     #[cfg(target_arch = "x86_64")]
     #[test]
     fn a_processor_without_the_extension_makes_kvm_useless() {
-        let flags =
-            |flags: &str| cpu_can_virtualize(&format!("processor: 0\nflags : fpu {flags}\n"));
+        let flags = |flags: &str| check_cpu_flags(&format!("processor: 0\nflags : fpu {flags}\n"));
         assert_eq!(flags("vmx"), Ok(()));
         assert_eq!(flags("svm lahf_lm"), Ok(()));
-        assert!(matches!(flags("svm_lock"), Err(NoHypervisor::Useless(_))));
-        assert!(matches!(cpu_can_virtualize(""), Err(NoHypervisor::Useless(_))));
+        assert!(matches!(flags("svm_lock"), Err(NoHypervisor::Broken(_))));
+        assert!(matches!(check_cpu_flags(""), Err(NoHypervisor::Broken(_))));
     }
 
     #[test]
@@ -162,12 +161,12 @@ mod tests {
         for (reason, fix) in [
             (NoHypervisor::Absent, "enable virtualization"),
             (NoHypervisor::NotPermitted, "add the user to the kvm group"),
-            (NoHypervisor::Useless("it stands still".into()), "ask your hosting provider"),
+            (NoHypervisor::Broken("it stands still".into()), "ask your hosting provider"),
         ] {
             assert!(reason.hint().starts_with(fix), "{reason}: {}", reason.hint());
         }
         assert!(
-            NoHypervisor::Useless("it stands still".into()).to_string().contains("it stands still")
+            NoHypervisor::Broken("it stands still".into()).to_string().contains("it stands still")
         );
     }
 }
