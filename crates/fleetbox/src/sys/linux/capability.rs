@@ -1,18 +1,18 @@
-//! Owns giving up the capabilities (capabilities(7)) of the calling thread and of the programs it runs. It must not
-//! gain any.
+//! Drops capabilities (capabilities(7)), both from the calling thread and from the programs that it runs. Capabilities
+//! are per thread, so other threads keep theirs.
 
 use std::io;
 
 use rustix::io::Errno;
 use rustix::thread::{self, CapabilitiesSecureBits, CapabilitySet, CapabilitySets};
 
-/// A program gets no capabilities for running as user 0.
+/// Permanently turns off the special treatment of uid 0, so that a program gains no capabilities by running as root.
 const SECURE_BITS: CapabilitiesSecureBits = CapabilitiesSecureBits::NO_ROOT
     .union(CapabilitiesSecureBits::NO_ROOT_LOCKED)
     .union(CapabilitiesSecureBits::NO_SETUID_FIXUP)
     .union(CapabilitiesSecureBits::NO_SETUID_FIXUP_LOCKED);
 
-/// Drops all capabilities of the calling thread except for these. Afterwards none is inheritable or ambient. Safe
+/// Drops all of the calling thread's capabilities except `kept`, and empties its inheritable and ambient sets. Safe
 /// between fork and exec.
 pub(crate) fn keep_only(kept: CapabilitySet) -> io::Result<()> {
     let permitted = thread::capabilities(None)?.permitted & kept;
@@ -22,17 +22,20 @@ pub(crate) fn keep_only(kept: CapabilitySet) -> io::Result<()> {
     Ok(thread::clear_ambient_capability_set()?)
 }
 
-/// Drops all other capabilities from the bounding set: no program that this thread runs can ever have them, not even
-/// as user 0. A thread that may not do this has no capabilities to pass on; for such a thread this does nothing. Safe
-/// between fork and exec.
+/// Removes all capabilities except `kept` from the bounding set, so that no program that this thread runs can ever gain
+/// them, even as root. If the thread is not allowed to do this, it has no capabilities to pass on, and nothing happens.
+/// Safe between fork and exec.
 pub(crate) fn drop_bounding(kept: CapabilitySet) -> io::Result<()> {
-    let each = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
-    for dropped in each.filter(|one| !kept.contains(*one)) {
-        match thread::remove_capability_from_bounding_set(dropped) {
-            // The kernel knows some 41, and this is the first that it does not know.
+    for number in 0..u64::BITS {
+        let capability = CapabilitySet::from_bits_retain(1 << number);
+        if kept.contains(capability) {
+            continue;
+        }
+        match thread::remove_capability_from_bounding_set(capability) {
+            // The number of capabilities (about 41) depends on the kernel. This is the first that it does not know.
             Err(Errno::INVAL) => break,
             Err(Errno::PERM) => return Ok(()),
-            dropped => dropped?,
+            result => result?,
         }
     }
     if kept.is_empty() {

@@ -1,15 +1,18 @@
-//! Owns reading how much memory the control groups of this process leave it (cgroups(7)), in both versions of the
-//! kernel's interface. It must not decide who gets memory.
+//! Computes how much more memory this process may use under the limits of its control groups (cgroups(7)), such as a
+//! container's limit. Both cgroup v1 and v2 are supported.
+//!
+//! `/proc/self/cgroup` names the process's group, and `/proc/self/mountinfo` shows where the hierarchy of groups is
+//! mounted. A limit on any ancestor of the group also applies, so the tightest one wins.
 
 use std::path::{Path, PathBuf};
 
-/// The files of one version of the memory controller.
+/// The file names that one cgroup version uses for its memory controller.
 struct MemoryFiles {
     file_system: &'static str,
-    /// The limits of a group. Where a group has none, they are absent, not a number, or far above any memory.
+    /// The files that hold a group's limits. Without a limit, a file is absent, holds no number, or holds a huge one.
     limits: &'static [&'static str],
     usage: &'static str,
-    /// The lines of `memory.stat` that count cached files, which the kernel drops before it kills anything.
+    /// The keys in `memory.stat` that count the page cache, which the kernel reclaims before it kills anything.
     cached: [&'static str; 2],
 }
 
@@ -28,56 +31,96 @@ const VERSIONS: [MemoryFiles; 2] = [
     },
 ];
 
-/// The memory in MiB that this process and its children may still take by the limits of its control groups and of all
-/// groups above them. `None` if no group has a limit. `root` is `/`, or a made-up tree.
+/// Returns how many more MiB this process and its children may use, or `None` if no group has a limit. `root` is `/`,
+/// or a fake tree in tests.
 pub(crate) fn available_mib(root: &Path) -> Option<u64> {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).ok();
-    let (groups, mounts) = (read("proc/self/cgroup")?, read("proc/self/mountinfo")?);
-    let free = mounts.lines().filter_map(|mount| {
-        let (files, top, group) = parse_cgroup_mount(mount, &groups)?;
-        let below = |dir: &PathBuf| dir.starts_with(top);
-        let ways = std::iter::successors(Some(group), |dir| dir.parent().map(Path::to_owned));
-        let inside = |dir: PathBuf| Some(root.join(dir.strip_prefix("/").ok()?));
-        ways.take_while(below).filter_map(inside).filter_map(|dir| free_bytes(&dir, files)).min()
-    });
-    free.min().map(|bytes| bytes >> 20)
+    let memberships = read("proc/self/cgroup")?;
+    let mountinfo = read("proc/self/mountinfo")?;
+
+    let mut free_bytes_by_group = Vec::new();
+    for line in mountinfo.lines() {
+        let Some(mount) = parse_cgroup_mount(line, &memberships) else { continue };
+        let groups =
+            mount.own_group.ancestors().take_while(|dir| dir.starts_with(mount.mount_point));
+        for group in groups {
+            if let Ok(relative) = group.strip_prefix("/")
+                && let Some(bytes) = free_bytes(&root.join(relative), mount.files)
+            {
+                free_bytes_by_group.push(bytes);
+            }
+        }
+    }
+    free_bytes_by_group.into_iter().min().map(|bytes| bytes >> 20)
 }
 
-/// The directory where a line of `mountinfo` mounts control groups, and this process's own group below it. In a
-/// container the mount may begin at that group (`proc_pid_mountinfo(5)`).
-fn parse_cgroup_mount<'a>(
-    mount: &'a str,
-    groups: &str,
-) -> Option<(&'static MemoryFiles, &'a Path, PathBuf)> {
-    let (place, kind) = mount.split_once(" - ")?;
-    let mut place = place.split(' ').skip(3);
-    let (begins, top) = (place.next()?, Path::new(place.next()?));
-    let mut kind = kind.split(' ');
-    let (file_system, options) = (kind.next()?, kind.nth(1)?);
+/// A mounted cgroup hierarchy that can have memory limits.
+struct CgroupMount<'a> {
+    files: &'static MemoryFiles,
+    mount_point: &'a Path,
+    /// The directory of this process's group, at or below `mount_point`.
+    own_group: PathBuf,
+}
+
+/// Parses a line of `mountinfo`. Returns `None` unless it mounts cgroup v2 or the v1 memory controller. `memberships`
+/// is the content of `/proc/self/cgroup`.
+fn parse_cgroup_mount<'a>(line: &'a str, memberships: &str) -> Option<CgroupMount<'a>> {
+    // The format is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE SOURCE OPTIONS` (proc_pid_mountinfo(5)).
+    let (mount_fields, file_system_fields) = line.split_once(" - ")?;
+    let mut mount_fields = mount_fields.split(' ');
+    let mounted_group = mount_fields.nth(3)?;
+    let mount_point = Path::new(mount_fields.next()?);
+    let mut file_system_fields = file_system_fields.split(' ');
+    let file_system = file_system_fields.next()?;
+    let options = file_system_fields.nth(1)?;
+
     let files = VERSIONS.iter().find(|version| version.file_system == file_system)?;
-    let is_first = file_system == "cgroup";
-    if is_first && !options.split(',').any(|option| option == "memory") {
+    let is_v1 = file_system == "cgroup";
+    if is_v1 && !lists_memory(options) {
         return None;
     }
-    let group = groups.lines().find_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let controls = controllers.split(',').any(|controller| controller == "memory");
-        (if is_first { controls } else { controllers.is_empty() }).then_some(group)
-    })?;
-    let below = Path::new(group).strip_prefix(begins).unwrap_or(Path::new(""));
-    Some((files, top, top.join(below)))
+
+    // In a container, the mount may show only a subtree, while the group's path still starts at the top of the
+    // hierarchy. Remove the part that the mount does not show.
+    let group = find_own_group(memberships, is_v1)?;
+    let relative = Path::new(group).strip_prefix(mounted_group).unwrap_or(Path::new(""));
+    Some(CgroupMount { files, mount_point, own_group: mount_point.join(relative) })
 }
 
-/// What a group with a limit may still take.
+/// Finds the path of this process's group. Each line of `memberships` is `ID:CONTROLLERS:PATH`. v1 has a line for each
+/// hierarchy, and v2 has a single line without controllers.
+fn find_own_group(memberships: &str, is_v1: bool) -> Option<&str> {
+    memberships.lines().find_map(|line| {
+        let (_id, rest) = line.split_once(':')?;
+        let (controllers, group) = rest.split_once(':')?;
+        let is_wanted = if is_v1 { lists_memory(controllers) } else { controllers.is_empty() };
+        is_wanted.then_some(group)
+    })
+}
+
+/// Whether a comma-separated list contains the memory controller.
+fn lists_memory(list: &str) -> bool {
+    list.split(',').any(|name| name == "memory")
+}
+
+/// Returns how far a group is below its own limit, or `None` if it has no limit.
 fn free_bytes(group: &Path, files: &MemoryFiles) -> Option<u64> {
     let read = |name: &str| std::fs::read_to_string(group.join(name)).ok();
     let number = |name: &str| read(name)?.trim().parse::<u64>().ok();
     let limit = files.limits.iter().filter_map(|name| number(name)).min()?;
+
+    // The usage includes the page cache. That can be reclaimed, so count it as free.
     let stat = read("memory.stat").unwrap_or_default();
-    let counts = stat.lines().filter_map(|line| line.split_once(' '));
-    let cached = counts.filter(|(name, _)| files.cached.contains(name));
-    let cached: u64 = cached.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum();
-    Some(limit.saturating_sub(number(files.usage)?.saturating_sub(cached)))
+    let mut cached = 0;
+    for line in stat.lines() {
+        if let Some((key, bytes)) = line.split_once(' ')
+            && files.cached.contains(&key)
+        {
+            cached += bytes.parse::<u64>().unwrap_or(0);
+        }
+    }
+    let used = number(files.usage)?.saturating_sub(cached);
+    Some(limit.saturating_sub(used))
 }
 
 #[cfg(test)]
@@ -106,7 +149,8 @@ mod tests {
 
     #[test]
     fn the_tightest_group_on_the_way_up_counts() {
-        let (limit, half) = ((1536 * MIB).to_string(), (512 * MIB).to_string());
+        let limit = (1536 * MIB).to_string();
+        let half = (512 * MIB).to_string();
         let stat = format!("anon 1\nactive_file {}\ninactive_file {}\n", 100 * MIB, 28 * MIB);
         let service = "sys/fs/cgroup/user.slice/a.service";
         let mut files = vec![
@@ -119,7 +163,8 @@ mod tests {
             ("sys/fs/cgroup/user.slice/a.service/memory.stat", &stat),
         ];
         assert_eq!(available(&files), Some(1536 - 512 + 128), "{service}");
-        let (high, taken) = ((700 * MIB).to_string(), (600 * MIB).to_string());
+        let high = (700 * MIB).to_string();
+        let taken = (600 * MIB).to_string();
         files.push(("sys/fs/cgroup/user.slice/memory.high", &high));
         files.push(("sys/fs/cgroup/user.slice/memory.current", &taken));
         assert_eq!(available(&files), Some(100), "the slice above is nearer to its limit");
@@ -127,7 +172,8 @@ mod tests {
 
     #[test]
     fn a_container_sees_its_own_group_as_the_top_or_by_its_outer_name() {
-        let (limit, taken) = ((2048 * MIB).to_string(), MIB.to_string());
+        let limit = (2048 * MIB).to_string();
+        let taken = MIB.to_string();
         let limits = [
             ("sys/fs/cgroup/memory.max", limit.as_str()),
             ("sys/fs/cgroup/memory.current", taken.as_str()),

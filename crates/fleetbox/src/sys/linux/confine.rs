@@ -1,12 +1,13 @@
-//! Owns what a child process gives up between `fork` and `exec`: its view of the file system, its network, its
-//! privileges, its limits. It must not know which program is run, and which files that program needs.
+//! Sandboxes a child process between `fork` and `exec`, by restricting its view of the file system, its network, its
+//! privileges and its resource limits. The caller, `holder/backend/confine/`, decides which files a VMM needs and
+//! describes them in a [`Confinement`].
 //!
-//! Everything is prepared before the fork. The child of a process with threads may only make calls that are safe in a
-//! signal handler (signal-safety(7)), so [`Confinement::enter`] makes system calls on prepared values and neither
-//! allocates nor locks.
+//! Everything is prepared before the fork. The child of a multithreaded process may only make async-signal-safe calls
+//! (signal-safety(7)), so [`Confinement::enter`] only makes system calls on prepared values, and neither allocates nor
+//! takes a lock. The steps that need capabilities come first, and seccomp comes last because it forbids some of them:
 //!
 //! ```text
-//! limits ─► new namespaces ─► a root of its own ─► (or landlock) ─► another user ─► no capabilities ─► seccomp
+//! limits ─► namespaces ─► private root ─► change of user ─► no capabilities ─► landlock ─► seccomp
 //! ```
 
 use std::ffi::{CStr, CString};
@@ -32,9 +33,11 @@ use super::seccomp::Filter;
 use crate::base::env;
 use crate::base::error::Result;
 
-/// A limit of one byte keeps the kernel from writing a core file, and also from starting the program of a `|` pattern:
-/// `do_coredump` takes exactly this value for a crash of that program. 0 would only mean that the file may have no
-/// bytes, which such programs need not obey (core(5)).
+/// The core size limit that disables core dumps completely.
+///
+/// The obvious value, 0, does not work if `core_pattern` pipes dumps to a program: the kernel still starts that
+/// program, which need not obey the limit (core(5)). The kernel's `do_coredump` treats exactly 1 as a sign that the
+/// dump program itself has crashed, and then neither starts it nor writes a file.
 const CORE_LIMIT_BYTES: u64 = 1;
 
 /// The user a child becomes.
@@ -42,22 +45,24 @@ const CORE_LIMIT_BYTES: u64 = 1;
 pub(crate) struct ChildUser {
     pub uid: u32,
     pub gid: u32,
-    /// Further groups.
+    /// Supplementary groups.
     pub groups: Vec<Gid>,
 }
 
-/// A step of making the child's own root directory. Sources are below [`OLD_ROOT`], targets below `/`.
+/// One step in populating the child's private root directory. Source paths are below [`OLD_ROOT`], and target paths are
+/// below `/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RootStep {
     /// Makes a directory, unless it exists.
     Dir(CString),
     /// Makes an empty file, unless it exists.
     File(CString),
-    /// Makes a symbolic link with that text.
+    /// Creates a symbolic link at the path `at`, with `text` as its target.
     Link { text: CString, at: CString },
-    /// Mounts the source at the target, read-only unless `writable`. It must be the file `id`.
+    /// Bind-mounts `source` at `target`, read-only unless `writable`. Fails unless the mounted file is `id`.
     Bind { source: CString, target: CString, id: FileId, writable: bool },
-    /// Mounts a part of the child's own directory in `/proc`, which does not exist before the fork.
+    /// Bind-mounts an entry of the child's own `/proc` directory. That directory does not exist before the fork, so
+    /// there is no `FileId` to check.
     BindOwn { source: CString, target: CString },
     /// Mounts a new device node over a file.
     Device(DeviceNode),
@@ -66,55 +71,59 @@ pub(crate) enum RootStep {
 /// A character device that only one user may open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeviceNode {
+    /// The node's path in the private root.
     pub at: CString,
+    /// The major and minor device number, as in `st_rdev`.
     pub number: u64,
     pub uid: u32,
 }
 
-/// The identity of a file or directory. Its name may lead to another one by the time it is used.
+/// Identifies a file or directory independently of its path, which may refer to a different file by the time it is
+/// used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileId {
     pub device: u64,
     pub inode: u64,
 }
 
-/// The path of the host's root while a child's own root is made.
+/// Where the host's root is mounted while the child's private root is being populated.
 pub(crate) const OLD_ROOT: &str = "/.host";
 const OLD_ROOT_C: &CStr = c"/.host";
 
-/// How a child is kept from the host's files.
+/// How the child's access to host files is restricted.
 #[derive(Debug)]
 pub(crate) enum Files {
-    /// The child gets a root directory of its own. `stage` is any directory of the host: the new root is mounted there
-    /// for a moment.
+    /// The child gets a private root directory. `stage` can be any host directory: it briefly serves as the mount point
+    /// of the new root.
     Root { stage: CString, steps: Vec<RootStep> },
-    /// The child has the host's root, but landlock refuses all files that the rules do not allow (landlock(7)).
+    /// The child keeps the host's root, but landlock denies access to all files that the rules do not allow
+    /// (landlock(7)).
     Landlock(landlock::RulesetCreated),
-    /// The child sees the host's files, as far as its user may.
+    /// Only ordinary file permissions restrict the child.
     Host,
 }
 
-/// Everything a child gives up.
+/// All the restrictions to apply to a child.
 #[derive(Debug)]
 pub(crate) struct Confinement {
     pub files: Files,
-    /// Whether the child gets an empty network, and IPC and host names of its own.
+    /// Whether the child gets its own mount, network, IPC and UTS namespaces. The network namespace is empty.
     pub namespaces: bool,
     /// `None` keeps the user of this process.
     pub user: Option<ChildUser>,
-    /// Whether core files may be written, which have all of the memory in them.
+    /// Whether the child may dump core. A dump contains all of its memory.
     pub core_files: bool,
     /// The most file descriptors the child may have open.
     pub descriptors_max: u64,
     /// The child's working directory, in its own root.
     pub directory: CString,
-    /// The capabilities that the child has if its user is 0.
+    /// The capabilities that the child keeps if it runs as uid 0.
     pub kept: CapabilitySet,
     pub filter: Filter,
 }
 
 impl Confinement {
-    /// Makes the child of `command` give all of that up before it runs its program. The caller must clear the
+    /// Makes the child of `command` apply these restrictions before it runs its program. The caller must clear the
     /// environment.
     pub(crate) fn apply(self, command: &mut Command) {
         let parent = rustix::process::getpid();
@@ -129,31 +138,39 @@ impl Confinement {
             set_limit(Resource::Core, CORE_LIMIT_BYTES)?;
         }
         set_limit(Resource::Nofile, self.descriptors_max)?;
+
         if self.namespaces {
             enter_namespaces()?;
         }
         if let Files::Root { stage, steps } = &self.files {
-            // The user that the child becomes must be able to pass these directories.
-            let mask = umask(Mode::WGRP | Mode::WOTH);
+            // The holder's umask makes new directories private, but the child's future user must be able to traverse
+            // these.
+            let previous_umask = umask(Mode::WGRP | Mode::WOTH);
             make_root(stage, steps)?;
-            umask(mask);
+            umask(previous_umask);
         }
         chdir(&*self.directory)?;
-        // This needs capabilities, so it comes before the change of user.
+
+        // Changing the bounding set requires a capability, so it must precede the change of user.
         capability::drop_bounding(self.kept)?;
-        if let Some(ChildUser { uid, gid, groups }) = &self.user {
-            let (uid, gid) = (Uid::from_raw(*uid), Gid::from_raw(*gid));
-            thread::set_thread_groups(groups)?;
+        if let Some(user) = &self.user {
+            let uid = Uid::from_raw(user.uid);
+            let gid = Gid::from_raw(user.gid);
+            thread::set_thread_groups(&user.groups)?;
             thread::set_thread_res_gid(gid, gid, gid)?;
             thread::set_thread_res_uid(uid, uid, uid)?;
         }
         capability::keep_only(self.kept)?;
-        // Where its parent has no pid namespace, nothing else ends the child when the parent is killed. A change of user
-        // would undo this.
+
+        // If the parent has no PID namespace, only this signal ends the child when the parent is killed. A change of
+        // user clears the setting, so it comes afterwards.
         set_parent_process_death_signal(Some(Signal::KILL))?;
+        // If the parent died before that call, the signal will never come.
         if getppid() != Some(parent) {
             return Err(io::ErrorKind::NotFound.into());
         }
+
+        // Without capabilities, landlock and seccomp both require `no_new_privs`.
         no_new_privileges()?;
         super::landlock::scope_signals()?;
         if let Files::Landlock(rules) = &self.files {
@@ -163,75 +180,91 @@ impl Confinement {
     }
 }
 
-/// Gives the calling thread mounts, an empty network, IPC and host names of its own.
+/// Moves the calling thread into new mount, network, IPC and UTS namespaces.
 fn enter_namespaces() -> io::Result<()> {
-    let own =
+    let flags =
         UnshareFlags::NEWNS | UnshareFlags::NEWNET | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
     // SAFETY: neither descriptors nor memory are unshared.
-    Ok(unsafe { unshare_unsafe(own) }?)
+    Ok(unsafe { unshare_unsafe(flags) }?)
 }
 
-/// Makes sure that neither this process nor its programs ever get privileges from a set-user-id file or a file's
-/// capabilities.
+/// Sets `no_new_privs`, so that neither the calling thread nor its descendants can gain privileges from a set-user-ID
+/// file or from file capabilities.
 pub(crate) fn no_new_privileges() -> io::Result<()> {
     Ok(thread::set_no_new_privs(true)?)
 }
 
-fn set_limit(resource: Resource, most: u64) -> io::Result<()> {
-    let most = Some(getrlimit(resource).maximum.map_or(most, |now| now.min(most)));
-    Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
+/// Sets both the soft and the hard limit to `wanted`, or to the current hard limit if that is lower.
+fn set_limit(resource: Resource, wanted: u64) -> io::Result<()> {
+    let hard_limit = getrlimit(resource).maximum.unwrap_or(u64::MAX);
+    let limit = Some(wanted.min(hard_limit));
+    Ok(setrlimit(resource, Rlimit { current: limit, maximum: limit })?)
 }
 
-/// Makes the child's own root directory, with nothing but the results of the steps (`pivot_root(2)`).
+/// Replaces the root directory with a read-only tmpfs that contains only what `steps` put there (`pivot_root(2)`).
 fn make_root(stage: &CStr, steps: &[RootStep]) -> io::Result<()> {
-    // Mounts that are made here are not visible outside.
+    // Keep the following mounts from propagating to the host.
     mount_change(c"/", MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?;
+
+    // Switch to an empty tmpfs. The host's root moves to `OLD_ROOT`, where the steps find their sources.
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     mount(c"tmpfs", stage, c"tmpfs", flags, c"mode=0755,size=1m")?;
     chdir(stage)?;
     rustix::fs::mkdir(c".host", Mode::RWXU)?;
     pivot_root(c".", c".host")?;
     chdir(c"/")?;
+
     for step in steps {
         apply_root_step(step)?;
     }
+
+    // Detach the host's root, so that only the bind mounts remain reachable.
     unmount(OLD_ROOT_C, UnmountFlags::DETACH)?;
     rustix::fs::rmdir(OLD_ROOT_C)?;
     Ok(mount_remount(c"/", flags | MountFlags::BIND | MountFlags::RDONLY, c"")?)
 }
 
 fn apply_root_step(step: &RootStep) -> io::Result<()> {
-    let made = match step {
-        RootStep::Dir(at) => rustix::fs::mkdir(&**at, Mode::from_raw_mode(0o755)),
-        RootStep::File(at) => {
+    let result = match step {
+        RootStep::Dir(path) => rustix::fs::mkdir(&**path, Mode::from_raw_mode(0o755)),
+        RootStep::File(path) => {
             let mode = Mode::from_raw_mode(0o644);
-            rustix::fs::mknodat(CWD, &**at, FileType::RegularFile, mode, 0)
+            rustix::fs::mknodat(CWD, &**path, FileType::RegularFile, mode, 0)
         }
-        RootStep::Link { text, at } => rustix::fs::symlink(&**text, &**at),
+        RootStep::Link { text, at: path } => rustix::fs::symlink(&**text, &**path),
         RootStep::BindOwn { source, target } => bind(source, target, true),
         RootStep::Device(node) => make_device(node),
         RootStep::Bind { source, target, id, writable } => {
             bind(source, target, *writable)?;
+            // The mount went by path, and someone may have swapped the file since the parent checked it.
             let stat = rustix::fs::stat(&**target)?;
-            let is_same = FileId { device: stat.st_dev, inode: stat.st_ino } == *id;
-            // Somebody may have exchanged the file since it was checked.
-            if is_same { Ok(()) } else { Err(Errno::STALE) }
+            let mounted = FileId { device: stat.st_dev, inode: stat.st_ino };
+            if mounted == *id { Ok(()) } else { Err(Errno::STALE) }
         }
     };
-    match made {
-        Err(Errno::EXIST) => Ok(()),
-        made => Ok(made?),
+    match result {
+        Ok(()) | Err(Errno::EXIST) => Ok(()),
+        Err(e) => Err(e.into()),
     }
 }
 
-/// The root directory's file system allows no devices, so the node is on one of its own, of which nothing else stays.
-fn make_device(DeviceNode { at, number, uid }: &DeviceNode) -> rustix::io::Result<()> {
-    let (dir, node) = (c"/.device", c"/.device/node");
+/// Creates a device node and mounts it over the existing file `device.at`.
+fn make_device(device: &DeviceNode) -> rustix::io::Result<()> {
+    // The private root is mounted `nodev`, so a node created there would not work. Create it on a separate tmpfs,
+    // bind-mount it into place, and detach the rest of that tmpfs.
+    let dir = c"/.device";
+    let node = c"/.device/node";
     rustix::fs::mkdir(dir, Mode::RWXU)?;
     mount(c"tmpfs", dir, c"tmpfs", MountFlags::NOSUID | MountFlags::NOEXEC, c"size=4k")?;
-    rustix::fs::mknodat(CWD, node, FileType::CharacterDevice, Mode::RUSR | Mode::WUSR, *number)?;
-    rustix::fs::chown(node, Some(Uid::from_raw(*uid)), None)?;
-    bind(node, at, false)?;
+    rustix::fs::mknodat(
+        CWD,
+        node,
+        FileType::CharacterDevice,
+        Mode::RUSR | Mode::WUSR,
+        device.number,
+    )?;
+    rustix::fs::chown(node, Some(Uid::from_raw(device.uid)), None)?;
+    bind(node, &device.at, false)?;
     unmount(dir, UnmountFlags::DETACH)?;
     rustix::fs::rmdir(dir)
 }
@@ -241,9 +274,11 @@ fn bind(source: &CStr, target: &CStr, writable: bool) -> rustix::io::Result<()> 
     if writable || make_all_read_only(target) {
         return Ok(());
     }
-    // In a user namespace the mount must keep the flags that it has (mount_namespaces(7)).
-    let has = rustix::fs::statvfs(target)?.f_flag;
-    let kept = [
+
+    // Older kernels need a remount. In a user namespace, that fails unless it repeats the flags that the mount already
+    // has (mount_namespaces(7)).
+    let current_flags = rustix::fs::statvfs(target)?.f_flag;
+    let flags_to_preserve = [
         (StatVfsMountFlags::NOSUID, MountFlags::NOSUID),
         (StatVfsMountFlags::NODEV, MountFlags::NODEV),
         (StatVfsMountFlags::NOEXEC, MountFlags::NOEXEC),
@@ -251,30 +286,40 @@ fn bind(source: &CStr, target: &CStr, writable: bool) -> rustix::io::Result<()> 
         (StatVfsMountFlags::NODIRATIME, MountFlags::NODIRATIME),
         (StatVfsMountFlags::RELATIME, MountFlags::RELATIME),
     ];
-    let kept = kept.into_iter().filter(|(seen, _)| has.contains(*seen)).map(|(_, flag)| flag);
-    let flags = kept.fold(MountFlags::BIND | MountFlags::RDONLY, |all, flag| all | flag);
+    let mut flags = MountFlags::BIND | MountFlags::RDONLY;
+    for (statvfs_flag, mount_flag) in flags_to_preserve {
+        if current_flags.contains(statvfs_flag) {
+            flags |= mount_flag;
+        }
+    }
     mount_remount(target, flags, c"")
 }
 
-/// Makes a mount and all mounts below it read-only (`mount_setattr(2)`). Returns false before Linux 5.12, where only a
-/// remount is left, which changes a single mount.
+/// Makes a mount and all mounts below it read-only (`mount_setattr(2)`). Returns false if that fails, as it does before
+/// Linux 5.12. The only alternative is a remount, which affects a single mount.
 fn make_all_read_only(target: &CStr) -> bool {
-    let change = libc::mount_attr {
+    let attributes = libc::mount_attr {
         attr_set: libc::MOUNT_ATTR_RDONLY,
         attr_clr: 0,
         propagation: 0,
         userns_fd: 0,
     };
-    let (call, size) = (libc::SYS_mount_setattr, size_of_val(&change));
-    // SAFETY: the path is a live C string, and `size` is that of the live structure.
-    unsafe {
-        let (path, change) = (target.as_ptr(), &raw const change);
-        libc::syscall(call, libc::AT_FDCWD, path, libc::AT_RECURSIVE, change, size) == 0
-    }
+    // SAFETY: the path is a live C string, and the structure is live and passed with its size.
+    let status = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            libc::AT_FDCWD,
+            target.as_ptr(),
+            libc::AT_RECURSIVE,
+            &raw const attributes,
+            size_of_val(&attributes),
+        )
+    };
+    status == 0
 }
 
-/// Whether a child of this process can have namespaces and a root directory of its own; if not, the error says why.
-/// The first call tries it on a thread of its own, and later calls return the same answer.
+/// Checks whether a child of this process can get namespaces and a private root. If not, the error gives the reason.
+/// The first call probes the host, and later calls reuse the answer.
 pub(crate) fn can_make_root() -> Result<(), String> {
     static PROBE_RESULT: OnceLock<Result<(), String>> = OnceLock::new();
     if env::without_namespaces() {
@@ -283,12 +328,13 @@ pub(crate) fn can_make_root() -> Result<(), String> {
     PROBE_RESULT.get_or_init(|| try_root(Vec::new()).map_err(|e| e.to_string())).clone()
 }
 
-/// Whether a child's root directory can have that node. It cannot without `CAP_MKNOD` in the host's user namespace.
+/// Whether a private root can contain this device node. That requires `CAP_MKNOD` in the host's user namespace.
 pub(crate) fn can_make_device(node: DeviceNode) -> bool {
     try_root(vec![RootStep::File(node.at.clone()), RootStep::Device(node)]).is_ok()
 }
 
-/// Tries it on a thread: an unshared mount namespace belongs to the thread alone, so no process is needed.
+/// Builds a private root on a throwaway thread. A new mount namespace only affects the thread that creates it, so no
+/// child process is needed.
 fn try_root(steps: Vec<RootStep>) -> io::Result<()> {
     let attempt = move || -> io::Result<()> {
         enter_namespaces()?;
@@ -301,8 +347,8 @@ fn try_root(steps: Vec<RootStep>) -> io::Result<()> {
         .unwrap_or_else(|_| Err(io::Error::other("the thread died")))
 }
 
-/// Whether that user id is mapped in this process's user namespace (`/proc/self/uid_map`: first id inside, first id
-/// outside, count).
+/// Whether `uid` is mapped in this process's user namespace. Each line of `/proc/self/uid_map` describes a range by its
+/// first id inside the namespace, its first id outside, and its size.
 pub(crate) fn is_mapped(uid: u32) -> bool {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     map.lines().any(|line| {

@@ -1,14 +1,21 @@
-//! Runs a host program in a holder's network namespace, with the caller's own uid and files.
+//! Runs a host program in a cluster's network namespace, with the caller's own uid and files. This implements
+//! `net run`.
+//!
+//! The program also gets its own PID namespace, so that nothing it starts can outlive it or the cluster. A process
+//! cannot move itself into a new PID namespace, only its children, so the spawned child forks twice more and stays
+//! behind as a *supervisor*:
 //!
 //! ```text
-//! caller ─► supervisor ─┬─► init     pid 1 of a new pid namespace
+//! caller ─► supervisor ─┬─► init     PID 1 of a new PID namespace
 //!                       └─► program  in that namespace
 //! ```
 //!
-//! The caller sees the supervisor as its child, so the supervisor forwards signals and ends as the program does. The init exits
-//! when the supervisor, the caller or the holder is gone. The kernel then kills everything in the namespace, daemons included.
+//! The caller sees the supervisor as its child, so the supervisor forwards signals and exits the same way as the
+//! program. The init process exits when the supervisor, the caller or the holder is gone. The kernel then kills
+//! everything in the namespace, daemons included.
 //!
-//! Everything below [`NetworkEntry::enter`] runs between fork and exec, and must neither allocate nor take a lock.
+//! [`NetworkEntry::enter`] and everything it calls run between fork and exec, and must neither allocate nor take a
+//! lock.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -28,13 +35,21 @@ use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use super::{confine, files};
 use crate::sys::process::{Forked, await_child, exit_now, fork};
 
+/// The supervisor's exit code if it cannot learn or reproduce how the program ended.
+const UNKNOWN_EXIT_CODE: i32 = 255;
+
+/// Everything that the child needs, opened and formatted before the fork.
 struct NetworkEntry {
+    /// The cluster's network namespace.
     network: File,
     user_namespace: File,
+    /// A pidfd, which becomes readable when the holder exits.
     holder: OwnedFd,
+    /// A pidfd of the calling process.
     caller: OwnedFd,
+    /// The program's `/etc/hosts`.
     hosts: Vec<u8>,
-    /// `None` if the host has no such file.
+    /// The program's `/etc/nsswitch.conf`, or `None` if the host has no such file.
     nsswitch: Option<String>,
     uid_map: String,
     gid_map: String,
@@ -46,7 +61,9 @@ pub(crate) fn join_network(
     holder_pid: u32,
     hosts: Vec<u8>,
 ) -> io::Result<()> {
-    // SAFETY: no descriptor has this number, so the call only shows whether the kernel supports it.
+    // The supervisor and the init process depend on close_range(2), so check for it while an error can still be
+    // explained.
+    // SAFETY: no descriptor has this number, so the call closes nothing.
     if unsafe { libc::syscall(libc::SYS_close_range, u32::MAX, u32::MAX, 0) } != 0 {
         return Err(io::Error::other("this needs Linux 5.9 or newer"));
     }
@@ -58,7 +75,7 @@ pub(crate) fn join_network(
         user_namespace: File::open(format!("/proc/{holder_pid}/ns/user"))?,
         hosts,
         nsswitch: std::fs::read("/etc/nsswitch.conf").ok().map(|text| with_files_first(&text)),
-        // The holder's namespace maps the user to 0, and the program's maps that back.
+        // The holder's user namespace maps the user to 0, and the program's nested one maps 0 back to the user.
         uid_map: format!("{} 0 1", rustix::process::getuid().as_raw()),
         gid_map: format!("{} 0 1", rustix::process::getgid().as_raw()),
     };
@@ -67,12 +84,14 @@ pub(crate) fn join_network(
     Ok(())
 }
 
-/// With `hosts: resolve [!UNAVAIL=return] files`, the host's systemd-resolved would answer, and it knows no member.
+/// Makes name lookups try `/etc/hosts` first. With a line such as `hosts: resolve [!UNAVAIL=return] files`, the host's
+/// systemd-resolved would give the final answer, and it does not know the cluster's members.
 fn with_files_first(nsswitch: &[u8]) -> String {
     String::from_utf8_lossy(nsswitch).replace("hosts:", "hosts: files ")
 }
 
-/// Only the holder's thread `network` is in the cluster's namespace.
+/// Opens the cluster's network namespace. Only the holder's thread named `network` is in it, so this searches the
+/// holder's threads.
 fn open_cluster_namespace(holder_pid: u32) -> io::Result<File> {
     for thread in std::fs::read_dir(format!("/proc/{holder_pid}/task"))? {
         let thread = thread?.path();
@@ -84,9 +103,10 @@ fn open_cluster_namespace(holder_pid: u32) -> io::Result<File> {
 }
 
 impl NetworkEntry {
-    /// Returns `Ok` only in the program's process.
+    /// Enters the namespaces and forks the init process and the program. It returns `Ok` only in the program's process,
+    /// which then goes on to exec.
     fn enter(&self) -> io::Result<()> {
-        // Root can enter directly. Anyone else first needs the rights of the holder's user namespace.
+        // Root can enter directly. Anyone else must first join the holder's user namespace to gain the capabilities.
         let is_unprivileged = move_into_link_name_space(self.network.as_fd(), None).is_err();
         if is_unprivileged {
             move_into_link_name_space(self.user_namespace.as_fd(), None)?;
@@ -96,6 +116,7 @@ impl NetworkEntry {
 
         let signals = BlockedSignals::block();
         let supervisor = pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
+        // The first child after `unshare` becomes PID 1 of the new namespace.
         let Forked::Parent(init) = fork()? else {
             run_init([&supervisor, &self.holder, &self.caller])
         };
@@ -103,6 +124,7 @@ impl NetworkEntry {
             supervise(program, init, &signals)
         }
 
+        // From here on, this is the program's process.
         self.mount_private_files()?;
         if is_unprivileged {
             self.restore_user_ids()?;
@@ -111,10 +133,14 @@ impl NetworkEntry {
         Ok(())
     }
 
+    /// Gives the program its own `/etc/hosts`, `/etc/nsswitch.conf` and `/proc`, in a mount namespace that the host
+    /// does not see.
     fn mount_private_files(&self) -> io::Result<()> {
         unshare(UnshareFlags::NEWNS)?;
         mount_change(c"/", MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?;
-        // The hosts file lives on a tmpfs, so that nothing is left on disk. Any existing directory can hold that for a moment.
+
+        // The files live on a tmpfs, so that nothing is left on disk. It needs a mount point only until they are
+        // bind-mounted into place. Any existing directory would do, and this borrows `/proc`.
         mount(c"tmpfs", c"/proc", c"tmpfs", MountFlags::empty(), None)?;
         write_file(c"/proc/hosts", &self.hosts)?;
         mount_bind(c"/proc/hosts", c"/etc/hosts")?;
@@ -123,9 +149,12 @@ impl NetworkEntry {
             mount_bind(c"/proc/nsswitch.conf", c"/etc/nsswitch.conf")?;
         }
         unmount(c"/proc", UnmountFlags::DETACH)?;
-        // glibc asks nscd before it reads either file. Most hosts have no such directory.
+
+        // Hide the socket of nscd, which glibc would ask before reading either file. This fails on most hosts, which
+        // have no such directory.
         let _ = mount(c"tmpfs", c"/var/run/nscd", c"tmpfs", MountFlags::empty(), None);
-        // A container that masks parts of /proc refuses this. The program then sees the host's process ids there.
+        // Show the new PID namespace in /proc. A container that masks parts of /proc refuses this, and the program then
+        // sees the host's process ids there.
         let _ = mount(
             c"proc",
             c"/proc",
@@ -136,7 +165,8 @@ impl NetworkEntry {
         Ok(())
     }
 
-    /// A nested user namespace restores the uid, and has no rights over the cluster's network.
+    /// Makes the program run under the caller's uid and gid instead of as root of the holder's user namespace. The
+    /// nested user namespace that does this also has no capabilities over the cluster's network.
     fn restore_user_ids(&self) -> io::Result<()> {
         // This lets ping work without a raw socket. It fails where /proc/sys is read-only.
         drop(write_file(c"/proc/sys/net/ipv4/ping_group_range", b"0 0"));
@@ -147,12 +177,14 @@ impl NetworkEntry {
     }
 }
 
-/// Exits when one of the processes has ended.
+/// Runs PID 1 of the namespace, which exits as soon as one of the `watched` pidfds reports that its process has exited.
 fn run_init(watched: [&OwnedFd; 3]) -> ! {
     // SAFETY: these calls take plain integers, and this process uses no other descriptor afterwards.
     unsafe {
-        // The kernel then reaps orphans by itself.
+        // PID 1 inherits all orphans. With SIGCHLD ignored, the kernel reaps them automatically.
         libc::signal(libc::SIGCHLD, libc::SIG_IGN);
+        // This process never calls exec, so it would keep all of the caller's descriptors open. Move the pidfds to
+        // numbers 0 to 2, so that one call can close everything else.
         for (number, fd) in (0..).zip(watched) {
             libc::dup2(fd.as_raw_fd(), number);
         }
@@ -165,22 +197,27 @@ fn run_init(watched: [&OwnedFd; 3]) -> ! {
     exit_now(0)
 }
 
+/// Forwards signals to the program until it exits, then tears down the namespace and exits like the program.
 fn supervise(program: Pid, init: Pid, signals: &BlockedSignals) -> ! {
-    // The caller's `spawn` waits for an inherited pipe to close. Its holds and locks must not stay open here either.
+    // The caller's `spawn` waits for an inherited close-on-exec pipe to close, and this process never calls exec. It
+    // must not keep the caller's holder connections and locks open either.
     files::close_from(0);
     let status = loop {
         match rustix::process::waitpid(Some(program), WaitOptions::NOHANG) {
             Ok(Some((_, status))) => break status,
+            // SIGCHLD is among the awaited signals, so this also returns when the program exits.
             Ok(None) => signals.forward_next(program),
-            Err(_) => exit_now(255),
+            Err(_) => exit_now(UNKNOWN_EXIT_CODE),
         }
     };
-    // The init can only be reaped once its namespace is empty.
+    // Killing PID 1 kills the whole namespace. It can only be reaped once the namespace is empty, so nothing that the
+    // program started is left after this wait.
     let _ = rustix::process::kill_process(init, rustix::process::Signal::KILL);
     await_child(init);
     exit_like(status, signals)
 }
 
+/// Ends this process with the same exit code or signal as `status`.
 fn exit_like(status: WaitStatus, signals: &BlockedSignals) -> ! {
     if let Some(signal) = status.terminating_signal() {
         // A core dump of this process would be a copy of the caller's memory.
@@ -191,12 +228,14 @@ fn exit_like(status: WaitStatus, signals: &BlockedSignals) -> ! {
             libc::signal(signal, libc::SIG_DFL);
             libc::raise(signal);
         }
+        // The raised signal is blocked, and only takes effect here.
         signals.unblock();
     }
-    exit_now(status.exit_status().unwrap_or(255))
+    exit_now(status.exit_status().unwrap_or(UNKNOWN_EXIT_CODE))
 }
 
-/// All signals except those of job control. Blocking them also keeps the caller's handlers from running.
+/// The set of signals that the supervisor blocks and waits for: all except those of job control. Blocking them also
+/// keeps the signal handlers inherited from the caller from running.
 struct BlockedSignals(libc::sigset_t);
 
 impl BlockedSignals {
@@ -209,7 +248,7 @@ impl BlockedSignals {
                 libc::sigdelset(&raw mut set, signal);
             }
             libc::sigprocmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut());
-            // If the caller ignores this signal, children could not be waited for.
+            // The caller may ignore SIGCHLD. Children would then be reaped automatically, and could not be waited for.
             libc::signal(libc::SIGCHLD, libc::SIG_DFL);
             Self(set)
         }
@@ -220,12 +259,14 @@ impl BlockedSignals {
         unsafe { libc::sigprocmask(libc::SIG_UNBLOCK, &raw const self.0, std::ptr::null_mut()) };
     }
 
-    /// Waits for a signal, and passes it on if a process sent it. The terminal's signals reach the program directly.
+    /// Waits for a signal, and forwards it if another process sent it. Signals from the terminal already reach the
+    /// program directly.
     fn forward_next(&self, program: Pid) {
         // SAFETY: zeroes are a valid `siginfo_t`, and both pointers are to live values.
         unsafe {
             let mut info: libc::siginfo_t = std::mem::zeroed();
             let signal = libc::sigwaitinfo(&raw const self.0, &raw mut info);
+            // A positive `si_code` means that the kernel generated the signal.
             if signal > 0 && info.si_code <= 0 {
                 libc::kill(program.as_raw_pid(), signal);
             }

@@ -1,5 +1,6 @@
-//! Owns landlock (landlock(7)): which version this kernel has, and restricting a child to a set of files. It must not
-//! choose the files.
+//! Restricts a child with landlock(7), the kernel's sandbox for unprivileged processes. It limits which files the child
+//! can open, on hosts where the child cannot get a private root directory, and which processes it can signal. The
+//! caller chooses the files.
 
 use std::fs::File;
 use std::io;
@@ -12,28 +13,29 @@ use landlock::{
 /// `LANDLOCK_CREATE_RULESET_VERSION`.
 const QUERY_VERSION: libc::c_uint = 1;
 
-/// The version of the kernel's landlock interface; 0 if the kernel has none.
+/// Returns the kernel's landlock ABI version, or 0 if landlock is unavailable.
 pub(crate) fn version() -> u32 {
-    let (no_attributes, no_size): (*const libc::c_void, usize) = (std::ptr::null(), 0);
-    // SAFETY: with this flag the call reads no memory and makes nothing; it only answers.
-    let answer = unsafe {
-        libc::syscall(libc::SYS_landlock_create_ruleset, no_attributes, no_size, QUERY_VERSION)
+    let no_attributes = std::ptr::null::<libc::c_void>();
+    // SAFETY: with this flag, the call reads no memory and creates nothing. It only returns the version.
+    let version = unsafe {
+        libc::syscall(libc::SYS_landlock_create_ruleset, no_attributes, 0_usize, QUERY_VERSION)
     };
-    u32::try_from(answer).unwrap_or(0)
+    u32::try_from(version).unwrap_or(0)
 }
 
-/// A set of rules that allows reading and running these files, and everything below these directories, and also writing
-/// if the flag is set; all else is refused.
+/// Builds a ruleset that only allows access to `files`, and to everything below those that are directories. Each can be
+/// read and executed, and also written if it is paired with `true`.
 pub(crate) fn rules<'f>(
     files: impl Iterator<Item = (&'f File, bool)>,
 ) -> io::Result<RulesetCreated> {
-    // Later versions would also refuse the ioctls of /dev/kvm. The crate leaves out what a kernel or a plain file lacks.
-    let (all, read) = (AccessFs::from_all(ABI::V3), AccessFs::from_read(ABI::V3));
+    // Stay at ABI version 3, because later versions would also deny the ioctls on /dev/kvm. The crate omits any right
+    // that the kernel does not know, or that does not apply to a regular file.
+    let all = AccessFs::from_all(ABI::V3);
+    let read_only = AccessFs::from_read(ABI::V3);
     let rules = files.map(|(file, writable)| {
-        Ok::<_, RulesetError>(PathBeneath::new(
-            file,
-            if writable { all & !AccessFs::Refer } else { read },
-        ))
+        // `Refer` would allow moving and linking files between directories.
+        let access = if writable { all & !AccessFs::Refer } else { read_only };
+        Ok::<_, RulesetError>(PathBeneath::new(file, access))
     });
     Ruleset::default()
         .handle_access(all)
@@ -41,14 +43,14 @@ pub(crate) fn rules<'f>(
         .map_err(io::Error::other)
 }
 
-/// Keeps this thread, and what it starts, from sending signals to other processes, if the kernel can do this (Linux
-/// 6.12). Safe between fork and exec.
+/// Prevents the calling thread and its descendants from signalling any other process. This does nothing before Linux
+/// 6.12. Safe between fork and exec.
 pub(super) fn scope_signals() -> io::Result<()> {
     let set = Ruleset::default().scope(Scope::Signal).and_then(Ruleset::create);
     restrict(&set.map_err(|_| io::Error::last_os_error())?)
 }
 
-/// Restricts this thread, and what it starts, to the rules. Safe between fork and exec.
+/// Applies the rules to the calling thread and its descendants. Safe between fork and exec.
 pub(super) fn restrict(rules: &RulesetCreated) -> io::Result<()> {
     // Wrapping the crate's error would allocate.
     rules.try_clone()?.restrict_self().map(drop).map_err(|_| io::Error::last_os_error())
@@ -84,7 +86,8 @@ mod tests {
             crate::base::skip::skipped("this kernel has no landlock");
             return;
         }
-        let (open, closed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let open = tempfile::tempdir().unwrap();
+        let closed = tempfile::tempdir().unwrap();
         for dir in [&open, &closed] {
             std::fs::write(dir.path().join("file"), "x").unwrap();
         }

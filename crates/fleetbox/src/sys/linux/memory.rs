@@ -1,24 +1,25 @@
-//! Owns reading how much memory the host has available, how much its processes use, and whether it ran out. It must not
-//! decide who gets memory.
+//! Reads from `/proc` how much memory is available, how much running processes use, and whether the kernel has killed
+//! any for lack of memory. The engine uses these figures to decide whether another VM fits. One function also tunes the
+//! holder's allocator.
 
 use std::collections::HashMap;
 use std::path::Path;
 
 use super::cgroup;
 
-/// The kernel's report (`proc_meminfo(5)`).
+/// The kernel's memory statistics (`proc_meminfo(5)`).
 const MEMINFO: &str = "/proc/meminfo";
 
-/// The memory that can be taken now.
+/// How much memory can be allocated right now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AvailableMemory {
     pub mib: u64,
-    /// Whether a control group of this process, such as its container, has less left than the host.
+    /// Whether the figure comes from a cgroup limit, such as a container's, that is tighter than the host's memory.
     pub of_group: bool,
 }
 
-/// The memory that the host can give without swapping, by the system's own estimate, or what the control groups of this
-/// process leave it, whichever is less.
+/// Returns the kernel's estimate of the memory available without swapping, or the room left in this process's cgroups
+/// if that is less.
 pub(crate) fn available() -> Option<AvailableMemory> {
     let host = std::fs::read_to_string(MEMINFO).ok().and_then(|text| parse_available_mib(&text));
     lower_available(host, cgroup::available_mib(Path::new("/")))
@@ -33,7 +34,7 @@ fn lower_available(host_mib: Option<u64>, group_mib: Option<u64>) -> Option<Avai
     }
 }
 
-/// How many processes the kernel has killed since the host's start because memory ran out, in any control group.
+/// How many processes the out-of-memory killer has killed since the host booted, in any cgroup.
 pub(crate) fn out_of_memory_kills() -> Option<u64> {
     let counts = std::fs::read_to_string("/proc/vmstat").ok()?;
     counts.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
@@ -43,13 +44,13 @@ fn parse_available_mib(meminfo: &str) -> Option<u64> {
     Some(parse_kib_field(meminfo, "MemAvailable:")? / 1024)
 }
 
-/// The memory that the children of each process have touched, private or shared, in MiB by the parent's pid. Mapped
-/// files are not counted: the kernel can have those pages back. A process that cannot be read is left out; without
-/// `/proc` all are.
+/// Maps each pid to the resident memory of its direct children, in MiB. Private and shared memory count, but mapped
+/// files do not, because the kernel can reclaim those pages. Processes that cannot be read are skipped, so the map is
+/// empty without `/proc`.
 pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     let mut kib_by_parent: HashMap<u32, u64> = HashMap::new();
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    for process in processes {
+    let Ok(entries) = std::fs::read_dir("/proc") else { return HashMap::new() };
+    for process in entries.flatten() {
         let is_process = process.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
         if is_process
             && let Ok(status) = std::fs::read_to_string(process.path().join("status"))
@@ -61,22 +62,28 @@ pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     kib_by_parent.into_iter().map(|(parent, kib)| (parent, kib / 1024)).collect()
 }
 
-/// The parent's pid and the resident KiB, from `proc_pid_status(5)`. `None` for a zombie, which has no memory.
+/// Parses the parent's pid and the resident KiB from a `proc_pid_status(5)` file. Returns `None` for a zombie, which
+/// has no memory.
 fn parse_parent_and_resident_kib(status: &str) -> Option<(u32, u64)> {
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
     Some((parent, parse_kib_field(status, "RssAnon:")? + parse_kib_field(status, "RssShmem:")?))
 }
 
+/// Parses the number from a line such as `MemAvailable:    2097152 kB`.
 fn parse_kib_field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
-/// Gives each large block of memory a mapping of its own, whatever was freed before. By default glibc soon takes blocks
-/// of half a megabyte from its heap, and then clears, and so uses, all of a block of which a program may need little.
+/// Makes glibc serve every allocation of 128 KiB or more with a fresh mapping, whose pages cost nothing until they are
+/// touched.
+///
+/// By default, glibc raises that threshold whenever a large block is freed, and soon takes even half-megabyte blocks
+/// from its heap. It must then zero such a block itself, which makes all of it resident even if little of it is used.
+/// Setting the threshold explicitly turns the adjustment off.
 pub(crate) fn map_large_blocks() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it changes a setting of the allocator and touches no memory of others.
+    // SAFETY: the call takes plain integers and only changes a setting of the allocator.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 128 * 1024);
     }

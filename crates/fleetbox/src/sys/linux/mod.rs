@@ -1,5 +1,11 @@
-//! Owns what only Linux has. `sys/macos/` has modules with the same names and functions for what both systems need; the
-//! others are for callers that exist on Linux only. It must not be used but through `sys`.
+//! The Linux implementation of `sys::system`. Modules that also exist in `sys/macos/` offer the same functions there.
+//! The others (`capability`, `cgroup`, `confine`, `landlock`, `packet`, `seccomp` and `tun`) are for Linux-only
+//! callers.
+//!
+//! When a cluster starts, `hypervisor` checks that KVM works, and `memory` and `cgroup` report how much memory is free.
+//! The warden enters namespaces with `namespace`. The holder creates its network's devices with `tun`, and captures
+//! frames with `packet`. It starts each VMM through `confine`, which applies `capability`, `landlock` and `seccomp`.
+//! `join` later lets a host program enter the cluster's network.
 
 pub(crate) mod capability;
 pub(crate) mod cgroup;

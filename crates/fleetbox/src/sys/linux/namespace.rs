@@ -1,5 +1,8 @@
-//! Owns entering namespaces. It must only be called in a fresh process or, for the
-//! network, on a fresh thread.
+//! Creates the holder's PID, user and network namespaces, and probes whether the host allows them.
+//!
+//! The PID namespace ties the VMMs to the holder: the holder is its PID 1, so the kernel kills everything in it when
+//! the holder dies. An ordinary user first needs a user namespace, in which they are root. Entering a namespace changes
+//! the caller for good, so only a fresh process, or for the network a fresh thread, may do it.
 
 use std::ffi::CStr;
 use std::io;
@@ -12,13 +15,21 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use crate::base::env;
 use crate::sys::process::{self, StepError};
 
-/// The rights with which the holder makes its namespaces.
+/// Where the privileges to create the holder's namespaces come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NamespaceMode {
-    /// An ordinary user, through a user namespace.
+    /// A new user namespace, in which this process is root.
     User,
-    /// Root itself.
+    /// The process is already root.
     Root,
+}
+
+/// One write to a file in `/proc` that sets up a user namespace.
+struct ProcFileWrite {
+    /// Describes the write in an error message.
+    step: &'static str,
+    path: &'static CStr,
+    text: String,
 }
 
 fn label_step<T>(
@@ -29,12 +40,12 @@ fn label_step<T>(
     result.map_err(|source| StepError { step, limit, source })
 }
 
-/// Makes the next child of this process start in a pid namespace of its own: as root if the process is root, because
-/// some hosts forbid user namespaces even to root, else through a user namespace. The process must have one thread.
+/// Makes this process's next child PID 1 of a new PID namespace. The process must be single-threaded.
 pub(crate) fn enter() -> Result<(), StepError> {
     if !rustix::process::geteuid().is_root() {
         return enter_as(NamespaceMode::User);
     }
+    // Root first tries without a user namespace, because some hosts forbid those even to root.
     match enter_as(NamespaceMode::Root) {
         // Root without `CAP_SYS_ADMIN`, as in a container, may still have user namespaces.
         Err(e) if e.source.kind() == io::ErrorKind::PermissionDenied => {
@@ -44,10 +55,12 @@ pub(crate) fn enter() -> Result<(), StepError> {
     }
 }
 
-/// In tier `User` this process first enters a user namespace in which it is root.
-fn enter_as(tier: NamespaceMode) -> Result<(), StepError> {
-    let (uid, gid) = (getuid().as_raw(), getgid().as_raw());
-    let (flags, what, limit) = match tier {
+fn enter_as(mode: NamespaceMode) -> Result<(), StepError> {
+    // Read the ids first: in a new user namespace they are unmapped until the maps are written.
+    let uid = getuid().as_raw();
+    let gid = getgid().as_raw();
+
+    let (flags, step, limit) = match mode {
         NamespaceMode::User => (
             UnshareFlags::NEWUSER | UnshareFlags::NEWPID,
             "create a user namespace",
@@ -59,73 +72,97 @@ fn enter_as(tier: NamespaceMode) -> Result<(), StepError> {
     };
     // SAFETY: no flag here changes what file descriptors or memory the process shares.
     let unshared = unsafe { unshare_unsafe(flags) };
-    label_step(what, Some(limit), unshared.map_err(io::Error::from))?;
-    if tier == NamespaceMode::User {
+    label_step(step, Some(limit), unshared.map_err(io::Error::from))?;
+
+    if mode == NamespaceMode::User {
+        // The cached answer was about the previous user namespace.
         crate::sys::user::HAS_SEVERAL_USERS.store(false, std::sync::atomic::Ordering::Relaxed);
-        for (what, path, text) in &root_mapping_writes(uid, gid) {
-            label_step(what, None, write_proc_file(path, text))?;
+        for write in &root_mapping_writes(uid, gid) {
+            label_step(write.step, None, write_proc_file(write.path, &write.text))?;
         }
     }
     Ok(())
 }
 
-/// What makes this user root in its own user namespace: the step, the file, and what to write there. setgroups must be
-/// denied before an unprivileged `gid_map` is accepted (`user_namespaces(7)`).
-fn root_mapping_writes(uid: u32, gid: u32) -> [(&'static str, &'static CStr, String); 3] {
+/// The writes that map this user and group to root in a new user namespace. The order matters: the kernel only accepts
+/// an unprivileged `gid_map` once setgroups is denied (`user_namespaces(7)`).
+fn root_mapping_writes(uid: u32, gid: u32) -> [ProcFileWrite; 3] {
     [
-        ("deny setgroups", c"/proc/self/setgroups", "deny".to_owned()),
-        ("map the user", c"/proc/self/uid_map", format!("0 {uid} 1")),
-        ("map the group", c"/proc/self/gid_map", format!("0 {gid} 1")),
+        ProcFileWrite {
+            step: "deny setgroups",
+            path: c"/proc/self/setgroups",
+            text: "deny".to_owned(),
+        },
+        ProcFileWrite {
+            step: "map the user",
+            path: c"/proc/self/uid_map",
+            text: format!("0 {uid} 1"),
+        },
+        ProcFileWrite {
+            step: "map the group",
+            path: c"/proc/self/gid_map",
+            text: format!("0 {gid} 1"),
+        },
     ]
 }
 
-/// Allocates no memory, so that a child may call it whatever threads its parent has.
+/// Writes a file without allocating, so that the forked child of a multithreaded process can call it.
 fn write_proc_file(path: &CStr, text: &str) -> io::Result<()> {
     let file = rustix::fs::open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::write(file, text.as_bytes())?;
     Ok(())
 }
 
-/// Whether this process may make the namespaces of a holder. The first call tries it in a child. Some hosts allow a user
-/// namespace and no rights in it, so the child also makes a network.
+/// Whether this process may create a holder's namespaces. The first call probes the host, and later calls reuse the
+/// answer.
 pub(crate) fn is_usable() -> bool {
     static IS_USABLE: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
     if env::without_namespaces() {
         return false;
     }
-    *IS_USABLE.get_or_init(|| {
-        let maps = root_mapping_writes(getuid().as_raw(), getgid().as_raw());
-        // SAFETY: the child only makes system calls, which is allowed whatever threads this process has.
-        match unsafe { libc::fork() } {
-            0 => {
-                let own = UnshareFlags::NEWPID | UnshareFlags::NEWNET;
-                // SAFETY: neither descriptors nor memory are unshared.
-                let entered = unsafe {
-                    unshare_unsafe(own).or_else(|_| {
-                        unshare_unsafe(UnshareFlags::NEWUSER)?;
-                        let mapped =
-                            maps.iter().all(|(_, path, text)| write_proc_file(path, text).is_ok());
-                        if mapped { unshare_unsafe(own) } else { Err(Errno::PERM) }
-                    })
-                };
-                process::exit_now(i32::from(entered.is_err()))
-            }
-            pid => Pid::from_raw(pid).is_some_and(|pid| {
-                let ended =
-                    rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::empty());
-                matches!(ended, Ok(Some((_, status))) if status.exit_status() == Some(0))
-            }),
-        }
-    })
+    *IS_USABLE.get_or_init(probe_in_child)
 }
 
-/// Moves only the calling thread into a new network namespace. Older sockets stay in the old one.
+/// Tries to create the namespaces in a throwaway child, so that this process stays where it is.
+fn probe_in_child() -> bool {
+    // Formatted before the fork, because the child must not allocate.
+    let writes = root_mapping_writes(getuid().as_raw(), getgid().as_raw());
+    // SAFETY: the child only makes system calls, which is allowed even if this process has other threads.
+    let pid = unsafe { libc::fork() };
+    if pid == 0 {
+        process::exit_now(i32::from(try_namespaces(&writes).is_err()));
+    }
+
+    let Some(child) = Pid::from_raw(pid) else { return false };
+    let waited = rustix::process::waitpid(Some(child), rustix::process::WaitOptions::empty());
+    matches!(waited, Ok(Some((_, status))) if status.exit_status() == Some(0))
+}
+
+/// Creates a PID and a network namespace, directly or else inside a new user namespace. This runs in a forked child,
+/// and must not allocate.
+fn try_namespaces(writes: &[ProcFileWrite]) -> rustix::io::Result<()> {
+    // SAFETY: only namespaces are unshared, never descriptors or memory.
+    let unshare = |flags: UnshareFlags| unsafe { unshare_unsafe(flags) };
+    let pid_and_network = UnshareFlags::NEWPID | UnshareFlags::NEWNET;
+    if unshare(pid_and_network).is_ok() {
+        return Ok(());
+    }
+
+    unshare(UnshareFlags::NEWUSER)?;
+    for write in writes {
+        write_proc_file(write.path, &write.text).map_err(|_| Errno::PERM)?;
+    }
+    // Some hosts allow a user namespace but grant no capabilities in it, so creating one proves nothing yet.
+    unshare(pid_and_network)
+}
+
+/// Moves only the calling thread into a new network namespace. Existing sockets stay in the old one.
 pub(crate) fn enter_network() -> io::Result<()> {
     // SAFETY: a network namespace is a property of the thread; memory and fds stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.map_err(io::Error::from)
 }
 
-/// Moves only the calling thread into that network namespace.
+/// Moves only the calling thread into an existing network namespace.
 pub(crate) fn join_network(namespace: impl std::os::fd::AsFd) -> io::Result<()> {
     let kind = rustix::thread::LinkNameSpaceType::Network;
     Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), Some(kind))?)

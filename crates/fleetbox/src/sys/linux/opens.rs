@@ -1,4 +1,5 @@
-//! Observes which files are opened in some directories, without privileges (inotify(7)). It cannot tell by which process.
+//! Records which files in a set of directories are opened, so that the setup cache can learn which files a setup reads.
+//! It uses inotify(7), which needs no privileges but cannot tell which process opened a file.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -15,16 +16,19 @@ use rustix::io::Errno;
 
 use crate::sys::opened::{FileUse, OpenedFiles};
 
+/// The watch fails once it has recorded this many paths.
 const PATHS_MAX: usize = 300_000;
 
+/// A running watch.
 pub(crate) struct OpenWatch {
     /// Closing this ends the thread.
     stop: PipeWriter,
-    /// The kernel queues only 16,384 events, so they are read as they arrive.
+    /// The thread that reads events as they arrive, because the kernel queues only 16,384 of them.
     reader: JoinHandle<io::Result<OpenedFiles>>,
 }
 
 impl OpenWatch {
+    /// Starts watching `directories`, but not their subdirectories. Any that are missing or unreadable are skipped.
     pub(crate) fn start(directories: Vec<PathBuf>) -> io::Result<Self> {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let mut watched = HashMap::new();
@@ -50,6 +54,7 @@ impl OpenWatch {
     }
 }
 
+/// Reads events until the other end of `stopped` is closed. `watched` maps each watch descriptor to its directory.
 fn collect_events(
     events: &OwnedFd,
     stopped: &PipeReader,
@@ -61,6 +66,7 @@ fn collect_events(
     let mut is_stopped = false;
     loop {
         let event = match reader.next() {
+            // A stop only takes effect once the queue is drained, so that no earlier event is lost.
             Err(Errno::AGAIN) if is_stopped => return Ok(opened),
             Err(Errno::AGAIN) => {
                 let mut ready =
@@ -84,11 +90,14 @@ fn collect_events(
     }
 }
 
+/// Updates a file's state for one event. Opening reveals nothing, because only the close event shows whether the file
+/// was open for writing.
 fn after_event(before: FileUse, event: ReadFlags) -> FileUse {
     match before {
         FileUse::WrittenFirst => before,
         _ if event.contains(ReadFlags::OPEN) => before,
         _ if event.contains(ReadFlags::CLOSE_NOWRITE) => FileUse::Read,
+        // All remaining events are writes: the file was created, moved here, or closed after writing.
         FileUse::StillOpen => FileUse::WrittenFirst,
         FileUse::Read | FileUse::ReadThenWritten => FileUse::ReadThenWritten,
     }

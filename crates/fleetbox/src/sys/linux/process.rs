@@ -1,4 +1,5 @@
-//! Owns what only Linux tells about this process, and the rights that it gives up. It must not start a process.
+//! Linux-specific facts about the current process, such as its executable and umask, and ways for a thread to give up
+//! privileges. `sys/macos/process.rs` offers the same functions.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -9,57 +10,61 @@ use rustix::thread::CapabilitySet;
 
 use super::capability;
 
-/// A clock that runs on while the host sleeps, and the same without that time (`clock_gettime(2)`).
+/// Two clocks: the first keeps running while the host is suspended, and the second stops (`clock_gettime(2)`).
 pub(crate) const SLEEP_CLOCKS: [libc::clockid_t; 2] = [libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC];
 
-/// This executable, even if its file was replaced meanwhile, for example by a rebuild.
+/// A path to the running executable. It works even if the file has been replaced since, for example by a rebuild.
 pub(crate) fn own_executable() -> PathBuf {
     PathBuf::from("/proc/self/exe")
 }
 
-/// Whether this process got privileges from its executable file (`AT_SECURE`, getauxval(3)). Its environment and
-/// descriptors then come from a caller with fewer privileges.
+/// Whether this process gained privileges from its executable, such as a set-user-ID file (`AT_SECURE`, getauxval(3)).
+/// Its environment and descriptors then come from a less privileged caller.
 pub(crate) fn has_rights_of_its_file() -> bool {
-    // SAFETY: getauxval takes a plain integer and only reads what the kernel left at the start.
+    // SAFETY: getauxval takes a plain integer and only reads values that the kernel passed at startup.
     unsafe { libc::getauxval(libc::AT_SECURE) != 0 }
 }
 
-/// A descriptor that becomes readable when this process ends. Another process may have it.
+/// Returns a pidfd that becomes readable when this process exits. A caller sends it to the holder, which can then
+/// notice the caller's death even if a forked child keeps the connection open.
 pub(crate) fn own_end() -> io::Result<Option<OwnedFd>> {
     Ok(Some(pidfd_open(getpid(), PidfdFlags::empty())?))
 }
 
-/// Not needed here: a caller sends [`own_end`], which works between pid namespaces, too.
+/// Always `None` on Linux, where the peer sends [`own_end`] instead. That also works across PID namespaces.
 #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
 pub(crate) fn peer_exit_fd(_socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     Ok(None)
 }
 
-/// The mode bits that this process's new files do not get. 0o022 if the kernel does not report it (before Linux 4.7):
-/// reading it with umask(2) would change it for all threads for a moment.
+/// Returns this process's umask, or 0o022 if the kernel does not report it (before Linux 4.7).
 pub(crate) fn umask() -> u32 {
+    // umask(2) can only read the mask by setting it, which would briefly affect all threads.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let told = status.lines().find_map(|line| line.strip_prefix("Umask:"));
-    told.and_then(|octal| u32::from_str_radix(octal.trim(), 8).ok()).unwrap_or(0o022)
+    let octal = status.lines().find_map(|line| line.strip_prefix("Umask:"));
+    octal.and_then(|octal| u32::from_str_radix(octal.trim(), 8).ok()).unwrap_or(0o022)
 }
 
-/// Gives this thread the user's rights to files. The thread cannot get back those that it had.
+/// Makes the calling thread access files as this user, with these groups. It cannot be undone.
 pub(crate) fn take_file_rights(uid: u32, gid: u32, groups: &[libc::gid_t]) -> io::Result<()> {
-    // SAFETY: the pointer and the count are those of a live slice; the system call, unlike the function of the C library,
-    // changes this thread only. The other calls take plain integers.
-    let now = unsafe {
-        if libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) != 0 {
-            return Err(io::Error::last_os_error());
-        }
+    // The C library's `setgroups` changes every thread of the process. The raw system call changes only this one.
+    // SAFETY: the pointer and the count describe a live slice.
+    if unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+
+    // SAFETY: these calls take plain integers.
+    let current_ids = unsafe {
         libc::setfsgid(gid);
         libc::setfsuid(uid);
-        // These calls report no errors. With an invalid id they return the current one.
+        // Neither call reports errors, so read the ids back. Given an invalid id, each returns the current one.
         (libc::setfsuid(u32::MAX).cast_unsigned(), libc::setfsgid(u32::MAX).cast_unsigned())
     };
-    if now != (uid, gid) {
+    if current_ids != (uid, gid) {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    // Root's capabilities would open any file.
+
+    // Root's capabilities would bypass file permissions.
     capability::keep_only(CapabilitySet::empty())
 }
 
@@ -68,8 +73,8 @@ pub(crate) fn give_up_privileges() -> io::Result<()> {
     capability::keep_only(CapabilitySet::empty())
 }
 
-/// Lets the child see the processes of its own pid namespace below /proc, as a guest's commands do, instead of the
-/// host's. Only a process that is pid 1 of a namespace of its own may use this.
+/// Mounts a fresh `/proc` for the child, so that it sees the processes of its own PID namespace instead of the host's,
+/// as a command in a real guest would. The caller must be PID 1 of its own namespace.
 #[cfg(feature = "unstable-fake")]
 pub(crate) fn see_own_processes(command: &mut std::process::Command) {
     use std::os::unix::process::CommandExt;

@@ -1,18 +1,26 @@
-//! Owns a filter of system calls that no VMM needs (seccomp(2)): calls that load code into the kernel, look into
-//! other processes or make namespaces. It comes in addition to the VMMs' own filters, which are stricter and start
-//! later. It must not know the program.
+//! Builds a seccomp(2) filter that denies system calls that no VMM needs, such as those that load kernel code, inspect
+//! other processes or create namespaces. It complements the VMMs' own filters, which are stricter but only take effect
+//! after the VMM has started.
+//!
+//! A seccompiler program has only one action for all the calls that it matches. A [`Filter`] therefore consists of
+//! several BPF programs, one for each error code. The kernel runs all of them, and a denial by any one wins.
 
 use std::io;
 
 use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp as Is, SeccompCondition,
-    SeccompFilter, SeccompRule, sock_filter,
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule, TargetArch, sock_filter,
 };
 
-/// Refuses the calls of x32, which are the same calls with `__X32_SYSCALL_BIT` in their numbers. seccompiler takes them for
-/// calls of x86-64, and has no ranges of numbers.
+/// A BPF program that denies all calls of the x32 ABI, as `(opcode, operand, instructions to skip if false)`.
+///
+/// An x32 call is the x86-64 call with `__X32_SYSCALL_BIT` set in its number, so it would slip past the lists below.
+/// seccompiler treats it as an x86-64 call and cannot match a range of numbers, so this program is written directly in
+/// BPF.
 const REFUSE_X32: [(u32, u32, u8); 4] = [
+    // Load the system call number.
     (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+    // If it is below `__X32_SYSCALL_BIT`, skip the denial.
     (libc::BPF_JMP | libc::BPF_JGE, 0x4000_0000, 1),
     (libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EPERM.cast_unsigned(), 0),
     (libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
@@ -20,7 +28,7 @@ const REFUSE_X32: [(u32, u32, u8); 4] = [
 
 /// The system calls that are refused with `EPERM`.
 const REFUSED: &[libc::c_long] = &[
-    // The kernel's own code and time.
+    // Changing the running kernel or the clock.
     libc::SYS_init_module,
     libc::SYS_finit_module,
     libc::SYS_delete_module,
@@ -32,14 +40,15 @@ const REFUSED: &[libc::c_long] = &[
     libc::SYS_clock_settime,
     libc::SYS_adjtimex,
     libc::SYS_clock_adjtime,
-    // Other processes.
+    // Inspecting other processes.
     libc::SYS_ptrace,
     libc::SYS_process_vm_readv,
     libc::SYS_process_vm_writev,
     libc::SYS_pidfd_getfd,
     libc::SYS_pidfd_open,
     libc::SYS_kcmp,
-    // Threads of a VMM signal each other by `tgkill`, or by `tkill` with musl. Landlock keeps these two inside.
+    // Signalling other processes. `tgkill` and `tkill` (with musl) must stay allowed, because a VMM's threads signal
+    // each other with them. Landlock limits those two to the VMM itself.
     libc::SYS_kill,
     libc::SYS_rt_sigqueueinfo,
     libc::SYS_rt_tgsigqueueinfo,
@@ -57,7 +66,7 @@ const REFUSED: &[libc::c_long] = &[
     libc::SYS_fsmount,
     libc::SYS_fspick,
     libc::SYS_mount_setattr,
-    // Other calls that have been a way out of a confined process.
+    // Other calls that have been used to escape from sandboxes.
     libc::SYS_add_key,
     libc::SYS_request_key,
     libc::SYS_keyctl,
@@ -69,13 +78,15 @@ const REFUSED: &[libc::c_long] = &[
     libc::SYS_quotactl,
 ];
 
-/// Further calls that are refused to a process without namespaces, because landlock does not concern them. A VMM gets all
-/// of its sockets from the holder, and must not reach the user's D-Bus, ssh-agent or Docker, or the holder's own socket.
+/// Additional calls to deny if the process has no namespaces. It then sees the host's sockets and files, and landlock
+/// does not cover these calls. A VMM gets all of its sockets from the holder, and must not reach the user's D-Bus,
+/// ssh-agent or Docker, or the holder's own socket.
 const REFUSED_WITHOUT_NAMESPACES: &[libc::c_long] = &[
     libc::SYS_connect,
     libc::SYS_bind,
-    // A ring makes calls that no filter sees.
+    // Operations submitted through io_uring bypass seccomp.
     libc::SYS_io_uring_setup,
+    // Changing a file's size, mode, owner or extended attributes.
     libc::SYS_truncate,
     libc::SYS_fchmodat,
     libc::SYS_fchown,
@@ -114,71 +125,93 @@ const NEW_NAMESPACES: [libc::c_int; 7] = [
 pub(crate) struct Filter(Vec<BpfProgram>);
 
 impl Filter {
-    /// A filter that refuses the calls above, and kills a process that makes calls of another architecture. Without
-    /// `may_connect` it also refuses [`REFUSED_WITHOUT_NAMESPACES`].
+    /// Builds a filter that denies the calls in [`REFUSED`] and the creation of namespaces, and kills a process that
+    /// makes calls of another architecture. Unless `may_connect`, it also denies [`REFUSED_WITHOUT_NAMESPACES`].
     pub(crate) fn for_vmms(may_connect: bool) -> Self {
-        let always = |call: &libc::c_long| (*call, Vec::new());
-        let mut refused: Vec<_> = REFUSED.iter().map(always).collect();
-        refused
-            .push((libc::SYS_clone, NEW_NAMESPACES.map(|flag| rule([has_flag(0, flag)])).into()));
-        let mut programs = vec![
-            REFUSE_X32.map(|(code, k, jf)| sock_filter { code: code as u16, jt: 0, jf, k }).into(),
-            // A filter cannot read the flags of clone3, which are in memory. Without that call the C library uses clone.
-            errno_program(libc::ENOSYS, [always(&libc::SYS_clone3)]),
+        let mut refused: Vec<_> = REFUSED.iter().copied().map(always).collect();
+        // The flags are argument 0 of clone.
+        let creates_namespace = NEW_NAMESPACES.map(|flag| rule([has_flag(0, flag)]));
+        refused.push((libc::SYS_clone, creates_namespace.into()));
+
+        let refuse_x32 =
+            REFUSE_X32.map(|(code, k, jf)| sock_filter { code: code as u16, jt: 0, jf, k });
+        let mut programs: Vec<BpfProgram> = vec![
+            refuse_x32.into(),
+            // clone3 takes its flags in memory, where a filter cannot read them. ENOSYS makes the C library fall back
+            // to clone, whose flags are checked above.
+            errno_program(libc::ENOSYS, [always(libc::SYS_clone3)]),
         ];
+
         if !may_connect {
-            refused.extend(REFUSED_WITHOUT_NAMESPACES.iter().map(always));
-            // cloud-hypervisor asks a tap for its MTU by a local socket.
-            refused.push((libc::SYS_socket, vec![rule([(0, Is::Ne, libc::AF_UNIX as u64)])]));
-            // swtpm ends if this fails, so it does nothing and reports success.
-            programs.push(errno_program(0, [always(&libc::SYS_fchmod)]));
+            refused.extend(REFUSED_WITHOUT_NAMESPACES.iter().copied().map(always));
+            // Unix sockets can still be created, because cloud-hypervisor uses one to query a tap's MTU.
+            let is_not_unix = condition(0, SeccompCmpOp::Ne, libc::AF_UNIX as u64);
+            refused.push((libc::SYS_socket, vec![rule([is_not_unix])]));
+            // swtpm exits if fchmod fails. With errno 0, the call does nothing but reports success.
+            programs.push(errno_program(0, [always(libc::SYS_fchmod)]));
         }
         programs.push(errno_program(libc::EPERM, refused));
         Self(programs)
     }
 
-    /// Also refuses to punch a hole of one page into a file, as a file system without holes does. Larger holes, such as
-    /// the clusters of a disk, are still made.
+    /// Also denies punching a hole of exactly one page into a file, with the error of a file system that has no holes.
+    /// Larger holes, such as a disk's clusters, are still allowed.
+    ///
+    /// QEMU punches such a hole into its memory file for each page that the guest gives to its balloon. In a fork, that
+    /// would zero the page in the shared snapshot.
     pub(crate) fn keeping_pages(mut self) -> Self {
-        let page = rule([
-            has_flag(1, libc::FALLOC_FL_PUNCH_HOLE),
-            (3, Is::Eq, rustix::param::page_size() as u64),
-        ]);
-        self.0.push(errno_program(libc::EOPNOTSUPP, [(libc::SYS_fallocate, vec![page])]));
+        // The arguments are fd, mode, offset and length.
+        let punches_hole = has_flag(1, libc::FALLOC_FL_PUNCH_HOLE);
+        let is_one_page = condition(3, SeccompCmpOp::Eq, rustix::param::page_size() as u64);
+        let rules = vec![rule([punches_hole, is_one_page])];
+        self.0.push(errno_program(libc::EOPNOTSUPP, [(libc::SYS_fallocate, rules)]));
         self
     }
 
-    /// Installs the filter for this thread and what it starts. The thread must have given up new privileges before.
+    /// Installs the filter for the calling thread and its descendants. The thread must already have set `no_new_privs`.
     /// Safe between fork and exec.
     pub(super) fn install(&self) -> io::Result<()> {
-        let installed = self.0.iter().try_for_each(|program| seccompiler::apply_filter(program));
-        installed.map_err(|_| io::Error::last_os_error())
+        for program in &self.0 {
+            // Wrapping the crate's error would allocate.
+            seccompiler::apply_filter(program).map_err(|_| io::Error::last_os_error())?;
+        }
+        Ok(())
     }
 }
 
-/// A program by which each call returns `errno` if it has no rules, or if one of them holds.
+/// Compiles a program that makes each of `calls` return `errno` if any of its rules matches, or always if it has no
+/// rules. All other calls are allowed.
 fn errno_program(
     errno: i32,
     calls: impl IntoIterator<Item = (i64, Vec<SeccompRule>)>,
 ) -> BpfProgram {
-    let (calls, fail) = (calls.into_iter().collect(), SeccompAction::Errno(errno.cast_unsigned()));
-    let filter = |arch| SeccompFilter::new(calls, SeccompAction::Allow, fail, arch)?.try_into();
-    std::env::consts::ARCH.try_into().and_then(filter).expect("the filters are valid")
+    let arch = TargetArch::try_from(std::env::consts::ARCH).expect("the architecture is supported");
+    let on_match = SeccompAction::Errno(errno.cast_unsigned());
+    let filter =
+        SeccompFilter::new(calls.into_iter().collect(), SeccompAction::Allow, on_match, arch);
+    filter.and_then(BpfProgram::try_from).expect("the filters are valid")
 }
 
-/// Holds if all comparisons do. Each is of the lower half of the argument with that number.
-fn rule<const N: usize>(all: [(u8, Is, u64); N]) -> SeccompRule {
-    let all =
-        all.map(|(at, is, value)| SeccompCondition::new(at, SeccompCmpArgLen::Dword, is, value));
-    all.into_iter()
-        .collect::<Result<_, _>>()
-        .and_then(SeccompRule::new)
-        .expect("the rules are valid")
+/// Matches a system call whatever its arguments are.
+fn always(call: libc::c_long) -> (i64, Vec<SeccompRule>) {
+    (call, Vec::new())
 }
 
-fn has_flag(argument: u8, flag: libc::c_int) -> (u8, Is, u64) {
-    let flag = flag.cast_unsigned().into();
-    (argument, Is::MaskedEq(flag), flag)
+/// A rule that matches if all of its conditions hold.
+fn rule<const N: usize>(conditions: [SeccompCondition; N]) -> SeccompRule {
+    SeccompRule::new(conditions.into()).expect("the rules are valid")
+}
+
+/// Compares the lower 32 bits of the argument at index `argument` with `value`.
+fn condition(argument: u8, comparison: SeccompCmpOp, value: u64) -> SeccompCondition {
+    SeccompCondition::new(argument, SeccompCmpArgLen::Dword, comparison, value)
+        .expect("the conditions are valid")
+}
+
+/// Holds if `flag` is set in the argument at index `argument`.
+fn has_flag(argument: u8, flag: libc::c_int) -> SeccompCondition {
+    let flag = u64::from(flag.cast_unsigned());
+    condition(argument, SeccompCmpOp::MaskedEq(flag), flag)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Owns the options of sockets that Linux has under names of its own. It must not know what the sockets carry.
+//! Socket flags, options and behaviour that are specific to Linux. `sys/macos/sockets.rs` defines the same items, so
+//! callers need no `cfg`.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -7,43 +8,55 @@ use std::time::Duration;
 use rustix::net::{RecvFlags, SendFlags, sockopt};
 use socket2::Type;
 
-/// A peer that is gone causes an error, never a signal.
+/// Makes sending to a closed peer return an error instead of raising SIGPIPE.
 pub(crate) const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL;
+/// Makes received descriptors close-on-exec.
 pub(crate) const RECEIVE_FLAGS: RecvFlags = RecvFlags::CMSG_CLOEXEC;
-/// A local socket that keeps messages apart and notices the end of the other side.
+/// The type of Unix socket that carries Ethernet frames. It preserves message boundaries and reports when the peer
+/// closes.
 pub(crate) const FRAME_SOCKET: Type = Type::SEQPACKET;
-/// Frames that wait count against the sender's buffer, so that buffer is as large as the receiver's.
+/// A frame socket's receive buffer size divided by its send buffer size. Linux charges queued frames to the sender, so
+/// its buffer must be as large as the receiver's.
 pub(crate) const SEND_BUFFER_DIVISOR: usize = 1;
-/// resolv.conf has the name servers for all names.
+/// Whether some domains have name servers that `resolv.conf` does not list. On Linux, that file covers all names.
 pub(crate) const HAS_SCOPED_RESOLVERS: bool = false;
-/// A socket lives while a message refers to it.
+/// Whether a process that passes a socket to another must keep it open until it has arrived. On Linux, the message in
+/// flight keeps the socket alive.
 pub(crate) const SENT_SOCKET_NEEDS_OWNER: bool = false;
 
-/// Lets the kernel give up a connection whose data is not acknowledged for this long (tcp(7), `TCP_USER_TIMEOUT`).
-pub(crate) fn set_silence(socket: BorrowedFd<'_>, silence: Duration) -> io::Result<()> {
-    let silence_ms = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
-    Ok(sockopt::set_tcp_user_timeout(socket, silence_ms)?)
+/// Makes the kernel drop a TCP connection whose data stays unacknowledged for `timeout` (tcp(7), `TCP_USER_TIMEOUT`).
+pub(crate) fn set_silence(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
+    let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    Ok(sockopt::set_tcp_user_timeout(socket, timeout_ms)?)
 }
 
-/// Lets a connected datagram socket fail if a router reports that its peer cannot be reached. By default only a closed port
-/// does that (ip(7), `IP_RECVERR`). [`forget_errors`] must follow each error.
+/// Makes a connected UDP socket return an error when a router reports that the peer is unreachable. By default, only a
+/// closed port causes an error (ip(7), `IP_RECVERR`). Call [`forget_errors`] after each error.
 pub(crate) fn report_errors(socket: BorrowedFd<'_>, is_ipv6: bool) -> io::Result<()> {
     let (level, option) = if is_ipv6 {
         (libc::SOL_IPV6, libc::IPV6_RECVERR)
     } else {
         (libc::SOL_IP, libc::IP_RECVERR)
     };
-    let (on, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+    let enabled: libc::c_int = 1;
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the value has the length given, and lives through the call.
-    let set = unsafe {
-        libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const on).cast(), length)
+    let status = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const enabled).cast(), length)
     };
-    if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Drops the reports that wait at the socket, where they take the room of datagrams.
+/// Discards the error reports queued on the socket, which would otherwise use up the buffer space for datagrams.
 pub(crate) fn forget_errors(socket: BorrowedFd<'_>) {
+    // The limit keeps a flood of reports from trapping the caller here. Any that remain cause another error, and thus
+    // another call.
+    const REPORTS_MAX: usize = 64;
+
     let flags = RecvFlags::ERRQUEUE | RecvFlags::DONTWAIT;
-    // Further reports cause a further error, so a flood of them cannot keep the caller here.
-    let _ = (0..64).try_for_each(|_| rustix::net::recv(socket, &mut [0; 0], flags).map(drop));
+    for _ in 0..REPORTS_MAX {
+        if rustix::net::recv(socket, &mut [0_u8; 0], flags).is_err() {
+            break;
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Owns the one ioctl that makes a tap. It must not know what the tap is for.
+//! Creates taps: virtual Ethernet interfaces whose frames a process reads and writes through a file descriptor.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -8,20 +8,22 @@ use std::os::unix::fs::OpenOptionsExt;
 
 pub(crate) const PATH: &str = "/dev/net/tun";
 
-/// Makes a tap named `name` in the calling thread's network namespace. It lives as long as the fd
-/// and its copies: it is not persistent, so nothing is left when the last process dies.
+/// Creates a tap in the calling thread's network namespace. The tap is not persistent: it disappears when the last copy
+/// of the descriptor is closed, so nothing is left when its processes die.
 pub(crate) fn tap(name: &str) -> io::Result<OwnedFd> {
-    // VNET_HDR lets the guest send large segments without checksums; both VMMs need it.
+    // This puts a virtio-net header before each frame, which lets the guest send large segments without checksums. QEMU
+    // and cloud-hypervisor both need it.
     create_tap(name, libc::IFF_VNET_HDR)
 }
 
-/// Like [`tap`], for a program that reads and writes frames as they would be on a wire: without offloads the kernel
-/// splits large segments and fills in checksums before the frames are read.
+/// Like [`tap`], but frames look as they would on a wire. They have no virtio-net header, and the kernel splits large
+/// segments and fills in checksums before they are read.
 pub(crate) fn plain_tap(name: &str) -> io::Result<OwnedFd> {
     create_tap(name, 0)
 }
 
-/// Lets a program that reads a tap with headers get segments as large as guests send them, without their checksums.
+/// Turns on checksum and TCP segmentation offload for a [`tap`]. Its reader then receives segments as large as the
+/// guests sent them, without checksums.
 pub(crate) fn take_segments(tap: &OwnedFd) -> io::Result<()> {
     let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
     // SAFETY: the fd is open, and the argument is a plain number.
@@ -31,7 +33,7 @@ pub(crate) fn take_segments(tap: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the device without making a tap. This shows whether taps can be made.
+/// Opens the tun device without creating a tap, which shows whether taps can be created.
 pub(crate) fn open() -> io::Result<File> {
     File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(PATH)
 }
@@ -52,6 +54,7 @@ fn create_tap(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
     for (slot, byte) in request.ifr_name.iter_mut().zip(name.as_bytes()) {
         *slot = libc::c_char::from_ne_bytes([*byte]);
     }
+    // `IFF_NO_PI` omits the packet information that would otherwise precede each frame.
     request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | flags) as libc::c_short;
     // SAFETY: the fd is open and the request lives through the call.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {

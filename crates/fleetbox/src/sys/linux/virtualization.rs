@@ -1,10 +1,11 @@
-//! Owns the answers of a system without Virtualization.framework. It must not pretend to have it.
+//! The Linux stand-in for `sys/macos/virtualization/`. It lets the `vz` backend compile here, and reports that
+//! Virtualization.framework is unavailable.
 
 use std::sync::Arc;
 
 use crate::model::vz::{MacHost, VzCall, VzReport};
 
-/// This host is no Mac.
+/// Always `None`, because this host is not a Mac.
 pub(crate) fn mac() -> Option<MacHost> {
     None
 }

@@ -1,4 +1,4 @@
-//! Owns the calls on files that macOS has under names or flags of its own. It must not know what they are for.
+//! File operations whose calls or flags are specific to macOS. `sys/linux/files.rs` offers the same items.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -9,48 +9,52 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::sys::{nofollow, socket_path};
 
-/// Opens a directory in order to reach its entries.
+/// The flag for opening a directory only to reach its entries.
 pub(crate) const TRAVERSE: OFlags = OFlags::RDONLY;
 /// The extended attribute with which macOS marks a download.
 pub(crate) const QUARANTINE: &str = "com.apple.quarantine";
 
-/// The most descriptors that a process has by default (`kern.maxfilesperproc`).
+/// The default limit on a process's open descriptors (`kern.maxfilesperproc`).
 const DESCRIPTORS_MAX: u64 = 245_760;
 
-/// Closes every fd from `first` on: descriptors that a test runner left open must not stay open in a holder.
+/// Closes every descriptor numbered `first` or higher. A holder uses this so that it does not keep open what a test
+/// runner has leaked to it.
 pub(crate) fn close_from(first: RawFd) {
-    let end =
-        getrlimit(Resource::Nofile).current.map_or(DESCRIPTORS_MAX, |n| n.min(DESCRIPTORS_MAX));
+    // macOS has no close_range(2), so try every possible number. The soft limit may be infinite, and needs a cap.
+    let soft_limit = getrlimit(Resource::Nofile).current.unwrap_or(DESCRIPTORS_MAX);
+    let end = soft_limit.min(DESCRIPTORS_MAX);
     for fd in first..RawFd::try_from(end).unwrap_or(first) {
         // SAFETY: called in the re-executed child before any Rust object owns an fd in that range.
         unsafe { libc::close(fd) };
     }
 }
 
-/// Frees the disk space of a part of the file, whose ends must be multiples of the file system's block. The part reads as
-/// zeros afterwards, and the file's length does not change (fcntl(2), `F_PUNCHHOLE`).
+/// Punches a hole into a file, which frees the disk space of that range. Both ends must be multiples of the file
+/// system's block size. The range then reads as zeros, and the file's length does not change (fcntl(2), `F_PUNCHHOLE`).
 pub(crate) fn make_hole(file: impl AsFd, offset: u64, bytes: u64) -> io::Result<()> {
-    let part = |number: u64| libc::off_t::try_from(number).map_err(io::Error::other);
+    let to_off_t = |number: u64| libc::off_t::try_from(number).map_err(io::Error::other);
     let hole = libc::fpunchhole_t {
         fp_flags: 0,
         reserved: 0,
-        fp_offset: part(offset)?,
-        fp_length: part(bytes)?,
+        fp_offset: to_off_t(offset)?,
+        fp_length: to_off_t(bytes)?,
     };
     // SAFETY: the fd is open, and the structure lives through the call.
-    let made = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), libc::F_PUNCHHOLE, &raw const hole) };
-    if made < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    let status =
+        unsafe { libc::fcntl(file.as_fd().as_raw_fd(), libc::F_PUNCHHOLE, &raw const hole) };
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A short path to a directory, which works while this exists.
+/// A short alias for a directory's path. It is only valid while this value exists.
 pub(crate) struct ShortPath {
     pub path: PathBuf,
     _link: tempfile::TempDir,
 }
 
 impl ShortPath {
-    /// The way through a link in a private directory.
+    /// Refers to the directory through a symbolic link in a private temporary directory.
     pub(crate) fn to(dir: &Path) -> io::Result<Self> {
+        // Fail as on Linux if the directory is missing, or its path contains an untrusted link.
         nofollow::open_dir(dir)?;
         let link = socket_path::short_temp_dir()?;
         let path = link.path().join("d");

@@ -1,14 +1,14 @@
-//! Owns finding out whether guests can use this Mac's processor, by Hypervisor.framework. It must not decide what to do
-//! without it.
+//! Checks whether this Mac can run guests with Hypervisor.framework, and describes its processor for snapshots.
+//! `sys/linux/hypervisor/` does the same for KVM.
 
 use std::fmt;
 
 use super::sysctl;
 use crate::model::machine::Accel;
 
-/// How guests use the host's processor here.
+/// The hardware accelerator of this operating system.
 pub(crate) const ACCEL: Accel = Accel::Hvf;
-/// The provider of hardware virtualization.
+/// The accelerator's name in messages.
 pub(crate) const NAME: &str = "Hypervisor.framework";
 
 /// Why the framework cannot be used.
@@ -16,7 +16,7 @@ pub(crate) const NAME: &str = "Hypervisor.framework";
 pub(crate) enum NoHypervisor {
     /// The processor or an outer hypervisor does not allow it.
     Absent,
-    /// This process is an x86-64 program on Apple silicon.
+    /// This is an x86-64 program that Rosetta runs on Apple silicon.
     Translated,
 }
 
@@ -40,7 +40,7 @@ impl NoHypervisor {
     }
 }
 
-/// Whether the kernel says that hypervisors work, and for programs such as this one.
+/// Checks that this process runs natively, and that the kernel reports hypervisor support. No guest is started.
 pub(crate) fn probe() -> Result<(), NoHypervisor> {
     if sysctl::number(c"sysctl.proc_translated") == Some(1) {
         return Err(NoHypervisor::Translated);
@@ -51,13 +51,15 @@ pub(crate) fn probe() -> Result<(), NoHypervisor> {
     }
 }
 
-/// The host's processor and kernel, as guests see them, in a line.
+/// Describes in one line what a guest can see of the host: the processor model and the kernel version. Snapshots store
+/// this text, to detect a restore on a different host.
 pub(crate) fn processor() -> String {
     let kernel = sysctl::text(c"kern.osrelease").unwrap_or_default();
     format!("{} on Darwin {kernel}", counter())
 }
 
-/// The host's processor, as far as the speed of its counter depends on it.
+/// The processor's model name, which stands for the speed of its time stamp counter. Snapshots of emulated x86 guests
+/// depend on that speed.
 pub(crate) fn counter() -> String {
     sysctl::text(c"machdep.cpu.brand_string").unwrap_or_else(|| "processor".to_owned())
 }

@@ -1,4 +1,5 @@
-//! macOS has no network namespaces for a host program to join.
+//! The macOS stand-in for `sys/linux/join.rs`, which runs a host program in a cluster's network namespace. macOS has no
+//! network namespaces, so this always fails.
 
 use std::io;
 use std::process::Command;

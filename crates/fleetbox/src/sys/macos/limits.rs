@@ -1,4 +1,5 @@
-//! Owns the few things that a VMM gives up on macOS between `fork` and `exec`. It must not know which program is run.
+//! Applies the few restrictions that a VMM gets on macOS: extra arguments, a working directory, and no core dumps. It
+//! is the much weaker counterpart of `sys/linux/confine.rs`.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -9,9 +10,9 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 
 #[derive(Debug)]
 pub(crate) struct Limits {
-    /// Further arguments, by which the program limits itself.
+    /// Extra arguments that make the program restrict itself, such as QEMU's option to exit with its parent.
     pub arguments: &'static [&'static str],
-    /// Whether core files may be written, which have all of the memory in them.
+    /// Whether the child may dump core. A dump contains all of its memory.
     pub core_files: bool,
     pub directory: PathBuf,
 }
@@ -23,10 +24,10 @@ impl Limits {
         if self.core_files {
             return;
         }
-        let none = || -> io::Result<()> {
+        let disable_core_dumps = || -> io::Result<()> {
             Ok(setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?)
         };
         // SAFETY: the closure runs between fork and exec, makes one system call and allocates nothing.
-        unsafe { command.pre_exec(none) };
+        unsafe { command.pre_exec(disable_core_dumps) };
     }
 }

@@ -1,32 +1,32 @@
-//! Owns reading how much memory the host has available and how much its processes use. It must not decide who gets memory.
+//! Reads how much memory is available on a Mac, and how much running processes use. The engine uses these figures to
+//! decide whether another VM fits. `sys/linux/memory.rs` offers the same functions.
 
 use std::collections::HashMap;
 
 use super::sysctl;
 
-/// The memory that can be taken now.
+/// How much memory can be allocated right now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AvailableMemory {
     pub mib: u64,
-    /// Always false: there are no control groups.
+    /// Whether the figure comes from a cgroup limit. Always false, because macOS has no cgroups.
     pub of_group: bool,
 }
 
-/// The share of the memory that the kernel counts as free when it decides whether memory is scarce (`memory_pressure(1)`
-/// prints the same share).
+/// Returns the memory that the kernel counts as free when it assesses memory pressure. The kernel reports it as a
+/// percentage, the same one that `memory_pressure(1)` prints.
 pub(crate) fn available() -> Option<AvailableMemory> {
-    let (bytes, percent) =
-        (sysctl::number(c"hw.memsize")?, sysctl::number(c"kern.memorystatus_level")?);
-    Some(AvailableMemory { mib: (bytes >> 20) * percent.min(100) / 100, of_group: false })
+    let total_mib = sysctl::number(c"hw.memsize")? >> 20;
+    let free_percent = sysctl::number(c"kern.memorystatus_level")?.min(100);
+    Some(AvailableMemory { mib: total_mib * free_percent / 100, of_group: false })
 }
 
-/// Not counted by this kernel.
+/// Always `None`, because macOS does not count processes that it kills for lack of memory.
 pub(crate) fn out_of_memory_kills() -> Option<u64> {
     None
 }
 
-/// The memory that the children of each process have touched, in MiB by the parent's pid. A process that cannot be read
-/// is left out.
+/// Maps each pid to the resident memory of its direct children, in MiB. Processes that cannot be read are skipped.
 pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     let mut bytes_by_parent: HashMap<u32, u64> = HashMap::new();
     for pid in pids() {
@@ -37,10 +37,11 @@ pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     bytes_by_parent.into_iter().map(|(parent, bytes)| (parent, bytes >> 20)).collect()
 }
 
+/// Lists all processes.
 fn pids() -> Vec<libc::pid_t> {
     // SAFETY: without a buffer the call only counts.
     let count = unsafe { libc::proc_listallpids(std::ptr::null_mut(), 0) };
-    // Processes may start meanwhile.
+    // Leave room for processes that start between the two calls.
     let mut pids: Vec<libc::pid_t> = vec![0; usize::try_from(count).unwrap_or(0) + 64];
     let bytes = libc::c_int::try_from(size_of_val(&*pids)).unwrap_or(0);
     // SAFETY: the buffer has that many bytes.
@@ -49,7 +50,7 @@ fn pids() -> Vec<libc::pid_t> {
     pids
 }
 
-/// The parent's pid and the resident bytes.
+/// Returns a process's parent pid and resident memory, or `None` if it cannot be read.
 fn parent_and_resident_bytes(pid: libc::pid_t) -> Option<(u32, u64)> {
     // SAFETY: all-zero is a valid value of a structure of numbers.
     let mut info: libc::proc_taskallinfo = unsafe { std::mem::zeroed() };
@@ -61,5 +62,5 @@ fn parent_and_resident_bytes(pid: libc::pid_t) -> Option<(u32, u64)> {
     (read == bytes).then_some((info.pbsd.pbi_ppid, info.ptinfo.pti_resident_size))
 }
 
-/// The allocator of macOS needs no such setting.
+/// Does nothing. The Linux version tunes glibc's allocator, and the macOS allocator needs no such setting.
 pub(crate) fn map_large_blocks() {}

@@ -1,6 +1,10 @@
-//! Owns what only macOS has, under the names that `sys/linux/` uses. It must not be used but through `sys`.
+//! The macOS implementation of `sys::system`, with the same module and function names as `sys/linux/`.
 //!
-//! No Mac was at hand when this was written. It is compiled and linked for macOS, and has not run there.
+//! `files`, `hypervisor`, `memory`, `process` and `sockets` do the same jobs with macOS calls, and read kernel values
+//! through `sysctl`. `join`, `namespace` and `opens` only report that the feature is unavailable. `limits` restricts a
+//! VMM process, and `virtualization` runs the VMs of the `vz` backend.
+//!
+//! This code is compiled and linked for macOS, but has not been run on a Mac.
 
 pub(crate) mod files;
 pub(crate) mod hypervisor;

@@ -1,4 +1,5 @@
-//! Owns saying that macOS has no namespaces. A holder then lives without them.
+//! The macOS stand-in for `sys/linux/namespace.rs`. It reports that namespaces are unavailable, so the holder runs
+//! without them, in a process group that its warden kills.
 
 use std::io;
 

@@ -1,10 +1,12 @@
-//! Stands in for Linux's observation of opened files. On macOS, that would require an entitlement.
+//! The macOS stand-in for `sys/linux/opens.rs`, which records the files that are opened in some directories. On macOS
+//! that would require an entitlement, so starting a watch always fails.
 
 use std::io;
 use std::path::PathBuf;
 
 use crate::sys::opened::OpenedFiles;
 
+/// Has no values, because a watch can never be started.
 pub(crate) enum OpenWatch {}
 
 impl OpenWatch {

@@ -1,12 +1,13 @@
-//! Owns reading values of the kernel by their names (sysctl(3)). It must not interpret them.
+//! Reads kernel values by name, such as `hw.memsize` (sysctl(3)).
 
 use std::ffi::CStr;
 
-/// The value as the kernel gives it. `None` if the kernel does not know the name, or the value has more than 1 KiB.
+/// Reads a raw value. Returns `None` if the kernel does not know the name, or the value is longer than 1 KiB.
 fn bytes(name: &CStr) -> Option<Vec<u8>> {
     let mut value = vec![0; 1024];
     let mut length = value.len();
-    // SAFETY: the name is NUL-terminated, and `length` is the size of `value`; nothing is set.
+    // SAFETY: the name is NUL-terminated, and `length` is the size of `value`. The new value is null, so nothing is
+    // changed.
     let status = unsafe {
         libc::sysctlbyname(
             name.as_ptr(),
@@ -20,7 +21,7 @@ fn bytes(name: &CStr) -> Option<Vec<u8>> {
     (status == 0).then_some(value)
 }
 
-/// A whole number of 4 or 8 bytes.
+/// Reads an integer of 4 or 8 bytes.
 pub(super) fn number(name: &CStr) -> Option<u64> {
     let value = bytes(name)?;
     match value.len() {
@@ -30,6 +31,7 @@ pub(super) fn number(name: &CStr) -> Option<u64> {
     }
 }
 
+/// Reads a string.
 pub(super) fn text(name: &CStr) -> Option<String> {
     let value = bytes(name)?;
     Some(CStr::from_bytes_until_nul(&value).ok()?.to_string_lossy().into_owned())

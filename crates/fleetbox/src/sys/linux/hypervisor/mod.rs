@@ -1,5 +1,8 @@
-//! Owns finding out whether KVM really works on this host: a guest instruction must run, because the device file alone
-//! proves nothing. It must not decide what to do without KVM.
+//! Checks whether KVM really works on this host, and describes the host's processor for snapshots.
+//!
+//! The existence of `/dev/kvm` proves nothing: on some hosts it opens, but guests never make progress. So [`probe`]
+//! opens the device, checks the CPU flags, and finally runs the tiny guest in `guest.rs` under a timeout. The caller
+//! decides what to do without KVM.
 
 mod guest;
 
@@ -11,11 +14,11 @@ use std::{fmt, io};
 use crate::base::digest::Sha256;
 use crate::model::machine::Accel;
 
-/// How long a probe of KVM may take: long enough for a busy host. A dead KVM never returns at all.
+/// How long the probe guest may take. This is enough for a busy host, and a broken KVM never returns at all.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How guests use the host's processor here.
+/// The hardware accelerator of this operating system.
 pub(crate) const ACCEL: Accel = Accel::Kvm;
-/// The provider of hardware virtualization.
+/// The accelerator's name in messages.
 pub(crate) const NAME: &str = "KVM";
 
 /// Why KVM cannot be used.
@@ -34,7 +37,7 @@ impl fmt::Display for NoHypervisor {
             NoHypervisor::NotPermitted => {
                 f.write_str("this user does not have permission to open /dev/kvm")
             }
-            NoHypervisor::Broken(why) => write!(f, "/dev/kvm exists but {why}"),
+            NoHypervisor::Broken(reason) => write!(f, "/dev/kvm exists but {reason}"),
         }
     }
 }
@@ -53,7 +56,7 @@ impl NoHypervisor {
     }
 }
 
-/// Whether KVM works for guests of this host's architecture. It is tried once in each process.
+/// Checks whether KVM works for guests of the host's architecture. The probe runs once per process.
 pub(crate) fn probe() -> Result<(), NoHypervisor> {
     static PROBE_RESULT: OnceLock<Result<(), NoHypervisor>> = OnceLock::new();
     PROBE_RESULT.get_or_init(probe_now).clone()
@@ -63,7 +66,9 @@ fn probe_now() -> Result<(), NoHypervisor> {
     open(Path::new("/dev/kvm"))?;
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     check_cpu_flags(&cpuinfo)?;
-    // A dead KVM may never return from KVM_RUN: then the thread stays until the process exits.
+
+    // A broken KVM may never return from `KVM_RUN`, so run the guest on a thread that can be abandoned. It then stays
+    // until the process exits.
     let (sender, receiver) = mpsc::channel();
     let spawned = std::thread::Builder::new()
         .name("fleetbox-kvm-probe".into())
@@ -87,20 +92,24 @@ fn open(device: &Path) -> Result<(), NoHypervisor> {
     }
 }
 
-/// The host's processor with its features, and the host's kernel, as guests see them, in a line.
+/// Describes in one line what a KVM guest can see of the host: the processor model, a digest of its features and
+/// microcode, and the kernel version. Snapshots store this text, to detect a restore on a different host.
 pub(crate) fn processor() -> String {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = |name: &str| cpuinfo.lines().find(|line| line.starts_with(name)).unwrap_or_default();
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let what = format!("{}{}{}", line("flags"), line("Features"), line("microcode"));
-    let digest = crate::base::text::hex(&Sha256::digest(what)[..4]);
+    // x86 lists its features under "flags", and Arm under "Features".
+    let features = format!("{}{}{}", line("flags"), line("Features"), line("microcode"));
+    let digest = crate::base::text::hex(&Sha256::digest(features)[..4]);
     format!("{} ({digest}) on Linux {}", cpuinfo_field(&cpuinfo, "model name"), kernel.trim())
 }
 
-/// The host's processor, as far as the speed of its counter depends on it.
+/// Describes the host's processor just precisely enough to identify the speed of its time stamp counter. An emulated
+/// x86 guest uses that counter and measures its speed at boot, so its snapshots store this text.
 pub(crate) fn counter() -> String {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    // Clouds give many processors one name. On x86 this number is twice the counter's speed in MHz, as measured at boot.
+    // Cloud providers give many different processors the same model name, so add BogoMIPS. On x86 that is twice the
+    // counter's speed in MHz. It is measured at boot, and rounded to hundreds here.
     let bogomips = cpuinfo_field(&cpuinfo, "bogomips").parse().unwrap_or(0.0);
     format!("{} ({:.0}00 BogoMIPS)", cpuinfo_field(&cpuinfo, "model name"), bogomips / 100.0)
 }
@@ -110,14 +119,14 @@ fn cpuinfo_field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
     line.and_then(|line| line.split(": ").nth(1)).unwrap_or("unknown")
 }
 
-/// On x86-64 the processor itself must have the feature (flags of /proc/cpuinfo): a paravirtual KVM may run a few
-/// instructions but no kernel.
+/// On x86-64, checks that the processor has hardware virtualization (Intel's `vmx` or AMD's `svm`). The probe guest is
+/// not enough: a paravirtual KVM may run a few instructions, but not a kernel.
 fn check_cpu_flags(cpuinfo: &str) -> Result<(), NoHypervisor> {
     if !cfg!(target_arch = "x86_64") {
         return Ok(());
     }
-    let flags = cpuinfo.lines().find(|l| l.starts_with("flags")).unwrap_or_default();
-    if flags.split_whitespace().any(|f| f == "vmx" || f == "svm") {
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
+    if flags.split_whitespace().any(|flag| flag == "vmx" || flag == "svm") {
         Ok(())
     } else {
         Err(NoHypervisor::Broken("the CPU reports neither vmx nor svm".into()))

@@ -1,7 +1,8 @@
-//! Owns building the framework's objects from a configuration. It must not choose anything that the configuration says.
+//! Translates a `VzConfiguration` into Virtualization.framework's objects for the platform, boot loader, disks, NICs
+//! and console. The holder has already made every choice, and nothing here overrides one.
 //!
-//! The bindings mark every method as unsafe. Those here need only initialized objects, which `Retained` guarantees, and
-//! macOS 14, which the holder has checked.
+//! The bindings mark every method as unsafe. The methods used here only require initialized objects, which `Retained`
+//! guarantees, and macOS 14, which the holder has checked.
 
 use std::os::fd::RawFd;
 use std::path::Path;
@@ -25,6 +26,7 @@ use objc2_virtualization::{
 use crate::base::timeouts;
 use crate::model::vz::{VzConfiguration, VzDrive, VzLoader, VzNic, VzReport};
 
+/// A framework object, or the failure to report to the holder.
 type Built<T> = Result<Retained<T>, VzReport>;
 
 pub(super) fn failed(why: impl std::fmt::Display) -> VzReport {
@@ -36,12 +38,13 @@ pub(super) fn file_url(path: &Path) -> Built<NSURL> {
         .ok_or_else(|| failed(format!("\"{}\" is not a valid path", path.display())))
 }
 
-/// The descriptor stays open when the handle goes, because the VM is made again at each reset.
+/// Wraps a descriptor without taking ownership. It must outlive the handle, because each reset creates the VM again.
 fn handle(fd: RawFd) -> Retained<NSFileHandle> {
     NSFileHandle::initWithFileDescriptor_closeOnDealloc(NSFileHandle::alloc(), fd, false)
 }
 
-/// A configuration that the framework has found valid, and its machine identifier.
+/// Builds and validates the framework's configuration. Also returns the VM's machine identifier, which the framework
+/// generates unless `wanted` contains one.
 pub(super) fn configure(
     wanted: &VzConfiguration,
 ) -> Result<(Retained<VZVirtualMachineConfiguration>, Vec<u8>), VzReport> {
@@ -78,7 +81,7 @@ pub(super) fn configure(
 }
 
 fn platform(wanted: &VzConfiguration) -> Built<VZGenericPlatformConfiguration> {
-    // SAFETY: see the top of this file. The holder asks for nesting only on a Mac that reports it.
+    // SAFETY: see the top of this file. The holder only requests nested virtualization on a Mac that supports it.
     unsafe {
         let platform = VZGenericPlatformConfiguration::new();
         if !wanted.identifier.is_empty() {
@@ -127,6 +130,7 @@ fn loader(wanted: &VzLoader) -> Built<VZBootLoader> {
     }
 }
 
+/// Attaches the root disk, which the holder serves over NBD at `url`.
 fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
     let url = NSURL::URLWithString(&NSString::from_str(url))
         .ok_or_else(|| failed(format!("{url} is not a valid URL")))?;
@@ -137,7 +141,7 @@ fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
             &url,
             timeouts::VZ_DISK.as_secs_f64(),
             false,
-            // macOS 26 sends no flush even so.
+            // Even in this mode, macOS 26 sends no flush requests.
             VZDiskSynchronizationMode::Full,
         );
         let server = server.map_err(failed)?;
@@ -145,6 +149,7 @@ fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
     }
 }
 
+/// Attaches an image file as a read-only disk.
 fn drive(wanted: &VzDrive) -> Built<VZStorageDeviceConfiguration> {
     let (url, serial) = (file_url(&wanted.image)?, NSString::from_str(&wanted.serial));
     // SAFETY: see the top of this file. The serial number is checked before it is set.
@@ -153,7 +158,7 @@ fn drive(wanted: &VzDrive) -> Built<VZStorageDeviceConfiguration> {
             ImageAttachment::alloc(),
             &url,
             true,
-            // With the automatic mode Linux guests see damaged file systems (https://github.com/utmapp/UTM/issues/4840).
+            // The automatic mode corrupts the file systems of Linux guests (https://github.com/utmapp/UTM/issues/4840).
             VZDiskImageCachingMode::Cached,
             VZDiskImageSynchronizationMode::None,
         );
@@ -165,6 +170,7 @@ fn drive(wanted: &VzDrive) -> Built<VZStorageDeviceConfiguration> {
     }
 }
 
+/// Builds a NIC that is attached to a port of the holder's switch, or to the framework's NAT if it has no port.
 fn nic(wanted: &VzNic) -> Built<VZNetworkDeviceConfiguration> {
     // SAFETY: see the top of this file. A port is a connected datagram socket.
     unsafe {

@@ -1,5 +1,9 @@
-//! Owns the calls of Virtualization.framework. A VM may be touched, and even dropped, only on its own serial queue:
-//! the framework aborts the process otherwise. This file must never wait for that queue.
+//! Runs one VM with Apple's Virtualization.framework, inside the VMM process of the `vz` backend.
+//!
+//! The framework aborts the process if a VM is used, or even dropped, anywhere but on its own serial dispatch queue. So
+//! [`VmQueue::call`] only puts the holder's `VzCall` on that queue, and the result comes back later as a `VzReport`
+//! through a callback. Nothing here may wait for the queue. To create the VM, `devices.rs` translates its configuration
+//! into the framework's objects.
 
 mod devices;
 
@@ -24,7 +28,7 @@ use crate::model::vz::{MacHost, VzCall, VzConfiguration, VzReport};
 
 type Reporter = Arc<dyn Fn(VzReport) + Send + Sync>;
 
-/// The facts about this Mac.
+/// Describes this Mac's macOS version and virtualization support.
 pub(crate) fn mac() -> Option<MacHost> {
     let version = sysctl::text(c"kern.osproductversion").unwrap_or_default();
     let release = version.split('.').next().and_then(|first| first.parse().ok()).unwrap_or(0);
@@ -39,7 +43,8 @@ pub(crate) fn mac() -> Option<MacHost> {
 }
 
 define_class!(
-    // SAFETY: `NSObject` asks nothing of its subclasses, and this one does not implement `Drop`.
+    // The framework calls this delegate when the VM stops or loses its disk, and the delegate reports that.
+    // SAFETY: `NSObject` has no requirements for subclasses, and this one does not implement `Drop`.
     #[unsafe(super(NSObject))]
     #[ivars = Reporter]
     struct EndDelegate;
@@ -62,7 +67,8 @@ define_class!(
 
     // SAFETY: the method has the signature that the protocol declares.
     unsafe impl VZNetworkBlockDeviceStorageDeviceAttachmentDelegate for EndDelegate {
-        // The client has given up for good, but the framework lets the VM run on.
+        // The framework's NBD client has given up permanently. The VM would keep running without its disk, so report a
+        // crash.
         #[unsafe(method(attachment:didEncounterError:))]
         fn disk_lost(&self, _disk: &VZNetworkBlockDeviceStorageDeviceAttachment, error: &NSError) {
             self.ivars()(VzReport::Crashed { why: format!("its disk is lost: {error}") });
@@ -70,33 +76,34 @@ define_class!(
     }
 );
 
-/// A VM, and what must live as long: it has only a weak reference to its delegate.
+/// A VM and the objects that must live as long as it does. The VM holds only a weak reference to its delegate.
 struct QueuedVm {
     machine: Retained<VZVirtualMachine>,
     configuration: Retained<VZVirtualMachineConfiguration>,
     _delegate: Retained<EndDelegate>,
 }
 
-// SAFETY: only blocks on the VM's serial queue make, use and drop it, whichever thread runs them.
+// SAFETY: it is only created, used and dropped by blocks on the VM's serial queue, whichever thread runs them.
 unsafe impl Send for QueuedVm {}
 
-/// The queue of this process's one VM.
+/// The serial dispatch queue of this process's only VM.
 #[derive(Clone)]
 pub(crate) struct VmQueue {
     queue: DispatchRetained<DispatchQueue>,
     report: Reporter,
 }
 
-/// A static is never dropped, and so never off the queue.
+/// The VM is kept in a static because statics are never dropped, so it cannot be dropped outside its queue.
 static MACHINE: Mutex<Option<QueuedVm>> = Mutex::new(None);
 
 impl VmQueue {
-    /// `report` gets the answer to each call, and the VM's end. A process may make only one queue.
+    /// Creates the queue. `report` receives the result of each call, and is notified when the VM stops. A process may
+    /// create only one queue.
     pub(crate) fn new(report: Reporter) -> Self {
         Self { queue: DispatchQueue::new("fleetbox.machine", DispatchQueueAttr::SERIAL), report }
     }
 
-    /// Returns at once.
+    /// Schedules a call on the queue, and returns without waiting for it.
     pub(crate) fn call(&self, call: VzCall) {
         let this = self.clone();
         self.queue.exec_async(move || match autoreleasepool(|_| this.on_queue(&call)) {
@@ -105,7 +112,8 @@ impl VmQueue {
         });
     }
 
-    /// Returns the answer, unless the framework gives it later.
+    /// Performs a call, and must run on the queue. Returns `Ok(None)` for an asynchronous operation, whose result the
+    /// completion handler `done` reports later.
     fn on_queue(&self, call: &VzCall) -> Result<Option<VzReport>, VzReport> {
         let mut made = unpoisoned(&MACHINE);
         let current = || made.as_ref().ok_or_else(|| failed("no VM has been created"));
@@ -155,13 +163,14 @@ impl VmQueue {
         Ok(None)
     }
 
-    /// Makes a VM. Also returns its identifier.
+    /// Creates a VM, and returns it with its machine identifier.
     fn create(&self, wanted: &VzConfiguration) -> Result<(QueuedVm, Vec<u8>), VzReport> {
         let (configuration, identifier) = devices::configure(wanted)?;
         let delegate = EndDelegate::alloc().set_ivars(self.report.clone());
         // SAFETY: the configuration is valid, the queue is serial, and this runs on it.
         unsafe {
             let delegate: Retained<EndDelegate> = msg_send![super(delegate), init];
+            // The first storage device is the root disk, which is served over NBD.
             let disk = configuration.storageDevices().firstObject().map(|disk| disk.attachment());
             if let Some(Ok(disk)) =
                 disk.map(Retained::downcast::<VZNetworkBlockDeviceStorageDeviceAttachment>)
@@ -180,7 +189,7 @@ impl VmQueue {
 }
 
 impl QueuedVm {
-    /// The VM, if its state can be saved and restored.
+    /// Returns the VM if its state can be saved and restored, and otherwise the reason why not.
     fn saveable(&self) -> Result<&VZVirtualMachine, VzReport> {
         if !cfg!(target_arch = "aarch64") {
             return Err(VzReport::Unable {
