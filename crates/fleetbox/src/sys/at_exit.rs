@@ -1,4 +1,4 @@
-//! Owns calling functions at the normal end of the process. It must not end the process.
+//! Runs callbacks when the process exits normally (atexit(3)).
 
 use std::sync::Mutex;
 
@@ -6,19 +6,21 @@ use crate::base::mutex::unpoisoned;
 
 static CALLBACKS: Mutex<Vec<fn()>> = Mutex::new(Vec::new());
 
-/// Calls `call` when the process ends by a return from `main` or by `exit`. It must not panic.
-pub(crate) fn call(call: fn()) {
-    let mut calls = unpoisoned(&CALLBACKS);
-    if calls.is_empty() {
-        // SAFETY: the function is valid as long as the process. If the C library has no room for it, nothing is called.
+/// Registers `callback` to run when `main` returns or `exit` is called. The callback must not panic.
+pub(crate) fn call(callback: fn()) {
+    let mut callbacks = unpoisoned(&CALLBACKS);
+    // One C handler runs all callbacks, so only the first callback registers it.
+    if callbacks.is_empty() {
+        // SAFETY: the function stays valid for the life of the process. If the C library has no room for another
+        // handler, the callbacks are simply never run.
         unsafe { libc::atexit(run_callbacks) };
     }
-    calls.push(call);
+    callbacks.push(callback);
 }
 
 extern "C" fn run_callbacks() {
-    let calls = std::mem::take(&mut *unpoisoned(&CALLBACKS));
-    for call in calls {
-        call();
+    let callbacks = std::mem::take(&mut *unpoisoned(&CALLBACKS));
+    for callback in callbacks {
+        callback();
     }
 }

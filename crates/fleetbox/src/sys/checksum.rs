@@ -1,7 +1,8 @@
-//! The Internet checksum (RFC 1071).
+//! Computes the Internet checksum (RFC 1071).
 //!
-//! The switch sums every frame, and cargo builds this library with its user's settings. Unoptimized, a loop in Rust
-//! costs more than the system call that carries the frame, so x86-64 uses a loop in assembly.
+//! The userspace switch checksums every frame, and cargo builds this library with its user's settings, often
+//! unoptimized. An unoptimized Rust loop costs more than the system call that carries the frame, so x86-64 uses a loop
+//! in assembly.
 
 /// The one's complement sum of `start` and the big-endian 16-bit words of `bytes`.
 pub(crate) fn sum(bytes: &[u8], start: u64) -> u16 {
@@ -15,7 +16,7 @@ pub(crate) fn sum(bytes: &[u8], start: u64) -> u16 {
                 "xor {sum}, {sum}",
                 "2:",
                 "adc {sum}, [{next}]",
-                // Neither `lea` nor `dec` changes the carry.
+                // Neither `lea` nor `dec` changes the carry flag, so the next `adc` adds the carry back in.
                 "lea {next}, [{next} + 8]",
                 "dec {left}",
                 "jnz 2b",
@@ -26,7 +27,9 @@ pub(crate) fn sum(bytes: &[u8], start: u64) -> u16 {
                 options(nostack, readonly),
             );
         }
-        // A sum of little-endian words is the wanted sum with its bytes swapped.
+        // The loop added little-endian 64-bit words. A one's complement sum does not depend on word size, and a
+        // different byte order only swaps its bytes (RFC 1071, section 2). So swap them back, fold the two halves into
+        // `start`, and let the portable loop add the last few bytes.
         words_sum = words_sum.swap_bytes();
         let start = start + (words_sum >> 32) + (words_sum & 0xffff_ffff);
         return portable_sum(&bytes[word_count * 8..], start);
@@ -34,6 +37,8 @@ pub(crate) fn sum(bytes: &[u8], start: u64) -> u16 {
     portable_sum(bytes, start)
 }
 
+/// The same sum in plain Rust. `high` and `low` accumulate the high and low bytes of the words separately, and `low`
+/// begins with the start value.
 #[expect(clippy::cast_lossless, reason = "`from` would be a call in an unoptimized build")]
 fn portable_sum(mut bytes: &[u8], mut low: u64) -> u16 {
     let mut high = 0;
@@ -50,6 +55,7 @@ fn portable_sum(mut bytes: &[u8], mut low: u64) -> u16 {
     if let &[last] = bytes {
         high += last as u64;
     }
+    // Folding the carries back into the low 16 bits makes this a one's complement sum.
     let mut sum = (high << 8) + low;
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);

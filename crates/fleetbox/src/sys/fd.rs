@@ -1,5 +1,5 @@
-//! Owns operations on bare file descriptors, such as passing them over unix sockets and placing them at fixed numbers
-//! for a child. It must not know what they are for.
+//! Operations on raw file descriptors: passing them over Unix sockets, handing them to a child at fixed numbers, and
+//! checking for file locks.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::system;
 
-/// The path of the regular file that the descriptor refers to, if it still has one.
+/// Returns the path of the regular file that the descriptor refers to, if the file still has a path.
 #[must_use]
 pub fn path_of(fd: impl AsFd) -> Option<std::path::PathBuf> {
     #[cfg(target_os = "linux")]
@@ -27,18 +27,18 @@ pub fn path_of(fd: impl AsFd) -> Option<std::path::PathBuf> {
     (path.is_absolute() && path.is_file()).then_some(path)
 }
 
-/// A frame that was received into a caller's buffer.
+/// Describes a network frame that was received into a caller's buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReceivedFrame {
     /// How many bytes of the frame are in the buffer.
     pub bytes: usize,
-    /// The length of the whole frame.
+    /// The length of the whole frame, which exceeds `bytes` if the buffer was too small.
     pub length: usize,
-    /// When the frame passed, since 1970.
+    /// When the frame passed the interface, as time since the Unix epoch.
     pub at: Duration,
 }
 
-/// Sends `bytes`, and `fd` with the first of them. Returns how many bytes were sent.
+/// Sends `bytes` over a Unix socket, with `fd` attached to the first byte. Returns how many bytes were sent.
 pub(crate) fn send(
     socket: BorrowedFd<'_>,
     bytes: &[u8],
@@ -50,7 +50,7 @@ pub(crate) fn send(
     if !fds.is_empty() {
         ancillary.push(SendAncillaryMessage::ScmRights(&fds));
     }
-    // A peer that is gone causes an error, never a signal.
+    // If the peer has closed the socket, this returns an error and raises no SIGPIPE.
     Ok(rustix::net::sendmsg(
         socket,
         &[IoSlice::new(bytes)],
@@ -59,7 +59,7 @@ pub(crate) fn send(
     )?)
 }
 
-/// Receives into `bytes`. Returns the number of bytes, and the fd that came with them, which is close-on-exec.
+/// Receives into `bytes`. Returns the number of bytes and the attached descriptor, if any, which is close-on-exec.
 pub(crate) fn receive(
     socket: BorrowedFd<'_>,
     bytes: &mut [u8],
@@ -76,38 +76,40 @@ pub(crate) fn receive(
         }
     }
     if let Some(fd) = &passed {
-        // Not every system has a flag for this.
+        // macOS has no `recvmsg` flag that sets close-on-exec.
         rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC)?;
     }
     Ok((received.bytes, passed))
 }
 
-/// Lets the child of `command` inherit each fd under the given number. The fds stay
+/// Makes the child of `command` inherit each descriptor under the number that it is paired with. The descriptors stay
 /// close-on-exec in this process, so no other child sees them.
 pub(crate) fn inherit(command: &mut Command, fds: Vec<(OwnedFd, RawFd)>) {
-    // Each fd is first moved above all target numbers, so that no dup2 can overwrite a source.
-    let lowest_free = fds.iter().map(|(_, target)| target + 1).max().unwrap_or(0);
-    let mut moved = vec![(-1, -1); fds.len()];
-    let place = move || -> io::Result<()> {
-        for (slot, (fd, target)) in moved.iter_mut().zip(&fds) {
-            // SAFETY: fcntl and dup2 are async-signal-safe and take plain integers.
-            let high = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, lowest_free) };
-            if high < 0 {
+    let above_targets = fds.iter().map(|(_, target)| target + 1).max().unwrap_or(0);
+    // Allocated here, because the child must not allocate.
+    let mut copies: Vec<RawFd> = vec![-1; fds.len()];
+
+    let place_fds = move || -> io::Result<()> {
+        // One descriptor's target number may be another's current number, and `dup2` would then close the other one. So
+        // first copy them all to numbers above every target.
+        for (copy, (fd, _)) in copies.iter_mut().zip(&fds) {
+            // SAFETY: fcntl is async-signal-safe and takes plain integers.
+            *copy = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, above_targets) };
+            if *copy < 0 {
                 return Err(io::Error::last_os_error());
             }
-            *slot = (high, *target);
         }
-        for (source, target) in &moved {
-            // SAFETY: as above.
-            if unsafe { libc::dup2(*source, *target) } < 0 {
+        // `dup2` clears close-on-exec on the target, so the targets survive exec and the copies do not.
+        for (copy, (_, target)) in copies.iter().zip(&fds) {
+            // SAFETY: dup2 is async-signal-safe and takes plain integers.
+            if unsafe { libc::dup2(*copy, *target) } < 0 {
                 return Err(io::Error::last_os_error());
             }
         }
         Ok(())
     };
-    // SAFETY: the closure runs between fork and exec; it only calls async-signal-safe functions
-    // and allocates nothing.
-    unsafe { command.pre_exec(place) };
+    // SAFETY: the closure runs between fork and exec. It only calls async-signal-safe functions and allocates nothing.
+    unsafe { command.pre_exec(place_fds) };
 }
 
 /// Whether `fd` is open.
@@ -121,21 +123,23 @@ pub(crate) fn is_open(fd: RawFd) -> bool {
 /// The caller must know that nothing else in the process owns it.
 pub(crate) fn adopt(fd: RawFd) -> OwnedFd {
     use std::os::fd::FromRawFd;
-    // SAFETY: only called in the re-executed child, before any other code runs, for the number
-    // that the process which started it chose.
+    // SAFETY: this is only called in a re-executed child before any other code runs, with the number under which the
+    // parent passed the descriptor.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// Registers a descriptor with tokio, to wait until it is readable. A kqueue refuses any other interest.
+/// Registers a descriptor with tokio, so that a task can wait until it is readable. Only that interest is registered,
+/// because the descriptor may be a kqueue, which refuses any other.
 pub(crate) fn waited_for(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an `OwnedFd` always returns the one fd it owns, which is open until it is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(fd, tokio::io::Interest::READABLE) }?)
 }
 
-/// Whether another process has a lock on some part of the file (fcntl(2)). VMMs lock their disks in this way.
-/// The locks of `store::lock`, which are of flock(2), do not count.
+/// Whether another process holds an fcntl(2) lock on any part of the file, which is how VMMs lock their disks. The
+/// flock(2) locks of `store::lock` do not count.
 pub(crate) fn is_locked(file: impl AsFd) -> io::Result<bool> {
-    // rustix has this call, too, but panics when the lock belongs to a file instead of a process: its pid is then -1.
+    // rustix also wraps this call, but panics on an open file description lock. Such a lock belongs to no process, so
+    // its pid is -1.
     let lock = fcntl_lock(&file, libc::F_GETLK)?;
     Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
 }
@@ -146,46 +150,50 @@ pub(crate) fn lock_as_vmm(file: impl AsFd) {
     fcntl_lock(&file, libc::F_OFD_SETLK).expect("nobody else has a lock on the file");
 }
 
-/// Makes a named pipe. rustix has no call for that on macOS.
+/// Creates a named pipe. This runs mkfifo(1), because rustix has no call for it on macOS.
 #[cfg(test)]
 pub(crate) fn make_fifo(path: impl AsRef<std::path::Path>) {
     assert!(Command::new("mkfifo").arg(path.as_ref()).status().unwrap().success());
 }
 
-/// Makes a call that takes or looks for a write lock on the whole file.
-fn fcntl_lock(file: &impl AsFd, call: libc::c_int) -> io::Result<libc::flock> {
-    // SAFETY: a flock has numbers only, for which zeros are valid.
+/// Runs an fcntl(2) command that takes, or looks for, a write lock on the whole file.
+fn fcntl_lock(file: &impl AsFd, command: libc::c_int) -> io::Result<libc::flock> {
+    // SAFETY: `flock` contains only integers, so all zeros is a valid value.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = libc::F_WRLCK as libc::c_short;
     lock.l_whence = libc::SEEK_SET as libc::c_short;
     // SAFETY: the fd is open, and the lock lives until the call returns.
-    let done = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), call, &raw mut lock) };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(lock) }
+    let status = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut lock) };
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(lock) }
 }
 
-/// Two ends of a connection over the loopback. A pair of unix sockets would not do: callers set options of TCP.
+/// Returns both ends of a TCP connection over loopback. A Unix socket pair would not work, because callers set TCP
+/// options on the ends.
 pub(crate) async fn stream_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let ours = TcpStream::connect(listener.local_addr()?).await?;
     loop {
-        let (theirs, from) = listener.accept().await?;
-        // Any process of this host could have connected.
-        if from == ours.local_addr()? {
+        let (theirs, peer) = listener.accept().await?;
+        // Any process on this host can connect to the listener, so discard connections other than ours.
+        if peer == ours.local_addr()? {
             theirs.set_nodelay(true)?;
             return Ok((ours, theirs));
         }
     }
 }
 
-/// Keeps from children what this process has inherited beyond its standard streams: somebody may wait for its end.
+/// Marks every open descriptor except the standard streams close-on-exec. Whoever started this process may be waiting
+/// for an inherited descriptor to close, so a long-lived child must not keep it open.
 pub(crate) fn withhold_inherited() {
-    let open = std::fs::read_dir("/dev/fd").into_iter().flatten().flatten();
-    for fd in open
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok())
-        .filter(|fd| *fd > 2)
-    {
-        // SAFETY: the call takes integers, and fails for a descriptor that is closed.
-        unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
+    let Ok(entries) = std::fs::read_dir("/dev/fd") else { return };
+    for entry in entries.flatten() {
+        let number = entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
+        if let Some(fd) = number
+            && fd > libc::STDERR_FILENO
+        {
+            // SAFETY: the call takes plain integers, and merely fails if the descriptor is closed.
+            unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
+        }
     }
 }
 

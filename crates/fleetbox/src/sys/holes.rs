@@ -1,4 +1,5 @@
-//! Owns finding the parts of a file that are not holes (lseek(2)). It must not read them.
+//! Finds the data in a sparse file without reading it, so that callers can skip the holes (`SEEK_DATA` and `SEEK_HOLE`
+//! in lseek(2)).
 
 use std::fs::File;
 use std::io;
@@ -7,17 +8,19 @@ use std::ops::Range;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
-/// The first part of the file from `at` on that is not a hole, or `None` if there is none. On a file system that cannot
-/// tell, a file has no holes.
-pub(crate) fn next_part(file: &File, at: u64) -> io::Result<Option<Range<u64>>> {
-    let begin = match seek(file, SeekFrom::Data(at)) {
+/// Returns the first range of data at or after `offset`, or `None` if only holes follow. On a file system that cannot
+/// report holes, the whole file counts as data.
+pub(crate) fn next_part(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+    let start = match seek(file, SeekFrom::Data(offset)) {
+        // There is no data between `offset` and the end of the file.
         Err(Errno::NXIO) => return Ok(None),
-        Err(Errno::INVAL) => at,
-        found => found?,
+        // The file system does not support this kind of seek.
+        Err(Errno::INVAL) => offset,
+        result => result?,
     };
-    let end = match seek(file, SeekFrom::Hole(begin)) {
+    let end = match seek(file, SeekFrom::Hole(start)) {
         Err(Errno::NXIO | Errno::INVAL) => file.metadata()?.len(),
-        found => found?,
+        result => result?,
     };
-    Ok((begin < end).then_some(begin..end))
+    Ok((start < end).then_some(start..end))
 }

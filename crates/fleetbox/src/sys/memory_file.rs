@@ -1,10 +1,11 @@
-//! Owns files in memory, for fuzzing and its tests. It must not be used elsewhere.
+//! Turns fuzzer input into files, for code that reads from a `File` or a path. Only the fuzz targets and their tests
+//! may use this.
 
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
-/// A file in memory with this content.
+/// Creates an anonymous in-memory file with this content.
 pub(crate) fn memory_file(content: &[u8]) -> File {
     let file = rustix::fs::memfd_create("fuzz", rustix::fs::MemfdFlags::CLOEXEC).expect("a file");
     let mut file = File::from(file);
@@ -12,26 +13,31 @@ pub(crate) fn memory_file(content: &[u8]) -> File {
     file
 }
 
-/// A file that is mostly holes, described by few bytes: the file's length in units of 512 bytes, then pieces, each with
-/// its offset in units of 16 bytes, its length, and its bytes. Each of these numbers has two bytes, the lower first.
+/// Builds a large, mostly empty file from a short description, so that a small fuzzer input can place bytes at distant
+/// offsets.
+///
+/// `data` starts with the file's length in units of 512 bytes. Any number of pieces follow, each consisting of an
+/// offset in units of 16 bytes, a length in bytes, and the content. Every number is a little-endian `u16`. A piece that
+/// would end beyond the file is skipped.
 pub(crate) fn sparse_file(data: &[u8]) -> File {
     let file = memory_file(&[]);
     let Some((length, mut rest)) = data.split_first_chunk::<2>() else { return file };
     let length = u64::from(u16::from_le_bytes(*length)) * 512;
     file.set_len(length).expect("memory");
-    while let Some(([place, place_high, bytes, bytes_high], more)) = rest.split_first_chunk::<4>() {
-        let place = u64::from(u16::from_le_bytes([*place, *place_high])) * 16;
-        let bytes = usize::from(u16::from_le_bytes([*bytes, *bytes_high])).min(more.len());
-        let (piece, more) = more.split_at(bytes);
-        if place + bytes as u64 <= length {
-            file.write_all_at(piece, place).expect("memory");
+
+    while let Some((header, body)) = rest.split_first_chunk::<4>() {
+        let offset = u64::from(u16::from_le_bytes([header[0], header[1]])) * 16;
+        let piece_length = usize::from(u16::from_le_bytes([header[2], header[3]])).min(body.len());
+        let (piece, after_piece) = body.split_at(piece_length);
+        if offset + piece_length as u64 <= length {
+            file.write_all_at(piece, offset).expect("memory");
         }
-        rest = more;
+        rest = after_piece;
     }
     file
 }
 
-/// A file with this content and a name. It is removed when dropped.
+/// Creates a temporary file with this content, for code that needs a path. The file is removed when dropped.
 pub(crate) fn named(content: &[u8]) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), content).expect("room");

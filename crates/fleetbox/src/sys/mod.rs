@@ -1,7 +1,19 @@
-//! Owns every call that is unsafe or specific to an operating system. It must not know what a VM is.
+//! Wraps every call that is unsafe or specific to an operating system, so that the rest of the library is safe and
+//! portable. The wrappers provide mechanisms only, and leave decisions about VMs to their callers.
 //!
-//! `linux/` and `macos/` have modules with the same functions for what both systems can do, each in its own way. The
-//! rest of the library imports those as `sys::hypervisor`, `sys::memory` and `sys::system`.
+//! The files in this directory work on both Linux and macOS. Where the two systems differ, `linux/` and `macos/`
+//! contain modules with the same names and functions, and `sys::system` is an alias for the one that is being compiled.
+//! For example, `fd::send` takes its flags from `system::sockets`. Two of these modules are also available directly, as
+//! `sys::hypervisor` and `sys::memory`.
+//!
+//! | Topic | Modules |
+//! |---|---|
+//! | Starting and ending processes | `reexec`, `process`, `session`, `at_exit` |
+//! | Descriptors and sockets | `fd`, `socket_path`, `checksum` |
+//! | Safe file access, also under sudo | `user`, `nofollow`, `user_file` |
+//! | Other file operations | `holes`, `opened`, `memory_file` |
+//! | The host's programs and libraries | `which`, `packages`, `filter`, `host_library` |
+//! | Randomness and time | `random`, `sleep` |
 #![expect(unsafe_code, reason = "the one place for it")]
 
 pub(crate) mod at_exit;

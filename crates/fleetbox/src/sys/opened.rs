@@ -1,4 +1,5 @@
-//! What `system::opens` has observed about the files in some directories.
+//! The result of watching directories with `system::opens`: which files were opened, and whether each was read or
+//! written first. The setup cache uses this to tell a setup's inputs from files that it generated.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -9,6 +10,7 @@ pub(crate) type OpenedFiles = HashMap<PathBuf, FileUse>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(target_os = "macos", expect(dead_code, reason = "macOS reports nothing"))]
 pub(crate) enum FileUse {
+    /// It was opened, but has not been closed yet.
     StillOpen,
     /// It was created or written before anything read it.
     WrittenFirst,

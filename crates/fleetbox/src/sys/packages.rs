@@ -1,11 +1,12 @@
-//! Owns the hints that say how to install a program with this host's own package manager.
+//! Builds error hints that tell the user how to install a missing program with the host's package manager.
 
 use std::path::Path;
 
 use super::which::which;
 use crate::model::spec::Arch;
 
-/// Each manager's program, and its command. Homebrew is last, because Linux hosts may have it beside their own.
+/// Each package manager's executable and install command. The first one found is used, so Homebrew comes last: a Linux
+/// host may have it in addition to its native package manager.
 const PACKAGE_MANAGERS: [(&str, &str); 5] = [
     ("apt-get", "sudo apt-get install"),
     ("dnf", "sudo dnf install"),
@@ -14,27 +15,33 @@ const PACKAGE_MANAGERS: [(&str, &str); 5] = [
     ("brew", "brew install"),
 ];
 
-/// Whether this host has mmdebstrap or a package for it, so that a hint may suggest building an image from packages.
+/// Whether mmdebstrap is installed or can be installed with apt. Only then may a hint suggest building an image from
+/// packages.
 pub(crate) fn can_build_images() -> bool {
     std::env::consts::OS == "linux"
-        && ["mmdebstrap", "apt-get"].into_iter().any(|it| which(it).is_some())
+        && ["mmdebstrap", "apt-get"].into_iter().any(|program| which(program).is_some())
 }
 
-/// Something that fleetbox may need of a host.
+/// Software that fleetbox may need on the host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum HostPackage {
     Qemu(Arch),
+    /// UEFI firmware for guests.
     Uefi(Arch),
+    /// The TPM emulator.
     Swtpm,
+    /// The tools that build an image from Debian packages.
     ImageTools,
+    /// QEMU's user-mode emulation, which runs programs of another architecture.
     UserEmulation,
+    /// `newuidmap` and `newgidmap`.
     IdMaps,
 }
 
 impl HostPackage {
-    /// Its names, in the order of [`PACKAGE_MANAGERS`]. A name is empty where none is known.
+    /// The package's name for each entry of [`PACKAGE_MANAGERS`], or an empty string where none is known.
     fn names(self) -> [&'static str; 5] {
-        // Enterprise Linux has only this one.
+        // Enterprise Linux only packages QEMU for the host's own architecture, as `qemu-kvm`.
         let dnf = |arch, name| if arch == Arch::host() { "qemu-kvm" } else { name };
         match self {
             Self::Qemu(arch @ Arch::X86_64) => [
@@ -70,9 +77,9 @@ impl HostPackage {
         }
     }
 
-    /// The hint, which begins with "install".
+    /// Returns the installation hint for this host. It begins with "install".
     pub(crate) fn hint(self) -> String {
-        // Homebrew is the way on a Mac that lacks it, too.
+        // On macOS, suggest Homebrew even if it is not installed yet.
         let is_mac = std::env::consts::OS == "macos";
         self.hint_with(|program| {
             which(program).is_some()
@@ -81,14 +88,16 @@ impl HostPackage {
         })
     }
 
-    fn hint_with(self, has: impl Fn(&str) -> bool) -> String {
+    fn hint_with(self, is_installed: impl Fn(&str) -> bool) -> String {
         let names = self.names();
-        match PACKAGE_MANAGERS.iter().zip(names).find(|((program, _), _)| has(program)) {
-            Some(((_, command), name)) if !name.is_empty() => {
-                format!("install it with `{command} {name}`")
-            }
-            _ => format!("install your system's equivalent of Debian's `{}`", names[0]),
+        let manager = PACKAGE_MANAGERS.iter().position(|(program, _)| is_installed(program));
+        if let Some(index) = manager
+            && !names[index].is_empty()
+        {
+            let (_, install_command) = PACKAGE_MANAGERS[index];
+            return format!("install it with `{install_command} {}`", names[index]);
         }
+        format!("install your system's equivalent of Debian's `{}`", names[0])
     }
 }
 

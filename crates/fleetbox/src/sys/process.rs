@@ -1,16 +1,17 @@
-//! Owns the calls by which a holder and its warden start, wait for each other and end. It must not know what a holder
-//! does.
+//! Wraps the process calls that a holder and its warden need: forking, waiting for children, and exiting. It also reads
+//! the parent's start time and a signal disposition.
 
 use std::io;
 use std::time::{Duration, SystemTime};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
-/// A failed step on the way into namespaces, described so that a user can act on it.
+/// A failure to enter namespaces, with enough detail to tell the user how to fix it.
 #[derive(Debug)]
 pub(crate) struct StepError {
+    /// The action that failed, worded to follow "cannot", such as "create a user namespace".
     pub step: &'static str,
-    /// The setting of the kernel that may be too low for the step.
+    /// The sysctl whose limit the step may have reached.
     pub limit: Option<&'static str>,
     pub source: io::Error,
 }
@@ -19,13 +20,19 @@ pub(crate) struct StepError {
 #[cfg(target_os = "linux")]
 pub(crate) fn parent_began() -> Option<SystemTime> {
     let parent = std::os::unix::process::parent_id();
-    let status = std::fs::read_to_string(format!("/proc/{parent}/stat")).ok()?;
-    // This is `starttime` of proc_pid_stat(5). The name before it may contain spaces.
-    let ticks: u64 = status.rsplit(") ").next()?.split(' ').nth(19)?.parse().ok()?;
-    let after_boot = Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second());
-    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
-    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
-    SystemTime::now().checked_sub(uptime.checked_sub(after_boot)?)
+    let stat = std::fs::read_to_string(format!("/proc/{parent}/stat")).ok()?;
+    // `starttime` is field 22 in proc_pid_stat(5). Field 2, the name in parentheses, may contain spaces, so count from
+    // field 3.
+    let from_field_3 = stat.rsplit(") ").next()?;
+    let start_ticks: u64 = from_field_3.split(' ').nth(22 - 3)?.parse().ok()?;
+    let uptime_at_start =
+        Duration::from_millis(start_ticks * 1000 / rustix::param::clock_ticks_per_second());
+
+    // That time is relative to the boot. Compare it with the current uptime to get a wall-clock time.
+    let uptime_text = std::fs::read_to_string("/proc/uptime").ok()?;
+    let uptime_s: f64 = uptime_text.split(' ').next()?.parse().ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime_s).ok()?;
+    SystemTime::now().checked_sub(uptime.checked_sub(uptime_at_start)?)
 }
 
 /// When the parent process started.
@@ -39,9 +46,9 @@ pub(crate) fn parent_began() -> Option<SystemTime> {
     let written = unsafe {
         libc::proc_pidinfo(parent, libc::PROC_PIDTBSDINFO, 0, (&raw mut info).cast(), size)
     };
-    let since_1970 =
+    let since_epoch =
         Duration::from_secs(info.pbi_start_tvsec) + Duration::from_micros(info.pbi_start_tvusec);
-    (written == size).then(|| SystemTime::UNIX_EPOCH + since_1970)
+    (written == size).then(|| SystemTime::UNIX_EPOCH + since_epoch)
 }
 
 /// Which side of a [`fork`] this is.
@@ -50,7 +57,7 @@ pub(crate) enum Forked {
     Child,
 }
 
-/// Forks. The process must have one thread.
+/// Forks this process, which must be single-threaded.
 pub(crate) fn fork() -> io::Result<Forked> {
     // SAFETY: the caller guarantees a single thread, so the child may do anything.
     match unsafe { libc::fork() } {
@@ -64,7 +71,7 @@ pub(crate) fn fork() -> io::Result<Forked> {
 
 /// Whether this process ignores SIGHUP, as it does under nohup(1).
 pub fn ignores_hang_up() -> bool {
-    // SAFETY: zeroes are a valid `sigaction`, and without a new action the call only writes the current one there.
+    // SAFETY: all zeros is a valid `sigaction`. With a null new action, the call only stores the current one.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action) == 0
@@ -72,14 +79,15 @@ pub fn ignores_hang_up() -> bool {
     }
 }
 
-/// Exits at once, without running exit handlers: those of a test binary or a CLI must not run in a holder.
+/// Exits immediately, without running exit handlers. A holder is a re-executed test binary or CLI, whose handlers must
+/// not run in it.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any code and never returns.
     unsafe { libc::_exit(code) }
 }
 
-/// Makes a broken pipe an error of the write instead of a signal. Rust's start-up does this before `main`, which a
-/// re-executed process never reaches.
+/// Makes a write to a broken pipe return an error instead of raising SIGPIPE. Rust's runtime normally sets this up just
+/// before `main`, which a re-executed process never reaches.
 pub(crate) fn ignore_sigpipe() {
     // SAFETY: setting a disposition to SIG_IGN has no precondition.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
@@ -90,15 +98,17 @@ pub(crate) fn await_child(child: Pid) {
     await_exit(child, WaitIdOptions::empty());
 }
 
-/// macOS reports a stopped child whether it is asked to or not (xnu's `kern_exit.c`). So all systems are asked to.
+/// Blocks until the child has exited. The child is reaped unless `options` contains `NOWAIT`.
 #[expect(clippy::disallowed_methods, reason = "a warden has no runtime")]
 fn await_exit(child: Pid, options: WaitIdOptions) {
-    let wait = |options| waitid(WaitId::Pid(child), options | WaitIdOptions::STOPPED);
+    // macOS reports a stopped child even when asked only for exits (xnu's `kern_exit.c`). Ask for stops everywhere, so
+    // that all systems take the same path.
+    let options = options | WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
     let mut backoff = crate::base::timeouts::READY_POLL;
     loop {
-        match wait(options | WaitIdOptions::EXITED) {
+        match waitid(WaitId::Pid(child), options) {
             Err(rustix::io::Errno::INTR) => {}
-            // With `NOWAIT` the same stop is reported until the child goes on.
+            // With `NOWAIT`, the same stop is reported again until the child continues. Sleep to avoid spinning.
             Ok(Some(status)) if status.stopped() || status.continued() => {
                 std::thread::sleep(backoff.step());
             }
@@ -107,16 +117,18 @@ fn await_exit(child: Pid, options: WaitIdOptions) {
     }
 }
 
-/// Waits until the child has exited, and then kills all processes of the group that it led. The child is reaped last: as
-/// long as it is not, no other group can have its number.
+/// Waits until the child has exited, and then kills the rest of the process group that it led.
 pub(crate) fn await_group_leader(child: Pid) {
+    // Leave the child a zombie for now. Once it is reaped, its pid could be reused as the id of an unrelated group, and
+    // the kill would hit that group.
     await_exit(child, WaitIdOptions::NOWAIT);
     // The group may be empty.
     let _ = kill_process_group(child, Signal::KILL);
     await_child(child);
 }
 
-/// A child that has exited and is not reaped yet. A process that inherits orphans finds them so.
+/// Returns a child that has exited, without reaping it or blocking. A process that inherits orphans uses this to find
+/// them.
 pub(crate) fn exited_child() -> Option<Pid> {
     // SAFETY: all-zero is a valid siginfo_t; waitid only writes to it.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
@@ -125,6 +137,7 @@ pub(crate) fn exited_child() -> Option<Pid> {
     if unsafe { libc::waitid(libc::P_ALL, 0, &raw mut info, options) } != 0 {
         return None;
     }
+    // macOS also reports stopped children here (see `await_exit`).
     if matches!(info.si_code, libc::CLD_STOPPED | libc::CLD_CONTINUED) {
         return None;
     }

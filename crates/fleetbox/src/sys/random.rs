@@ -1,8 +1,9 @@
-//! Owns reading the kernel's random bytes. It must not make numbers that have to be repeatable.
+//! Generates unpredictable bytes, tokens and UUIDs from the kernel's random source. Choices that must be repeatable
+//! need a seeded generator instead.
 
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// Random bytes that nobody can guess.
+/// Returns `N` cryptographically secure random bytes.
 pub(crate) fn bytes<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
@@ -22,6 +23,7 @@ pub(crate) struct Uuid(pub [u8; 16]);
 /// A new random UUID.
 pub(crate) fn uuid() -> Result<Uuid> {
     let mut bytes = bytes::<16>()?;
+    // Set the version field to 4 and the variant field to binary 10.
     bytes[6] = bytes[6] & 0x0f | 0x40;
     bytes[8] = bytes[8] & 0x3f | 0x80;
     Ok(Uuid(bytes))
@@ -32,15 +34,15 @@ impl Uuid {
     /// (UEFI specification, appendix A).
     pub(crate) fn mixed(self) -> Self {
         let order = [3, 2, 1, 0, 5, 4, 7, 6, 8, 9, 10, 11, 12, 13, 14, 15];
-        Self(order.map(|at| self.0[at]))
+        Self(order.map(|index| self.0[index]))
     }
 }
 
 impl std::fmt::Display for Uuid {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let hex = crate::base::text::hex(&self.0);
-        let (a, rest) = hex.split_at(8);
-        write!(f, "{a}-{}-{}-{}-{}", &rest[..4], &rest[4..8], &rest[8..12], &rest[12..])
+        let (first, rest) = hex.split_at(8);
+        write!(f, "{first}-{}-{}-{}-{}", &rest[..4], &rest[4..8], &rest[8..12], &rest[12..])
     }
 }
 

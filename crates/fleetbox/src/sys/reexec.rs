@@ -1,9 +1,13 @@
-//! Owns starting this executable again as another part of fleetbox, before its `main`, and the guards that keep this
-//! from repeating. It must not know what that part does.
+//! Starts the current executable again as a warden, holder or VMM, and lets the new process recognize that before
+//! `main`. This way any test binary that links the library can run VMs without a separately installed program.
 //!
-//! The guards: a variable has a random token and is removed before anything else happens; the same token must come over
-//! the inherited socket; the arguments name a test that does not exist, so that an executable without the hook does
-//! nothing if it is run by mistake.
+//! The parent puts a role and a random token in an environment variable, and passes the child a socket, the *control
+//! connection*. The hook in `holder/entry.rs` then calls [`started_as`]. Three guards keep a process from taking a role
+//! by accident, or from re-executing itself endlessly:
+//!
+//! - The child removes the variable before doing anything else, so its own children do not inherit it.
+//! - The same token must also arrive over the control connection.
+//! - The arguments select a test that does not exist, so an executable without the hook does nothing.
 
 use std::ffi::CStr;
 use std::io::{self, Read, Write};
@@ -24,20 +28,21 @@ const TOKEN_BYTES: usize = 32;
 /// `env::HOLDER_TOKEN` as a C string.
 const TOKEN_NAME: &CStr = c"FLEETBOX_HOLDER_TOKEN";
 
-/// The part of fleetbox that an executable becomes.
+/// What a re-executed process does instead of running `main`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It starts a holder, and waits for its end.
+    /// Starts a holder, waits for it to exit, and cleans up.
     Warden,
-    /// It is the holder that a warden starts.
+    /// Runs a cluster. A warden uses this role when it cannot fork the holder into namespaces.
     Holder,
-    /// It runs one VM by Virtualization.framework.
+    /// Runs one VM with Virtualization.framework.
     Vmm,
 }
 
 impl Role {
     const ALL: [Self; 3] = [Self::Warden, Self::Holder, Self::Vmm];
 
+    /// The role's name in the environment variable.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Warden => "warden",
@@ -47,54 +52,55 @@ impl Role {
     }
 }
 
-/// The role in which this process was started, if it was, and its control connection. It must be called before `main`,
-/// by the only thread. Without the variable it costs one environment look-up.
+/// Returns this process's role and control connection, or `None` if it was started normally. It must be called before
+/// `main`, while there is only one thread. A normal start costs one environment lookup.
 pub(crate) fn started_as() -> Option<(Role, UnixStream)> {
     // `std::env` works this early on glibc and macOS, but only plain getenv is certain everywhere.
     // SAFETY: the name is NUL-terminated; the result is only compared with null.
     if unsafe { libc::getenv(TOKEN_NAME.as_ptr()) }.is_null() {
         return None;
     }
-    let said = std::env::var(env::HOLDER_TOKEN).unwrap_or_default();
+    let value = std::env::var(env::HOLDER_TOKEN).unwrap_or_default();
     // SAFETY: nothing but this constructor runs yet, so no other thread reads the environment.
     unsafe { std::env::remove_var(env::HOLDER_TOKEN) };
-    // An executable with more rights than its caller must not serve it.
+    // A set-user-ID or similar executable must not take requests from its less privileged caller.
     if system::process::has_rights_of_its_file() {
         return None;
     }
-    let (role, token) = said.split_once(' ')?;
+    let (role, token) = value.split_once(' ')?;
     let role = Role::ALL.into_iter().find(|known| known.as_str() == role)?;
     Some((role, verified_control_connection(token)?))
 }
 
-/// The control connection, if the token of the variable also comes over it.
+/// Returns the control connection if the same token as in the environment variable arrives over it.
 fn verified_control_connection(token: &str) -> Option<UnixStream> {
     if token.len() != TOKEN_BYTES || !fd::is_open(CONTROL_FD) {
         return None;
     }
     let mut control = UnixStream::from(fd::adopt(CONTROL_FD));
-    let mut seen = [0; TOKEN_BYTES];
+    let mut received = [0; TOKEN_BYTES];
     let read = control
         .set_read_timeout(Some(timeouts::HOLDER_TOKEN))
-        .and_then(|()| control.read_exact(&mut seen))
+        .and_then(|()| control.read_exact(&mut received))
         .and_then(|()| control.set_read_timeout(None));
-    if read.is_ok() && seen == token.as_bytes() {
+    if read.is_ok() && received == token.as_bytes() {
         return Some(control);
     }
-    // This process is not a holder, so the fd belongs to its own program and is left open.
+    // This process was not started by fleetbox, so the descriptor belongs to the program itself and must stay open.
     std::mem::forget(OwnedFd::from(control));
     None
 }
 
-/// The arguments of an executable that is started in a role.
+/// The arguments of a re-executed process. To a test binary without the hook, they select a test that does not exist.
 pub(crate) const ARGUMENTS: [&str; 2] = ["--exact", "__fleetbox_holder__"];
 
-/// A child needs this connection and this variable to take a role.
+/// The socket and the environment variable that a child needs in order to take a role.
 pub(crate) struct Invitation {
     /// This process's end of the control connection.
     pub ours: UnixStream,
     /// The other end, and the number under which the child must inherit it.
     pub theirs: (OwnedFd, RawFd),
+    /// The name and value of the variable to set in the child.
     pub variable: (&'static str, String),
 }
 
@@ -108,7 +114,8 @@ impl Invitation {
     }
 }
 
-/// Starts `executable` in that role. Returns the child, and this process's end of the control connection.
+/// Starts `executable` in the given role, with `title` as its `argv[0]` and `log` as its standard error. Returns the
+/// child and this process's end of the control connection.
 pub(crate) fn spawn(
     executable: &Path,
     role: Role,

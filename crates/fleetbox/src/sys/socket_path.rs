@@ -1,5 +1,5 @@
-//! Owns reaching a unix socket whose path is too long for a socket's address (unix(7)). It must not make or remove the
-//! socket.
+//! Provides a short path for a Unix socket whose real path is too long. A socket address holds only about 100 bytes
+//! (unix(7)), and a path in the state directory can be longer. Callers create and remove the socket themselves.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -11,14 +11,16 @@ use super::system::files::ShortPath;
 const ADDRESS_BYTES_MAX: usize =
     size_of::<libc::sockaddr_un>() - std::mem::offset_of!(libc::sockaddr_un, sun_path) - 1;
 
-/// A path by which the kernel finds a socket while this exists.
+/// A path that fits in a socket address. It is only valid while this value exists.
 pub(crate) struct SocketPath {
     path: PathBuf,
+    /// Keeps the directory descriptor or temporary directory behind a shortened path alive.
     _dir: Option<Box<dyn Send + Sync>>,
 }
 
 impl SocketPath {
-    /// The path itself if it is short enough, else a short way to the same place for this process.
+    /// Returns `path` itself if it fits, and otherwise a short alias for the same location. The alias may only work in
+    /// this process.
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
@@ -28,10 +30,12 @@ impl SocketPath {
         Ok(Self { path: short.path.join(name), _dir: Some(Box::new(short)) })
     }
 
-    /// The place for a new socket that another process dials, which may resolve links first: the path itself if it is short
-    /// enough, else one in a private directory.
+    /// Chooses the path for a new socket that another process will connect to: `path` itself if it fits, and otherwise
+    /// a path in a private temporary directory.
     pub(crate) fn for_vmm(path: &Path) -> io::Result<Self> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        // The other process may resolve links before it connects, so the resolved path must fit too. For the same
+        // reason, an alias like the one in `of` would not help.
         let lengths = [path, &dir.canonicalize()?.join(name)].map(|path| path.as_os_str().len());
         if lengths.iter().all(|length| *length <= ADDRESS_BYTES_MAX) {
             return Ok(Self { path: path.to_owned(), _dir: None });
@@ -45,7 +49,8 @@ impl SocketPath {
     }
 }
 
-/// A private directory with a short path. On a Mac the directory for temporary files has a long one.
+/// Creates a private directory with a short path. It is always in `/tmp`, because the default directory for temporary
+/// files has a long path on macOS.
 pub(super) fn short_temp_dir() -> io::Result<tempfile::TempDir> {
     let private = PermissionsExt::from_mode(0o700);
     tempfile::Builder::new().prefix("fleetbox").permissions(private).tempdir_in("/tmp")

@@ -1,5 +1,8 @@
-//! Owns finding out who the user is: their ids and home directory, which under sudo are the invoking user's. It also owns
-//! reading files with that user's rights. It must not change the user of the process.
+//! Identifies the user that fleetbox works for, and accesses files with that user's permissions.
+//!
+//! Under sudo the process runs as root, but works for the *invoking user*, who ran sudo. It uses that user's home
+//! directory, and must not let them read files that only root can read. Permissions are only ever lowered on a
+//! temporary thread, so the process itself never changes its user.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -11,53 +14,60 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::system;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// The most groups of a user that count for files.
+/// The maximum number of a user's groups that are considered for file access.
 const GROUPS_MAX: u16 = 256;
 
-/// The user's home directory: under sudo that of the user who called sudo, else `$HOME`, else that of the password
-/// database.
+/// Returns the invoking user's home directory under sudo. Otherwise returns `$HOME`, or the directory in the password
+/// database if that is unset.
 pub(crate) fn home() -> Result<PathBuf> {
     if let Some(home) = invoking_uid().and_then(passwd_home) {
         return Ok(home);
     }
-    std::env::var_os("HOME")
-        .filter(|h| !h.is_empty())
-        .map(PathBuf::from)
-        .or_else(|| passwd_home(rustix::process::getuid().as_raw()))
-        .ok_or_else(|| {
-            Error::new(ErrorKind::StateRoot, "cannot find the user's home directory")
-                .hint("set HOME or FLEETBOX_HOME")
-        })
+    if let Some(home) = std::env::var_os("HOME")
+        && !home.is_empty()
+    {
+        return Ok(PathBuf::from(home));
+    }
+    passwd_home(rustix::process::getuid().as_raw()).ok_or_else(|| {
+        Error::new(ErrorKind::StateRoot, "cannot find the user's home directory")
+            .hint("set HOME or FLEETBOX_HOME")
+    })
 }
 
-/// The user who called sudo, if this process runs under sudo and that user is not root.
+/// The invoking user, if this process runs under sudo and that user is not root.
 pub(crate) fn invoking_uid() -> Option<u32> {
-    let named = std::env::var("SUDO_UID").ok()?.parse::<u32>().ok()?;
-    // `sudo -u` sets the variable, too, and a holder of that user is root in its namespace.
-    (named != 0 && is_privileged()).then_some(named)
+    let uid = std::env::var("SUDO_UID").ok()?.parse::<u32>().ok()?;
+    // `sudo -u USER` also sets the variable, without granting privileges. Checking for uid 0 would not rule that out,
+    // because an ordinary user's holder is root in its own user namespace.
+    (uid != 0 && is_privileged()).then_some(uid)
 }
 
-/// The user and the group of [`invoking_uid`].
+/// The uid and gid of the invoking user (see [`invoking_uid`]).
 pub(crate) fn invoking_ids() -> Option<(u32, u32)> {
     let uid = invoking_uid()?;
-    let named = std::env::var("SUDO_GID").ok().and_then(|gid| gid.parse().ok());
-    // A user's own group has the user's number on most distributions.
-    Some((uid, named.filter(|gid| *gid != 0).unwrap_or(uid)))
+    let sudo_gid = std::env::var("SUDO_GID").ok().and_then(|gid| gid.parse::<u32>().ok());
+    let gid = match sudo_gid {
+        // On most distributions, a user's own group has the same number as the user.
+        None | Some(0) => uid,
+        Some(gid) => gid,
+    };
+    Some((uid, gid))
 }
 
-/// Runs `work` with the rights to files that the user who called sudo has, and no more. Without sudo it only runs
-/// `work`.
+/// Runs `work` with only the file permissions of the user who ran sudo. Without sudo, it simply runs `work`.
 pub fn as_invoking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let Some(ids) = invoking_ids() else { return Ok(work()) };
-    let mut done = None;
-    with_file_rights(ids, Box::new(|| done = Some(work())))?;
-    done.ok_or(io::ErrorKind::Interrupted.into())
+    let mut output = None;
+    with_file_rights(ids, Box::new(|| output = Some(work())))?;
+    output.ok_or(io::ErrorKind::Interrupted.into())
 }
 
-/// The box keeps this from being compiled for each caller.
+/// Runs `work` with the file permissions of this user and group. `work` is boxed so that this function is compiled
+/// once, not once for each caller.
 fn with_file_rights((uid, gid): (u32, u32), work: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
     let groups = user_groups(uid, gid);
-    // The user whose rights count for files belongs to a thread (setfsuid(2)).
+    // The ids that govern file access are per thread (setfsuid(2)), and `take_file_rights` cannot be undone. So use a
+    // thread that ends with the work.
     std::thread::scope(|scope| {
         let thread =
             scope.spawn(|| system::process::take_file_rights(uid, gid, &groups).map(|()| work()));
@@ -65,12 +75,12 @@ fn with_file_rights((uid, gid): (u32, u32), work: Box<dyn FnOnce() + Send + '_>)
     })
 }
 
-/// Opens a file for reading, under sudo with the rights of the user who called sudo.
+/// Opens a file for reading. Under sudo, it uses the permissions of the user who ran sudo.
 pub fn open_as_invoking(path: &Path) -> io::Result<File> {
     as_invoking(|| File::open(path))?
 }
 
-/// The groups of a user; only `gid` if the password database does not know the user.
+/// Returns a user's groups, or only `gid` if the user is not in the password database.
 fn user_groups(uid: u32, gid: u32) -> Vec<libc::gid_t> {
     let mut groups = vec![gid; GROUPS_MAX.into()];
     let mut count = libc::c_int::from(GROUPS_MAX);
@@ -81,19 +91,19 @@ fn user_groups(uid: u32, gid: u32) -> Vec<libc::gid_t> {
     let status = unsafe {
         libc::getgrouplist(name.as_ptr(), gid, groups.as_mut_ptr().cast(), &raw mut count)
     };
-    // With more groups than that, the first ones are there (getgrouplist(3)).
+    // The call fails if the user has more groups than fit, but still fills the buffer (getgrouplist(3)).
     let found = if status < 0 { GROUPS_MAX.into() } else { usize::try_from(count).unwrap_or(1) };
     groups.truncate(found);
     groups
 }
 
-/// The home directory of this process's user in the password database, whatever the environment says.
+/// The effective user's home directory according to the password database, ignoring the environment.
 pub(crate) fn own_home() -> Option<PathBuf> {
     passwd_home(rustix::process::geteuid().as_raw())
 }
 
-/// Whether this process can use the files of several users: it is root, and not only root in a user namespace with a
-/// single user, as an ordinary user's holder is.
+/// Whether this process is root over several users' files. An ordinary user's holder is not: it is only root in a user
+/// namespace that maps a single user.
 pub(crate) fn is_privileged() -> bool {
     if !rustix::process::geteuid().is_root() {
         return false;
@@ -103,16 +113,17 @@ pub(crate) fn is_privileged() -> bool {
     }
     // Without this file there are no user namespaces.
     let Ok(map) = std::fs::read_to_string("/proc/self/uid_map") else { return true };
-    let has = maps_several_users(&map);
-    HAS_SEVERAL_USERS.store(has, Ordering::Relaxed);
-    has
+    let has_several_users = maps_several_users(&map);
+    HAS_SEVERAL_USERS.store(has_several_users, Ordering::Relaxed);
+    has_several_users
 }
 
-/// Whether the process's user namespace is known to have several users. Each opening of a file asks for that. Whoever enters
-/// another user namespace must clear it.
+/// Caches a positive answer from `/proc/self/uid_map`, because [`is_privileged`] runs whenever a file is opened. Code
+/// that enters another user namespace must clear it.
 pub(super) static HAS_SEVERAL_USERS: AtomicBool = AtomicBool::new(false);
 
-/// The last number of each line is the number of users (`user_namespaces(7)`).
+/// Whether a `uid_map` maps anything but exactly one user. Each line is a range of ids, and its third number is the
+/// size of the range (`user_namespaces(7)`).
 fn maps_several_users(map: &str) -> bool {
     let counts = map.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u64>().ok());
     counts.fold(0, u64::saturating_add) != 1
@@ -123,8 +134,8 @@ fn passwd_home(uid: u32) -> Option<PathBuf> {
     Some(PathBuf::from(std::ffi::OsStr::from_bytes(home.to_bytes())))
 }
 
-/// A text of the user's entry in the password database.
-fn passwd_field(uid: u32, text: fn(&libc::passwd) -> *mut libc::c_char) -> Option<CString> {
+/// Returns the string that `field` selects from the user's entry in the password database.
+fn passwd_field(uid: u32, field: fn(&libc::passwd) -> *mut libc::c_char) -> Option<CString> {
     let mut buffer = vec![0; 16 * 1024];
     // SAFETY: an all-zero passwd is a valid value for getpwuid_r to overwrite.
     let mut entry: libc::passwd = unsafe { std::mem::zeroed() };
@@ -133,11 +144,11 @@ fn passwd_field(uid: u32, text: fn(&libc::passwd) -> *mut libc::c_char) -> Optio
     let status = unsafe {
         libc::getpwuid_r(uid, &raw mut entry, buffer.as_mut_ptr(), buffer.len(), &raw mut found)
     };
-    if status != 0 || found.is_null() || text(&entry).is_null() {
+    if status != 0 || found.is_null() || field(&entry).is_null() {
         return None;
     }
-    // SAFETY: on success the texts of the entry are NUL-terminated strings inside `buffer`, which is still alive.
-    Some(unsafe { CStr::from_ptr(text(&entry)) }.to_owned())
+    // SAFETY: on success the entry's string fields are NUL-terminated strings inside `buffer`, which is still alive.
+    Some(unsafe { CStr::from_ptr(field(&entry)) }.to_owned())
 }
 
 #[cfg(test)]

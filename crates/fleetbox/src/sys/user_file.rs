@@ -1,4 +1,5 @@
-//! Owns the files that a user names: reading a small one within a limit, and refusing links that a guest may have made.
+//! Handles host files whose paths come from the user. [`UserFile`] reads a small input file with a size limit and
+//! helpful errors. [`check_links`] refuses paths that a guest may have redirected with a symbolic link.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -10,16 +11,17 @@ use crate::model::spec::VmSpec;
 use crate::model::user_data::{self, UserData};
 use crate::sys::user;
 
-/// A file, which may be a pipe, and what it should be.
+/// A text file to read, which may also be a pipe.
 #[derive(Clone, Copy)]
 pub(crate) struct UserFile<'a> {
     pub path: &'a Path,
-    /// Its kind in messages, such as "fault plan".
+    /// What error messages call the file, such as "fault plan".
     pub what: &'a str,
     pub bytes_max: usize,
 }
 
 impl UserFile<'_> {
+    /// Describes the file for messages, such as "the fault plan lag.plan".
     pub(crate) fn name(self) -> String {
         format!("the {} {}", self.what, self.path.display())
     }
@@ -29,8 +31,10 @@ impl UserFile<'_> {
     }
 
     fn read_bytes(self) -> Result<Vec<u8>> {
-        let (mut bytes, limit) = (Vec::new(), self.bytes_max as u64 + 1);
-        // A socket, or a pipe of another user, cannot be opened again by its path.
+        let mut bytes = Vec::new();
+        // One extra byte reveals an oversized file without reading all of it.
+        let limit = self.bytes_max as u64 + 1;
+        // Standard input cannot be reopened by its path if it is a socket, or a pipe of another user.
         let read = if self.path == Path::new("/dev/stdin") {
             std::io::stdin().take(limit).read_to_end(&mut bytes)
         } else {
@@ -38,18 +42,19 @@ impl UserFile<'_> {
                 .and_then(|file| file.take(limit).read_to_end(&mut bytes))
         };
         read.map_err(|e| self.read_error("check the path").source(e))?;
+
         if bytes.len() > self.bytes_max {
-            let why = format!("it is too large: the limit is {} KiB", self.bytes_max >> 10);
-            return Err(self.read_error("check the path, or use a smaller file").because(&why));
+            let reason = format!("it is too large: the limit is {} KiB", self.bytes_max >> 10);
+            return Err(self.read_error("check the path, or use a smaller file").because(&reason));
         }
         Ok(bytes)
     }
 
     fn decode(self, bytes: &[u8]) -> Result<String> {
-        let wrong = |line| {
+        let not_utf8 = |line| {
             self.read_error("save it as UTF-8").because(&format!("line {line} is not UTF-8"))
         };
-        text::decoded(bytes).map_err(wrong)
+        text::decoded(bytes).map_err(not_utf8)
     }
 
     fn read_error(self, hint: &str) -> Error {
@@ -70,17 +75,21 @@ impl UserFile<'_> {
 /// ```
 pub fn read_user_data(path: impl AsRef<Path>) -> Result<String> {
     let file = UserFile { path: path.as_ref(), what: "user data", bytes_max: user_data::BYTES_MAX };
-    let named = |e: Error| e.within(format!("cannot use {}", file.name()));
-    let text = file.decode(&user_data::unpacked(file.read_bytes()?).map_err(named)?)?;
-    UserData { parts: vec![text.clone()], ..UserData::default() }.read().map_err(named)?;
+    let with_file_name = |e: Error| e.within(format!("cannot use {}", file.name()));
+    let bytes = user_data::unpacked(file.read_bytes()?).map_err(with_file_name)?;
+    let text = file.decode(&bytes)?;
+    // Parse the text only to validate it, while an error can still name the file.
+    UserData { parts: vec![text.clone()], ..UserData::default() }.read().map_err(with_file_name)?;
     Ok(text)
 }
 
 /// The longest chain of links that is followed.
 const LINKS_MAX: u8 = 8;
 
-/// Refuses a path that leaves a writable mount by a link. A guest may have made the link, to get any file of the caller
-/// at the next start.
+/// Fails if any host path in `spec` leaves a writable mount through a symbolic link.
+///
+/// A guest can create links in a writable mount. If the spec names a path inside that mount, the guest could replace it
+/// with a link to any of the caller's files, and would be given that file at the next start.
 pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
     let disks = spec.disks.iter().filter_map(|disk| match &disk.source {
         DiskSource::File(path) => Some(path),
@@ -88,11 +97,13 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
     });
     let fixtures = spec.fixtures.iter().map(|fixture| &fixture.host);
     let mounts = spec.mounts.iter().map(|mount| &mount.host);
-    let named: Vec<_> = spec.kernel.files().chain(disks).chain(fixtures).chain(mounts).collect();
+    let host_paths: Vec<_> =
+        spec.kernel.files().chain(disks).chain(fixtures).chain(mounts).collect();
+
     let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
     for mount in writable.filter_map(|mount| mount.host.canonicalize().ok()) {
         if let Some(link) =
-            named.iter().find_map(|path| find_escaping_link(path, &mount, LINKS_MAX))
+            host_paths.iter().find_map(|path| find_escaping_link(path, &mount, LINKS_MAX))
         {
             let message = format!(
                 "the link {} points outside the writable mount {}",
@@ -107,15 +118,25 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
     Ok(())
 }
 
-/// The link by which a path leaves a directory. The path may enter it by so many links.
-fn find_escaping_link(path: &Path, dir: &Path, links: u8) -> Option<PathBuf> {
+/// Returns a link on `path` that lies inside `dir` but resolves to something outside it. Links that lie outside `dir`
+/// are followed, up to `links_left` in a row, because they may lead into it.
+fn find_escaping_link(path: &Path, dir: &Path, links_left: u8) -> Option<PathBuf> {
     let is_inside = |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(dir));
-    // With a slash at its end the path of a link would name its target.
-    path.ancestors().map(|step| step.components().as_path()).find_map(|step| {
-        let (text, parent) = (step.read_link().ok()?, step.parent()?);
+    for ancestor in path.ancestors() {
+        // Strip any trailing slash, with which the path of a link would refer to the link's target.
+        let link = ancestor.components().as_path();
+        let Ok(target) = link.read_link() else { continue };
+        let Some(parent) = link.parent() else { continue };
+
         if is_inside(parent) {
-            return (!is_inside(step)).then(|| step.to_owned());
+            if !is_inside(link) {
+                return Some(link.to_owned());
+            }
+        } else if links_left > 0
+            && let Some(escaping) = find_escaping_link(&parent.join(target), dir, links_left - 1)
+        {
+            return Some(escaping);
         }
-        find_escaping_link(&parent.join(text), dir, links.checked_sub(1)?)
-    })
+    }
+    None
 }

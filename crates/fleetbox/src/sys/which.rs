@@ -1,10 +1,10 @@
-//! Owns finding executables on PATH. It must not run them.
+//! Finds an executable on `PATH`, like which(1).
 
 use std::path::PathBuf;
 
 use crate::base::env;
 
-/// The first executable file of that name on PATH.
+/// Returns the first executable file with this name on `PATH`.
 pub(crate) fn which(name: &str) -> Option<PathBuf> {
     let path = env::os("PATH")?;
     std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| {

@@ -1,4 +1,5 @@
-//! Tests of paths with links in them, as root and as a user. Tests that need files of two users run as root only.
+//! Tests how paths that contain links are handled, both as root and as an ordinary user. Tests that need files of two
+//! users only run as root.
 
 use std::os::unix::fs::{chown, symlink};
 
@@ -71,7 +72,8 @@ fn root_follows_the_links_of_roots_own_directories() {
 #[test]
 fn a_tree_is_removed_and_what_its_links_lead_to_stays() {
     let base = tempfile::tempdir().unwrap();
-    let (tree, outside) = (base.path().join("tree"), base.path().join("outside"));
+    let tree = base.path().join("tree");
+    let outside = base.path().join("outside");
     std::fs::create_dir_all(tree.join("a/b/c")).unwrap();
     std::fs::create_dir(&outside).unwrap();
     std::fs::write(outside.join("file"), "kept").unwrap();
