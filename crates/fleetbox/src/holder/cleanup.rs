@@ -1,32 +1,39 @@
-//! Owns removing what a dead holder left on disk. The kernel has already killed the holder's processes and removed its
-//! interfaces. It must only touch a cluster whose locks it holds.
+//! Removes what a dead holder left behind: its socket, its ephemeral VMs, half-created directories, and its interfaces
+//! in the host's network. This is called *sweeping* a cluster. The holder's processes are already dead by then.
+//!
+//! The holder sweeps as it exits, then its warden does, and later commands sweep in case both were killed. Two locks
+//! make this safe, and nothing is removed without the lock that guards it. The *cluster lock* is held by whoever
+//! creates, boots or removes members. The *holder lock* is held by a running holder, so acquiring it proves that there
+//! is none.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::model::record::VmRecord;
 use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::{GONE, HALF_MADE};
 use crate::store::{lock, optional};
 
-/// Cleans up after a holder that has ended.
+/// The warden's cleanup. `label` identifies the holder's interfaces in the host's network.
 pub(super) fn after_holder_exit(dir: &ClusterPaths, label: &str) {
-    // The warden does not write to the log any more, so errors are dropped; the next command sweeps again.
+    // The warden no longer writes to the log, so errors are dropped. The next command sweeps again.
     drop(crate::holder::net::remove_host_links(label));
     drop(sweep_if_free(dir));
 }
 
-/// Sweeps the cluster, unless another process works on it and so sweeps it itself. Returns the removed paths.
+/// Sweeps the cluster, and removes its directory if no members remain. Returns the removed paths. If another process
+/// holds either lock, this does nothing, because that process will sweep the cluster itself.
 pub(crate) fn sweep_if_free(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     // Locking a cluster that is gone would create its directory again.
     if !dir.dir().exists() {
         return Ok(Vec::new());
     }
-    // A directory that only the Go tool has used gets no lock files.
+    // The Go fleetbox shares the state directory. Do not create lock files in a cluster that only it has used.
     if !dir.lock().exists() && !crate::store::go_tool::members(dir)?.is_empty() {
         return Ok(Vec::new());
     }
+
     let Some(_cluster) = lock::try_lock(&dir.lock())? else { return Ok(Vec::new()) };
     let Some(_holder) = lock::try_lock(&dir.holder_lock())? else { return Ok(Vec::new()) };
     let mut removed = remove_leftovers(dir)?;
@@ -37,8 +44,8 @@ pub(crate) fn sweep_if_free(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-/// Removes a dead holder's socket and ephemeral members, and half-made or half-removed member directories. The
-/// caller holds the cluster's lock. What belongs to a living holder stays.
+/// Sweeps a cluster whose cluster lock the caller already holds. If a holder is running, its socket and members stay,
+/// and only half-created or half-removed member directories go.
 pub(crate) fn sweep(dir: &ClusterPaths) -> Result<()> {
     match lock::try_lock(&dir.holder_lock())? {
         Some(_holder) => remove_leftovers(dir).map(drop),
@@ -46,15 +53,17 @@ pub(crate) fn sweep(dir: &ClusterPaths) -> Result<()> {
     }
 }
 
-/// Removes the host's link to a dead holder's network: a socket that a program still has open keeps the network
-/// alive, and with it the link. A failure is only logged: a process that may not remove the link did not make it.
+/// Removes the host's interface to a dead holder's network. The kernel normally does that, but a socket that some
+/// program still has open keeps the network namespace alive, and with it the interface.
+///
+/// A failure is only logged: a process that lacks the privileges to remove the interface cannot have created it.
 fn remove_links(dir: &ClusterPaths) {
     if let Err(e) = crate::holder::net::remove_host_links(&dir.link_label()) {
         log::warn!("cannot remove the host's links to {}: {e}", dir.dir().display());
     }
 }
 
-/// Removes what a dead holder left. The caller holds both locks of the cluster.
+/// Removes what a dead holder left, and returns the removed paths. The caller must hold both locks.
 fn remove_leftovers(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     remove_links(dir);
     let mut removed = remove_half_made(dir.dir())?;
@@ -62,30 +71,34 @@ fn remove_leftovers(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
         optional::remove_file(&dir.socket())?;
         removed.push(dir.socket());
     }
-    for entry in member_dirs(dir.dir())? {
-        if remove_if_done(&MemberPaths::at(entry.clone()))? {
-            removed.push(entry);
+    for member_dir in member_dirs(dir.dir())? {
+        if remove_if_done(&MemberPaths::at(member_dir.clone()))? {
+            removed.push(member_dir);
         }
     }
     Ok(removed)
 }
 
-/// Removes a member that does not run, if it is not to outlive its VM, or if the start that made it was given up.
-/// Returns whether it did. The caller holds the cluster's lock.
+/// Removes a stopped member if it is ephemeral, or if the start that created it was abandoned. Returns whether it was
+/// removed. The caller must hold the cluster lock.
 pub(super) fn remove_if_done(member: &MemberPaths) -> Result<bool> {
     let is_ephemeral = matches!(VmRecord::read(member), Ok(Some(record)) if record.ephemeral);
-    let unfinished = member.unfinished();
-    let is_given_up =
-        || Ok::<_, Error>(unfinished.exists() && lock::try_lock(&unfinished)?.is_some());
-    let is_done = is_ephemeral || is_given_up()?;
-    if is_done {
+    let should_remove = is_ephemeral || is_start_abandoned(member)?;
+    if should_remove {
         optional::remove_whole_dir(member.dir())?;
     }
-    Ok(is_done)
+    Ok(should_remove)
 }
 
-/// Removes the directory of a cluster that has neither members nor a living holder (whose warden would remove it).
-/// The caller holds the cluster's lock.
+/// Whether the process that was starting this member died or gave up. That process locks a marker file until all the
+/// members that it starts are up, so a marker that exists but is not locked was abandoned.
+fn is_start_abandoned(member: &MemberPaths) -> Result<bool> {
+    let marker = member.unfinished();
+    Ok(marker.exists() && lock::try_lock(&marker)?.is_some())
+}
+
+/// Removes a cluster's directory if it has no members and no running holder. A running holder's warden will remove it
+/// later. The caller must hold the cluster lock.
 pub(crate) fn remove_if_empty(dir: &ClusterPaths) -> Result<()> {
     if !has_no_members(dir)? {
         return Ok(());
@@ -96,15 +109,16 @@ pub(crate) fn remove_if_empty(dir: &ClusterPaths) -> Result<()> {
     }
 }
 
-/// Removes what is half-made or half-removed in a directory of clusters or members. The caller holds the cluster's lock
-/// for the latter.
+/// Removes the subdirectories of `dir` whose creation or removal was interrupted, and returns their paths. Both
+/// operations go through a rename, so these are recognizable by their temporary names. If `dir` is a cluster's
+/// directory, the caller must hold the cluster lock.
 pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for entry in optional::entries(dir)? {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        let half_made = name.starts_with(HALF_MADE) || name.starts_with(GONE);
-        if half_made && entry.file_type().is_ok_and(|t| t.is_dir()) {
+        let has_temporary_name = name.starts_with(HALF_MADE) || name.starts_with(GONE);
+        if has_temporary_name && entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
             let path = entry.path();
             optional::remove_dir(&path)?;
             removed.push(path);
@@ -113,11 +127,11 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-/// Whether the cluster's directory has only files of its own, whose names have a dot. What a user put in a member's
-/// place, such as a link, is left alone.
+/// Whether the directory contains only the cluster's own files. Their names always contain a dot, and VM names never
+/// do. Going by name also protects anything that a user has put in a member's place, such as a link.
 fn has_no_members(dir: &ClusterPaths) -> Result<bool> {
-    let is_own = |name: OsString| name.as_encoded_bytes().contains(&b'.');
-    Ok(optional::entries(dir.dir())?.into_iter().all(|entry| is_own(entry.file_name())))
+    let is_cluster_file = |name: OsString| name.as_encoded_bytes().contains(&b'.');
+    Ok(optional::entries(dir.dir())?.into_iter().all(|entry| is_cluster_file(entry.file_name())))
 }
 
 /// The member directories of a cluster.

@@ -1,11 +1,13 @@
-//! Owns the hook that runs before `main` of every executable that links this library, and that becomes the holder if
-//! the executable was re-executed as one. It must not decide whether it was: `sys::reexec` does.
+//! The hook that runs before `main` in every executable that links this library.
+//!
+//! fleetbox starts a holder by re-executing the current program, which may be any test binary. If `sys::reexec` finds
+//! that this process was started that way, the hook takes over and `main` never runs. Otherwise it returns immediately.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::sys::reexec;
 
-/// Set by the hook. It is in the hook's file so that a linker keeps both or neither.
+/// Set by the hook. It is defined in the same file so that the linker keeps either both or neither.
 static HOOKED: AtomicBool = AtomicBool::new(false);
 
 ctor::declarative::ctor! {
@@ -18,7 +20,7 @@ ctor::declarative::ctor! {
     }
 }
 
-/// Whether this executable has the hook, and so can be its own holder.
+/// Whether the hook ran in this process. Only then can this executable be re-executed as a holder.
 pub(crate) fn hooked() -> bool {
     HOOKED.load(Ordering::Relaxed)
 }

@@ -1,5 +1,5 @@
-//! Owns how a holder's log is written: one line with a time for each record of this library, to standard error, which
-//! is `holder.log`. It must not decide what is logged.
+//! The holder's logger. It writes each of this library's log records as one timestamped line to standard error, which
+//! is redirected to `holder.log`.
 
 use std::io::Write;
 use std::time::SystemTime;
@@ -26,9 +26,11 @@ impl Log for HolderLogger {
             return;
         }
         let time = humantime::format_rfc3339_micros(SystemTime::now());
-        let (level, target) = (record.level(), record.target());
-        // One write for each line, so that lines do not mix. There is nobody to report a full disk to.
+        let level = record.level();
+        let target = record.target();
+        // Format the whole line first and write it at once, so that concurrent lines do not interleave.
         let line = format!("{time} {level:>5} {target}: {}\n", record.args());
+        // There is nowhere to report a failure, such as a full disk.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
     }
 

@@ -1,5 +1,5 @@
-//! Owns the functions of `privileges.rs` for systems without capabilities. There a holder has the rights of its user, and
-//! nothing to give up.
+//! The stand-in for `privileges.rs` on systems without Linux capabilities. There a holder simply has its user's
+//! permissions and nothing to drop, so all four functions do nothing.
 
 use crate::base::error::Result;
 

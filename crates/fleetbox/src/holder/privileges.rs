@@ -1,21 +1,22 @@
-//! Owns which privileges the processes and threads of a holder keep. It must not use them.
+//! Drops the Linux capabilities that the holder and its warden do not need. Capabilities are per thread, and a new
+//! thread inherits its creator's, so each thread drops what it can once it has started those that need more.
 //!
-//! | who | keeps | for |
+//! | Who | Keeps | In order to |
 //! |---|---|---|
-//! | thread `network` | all below | taps, bridge and rules of the cluster's network |
-//! | the holder's other threads | [`HOLDER`] | VMMs' namespaces and users, files of a VM, low ports |
-//! | the holder's first thread | nothing | it only waits |
-//! | warden | [`WARDEN`] | killing and removing what a dead holder left |
+//! | the holder's `network` thread | [`NETWORK`] | manage the cluster's taps, bridge and rules |
+//! | the holder's main thread | nothing | wait for the runtime thread |
+//! | the holder's other threads | [`HOLDER`] | give VMMs namespaces and users, access their files, and bind low ports |
+//! | the warden | [`WARDEN`] | kill and remove what a dead holder left |
 //!
-//! Without root these are rights in the holder's own user namespace, and none on the host.
+//! If fleetbox does not run as root, these capabilities only apply in the holder's own user namespace, not on the host.
 
 use rustix::thread::CapabilitySet;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::linux::{capability, confine};
 
-/// These allow giving files to VMMs' users and still reading them, killing those users' processes, switching to
-/// those users, making namespaces and a VMM's own `/dev/kvm`, and listening on a low port.
+/// What the holder needs to give files to the VMMs' users and still read them, switch to those users, kill their
+/// processes, create namespaces and a VMM's private `/dev/kvm`, and listen on a low port.
 const HOLDER: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
@@ -32,17 +33,19 @@ const WARDEN: CapabilitySet = CapabilitySet::DAC_OVERRIDE
     .union(CapabilitySet::KILL)
     .union(CapabilitySet::NET_ADMIN);
 
-/// Limits the holder's process before it has threads. The thread `network` needs the most of all of them.
+/// Limits the holder while it still has one thread. It keeps [`NETWORK`], the largest set that any of its threads
+/// needs.
 pub(super) fn limit_holder() -> Result<()> {
     keep(NETWORK, NETWORK)
 }
 
-/// Limits the thread that starts all threads but `network`, once the network is set up.
+/// Limits the thread that runs the async runtime, once it has started the `network` thread. All later threads inherit
+/// the result.
 pub(super) fn limit_runtime_thread() -> Result<()> {
     keep(NETWORK, HOLDER)
 }
 
-/// Limits the holder's first thread, which only waits for the others.
+/// Limits the holder's main thread, which only waits for the runtime thread.
 pub(super) fn limit_main_thread() -> Result<()> {
     keep(NETWORK, CapabilitySet::empty())
 }
@@ -51,8 +54,8 @@ pub(super) fn limit_warden() -> Result<()> {
     keep(WARDEN, WARDEN)
 }
 
-/// Gives up all other privileges. `bounding` limits every program that is run; `kept` stays with this thread and with
-/// the threads it starts.
+/// Drops all other capabilities. `bounding` limits what any program run from this thread can have. `kept` stays with
+/// this thread and the threads that it starts.
 fn keep(bounding: CapabilitySet, kept: CapabilitySet) -> Result<()> {
     confine::no_new_privileges()
         .and_then(|()| capability::drop_bounding(bounding))

@@ -1,5 +1,10 @@
-//! Owns what the holder does for each request, and the connections that last: holds, and connections on which a fault,
-//! an outage or a capture lasts until the caller ends its side. It must not accept connections.
+//! Carries out one control request by calling [`HolderState`]. `server.rs` accepts the connection and sends the final
+//! reply.
+//!
+//! Most requests finish right away. Others *last* as long as their connection, such as a hold, a fault, an
+//! outage or a capture. For these, the holder starts the effect, sends a first reply, waits for the caller to hang up,
+//! and then ends the effect. A caller that crashes therefore leaves no fault behind. [`wait_for_hangup`] is the common
+//! piece.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -19,20 +24,21 @@ use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 use crate::sys::{fd, system};
 
-/// Does what the request asks. A connection that lasts is served here until its end. Returns the reply, and the socket
-/// that goes with it; `None` means that the connection is closed without a reply.
+/// Carries out a request, and for a lasting one only returns when it is over. Returns the final reply and the socket to
+/// attach to it, or `None` if the connection should be closed without another reply.
 pub(super) async fn answer(
     request: Request,
     frames: &mut Frames,
     state: &Arc<HolderState>,
 ) -> Result<Option<(Reply, Option<OwnedFd>)>> {
-    let (mut reply, mut socket) = (Reply::Done, None);
+    let mut reply = Reply::Done;
+    let mut socket = None;
     match request {
         Request::Open { .. } => {
             return Err(Error::new(ErrorKind::ProtocolMismatch, "the holder is already open"));
         }
         Request::Hold { vm } => {
-            // Closing the connection tells the caller that the holder is exiting.
+            // An exiting holder grants no hold. Closing the connection without a reply tells the caller so.
             if let Some(holding) = state.hold(vm) {
                 hold(frames, state, holding).await;
             }
@@ -57,11 +63,12 @@ pub(super) async fn answer(
             state.withdraw(&vm, &ports).await;
         }
         Request::Outage { vm, outage } => {
-            let away = state.begin_outage(&vm, outage).await?;
-            serve_outages(frames, state, vec![(vm, away)]).await?;
+            let outage_state = state.begin_outage(&vm, outage).await?;
+            serve_outages(frames, state, vec![(vm, outage_state)]).await?;
         }
         Request::PowerCut { vms, seed, lasts } => {
-            serve_outages(frames, state, state.cut_power(&vms, seed, lasts).await?).await?;
+            let outages = state.cut_power(&vms, seed, lasts).await?;
+            serve_outages(frames, state, outages).await?;
         }
         Request::StallFlush { vms, aim } => {
             serve_flush_stall(frames, state, &vms, aim).await?;
@@ -74,19 +81,23 @@ pub(super) async fn answer(
             );
         }
         Request::Record { vm, disk, bytes_max } => {
-            let ended = state
+            let finished = state
                 .durable_disk(&vm, &disk)?
                 .record(take_attached_fd(frames)?.into(), bytes_max)
                 .await?;
             frames.send(&Reply::Done, None).await?;
-            let mut process = None;
+            let mut caller_exit = None;
             tokio::select! {
-                () = wait_for_hangup(frames, &mut process) => return Ok(None),
-                ended = ended => reply = Reply::Recorded { entries: ended.map_err(|_| Error::not_running(vm.as_str()))?? },
+                () = wait_for_hangup(frames, &mut caller_exit) => return Ok(None),
+                received = finished => {
+                    // If the disk goes away without sending a result, its VM has stopped.
+                    let result = received.map_err(|_| Error::not_running(vm.as_str()))?;
+                    reply = Reply::Recorded { entries: result? };
+                }
             }
         }
         Request::Capture { vm, network } => {
-            reply = capture(frames, state, (vm.as_ref(), network.as_ref())).await?;
+            reply = capture(frames, state, vm.as_ref(), network.as_ref()).await?;
         }
         Request::Act { vm, action } => act(state, &vm, action).await?,
         Request::Boot { plan } => state.boot(*plan).await?,
@@ -106,6 +117,8 @@ pub(super) async fn answer(
         Request::SaveEarly { members } => {
             state.savable(&members)?;
             frames.send(&Reply::Done, None).await?;
+            // The save can begin while the caller is still preparing the guests. The caller sends `true` when they are
+            // ready, or closes the connection to cancel.
             let prepared = async { matches!(frames.receive().await, Ok(Some(true))) };
             reply = Reply::Saved(state.save(members, Some(Box::pin(prepared))).await?);
         }
@@ -114,6 +127,7 @@ pub(super) async fn answer(
     Ok(Some((reply, socket)))
 }
 
+/// Takes the file descriptor that the caller attached to its request.
 fn take_attached_fd(frames: &mut Frames) -> Result<OwnedFd> {
     frames.take_fd().ok_or_else(|| {
         Error::new(ErrorKind::ProtocolMismatch, "a request arrived without its file descriptor")
@@ -146,9 +160,11 @@ async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()>
     }
 }
 
-/// Sends the ends of members on a hold connection until the peer closes it.
+/// Keeps a hold, which keeps the holder alive, until the caller hangs up. Meanwhile it sends the caller an event
+/// whenever a member stops.
 pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: HoldGuard) {
-    let (mut ends, mut process) = (state.ends.subscribe(), None);
+    let mut ends = state.ends.subscribe();
+    let mut caller_exit = None;
     if frames.send(&Reply::Done, None).await.is_err() {
         return;
     }
@@ -163,42 +179,50 @@ pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: Hold
                 Err(tokio::sync::broadcast::error::RecvError::Lagged(_)) => {}
                 Err(tokio::sync::broadcast::error::RecvError::Closed) => break,
             },
-            () = wait_for_hangup(frames, &mut process) => break,
+            () = wait_for_hangup(frames, &mut caller_exit) => break,
         }
     }
     drop(holding);
 }
 
-/// Waits until the caller ends its side of the connection, or its process ends: a process that it forked may still have
-/// the connection. The caller may send a descriptor of its process, which is kept in `process`, and nothing else.
-async fn wait_for_hangup(frames: &mut Frames, process: &mut Option<AsyncFd<OwnedFd>>) {
-    if process.is_none()
-        && let Ok(Some(end)) = system::process::peer_exit_fd(AsFd::as_fd(frames))
+/// Waits until the caller closes its side of the connection, or its process exits.
+///
+/// End-of-file alone is not enough, because a child that the caller forked may keep the connection open after the
+/// caller has died. So this also watches `caller_exit`, a descriptor that becomes readable when the caller exits. On
+/// macOS the holder creates it from the socket. On Linux the caller sends it, and may send nothing else.
+///
+/// `caller_exit` is a parameter because it arrives only once, and must survive when `select!` cancels this future or
+/// the function is called again.
+async fn wait_for_hangup(frames: &mut Frames, caller_exit: &mut Option<AsyncFd<OwnedFd>>) {
+    if caller_exit.is_none()
+        && let Ok(Some(exit_fd)) = system::process::peer_exit_fd(AsFd::as_fd(frames))
     {
-        *process = fd::waited_for(end).ok();
+        *caller_exit = fd::waited_for(exit_fd).ok();
     }
     loop {
-        let ended = async {
-            match process.as_ref() {
-                Some(process) => drop(process.readable().await),
+        let exited = async {
+            match caller_exit.as_ref() {
+                Some(exit_fd) => drop(exit_fd.readable().await),
                 None => std::future::pending::<()>().await,
             }
         };
         tokio::select! {
-            () = ended => return,
-            said = frames.receive::<serde_json::Value>() => {
-                if !matches!(said, Ok(Some(_))) {
+            () = exited => return,
+            received = frames.receive::<serde_json::Value>() => {
+                let is_open = matches!(received, Ok(Some(_)));
+                if !is_open {
                     return;
                 }
             }
         }
-        if let Some(end) = frames.take_fd() {
-            *process = fd::waited_for(end).ok();
+        // The content of the message does not matter, only the descriptor attached to it.
+        if let Some(exit_fd) = frames.take_fd() {
+            *caller_exit = fd::waited_for(exit_fd).ok();
         }
     }
 }
 
-/// Breaks the network or a disk until the caller closes the connection.
+/// Injects a network or disk fault, and heals it when the caller hangs up, unless the caller has asked to keep it.
 async fn serve_fault(
     frames: &mut Frames,
     state: &Arc<HolderState>,
@@ -213,30 +237,33 @@ async fn serve_fault(
     Ok(())
 }
 
+/// Arms each durable disk of `vms` to stall at the flush that `aim` selects. The first reply says that the disks are
+/// armed, and the second that one has stalled. Dropping `stalls` releases the disks when the caller hangs up.
 async fn serve_flush_stall(
     frames: &mut Frames,
     state: &HolderState,
     vms: &[Name],
     aim: FlushAim,
 ) -> Result<()> {
-    let sprung = Arc::new(Notify::new());
+    let stalled = Arc::new(Notify::new());
     let mut stalls = Vec::new();
     for vm in vms {
         for disk in state.durable_disks(vm)? {
-            stalls.push(disk.stall_at(aim, Arc::clone(&sprung)).map_err(|e| e.vm(vm.as_str()))?);
+            stalls.push(disk.stall_at(aim, Arc::clone(&stalled)).map_err(|e| e.vm(vm.as_str()))?);
         }
     }
     frames.send(&Reply::Done, None).await?;
-    let mut process = None;
+    let mut caller_exit = None;
     tokio::select! {
-        () = wait_for_hangup(frames, &mut process) => return Ok(()),
-        () = sprung.notified() => frames.send(&Reply::Done, None).await?,
+        () = wait_for_hangup(frames, &mut caller_exit) => return Ok(()),
+        () = stalled.notified() => frames.send(&Reply::Done, None).await?,
     }
-    wait_for_hangup(frames, &mut process).await;
+    wait_for_hangup(frames, &mut caller_exit).await;
     Ok(())
 }
 
-/// Ends the outages when the caller ends its side of the connection.
+/// Waits for the caller to hang up, and then ends the outages (pauses or power cuts). It tries to end all of them even
+/// if one fails, and returns the first error.
 async fn serve_outages(
     frames: &mut Frames,
     state: &Arc<HolderState>,
@@ -246,34 +273,36 @@ async fn serve_outages(
         wait_for_hangup(frames, &mut None).await;
     }
     let mut outcome = Ok(());
-    for (vm, away) in outages {
-        let ended = state.end_outage(&vm, away).await;
-        // The caller may not read the reply any more.
-        outcome = outcome.and(ended.inspect_err(|error| {
+    for (vm, outage_state) in outages {
+        if let Err(error) = state.end_outage(&vm, outage_state).await {
+            // Log the error too, because the caller may no longer read the reply.
             log::warn!("cannot end the outage of {vm}: {}", error.report());
-        }));
+            outcome = outcome.and(Err(error));
+        }
     }
     outcome
 }
 
-/// Captures frames until the caller ends its side of the connection. Returns the counts.
+/// Captures network frames into the attached file until the caller hangs up or writing fails. The reply contains the
+/// number of captured and lost frames.
 async fn capture(
     frames: &mut Frames,
     state: &HolderState,
-    place: (Option<&Name>, Option<&Name>),
+    vm: Option<&Name>,
+    network: Option<&Name>,
 ) -> Result<Reply> {
-    let mut capture = state.capture(place, take_attached_fd(frames)?).await?;
-    let mut process = None;
-    let failed = match frames.send(&Reply::Done, None).await {
+    let mut capture = state.capture((vm, network), take_attached_fd(frames)?).await?;
+    let mut caller_exit = None;
+    let write_error = match frames.send(&Reply::Done, None).await {
         Ok(()) => tokio::select! {
-            () = wait_for_hangup(frames, &mut process) => None,
-            failed = capture.failed() => Some(failed),
+            () = wait_for_hangup(frames, &mut caller_exit) => None,
+            error = capture.failed() => Some(error),
         },
         Err(_) => None,
     };
-    let outcome = match failed {
+    let outcome = match write_error {
         None => capture.stop().await,
-        Some(failed) => Err(failed),
+        Some(error) => Err(error),
     };
     let CaptureTotals { frames, lost } =
         outcome.map_err(|e| Error::new(ErrorKind::Io, "cannot write the capture").source(e))?;

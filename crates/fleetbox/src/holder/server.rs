@@ -1,5 +1,8 @@
-//! Owns the holder's socket: who may connect, reading a request, sending the reply, and when the holder exits. It must
-//! not carry out requests itself.
+//! The holder's main loop. It accepts connections on the control socket, checks who is connecting, reads one request
+//! from each, and sends the reply. `request.rs` carries out the requests.
+//!
+//! A caller keeps the holder alive by keeping a connection open, which is called a *hold*. The loop ends when no holds
+//! and no detached VMs remain, or on a `Close` request or SIGTERM. The holder then kills its VMs and cleans up.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -24,38 +27,42 @@ use crate::store::paths::ClusterPaths;
 use crate::sys::nofollow;
 use crate::sys::process::exited_child;
 
-/// How long a dead child of the holder may stay a zombie before the holder reaps it as an orphan that pid 1 inherited:
-/// tokio reaps its own children at once.
+/// How long a child may stay a zombie before [`reap_orphans`] treats it as an orphan.
 const ORPHAN_GRACE: Duration = Duration::from_secs(1);
-/// How long a holder waits before it exits, so that replies on their way arrive.
+/// How long the holder waits before exiting, so that replies in progress still reach their callers.
 const EXIT_DELAY: Duration = Duration::from_millis(200);
 
-/// Serves until the holder's life is over, then kills its VMs.
+/// Serves requests until the holder is no longer needed, then kills its VMs. `caller` is the connection to the process
+/// that started the holder.
 pub(super) async fn serve(
     dir: &ClusterPaths,
     label: String,
-    ready: HolderParts,
+    parts: HolderParts,
     caller: std::os::unix::net::UnixStream,
 ) -> Result<()> {
-    let HolderParts { lock, listener, network, requests, timeline } = ready;
+    let HolderParts { lock, listener, network, requests, timeline } = parts;
     let internal = |e| Error::new(ErrorKind::Internal, "cannot start serving requests").source(e);
+
     let names = MemberAddresses::default();
     let budgets = Budgets::of(descriptor_limit());
     let incoming = budgets.incoming.clone();
     let state = HolderState::new(dir.clone(), label, network, names.clone(), incoming, timeline);
     spawn_gateway_service(requests, names, state.rules.subscribe(), &budgets);
+
     let listener = UnixListener::from_std(listener).map_err(internal)?;
     caller.set_nonblocking(true).map_err(internal)?;
     let mut caller = Frames::new(UnixStream::from_std(caller).map_err(internal)?);
     task::spawn(reap_orphans());
     let mut keep_alive = state.keep_alive.subscribe();
     let mut terminate = signal(SignalKind::terminate()).map_err(internal)?;
-    // The connection of the process that started this holder holds it from the start.
+
+    // The first caller's connection is a hold from the start. Without one, the loop below would end immediately.
     if let Some(holding) = state.hold(None) {
         let state = state.clone();
         task::spawn(async move { request::hold(&mut caller, &state, holding).await });
     }
     log::info!("holds {}", dir.dir().display());
+
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -71,8 +78,10 @@ pub(super) async fn serve(
             _ = terminate.recv() => break,
         }
     }
+
     log::info!("exiting");
-    // From here on no new caller finds this holder, and a caller that just did cannot hold it any more.
+    // Stop being reachable before killing anything. New callers no longer find this holder, and one that has just
+    // connected can no longer get a hold.
     state.close();
     drop(listener);
     drop(nofollow::remove_file(&dir.socket()));
@@ -80,8 +89,10 @@ pub(super) async fn serve(
     state.leave_host().await;
     state.note(None, TimelineEvent::HolderEnded);
     tokio::time::sleep(EXIT_DELAY).await;
-    // The warden does the same afterwards, unless it was killed. The lock is free before, so that of this process and one
-    // that removes the last member the later one finds both locks free.
+
+    // The warden also sweeps afterwards, but it may have been killed. A sweep needs both the cluster lock and the
+    // holder lock, and another process may be removing the last member right now. Releasing the holder lock first
+    // ensures that whichever of the two comes later finds both locks free.
     drop(lock);
     if let Err(e) = cleanup::sweep_if_free(dir) {
         log::warn!("cannot remove what is left: {}", e.report());
@@ -89,11 +100,12 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// How many descriptors this process may have.
+/// How many descriptors this process may have open.
 fn descriptor_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
+/// Starts the task that answers the guests' DNS queries and makes their outbound connections.
 fn spawn_gateway_service(
     requests: GatewayRequests,
     names: MemberAddresses,
@@ -111,31 +123,38 @@ fn spawn_gateway_service(
     task::spawn(net::serve_gateway(requests, proxy));
 }
 
+/// Reaps the orphaned processes that the holder inherits as PID 1.
 async fn reap_orphans() {
     let Ok(mut children) = signal(SignalKind::child()) else { return };
     while children.recv().await.is_some() {
         while let Some(pid) = exited_child() {
+            // This may be one of tokio's own children, such as a VMM, and reaping it here would steal its exit status.
+            // tokio reaps those promptly, so a zombie that is still there after a pause is an orphan.
             tokio::time::sleep(ORPHAN_GRACE).await;
             if exited_child() == Some(pid) {
-                // It may be reaped already, which is as good.
+                // This fails if the process was reaped meanwhile, which is fine.
                 let _ = waitpid(Some(pid), WaitOptions::NOHANG);
             }
         }
     }
 }
 
+/// Reads one request from a connection, carries it out, and sends the reply.
 async fn serve_connection(mut frames: Frames, state: Arc<HolderState>) {
-    // In a user namespace only this process's own user maps to its id.
-    let own = rustix::process::geteuid().as_raw();
-    if frames.peer_uid().ok() != Some(own) {
+    // Only the holder's own user may connect. The check also works in a user namespace, where no other user maps to the
+    // holder's uid.
+    let own_uid = rustix::process::geteuid().as_raw();
+    if frames.peer_uid().ok() != Some(own_uid) {
         return;
     }
-    let said = match tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive()).await {
-        Ok(Ok(Some(said))) => super::parse_envelope(&said),
+
+    let parsed = match tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive()).await {
+        Ok(Ok(Some(message))) => super::parse_envelope(&message),
         Ok(Err(e)) => Err(super::malformed_request_error(e)),
+        // The caller closed the connection, or sent nothing in time.
         Ok(Ok(None)) | Err(_) => return,
     };
-    let answered = match said {
+    let answered = match parsed {
         Ok(envelope) => request::answer(envelope.request, &mut frames, &state).await,
         Err(error) => Err(error),
     };
@@ -144,10 +163,12 @@ async fn serve_connection(mut frames: Frames, state: Arc<HolderState>) {
         Ok(None) => return,
         Err(error) => (Reply::Error(WireError::from(&error)), None),
     };
+
     if let Err(e) = frames.send(&reply, fd.as_ref().map(AsFd::as_fd)).await {
         log::debug!("a caller left before its reply: {e}");
     } else if fd.is_some() && crate::sys::system::sockets::SENT_SOCKET_NEEDS_OWNER {
-        // The caller closes the connection when it has the socket.
+        // macOS may discard a socket that only a message in flight refers to. Keep `fd` open until the caller closes
+        // the connection, which it does once it has received the socket.
         drop(tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive::<()>()).await);
     }
 }

@@ -1,9 +1,9 @@
-//! Owns the warden: the process that starts a holder, waits for its end, kills what it started and removes what it left on
-//! disk. It must not run VMs.
+//! The warden is the holder's parent process. It starts the holder, waits for it to exit, and removes what it left
+//! behind, so that even a holder that is killed with SIGKILL leaks nothing. The warden runs no VMs itself.
 //!
-//! With namespaces the warden forks the holder, and the kernel kills the holder's processes. Without them the warden
-//! starts the executable a second time, because after a fork some systems allow little but that, and the holder leads a
-//! process group that the warden kills.
+//! With namespaces, the warden forks the holder as PID 1 of a PID namespace, and the kernel kills the holder's
+//! processes when it dies. Without them, the holder leads a process group, which the warden kills. In that case the
+//! warden re-executes the program instead of just forking, because some systems allow little but exec after a fork.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -24,29 +24,31 @@ use crate::sys::process::{self, Forked, StepError};
 use crate::sys::reexec::{self, Role};
 use crate::sys::system::{self, namespace};
 
-/// The opening message is a few hundred bytes.
+/// A generous limit for the `Open` request, which is a few hundred bytes long.
 const OPEN_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
-/// What the first message asks for.
+/// The settings of a holder, taken from the `Open` request that is the first message on the control connection.
 pub(super) struct HolderConfig {
     pub dir: ClusterPaths,
     pub network: NetworkKind,
-    /// By this the warden finds what a dead holder left in the host's network.
+    /// Tags the interfaces that the holder adds to the host's network, so that the warden can find and remove them.
     pub label: String,
+    /// When this process began to read the request, for timings in the log.
     pub started: Instant,
-    /// The connection to the process that wants the holder, if a warden passed it on.
+    /// The caller's connection, if a warden attached it to the request.
     caller: Option<UnixStream>,
 }
 
 impl HolderConfig {
-    /// Reads the opening message. The caller sends nothing else before it has the reply.
+    /// Reads the `Open` request. The caller sends nothing else until it gets the reply, so no later message can be
+    /// consumed by accident.
     pub(super) fn read(control: &UnixStream) -> Result<Self> {
         let started = Instant::now();
         let (line, caller) = read_line(control).map_err(|e| {
             Error::new(ErrorKind::HolderUnavailable, "cannot read the first request").source(e)
         })?;
-        let said = json::from_slice(&line).map_err(malformed_request_error)?;
-        match parse_envelope(&said)?.request {
+        let message = json::from_slice(&line).map_err(malformed_request_error)?;
+        match parse_envelope(&message)?.request {
             Request::Open { dir, network } => {
                 let dir = ClusterPaths::at(dir);
                 let label = format!("{}{}", dir.link_label(), std::process::id());
@@ -60,37 +62,41 @@ impl HolderConfig {
     }
 }
 
-/// Reads a line and the descriptor that came with it.
+/// Reads one line, and the socket that was attached to it, if any.
 fn read_line(control: &UnixStream) -> io::Result<(Vec<u8>, Option<UnixStream>)> {
     control.set_read_timeout(Some(timeouts::HOLDER_REQUEST))?;
-    let (mut line, mut passed) = (Vec::new(), None);
+    let mut line = Vec::new();
+    let mut passed = None;
     while line.last() != Some(&b'\n') {
-        let mut part = [0; 4096];
-        let (length, fd) = fd::receive(control.as_fd(), &mut part)?;
+        let mut chunk = [0; 4096];
+        let (length, fd) = fd::receive(control.as_fd(), &mut chunk)?;
         if length == 0 || line.len() > OPEN_REQUEST_BYTES_MAX {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        line.extend_from_slice(&part[..length]);
+        line.extend_from_slice(&chunk[..length]);
         passed = passed.or(fd);
     }
     control.set_read_timeout(None)?;
     Ok((line, passed.map(UnixStream::from)))
 }
 
-/// What this process is after the holder has been started.
+/// Which of the two processes this is, once the holder has been started.
 pub(super) enum StartOutcome {
     Warden(Warden),
-    /// With the caller's connection, if it is not the one that the opening message came by.
+    /// The second field is the caller's connection, if the warden passed it on. After a fork it is `None`, because the
+    /// inherited control connection already leads to the caller.
     Holder(HolderConfig, Option<UnixStream>),
 }
 
-/// Starts the holder. A fork returns in both processes.
+/// Starts the holder. If it does so by forking, it returns in both processes.
 pub(super) fn start_holder(config: HolderConfig, control: &UnixStream) -> Result<StartOutcome> {
-    // A switch needs no namespace.
+    // The userspace switch works without namespaces. The kernel network does not, so it goes on to fail below with an
+    // error that explains the fix.
     if config.network == NetworkKind::Switch && !namespace::is_usable() {
         let holder = spawn_holder_process(&config, control).map_err(holder_start_error)?;
         return Ok(StartOutcome::Warden(Warden { config, holder, holder_leads_group: true }));
     }
+
     namespace::enter().map_err(|e| namespace_error(&e))?;
     Ok(match process::fork().map_err(holder_start_error)? {
         Forked::Parent(holder) => {
@@ -104,13 +110,14 @@ fn holder_start_error(source: io::Error) -> Error {
     Error::new(ErrorKind::HostUnsupported, "cannot start the holder process").source(source)
 }
 
-/// Starts this executable as the holder, and passes the caller's connection on to it.
+/// Re-executes this program as the holder, and sends it the `Open` request with the caller's connection attached.
 fn spawn_holder_process(config: &HolderConfig, control: &UnixStream) -> io::Result<Pid> {
     let name = config.dir.dir().file_name().unwrap_or_default().to_string_lossy();
     let title = format!("fleetbox-holder {name}");
     let log = io::stderr().as_fd().try_clone_to_owned()?;
     let executable = system::process::own_executable();
     let (child, socket) = reexec::spawn(&executable, Role::Holder, &title, log)?;
+
     let request = Request::Open { dir: config.dir.dir().to_owned(), network: config.network };
     let mut line = json::to_vec(&Envelope::new(request))?;
     line.push(b'\n');
@@ -118,15 +125,17 @@ fn spawn_holder_process(config: &HolderConfig, control: &UnixStream) -> io::Resu
     if sent < line.len() {
         return Err(io::ErrorKind::WriteZero.into());
     }
-    // The holder closes its end when it has the connection. Before that, macOS would refuse it any option of a socket whose
-    // peer is gone. A holder that is late or dead is its caller's to report.
+
+    // Keep our end open until the holder closes its own, which it does once it has the caller's connection. The holder
+    // sets timeouts on this socket, and macOS refuses to set any option on a socket whose peer is gone. Errors are
+    // ignored, because the caller reports a holder that is late or dead.
     if socket.set_read_timeout(Some(timeouts::HOLDER_REQUEST)).is_ok() {
         drop(io::copy(&mut &socket, &mut io::sink()));
     }
     Ok(Pid::from_child(&child))
 }
 
-/// Becomes the holder that a warden has started in a process of its own.
+/// The other side of [`spawn_holder_process`]: takes the caller's connection that the warden sent.
 pub(super) fn become_holder(mut config: HolderConfig) -> Result<StartOutcome> {
     match config.caller.take() {
         Some(caller) => Ok(StartOutcome::Holder(config, Some(caller))),
@@ -137,18 +146,18 @@ pub(super) fn become_holder(mut config: HolderConfig) -> Result<StartOutcome> {
     }
 }
 
-/// A warden whose holder runs.
+/// A warden whose holder has been started.
 pub(super) struct Warden {
     config: HolderConfig,
     holder: Pid,
-    /// Whether the holder leads a process group, which ends with it.
+    /// Whether the holder leads a process group that the warden must kill, because it has no PID namespace.
     holder_leads_group: bool,
 }
 
 impl Warden {
     /// Waits until the holder exits or dies, and then cleans up.
     pub(super) fn wait(self) {
-        // If this fails, the warden may lack rights to remove things; the next command removes them.
+        // Carry on after a failure. If the warden then cannot remove something, the next command will.
         drop(privileges::limit_warden());
         if self.holder_leads_group {
             process::await_group_leader(self.holder);
@@ -159,11 +168,11 @@ impl Warden {
     }
 }
 
-/// The error for a kernel or policy that forbids the namespaces (`user_namespaces(7)`), with the fix.
+/// Explains why the kernel or a security policy refused the namespaces (`user_namespaces(7)`), and how to allow them.
 fn namespace_error(failed: &StepError) -> Error {
     let error = Error::new(ErrorKind::HostUnsupported, format!("cannot {}", failed.step));
     match failed.source.raw_os_error() {
-        // The usual text of ENOSPC is about a full disk and would mislead here.
+        // Here ENOSPC means that a namespace limit was reached. Its usual message, about a full disk, would mislead.
         Some(libc::ENOSPC) if let Some(limit) = failed.limit => {
             return error
                 .hint(format!("raise the limit: `sudo sysctl {limit}=15000`"))
