@@ -43,16 +43,16 @@ pub(super) struct ArchiveSlice {
 /// Reads a member without moving the file's position, so that several VMs can load from one archive.
 struct SliceReader<'a> {
     file: &'a File,
-    left: ArchiveSlice,
+    remaining: ArchiveSlice,
     on_read: &'a dyn Fn(u64),
 }
 
 impl Read for SliceReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let wanted = self.left.bytes.min(buffer.len() as u64) as usize;
-        let count = self.file.read_at(&mut buffer[..wanted], self.left.offset)?;
-        self.left.offset += count as u64;
-        self.left.bytes -= count as u64;
+        let wanted = self.remaining.bytes.min(buffer.len() as u64) as usize;
+        let count = self.file.read_at(&mut buffer[..wanted], self.remaining.offset)?;
+        self.remaining.offset += count as u64;
+        self.remaining.bytes -= count as u64;
         (self.on_read)(count as u64);
         Ok(count)
     }
@@ -76,7 +76,7 @@ impl ImageArchive {
         let file = uncompressed(file, cancel)?;
         let members = ArchiveMembers::list(&file)?;
         let manifest = members.manifest(arch)?;
-        let description = ImageDescription::of_config(&members.document(&manifest.config)?)?;
+        let description = ImageDescription::from_config(&members.read_json(&manifest.config)?)?;
         let layers: Vec<_> =
             manifest.layers.iter().map(|path| members.find(path)).collect::<Result<_>>()?;
         if layers.len() != description.layer_digests.len() {
@@ -92,8 +92,8 @@ impl ImageArchive {
         on_read: &'a dyn Fn(u64),
     ) -> io::Result<Box<dyn Read + 'a>> {
         let slice = self.layers[index];
-        let stored = SliceReader { file: &self.file, left: slice, on_read };
-        TarCompression::at(&self.file, slice.offset)?.decoder(stored)
+        let stored = SliceReader { file: &self.file, remaining: slice, on_read };
+        TarCompression::detect(&self.file, slice.offset)?.decoder(stored)
     }
 }
 
@@ -105,7 +105,7 @@ enum TarCompression {
 }
 
 impl TarCompression {
-    fn at(file: &File, offset: u64) -> io::Result<Self> {
+    fn detect(file: &File, offset: u64) -> io::Result<Self> {
         let mut magic = [0; 4];
         let count = file.read_at(&mut magic, offset)?;
         Ok(match magic[..count] {
@@ -130,7 +130,7 @@ impl TarCompression {
 /// `docker save | gzip` compresses the whole archive, whose members can then only be found in a decompressed copy.
 fn uncompressed(mut file: File, cancel: &Cancel) -> Result<File> {
     file.rewind()?;
-    let compression = TarCompression::at(&file, 0)?;
+    let compression = TarCompression::detect(&file, 0)?;
     if compression == TarCompression::None {
         return Ok(file);
     }
@@ -199,7 +199,7 @@ impl<'a> ArchiveMembers<'a> {
             .ok_or_else(|| damaged(&format!("it lacks {:.200}", name.escape_debug().to_string())))
     }
 
-    fn document<T: DeserializeOwned>(&self, name: &str) -> Result<T> {
+    fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<T> {
         let slice = self.find(name)?;
         if slice.bytes > DOCUMENT_BYTES_MAX {
             return Err(damaged("one of its JSON documents is larger than 4 MiB"));
@@ -211,24 +211,24 @@ impl<'a> ArchiveMembers<'a> {
 
     fn manifest(&self, arch: Arch) -> Result<ImageManifest> {
         if self.find("manifest.json").is_ok() {
-            let images: Vec<Value> = self.document("manifest.json")?;
+            let images: Vec<Value> = self.read_json("manifest.json")?;
             let image = only_image(images.iter().collect())?;
             return Ok(ImageManifest {
-                config: text(&image["Config"]),
-                layers: items(&image["Layers"]).map(text).collect(),
+                config: string_or_empty(&image["Config"]),
+                layers: array_items(&image["Layers"]).map(string_or_empty).collect(),
             });
         }
         if self.find("index.json").is_err() {
             return Err(damaged("it contains neither manifest.json nor index.json"));
         }
-        let mut document: Value = self.document("index.json")?;
+        let mut document: Value = self.read_json("index.json")?;
         for _ in 0..INDEX_DEPTH_MAX {
-            let chosen = only_image(for_platform(&document, arch))?;
-            document = self.document(&blob_path(chosen))?;
+            let chosen = only_image(entries_for_platform(&document, arch))?;
+            document = self.read_json(&blob_path(chosen))?;
             if document.get("config").is_some() {
                 return Ok(ImageManifest {
                     config: blob_path(&document["config"]),
-                    layers: items(&document["layers"]).map(blob_path).collect(),
+                    layers: array_items(&document["layers"]).map(blob_path).collect(),
                 });
             }
         }
@@ -238,15 +238,15 @@ impl<'a> ArchiveMembers<'a> {
 
 /// The entries of an index that can run on `arch`. If there are none, this is the first entry, so that the caller can
 /// report its architecture.
-fn for_platform(index: &Value, arch: Arch) -> Vec<&Value> {
+fn entries_for_platform(index: &Value, arch: Arch) -> Vec<&Value> {
     let fits = |entry: &&Value| {
         let platform = &entry["platform"];
         platform.is_null() || platform["architecture"] == arch.debian() && platform["os"] == "linux"
     };
-    let mut entries: Vec<_> = items(&index["manifests"]).filter(fits).collect();
+    let mut entries: Vec<_> = array_items(&index["manifests"]).filter(fits).collect();
     // An image with several tags is listed once for each.
     entries.dedup_by_key(|entry| entry["digest"].clone());
-    if entries.is_empty() { items(&index["manifests"]).take(1).collect() } else { entries }
+    if entries.is_empty() { array_items(&index["manifests"]).take(1).collect() } else { entries }
 }
 
 fn only_image(images: Vec<&Value>) -> Result<&Value> {
@@ -256,16 +256,16 @@ fn only_image(images: Vec<&Value>) -> Result<&Value> {
     })
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
 fn blob_path(descriptor: &Value) -> String {
-    format!("blobs/{}", text(&descriptor["digest"]).replacen(':', "/", 1))
+    format!("blobs/{}", string_or_empty(&descriptor["digest"]).replacen(':', "/", 1))
 }
 
 /// Only used as a key: no member's name ever selects a host file.

@@ -33,7 +33,7 @@ impl ResolvedContainer {
     }
 
     /// All that a snapshot of the running container depends on, which is more than the digest may cover.
-    pub(super) fn version(&self) -> Result<String> {
+    pub(super) fn cache_version(&self) -> Result<String> {
         let image = &self.image.description;
         let service = &self.spec.service;
         let scripts: Vec<_> = install::GUEST_SCRIPTS.iter().map(|script| script.text).collect();

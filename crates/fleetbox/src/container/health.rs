@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::image::ImageDescription;
-use super::settings::health_check;
+use super::settings::health_check_command;
 use super::spec::{ContainerSpec, HealthSchedule};
 use crate::api::vm::Vm;
 use crate::api::wait;
@@ -20,7 +20,7 @@ const DOCKER_DEFAULTS: HealthSchedule = HealthSchedule {
 /// A longer interval is meant for monitoring, and says nothing about the start.
 const INTERVAL_MAX: Duration = Duration::from_mins(1);
 /// How long an entrypoint script may run without opening a port, unless the start period is longer.
-const INITIALIZATION: Duration = Duration::from_mins(2);
+const INITIALIZATION_TIME_MAX: Duration = Duration::from_mins(2);
 
 /// The service's values, or else the image's, or else Docker's defaults.
 pub(super) fn schedule(spec: &ContainerSpec, image: &ImageDescription) -> HealthSchedule {
@@ -72,7 +72,7 @@ pub(super) async fn confirm_health(
     spec: &ContainerSpec,
     image: &ImageDescription,
 ) -> Result<()> {
-    if spec.is_job || health_check(spec, image).is_empty() {
+    if spec.is_job || health_check_command(spec, image).is_empty() {
         return Ok(());
     }
     let began = Instant::now();
@@ -80,7 +80,7 @@ pub(super) async fn confirm_health(
     let pause = if start_period.is_zero() { interval } else { start_interval };
     tokio::time::sleep(pause.min(INTERVAL_MAX)).await;
     // In an emulated guest, the temporary server can last for many intervals.
-    let patience = start_period.max(INITIALIZATION).min(start_timeout(spec, image));
+    let patience = start_period.max(INITIALIZATION_TIME_MAX).min(start_timeout(spec, image));
     let mut backoff = timeouts::CONDITION_POLL;
     while began.elapsed() < patience
         && vm.container().ask(&["initializing"]).await?.status.success()

@@ -85,7 +85,7 @@ impl ImageHealthCheck {
     }
 
     /// Unlike its serialization, this includes the schedule.
-    fn whole_json(&self) -> Value {
+    fn to_full_json(&self) -> Value {
         let mut whole = Value::Object(self.others.clone());
         whole["Test"] = self.test.clone().into();
         whole["Timeout"] = self.timeout_ns.into();
@@ -104,13 +104,13 @@ impl ImageDescription {
     }
 
     /// Reads an image's configuration document.
-    pub(super) fn of_config(config: &Value) -> Result<Self> {
+    pub(super) fn from_config(config: &Value) -> Result<Self> {
         let platform = [&config["os"], &config["architecture"]];
         Self::new(platform, &config["rootfs"]["diff_ids"], &config["config"])
     }
 
     /// Reads one entry of `docker image inspect` or `podman image inspect`.
-    pub(super) fn of_inspection(image: &Value) -> Result<Self> {
+    pub(super) fn from_inspect_output(image: &Value) -> Result<Self> {
         let platform = [&image["Os"], &image["Architecture"]];
         let mut description = Self::new(platform, &image["RootFS"]["Layers"], &image["Config"])?;
         // podman lists it beside the configuration.
@@ -172,8 +172,11 @@ impl ContainerImage {
             let description = archive.description.clone();
             Self { reference, description, arch, tool: None, archive: archive.into() }
         } else {
-            let tool =
-                if is_built { ImageTool::of_builds().await? } else { ImageTool::find().await? };
+            let tool = if is_built {
+                ImageTool::for_built_images().await?
+            } else {
+                ImageTool::find().await?
+            };
             let policy = if is_built { PullPolicy::Never } else { spec.service.pull_policy };
             let description = tool.describe(&reference, arch, policy, progress).await?;
             Self { reference, description, arch, tool: Some(tool), archive: OnceCell::new() }
@@ -206,7 +209,7 @@ impl ContainerImage {
             return Ok(known);
         }
         let check = self.archive(progress).await?.description.defaults.healthcheck.clone();
-        let whole = check.as_ref().map_or_default(ImageHealthCheck::whole_json);
+        let whole = check.as_ref().map_or_default(ImageHealthCheck::to_full_json);
         Engine::write_own_setup_memo(&memo, &whole)
             .unwrap_or_else(|e| log::info!("{}", e.report()));
         Ok(check)

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::load::{as_root, read_stamp, step};
+use super::load::{read_stamp, root_command, root_shell};
 use super::settings::{GuestSettings, PlacedMount, secret_path};
 use super::spec::{ContainerSpec, FileAccess, MountSource};
 use crate::api::inputs::copy_digest;
@@ -31,14 +31,14 @@ pub(super) const GUEST_SCRIPTS: [GuestScript; 4] = [
 pub(super) const UNIT: &str = container::UNIT.text;
 const UNIT_PATH: &str = "/etc/systemd/system/fleetbox-container.service";
 /// The stamp with the digest of each copied path.
-const COPIES: &str = "copies";
+const COPIES_STAMP: &str = "copies";
 
 pub(super) async fn install(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
     // The files travel on standard input, because a secret in an argument would appear in the guest's journal.
     let unpack = format!(
         "mkdir -p -m 700 {CONTAINER_DIR}/secrets && tar -xpC / --numeric-owner --no-overwrite-dir && sh {CONTROL_SCRIPT} mount_root"
     );
-    as_root(vm, "configure the container", &unpack)
+    root_shell(vm, "configure the container", &unpack)
         .stdin_bytes(guest_files(settings)?)
         .run()
         .await?;
@@ -54,7 +54,7 @@ pub(super) async fn note_changed_copies(
     if spec.copied_paths().next().is_none() {
         return Ok(());
     }
-    let stamp = read_stamp(vm, COPIES).await?;
+    let stamp = read_stamp(vm, COPIES_STAMP).await?;
     let mut digests = stamp.lines();
     for path in spec.copied_paths() {
         let state = match digests.next() {
@@ -92,7 +92,7 @@ fn guest_files(settings: &GuestSettings<'_>) -> Result<Vec<u8>> {
     add("settings", settings.variables().as_bytes(), of_root(0o600))?;
     add("containers.conf", settings.podman_configuration().as_bytes(), of_root(0o644))?;
     let digests = settings.spec.copied_paths().map(|path| copy_digest(path));
-    add(COPIES, digests.collect::<Result<Vec<_>>>()?.join("\n").as_bytes(), of_root(0o644))?;
+    add(COPIES_STAMP, digests.collect::<Result<Vec<_>>>()?.join("\n").as_bytes(), of_root(0o644))?;
     for (index, secret) in settings.spec.service.secrets.iter().enumerate() {
         let asked = FileAccess { uid: secret.uid, gid: secret.gid, mode: secret.mode };
         add(&secret_path(index), &secret.content, secret.file_access.unwrap_or(asked))?;
@@ -110,17 +110,18 @@ async fn fill_mounts(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
                     .await?;
                 // A real bind mount shows the host's owners, which decide what the container's user may read.
                 for (owner, paths) in paths_by_owner(host, path.as_ref())? {
-                    let mut chown = as_root(vm, "set a copy's owners", r#"xargs -0 chown -h "$0""#);
+                    let mut chown =
+                        root_shell(vm, "set a copy's owners", r#"xargs -0 chown -h "$0""#);
                     chown.arg(owner).stdin_bytes(paths).run().await?;
                 }
             }
             MountSource::Empty(_) => {
-                as_root(vm, "create a directory", r#"mkdir -p "$0""#).arg(path).run().await?;
+                root_shell(vm, "create a directory", r#"mkdir -p "$0""#).arg(path).run().await?;
             }
             MountSource::Tmpfs => {}
         }
     }
-    let mut command = step("create the volumes", vm.python(&container::SEED_VOLUMES));
+    let mut command = root_command("create the volumes", vm.python(&container::SEED_VOLUMES));
     command.arg(format!("{CONTAINER_DIR}/root"));
     command.arg(settings.working_dir().map_or("/", String::as_str));
     command.args(volumes).run().await.map(drop)

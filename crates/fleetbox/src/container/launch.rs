@@ -48,7 +48,7 @@ pub(crate) fn start<'a>(
 ) -> BoxFuture<'a, Result<Vec<Vm>>> {
     Box::pin(async move {
         let containers = resolve(members, matches!(group, StartGroup::Cluster { .. })).await?;
-        let quiet: Vec<_> = members.iter().map(without_repeats).collect();
+        let quiet: Vec<_> = members.iter().map(with_filtered_progress).collect();
         let launch = ContainerLaunch { engine, group, members: &quiet, containers: &containers };
         let vms = match launch.run().await {
             // The snapshot was damaged, or another version has just replaced it.
@@ -69,22 +69,25 @@ pub(crate) async fn add_to_identity(
     members: &[VmBuilder],
     identity: &mut SetupIdentity,
 ) -> Result<()> {
-    describe(&resolve(members, false).await?, identity)
+    describe_containers(&resolve(members, false).await?, identity)
 }
 
-fn describe(containers: &[Option<ResolvedContainer>], identity: &mut SetupIdentity) -> Result<()> {
+fn describe_containers(
+    containers: &[Option<ResolvedContainer>],
+    identity: &mut SetupIdentity,
+) -> Result<()> {
     for (place, container) in containers.iter().enumerate() {
         let Some(container) = container else { continue };
         identity.variant += &json!([place, *container.spec]).to_string();
         let part = identity.parts.entry(container.spec.title()).or_default();
-        *part += &container.version()?;
+        *part += &container.cache_version()?;
         identity.copies.extend(container.spec.copied_paths().map(PathBuf::clone));
     }
     Ok(())
 }
 
 /// Several VMs start on the way to one with a running container. The caller hears each note once, and no early `Ready`.
-fn without_repeats(member: &VmBuilder) -> VmBuilder {
+fn with_filtered_progress(member: &VmBuilder) -> VmBuilder {
     let progress = member.progress.clone();
     let notes = Mutex::new(BTreeSet::new());
     member.clone().on_progress(move |event| match &event {
@@ -152,7 +155,7 @@ async fn resolve_one(
         Some(image) if spec.service.pull_policy != PullPolicy::Always => image.clone(),
         _ => Arc::new(ContainerImage::find(spec, arch, is_built, &member.progress).await?),
     };
-    if settings::process(spec, &image.description).is_empty() {
+    if settings::command_line(spec, &image.description).is_empty() {
         return Err(Error::refused("the image has no command", "give the container one"));
     }
     let hostname = match request.label {
@@ -178,7 +181,7 @@ fn check_dependencies(containers: &[Option<ResolvedContainer>]) -> Result<()> {
                 continue;
             };
             if dependency.condition == DependsCondition::Healthy
-                && settings::health_check(&other.spec, &other.image.description).is_empty()
+                && settings::health_check_command(&other.spec, &other.image.description).is_empty()
             {
                 let message = format!(
                     "it waits for {} to be healthy, which has no health check",
@@ -201,7 +204,7 @@ struct ContainerLaunch<'a> {
 
 impl ContainerLaunch<'_> {
     async fn run(&self) -> Result<Vec<Vm>> {
-        self.note_copies();
+        self.report_writable_bind_mounts();
         let mut is_new = Vec::new();
         let mut is_cacheable = Vec::new();
         for member in self.members {
@@ -243,7 +246,7 @@ impl ContainerLaunch<'_> {
         Ok(vms)
     }
 
-    fn note_copies(&self) {
+    fn report_writable_bind_mounts(&self) {
         for container in
             self.containers.iter().flatten().filter(|it| it.spec.service.name.is_some())
         {
@@ -292,17 +295,17 @@ impl ContainerLaunch<'_> {
                 Some(container) => Name::new(&container.hostname)?,
                 None => request.label.unwrap_or(request.name),
             };
-            members.push(temporary(member, &format!("{group}-{}", place + 1), label)?);
+            members.push(temporary_vm(member, &format!("{group}-{}", place + 1), label)?);
         }
         let mut identity =
             SetupIdentity { name: "containers".to_owned(), ..SetupIdentity::default() };
-        describe(self.containers, &mut identity)?;
+        describe_containers(self.containers, &mut identity)?;
         let make = async {
             let group = StartGroup::Cluster { name: group, boots_at_once: None };
             let vms = self.start_with_images(&group, &members, &vec![true; members.len()]).await?;
             deploy(&vms, self.containers).await.map(|()| vms)
         };
-        self.cached(&identity, &members, Box::pin(make)).await
+        self.cached_snapshot(&identity, &members, Box::pin(make)).await
     }
 
     /// The snapshot of one VM with the unpacked image.
@@ -311,7 +314,7 @@ impl ContainerLaunch<'_> {
         member: &VmBuilder,
         container: &ResolvedContainer,
     ) -> Result<Snapshot> {
-        let members = [temporary(member, unique_name()?.as_str(), Name::new("image")?)?];
+        let members = [temporary_vm(member, unique_name()?.as_str(), Name::new("image")?)?];
         let identity = SetupIdentity {
             name: "container-image".to_owned(),
             variant: container.image.reference.clone(),
@@ -328,7 +331,7 @@ impl ContainerLaunch<'_> {
             load::load(&vm, &container.image, &container.progress).await?;
             Ok(vec![vm])
         };
-        let snapshot = self.cached(&identity, &members, Box::pin(make)).await;
+        let snapshot = self.cached_snapshot(&identity, &members, Box::pin(make)).await;
         snapshot.map_err(|e| cannot_start(&container.spec, e))
     }
 
@@ -363,7 +366,7 @@ impl ContainerLaunch<'_> {
     }
 
     /// Returns the snapshot. If there is none, one process saves the VMs that `make` returns, while the others wait.
-    async fn cached(
+    async fn cached_snapshot(
         &self,
         identity: &SetupIdentity,
         members: &[VmBuilder],
@@ -444,7 +447,7 @@ fn fork_of(snapshot: &Snapshot, place: usize, member: &VmBuilder) -> Result<VmBu
 }
 
 /// A VM like the caller's, which only runs to be saved.
-fn temporary(member: &VmBuilder, name: &str, label: Name) -> Result<VmBuilder> {
+fn temporary_vm(member: &VmBuilder, name: &str, label: Name) -> Result<VmBuilder> {
     let builder = member.named(&Name::new(name)?).labelled(label).needs(Capability::Snapshot);
     Ok(builder.ephemeral(true).detached(false).host_routable(false))
 }

@@ -36,15 +36,15 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNKS_QUEUED: usize = 4;
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// A [`step`] that is one line of shell.
-pub(super) fn as_root(vm: &Vm, what: &str, script: &str) -> Command {
+/// A [`root_command`] that is one line of shell.
+pub(super) fn root_shell(vm: &Vm, what: &str, script: &str) -> Command {
     let mut command = vm.command("sh");
     command.args(["-c", script]);
-    step(what, command)
+    root_command(what, command)
 }
 
 /// Makes the command run as root. Errors show `what` in place of its text.
-pub(super) fn step(what: &str, mut command: Command) -> Command {
+pub(super) fn root_command(what: &str, mut command: Command) -> Command {
     command.sudo().for_fleetbox().timeout(STEP_TIMEOUT);
     show_as(&mut command, what.to_owned());
     command
@@ -60,7 +60,7 @@ pub(super) async fn read_stamp(vm: &Vm, name: &str) -> Result<String> {
 }
 
 pub(super) async fn write_stamp(vm: &Vm, name: &str, text: &str) -> Result<()> {
-    let mut command = as_root(
+    let mut command = root_shell(
         vm,
         "sync the container's files",
         r#"umask 022 && sync && echo "$1" >"$0" && sync"#,
@@ -86,7 +86,7 @@ pub(super) async fn load(vm: &Vm, image: &ContainerImage, progress: &ProgressSin
 async fn prepare_guest(vm: &Vm, progress: &ProgressSink) -> Result<()> {
     // An interrupted load may have left some layers.
     let script = format!("rm -rf {CONTAINER_DIR}/layers");
-    as_root(vm, "remove old layers", &script).run().await?;
+    root_shell(vm, "remove old layers", &script).run().await?;
     require_program(vm, &["podman", "crun"], progress).await
 }
 
@@ -98,12 +98,12 @@ pub(super) async fn require_program(
 ) -> Result<()> {
     let program = packages[0];
     let mut search =
-        as_root(vm, "look for a program", r#"PATH=$PATH:/usr/libexec/podman command -v "$0""#);
+        root_shell(vm, "look for a program", r#"PATH=$PATH:/usr/libexec/podman command -v "$0""#);
     if search.arg(program).status().await?.success() {
         return Ok(());
     }
     progress.note(format!("installing {program} in the guest"));
-    let mut install = step(&format!("install {program}"), vm.script(packages::INSTALL));
+    let mut install = root_command(&format!("install {program}"), vm.script(packages::INSTALL));
     let output = install.arg(packages::APT.text).args(packages).run().await.map_err(|e| {
         let mut hint = "let the VM reach its package mirror, or use an image that has it".to_owned();
         if can_build_images() {
@@ -120,7 +120,7 @@ pub(super) async fn require_program(
 
 async fn transfer(vm: &Vm, archive: &Arc<ImageArchive>, progress: &ProgressSink) -> Result<()> {
     let token = random::hex::<16>()?;
-    let mut command = step("unpack the image", vm.python(&container::RECEIVE_LAYERS));
+    let mut command = root_command("unpack the image", vm.python(&container::RECEIVE_LAYERS));
     command.arg(format!("{CONTAINER_DIR}/layers"));
     command.arg(archive.layers.len().to_string()).stdin_bytes(format!("{token}\n"));
     let mut receiver = command.stdout(Stdio::Piped).stderr(Stdio::Piped).spawn().await?;

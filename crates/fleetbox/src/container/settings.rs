@@ -61,7 +61,7 @@ pub(super) fn secret_path(index: usize) -> String {
 }
 
 /// The entrypoint followed by the command, by Docker's rules.
-pub(super) fn process(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
+pub(super) fn command_line(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
     let entrypoint = spec.entrypoint.as_ref().or(image.defaults.entrypoint.as_ref());
     let default_command = image.defaults.cmd.as_ref().filter(|_| spec.entrypoint.is_none());
     let command = spec.command.as_ref().or(default_command);
@@ -71,7 +71,7 @@ pub(super) fn process(spec: &ContainerSpec, image: &ImageDescription) -> Vec<Str
 }
 
 /// The words of the health check. Empty if there is none.
-pub(super) fn health_check(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
+pub(super) fn health_check_command(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
     let of_image = image.health_check().and_then(|check| check.test.as_ref());
     match spec.health_test.as_ref().or(of_image).and_then(|test| test.split_first()) {
         Some((kind, words)) if kind == "CMD" => words.to_vec(),
@@ -84,7 +84,7 @@ pub(super) fn health_check(spec: &ContainerSpec, image: &ImageDescription) -> Ve
     }
 }
 
-fn capability(option: &str, prefix: &str) -> Option<String> {
+fn parse_capability_option(option: &str, prefix: &str) -> Option<String> {
     Some(option.strip_prefix(prefix)?.to_uppercase().trim_start_matches("CAP_").to_owned())
 }
 
@@ -124,7 +124,7 @@ impl GuestSettings<'_> {
             (0..self.image.layer_digests.len()).rev().map(|layer| layer.to_string()).collect();
         let sysctls =
             [&DOCKER_SYSCTLS.map(String::from)[..], &self.spec.service.network_sysctls].concat();
-        let check = health_check(self.spec, self.image);
+        let check = health_check_command(self.spec, self.image);
         let exposed: Vec<_> = self.image.exposed_tcp_ports().map(|port| port.to_string()).collect();
         // Any number in the health check may be a port.
         let numbers = check.iter().flat_map(|word| word.split(|c: char| !c.is_ascii_digit()));
@@ -196,7 +196,9 @@ impl GuestSettings<'_> {
     pub(super) fn podman_configuration(&self) -> String {
         let named = |prefix| {
             let options = self.spec.service.podman_options.iter();
-            options.filter_map(|option| capability(option, prefix)).collect::<BTreeSet<_>>()
+            options
+                .filter_map(|option| parse_capability_option(option, prefix))
+                .collect::<BTreeSet<_>>()
         };
         let dropped = named("--cap-drop=");
         let mut capabilities = named("--cap-add=");
@@ -263,12 +265,12 @@ impl GuestSettings<'_> {
         }
         // The configuration file cannot name all capabilities at once.
         let options = || service.podman_options.iter();
-        let adds_all =
-            options().any(|option| capability(option, "--cap-add=").as_deref() == Some("ALL"));
+        let adds_all = options()
+            .any(|option| parse_capability_option(option, "--cap-add=").as_deref() == Some("ALL"));
         words.extend(options().filter(|option| adds_all || !option.starts_with("--cap-")).cloned());
         words.extend(service.has_init.then(|| "--init".to_owned()));
         words.extend(["--rootfs".to_owned(), format!("{CONTAINER_DIR}/root")]);
-        words.extend(process(self.spec, self.image));
+        words.extend(command_line(self.spec, self.image));
         words
     }
 
@@ -348,7 +350,7 @@ mod tests {
             (base().entrypoint(["other"]), "other"),
             (base().entrypoint([""]).command(["own"]), "own"),
         ] {
-            assert_eq!(process(&container.0, &image()).join(" "), expected);
+            assert_eq!(command_line(&container.0, &image()).join(" "), expected);
         }
     }
 

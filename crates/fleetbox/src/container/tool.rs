@@ -68,7 +68,7 @@ impl ImageTool {
     }
 
     /// The tool that sees what Compose has built. Without Docker's client, Compose may have used podman's socket.
-    pub(super) async fn of_builds() -> Result<Self> {
+    pub(super) async fn for_built_images() -> Result<Self> {
         match Self::Docker.probe().await {
             Ok(()) => Ok(Self::Docker),
             Err(e) => Self::find().await.ok().filter(|tool| *tool == Self::Podman).ok_or(e),
@@ -105,7 +105,7 @@ impl ImageTool {
             let call = skopeo(arch, "inspect", "--tls-verify", reference)
                 .args(["--config", "--raw", &source]);
             let config = call.json().await.map_err(|e| self.fetch_failed(reference, e))?;
-            return ImageDescription::of_config(&config);
+            return ImageDescription::from_config(&config);
         }
         let inspect = async || match self.inspect_variant(reference, arch).await {
             Some(images) => Ok(images),
@@ -113,7 +113,7 @@ impl ImageTool {
         };
         match inspect().await {
             Ok(images) if policy != PullPolicy::Always => {
-                return ImageDescription::of_inspection(&images[0]);
+                return ImageDescription::from_inspect_output(&images[0]);
             }
             Err(e) if policy == PullPolicy::Never => return Err(not_local(e)),
             _ => {}
@@ -126,8 +126,8 @@ impl ImageTool {
         let pull = ToolCall::new(self.as_str(), ["pull", "--quiet", &platform])
             .args(plain_http)
             .args([qualified(reference)]);
-        pull.slow().output().await.map_err(|e| self.fetch_failed(reference, e))?;
-        ImageDescription::of_inspection(&inspect().await?[0])
+        pull.with_work_timeout().output().await.map_err(|e| self.fetch_failed(reference, e))?;
+        ImageDescription::from_inspect_output(&inspect().await?[0])
     }
 
     /// With Docker's containerd store, one name can have an image for each platform. Returns `None` if there is no such
@@ -157,7 +157,7 @@ impl ImageTool {
             ToolCall::new(self.as_str(), ["save"]).args(platform).args([name])
         };
         let file = temporary_file()?;
-        let exported = call.slow().stdout(file.try_clone()?).output().await;
+        let exported = call.with_work_timeout().stdout(file.try_clone()?).output().await;
         exported.map(|_| file).map_err(|e| self.fetch_failed(reference, e))
     }
 
@@ -251,7 +251,7 @@ impl ComposeProgram {
     }
 
     /// A call for a file, or for a directory in which Compose looks for its default files.
-    pub(super) fn on(&self, project: &Path) -> ToolCall {
+    pub(super) fn call_for_project(&self, project: &Path) -> ToolCall {
         let mut call = self.call();
         if project.is_dir() {
             call.command.current_dir(project);
@@ -264,8 +264,8 @@ impl ComposeProgram {
 
 /// Runs at every start: an image that is older than its source would let a broken change pass.
 pub(super) async fn compose_build(project: &Path, service: &str) -> Result<()> {
-    let call = ComposeProgram::find().await?.on(project);
-    let built = call.args(["build", "--quiet", service]).slow().output().await;
+    let call = ComposeProgram::find().await?.call_for_project(project);
+    let built = call.args(["build", "--quiet", service]).with_work_timeout().output().await;
     built.map(drop).map_err(|e| {
         e.within("cannot build the image")
             .hint("make `docker compose build` work, or replace `build` with `image`")
@@ -322,7 +322,7 @@ impl ToolCall {
         self
     }
 
-    fn slow(self) -> Self {
+    fn with_work_timeout(self) -> Self {
         Self { timeout: WORK_TIMEOUT, ..self }
     }
 

@@ -59,27 +59,27 @@ pub struct ClusterBuilder {
 /// The options for members, including those that are added later.
 #[derive(Clone)]
 pub(super) struct Template {
-    every: VmBuilder,
+    shared: VmBuilder,
     /// Changes for single members by name, in the order in which they were given.
-    one: Vec<(String, BuilderChange)>,
-    told: Option<ProgressCallback>,
+    overrides: Vec<(String, BuilderChange)>,
+    on_progress: Option<ProgressCallback>,
 }
 
 impl Default for Template {
     fn default() -> Self {
-        Self { every: VmBuilder::new(String::new()), one: Vec::new(), told: None }
+        Self { shared: VmBuilder::new(String::new()), overrides: Vec::new(), on_progress: None }
     }
 }
 
 impl Template {
     /// The member's builder, with the changes for this member.
     pub(super) fn builder(&self, member: &Name) -> VmBuilder {
-        let mut builder = self.every.named(member);
-        if let Some(told) = self.told.clone() {
+        let mut builder = self.shared.named(member);
+        if let Some(on_progress) = self.on_progress.clone() {
             let name = member.to_string();
-            builder = builder.on_progress(move |event| told(&name, event));
+            builder = builder.on_progress(move |event| on_progress(&name, event));
         }
-        let changes = self.one.iter().filter(|(name, _)| name == member.as_str());
+        let changes = self.overrides.iter().filter(|(name, _)| name == member.as_str());
         changes.fold(builder, |builder, (_, change)| change(builder))
     }
 }
@@ -104,7 +104,7 @@ impl ClusterBuilder {
 
     /// Configures every member through a [`VmBuilder`].
     pub fn every(mut self, options: impl FnOnce(VmBuilder) -> VmBuilder) -> Self {
-        self.template.every = options(self.template.every);
+        self.template.shared = options(self.template.shared);
         self
     }
 
@@ -115,7 +115,7 @@ impl ClusterBuilder {
         name: impl Into<String>,
         options: impl Fn(VmBuilder) -> VmBuilder + Send + Sync + 'static,
     ) -> Self {
-        self.template.one.push((name.into(), Arc::new(options)));
+        self.template.overrides.push((name.into(), Arc::new(options)));
         self
     }
 
@@ -134,7 +134,7 @@ impl ClusterBuilder {
     /// Calls `f` with the member name and each progress event while the cluster starts. `f` runs on the runtime's
     /// threads, concurrently for different members, and must return quickly.
     pub fn on_progress(mut self, f: impl Fn(&str, Progress) + Send + Sync + 'static) -> Self {
-        self.template.told = Some(Arc::new(f));
+        self.template.on_progress = Some(Arc::new(f));
         self
     }
 
@@ -172,7 +172,7 @@ impl ClusterBuilder {
         };
         let members = members.into_iter().map(placed).collect::<Result<Vec<_>>>()?;
         let vms = start(&engine, plan, &members).await?;
-        Ok(Cluster::of_vms(&engine, cluster, self.template, vms))
+        Ok(Cluster::from_vms(&engine, cluster, self.template, vms))
     }
 
     /// Returns an empty cluster that you can populate with [`Cluster::add`]. New members use this builder's options.
@@ -192,16 +192,16 @@ impl ClusterBuilder {
         let request = member.request()?;
         request.spec.check()?;
         let engine = member.hosts()?.place(std::slice::from_ref(&name), &[request], &[]).await?;
-        Ok(Cluster::of_vms(&engine, name, self.template, Vec::new()))
+        Ok(Cluster::from_vms(&engine, name, self.template, Vec::new()))
     }
 
     /// Checks everything that can be checked without looking at the host.
     fn plan(&self) -> Result<(ClusterPlan, Vec<VmBuilder>)> {
         let cluster = Name::new(&self.name)?;
         let names = self.names(&cluster)?;
-        for (name, _) in &self.template.one {
+        for (name, _) in &self.template.overrides {
             if !names.iter().any(|member| member.as_str() == name) {
-                return Err(stranger(name, &names));
+                return Err(not_a_member_error(name, &names));
             }
         }
         if self.boots_at_once == Some(0) {
@@ -355,13 +355,13 @@ impl fmt::Debug for ClusterBuilder {
             .field("name", &self.name)
             .field("size", &self.size)
             .field("members", &self.members)
-            .field("every", &self.template.every)
+            .field("every", &self.template.shared)
             .finish_non_exhaustive()
     }
 }
 
 /// The error for options of a member that is not part of this start.
-fn stranger(name: &str, members: &[Name]) -> Error {
+fn not_a_member_error(name: &str, members: &[Name]) -> Error {
     let nearest = crate::base::text::nearest(name, members.iter().map(Name::as_str));
     let hint = match nearest {
         Some(nearest) => format!("did you mean {nearest}?"),

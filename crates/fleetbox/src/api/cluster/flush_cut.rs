@@ -14,7 +14,7 @@ use crate::model::impairment::FlushAim;
 pub(super) const AIM_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long the flush hangs before the cut. A program that does not wait for it can deliver its acknowledgement meanwhile,
 /// and the other members can reach the same flush.
-const STALL: Duration = Duration::from_secs(1);
+const STALL_BEFORE_CUT: Duration = Duration::from_secs(1);
 
 /// A power cut at a flush, returned by [`Cluster::cut_at_flush`].
 ///
@@ -124,8 +124,8 @@ impl FlushCut {
         let stalled = async {
             tokio::time::timeout(self.timeout, hold.reached())
                 .await
-                .map_err(|_| self.missed(&vms))??;
-            tokio::time::sleep(STALL).await;
+                .map_err(|_| self.timeout_error(&vms))??;
+            tokio::time::sleep(STALL_BEFORE_CUT).await;
             Ok::<_, Error>(())
         };
         tokio::select! {
@@ -139,7 +139,7 @@ impl FlushCut {
         self.members.iter().map(|name| self.cluster.vm(name)).collect()
     }
 
-    fn missed(&self, vms: &[Vm]) -> Error {
+    fn timeout_error(&self, vms: &[Vm]) -> Error {
         let message = format!(
             "flush {} did not come within {} on {}, so the power was not cut",
             self.aim.nth,

@@ -137,15 +137,15 @@ impl Link {
     /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if a member is not running.
     pub async fn apply(self) -> Result<FaultGuard> {
         check(&self.impairment)?;
-        let vm = self.cluster.member(&self.vm)?;
-        let peer = self.peer.as_deref().map(|peer| self.cluster.member(peer)).transpose()?;
+        let vm = self.cluster.member_name(&self.vm)?;
+        let peer = self.peer.as_deref().map(|peer| self.cluster.member_name(peer)).transpose()?;
         if peer.as_ref() == Some(&vm) {
-            return Err(super::network::with_itself(&vm));
+            return Err(super::network::same_member_error(&vm));
         }
         let (vm, peer) = (vm.into(), peer.map(String::from));
         let seed = self.seed.unwrap_or_else(|| RandomState::new().hash_one(0));
         let impairment = self.impairment;
-        self.cluster.cause(FaultKind::Link { vm, peer, impairment, seed }).await
+        self.cluster.inject_fault(FaultKind::Link { vm, peer, impairment, seed }).await
     }
 }
 

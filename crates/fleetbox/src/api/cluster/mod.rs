@@ -131,14 +131,14 @@ impl Cluster {
         let OnHost { ref engine, value: records } = hosts.locate(&name, Engine::members).await?;
         let vms =
             records.into_iter().map(|record| Vm::found(engine, record)).collect::<Result<_>>()?;
-        Ok(Self::of_vms(engine, name, Template::default(), vms))
+        Ok(Self::from_vms(engine, name, Template::default(), vms))
     }
 
     pub(crate) fn engine(&self) -> &Engine {
         &self.inner.engine
     }
 
-    fn of_vms(engine: &Engine, name: Name, template: Template, vms: Vec<Vm>) -> Self {
+    fn from_vms(engine: &Engine, name: Name, template: Template, vms: Vec<Vm>) -> Self {
         let members = Mutex::new(Members { vms, closed: false });
         let (engine, lent) = (engine.telling([]), <_>::default());
         Self {
@@ -160,13 +160,13 @@ impl Cluster {
     /// - [`ErrorKind::NotFound`] if there is no such member. The hint suggests the closest name.
     /// - [`ErrorKind::NotRunning`] after [`Cluster::close`].
     pub fn vm(&self, name: &str) -> Result<Vm> {
-        let members = self.open()?;
+        let members = self.lock_if_open()?;
         let named = members.vms.iter().find(|vm| vm.name() == name || vm.label() == name);
         let was_named = |vm: &&Vm| vm.record().aliases.iter().any(|alias| alias.as_str() == name);
         let of_service = || members.vms.iter().find(|vm| vm.label() == label_of(name));
         match named.or_else(|| members.vms.iter().find(was_named)).or_else(of_service) {
             Some(vm) => Ok(vm.clone()),
-            None => Err(self.no_member(name, &members.vms)),
+            None => Err(self.unknown_member_error(name, &members.vms)),
         }
     }
 
@@ -223,7 +223,7 @@ impl Cluster {
         name: &str,
         options: impl FnOnce(VmBuilder) -> VmBuilder,
     ) -> Result<Vm> {
-        let member = options(self.builder_of(name)?.on(self.engine()));
+        let member = options(self.builder_for_add(name)?.on(self.engine()));
         let (cluster, requests) = (self.inner.name.clone(), vec![member.request()?]);
         let plan = ClusterPlan { cluster, requests, boots_at_once: None };
         let Some(vm) = builder::start(self.engine(), plan, &[member]).await?.pop() else {
@@ -232,7 +232,7 @@ impl Cluster {
         let mut members = self.lock();
         if members.closed {
             // The new member ends when its handle is dropped here, unless it is detached.
-            return Err(self.is_closed());
+            return Err(self.closed_error());
         }
         members.vms.retain(|known| known.name() != vm.name());
         members.vms.push(vm.clone());
@@ -326,9 +326,9 @@ impl Cluster {
     }
 
     /// The options of a member that is added. In the cluster of a test a new name is a label, because other tests use it, too.
-    fn builder_of(&self, name: &str) -> Result<VmBuilder> {
+    fn builder_for_add(&self, name: &str) -> Result<VmBuilder> {
         let (asked, template) = (Name::new(name)?, &self.inner.template);
-        let has_labels = self.open()?.vms.iter().any(|vm| vm.label() != vm.name());
+        let has_labels = self.lock_if_open()?.vms.iter().any(|vm| vm.label() != vm.name());
         Ok(match self.vm(name) {
             // A member may have been added with other options than the template's.
             Ok(known) if now(self.engine().find(known.id().name)).is_ok() => {
@@ -347,18 +347,18 @@ impl Cluster {
     }
 
     /// The members; an error if the handle is closed.
-    fn open(&self) -> Result<MutexGuard<'_, Members>> {
+    fn lock_if_open(&self) -> Result<MutexGuard<'_, Members>> {
         let members = self.lock();
-        if members.closed { Err(self.is_closed()) } else { Ok(members) }
+        if members.closed { Err(self.closed_error()) } else { Ok(members) }
     }
 
-    fn is_closed(&self) -> Error {
+    fn closed_error(&self) -> Error {
         let name = self.name();
         Error::new(ErrorKind::NotRunning, format!("this handle to cluster {name} was closed"))
             .hint("get a new handle with `Cluster::find`, or start the cluster again")
     }
 
-    fn no_member(&self, name: &str, vms: &[Vm]) -> Error {
+    fn unknown_member_error(&self, name: &str, vms: &[Vm]) -> Error {
         let known: Vec<&str> = vms.iter().map(Vm::label).collect();
         let hint = match crate::base::text::nearest(name, known.iter().copied()) {
             Some(nearest) => format!("did you mean {nearest}?"),

@@ -73,7 +73,7 @@ impl Cluster {
         for group in groups {
             let mut members = Vec::new();
             for vm in group {
-                let vm = String::from(self.member(vm)?);
+                let vm = String::from(self.member_name(vm)?);
                 if named.iter().flatten().chain(&members).any(|known| *known == vm) {
                     return Err(refused(format!("{vm} is in the partition twice")));
                 }
@@ -87,7 +87,7 @@ impl Cluster {
         if named.len() < 2 {
             return Err(refused("a partition needs at least two groups".to_owned()));
         }
-        self.cause(FaultKind::Partition { groups: named }).await
+        self.inject_fault(FaultKind::Partition { groups: named }).await
     }
 
     /// Blocks all traffic from one member to another; the opposite direction still works. Most protocols then fail in
@@ -103,11 +103,11 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn cut(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<FaultGuard> {
-        let (from, to) = (self.member(from)?, self.member(to)?);
+        let (from, to) = (self.member_name(from)?, self.member_name(to)?);
         if from == to {
-            return Err(with_itself(&from));
+            return Err(same_member_error(&from));
         }
-        self.cause(FaultKind::Cut { from: from.into(), to: to.into() }).await
+        self.inject_fault(FaultKind::Cut { from: from.into(), to: to.into() }).await
     }
 
     /// Cuts a member off from all other members, including those that are added later, and from everything outside the
@@ -125,8 +125,8 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn isolate(&self, vm: impl AsRef<str>) -> Result<FaultGuard> {
-        let vm = self.member(vm)?.into();
-        self.cause(FaultKind::Isolate { vm }).await
+        let vm = self.member_name(vm)?.into();
+        self.inject_fault(FaultKind::Isolate { vm }).await
     }
 
     /// Returns a builder for impairing a member's traffic with other members and the outside world, but not with the
@@ -161,7 +161,7 @@ impl Cluster {
     /// ```
     pub async fn egress(&self, policy: Egress) -> Result<FaultGuard> {
         CheckedEgress::try_from(&policy)?;
-        self.cause(FaultKind::Egress { vm: None, policy }).await
+        self.inject_fault(FaultKind::Egress { vm: None, policy }).await
     }
 
     /// [`Cluster::egress`] for one member.
@@ -170,8 +170,8 @@ impl Cluster {
     /// Same as [`Cluster::egress`].
     pub async fn egress_of(&self, vm: impl AsRef<str>, policy: Egress) -> Result<FaultGuard> {
         CheckedEgress::try_from(&policy)?;
-        let vm = Some(self.member(vm)?.into());
-        self.cause(FaultKind::Egress { vm, policy }).await
+        let vm = Some(self.member_name(vm)?.into());
+        self.inject_fault(FaultKind::Egress { vm, policy }).await
     }
 
     /// Heals all network faults injected by any process, including [kept](FaultGuard::keep) faults. Does nothing if
@@ -259,7 +259,7 @@ impl Cluster {
         Capture::to_file(&self.client(), (None, self.network()?.as_ref()), file.as_fd()).await
     }
 
-    pub(super) async fn cause(&self, fault: FaultKind) -> Result<FaultGuard> {
+    pub(super) async fn inject_fault(&self, fault: FaultKind) -> Result<FaultGuard> {
         let mut network = self.network()?;
         if let FaultKind::Egress { .. } = fault {
             // The way to the outside is on the main network.
@@ -278,7 +278,7 @@ impl Cluster {
     }
 
     /// The checked name of a member; an error if there is no such member.
-    pub(super) fn member(&self, vm: impl AsRef<str>) -> Result<Name> {
+    pub(super) fn member_name(&self, vm: impl AsRef<str>) -> Result<Name> {
         Name::new(self.vm(vm.as_ref())?.name())
     }
 
@@ -287,7 +287,7 @@ impl Cluster {
     }
 }
 
-pub(super) fn with_itself(vm: &Name) -> Error {
+pub(super) fn same_member_error(vm: &Name) -> Error {
     Error::new(ErrorKind::InvalidSpec, "there is no network between a VM and itself")
         .vm(vm.as_str())
         .hint("name two different members")

@@ -26,7 +26,7 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
-        let vms = self.open()?.vms.clone();
+        let vms = self.lock_if_open()?.vms.clone();
         vm::snapshot::save(self.engine(), &vms, true, name).await
     }
 }

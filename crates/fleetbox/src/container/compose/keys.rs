@@ -21,10 +21,15 @@ pub(super) struct ComposeKeys<'a> {
 
 impl<'a> ComposeKeys<'a> {
     pub(super) fn new(owner: String, mapping: Value, problems: &'a ComposeProblems) -> Self {
-        Self::at(owner, String::new(), mapping, problems)
+        Self::with_prefix(owner, String::new(), mapping, problems)
     }
 
-    fn at(owner: String, prefix: String, mapping: Value, problems: &'a ComposeProblems) -> Self {
+    fn with_prefix(
+        owner: String,
+        prefix: String,
+        mapping: Value,
+        problems: &'a ComposeProblems,
+    ) -> Self {
         let mut keys = Self { owner, prefix, entries: Map::new(), problems };
         match mapping {
             Value::Object(entries) => keys.entries = entries,
@@ -91,13 +96,13 @@ impl<'a> ComposeKeys<'a> {
     }
 
     /// The mappings in a list.
-    pub(super) fn list(&mut self, key: &str) -> Vec<Self> {
+    pub(super) fn listed_sections(&mut self, key: &str) -> Vec<Self> {
         let items: Vec<Value> = self.take(key).unwrap_or_default();
         items.into_iter().map(|item| self.child(key, item)).collect()
     }
 
     /// The mappings in a mapping, with their names.
-    pub(super) fn named(&mut self, key: &str) -> Vec<(String, Self)> {
+    pub(super) fn named_sections(&mut self, key: &str) -> Vec<(String, Self)> {
         let entries: Map<String, Value> = self.take(key).unwrap_or_default();
         let child = |(name, mapping)| {
             let keys = self.child(&format!("{key}.{name}"), mapping);
@@ -108,7 +113,12 @@ impl<'a> ComposeKeys<'a> {
 
     /// A mapping that belongs below this one, such as the definition of a volume that a service uses.
     pub(super) fn child(&self, key: &str, mapping: Value) -> Self {
-        Self::at(self.owner.clone(), format!("{}{key}.", self.prefix), mapping, self.problems)
+        Self::with_prefix(
+            self.owner.clone(),
+            format!("{}{key}.", self.prefix),
+            mapping,
+            self.problems,
+        )
     }
 }
 

@@ -11,7 +11,7 @@ use crate::container::spec::{DependsCondition, MountSource, ServiceDependency, S
 use crate::model::spec::Name;
 use crate::model::spec::label_of;
 
-const OWN_VM: &str = "because each service runs in its own VM";
+const OWN_VM_REASON: &str = "because each service runs in its own VM";
 const CONFIGURATION_NAMES: [&str; 6] =
     ["conf", "conf.d", "config", "configs", "configuration", "etc"];
 
@@ -30,8 +30,8 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
             Err(e) => problems.push(format!("service {name}: {}", e.message())),
         }
     }
-    problems.extend(shared_storage(services));
-    problems.extend(shared_networks(services));
+    problems.extend(shared_storage_problems(services));
+    problems.extend(shared_network_problem(services));
     if labels.len() < services.len() {
         return labels;
     }
@@ -104,7 +104,7 @@ pub(super) fn protect_shared_configuration(services: &mut [ComposeService]) -> V
     users
         .keys()
         .map(|host| {
-            format!("the shared directory {} is mounted read-only, {OWN_VM}", host.display())
+            format!("the shared directory {} is mounted read-only, {OWN_VM_REASON}", host.display())
         })
         .collect()
 }
@@ -116,26 +116,28 @@ fn holds_configuration(directory: &Path) -> bool {
 }
 
 /// Each VM would get storage of its own, so one service would never see what another one writes.
-fn shared_storage(services: &[ComposeService]) -> impl Iterator<Item = String> {
+fn shared_storage_problems(services: &[ComposeService]) -> impl Iterator<Item = String> {
     let mut users: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for (place, service) in services.iter().enumerate() {
         for other in &services[..place] {
             for own in &service.storage {
-                for shared in other.storage.iter().filter_map(|theirs| conflict(own, theirs)) {
+                for shared in
+                    other.storage.iter().filter_map(|theirs| storage_conflict(own, theirs))
+                {
                     users.entry(shared).or_default().extend([service.name.as_str(), &other.name]);
                 }
             }
         }
     }
-    users
-        .into_iter()
-        .map(|(shared, names)| format!("{}: `volumes` cannot share {shared}", listed(&names)))
+    users.into_iter().map(|(shared, names)| {
+        format!("{}: `volumes` cannot share {shared}", format_service_list(&names))
+    })
 }
 
-fn conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
+fn storage_conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
     match (own, theirs) {
         (StorageUse::Volume(own), StorageUse::Volume(theirs)) if own == theirs => {
-            Some(format!("the volume {own}, {OWN_VM}; give each its own volume"))
+            Some(format!("the volume {own}, {OWN_VM_REASON}; give each its own volume"))
         }
         (
             StorageUse::Bind { host, is_read_only },
@@ -150,28 +152,30 @@ fn conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
                 _ => host.min(their_host),
             };
             let writable = writable.display();
-            Some(format!("the writable path {writable}, {OWN_VM}; add `:ro` if none writes to it"))
+            Some(format!(
+                "the writable path {writable}, {OWN_VM_REASON}; add `:ro` if none writes to it"
+            ))
         }
         _ => None,
     }
 }
 
-fn shared_networks(services: &[ComposeService]) -> Option<String> {
+fn shared_network_problem(services: &[ComposeService]) -> Option<String> {
     let sharing = services.iter().filter(|service| service.shares_network);
     let names: BTreeSet<_> = sharing.map(|service| service.name.as_str()).collect();
     let why = format!(
-        "`network_mode` cannot share a network namespace, {OWN_VM}; use service names and `ports`"
+        "`network_mode` cannot share a network namespace, {OWN_VM_REASON}; use service names and `ports`"
     );
-    (!names.is_empty()).then(|| format!("{}: {why}", listed(&names)))
+    (!names.is_empty()).then(|| format!("{}: {why}", format_service_list(&names)))
 }
 
 /// Merges the lines that say the same of several services. Large files often repeat a key in each.
-pub(super) fn merge_alike(lines: &[String]) -> Vec<String> {
+pub(super) fn merge_repeated_problems(lines: &[String]) -> Vec<String> {
     let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (name, text) in lines.iter().filter_map(|line| of_one_service(line)) {
+    for (name, text) in lines.iter().filter_map(|line| split_service_line(line)) {
         services.entry(text).or_default().insert(name);
     }
-    let merge = |line| match of_one_service(line) {
+    let merge = |line| match split_service_line(line) {
         Some((_, text)) => {
             let names = Vec::from_iter(services.remove(text)?);
             let noun = if names.len() == 1 { "service" } else { "services" };
@@ -183,12 +187,12 @@ pub(super) fn merge_alike(lines: &[String]) -> Vec<String> {
 }
 
 /// Splits a line into the name of its service and the rest.
-fn of_one_service(line: &str) -> Option<(&str, &str)> {
+fn split_service_line(line: &str) -> Option<(&str, &str)> {
     line.strip_prefix("service ")?.split_once(": ")
 }
 
 /// Such as `services a, b and 5 more`.
-fn listed(names: &BTreeSet<&str>) -> String {
+fn format_service_list(names: &BTreeSet<&str>) -> String {
     match names.iter().collect::<Vec<_>>().as_slice() {
         [only] => format!("service {only}"),
         [first, second] => format!("services {first} and {second}"),

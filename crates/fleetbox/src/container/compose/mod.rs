@@ -108,7 +108,11 @@ impl Compose {
         }
         let program = tool::ComposeProgram::find().await?;
         let config = |format| {
-            program.on(path).args(["config", "--format", format, "--"]).args(services).output()
+            program
+                .call_for_project(path)
+                .args(["config", "--format", format, "--"])
+                .args(services)
+                .output()
         };
         let (json, yaml) = tokio::try_join!(config("json"), config("yaml")).map_err(|e| {
             let hint = if services.is_empty() {
@@ -163,7 +167,7 @@ impl Compose {
         let mut warnings = links::protect_shared_configuration(&mut services);
         let labels = links::link(&mut services, &problems);
 
-        let problems = links::merge_alike(&problems.into_inner());
+        let problems = links::merge_repeated_problems(&problems.into_inner());
         if !problems.is_empty() {
             let hint = "select only the services that you need with `services` (--services); or change these keys; or remove \
                 each with `KEY: !reset null` in an override.yaml, and use a third file \

@@ -11,7 +11,7 @@ use crate::model::record::VmRecord;
 fn the_same_file_still_describes_the_vms_of_a_release() {
     for sample in samples("compose") {
         let compose = Compose::translate(read_json(&sample.join("model.json")), &sample).unwrap();
-        let image = ImageDescription::of_config(&read_json(&sample.join("image.json"))).unwrap();
+        let image = ImageDescription::from_config(&read_json(&sample.join("image.json"))).unwrap();
         assert_eq!(compose.services.len(), sample.join("guests").read_dir().unwrap().count());
         for (place, service) in compose.services.iter().enumerate() {
             let name = format!("{}-{}", compose.name(), compose.labels[place]);

@@ -195,7 +195,7 @@ impl ComposeService {
             (!keys.has("container_name")).then(|| format!("{}-{}-1", project.name, self.name));
         own_names.extend(keys.text("container_name"));
         own_names.extend(self.container.service.hostname.clone());
-        for (network, mut attachment) in keys.named("networks") {
+        for (network, mut attachment) in keys.named_sections("networks") {
             let aliases: Vec<String> = attachment.take("aliases").unwrap_or_default();
             let mut definition =
                 keys.child(&format!("networks.{network}"), project.networks[&network].clone());
@@ -209,7 +209,7 @@ impl ComposeService {
     fn read_ports(&mut self, keys: &mut ComposeKeys<'_>) {
         // Of a range, Docker uses the first port that is free.
         let first_port = |text: &str| text.split(['-', '/']).next().unwrap_or(text).parse::<u16>();
-        for mut port in keys.list("ports") {
+        for mut port in keys.listed_sections("ports") {
             // Published ports are only forwarded from the host's loopback interface.
             port.accept(&["mode", "host_ip", "name", "app_protocol"]);
             let published = port.parsed("published", first_port);
@@ -225,7 +225,7 @@ impl ComposeService {
     }
 
     fn read_dependencies(&mut self, keys: &mut ComposeKeys<'_>) {
-        for (other, mut dependency) in keys.named("depends_on") {
+        for (other, mut dependency) in keys.named_sections("depends_on") {
             // `restart` concerns `docker compose restart`, and a service that is not required is absent or must start anyway.
             dependency.accept(&["required", "restart"]);
             let condition = dependency.parsed("condition", |text| match text {

@@ -29,7 +29,7 @@ pub(super) fn read_volumes(
     keys: &mut ComposeKeys<'_>,
     project: &ComposeProject<'_>,
 ) {
-    for mut volume in keys.list("volumes") {
+    for mut volume in keys.listed_sections("volumes") {
         volume.accept(&["consistency"]);
         let is_read_only = volume.take("read_only").unwrap_or(false);
         let target = volume.text("target").unwrap_or_default();
@@ -51,7 +51,7 @@ pub(super) fn read_volumes(
                     definition.text("name").unwrap_or_else(|| name.clone()),
                 ));
                 if definition.has("driver_opts") {
-                    options = memory_volume(definition.section("driver_opts"));
+                    options = tmpfs_volume_options(definition.section("driver_opts"));
                     MountSource::Tmpfs
                 } else {
                     MountSource::Volume(name)
@@ -80,7 +80,7 @@ pub(super) fn read_volumes(
 }
 
 /// The mount options of a named volume that is a tmpfs. Unlike a plain tmpfs, it lets programs run.
-fn memory_volume(mut driver: ComposeKeys<'_>) -> Vec<String> {
+fn tmpfs_volume_options(mut driver: ComposeKeys<'_>) -> Vec<String> {
     driver.accept_only("type", "tmpfs");
     driver.accept(&["device"]);
     let mut options = tmpfs_options(&driver.text("o").unwrap_or_default(), &driver, "o");
@@ -106,10 +106,10 @@ pub(super) fn read_tmpfs(service: &mut ComposeService, keys: &mut ComposeKeys<'_
 }
 
 fn tmpfs_options(list: &str, keys: &ComposeKeys<'_>, key: &str) -> Vec<String> {
-    const OF_PODMAN: [&str; 7] = ["size", "mode", "ro", "rw", "exec", "suid", "dev"];
+    const PODMAN_OPTIONS: [&str; 7] = ["size", "mode", "ro", "rw", "exec", "suid", "dev"];
     let options: Vec<_> = list.split_terminator(',').map(str::to_owned).collect();
     for name in options.iter().filter_map(|option| option.split('=').next()) {
-        if !OF_PODMAN.contains(&name.trim_start_matches("no")) {
+        if !PODMAN_OPTIONS.contains(&name.trim_start_matches("no")) {
             keys.refuse(key, &format!("cannot have the mount option {name:?}"));
         }
     }
@@ -124,7 +124,7 @@ fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
     let may_create = options.take("create_host_path").unwrap_or(has_options);
     let shown = host.display();
     let is_special = host.exists() && !host.is_file() && !host.is_dir();
-    if is_special || is_live(&host) {
+    if is_special || is_uncopyable(&host) {
         volume.refuse(
             "",
             &format!(
@@ -139,7 +139,7 @@ fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
     MountSource::Empty(host)
 }
 
-fn is_live(host: &Path) -> bool {
+fn is_uncopyable(host: &Path) -> bool {
     let is_socket = host.extension().is_some_and(|extension| extension == "sock");
     is_socket || host.parent().is_none() || LIVE_DIRECTORIES.iter().any(|dir| host.starts_with(dir))
 }
@@ -149,7 +149,7 @@ pub(super) fn read_secrets(
     keys: &mut ComposeKeys<'_>,
     project: &ComposeProject<'_>,
 ) {
-    for mut secret in keys.list("secrets") {
+    for mut secret in keys.listed_sections("secrets") {
         let name = secret.text("source").unwrap_or_default();
         let target = secret.text("target").unwrap_or_else(|| name.clone());
         let definition = keys.child(&format!("secrets.{name}"), project.secrets[&name].clone());

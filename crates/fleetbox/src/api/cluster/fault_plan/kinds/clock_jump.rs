@@ -51,7 +51,7 @@ impl Drop for ShiftedClock {
 }
 
 impl FaultView<'_> {
-    pub(super) fn of_jump(&self, vm: usize, by_ms: i64) -> FaultEffect {
+    pub(super) fn clock_jump_effect(&self, vm: usize, by_ms: i64) -> FaultEffect {
         #[expect(clippy::cast_precision_loss, reason = "100 years in ms need 42 bits")]
         let by_s = by_ms as f64 / 1000.0;
         let Some(calm) = self.samples(vm).next() else { return FaultEffect::Unknown };
@@ -73,13 +73,15 @@ impl FaultView<'_> {
             return FaultEffect::Unobservable;
         }
         let lead_s = |sample: &GuestSample| sample.seen.wall_s - sample.seen.monotonic_s;
-        let mut moves = self.within(vm).map(|sample| lead_s(sample) - lead_s(calm));
+        let mut moves = self.samples_during(vm).map(|sample| lead_s(sample) - lead_s(calm));
         if let Some(moved) = moves.find(|moved| (moved - by_s).abs() > tolerance_s) {
             return FaultEffect::Absent(format!(
                 "the clock of {} had moved by {moved:+.1} s",
                 self.label(vm)
             ));
         }
-        self.within(vm).next().map_or_else(|| self.without_samples(&[vm]), |_| FaultEffect::Seen)
+        self.samples_during(vm)
+            .next()
+            .map_or_else(|| self.effect_without_samples(&[vm]), |_| FaultEffect::Seen)
     }
 }

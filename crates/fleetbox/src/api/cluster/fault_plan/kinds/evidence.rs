@@ -100,7 +100,7 @@ pub(crate) enum FaultEffect {
     Absent(String),
 }
 
-pub(super) fn combined(parts: impl Iterator<Item = FaultEffect>) -> FaultEffect {
+pub(super) fn combined_effect(parts: impl Iterator<Item = FaultEffect>) -> FaultEffect {
     parts.max().unwrap_or(FaultEffect::Unobservable)
 }
 
@@ -120,11 +120,14 @@ impl FaultView<'_> {
     }
 
     /// The samples that were certainly taken while the fault was in force.
-    pub(super) fn within(&self, vm: usize) -> impl DoubleEndedIterator<Item = &GuestSample> {
+    pub(super) fn samples_during(
+        &self,
+        vm: usize,
+    ) -> impl DoubleEndedIterator<Item = &GuestSample> {
         self.samples(vm).filter(|it| it.asked > self.fault.began && it.answered < self.fault.ending)
     }
 
-    pub(super) fn before(&self, vm: usize) -> Option<&GuestSample> {
+    pub(super) fn last_sample_before(&self, vm: usize) -> Option<&GuestSample> {
         self.samples(vm).rfind(|it| it.answered < self.fault.began)
     }
 
@@ -138,15 +141,15 @@ impl FaultView<'_> {
     }
 
     /// Whether another fault has paused or switched off the VM during this one.
-    pub(super) fn was_away(&self, vm: usize) -> bool {
+    pub(super) fn was_paused_or_off(&self, vm: usize) -> bool {
         self.other_faults(vm).any(|other| {
             let kind = other.step.fault.kind();
             other.healed > self.fault.began && (kind == PlanKind::Pause || kind.cuts_power())
         })
     }
 
-    pub(super) fn without_samples(&self, vms: &[usize]) -> FaultEffect {
-        if vms.iter().any(|vm| self.was_away(*vm)) {
+    pub(super) fn effect_without_samples(&self, vms: &[usize]) -> FaultEffect {
+        if vms.iter().any(|vm| self.was_paused_or_off(*vm)) {
             FaultEffect::Unobservable
         } else {
             FaultEffect::Unknown

@@ -16,7 +16,7 @@ pub(super) mod storage;
 mod tests;
 
 use self::clock_jump::ShiftedClock;
-use self::evidence::{FaultEffect, FaultView, ObservedFault, PhaseEvidence, combined};
+use self::evidence::{FaultEffect, FaultView, ObservedFault, PhaseEvidence, combined_effect};
 use self::power::MembersOff;
 use super::PlannedFault;
 use super::clock::PlanClock;
@@ -48,7 +48,7 @@ pub(super) async fn begin(
         PlannedFault::Cut { .. }
         | PlannedFault::Partition { .. }
         | PlannedFault::Isolate { .. }
-        | PlannedFault::Link { .. } => Guarded(vec![network::disturb(cluster, fault).await?]),
+        | PlannedFault::Link { .. } => Guarded(vec![network::inject(cluster, fault).await?]),
         PlannedFault::Pause { vm } => Paused(pause::pause(cluster, vm).await?),
         PlannedFault::PowerCut { .. }
         | PlannedFault::TornCut { .. }
@@ -92,27 +92,29 @@ impl PhaseEvidence {
         let first = places[0];
         let view = FaultView { evidence: self, fault };
         match &fault.step.fault {
-            PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => view.of_server(first),
+            PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => {
+                view.server_effect(first)
+            }
             // Its exit code is the evidence, and a failure has its own report.
             PlannedFault::Run { .. } => FaultEffect::Seen,
             _ if !self.are_guests_real => FaultEffect::Unobservable,
-            PlannedFault::Cut { .. } => view.of_cut(first, places[1]),
-            PlannedFault::Partition { groups } => view.of_partition(groups, &places),
-            PlannedFault::Isolate { .. } => view.of_isolation(first),
+            PlannedFault::Cut { .. } => view.cut_effect(first, places[1]),
+            PlannedFault::Partition { groups } => view.partition_effect(groups, &places),
+            PlannedFault::Isolate { .. } => view.isolation_effect(first),
             PlannedFault::Link { impairment, .. } => {
-                view.of_links(first, places.get(1).copied(), impairment)
+                view.link_fault_effect(first, places.get(1).copied(), impairment)
             }
-            PlannedFault::Pause { .. } => view.of_pause(first),
+            PlannedFault::Pause { .. } => view.pause_effect(first),
             PlannedFault::PowerCut { .. }
             | PlannedFault::TornCut { .. }
             | PlannedFault::Blackout { .. }
             | PlannedFault::CutAtFlush { .. }
             | PlannedFault::CutAfterAck { .. } => {
-                combined(places.iter().map(|vm| view.of_power_cut(*vm)))
+                combined_effect(places.iter().map(|vm| view.power_cut_effect(*vm)))
             }
-            PlannedFault::ClockJump { by_ms, .. } => view.of_jump(first, *by_ms),
-            PlannedFault::SlowFlush { by, .. } => view.of_slow_flush(first, *by),
-            PlannedFault::Damage { vm, .. } => view.of_damage(vm),
+            PlannedFault::ClockJump { by_ms, .. } => view.clock_jump_effect(first, *by_ms),
+            PlannedFault::SlowFlush { by, .. } => view.slow_flush_effect(first, *by),
+            PlannedFault::Damage { vm, .. } => view.damage_effect(vm),
         }
     }
 }

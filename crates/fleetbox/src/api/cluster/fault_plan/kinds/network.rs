@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::evidence::{FaultEffect, FaultView, combined};
+use super::evidence::{FaultEffect, FaultView, combined_effect};
 use crate::api::cluster::{Cluster, FaultPlan, Link, PlanKind, PlannedFault};
 use crate::api::fault::FaultGuard;
 use crate::base::error::Result;
@@ -12,9 +12,9 @@ use crate::model::impairment::Impairment;
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
 /// A lossy link may let all beacons pass by chance. If that is less likely than this, the loss was not applied.
-const CHANCE_MIN: f64 = 1e-6;
+const NO_LOSS_PROBABILITY_MIN: f64 = 1e-6;
 
-pub(super) async fn disturb(cluster: &Cluster, fault: &PlannedFault) -> Result<FaultGuard> {
+pub(super) async fn inject(cluster: &Cluster, fault: &PlannedFault) -> Result<FaultGuard> {
     match fault {
         PlannedFault::Cut { from, to } => cluster.cut(from, to).await,
         PlannedFault::Partition { groups } => cluster.partition(groups).await,
@@ -57,8 +57,8 @@ impl Cluster {
 }
 
 impl FaultView<'_> {
-    pub(super) fn of_cut(&self, from: usize, to: usize) -> FaultEffect {
-        let sent: BTreeSet<_> = self.within(from).map(|sample| sample.beacon).collect();
+    pub(super) fn cut_effect(&self, from: usize, to: usize) -> FaultEffect {
+        let sent: BTreeSet<_> = self.samples_during(from).map(|sample| sample.beacon).collect();
         // A beacon that waits for ARP may still arrive after the healing, so only earlier reports count.
         let mut reports = self.samples(to).filter(|it| it.answered < self.fault.ending);
         if reports.any(|report| report.seen.heard.iter().any(|beacon| sent.contains(beacon))) {
@@ -68,45 +68,51 @@ impl FaultView<'_> {
                 self.label(from)
             ));
         }
-        let first_sent = self.within(from).next().map_or(Duration::MAX, |sample| sample.answered);
-        let has_listened = self.within(to).any(|sample| sample.asked > first_sent);
+        let first_sent =
+            self.samples_during(from).next().map_or(Duration::MAX, |sample| sample.answered);
+        let has_listened = self.samples_during(to).any(|sample| sample.asked > first_sent);
         if has_listened && self.evidence.vms[to].ever_heard.contains(&from) {
             FaultEffect::Seen
         } else {
-            self.without_samples(&[from, to])
+            self.effect_without_samples(&[from, to])
         }
     }
 
-    pub(super) fn of_isolation(&self, vm: usize) -> FaultEffect {
-        let both_ways = |peer| [self.of_cut(vm, peer), self.of_cut(peer, vm)];
-        combined(self.peers_of(vm).flat_map(both_ways))
+    pub(super) fn isolation_effect(&self, vm: usize) -> FaultEffect {
+        let both_ways = |peer| [self.cut_effect(vm, peer), self.cut_effect(peer, vm)];
+        combined_effect(self.peers_of(vm).flat_map(both_ways))
     }
 
     /// `members` are the VMs of all groups.
-    pub(super) fn of_partition(&self, groups: &[Vec<String>], members: &[usize]) -> FaultEffect {
+    pub(super) fn partition_effect(
+        &self,
+        groups: &[Vec<String>],
+        members: &[usize],
+    ) -> FaultEffect {
         let group_of =
             |vm: usize| groups.iter().position(|it| it.contains(&self.evidence.vms[vm].label));
         let pairs = members.iter().flat_map(|from| members.iter().map(|to| [*from, *to]));
         let separated = pairs.filter(|[from, to]| group_of(*from) != group_of(*to));
-        combined(separated.map(|[from, to]| self.of_cut(from, to)))
+        combined_effect(separated.map(|[from, to]| self.cut_effect(from, to)))
     }
 
     /// Without `only_peer`, the fault impairs all links of the VM.
-    pub(super) fn of_links(
+    pub(super) fn link_fault_effect(
         &self,
         vm: usize,
         only_peer: Option<usize>,
         impairment: &Impairment,
     ) -> FaultEffect {
         let peers = self.peers_of(vm).filter(|peer| only_peer.is_none_or(|only| only == *peer));
-        combined(peers.map(|peer| self.of_link(vm, peer, impairment)))
+        combined_effect(peers.map(|peer| self.link_effect(vm, peer, impairment)))
     }
 
     /// Whether another fault has cut the VM off during this one, or has stopped it.
     fn may_lose_packets(&self, vm: usize) -> bool {
         let cuts = [PlanKind::Cut, PlanKind::Partition, PlanKind::Isolate];
         let mut overlapping = self.other_faults(vm).filter(|it| it.healed > self.fault.began);
-        self.was_away(vm) || overlapping.any(|other| cuts.contains(&other.step.fault.kind()))
+        self.was_paused_or_off(vm)
+            || overlapping.any(|other| cuts.contains(&other.step.fault.kind()))
     }
 
     fn peers_of(&self, vm: usize) -> impl Iterator<Item = usize> {
@@ -114,9 +120,9 @@ impl FaultView<'_> {
     }
 
     /// A round trip passes the link once in each direction.
-    fn of_link(&self, vm: usize, peer: usize, impairment: &Impairment) -> FaultEffect {
-        let sent: BTreeSet<_> = self.within(vm).map(|sample| sample.beacon).collect();
-        let echoes = self.within(vm).flat_map(|sample| &sample.seen.echoes);
+    fn link_effect(&self, vm: usize, peer: usize, impairment: &Impairment) -> FaultEffect {
+        let sent: BTreeSet<_> = self.samples_during(vm).map(|sample| sample.beacon).collect();
+        let echoes = self.samples_during(vm).flat_map(|sample| &sample.seen.echoes);
         let echoes: Vec<_> =
             echoes.filter(|it| it.peer == peer && sent.contains(&it.beacon)).collect();
 
@@ -126,7 +132,11 @@ impl FaultView<'_> {
                 > 1;
         // A fast echo only disproves the latency if no frame is reordered, which skips its delay, and if no pause has
         // stopped the guest's clock.
-        if least_s > 0.0 && impairment.reorder == 0.0 && !self.was_away(vm) && !echoes.is_empty() {
+        if least_s > 0.0
+            && impairment.reorder == 0.0
+            && !self.was_paused_or_off(vm)
+            && !echoes.is_empty()
+        {
             return match echoes.iter().find(|echo| echo.seconds < least_s / 2.0) {
                 None => FaultEffect::Seen,
                 Some(_) if has_other_link_fault => FaultEffect::Unobservable,
@@ -146,7 +156,7 @@ impl FaultView<'_> {
             let has_other_cause = self.may_lose_packets(vm) || self.may_lose_packets(peer);
             if is_lossy && !has_other_cause { FaultEffect::Seen } else { FaultEffect::Unobservable }
         } else if !has_other_link_fault
-            && passing.powi(due.try_into().unwrap_or(i32::MAX)) < CHANCE_MIN
+            && passing.powi(due.try_into().unwrap_or(i32::MAX)) < NO_LOSS_PROBABILITY_MIN
         {
             FaultEffect::Absent(format!("none of {due} packets was lost"))
         } else {

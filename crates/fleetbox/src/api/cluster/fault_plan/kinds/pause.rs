@@ -9,12 +9,12 @@ use crate::control::client::OutageHold;
 use crate::control::message::Outage;
 
 pub(super) async fn pause(cluster: &Cluster, vm: &str) -> Result<OutageHold> {
-    cluster.client().outage(&cluster.member(vm)?, Outage::Paused).await
+    cluster.client().outage(&cluster.member_name(vm)?, Outage::Paused).await
 }
 
 impl FaultView<'_> {
-    pub(super) fn of_pause(&self, vm: usize) -> FaultEffect {
-        if self.within(vm).next().is_some() {
+    pub(super) fn pause_effect(&self, vm: usize) -> FaultEffect {
+        if self.samples_during(vm).next().is_some() {
             return FaultEffect::Absent(format!("{} still answered", self.label(vm)));
         }
         let length = self.fault.ending.saturating_sub(self.fault.began);
@@ -22,7 +22,7 @@ impl FaultView<'_> {
             return FaultEffect::Unobservable;
         }
         let after = self.samples(vm).find(|it| it.asked > self.fault.healed);
-        let (Some(before), Some(after)) = (self.before(vm), after) else {
+        let (Some(before), Some(after)) = (self.last_sample_before(vm), after) else {
             return FaultEffect::Unknown;
         };
         // This is the host's elapsed time less half of the pause. A guest clock that has stood still advances by less.

@@ -36,7 +36,7 @@ pub(super) async fn cut(
     fault: &PlannedFault,
     clocks: &[&PlanClock],
 ) -> Result<MembersOff> {
-    let names = fault.members().into_iter().map(|vm| cluster.member(vm));
+    let names = fault.members().into_iter().map(|vm| cluster.member_name(vm));
     let vms = names.collect::<Result<Vec<_>>>()?;
     // Count the cut first, so that a clock request that it interrupts is not reported as a failure.
     for clock in clocks {
@@ -65,7 +65,7 @@ impl MembersOff {
 
 async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
     // Fail if the member was removed while it was off, because `add` would recreate it.
-    cluster.engine().find(cluster.member(vm)?).await?;
+    cluster.engine().find(cluster.member_name(vm)?).await?;
     cluster.add(vm).await
 }
 
@@ -122,9 +122,9 @@ async fn next_acknowledgement(
 }
 
 impl FaultView<'_> {
-    pub(super) fn of_power_cut(&self, vm: usize) -> FaultEffect {
+    pub(super) fn power_cut_effect(&self, vm: usize) -> FaultEffect {
         let after = self.samples(vm).find(|it| it.asked > self.fault.ending);
-        match self.before(vm).zip(after) {
+        match self.last_sample_before(vm).zip(after) {
             Some((before, after)) if before.seen.boot != after.seen.boot => FaultEffect::Seen,
             Some(_) => FaultEffect::Absent(format!("{} did not boot again", self.label(vm))),
             None => FaultEffect::Unknown,

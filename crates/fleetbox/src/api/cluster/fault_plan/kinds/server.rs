@@ -33,10 +33,10 @@ impl ServerAction {
 }
 
 impl FaultView<'_> {
-    pub(super) fn of_server(&self, vm: usize) -> FaultEffect {
-        if self.within(vm).any(|sample| sample.seen.is_server_active) {
+    pub(super) fn server_effect(&self, vm: usize) -> FaultEffect {
+        if self.samples_during(vm).any(|sample| sample.seen.is_server_active) {
             return FaultEffect::Absent(format!("the server on {} was running", self.label(vm)));
         }
-        self.within(vm).next().map_or(FaultEffect::Unknown, |_| FaultEffect::Seen)
+        self.samples_during(vm).next().map_or(FaultEffect::Unknown, |_| FaultEffect::Seen)
     }
 }

@@ -69,8 +69,9 @@ pub(crate) async fn damage(
 }
 
 impl FaultView<'_> {
-    pub(super) fn of_slow_flush(&self, vm: usize, by: Duration) -> FaultEffect {
-        let (Some(first), Some(last)) = (self.within(vm).next(), self.within(vm).next_back())
+    pub(super) fn slow_flush_effect(&self, vm: usize, by: Duration) -> FaultEffect {
+        let (Some(first), Some(last)) =
+            (self.samples_during(vm).next(), self.samples_during(vm).next_back())
         else {
             return FaultEffect::Unobservable;
         };
@@ -85,9 +86,9 @@ impl FaultView<'_> {
                 && Duration::from_millis(flushed_ms) >= by / 2
         });
         // The first flush may have begun before the fault.
-        if count < 3 && has_stalled && !self.was_away(vm) {
+        if count < 3 && has_stalled && !self.was_paused_or_off(vm) {
             FaultEffect::Seen
-        } else if count < 3 || self.was_away(vm) {
+        } else if count < 3 || self.was_paused_or_off(vm) {
             FaultEffect::Unobservable
         } else if Duration::from_millis(total_ms / count + 1) >= by / 2 {
             FaultEffect::Seen
@@ -99,7 +100,7 @@ impl FaultView<'_> {
         }
     }
 
-    pub(super) fn of_damage(&self, label: &str) -> FaultEffect {
+    pub(super) fn damage_effect(&self, label: &str) -> FaultEffect {
         if self.evidence.damaged.iter().any(|damaged| damaged == label) {
             FaultEffect::Seen
         } else {
