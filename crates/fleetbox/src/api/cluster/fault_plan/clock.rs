@@ -32,7 +32,8 @@ pub(super) struct PlanClock {
     setter: Mutex<Option<ClockSetter>>,
 }
 
-/// One boot of a member, which the plan's next power cut ends. Neither the clock program nor a jump survives that.
+/// Identifies one boot of a member by the number of power cuts before it. A power cut kills the clock program and
+/// undoes any jump, so a clock operation uses this to detect that it has become obsolete.
 pub(super) struct MemberBoot {
     power_cuts: Arc<AtomicU64>,
     earlier_cuts: u64,
@@ -115,8 +116,8 @@ impl ClockSetter {
 }
 
 impl PlanClock {
-    /// Starts the clock program if the plan needs it. Called before the plan and after each of its power cuts. A failure
-    /// is only logged, because an unresponsive guest can still be paused.
+    /// Starts the clock program if the plan needs it. Called before the plan and after each of its power cuts. A
+    /// failure is only logged, because an unresponsive guest can still be paused.
     pub(super) async fn prepare(&self, vm: &Vm, servers: Option<&dyn PlanServers>) {
         if (self.has_pauses || self.has_jumps) && vm.is_able(|can| can.clock) {
             let started = ClockSetter::start(vm, self.has_jumps, servers);
@@ -151,7 +152,7 @@ impl PlanClock {
         if boot.has_ended() {
             return Ok(());
         }
-        #[expect(clippy::cast_precision_loss, reason = "a hundred years have 42 bits")]
+        #[expect(clippy::cast_precision_loss, reason = "100 years in ms need only 42 bits")]
         let has_jumped = match &mut *slot {
             Some(setter) => setter.move_by(by_ms as f64 / 1000.0).await.is_ok(),
             None => false,
@@ -160,7 +161,7 @@ impl PlanClock {
         let jumped =
             if has_jumped { vm.note_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
         // A power cut does not wait for a jump in flight. It also undoes the jump, so that failure does not matter.
-        jumped.or_else(|error| if boot.has_ended() { Ok(()) } else { Err(error) })
+        if boot.has_ended() { Ok(()) } else { jumped }
     }
 
     /// Runs `work` with a timeout that starts at `since` or now, whichever is later. On failure, returns `None` and

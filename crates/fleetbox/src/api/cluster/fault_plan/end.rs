@@ -1,4 +1,5 @@
-//! The conditions that keep a fault active past its planned duration, and their text form.
+//! Defines [`EndCondition`], which keeps a fault active past its planned duration, for example until 1,000 writes have
+//! been acknowledged. This file formats, parses and validates conditions. A fault test waits for them.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,16 +19,16 @@ const HINT: &str = "end the line with `--until writes=1000`, `--until writes=100
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EndCondition {
-    /// `--until writes=COUNT [--at-most TIME] [--then slow]`: waits until this many writes have begun and been acknowledged during the
-    /// fault. A `run` step that begins during the fault waits for them too.
+    /// `--until writes=COUNT [--at-most TIME] [--then slow]`: waits until this many writes have begun and been
+    /// acknowledged during the fault. A `run` step that begins during the fault waits for them too.
     Writes {
         /// The number of writes.
         count: usize,
         /// Ends the fault once it has lasted this long, and reports how many writes there were. Without this limit, the
         /// run is inconclusive if the writes take more than five times the recovery timeout.
         at_most: Option<Duration>,
-        /// Slows the clients down for the rest of the run. Otherwise their writes may make the returning member compact
-        /// its data, which hides what it had failed to store while it caught up.
+        /// Slows the clients down for the rest of the run. Otherwise their writes may make the recovering member
+        /// compact its data, which would hide any writes that it failed to store while catching up.
         slows_clients: bool,
     },
     /// `--until others-back`: the overlapping faults that end earlier in the plan must be over, and their members must
@@ -51,8 +52,10 @@ impl fmt::Display for EndCondition {
 }
 
 impl EndCondition {
-    /// Removes the condition from the end of a fault's arguments, if they have one.
+    /// Parses the condition at the end of a fault's arguments, if there is one, and removes its words from `arguments`.
     pub(super) fn take_from(arguments: &mut Vec<&str>) -> Result<Option<Self>> {
+        // The condition's options come last, so everything from the first of them on belongs to it. An option can be
+        // written as `--name value` or `--name=value`.
         let begins_condition =
             |word: &&str| matches!(word.split('=').next(), Some(UNTIL | AT_MOST | THEN));
         let Some(start) = arguments.iter().position(begins_condition) else { return Ok(None) };
@@ -71,17 +74,18 @@ impl EndCondition {
         for option in options {
             match option {
                 (UNTIL, goal) => {
-                    count = goal.strip_prefix("writes=").and_then(|it| it.parse().ok());
+                    count = goal.strip_prefix("writes=").and_then(|digits| digits.parse().ok());
                 }
                 (AT_MOST, time) => at_most = Some(parse_value(time, time_or_zero)?),
                 (THEN, "slow") => slows_clients = true,
                 _ => return Err(invalid()),
             }
         }
-        Ok(Some(Self::Writes { count: count.ok_or_else(invalid)?, at_most, slows_clients }))
+        let count = count.ok_or_else(invalid)?;
+        Ok(Some(Self::Writes { count, at_most, slows_clients }))
     }
 
-    /// Says why the step cannot have this condition, if so. The text completes "the fault X ...".
+    /// Returns the reason if this condition is invalid for the step. The text completes "the fault X ...".
     pub(super) fn problem_with(self, step: &PlanStep) -> Option<&'static str> {
         if step.fault.kind() == PlanKind::Run {
             return Some("ends with its command, and cannot have an end condition");

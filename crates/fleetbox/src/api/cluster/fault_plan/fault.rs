@@ -1,4 +1,5 @@
-//! The faults that a plan can contain, and their kinds.
+//! Defines [`PlannedFault`], a fault with its members and arguments, and [`PlanKind`], its keyword in a plan. The
+//! methods here classify faults and validate their arguments. `kinds` injects them.
 
 use std::time::Duration;
 
@@ -197,7 +198,8 @@ impl PlanKind {
     /// Returns every kind that can be generated for [`Cluster::run_plan`](crate::Cluster::run_plan), including the
     /// opt-in kinds that are not in [`PlanKind::ALL`].
     pub fn every() -> impl Iterator<Item = Self> {
-        // The generator picks kinds by index, so reordering them here, in `ALL` or in `OF_SERVER` changes a seed's plan.
+        // The generator picks kinds by index, so reordering them here, in `ALL` or in `OF_SERVER` changes a seed's
+        // plan.
         Self::ALL.into_iter().chain([Self::SlowFlush, Self::TornCut, Self::Blackout])
     }
 
@@ -308,8 +310,7 @@ impl PlannedFault {
     pub(super) fn argument_problem(&self) -> Option<(String, &'static str)> {
         let mut names = self.members();
         names.sort_unstable();
-        let mut pairs = names.iter().zip(names.iter().skip(1));
-        if let Some((name, _)) = pairs.find(|(one, other)| one == other) {
+        if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             return Some((format!("names {name} twice"), "name each member once"));
         }
         match self {
@@ -332,17 +333,10 @@ impl PlannedFault {
             Self::Damage { pattern, .. } if pattern.contains(char::is_whitespace) => {
                 Some(("has white space in its pattern".to_owned(), "write `?` in its place"))
             }
-            Self::Run { name, .. }
-                if name.is_empty()
-                    || name.contains(|it: char| {
-                        !it.is_ascii_alphanumeric() && !"-_.".contains(it)
-                    }) =>
-            {
-                Some((
-                    "has an invalid name".to_owned(),
-                    "use letters, digits, dots, hyphens and underscores",
-                ))
-            }
+            Self::Run { name, .. } if !is_command_name(name) => Some((
+                "has an invalid name".to_owned(),
+                "use letters, digits, dots, hyphens and underscores",
+            )),
             Self::ClockJump { by_ms, .. } if *by_ms == 0 || by_ms.unsigned_abs() > JUMP_MS_MAX => {
                 Some((
                     format!("cannot jump by {by_ms} ms"),
@@ -352,4 +346,8 @@ impl PlannedFault {
             _ => None,
         }
     }
+}
+
+fn is_command_name(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }

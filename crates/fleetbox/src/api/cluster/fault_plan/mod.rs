@@ -72,8 +72,8 @@ pub struct FaultPlan {
     seed: Option<u64>,
     /// The steps, in the order in which they begin.
     steps: Vec<PlanStep>,
-    /// What a fault test had measured when it stored this plan as a finding. It is no part of the plan's meaning, so it is
-    /// neither compared nor printed.
+    /// The measurements that a fault test stored with this plan when it saved it as a finding. They do not change the
+    /// schedule, so they are neither compared nor printed.
     pub(crate) measurements: Option<String>,
 }
 
@@ -199,11 +199,11 @@ fn check_step(step: &PlanStep) -> Result<()> {
             "shorten the plan to a week or less",
         ));
     }
-    if let Some((what, hint)) = step.fault.argument_problem() {
-        return Err(refused(step, &what, hint));
+    if let Some((problem, hint)) = step.fault.argument_problem() {
+        return Err(refused(step, &problem, hint));
     }
-    if let Some(what) = step.until.and_then(|condition| condition.problem_with(step)) {
-        return Err(refused(step, what, "change the end condition, or leave it out"));
+    if let Some(problem) = step.until.and_then(|condition| condition.problem_with(step)) {
+        return Err(refused(step, problem, "change the end condition, or leave it out"));
     }
     match &step.fault {
         PlannedFault::Link { impairment, .. } => link::check(impairment),
@@ -218,25 +218,21 @@ fn check_step(step: &PlanStep) -> Result<()> {
 /// Checks that no step conflicts with an earlier one. `steps` must be sorted by start time. The error includes the
 /// index of the later step, so that the parser can report its line.
 fn check_overlaps(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
-    // A member's VM-level faults never overlap, so only the latest one can still be active.
+    // A VM-level fault is one that acts on a VM or its server, such as a power cut, pause or clock jump. A member can
+    // have only one at a time, so only its latest one can still be active.
     let mut last_vm_fault: BTreeMap<&str, &PlanStep> = BTreeMap::new();
     for (index, step) in steps.iter().enumerate() {
         let is_vm_level = step.fault.kind().is_vm_level();
         for vm in step.fault.members() {
-            let Some(earlier) = last_vm_fault.get(vm).filter(|earlier| earlier.end() > step.at)
-            else {
+            let Some(earlier) = last_vm_fault.get(vm) else { continue };
+            if earlier.end() <= step.at {
                 continue;
-            };
+            }
             // Other faults, such as a partition, may begin on a paused member, but not on one that is powered off.
             if is_vm_level || earlier.fault.kind().cuts_power() {
-                return Err((
-                    index,
-                    refused(
-                        step,
-                        &format!("begins while {vm} is still affected by `{earlier}`"),
-                        "schedule the two faults so that they do not overlap",
-                    ),
-                ));
+                let problem = format!("begins while {vm} is still affected by `{earlier}`");
+                let hint = "schedule the two faults so that they do not overlap";
+                return Err((index, refused(step, &problem, hint)));
             }
         }
         if is_vm_level {
@@ -246,6 +242,6 @@ fn check_overlaps(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
     Ok(())
 }
 
-fn refused(step: &PlanStep, what: &str, hint: &str) -> Error {
-    Error::refused(format!("the fault `{step}` {what}"), hint)
+fn refused(step: &PlanStep, problem: &str, hint: &str) -> Error {
+    Error::refused(format!("the fault `{step}` {problem}"), hint)
 }

@@ -3,6 +3,9 @@
 //! Each step is a future that sleeps until its start time, and all steps run concurrently. A valid plan has no
 //! conflicts, but a slow boot can make a step overrun, so per-member locks ([`MemberGate`]) hold back later steps.
 //! The first error stops the plan: pending steps are skipped, and active ones heal their faults early.
+//!
+//! A *VM-level* fault acts on a VM or its server, such as a power cut, pause or clock jump, and a member can have only
+//! one at a time. An *aimed cut* is a power cut that waits for a disk flush or an acknowledged write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -84,6 +87,7 @@ impl Cluster {
         self.run_plan_for(plan, &on_event, None).await
     }
 
+    /// Runs a plan. A fault test passes `servers`, the hooks through which the plan controls the servers under test.
     pub(crate) async fn run_plan_for(
         &self,
         plan: &FaultPlan,
@@ -103,6 +107,7 @@ impl Cluster {
         let prepared =
             try_join_all(plan.steps.iter().map(|step| storage::prepare_ahead(self, plan, step)))
                 .await?;
+
         let run = PlanRun {
             cluster: self,
             gates,
@@ -124,21 +129,25 @@ impl Cluster {
                 steps.await
             }
         };
+
         let took = run.start.elapsed();
         let report = PlanReport { outcomes: outcomes.into_iter().flatten().collect(), took };
         for late in report.late() {
             log::warn!("`{}` began {:.1} s late", late.step, late.delay().as_secs_f64());
         }
-        let first_error = run.first_error.send_replace(None);
-        first_error.map_or(Ok(report), Err)
+        match run.first_error.send_replace(None) {
+            Some(error) => Err(error),
+            None => Ok(report),
+        }
     }
 
     /// Returns the kinds in [`PlanKind::ALL`] that every member's backend supports.
     #[must_use]
     pub fn plan_kinds(&self) -> Vec<PlanKind> {
         let vms = self.vms();
-        let can = |kind: &PlanKind| vms.iter().all(|vm| check_capability(vm, *kind).is_ok());
-        PlanKind::ALL.into_iter().filter(can).collect()
+        let is_supported =
+            |kind: &PlanKind| vms.iter().all(|vm| check_capability(vm, *kind).is_ok());
+        PlanKind::ALL.into_iter().filter(is_supported).collect()
     }
 
     /// Checks that every member in the plan exists, is running, and supports its planned faults.
@@ -213,6 +222,7 @@ struct MemberGate {
     clock: PlanClock,
 }
 
+/// Creates a gate for each member that the plan names.
 fn gates(plan: &FaultPlan) -> BTreeMap<String, MemberGate> {
     let mut gates = BTreeMap::<_, MemberGate>::new();
     for PlanStep { fault, .. } in &plan.steps {
@@ -240,6 +250,7 @@ struct StepLocks<'a> {
     power_locks: Vec<RwLockReadGuard<'a, ()>>,
 }
 
+/// A step, and the time at which its fault was actually applied.
 struct AppliedStep {
     step: PlanStep,
     at: Instant,
@@ -276,6 +287,7 @@ impl PlanRun<'_> {
         }
     }
 
+    /// Stops the plan. Only the first error is kept.
     fn fail(&self, error: Error) {
         self.first_error.send_modify(|first| {
             first.get_or_insert(error);
@@ -302,9 +314,10 @@ impl PlanRun<'_> {
         } else {
             Some(vm_locks)
         };
-        let first = step.fault.members()[0];
+
         let clocks: Vec<_> =
             step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
+        // An aimed cut waits here for its flush or acknowledged write. Other faults continue immediately.
         let held_disks = tokio::select! {
             () = self.stopped() => return Ok(None),
             held = Box::pin(power::wait_for_trigger(self.cluster, &step.fault, self.servers)) => held?,
@@ -314,6 +327,7 @@ impl PlanRun<'_> {
         drop(held_disks);
         // The members only had to be on for the injection. A power cut may begin while this fault is active.
         drop(power_locks);
+
         let began = self.start.elapsed();
         (self.on_event)(&PlanEvent::Began { step: step.clone(), at: began });
         if let (PlannedFault::Run { vm, name }, Some(servers)) = (&step.fault, self.servers) {
@@ -322,6 +336,7 @@ impl PlanRun<'_> {
                 () = servers.run_command(vm, name) => {}
             }
         }
+
         // Count from the actual start, so that a late fault still lasts its full duration. If the plan stops, both
         // waits end early and the fault is still healed.
         self.wait_until(self.start + began + step.length).await;
@@ -329,6 +344,7 @@ impl PlanRun<'_> {
             () = self.stopped() => {}
             () = self.delay_heal(step) => {}
         }
+
         active.heal(self.cluster, &clocks).await?;
         if !env::are_faults_inert() {
             self.act_on_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
@@ -342,27 +358,35 @@ impl PlanRun<'_> {
         drop(vm_locks);
         let healed = self.start.elapsed();
         (self.on_event)(&PlanEvent::Healed { step: step.clone(), at: healed });
+
         // Catching up needs a reply from the guest, so it happens after the locks are released.
         if step.fault.kind() == PlanKind::Pause {
-            let vm = self.cluster.vm(first)?;
-            if let Some(servers) = self.servers {
-                // Let the test read from the server first. Correcting the clock would expire a wall-clock lease, and
-                // hide a stale read.
-                servers.after_pause(step).await;
-            }
-            // A guest that never answers must not hold up a plan that has failed.
-            let give_up = async {
-                self.stopped().await;
-                tokio::time::sleep(timeouts::CLOCK_ANSWER).await;
-            };
-            tokio::select! {
-                () = clocks[0].catch_up(&vm, self.start + self.plan.span()) => {}
-                () = give_up => {}
-            }
+            self.catch_up_after_pause(step, clocks[0]).await?;
         }
         Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
     }
 
+    /// Advances a resumed guest's wall clock by the time that it missed while it was paused.
+    async fn catch_up_after_pause(&self, step: &PlanStep, clock: &PlanClock) -> Result<()> {
+        let vm = self.cluster.vm(step.fault.members()[0])?;
+        if let Some(servers) = self.servers {
+            // Let the test read from the server first. Correcting the clock would expire a wall-clock lease, and
+            // hide a stale read.
+            servers.after_pause(step).await;
+        }
+        // A guest that never answers must not hold up a plan that has failed.
+        let give_up = async {
+            self.stopped().await;
+            tokio::time::sleep(timeouts::CLOCK_ANSWER).await;
+        };
+        tokio::select! {
+            () = clock.catch_up(&vm, self.start + self.plan.span()) => {}
+            () = give_up => {}
+        }
+        Ok(())
+    }
+
+    /// Injects the step's fault. `prepared` is the damage that was prepared before the plan started, if any.
     async fn inject(
         &self,
         step: &PlanStep,
@@ -404,14 +428,15 @@ impl PlanRun<'_> {
         };
         for damage in self.plan.steps.iter().filter(overlaps) {
             let time_of = |applied: &[AppliedStep]| {
-                applied.iter().find(|it| it.step == *damage).map(|it| it.at)
+                applied.iter().find(|entry| entry.step == *damage).map(|entry| entry.at)
             };
             // `wait_for` returns a read guard, which would block `note_applied` if it were kept during the sleep.
             drop(
                 self.applied_steps.subscribe().wait_for(|applied| time_of(applied).is_some()).await,
             );
-            let applied = time_of(&self.applied_steps.borrow()).unwrap_or(self.start);
-            sleep_until(applied + step.end().saturating_sub(damage.at)).await;
+            let applied_at = time_of(&self.applied_steps.borrow()).unwrap_or(self.start);
+            let planned_time_after_damage = step.end().saturating_sub(damage.at);
+            sleep_until(applied_at + planned_time_after_damage).await;
         }
         if let Some(servers) = self.servers {
             servers.before_heal(step).await;
@@ -446,12 +471,12 @@ impl PlanRun<'_> {
         StepLocks { vm_locks, power_locks }
     }
 
-    /// Waits until `at`. Returns `true` early if the plan stops.
-    async fn wait_until(&self, at: Instant) -> bool {
+    /// Waits until `deadline`. Returns `true` early if the plan stops.
+    async fn wait_until(&self, deadline: Instant) -> bool {
         tokio::select! {
             biased;
             () = self.stopped() => true,
-            () = sleep_until(at) => false,
+            () = sleep_until(deadline) => false,
         }
     }
 

@@ -22,10 +22,12 @@ impl MemberRole {
 
     /// Parses `@leader` or `@follower-N`. Returns `None` for any other name.
     pub(crate) fn of(name: &str) -> Option<Self> {
-        let index = name.strip_prefix("@follower-").map_or(Ok(0), str::parse).ok()?;
-        // Every name without the prefix got index 0. Formatting the role again rejects all of those but `@leader`,
-        // as well as spellings such as `@follower-0` and `@follower-01`.
-        Some(Self(index)).filter(|role| role.to_string() == name)
+        if name == "@leader" {
+            return Some(Self(0));
+        }
+        let role = Self(name.strip_prefix("@follower-")?.parse().ok()?);
+        // Formatting the role again rejects spellings such as `@follower-0` and `@follower-01`.
+        if role.to_string() == name { Some(role) } else { None }
     }
 }
 
@@ -46,6 +48,7 @@ pub(crate) trait ClockMover: Send + Sync {
 
 /// The hooks through which a running plan controls and observes the servers under test.
 pub(crate) trait PlanServers: Sync {
+    /// Applies `action` to the server on `vm`, when a fault begins or ends.
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>>;
 
     /// Returns a running program that can set the guest's clock, if there is one. Otherwise the plan starts its own,
@@ -54,6 +57,7 @@ pub(crate) trait PlanServers: Sync {
         None
     }
 
+    /// Called just before a file is damaged. A fault test kills the server here.
     fn before_damage<'a>(
         &'a self,
         _vm: Vm,
@@ -62,6 +66,7 @@ pub(crate) trait PlanServers: Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Called once the file has been damaged. A fault test restarts the server here.
     fn after_damage(&self, _vm: Vm, _file: &DamagedFile) -> BoxFuture<'_, Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }

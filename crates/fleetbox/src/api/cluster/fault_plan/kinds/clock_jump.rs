@@ -1,4 +1,7 @@
-//! Jumps of a guest's wall clock. Their witness is that clock's lead over the monotonic one.
+//! Moves a guest's wall clock for the duration of a fault, and checks that it really moved.
+//!
+//! A jump does not affect the monotonic clock, so the offset between the guest's two clocks must change by the size of
+//! the jump.
 
 use super::evidence::{FaultEffect, FaultView, GuestSample};
 use crate::api::cluster::PlanKind;
@@ -51,37 +54,48 @@ impl Drop for ShiftedClock {
 }
 
 impl FaultView<'_> {
+    /// Decides whether the VM's wall clock stayed shifted by about `by_ms` throughout the fault.
     pub(super) fn clock_jump_effect(&self, vm: usize, by_ms: i64) -> FaultEffect {
         #[expect(clippy::cast_precision_loss, reason = "100 years in ms need 42 bits")]
         let by_s = by_ms as f64 / 1000.0;
-        let Some(calm) = self.samples(vm).next() else { return FaultEffect::Unknown };
-        // After a pause, the plan moves the wall clock ahead by its length.
+        // The first sample is from before the phase's faults.
+        let Some(baseline) = self.samples(vm).next() else { return FaultEffect::Unknown };
+
         let mut tolerance_s = by_s.abs() / 2.0 + CLOCK_NOISE_S;
         for other in self.other_faults(vm) {
             match other.step.fault.kind() {
+                // After a pause, the plan advances the wall clock by the length of the pause.
                 PlanKind::Pause => {
                     tolerance_s += other.healed.saturating_sub(other.began).as_secs_f64();
                 }
+                // An overlapping jump changes the same offset.
                 PlanKind::ClockJump if other.healed > self.fault.began => {
                     return FaultEffect::Unobservable;
                 }
+                // A boot restarts the monotonic clock, which invalidates the baseline.
                 kind if kind.cuts_power() => return FaultEffect::Unobservable,
                 _ => {}
             }
         }
+        // With such a wide tolerance, a clock that never moved would pass too.
         if tolerance_s >= by_s.abs() {
             return FaultEffect::Unobservable;
         }
-        let lead_s = |sample: &GuestSample| sample.seen.wall_s - sample.seen.monotonic_s;
-        let mut moves = self.samples_during(vm).map(|sample| lead_s(sample) - lead_s(calm));
-        if let Some(moved) = moves.find(|moved| (moved - by_s).abs() > tolerance_s) {
-            return FaultEffect::Absent(format!(
-                "the clock of {} had moved by {moved:+.1} s",
-                self.label(vm)
-            ));
+
+        let offset_s = |sample: &GuestSample| sample.seen.wall_s - sample.seen.monotonic_s;
+        for sample in self.samples_during(vm) {
+            let moved_s = offset_s(sample) - offset_s(baseline);
+            if (moved_s - by_s).abs() > tolerance_s {
+                let label = self.label(vm);
+                return FaultEffect::Absent(format!(
+                    "the clock of {label} had moved by {moved_s:+.1} s"
+                ));
+            }
         }
-        self.samples_during(vm)
-            .next()
-            .map_or_else(|| self.effect_without_samples(&[vm]), |_| FaultEffect::Seen)
+        if self.has_sample_during(vm) {
+            FaultEffect::Seen
+        } else {
+            self.effect_without_samples(&[vm])
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Fuzzes the judgement of faults with observations that a guest may have made up.
+//! The fuzz target for the rules that decide whether a fault had its effect. Guests are untrusted, so no observation
+//! may cause a panic, and no fault may count as seen unless its VM was sampled after the fault began.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ const FAULTS: [&str; 8] = [
     "power-cut a",
 ];
 
-/// The VMs take turns, a line each second. A line that is no observation stands for a missing answer.
+/// Parses each line as a JSON observation. The lines are one second apart, and alternate between the VMs. An invalid
+/// line simulates a request that the guest did not answer.
 pub(crate) fn observations(lines: &[&[u8]]) {
     let vms = LABELS.map(|label| ObservedVm { label: label.to_owned(), ..ObservedVm::default() });
     let mut evidence = PhaseEvidence {
@@ -31,7 +33,9 @@ pub(crate) fn observations(lines: &[&[u8]]) {
         let asked = Duration::from_secs(beacon as u64);
         evidence.add(beacon % LABELS.len(), GuestSample { asked, answered: asked, beacon, seen });
     }
-    let [began, ending] = [1500, 9500].map(Duration::from_millis);
+
+    let began = Duration::from_millis(1500);
+    let ending = Duration::from_millis(9500);
     let has_evidence = evidence.vms[0].samples.iter().any(|sample| sample.asked > began);
     for fault in FAULTS {
         let step = format!("0s +8s {fault}").parse().expect("a valid step");

@@ -1,7 +1,13 @@
-//! The kinds of fault. Each file has the action of its kinds, and the rule that tells whether that action has had its effect.
+//! Injects and heals each kind of fault, and checks whether a fault really affected the guests.
 //!
-//! `run` decides when a fault begins, and calls [`begin`]. A fault test meanwhile collects `evidence` from the guests, and
-//! calls [`PhaseEvidence::effect`], which is pure. Both only pass the fault on to the file of its kind.
+//! A fault test must not pass merely because its faults did nothing. So each file here contains both the code that
+//! injects its kinds of fault, and the rule that looks for their effect in samples taken from the guests.
+//!
+//! 1. When a step is due, `run` calls [`begin`], and later [`ActivePlanFault::heal`].
+//! 2. Meanwhile, a fault test keeps sampling every guest. `evidence` defines those samples.
+//! 3. The test calls [`PhaseEvidence::effect`] for each fault. That function does no I/O.
+//!
+//! The functions in this file only dispatch to `network`, `power`, `pause`, `clock_jump`, `storage` or `server`.
 
 mod clock_jump;
 pub(crate) mod evidence;
@@ -28,7 +34,8 @@ use crate::control::client::OutageHold;
 
 /// An injected fault, with the state needed to heal it.
 ///
-/// Dropping it also heals the fault, as far as that is possible without waiting, so a cancelled plan cleans up after itself.
+/// Dropping it also heals the fault, as far as that is possible without waiting, so a cancelled plan cleans up after
+/// itself.
 pub(super) enum ActivePlanFault {
     /// Network or disk faults. Empty if the step leaves nothing for this module to heal.
     Guarded(Vec<FaultGuard>),
@@ -62,7 +69,7 @@ pub(super) async fn begin(
             Guarded(storage::slow_flushes(&cluster.vm(vm)?, *by).await?)
         }
         PlannedFault::Damage { .. } => unreachable!("`storage::damage` injects it"),
-        // The plan's `PlanServers` inject and heal these, as `server` says.
+        // `run` passes these to the fault test's `PlanServers`, so there is nothing to inject or heal here.
         PlannedFault::Kill { .. }
         | PlannedFault::PauseProcess { .. }
         | PlannedFault::Run { .. } => Guarded(Vec::new()),
@@ -84,25 +91,32 @@ impl ActivePlanFault {
 }
 
 impl PhaseEvidence {
-    /// What the samples so far show of this fault.
+    /// Decides from the samples collected so far whether this fault had its effect.
     pub(crate) fn effect(&self, fault: &ObservedFault) -> FaultEffect {
-        let place_of = |label: &str| self.vms.iter().position(|vm| vm.label == label);
-        let places: Option<Vec<_>> = fault.step.fault.members().into_iter().map(place_of).collect();
-        let Some(places) = places else { return FaultEffect::Unknown };
-        let first = places[0];
+        // The rules identify a VM by its index in `self.vms`.
+        let mut members = Vec::new();
+        for label in fault.step.fault.members() {
+            let Some(index) = self.vms.iter().position(|vm| vm.label == label) else {
+                return FaultEffect::Unknown;
+            };
+            members.push(index);
+        }
+
+        let first = members[0];
         let view = FaultView { evidence: self, fault };
         match &fault.step.fault {
             PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => {
                 view.server_effect(first)
             }
-            // Its exit code is the evidence, and a failure has its own report.
+            // The command's exit code shows that it ran, and a failure is reported separately.
             PlannedFault::Run { .. } => FaultEffect::Seen,
+            // The remaining rules depend on a guest's own network, boot, clocks or disks.
             _ if !self.are_guests_real => FaultEffect::Unobservable,
-            PlannedFault::Cut { .. } => view.cut_effect(first, places[1]),
-            PlannedFault::Partition { groups } => view.partition_effect(groups, &places),
+            PlannedFault::Cut { .. } => view.cut_effect(first, members[1]),
+            PlannedFault::Partition { groups } => view.partition_effect(groups, &members),
             PlannedFault::Isolate { .. } => view.isolation_effect(first),
             PlannedFault::Link { impairment, .. } => {
-                view.link_fault_effect(first, places.get(1).copied(), impairment)
+                view.link_fault_effect(first, members.get(1).copied(), impairment)
             }
             PlannedFault::Pause { .. } => view.pause_effect(first),
             PlannedFault::PowerCut { .. }
@@ -110,7 +124,7 @@ impl PhaseEvidence {
             | PlannedFault::Blackout { .. }
             | PlannedFault::CutAtFlush { .. }
             | PlannedFault::CutAfterAck { .. } => {
-                combined_effect(places.iter().map(|vm| view.power_cut_effect(*vm)))
+                combined_effect(members.iter().map(|vm| view.power_cut_effect(*vm)))
             }
             PlannedFault::ClockJump { by_ms, .. } => view.clock_jump_effect(first, *by_ms),
             PlannedFault::SlowFlush { by, .. } => view.slow_flush_effect(first, *by),

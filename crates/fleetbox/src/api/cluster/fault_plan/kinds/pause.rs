@@ -1,4 +1,5 @@
-//! Pauses of a VM. Their witness is the VM's silence, and a clock that has stood still.
+//! Pauses a VM, and checks that the pause worked: the guest must not answer during the fault, and its monotonic clock
+//! must have stopped.
 
 use std::time::Duration;
 
@@ -8,28 +9,38 @@ use crate::base::error::Result;
 use crate::control::client::OutageHold;
 use crate::control::message::Outage;
 
+/// Pauses the VM until the returned hold is ended or dropped.
 pub(super) async fn pause(cluster: &Cluster, vm: &str) -> Result<OutageHold> {
     cluster.client().outage(&cluster.member_name(vm)?, Outage::Paused).await
 }
 
 impl FaultView<'_> {
+    /// Decides whether the VM was really paused.
     pub(super) fn pause_effect(&self, vm: usize) -> FaultEffect {
-        if self.samples_during(vm).next().is_some() {
+        if self.has_sample_during(vm) {
             return FaultEffect::Absent(format!("{} still answered", self.label(vm)));
         }
+
+        // Even a running guest may be silent during a short fault, and the clock can only be read once the VM has
+        // resumed.
         let length = self.fault.ending.saturating_sub(self.fault.began);
-        if length < SILENCE_MIN || self.fault.healed == Duration::MAX {
+        let is_healed = self.fault.healed != Duration::MAX;
+        if length < SILENCE_MIN || !is_healed {
             return FaultEffect::Unobservable;
         }
-        let after = self.samples(vm).find(|it| it.asked > self.fault.healed);
+
+        // A busy guest can be silent too, so compare its monotonic clock before and after the pause with the host's.
+        let after = self.samples(vm).find(|sample| sample.asked > self.fault.healed);
         let (Some(before), Some(after)) = (self.last_sample_before(vm), after) else {
             return FaultEffect::Unknown;
         };
-        // This is the host's elapsed time less half of the pause. A guest clock that has stood still advances by less.
-        let host_s = after.answered.saturating_sub(before.asked + length / 2).as_secs_f64();
-        let has_clock_run = after.seen.boot == before.seen.boot
-            && after.seen.monotonic_s - before.seen.monotonic_s > host_s;
-        if has_clock_run && self.evidence.pause_stops_clocks {
+        // A stopped clock falls behind by the length of the pause, and a running one does not fall behind at all. The
+        // threshold is halfway between the two.
+        let threshold_s = after.answered.saturating_sub(before.asked + length / 2).as_secs_f64();
+        let guest_elapsed_s = after.seen.monotonic_s - before.seen.monotonic_s;
+        let is_same_boot = after.seen.boot == before.seen.boot;
+        let clock_kept_running = is_same_boot && guest_elapsed_s > threshold_s;
+        if clock_kept_running && self.evidence.pause_stops_clocks {
             return FaultEffect::Absent(format!("the clock of {} kept running", self.label(vm)));
         }
         FaultEffect::Seen

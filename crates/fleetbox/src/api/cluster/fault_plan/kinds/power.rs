@@ -1,4 +1,8 @@
-//! Power cuts, and the wait for the flush or acknowledged write that triggers an aimed one. Their witness is a new boot ID.
+//! Cuts the power of members and boots them again, and checks that the cut worked: the guest's boot ID must change.
+//!
+//! An *aimed* cut first waits for a trigger, which is either a chosen disk flush or the next write that the server
+//! under test acknowledges. The disks are then stalled or slowed until the power is off, so that a late flush cannot
+//! save the write.
 
 use std::time::Duration;
 
@@ -30,7 +34,7 @@ pub(crate) struct MembersOff {
     outage: OutageHold,
 }
 
-/// `clocks` are those of the fault's members.
+/// Cuts the power of the fault's members. `clocks` has one entry for each of them.
 pub(super) async fn cut(
     cluster: &Cluster,
     fault: &PlannedFault,
@@ -42,6 +46,8 @@ pub(super) async fn cut(
     for clock in clocks {
         clock.note_power_cut();
     }
+    // Either request returns a hold that keeps the members off. The second also supports several members and torn
+    // writes.
     let outage = if fault.kind() == PlanKind::PowerCut {
         cluster.client().outage(&vms[0], Outage::Off).await?
     } else {
@@ -51,6 +57,7 @@ pub(super) async fn cut(
 }
 
 impl MembersOff {
+    /// Boots the members, and waits until they respond.
     pub(super) async fn boot(self, cluster: &Cluster) -> Result<()> {
         let restarts = join_all(self.vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
         // End the outage even if a restart failed, because the holder then boots that member. A member that was
@@ -122,12 +129,15 @@ async fn next_acknowledgement(
 }
 
 impl FaultView<'_> {
+    /// A power cut worked if the VM's boot IDs before and after the fault differ.
     pub(super) fn power_cut_effect(&self, vm: usize) -> FaultEffect {
-        let after = self.samples(vm).find(|it| it.asked > self.fault.ending);
-        match self.last_sample_before(vm).zip(after) {
-            Some((before, after)) if before.seen.boot != after.seen.boot => FaultEffect::Seen,
-            Some(_) => FaultEffect::Absent(format!("{} did not boot again", self.label(vm))),
-            None => FaultEffect::Unknown,
+        let after = self.samples(vm).find(|sample| sample.asked > self.fault.ending);
+        let (Some(before), Some(after)) = (self.last_sample_before(vm), after) else {
+            return FaultEffect::Unknown;
+        };
+        if before.seen.boot == after.seen.boot {
+            return FaultEffect::Absent(format!("{} did not boot again", self.label(vm)));
         }
+        FaultEffect::Seen
     }
 }

@@ -1,4 +1,7 @@
-//! Kills and pauses of a server. The member's agent carries them out, and its samples say whether the server is active.
+//! Decides what a fault test must do to the server under test when a fault begins or ends, and checks that a `kill` or
+//! `pause-process` fault worked.
+//!
+//! The fault test's agent in each VM carries out the actions. Its samples also report whether the server is running.
 
 use super::evidence::{FaultEffect, FaultView};
 use crate::api::cluster::PlanKind;
@@ -10,7 +13,9 @@ pub(crate) enum ServerAction {
     Restart,
     Pause,
     Resume,
+    /// The VM is about to lose power, so losing its server is not a failure.
     ExpectPowerCut,
+    /// The VM has booted after a power cut, and needs its server again.
     StartAfterBoot,
 }
 
@@ -19,7 +24,8 @@ impl ServerAction {
         match kind {
             PlanKind::Kill => Some(Self::Kill),
             PlanKind::PauseProcess => Some(Self::Pause),
-            _ => kind.cuts_power().then_some(Self::ExpectPowerCut),
+            _ if kind.cuts_power() => Some(Self::ExpectPowerCut),
+            _ => None,
         }
     }
 
@@ -27,16 +33,18 @@ impl ServerAction {
         match kind {
             PlanKind::Kill => Some(Self::Restart),
             PlanKind::PauseProcess => Some(Self::Resume),
-            _ => kind.cuts_power().then_some(Self::StartAfterBoot),
+            _ if kind.cuts_power() => Some(Self::StartAfterBoot),
+            _ => None,
         }
     }
 }
 
 impl FaultView<'_> {
+    /// A kill or pause worked if the VM was sampled during the fault, and no sample shows a running server.
     pub(super) fn server_effect(&self, vm: usize) -> FaultEffect {
         if self.samples_during(vm).any(|sample| sample.seen.is_server_active) {
             return FaultEffect::Absent(format!("the server on {} was running", self.label(vm)));
         }
-        self.samples_during(vm).next().map_or(FaultEffect::Unknown, |_| FaultEffect::Seen)
+        if self.has_sample_during(vm) { FaultEffect::Seen } else { FaultEffect::Unknown }
     }
 }

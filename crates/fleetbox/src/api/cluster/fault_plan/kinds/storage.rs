@@ -1,4 +1,7 @@
-//! Slow flushes and damaged files. Their witnesses are the guest's disk statistics, and reading the damage back.
+//! Injects slow flushes and file damage, and checks that they worked.
+//!
+//! A slow flush shows in the guest's `/proc/diskstats`, which counts completed flushes and their total time. Damage is
+//! confirmed by the guest program that applies it, which reads the file back.
 
 use std::time::Duration;
 
@@ -9,6 +12,10 @@ use crate::api::vm::Vm;
 use crate::api::vm::damage::PreparedDamage;
 use crate::base::erased::join::try_join_all;
 use crate::base::error::Result;
+
+/// The number of flushes that must complete during a fault before their mean time counts as evidence. The first one may
+/// have begun before the fault, and so may not be delayed.
+const FLUSHES_FOR_MEAN_MIN: u64 = 3;
 
 /// Delays the flushes of all the VM's durable disks.
 pub(super) async fn slow_flushes(vm: &Vm, by: Duration) -> Result<Vec<FaultGuard>> {
@@ -26,7 +33,8 @@ pub(crate) async fn prepare_ahead(
     step: &PlanStep,
 ) -> Result<Option<PreparedDamage>> {
     let PlannedFault::Damage { vm, .. } = &step.fault else { return Ok(None) };
-    // A power cut would kill the guest program that the preparation starts.
+    // A power cut would kill the guest program that the preparation starts. A step that follows a power cut or other
+    // damage on the same member is therefore prepared at its own start time.
     let comes_between = |other: &PlanStep| {
         let kind = other.fault.kind();
         other.at < step.at
@@ -69,37 +77,53 @@ pub(crate) async fn damage(
 }
 
 impl FaultView<'_> {
-    pub(super) fn slow_flush_effect(&self, vm: usize, by: Duration) -> FaultEffect {
-        let (Some(first), Some(last)) =
-            (self.samples_during(vm).next(), self.samples_during(vm).next_back())
-        else {
+    /// Decides whether the VM's flushes really took `delay` longer. Half of the delay is enough to count.
+    pub(super) fn slow_flush_effect(&self, vm: usize, delay: Duration) -> FaultEffect {
+        let first = self.samples_during(vm).next();
+        let last = self.samples_during(vm).next_back();
+        let (Some(first), Some(last)) = (first, last) else { return FaultEffect::Unobservable };
+        if self.was_paused_or_off(vm) {
             return FaultEffect::Unobservable;
-        };
+        }
+
         let count = last.seen.flushes.count.saturating_sub(first.seen.flushes.count);
         let total_ms = last.seen.flushes.ms.saturating_sub(first.seen.flushes.ms);
-        // A stalled flush only counts once it has ended, which may be up to `by` after the fault.
-        let has_stalled = self.samples(vm).zip(self.samples(vm).skip(1)).any(|(one, next)| {
-            let flushed_ms = next.seen.flushes.ms.saturating_sub(one.seen.flushes.ms);
-            next.asked > self.fault.began
-                && one.asked < self.fault.healed.saturating_add(by)
-                && by >= SILENCE_MIN
-                && Duration::from_millis(flushed_ms) >= by / 2
-        });
-        // The first flush may have begun before the fault.
-        if count < 3 && has_stalled && !self.was_paused_or_off(vm) {
+        if count < FLUSHES_FOR_MEAN_MIN {
+            // A long delay lets few flushes complete, so look for a single slow one instead.
+            if delay >= SILENCE_MIN && self.has_stalled_flush(vm, delay) {
+                return FaultEffect::Seen;
+            }
+            return FaultEffect::Unobservable;
+        }
+
+        let mean_rounded_up = Duration::from_millis(total_ms / count + 1);
+        if mean_rounded_up >= delay / 2 {
             FaultEffect::Seen
-        } else if count < 3 || self.was_paused_or_off(vm) {
-            FaultEffect::Unobservable
-        } else if Duration::from_millis(total_ms / count + 1) >= by / 2 {
-            FaultEffect::Seen
-        } else if Duration::from_millis(total_ms) < by {
+        } else if Duration::from_millis(total_ms) < delay {
+            // Even one delayed flush would have taken longer than all of these together.
             FaultEffect::Absent(format!("{count} flushes took {total_ms} ms in all"))
         } else {
-            // The quick ones may be those of a disk that is not durable.
+            // The totals cover all disks, so the fast flushes may belong to one that is not durable, and not delayed.
             FaultEffect::Unobservable
         }
     }
 
+    /// Whether the guest's total flush time grew by half of `delay` between two consecutive samples.
+    fn has_stalled_flush(&self, vm: usize, delay: Duration) -> bool {
+        // The guest only counts a flush when it completes, which may be up to `delay` after the fault was healed.
+        let latest_completion = self.fault.healed.saturating_add(delay);
+        for (earlier, later) in self.samples(vm).zip(self.samples(vm).skip(1)) {
+            let overlaps_fault =
+                later.asked > self.fault.began && earlier.asked < latest_completion;
+            let flush_ms = later.seen.flushes.ms.saturating_sub(earlier.seen.flushes.ms);
+            if overlaps_fault && Duration::from_millis(flush_ms) >= delay / 2 {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Damage worked if the guest with this label has read it back.
     pub(super) fn damage_effect(&self, label: &str) -> FaultEffect {
         if self.evidence.damaged.iter().any(|damaged| damaged == label) {
             FaultEffect::Seen

@@ -1,4 +1,5 @@
-//! Judges each kind of fault in a simulated cluster of `a`, `b` and `c`, where it works, does nothing, or is not observed.
+//! Tests the rules that detect each fault's effect, on simulated samples from the VMs `a`, `b` and `c`. The cases cover
+//! faults that work, faults that do nothing, and missing samples.
 
 use std::time::Duration;
 

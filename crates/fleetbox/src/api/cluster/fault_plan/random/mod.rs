@@ -172,12 +172,12 @@ impl FaultPlanBuilder {
                 "shorten the plan to a week or less",
             ));
         }
-        for (what, time) in
+        for (setting, time) in
             [("span", self.over), ("mean gap", self.mean_gap), ("mean length", self.mean_length)]
         {
             if time < Duration::from_millis(1) {
                 return Err(Error::refused(
-                    format!("a {what} of {} is too short", humantime::format_duration(time)),
+                    format!("a {setting} of {} is too short", humantime::format_duration(time)),
                     "use at least a millisecond",
                 ));
             }
@@ -208,18 +208,24 @@ struct PlanGenerator<'a> {
 }
 
 impl PlanGenerator<'_> {
-    /// Draws a fault that begins `at` milliseconds into the plan. Returns `None` if no kind has enough free members.
-    fn draw_fault(&mut self, kinds: &[PlanKind], at: u64) -> Option<PlannedFault> {
+    /// Draws a fault that begins `at_ms` into the plan. Returns `None` if no kind has enough free members.
+    fn draw_fault(&mut self, kinds: &[PlanKind], at_ms: u64) -> Option<PlannedFault> {
         let first = self.rng.below(kinds.len() as u64) as usize;
         // If the drawn kind lacks free members, try the following kinds. A skipped kind consumes no random numbers.
-        (0..kinds.len())
-            .find_map(|offset| self.draw_of_kind(kinds[(first + offset) % kinds.len()], at))
+        for offset in 0..kinds.len() {
+            let kind = kinds[(first + offset) % kinds.len()];
+            if let Some(fault) = self.draw_of_kind(kind, at_ms) {
+                return Some(fault);
+            }
+        }
+        None
     }
 
-    fn draw_of_kind(&mut self, kind: PlanKind, at: u64) -> Option<PlannedFault> {
+    /// Draws the members and arguments for one kind of fault. Returns `None` if too few members are free.
+    fn draw_of_kind(&mut self, kind: PlanKind, at_ms: u64) -> Option<PlannedFault> {
         // These are the rules of `check_overlaps`: VM-level faults exclude each other, and the rest only need power.
         let blocked_until = if kind.is_vm_level() { &self.busy_until } else { &self.off_until };
-        let is_free = |vm: &&String| blocked_until.get(*vm).is_none_or(|until| *until <= at);
+        let is_free = |vm: &&String| blocked_until.get(*vm).is_none_or(|until| *until <= at_ms);
         let mut free: Vec<String> = self.members.iter().filter(is_free).cloned().collect();
         let members_needed = if kind.needs_two() { 2 } else { 1 };
         if free.len() < members_needed {
@@ -277,7 +283,7 @@ impl PlanGenerator<'_> {
         let vm = self.rng.take(&mut free);
         // The draw happens even if no peer is free. Swapping the operands would skip it and shift all later draws.
         let has_peer = self.rng.below(2) == 0 && !free.is_empty();
-        let peer = has_peer.then(|| self.rng.take(&mut free));
+        let peer = if has_peer { Some(self.rng.take(&mut free)) } else { None };
         let mut impairment = Impairment::default();
         match self.rng.below(3) {
             0 => {
@@ -292,15 +298,17 @@ impl PlanGenerator<'_> {
         PlannedFault::Link { vm, peer, impairment, seed }
     }
 
-    /// Marks the members of a VM-level fault as busy until `end`, in milliseconds.
-    fn reserve_members(&mut self, fault: &PlannedFault, end: u64) {
+    /// Marks the members of a VM-level fault as busy until `end_ms`.
+    fn reserve_members(&mut self, fault: &PlannedFault, end_ms: u64) {
         let kind = fault.kind();
-        if kind.is_vm_level() {
-            let ends = fault.members().into_iter().map(|vm| (vm.to_owned(), end));
+        if !kind.is_vm_level() {
+            return;
+        }
+        for vm in fault.members() {
+            self.busy_until.insert(vm.to_owned(), end_ms);
             if kind.cuts_power() {
-                self.off_until.extend(ends.clone());
+                self.off_until.insert(vm.to_owned(), end_ms);
             }
-            self.busy_until.extend(ends);
         }
     }
 }
@@ -334,8 +342,8 @@ impl RandomNumbers {
 
     /// Removes and returns a random element.
     fn take(&mut self, from: &mut Vec<String>) -> String {
-        let at = self.below(from.len() as u64) as usize;
-        from.remove(at)
+        let index = self.below(from.len() as u64) as usize;
+        from.remove(index)
     }
 
     /// A Fisher-Yates shuffle.

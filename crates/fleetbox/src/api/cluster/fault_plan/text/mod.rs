@@ -36,7 +36,10 @@ impl fmt::Display for FaultPlan {
 impl fmt::Display for PlanStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} +{} {}", Seconds(self.at), Seconds(self.length), self.fault)?;
-        self.until.map_or(Ok(()), |condition| write!(f, " {condition}"))
+        if let Some(condition) = self.until {
+            write!(f, " {condition}")?;
+        }
+        Ok(())
     }
 }
 
@@ -61,7 +64,7 @@ impl fmt::Display for PlannedFault {
                     write!(f, " {peer}")?;
                 }
                 write!(f, " {impairment}")?;
-                seed.map_or(Ok(()), |seed| write!(f, " --seed {seed}"))
+                write_seed(f, "--seed", *seed)
             }
             Self::Run { vm, name } => write!(f, " {vm} {name}"),
             Self::SlowFlush { vm, by } => write!(f, " {vm} --by={}", Seconds(*by)),
@@ -75,11 +78,11 @@ impl fmt::Display for PlannedFault {
                 if *from_kib > 0 {
                     write!(f, " --from-kib {from_kib}")?;
                 }
-                torn.map_or(Ok(()), |seed| write!(f, " --torn {seed}"))
+                write_seed(f, "--torn", *torn)
             }
             Self::CutAfterAck { vms, torn } => {
                 write!(f, " {}", vms.join(" "))?;
-                torn.map_or(Ok(()), |seed| write!(f, " --torn {seed}"))
+                write_seed(f, "--torn", *torn)
             }
             Self::ClockJump { vm, by_ms } => {
                 let by = humantime::format_duration(Duration::from_millis(by_ms.unsigned_abs()));
@@ -91,7 +94,15 @@ impl fmt::Display for PlannedFault {
     }
 }
 
-/// Seconds with three decimal places, or with nine if three are not exact.
+/// Appends an option with a seed as its value, if there is a seed.
+fn write_seed(f: &mut fmt::Formatter<'_>, option: &str, seed: Option<u64>) -> fmt::Result {
+    match seed {
+        Some(seed) => write!(f, " {option} {seed}"),
+        None => Ok(()),
+    }
+}
+
+/// Formats seconds with three decimal places, or with nine if three are not exact.
 pub(super) struct Seconds(pub Duration);
 
 impl fmt::Display for Seconds {
@@ -217,9 +228,9 @@ impl FromStr for PlanStep {
     }
 }
 
-fn syntax_error(what: String) -> Error {
+fn syntax_error(message: String) -> Error {
     Error::refused(
-        what,
+        message,
         "write a start time, a duration and a fault, as in `1.200s +3.400s isolate node-2`",
     )
 }
@@ -284,6 +295,7 @@ fn parse_fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     })
 }
 
+/// Parses member names that are separated by spaces or commas.
 fn member_list(words: &[&str]) -> Vec<String> {
     words.iter().flat_map(|word| word.split_terminator(',')).map(str::to_owned).collect()
 }
@@ -303,14 +315,15 @@ fn parse_damage(vm: &str, pattern: &str, options: &[(&str, &str)]) -> Result<Pla
     Ok(PlannedFault::Damage { vm: vm.to_owned(), pattern, kind, seed })
 }
 
+/// Parses the arguments of `cut-at-flush` or `cut-after-ack`: any number of members, followed by options.
 fn parse_aimed_cut(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
-    let count = words.iter().take_while(|word| !word.starts_with("--")).count();
-    let vms = member_list(&words[..count]);
+    let options_start = words.iter().take_while(|word| !word.starts_with("--")).count();
+    let vms = member_list(&words[..options_start]);
     let is_at_flush = kind == PlanKind::CutAtFlush;
     let mut nth = 1;
     let mut from_kib = 0;
     let mut torn = None;
-    for (option, value) in parse_options(&words[count..])? {
+    for (option, value) in parse_options(&words[options_start..])? {
         match option {
             "--nth" if is_at_flush => nth = parse_plain(value, "the number of a flush")?,
             "--from-kib" if is_at_flush => from_kib = parse_plain(value, "a number of KiB")?,
@@ -334,7 +347,7 @@ pub(super) fn parse_options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a s
             Some(option) => Some(option),
             None => words.next().map(|value| (*word, *value)),
         };
-        let invalid = |why| Err(syntax_error(format!("\"{}\" {why}", word.escape_debug())));
+        let invalid = |problem| Err(syntax_error(format!("\"{}\" {problem}", word.escape_debug())));
         match option {
             _ if !word.starts_with("--") => return invalid("is not expected here"),
             None | Some((_, "")) => return invalid("has no value"),
@@ -378,9 +391,9 @@ fn parse_link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
     Ok((impairment, seed))
 }
 
-/// Parses a value with `FromStr`. `what` describes the expected value in the error message.
-fn parse_plain<T: FromStr>(text: &str, what: &str) -> Result<T> {
-    text.parse().map_err(|_| syntax_error(format!("\"{}\" is not {what}", text.escape_debug())))
+/// Parses a value with `FromStr`. `expected` describes a valid value in the error message.
+fn parse_plain<T: FromStr>(text: &str, expected: &str) -> Result<T> {
+    text.parse().map_err(|_| syntax_error(format!("\"{}\" is not {expected}", text.escape_debug())))
 }
 
 /// Parses a value with one of the parsers that the CLI also uses.
@@ -399,11 +412,13 @@ pub(super) fn parse_value<T>(
 
 /// Parses a fault's duration, such as `+3.400s`.
 fn parse_length(text: &str) -> Result<Duration> {
-    let length = text.strip_prefix('+').filter(|length| !length.is_empty());
-    let length = length.ok_or_else(|| {
-        syntax_error(format!("\"{}\" is not a duration starting with +", text.escape_debug()))
-    })?;
-    parse_value(length, time_or_zero)
+    match text.strip_prefix('+') {
+        Some(length) if !length.is_empty() => parse_value(length, time_or_zero),
+        _ => Err(syntax_error(format!(
+            "\"{}\" is not a duration starting with +",
+            text.escape_debug()
+        ))),
+    }
 }
 
 #[cfg(test)]
