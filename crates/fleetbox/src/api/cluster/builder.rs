@@ -1,5 +1,8 @@
-//! Owns [`ClusterBuilder`], the options of a cluster before its start, and the checks that need neither disk nor
-//! holder. An engine does the start.
+//! Defines [`ClusterBuilder`], which collects a cluster's options and starts its members.
+//!
+//! A start first turns the options into a `ClusterPlan`, with one request for each member. That validates everything
+//! that needs no disk access or holder. It then chooses a host, and sends the plan to that host's engine. The options
+//! stay with the cluster as a `Template`, so that members added later get them too.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -59,6 +62,7 @@ pub struct ClusterBuilder {
 /// The options for members, including those that are added later.
 #[derive(Clone)]
 pub(super) struct Template {
+    /// The options that all members share. Its name is empty.
     shared: VmBuilder,
     /// Changes for single members by name, in the order in which they were given.
     overrides: Vec<(String, BuilderChange)>,
@@ -72,15 +76,19 @@ impl Default for Template {
 }
 
 impl Template {
-    /// The member's builder, with the changes for this member.
+    /// Returns one member's builder: the shared options, followed by that member's overrides.
     pub(super) fn builder(&self, member: &Name) -> VmBuilder {
         let mut builder = self.shared.named(member);
         if let Some(on_progress) = self.on_progress.clone() {
             let name = member.to_string();
             builder = builder.on_progress(move |event| on_progress(&name, event));
         }
-        let changes = self.overrides.iter().filter(|(name, _)| name == member.as_str());
-        changes.fold(builder, |builder, (_, change)| change(builder))
+        for (name, change) in &self.overrides {
+            if name == member.as_str() {
+                builder = change(builder);
+            }
+        }
+        builder
     }
 }
 
@@ -160,18 +168,21 @@ impl ClusterBuilder {
     pub async fn start(self) -> Result<Cluster> {
         let (plan, members) = self.plan()?;
         let cluster = plan.cluster.clone();
+
+        // All members share one network, so they must run on one host. The first member's pool chooses it.
         let hosts = members[0].hosts()?;
-        let names: Vec<_> = [&cluster]
-            .into_iter()
-            .chain(plan.requests.iter().map(|it| &it.name))
-            .cloned()
-            .collect();
+        let mut names = vec![cluster.clone()];
+        names.extend(plan.requests.iter().map(|request| request.name.clone()));
         let engine = hosts.place(&names, &plan.requests, &[]).await?;
-        let placed = |member: VmBuilder| {
-            Ok(if member.hosts()? == hosts { member.on(&engine) } else { member })
-        };
-        let members = members.into_iter().map(placed).collect::<Result<Vec<_>>>()?;
-        let vms = start(&engine, plan, &members).await?;
+
+        let mut placed_members = Vec::new();
+        for member in members {
+            // A member with its own host setting keeps it. `start_members` rejects it if that is a different host.
+            let uses_cluster_pool = member.hosts()? == hosts;
+            placed_members.push(if uses_cluster_pool { member.on(&engine) } else { member });
+        }
+
+        let vms = start(&engine, plan, &placed_members).await?;
         Ok(Cluster::from_vms(&engine, cluster, self.template, vms))
     }
 
@@ -188,6 +199,8 @@ impl ClusterBuilder {
                 "use `start`",
             ));
         }
+
+        // There is no member yet, so a request for a typical one validates the options and chooses the host.
         let member = self.template.builder(&name);
         let request = member.request()?;
         request.spec.check()?;
@@ -195,7 +208,7 @@ impl ClusterBuilder {
         Ok(Cluster::from_vms(&engine, name, self.template, Vec::new()))
     }
 
-    /// Checks everything that can be checked without looking at the host.
+    /// Returns the plan and each member's builder, after all checks that do not need the host.
     fn plan(&self) -> Result<(ClusterPlan, Vec<VmBuilder>)> {
         let cluster = Name::new(&self.name)?;
         let names = self.names(&cluster)?;
@@ -218,6 +231,7 @@ impl ClusterBuilder {
         Ok((ClusterPlan { cluster, requests, boots_at_once: self.boots_at_once }, members))
     }
 
+    /// Returns the validated member names, which are either given or numbered after the cluster.
     fn names(&self, cluster: &Name) -> Result<Vec<Name>> {
         let count = match (self.size, &self.members) {
             (Some(_), Some(_)) => {
@@ -242,8 +256,8 @@ impl ClusterBuilder {
                 .map(|number| Name::new(&format!("{cluster}-{number}")))
                 .collect::<Result<Vec<_>>>()?,
         };
-        for (place, name) in names.iter().enumerate() {
-            if names[..place].contains(name) {
+        for (index, name) in names.iter().enumerate() {
+            if names[..index].contains(name) {
                 return Err(Error::refused(
                     format!("the cluster {cluster} lists {name} twice"),
                     "name each member once",
@@ -254,7 +268,7 @@ impl ClusterBuilder {
     }
 }
 
-/// Options of [`VmBuilder`] that a cluster's builder has, too, for every member.
+/// Generates [`ClusterBuilder`] methods that call the [`VmBuilder`] method of the same name for every member.
 macro_rules! options_of_every_member {
     ($($(#[$doc:meta])* fn $option:ident($($value:ident: $kind:ty),+);)+) => {
         impl ClusterBuilder {
@@ -371,12 +385,14 @@ fn not_a_member_error(name: &str, members: &[Name]) -> Error {
     Error::refused(format!("\"{shown}\" has options but is not a member"), hint)
 }
 
-/// Starts the plan that was made of these members, and their containers.
+/// Starts the members and their containers. `members` are the builders of the plan's requests, in the same order.
 pub(super) async fn start(
     engine: &Engine,
     plan: ClusterPlan,
     members: &[VmBuilder],
 ) -> Result<Vec<Vm>> {
+    // A container is a *payload*: it takes over the start of the whole group, because containers may depend on each
+    // other.
     let Some(payload) = members.iter().find_map(VmBuilder::payload) else {
         return start_members(engine, plan, members).await;
     };
@@ -384,24 +400,27 @@ pub(super) async fn start(
     payload.start(engine, &group, members).await
 }
 
-/// The same without the containers.
+/// Like [`start`], but only starts the VMs, and ignores their containers.
 pub(crate) async fn start_members(
     engine: &Engine,
     mut plan: ClusterPlan,
     members: &[VmBuilder],
 ) -> Result<Vec<Vm>> {
     for (member, request) in members.iter().zip(std::mem::take(&mut plan.requests)) {
-        let Some(own) = member.hosts()?.single().filter(|own| own == engine) else {
+        let member_engine = member.hosts()?.single();
+        let Some(member_engine) = member_engine.filter(|candidate| candidate == engine) else {
             let message = format!("{} is on a different host from its cluster", request.name);
             return Err(Error::refused(
                 message,
                 "set the host on the cluster instead of the member",
             ));
         };
-        plan.requests.push(own.send_files(request).await?);
+        // A remote host needs copies of the local files that the request names.
+        plan.requests.push(member_engine.send_files(request).await?);
     }
-    let telling = engine.telling(members.iter().map(|member| member.progress.clone()));
-    let launched = telling.start_cluster(plan).await?;
+
+    let reporting_engine = engine.telling(members.iter().map(|member| member.progress.clone()));
+    let launched = reporting_engine.start_cluster(plan).await?;
     let launched = launched.value.into_iter().zip(members);
     try_join_all(launched.map(|(vm, member)| Vm::launched(engine, vm, member))).await
 }

@@ -1,5 +1,7 @@
-//! A power cut that is aimed at a flush. The holder stalls the disks at exactly that request, so the moment of the cut
-//! itself no longer matters.
+//! Defines [`FlushCut`], a power cut that happens at a chosen disk flush, such as the third one from now.
+//!
+//! Killing a VM takes too long to hit one disk request. So the holder first *stalls* the disk: it counts the flushes,
+//! and stops serving requests at the chosen one. The disk's contents are then fixed, however late the power is cut.
 
 use std::time::Duration;
 
@@ -10,10 +12,10 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::StallHold;
 use crate::model::impairment::FlushAim;
 
-/// How long an aimed cut waits for its moment by default.
+/// The default time that a power cut waits for the flush or acknowledged write that triggers it.
 pub(super) const AIM_TIMEOUT: Duration = Duration::from_mins(2);
-/// How long the flush hangs before the cut. A program that does not wait for it can deliver its acknowledgement meanwhile,
-/// and the other members can reach the same flush.
+/// How long the flush is stalled before the cut. During this time, a program that does not wait for its flush can send
+/// an acknowledgement, and the other members can reach the same flush.
 const STALL_BEFORE_CUT: Duration = Duration::from_secs(1);
 
 /// A power cut at a flush, returned by [`Cluster::cut_at_flush`].
@@ -33,6 +35,7 @@ pub struct FlushCut {
     cluster: Cluster,
     members: Vec<String>,
     aim: FlushAim,
+    /// The seed that selects which unflushed blocks survive. With `None`, all are lost.
     torn: Option<u64>,
     timeout: Duration,
 }
@@ -40,8 +43,8 @@ pub struct FlushCut {
 impl Cluster {
     /// Describes a power cut at the `nth` flush, counted from 1. That flush never completes.
     ///
-    /// Each durable disk of these members counts its own flushes, and stands still at the `nth`. A second after the first
-    /// has done so, all the members lose power. One `fsync` is usually one or two flushes. A write with the FUA flag
+    /// Each durable disk of these members counts its own flushes, and stalls at the `nth`. One second after the first
+    /// disk stalls, all the members lose power. One `fsync` is usually one or two flushes. A write with the FUA flag
     /// counts as a flush, and a flush that follows no write does not.
     pub fn cut_at_flush<I: IntoIterator<Item: AsRef<str>>>(
         &self,
@@ -57,15 +60,15 @@ impl Cluster {
         }
     }
 
-    /// The sizes of the member's flushes since the last call.
+    /// Returns the sizes of the member's flushes since the last call.
     pub(crate) async fn take_flush_sizes_kib(&self, vm: &Vm) -> Result<Vec<u64>> {
         self.client().take_flush_sizes_kib(vm.id().name).await
     }
 }
 
 impl FlushCut {
-    /// Begins the count with the first flush that stores at least this many KiB. Use it to aim at a checkpoint among small
-    /// commits. Default: 0.
+    /// Begins the count with the first flush that stores at least this many KiB. Use it to aim at a checkpoint among
+    /// small commits. Default: 0.
     pub fn count_from_kib(mut self, kib: u64) -> Self {
         self.aim.from_kib = kib;
         self
@@ -99,6 +102,7 @@ impl FlushCut {
     /// # Errors
     /// Same as [`FlushCut::apply`], or the error of `work`, which cancels the cut.
     pub async fn during<T>(self, work: impl Future<Output = Result<T>>) -> Result<()> {
+        // Keep the disks stalled until the power is off. Otherwise the flush could still complete.
         let _stall = Box::pin(self.stall(work)).await?;
         let vms = self.vms()?;
         let names = vms.iter().map(|vm| vm.id().name).collect();
@@ -106,7 +110,8 @@ impl FlushCut {
         try_join_all(vms.iter().map(Vm::power_cut)).await.map(drop)
     }
 
-    /// Returns when it is time for the cut.
+    /// Runs `work` until a disk has stalled at the chosen flush and it is time for the cut. Dropping the returned hold
+    /// releases the disks.
     pub(super) async fn stall<T>(
         &self,
         work: impl Future<Output = Result<T>>,
@@ -118,16 +123,22 @@ impl FlushCut {
             ));
         }
         let vms = self.vms()?;
+        // This fails if a member has no durable disk.
         try_join_all(vms.iter().map(|vm| vm.durable_disks(None))).await?;
+
         let names = vms.iter().map(|vm| vm.id().name).collect();
         let mut hold = self.cluster.client().stall_flush(names, self.aim).await?;
         let stalled = async {
-            tokio::time::timeout(self.timeout, hold.reached())
-                .await
-                .map_err(|_| self.timeout_error(&vms))??;
+            match tokio::time::timeout(self.timeout, hold.reached()).await {
+                Ok(reached) => reached?,
+                Err(_) => return Err(self.timeout_error(&vms)),
+            }
             tokio::time::sleep(STALL_BEFORE_CUT).await;
             Ok::<_, Error>(())
         };
+
+        // `work` is first polled here, so the disks count all of its flushes. Only its failure ends the wait early. If
+        // it succeeds, the pattern does not match, and `select!` keeps waiting for the stall.
         tokio::select! {
             stalled = stalled => stalled?,
             Err(error) = work => return Err(error),

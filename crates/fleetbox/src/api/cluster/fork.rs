@@ -1,5 +1,5 @@
-//! Owns [`Snapshot::fork_cluster`], which describes a cluster that is made from a snapshot. It must not restore the
-//! VMs: their start does.
+//! Implements [`Snapshot::fork_cluster`], which turns a cluster snapshot into a builder with one renamed member for
+//! each saved VM. Nothing is restored until that builder is started.
 
 use super::{Cluster, ClusterBuilder};
 use crate::api::snapshot::Snapshot;
@@ -16,23 +16,27 @@ impl Snapshot {
     /// # Errors
     /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a name is invalid.
     pub fn fork_cluster(&self, name: impl Into<String>) -> Result<ClusterBuilder> {
-        let name = Name::new(&name.into())?;
-        let mut members = Vec::new();
+        let cluster_name = Name::new(&name.into())?;
+        let mut builder = Cluster::builder(cluster_name.to_string())
+            .every(|vm| vm.on(&self.engine).default_via(self.via));
+
+        let mut fork_names = Vec::new();
         for member in &self.record().members {
-            let (saved, cluster) = (&member.record.name, &member.record.cluster);
-            let own = saved.as_str().strip_prefix(&format!("{cluster}-")).unwrap_or(saved.as_str());
-            members.push((Name::new(&format!("{name}-{own}"))?, self.origin(saved)?, member));
-        }
-        let names = members.iter().map(|(name, ..)| name.to_string());
-        let mut builder = Cluster::builder(name.to_string())
-            .every(|vm| vm.on(&self.engine).default_via(self.via))
-            .members(names.collect::<Vec<_>>());
-        for (name, origin, member) in members {
-            let (index, spec) = (member.record.index, member.record.spec.clone());
-            builder = builder.member(name.to_string(), move |vm| {
+            let saved = &member.record;
+            let old_name = saved.name.as_str();
+            let old_prefix = format!("{}-", saved.cluster);
+            let suffix = old_name.strip_prefix(&old_prefix).unwrap_or(old_name);
+            let fork_name = Name::new(&format!("{cluster_name}-{suffix}"))?;
+
+            let origin = self.origin(&saved.name)?;
+            let spec = saved.spec.clone();
+            // The index determines a member's address, so keeping it keeps the saved connections valid.
+            let index = saved.index;
+            builder = builder.member(fork_name.to_string(), move |vm| {
                 vm.restored(&spec, origin.clone()).at_index(index)
             });
+            fork_names.push(fork_name.to_string());
         }
-        Ok(builder)
+        Ok(builder.members(fork_names))
     }
 }

@@ -1,4 +1,5 @@
-//! Runs programs of the host inside a cluster's network.
+//! Prepares a host program to run inside a cluster's network namespace, where it can reach the members directly. The
+//! program gets its own `/etc/hosts`, so that it can also resolve their names.
 
 use std::ffi::OsStr;
 use std::process::Command;
@@ -13,6 +14,7 @@ use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::sys::system::join::join_network;
 
+/// The hint for hosts on which a program cannot enter the cluster's network.
 const ALTERNATIVES: &str =
     "forward single ports with `fleetbox port` or `Vm::forward`, or run the client in a guest";
 
@@ -64,16 +66,18 @@ async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Com
             .because("it uses the userspace switch instead of a network namespace")
             .hint(hint));
     }
+
     let members = engine.members(cluster.clone()).await?;
-    // The members come first, so that they win over the host's own entries.
-    let mut hosts = members.iter().map(hosts_entries).collect::<String>().into_bytes();
-    hosts.extend(
-        std::fs::read("/etc/hosts").map_err(|e| Error::io("read", "/etc/hosts".as_ref(), e))?,
-    );
+    // List the members first, so that they take precedence over the host's own entries.
+    let mut hosts_file = members.iter().map(hosts_entries).collect::<String>().into_bytes();
+    let host_entries =
+        std::fs::read("/etc/hosts").map_err(|e| Error::io("read", "/etc/hosts".as_ref(), e))?;
+    hosts_file.extend(host_entries);
 
     #[expect(clippy::disallowed_methods, reason = "the caller starts this program")]
     let mut command = Command::new(program);
-    join_network(&mut command, status.pid.unwrap_or_default(), hosts).map_err(|e| {
+    let holder_pid = status.pid.unwrap_or_default();
+    join_network(&mut command, holder_pid, hosts_file).map_err(|e| {
         refusal
             .source(e)
             .hint("run this as the user who started the cluster, in the same container")
@@ -81,7 +85,8 @@ async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Com
     Ok(command)
 }
 
-/// The names that the guests' own name server has for a member on the main network.
+/// Returns a member's lines for `/etc/hosts`, with the same names that the cluster's DNS server resolves on the main
+/// network.
 fn hosts_entries(member: &VmRecord) -> String {
     let ipv4 = member.address;
     let ipv6 = address::in_ipv6(ipv4);

@@ -1,4 +1,8 @@
-//! Owns `cluster[0]` and `cluster["db"]`. It must not change the members.
+//! Implements `cluster[0]` and `cluster["db"]`.
+//!
+//! `Index` must return a reference that lives as long as the borrow of the cluster. The member list cannot provide one,
+//! because it is behind a mutex and members can be removed through a shared reference. So each handle that is indexed
+//! is cloned into an append-only list, and the reference points there.
 
 use std::ops::Index;
 use std::sync::OnceLock;
@@ -6,17 +10,22 @@ use std::sync::OnceLock;
 use super::Cluster;
 use crate::api::vm::Vm;
 
-/// The handles that were borrowed. Members come and go through a shared reference, so this list only grows.
+/// An append-only linked list of the handles that indexing has returned. Each node contains a handle and the rest of
+/// the list. `OnceLock` lets it grow through a shared reference without moving earlier nodes.
 #[derive(Default)]
 pub(super) struct LentVms(OnceLock<Box<(Vm, LentVms)>>);
 
 impl LentVms {
+    /// Returns the list's clone of `vm`, and appends one first if necessary.
     fn lend(&self, vm: &Vm) -> &Vm {
         let mut list = self;
         loop {
-            let (first, rest) = &**list.0.get_or_init(|| Box::new((vm.clone(), Self::default())));
-            if first.is_clone_of(vm) {
-                return first;
+            // At the end of the list, this appends `vm`. If another thread appends a different handle first, the search
+            // continues behind that one.
+            let node = list.0.get_or_init(|| Box::new((vm.clone(), Self::default())));
+            let (stored, rest) = &**node;
+            if stored.is_clone_of(vm) {
+                return stored;
             }
             list = rest;
         }
@@ -27,14 +36,14 @@ impl LentVms {
 impl Index<usize> for Cluster {
     type Output = Vm;
 
-    fn index(&self, place: usize) -> &Vm {
+    fn index(&self, index: usize) -> &Vm {
         let vms = self.vms();
         assert!(
-            place < vms.len(),
-            "the cluster has {} members, so index {place} is out of bounds",
+            index < vms.len(),
+            "the cluster has {} members, so index {index} is out of bounds",
             vms.len()
         );
-        self.inner.lent.lend(&vms[place])
+        self.inner.lent.lend(&vms[index])
     }
 }
 

@@ -1,5 +1,5 @@
-//! Owns [`Link`], the description of an impaired link, and its check. It must not impair the link itself: the holder
-//! does.
+//! Defines [`Link`], a builder for a network fault that delays, drops or damages frames instead of blocking them all.
+//! This file validates the settings and sends them to the holder, which applies them to the traffic.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -10,10 +10,11 @@ use crate::base::error::{Error, Result};
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, Impairment};
 
-/// The longest latency of an impaired link. A longer one is taken for a mistake.
+/// The longest latency of an impaired link. A longer one is assumed to be a mistake.
 const LINK_LATENCY_MAX: Duration = Duration::from_hours(1);
-/// Every host takes packets of the first size (RFC 791), and no packet is larger than the second.
+/// The packet size that every IPv4 link must support (RFC 791).
 const MTU_MIN: u32 = 68;
+/// The size of the largest IP packet.
 const MTU_MAX: u32 = 65_535;
 
 /// A builder for a slow or unreliable network link. Create one with [`Cluster::link`] or [`Cluster::link_between`],
@@ -43,6 +44,7 @@ const MTU_MAX: u32 = 65_535;
 pub struct Link {
     cluster: Cluster,
     vm: String,
+    /// The member at the other end, or `None` to impair the traffic with every peer except the host.
     peer: Option<String>,
     pub(super) impairment: Impairment,
     pub(super) seed: Option<u64>,
@@ -142,21 +144,29 @@ impl Link {
         if peer.as_ref() == Some(&vm) {
             return Err(super::network::same_member_error(&vm));
         }
-        let (vm, peer) = (vm.into(), peer.map(String::from));
+
+        let vm = String::from(vm);
+        let peer = peer.map(String::from);
+        // Each `RandomState` has random keys, so any hash from it is a random number.
         let seed = self.seed.unwrap_or_else(|| RandomState::new().hash_one(0));
         let impairment = self.impairment;
         self.cluster.inject_fault(FaultKind::Link { vm, peer, impairment, seed }).await
     }
 }
 
+/// Checks that the impairment has an effect, and that its values are in range. Fault plans use this check too.
 pub(super) fn check(impairment: &Impairment) -> Result<()> {
-    if (Impairment { direction: None, ..*impairment }) == Impairment::default() {
+    // A direction only selects traffic, and does not impair it.
+    let without_direction = Impairment { direction: None, ..*impairment };
+    if without_direction == Impairment::default() {
         return Err(Error::refused(
             "no link impairment is set",
             "set a latency, loss, duplicate, reorder, corrupt, mtu or bandwidth",
         ));
     }
-    if let Some(mtu) = impairment.mtu.filter(|mtu| !(MTU_MIN..=MTU_MAX).contains(mtu)) {
+    if let Some(mtu) = impairment.mtu
+        && !(MTU_MIN..=MTU_MAX).contains(&mtu)
+    {
         return Err(Error::refused(
             format!("a link cannot have an mtu of {mtu}"),
             format!("use {MTU_MIN} to {MTU_MAX} bytes"),

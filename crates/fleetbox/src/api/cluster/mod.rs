@@ -1,6 +1,14 @@
-//! Owns [`Cluster`], a set of VMs on one network. `builder` has its options and its start, `network` impairs
-//! its network, and `fault_plan` causes faults on a schedule. It must not do what concerns one member only: its [`Vm`]
-//! does.
+//! Defines [`Cluster`], the handle to a group of VMs (its *members*) on one private network. This file keeps the list
+//! of members. Operations on a single member belong to [`Vm`].
+//!
+//! A cluster is used through these files:
+//!
+//! 1. `builder` validates the options and asks an engine to start the members. `fork` fills in such a builder from a
+//!    snapshot that `snapshot` has saved.
+//! 2. This file looks up, adds, removes and stops members. `index` provides `cluster["db"]`.
+//! 3. `network`, `link`, `power` and `flush_cut` validate faults and send them to the holder, the process that runs the
+//!    cluster's VMMs and network. `fault_plan` injects faults on a schedule.
+//! 4. `host_command` runs a host program inside the cluster's network.
 
 mod builder;
 mod fault_plan;
@@ -71,7 +79,7 @@ use crate::sys::random;
 #[derive(Clone)]
 pub struct Cluster {
     inner: Arc<ClusterInner>,
-    /// The only network that faults and captures of this handle concern.
+    /// Set by [`Cluster::on_network`], to restrict this handle's faults and captures to one network.
     network: Option<String>,
 }
 
@@ -86,6 +94,7 @@ struct ClusterInner {
 struct Members {
     /// The members, in the order of their indices.
     vms: Vec<Vm>,
+    /// Set by [`Cluster::close`], after which no member can be added.
     closed: bool,
 }
 
@@ -107,8 +116,8 @@ impl Cluster {
         let names = members.iter().map(|name| Name::new(name)).collect::<Result<Vec<_>>>()?;
         let hosts = HostPool::from_env()?;
         let first = names.first().ok_or_else(crate::model::request::nobody)?;
-        let cluster = match names.iter().find_map(|name| now(hosts.locate(name, Engine::find)).ok())
-        {
+        let existing = names.iter().find_map(|name| now(hosts.locate(name, Engine::find)).ok());
+        let cluster = match existing {
             Some(found) => now(found.engine.cluster_of(names.clone()))?,
             None => first.likely_cluster(),
         };
@@ -126,6 +135,7 @@ impl Cluster {
         now(Self::on(&HostPool::from_env()?, name))
     }
 
+    /// Like [`Cluster::find`], but searches the given hosts.
     pub(crate) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
         let name = Name::new(name)?;
         let OnHost { ref engine, value: records } = hosts.locate(&name, Engine::members).await?;
@@ -140,11 +150,11 @@ impl Cluster {
 
     fn from_vms(engine: &Engine, name: Name, template: Template, vms: Vec<Vm>) -> Self {
         let members = Mutex::new(Members { vms, closed: false });
-        let (engine, lent) = (engine.telling([]), <_>::default());
-        Self {
-            inner: Arc::new(ClusterInner { engine, name, template, members, lent }),
-            network: None,
-        }
+        // The handle outlives the start, so it must not keep the start's progress listeners.
+        let engine = engine.telling([]);
+        let lent = index::LentVms::default();
+        let inner = ClusterInner { engine, name, template, members, lent };
+        Self { inner: Arc::new(inner), network: None }
     }
 
     /// The cluster's name.
@@ -161,12 +171,22 @@ impl Cluster {
     /// - [`ErrorKind::NotRunning`] after [`Cluster::close`].
     pub fn vm(&self, name: &str) -> Result<Vm> {
         let members = self.lock_if_open()?;
-        let named = members.vms.iter().find(|vm| vm.name() == name || vm.label() == name);
-        let was_named = |vm: &&Vm| vm.record().aliases.iter().any(|alias| alias.as_str() == name);
-        let of_service = || members.vms.iter().find(|vm| vm.label() == label_of(name));
-        match named.or_else(|| members.vms.iter().find(was_named)).or_else(of_service) {
+        let vms = &members.vms;
+
+        // Current names and labels take precedence over aliases, such as the name that a member had before a fork.
+        if let Some(vm) = vms.iter().find(|vm| vm.name() == name || vm.label() == name) {
+            return Ok(vm.clone());
+        }
+        for vm in vms {
+            if vm.record().aliases.iter().any(|alias| alias.as_str() == name) {
+                return Ok(vm.clone());
+            }
+        }
+        // The Compose service `my_db` runs in the VM with the label `my-db`.
+        let service_label = label_of(name);
+        match vms.iter().find(|vm| vm.label() == service_label) {
             Some(vm) => Ok(vm.clone()),
-            None => Err(self.unknown_member_error(name, &members.vms)),
+            None => Err(self.unknown_member_error(name, vms)),
         }
     }
 
@@ -224,16 +244,19 @@ impl Cluster {
         options: impl FnOnce(VmBuilder) -> VmBuilder,
     ) -> Result<Vm> {
         let member = options(self.builder_for_add(name)?.on(self.engine()));
-        let (cluster, requests) = (self.inner.name.clone(), vec![member.request()?]);
+        let cluster = self.inner.name.clone();
+        let requests = vec![member.request()?];
         let plan = ClusterPlan { cluster, requests, boots_at_once: None };
         let Some(vm) = builder::start(self.engine(), plan, &[member]).await?.pop() else {
             return Err(Error::new(ErrorKind::Internal, "the start returned no member"));
         };
+
         let mut members = self.lock();
         if members.closed {
-            // The new member ends when its handle is dropped here, unless it is detached.
+            // `close` was called during the start. Dropping `vm` stops the new member, unless it is detached.
             return Err(self.closed_error());
         }
+        // If an existing member was restarted, its new handle replaces the old one.
         members.vms.retain(|known| known.name() != vm.name());
         members.vms.push(vm.clone());
         members.vms.order_by_key(Vm::index);
@@ -292,7 +315,8 @@ impl Cluster {
             members.closed = true;
             std::mem::take(&mut members.vms)
         };
-        // The holds are taken before the first await, so all are given up even if this future is dropped.
+        // A hold is the connection to the holder that keeps a bound VM running. Take all of them before the first
+        // await, so that they are released even if this future is dropped.
         let holds: Vec<WatchedHold> = vms.iter().filter_map(Vm::take_hold).collect();
         join_all(holds.into_iter().map(WatchedHold::let_go)).await;
     }
@@ -325,28 +349,33 @@ impl Cluster {
         now(self.engine().timeline(self.inner.name.clone()))
     }
 
-    /// The options of a member that is added. In the cluster of a test a new name is a label, because other tests use it, too.
+    /// Returns the builder with which [`Cluster::add`] starts the member `name`, which may be new or already known.
     fn builder_for_add(&self, name: &str) -> Result<VmBuilder> {
-        let (asked, template) = (Name::new(name)?, &self.inner.template);
-        let has_labels = self.lock_if_open()?.vms.iter().any(|vm| vm.label() != vm.name());
-        Ok(match self.vm(name) {
-            // A member may have been added with other options than the template's.
-            Ok(known) if now(self.engine().find(known.id().name)).is_ok() => {
-                template.builder(&known.record().name).without_options()
-            }
-            Ok(known) => template.builder(&known.record().name),
-            Err(_) if has_labels && !name.starts_with(self.name()) => template
-                .builder(&Name::new(&format!("{}-x{}", self.name(), random::hex::<2>()?))?)
-                .labelled(asked),
-            Err(_) => template.builder(&asked),
-        })
+        let requested_name = Name::new(name)?;
+        let template = &self.inner.template;
+        let uses_labels = self.lock_if_open()?.vms.iter().any(|vm| vm.label() != vm.name());
+
+        if let Ok(known) = self.vm(name) {
+            let still_exists = now(self.engine().find(known.id().name)).is_ok();
+            let builder = template.builder(&known.record().name);
+            // An existing VM keeps its own options, which differ from the template's if it came from `add_with`.
+            return Ok(if still_exists { builder.without_options() } else { builder });
+        }
+
+        // VM names are unique across clusters, but concurrent tests may all add a member with the same name. In a
+        // test's cluster, that name therefore becomes the member's label, and the VM gets a random name.
+        if uses_labels && !name.starts_with(self.name()) {
+            let unique_name = Name::new(&format!("{}-x{}", self.name(), random::hex::<2>()?))?;
+            return Ok(template.builder(&unique_name).labelled(requested_name));
+        }
+        Ok(template.builder(&requested_name))
     }
 
     fn lock(&self) -> MutexGuard<'_, Members> {
         unpoisoned(&self.inner.members)
     }
 
-    /// The members; an error if the handle is closed.
+    /// Locks the member list. Fails if the handle is closed.
     fn lock_if_open(&self) -> Result<MutexGuard<'_, Members>> {
         let members = self.lock();
         if members.closed { Err(self.closed_error()) } else { Ok(members) }

@@ -1,5 +1,8 @@
-//! Owns the methods of [`Cluster`] that impair its network. They check the request and send it to the holder. It must
-//! not know how a fault is caused.
+//! The methods of [`Cluster`] that inject and heal network faults, and that count or capture traffic.
+//!
+//! Each method validates its arguments, resolves labels to VM names, and sends a request to the holder, the process
+//! that runs the cluster's network. The holder implements the faults. It only exists while a member is running, so
+//! the methods that list or heal faults treat a missing holder as a network without faults.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -66,15 +69,18 @@ impl Cluster {
         G: IntoIterator<Item = M>,
         M: IntoIterator<Item: AsRef<str>>,
     {
-        let refused = |what: String| {
-            Error::refused(what, "list two or more non-empty groups with no members in common")
+        let refused = |message: String| {
+            Error::refused(message, "list two or more non-empty groups with no members in common")
         };
-        let mut named: Vec<Vec<String>> = Vec::new();
+        let mut checked_groups: Vec<Vec<String>> = Vec::new();
         for group in groups {
-            let mut members = Vec::new();
+            let mut members: Vec<String> = Vec::new();
             for vm in group {
+                // Compare VM names, because the caller may refer to one member by both its name and its label.
                 let vm = String::from(self.member_name(vm)?);
-                if named.iter().flatten().chain(&members).any(|known| *known == vm) {
+                let is_in_earlier_group =
+                    checked_groups.iter().any(|earlier| earlier.contains(&vm));
+                if is_in_earlier_group || members.contains(&vm) {
                     return Err(refused(format!("{vm} is in the partition twice")));
                 }
                 members.push(vm);
@@ -82,12 +88,12 @@ impl Cluster {
             if members.is_empty() {
                 return Err(refused("a partition group is empty".to_owned()));
             }
-            named.push(members);
+            checked_groups.push(members);
         }
-        if named.len() < 2 {
+        if checked_groups.len() < 2 {
             return Err(refused("a partition needs at least two groups".to_owned()));
         }
-        self.inject_fault(FaultKind::Partition { groups: named }).await
+        self.inject_fault(FaultKind::Partition { groups: checked_groups }).await
     }
 
     /// Blocks all traffic from one member to another; the opposite direction still works. Most protocols then fail in
@@ -103,7 +109,8 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn cut(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<FaultGuard> {
-        let (from, to) = (self.member_name(from)?, self.member_name(to)?);
+        let from = self.member_name(from)?;
+        let to = self.member_name(to)?;
         if from == to {
             return Err(same_member_error(&from));
         }
@@ -259,29 +266,34 @@ impl Cluster {
         Capture::to_file(&self.client(), (None, self.network()?.as_ref()), file.as_fd()).await
     }
 
+    /// Asks the holder to inject a validated fault, on this handle's network if it is restricted to one.
     pub(super) async fn inject_fault(&self, fault: FaultKind) -> Result<FaultGuard> {
         let mut network = self.network()?;
-        if let FaultKind::Egress { .. } = fault {
-            // The way to the outside is on the main network.
-            network.take_if(|network| network.as_str() == MAIN_NETWORK);
-        }
-        if let (FaultKind::Egress { .. }, Some(network)) = (&fault, &network) {
-            let message = format!("the network {network} cannot have an egress policy");
-            return Err(Error::refused(message, "set the policy on the cluster itself"));
+        if let FaultKind::Egress { .. } = fault
+            && let Some(name) = &network
+        {
+            // Only the main network carries outbound traffic. A policy for that network is the same as one for the
+            // whole cluster, and a policy for any other would have no effect.
+            if name.as_str() != MAIN_NETWORK {
+                let message = format!("the network {name} cannot have an egress policy");
+                return Err(Error::refused(message, "set the policy on the cluster itself"));
+            }
+            network = None;
         }
         FaultGuard::cause(self.client(), fault, network.as_ref()).await
     }
 
-    /// The checked name of the only network that this handle concerns.
+    /// Validates and returns the network name that was passed to [`Cluster::on_network`], if any.
     fn network(&self) -> Result<Option<Name>> {
         self.network.as_deref().map(Name::new).transpose()
     }
 
-    /// The checked name of a member; an error if there is no such member.
+    /// Resolves a member's name, label or alias to its VM name. Fails if there is no such member.
     pub(super) fn member_name(&self, vm: impl AsRef<str>) -> Result<Name> {
         Name::new(self.vm(vm.as_ref())?.name())
     }
 
+    /// Returns a client for the cluster's holder.
     pub(crate) fn client(&self) -> Client {
         self.engine().client(&self.inner.name)
     }

@@ -1,4 +1,4 @@
-//! Owns cutting the power of several members at once.
+//! Implements [`Cluster::blackout`], which cuts the power of several members at the same instant.
 
 use super::Cluster;
 use crate::api::vm::Vm;
@@ -24,8 +24,14 @@ impl Cluster {
     pub async fn blackout<I: IntoIterator<Item: AsRef<str>>>(&self, members: I) -> Result<()> {
         let vms =
             members.into_iter().map(|name| self.vm(name.as_ref())).collect::<Result<Vec<_>>>()?;
+        // A power cut can lose the guests' journals, so collect their health problems first.
         Box::pin(save_findings_before_cut(&vms)).await;
-        self.client().power_cut(vms.iter().map(|vm| vm.id().name).collect(), None, false).await?;
+
+        // Separate requests would let some members outlive others, so one request kills all the VMMs.
+        let names = vms.iter().map(|vm| vm.id().name).collect();
+        self.client().power_cut(names, None, false).await?;
+
+        // Finish each member's stop, as for a single power cut.
         try_join_all(vms.iter().map(Vm::power_cut)).await.map(drop)
     }
 }

@@ -1,4 +1,5 @@
-//! Owns saving a whole [`Cluster`]. It must not know what can be made from a snapshot: [`Snapshot`] does.
+//! Implements [`Cluster::snapshot`], which saves all members at the same instant. It shares its implementation with
+//! snapshots of a single VM, and `fork` restores the result.
 
 use super::Cluster;
 use crate::api::snapshot::Snapshot;
