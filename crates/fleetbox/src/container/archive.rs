@@ -1,5 +1,10 @@
-//! Owns reading an image archive, as `docker save`, `podman save` and `skopeo copy` write it. Layers are streamed, and
-//! never unpacked on the host.
+//! Reads an image archive, as written by `docker save`, `podman save` or `skopeo copy`.
+//!
+//! The archive is a tar file. Its entries, called *members* here, are an image configuration and one tar file for each
+//! layer. A Docker archive lists them in `manifest.json`. An OCI archive has an `index.json` instead, which leads to
+//! the manifest, possibly through nested indexes.
+//!
+//! Only the members' offsets are recorded. Layers are streamed from there, and never unpacked on the host.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -43,6 +48,7 @@ pub(super) struct ArchiveSlice {
 /// Reads a member without moving the file's position, so that several VMs can load from one archive.
 struct SliceReader<'a> {
     file: &'a File,
+    /// The part of the member that has not been read yet.
     remaining: ArchiveSlice,
     on_read: &'a dyn Fn(u64),
 }
@@ -58,15 +64,17 @@ impl Read for SliceReader<'_> {
     }
 }
 
-/// A file that disappears with this process. `/tmp` is often memory, which an image must not fill.
+/// Creates an unnamed temporary file. The default directory is `/var/tmp`, because `/tmp` is often kept in memory,
+/// which a large image could fill.
 pub(super) fn temporary_file() -> Result<File> {
     let dir = env::path(env::TEMPORARY_DIR).unwrap_or_else(|| "/var/tmp".into());
     tempfile::tempfile_in(&dir).map_err(|e| Error::io("create a file in", &dir, e))
 }
 
-pub(super) fn damaged(why: &str) -> Error {
+/// Returns the error for an invalid archive.
+pub(super) fn damaged(reason: &str) -> Error {
     Error::new(ErrorKind::ImageUnreadable, "the image archive is damaged or incomplete")
-        .because(why)
+        .because(reason)
         .hint("create it again, with `docker save -o FILE IMAGE` or `skopeo copy`")
 }
 
@@ -105,6 +113,7 @@ enum TarCompression {
 }
 
 impl TarCompression {
+    /// Recognizes the compression of the data at `offset` by its magic number.
     fn detect(file: &File, offset: u64) -> io::Result<Self> {
         let mut magic = [0; 4];
         let count = file.read_at(&mut magic, offset)?;
@@ -117,6 +126,8 @@ impl TarCompression {
 
     fn decoder<'a>(&self, stored: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         let stored = BufReader::with_capacity(CHUNK_BYTES, Box::new(stored) as Box<dyn Read + 'a>);
+        // Unoptimized builds use the host's programs, because the built-in decoders are very slow there. Otherwise
+        // `by_program` returns the input as its error.
         match self {
             Self::None => Ok(stored.into_inner()),
             Self::Gzip => by_program("gzip -d", stored)
@@ -127,7 +138,8 @@ impl TarCompression {
     }
 }
 
-/// `docker save | gzip` compresses the whole archive, whose members can then only be found in a decompressed copy.
+/// Returns the file itself, or a decompressed temporary copy if the whole archive is compressed, as by
+/// `docker save | gzip`. Members are read by their offsets, which a compressed stream does not allow.
 fn uncompressed(mut file: File, cancel: &Cancel) -> Result<File> {
     file.rewind()?;
     let compression = TarCompression::detect(&file, 0)?;
@@ -154,6 +166,7 @@ struct ImageManifest {
     layers: Vec<String>,
 }
 
+/// The archive's table of contents, by normalized path.
 struct ArchiveMembers<'a> {
     file: &'a File,
     files: BTreeMap<PathBuf, ArchiveSlice>,
@@ -162,12 +175,14 @@ struct ArchiveMembers<'a> {
 }
 
 impl<'a> ArchiveMembers<'a> {
+    /// Scans the tar headers, and records where each member's content is.
     fn list(file: &'a File) -> Result<Self> {
         let unreadable = |_| damaged("it is truncated, or is not a tar archive");
         let length = file.metadata()?.len();
         let mut members = Self { file, files: BTreeMap::new(), links: BTreeMap::new() };
         let mut archive = tar::Archive::new(file);
-        // Raw entries keep the crate from reading an extended header of any size. Images have short member names.
+        // The tar crate would read an extended header into memory, however large it is. Raw mode prevents that, and
+        // images do not need such headers, because their member names are short.
         let entries = archive.entries_with_seek().map_err(unreadable)?.raw(true);
         for (number, entry) in entries.enumerate() {
             if number == ENTRIES_MAX {
@@ -179,24 +194,30 @@ impl<'a> ArchiveMembers<'a> {
             if slice.offset.saturating_add(slice.bytes) > length {
                 return Err(damaged("it is truncated"));
             }
-            let is_relative = entry.header().entry_type().is_symlink();
-            match entry.link_name().map_err(unreadable)? {
-                Some(target) => {
-                    let base = path.parent().filter(|_| is_relative).unwrap_or(Path::new(""));
-                    members.links.insert(path.clone(), normalized(&base.join(target)));
-                }
-                None => drop(members.files.insert(path, slice)),
+
+            if let Some(target) = entry.link_name().map_err(unreadable)? {
+                // A symbolic link's target is relative to its directory, and a hard link's to the archive's root.
+                let is_symlink = entry.header().entry_type().is_symlink();
+                let target = match path.parent() {
+                    Some(directory) if is_symlink => normalized(&directory.join(target)),
+                    _ => normalized(&target),
+                };
+                members.links.insert(path, target);
+            } else {
+                members.files.insert(path, slice);
             }
         }
         Ok(members)
     }
 
+    /// Looks up a member, following at most one link.
     fn find(&self, name: &str) -> Result<ArchiveSlice> {
         let path = normalized(Path::new(name));
-        let found = self.files.get(self.links.get(&path).unwrap_or(&path));
-        found
-            .copied()
-            .ok_or_else(|| damaged(&format!("it lacks {:.200}", name.escape_debug().to_string())))
+        let resolved = self.links.get(&path).unwrap_or(&path);
+        match self.files.get(resolved) {
+            Some(slice) => Ok(*slice),
+            None => Err(damaged(&format!("it lacks {:.200}", name.escape_debug().to_string()))),
+        }
     }
 
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<T> {
@@ -209,10 +230,11 @@ impl<'a> ArchiveMembers<'a> {
         json::from_slice(&text).map_err(|e| damaged(&format!("it contains invalid JSON: {e}")))
     }
 
+    /// Finds the manifest of the archive's only image, in Docker's format or else in OCI format.
     fn manifest(&self, arch: Arch) -> Result<ImageManifest> {
         if self.find("manifest.json").is_ok() {
             let images: Vec<Value> = self.read_json("manifest.json")?;
-            let image = only_image(images.iter().collect())?;
+            let image = only_image(&images)?;
             return Ok(ImageManifest {
                 config: string_or_empty(&image["Config"]),
                 layers: array_items(&image["Layers"]).map(string_or_empty).collect(),
@@ -221,10 +243,14 @@ impl<'a> ArchiveMembers<'a> {
         if self.find("index.json").is_err() {
             return Err(damaged("it contains neither manifest.json nor index.json"));
         }
+
+        // An index points to manifests or to further indexes, such as one with a manifest for each platform. Follow the
+        // entries for `arch` until a document has a `config`, which makes it a manifest.
         let mut document: Value = self.read_json("index.json")?;
         for _ in 0..INDEX_DEPTH_MAX {
-            let chosen = only_image(entries_for_platform(&document, arch))?;
-            document = self.read_json(&blob_path(chosen))?;
+            let entries = entries_for_platform(&document, arch);
+            let path = blob_path(only_image(&entries)?);
+            document = self.read_json(&path)?;
             if document.get("config").is_some() {
                 return Ok(ImageManifest {
                     config: blob_path(&document["config"]),
@@ -241,7 +267,8 @@ impl<'a> ArchiveMembers<'a> {
 fn entries_for_platform(index: &Value, arch: Arch) -> Vec<&Value> {
     let fits = |entry: &&Value| {
         let platform = &entry["platform"];
-        platform.is_null() || platform["architecture"] == arch.debian() && platform["os"] == "linux"
+        platform.is_null()
+            || (platform["architecture"] == arch.debian() && platform["os"] == "linux")
     };
     let mut entries: Vec<_> = array_items(&index["manifests"]).filter(fits).collect();
     // An image with several tags is listed once for each.
@@ -249,11 +276,12 @@ fn entries_for_platform(index: &Value, arch: Arch) -> Vec<&Value> {
     if entries.is_empty() { array_items(&index["manifests"]).take(1).collect() } else { entries }
 }
 
-fn only_image(images: Vec<&Value>) -> Result<&Value> {
-    <[_; 1]>::try_from(images).map(|[image]| image).map_err(|images| {
-        let message = format!("the archive contains {} images", images.len());
-        Error::new(ErrorKind::ImageUnreadable, message).hint("save exactly one image in it")
-    })
+fn only_image<T>(images: &[T]) -> Result<&T> {
+    if let [image] = images {
+        return Ok(image);
+    }
+    let message = format!("the archive contains {} images", images.len());
+    Err(Error::new(ErrorKind::ImageUnreadable, message).hint("save exactly one image in it"))
 }
 
 fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -264,17 +292,21 @@ fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
+/// Returns the member that an OCI descriptor refers to. The digest `sha256:ab…` is stored as `blobs/sha256/ab…`.
 fn blob_path(descriptor: &Value) -> String {
     format!("blobs/{}", string_or_empty(&descriptor["digest"]).replacen(':', "/", 1))
 }
 
-/// Only used as a key: no member's name ever selects a host file.
+/// Removes `.`, `..` and a leading `/` from a member's path. The result is only a map key, and never selects a host
+/// file.
 fn normalized(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
         match component {
             Component::Normal(name) => normal.push(name),
-            Component::ParentDir => drop(normal.pop()),
+            Component::ParentDir => {
+                normal.pop();
+            }
             _ => {}
         }
     }

@@ -1,4 +1,7 @@
-//! Attaches a container to a [`VmBuilder`].
+//! Implements [`VmBuilder::container`].
+//!
+//! `api` is a lower layer and cannot import this module. A builder therefore stores its container as an opaque
+//! [`Payload`], and lets that payload perform the start.
 
 use std::any::Any;
 
@@ -47,7 +50,9 @@ impl VmBuilder {
         self.with_payload(container.into())
     }
 
+    /// Returns the container that was set with [`VmBuilder::container`], if any.
     pub(crate) fn container_spec(&self) -> Option<&Container> {
-        (self.payload()? as &dyn Any).downcast_ref()
+        let payload = self.payload()? as &dyn Any;
+        payload.downcast_ref()
     }
 }

@@ -1,4 +1,7 @@
-//! Owns putting containers into running VMs, and starting them in the order of their dependencies.
+//! Installs containers in VMs that are already running, and starts them in dependency order.
+//!
+//! All VMs load their images and install their settings concurrently. Each container then waits until its dependencies
+//! have reached the [`ContainerPhase`] that it needs, starts, and publishes its own phase.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,22 +35,28 @@ impl ResolvedContainer {
         digest(&self.spec, &self.image.description)
     }
 
-    /// All that a snapshot of the running container depends on, which is more than the digest may cover.
+    /// Returns a text that changes whenever a cached snapshot of the running container becomes outdated.
+    ///
+    /// The digest is not enough. It must stay the same across releases, so it omits the guest scripts and every setting
+    /// that an earlier release ignored.
     pub(super) fn cache_version(&self) -> Result<String> {
         let image = &self.image.description;
         let service = &self.spec.service;
         let scripts: Vec<_> = install::GUEST_SCRIPTS.iter().map(|script| script.text).collect();
-        let uncovered = (image, &service.peers, &service.secrets, schedule(&self.spec, image));
-        Ok(format!("{} {uncovered:?} {}{}", self.digest()?, scripts.concat(), install::UNIT))
+        // `Debug` output includes the fields that the digest's JSON skips.
+        let other_settings = (image, &service.peers, &service.secrets, schedule(&self.spec, image));
+        Ok(format!("{} {other_settings:?} {}{}", self.digest()?, scripts.concat(), install::UNIT))
     }
 }
 
-/// Differs if the container or its image does. Guests store it, so it must stay the same for a container of a release.
+/// Hashes a container's settings and image. A guest stores the result to identify its container, so the digest of an
+/// unchanged container must stay the same across releases.
 pub(super) fn digest(spec: &ContainerSpec, image: &ImageDescription) -> Result<String> {
     let described = json::to_vec(&(spec, image));
     Ok(hex(&Sha256::digest(described.map_err(std::io::Error::from)?)))
 }
 
+/// How far a container's start has progressed. The variants are in chronological order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ContainerPhase {
     Pending,
@@ -56,67 +65,71 @@ enum ContainerPhase {
     Ready,
 }
 
-/// The VMs that start together, by label.
+/// The state shared by the VMs that start together. Both maps are keyed by VM label.
 struct Deployment {
     addresses: BTreeMap<String, IpAddr>,
     phases: BTreeMap<String, watch::Sender<ContainerPhase>>,
 }
 
-/// Returns once every container is healthy. `containers` has an entry for each VM. A VM that has its container already
-/// keeps it.
+/// Installs and starts the containers, and returns once all are healthy. `containers` has an entry for each VM. A VM
+/// that already contains its container is not installed again.
 pub(super) async fn deploy(vms: &[Vm], containers: &[Option<ResolvedContainer>]) -> Result<()> {
-    let pairs: Vec<_> = vms
-        .iter()
-        .zip(containers)
-        .filter_map(|(vm, container)| Some((vm, container.as_ref()?)))
-        .collect();
-    let pending = |vm: &Vm| (vm.label().to_owned(), watch::Sender::new(ContainerPhase::Pending));
-    let deployment = Deployment {
-        addresses: vms.iter().map(|vm| (vm.label().to_owned(), vm.address())).collect(),
-        phases: pairs.iter().map(|(vm, _)| pending(vm)).collect(),
-    };
-    let mut runs = Vec::new();
-    for (vm, container) in &pairs {
-        let run = deployment.bring_up(vm, container);
-        runs.push(async move { run.await.map_err(|e| cannot_start(&container.spec, e)) });
+    let mut deployment = Deployment { addresses: BTreeMap::new(), phases: BTreeMap::new() };
+    let mut container_vms = Vec::new();
+    for (vm, container) in vms.iter().zip(containers) {
+        deployment.addresses.insert(vm.label().to_owned(), vm.address());
+        if let Some(container) = container {
+            let phase = watch::Sender::new(ContainerPhase::Pending);
+            deployment.phases.insert(vm.label().to_owned(), phase);
+            container_vms.push((vm, container));
+        }
     }
-    try_join_all(runs).await?;
-    // One container may have exited while another one was starting.
-    for (vm, container) in pairs.iter().filter(|_| pairs.len() > 1) {
-        await_health(vm, &container.spec, &container.image.description)
-            .await
-            .map_err(|e| cannot_start(&container.spec, e))?;
+
+    let mut starts = Vec::new();
+    for (vm, container) in &container_vms {
+        let start = deployment.bring_up(vm, container);
+        starts.push(async move { start.await.map_err(|e| cannot_start(&container.spec, e)) });
+    }
+    try_join_all(starts).await?;
+
+    // One container may have exited while another was still starting, so check them all again.
+    if container_vms.len() > 1 {
+        for (vm, container) in &container_vms {
+            await_health(vm, &container.spec, &container.image.description)
+                .await
+                .map_err(|e| cannot_start(&container.spec, e))?;
+        }
     }
     Ok(())
 }
 
+/// Adds the container's name to an error.
 pub(super) fn cannot_start(spec: &ContainerSpec, error: Error) -> Error {
     error.within(format!("cannot start {}", spec.title()))
 }
 
 impl Deployment {
+    /// Installs one container if necessary, starts it after its dependencies, and waits until it is healthy.
     async fn bring_up(&self, vm: &Vm, container: &ResolvedContainer) -> Result<()> {
         let digest = container.digest()?;
-        let installed = load::read_stamp(vm, "digest").await?;
-        match installed.as_str() {
-            same if same == digest => {
-                install::note_changed_copies(vm, &container.spec, &container.progress).await?;
-            }
-            "" => {
-                load::load(vm, &container.image, &container.progress).await?;
-                self.install(vm, container).await?;
-                load::write_stamp(vm, "digest", &digest).await?;
-            }
-            _ => {
-                let error = Error::new(
-                    ErrorKind::Conflict,
-                    "the VM already has another image or other settings",
-                );
-                return Err(
-                    vm.mine(error.hint(format!("delete it first: fleetbox rm {}", vm.name())))
-                );
-            }
+        let installed_digest = load::read_stamp(vm, "digest").await?;
+        let is_first_start = installed_digest.is_empty();
+        if is_first_start {
+            load::load(vm, &container.image, &container.progress).await?;
+            self.install(vm, container).await?;
+            // The digest is written last, so that an interrupted installation is repeated.
+            load::write_stamp(vm, "digest", &digest).await?;
+        } else if installed_digest == digest {
+            install::note_changed_copies(vm, &container.spec, &container.progress).await?;
+        } else {
+            let error = Error::new(
+                ErrorKind::Conflict,
+                "the VM already has another image or other settings",
+            );
+            let hint = format!("delete it first: fleetbox rm {}", vm.name());
+            return Err(vm.mine(error.hint(hint)));
         }
+
         for dependency in &container.spec.service.depends_on {
             let Some(phase) = self.phases.get(dependency.label.as_str()) else { continue };
             let needed = match dependency.condition {
@@ -126,14 +139,15 @@ impl Deployment {
             // The sender is in `self`, so the wait cannot fail.
             drop(phase.subscribe().wait_for(|phase| *phase >= needed).await);
         }
+
         container.progress.begin(Stage::ContainerStart);
         vm.container().start().await?;
         self.phases[vm.label()].send_replace(ContainerPhase::Started);
         await_health(vm, &container.spec, &container.image.description).await?;
-        if installed.is_empty() {
+        if is_first_start {
             confirm_health(vm, &container.spec, &container.image.description).await?;
         }
-        // This also syncs, so that a power cut does not undo the container's first start.
+        // Make the container start at every boot. This also syncs, so that a power cut does not undo its first start.
         vm.container().control(&["enable"]).await?;
         self.phases[vm.label()].send_replace(ContainerPhase::Ready);
         Ok(())
@@ -148,6 +162,7 @@ impl Deployment {
             addresses: &self.addresses,
         };
         if container.spec.service.has_init {
+            // podman's `--init` runs this program.
             load::require_program(vm, &["catatonit"], &container.progress).await?;
         }
         install::install(vm, &settings).await

@@ -1,4 +1,7 @@
-//! A host's checks, including the caller's container tools, which the engine does not know.
+//! The public host checks behind `fleetbox doctor`.
+//!
+//! The engine performs most of them, but it knows nothing about containers. The entry points are therefore in this
+//! layer, which appends the check for container tools on the caller's host.
 
 use crate::api::host::Host;
 use crate::model::check::{Check, Verdict};

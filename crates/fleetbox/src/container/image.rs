@@ -1,4 +1,7 @@
-//! Owns finding a container's image on the host: what it contains, and how to get at its layers.
+//! Finds a container's image on the host, and reads its platform, layer digests and default settings.
+//!
+//! An image is given either as an archive file, or as a reference that a host tool such as docker resolves. Its
+//! description is enough to look up a cached snapshot, so the tool only exports the layers when they are needed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,7 +30,8 @@ use crate::sys::user;
 const LAYERS_MAX: usize = 127;
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
 
-/// What an image ID stands for. Unlike the ID, it is the same for every tool and archive format.
+/// An image's layers and default settings. This identifies the image instead of its ID, which differs between tools and
+/// archive formats. Its `Debug` output is part of a cache key.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct ImageDescription {
     #[serde(skip)]
@@ -35,10 +39,10 @@ pub(super) struct ImageDescription {
     /// The digests of the uncompressed layers, lowest first.
     pub layer_digests: Vec<String>,
     pub defaults: ImageDefaults,
-    /// The ID of an image whose description may lack its health check.
+    /// Set to the image's ID if the tool may have omitted its health check, which must then be read from an export.
     #[serde(skip)]
     pub doubtful_id: Option<String>,
-    /// That health check. It is not part of the JSON, which identifies the containers of existing VMs.
+    /// The health check from that export. It is kept out of the JSON, which identifies the containers of existing VMs.
     #[serde(skip)]
     pub recovered_check: Option<ImageHealthCheck>,
 }
@@ -57,7 +61,7 @@ pub(super) struct ImageDefaults {
     pub healthcheck: Option<ImageHealthCheck>,
     #[serde(skip_serializing)]
     pub exposed_ports: Option<BTreeMap<String, Value>>,
-    /// What runs a `CMD-SHELL` health check.
+    /// The shell and arguments that run a `CMD-SHELL` health check.
     #[serde(skip_serializing)]
     pub shell: Option<Vec<String>>,
 }
@@ -68,7 +72,7 @@ pub(super) struct ImageHealthCheck {
     pub test: Option<Vec<String>>,
     #[serde(rename = "Timeout")]
     pub timeout_ns: u64,
-    /// The fields of the schedule.
+    /// The remaining fields, which contain the schedule.
     #[serde(flatten, skip_serializing)]
     others: serde_json::Map<String, Value>,
 }
@@ -84,12 +88,12 @@ impl ImageHealthCheck {
         }
     }
 
-    /// Unlike its serialization, this includes the schedule.
+    /// Converts the check to JSON including its schedule, which `Serialize` omits.
     fn to_full_json(&self) -> Value {
-        let mut whole = Value::Object(self.others.clone());
-        whole["Test"] = self.test.clone().into();
-        whole["Timeout"] = self.timeout_ns.into();
-        whole
+        let mut object = Value::Object(self.others.clone());
+        object["Test"] = self.test.clone().into();
+        object["Timeout"] = self.timeout_ns.into();
+        object
     }
 }
 
@@ -113,7 +117,7 @@ impl ImageDescription {
     pub(super) fn from_inspect_output(image: &Value) -> Result<Self> {
         let platform = [&image["Os"], &image["Architecture"]];
         let mut description = Self::new(platform, &image["RootFS"]["Layers"], &image["Config"])?;
-        // podman lists it beside the configuration.
+        // podman lists the health check next to `Config` rather than inside it.
         if let Ok(Some(check)) = json::from_value(&image["Healthcheck"]) {
             description.defaults.healthcheck = Some(check);
         } else if image["ManifestType"].as_str().is_some_and(|kind| kind.contains(".oci.")) {
@@ -141,11 +145,12 @@ impl ImageDescription {
     }
 }
 
+/// An image that is available to this host, with access to its layers.
 pub(super) struct ContainerImage {
     pub reference: String,
     pub description: ImageDescription,
     pub arch: Arch,
-    /// `None` for an archive, which is open already.
+    /// The tool that can export the image. `None` if the image was given as an archive, which is already open.
     tool: Option<ImageTool>,
     archive: OnceCell<Arc<ImageArchive>>,
 }
@@ -158,7 +163,7 @@ pub(super) fn archive_path(image: &str) -> Option<&Path> {
 }
 
 impl ContainerImage {
-    /// Pulls the image if necessary, but does not read its layers. `is_built` says that Compose has just built it.
+    /// Pulls the image if necessary, but does not read its layers. Set `is_built` if Compose has just built it.
     pub(super) async fn find(
         spec: &ContainerSpec,
         arch: Arch,
@@ -177,10 +182,12 @@ impl ContainerImage {
             } else {
                 ImageTool::find().await?
             };
+            // A pull could replace the image that was just built.
             let policy = if is_built { PullPolicy::Never } else { spec.service.pull_policy };
             let description = tool.describe(&reference, arch, policy, progress).await?;
             Self { reference, description, arch, tool: Some(tool), archive: OnceCell::new() }
         };
+
         let wanted = format!("linux/{}", arch.debian());
         if image.description.platform != wanted {
             let platform = image.description.platform.escape_debug().to_string();
@@ -191,37 +198,45 @@ impl ContainerImage {
                 ),
             ));
         }
+
+        // podman does not show the health check of an image in OCI format, but the exported configuration contains it.
         if let Some(id) = image.description.doubtful_id.take() {
             image.description.recovered_check = image.stored_health_check(&id, progress).await?;
         }
         Ok(image)
     }
 
-    /// Reads the health check from the exported image. An ID always means the same image, so one export is enough.
+    /// Reads the health check from the exported image. An export is slow and an ID always refers to the same image, so
+    /// the result is cached in the state directory.
     async fn stored_health_check(
         &self,
         id: &str,
         progress: &ProgressSink,
     ) -> Result<Option<ImageHealthCheck>> {
-        let memo = format!("health-check-{}", hex(&Sha256::digest(id)));
-        if let Some(known) = Engine::own_setup_memo(&memo).and_then(|it| json::from_value(&it).ok())
+        let memo_name = format!("health-check-{}", hex(&Sha256::digest(id)));
+        if let Some(memo) = Engine::own_setup_memo(&memo_name)
+            && let Ok(cached_check) = json::from_value(&memo)
         {
-            return Ok(known);
+            return Ok(cached_check);
         }
+
         let check = self.archive(progress).await?.description.defaults.healthcheck.clone();
-        let whole = check.as_ref().map_or_default(ImageHealthCheck::to_full_json);
-        Engine::write_own_setup_memo(&memo, &whole)
-            .unwrap_or_else(|e| log::info!("{}", e.report()));
+        // An image without a check is cached too, as `null`.
+        let memo = check.as_ref().map_or_default(ImageHealthCheck::to_full_json);
+        if let Err(e) = Engine::write_own_setup_memo(&memo_name, &memo) {
+            log::info!("{}", e.report());
+        }
         Ok(check)
     }
 
-    /// The archive with the layers. A tool exports it on first use.
+    /// Returns the archive that contains the layers. A tool exports it on first use.
     pub(super) async fn archive(&self, progress: &ProgressSink) -> Result<Arc<ImageArchive>> {
         let export = async || {
             let tool = self.tool.expect("an image without a tool is an open archive");
             progress.begin(Stage::ContainerImage);
-            let archive =
-                read_archive(tool.export(&self.reference, self.arch).await?, self.arch).await?;
+            let file = tool.export(&self.reference, self.arch).await?;
+            let archive = read_archive(file, self.arch).await?;
+            // The tag may have moved to another image since it was inspected.
             if archive.description.layer_digests != self.description.layer_digests {
                 let message = format!("the image {} changed while it was read", self.reference);
                 return Err(Error::new(ErrorKind::Conflict, message).hint("try again"));

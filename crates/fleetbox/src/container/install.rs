@@ -1,4 +1,7 @@
-//! Puts a container's scripts, settings, secrets and mounts into its VM.
+//! Installs a container's files in its VM, after the image has been unpacked there.
+//!
+//! The scripts, systemd unit, settings and secrets are sent as one tar archive. The mounts are then filled: host files
+//! are copied in, and volumes get the image's files at their paths.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -45,7 +48,8 @@ pub(super) async fn install(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()>
     fill_mounts(vm, settings).await
 }
 
-/// An existing VM keeps its copies, because the container may have written to them.
+/// Tells the user if a host file has changed since it was copied into an existing VM. The copy is not updated, because
+/// the container may have written to it.
 pub(super) async fn note_changed_copies(
     vm: &Vm,
     spec: &ContainerSpec,
@@ -55,6 +59,7 @@ pub(super) async fn note_changed_copies(
         return Ok(());
     }
     let stamp = read_stamp(vm, COPIES_STAMP).await?;
+    // The stamp has one line for each path, in the same order.
     let mut digests = stamp.lines();
     for path in spec.copied_paths() {
         let state = match digests.next() {
@@ -72,6 +77,7 @@ pub(super) async fn note_changed_copies(
     Ok(())
 }
 
+/// Returns a tar archive with the container's scripts, unit, settings and secrets, to be unpacked at the guest's `/`.
 fn guest_files(settings: &GuestSettings<'_>) -> Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut add = |path: &str, content: &[u8], access: FileAccess| {
@@ -81,26 +87,36 @@ fn guest_files(settings: &GuestSettings<'_>) -> Result<Vec<u8>> {
         header.set_uid(access.uid.into());
         header.set_gid(access.gid.into());
         header.set_mtime(1);
-        let below_root: PathBuf = Path::new(CONTAINER_DIR).join(path).iter().skip(1).collect();
-        archive.append_data(&mut header, below_root, content)
+        // `join` keeps an absolute path unchanged. Paths in a tar archive must be relative, so skip the leading `/`.
+        let relative_path: PathBuf = Path::new(CONTAINER_DIR).join(path).iter().skip(1).collect();
+        archive.append_data(&mut header, relative_path, content)
     };
-    let of_root = |mode| FileAccess { uid: 0, gid: 0, mode };
+    let root_owned = |mode| FileAccess { uid: 0, gid: 0, mode };
+
     for script in GUEST_SCRIPTS {
-        add(script.path, script.text.as_bytes(), of_root(0o755))?;
+        add(script.path, script.text.as_bytes(), root_owned(0o755))?;
     }
-    add(UNIT_PATH, (UNIT.to_owned() + &settings.unit_options()).as_bytes(), of_root(0o644))?;
-    add("settings", settings.variables().as_bytes(), of_root(0o600))?;
-    add("containers.conf", settings.podman_configuration().as_bytes(), of_root(0o644))?;
-    let digests = settings.spec.copied_paths().map(|path| copy_digest(path));
-    add(COPIES_STAMP, digests.collect::<Result<Vec<_>>>()?.join("\n").as_bytes(), of_root(0o644))?;
+    let unit = UNIT.to_owned() + &settings.unit_options();
+    add(UNIT_PATH, unit.as_bytes(), root_owned(0o644))?;
+    add("settings", settings.variables().as_bytes(), root_owned(0o600))?;
+    add("containers.conf", settings.podman_configuration().as_bytes(), root_owned(0o644))?;
+
+    let mut digests = Vec::new();
+    for path in settings.spec.copied_paths() {
+        digests.push(copy_digest(path)?);
+    }
+    add(COPIES_STAMP, digests.join("\n").as_bytes(), root_owned(0o644))?;
+
     for (index, secret) in settings.spec.service.secrets.iter().enumerate() {
-        let asked = FileAccess { uid: secret.uid, gid: secret.gid, mode: secret.mode };
-        add(&secret_path(index), &secret.content, secret.file_access.unwrap_or(asked))?;
+        let configured = FileAccess { uid: secret.uid, gid: secret.gid, mode: secret.mode };
+        add(&secret_path(index), &secret.content, secret.file_access.unwrap_or(configured))?;
     }
     Ok(archive.into_inner()?)
 }
 
+/// Creates the guest file or directory behind each mount, with the contents that it would have in Docker.
 async fn fill_mounts(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
+    // Two arguments for each volume: its guest directory, and its path in the container.
     let mut volumes = Vec::new();
     for PlacedMount { mount, path } in settings.mounts() {
         match &mount.source {
@@ -108,7 +124,8 @@ async fn fill_mounts(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
             MountSource::Copy(host) => {
                 copy::copy_to(vm.session(), host, &path, GuestUser::Root, CopyPlacement::Exact)
                     .await?;
-                // A real bind mount shows the host's owners, which decide what the container's user may read.
+                // The copy belongs to root, but a real bind mount shows the host's owners, and those decide what the
+                // container's user may read. Restore them with one `chown` for each owner.
                 for (owner, paths) in paths_by_owner(host, path.as_ref())? {
                     let mut chown =
                         root_shell(vm, "set a copy's owners", r#"xargs -0 chown -h "$0""#);
@@ -121,17 +138,20 @@ async fn fill_mounts(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
             MountSource::Tmpfs => {}
         }
     }
+
+    // As in Docker, a new volume starts with the image's files at its path, and a missing working directory is created.
     let mut command = root_command("create the volumes", vm.python(&container::SEED_VOLUMES));
     command.arg(format!("{CONTAINER_DIR}/root"));
     command.arg(settings.working_dir().map_or("/", String::as_str));
     command.args(volumes).run().await.map(drop)
 }
 
-/// The guest paths of a copy, each followed by NUL, for each `UID:GID` other than root's.
+/// Walks a copied host tree, and groups the guest paths of its files by host owner. Each key is a `UID:GID` other than
+/// root's, and each value is a list of NUL-terminated paths for `xargs -0`.
 fn paths_by_owner(host: &Path, guest: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut owners: BTreeMap<String, Vec<u8>> = BTreeMap::new();
-    let mut pending =
-        vec![(host.canonicalize().map_err(|e| Error::io("read", host, e))?, guest.to_owned())];
+    let host_root = host.canonicalize().map_err(|e| Error::io("read", host, e))?;
+    let mut pending = vec![(host_root, guest.to_owned())];
     while let Some((host, guest)) = pending.pop() {
         let unreadable = |e| Error::io("read", &host, e);
         let file = host.symlink_metadata().map_err(unreadable)?;

@@ -1,24 +1,28 @@
-//! Owns the start of VMs that have containers. A warm start uses two levels of cached snapshots:
+//! Starts VMs that run containers, from cached snapshots where possible.
+//!
+//! Loading an image and starting a container are slow, so a warm start caches the result of each step:
 //!
 //! ```text
-//! golden snapshot ─► one VM with an unpacked image ─► all VMs, with healthy containers ─► the caller's forks
-//!                    (for each image and VM shape)    (for each set of containers)
+//! golden snapshot ─► image snapshot ───────────► running snapshot ──────────► the caller's forks
+//!                    one VM, image unpacked      all VMs, containers healthy
+//!                    (per image and VM options)  (per set of containers)
 //! ```
 //!
-//! So a changed variable or command starts the containers again, but does not load their images again.
+//! A changed variable or command therefore starts the containers again, but does not reload their images. VMs that
+//! cannot use the running snapshot are started first, and `deploy` then sets up their containers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 use serde_json::json;
 
 use super::deploy::{ResolvedContainer, cannot_start, deploy};
-use super::image::ContainerImage;
-use super::spec::{ContainerSpec, DependsCondition, MountSource, PullPolicy};
-use super::{load, settings, tool};
+use super::load;
+use super::resolve::resolve;
+use super::spec::MountSource;
 use crate::api::cluster::start_members;
 use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
@@ -28,17 +32,13 @@ use crate::api::vm::{self, Vm};
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::progress::{Progress, ProgressSink, Stage};
+use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::Engine;
 use crate::guest;
 use crate::model::machine::Capability;
 use crate::model::request::{ClusterPlan, Origin};
 use crate::model::spec::Name;
 use crate::sys::random;
-
-/// The host name of a container whose VM is neither in a cluster nor in a test. The VM's own name would give each such
-/// VM a snapshot of its own.
-const LONE_HOSTNAME: &str = "container";
 
 /// Starts the VMs and their containers. If a container fails, the VMs that this call created are destroyed.
 pub(crate) fn start<'a>(
@@ -48,10 +48,12 @@ pub(crate) fn start<'a>(
 ) -> BoxFuture<'a, Result<Vec<Vm>>> {
     Box::pin(async move {
         let containers = resolve(members, matches!(group, StartGroup::Cluster { .. })).await?;
-        let quiet: Vec<_> = members.iter().map(with_filtered_progress).collect();
-        let launch = ContainerLaunch { engine, group, members: &quiet, containers: &containers };
+        let filtered_members: Vec<_> = members.iter().map(with_filtered_progress).collect();
+        let launch =
+            ContainerLaunch { engine, group, members: &filtered_members, containers: &containers };
         let vms = match launch.run().await {
-            // The snapshot was damaged, or another version has just replaced it.
+            // A cached snapshot was damaged and has been removed, or another start has just replaced it with a
+            // different version. The second attempt rebuilds it.
             Err(e) if matches!(e.kind(), ErrorKind::SnapshotUnusable | ErrorKind::NotFound) => {
                 launch.run().await
             }
@@ -72,13 +74,15 @@ pub(crate) async fn add_to_identity(
     describe_containers(&resolve(members, false).await?, identity)
 }
 
+/// Adds the containers to the identity of a cached snapshot. Containers with other settings get a separate snapshot,
+/// while a change to an image's contents or to a copied file makes the existing snapshot stale.
 fn describe_containers(
     containers: &[Option<ResolvedContainer>],
     identity: &mut SetupIdentity,
 ) -> Result<()> {
-    for (place, container) in containers.iter().enumerate() {
+    for (index, container) in containers.iter().enumerate() {
         let Some(container) = container else { continue };
-        identity.variant += &json!([place, *container.spec]).to_string();
+        identity.variant += &json!([index, *container.spec]).to_string();
         let part = identity.parts.entry(container.spec.title()).or_default();
         *part += &container.cache_version()?;
         identity.copies.extend(container.spec.copied_paths().map(PathBuf::clone));
@@ -86,115 +90,26 @@ fn describe_containers(
     Ok(())
 }
 
-/// Several VMs start on the way to one with a running container. The caller hears each note once, and no early `Ready`.
+/// Returns the builder with a filter on its progress events.
+///
+/// Building the snapshots starts several temporary VMs for one member, and they all report to its listener. The filter
+/// drops repeated notes, and also `Ready`, which [`start`] sends once the containers are running.
 fn with_filtered_progress(member: &VmBuilder) -> VmBuilder {
     let progress = member.progress.clone();
-    let notes = Mutex::new(BTreeSet::new());
-    member.clone().on_progress(move |event| match &event {
-        Progress::Ready => {}
-        Progress::Note(note) if !unpoisoned(&notes).insert(note.clone()) => {}
-        _ => progress.send(event),
+    let seen_notes = Mutex::new(BTreeSet::new());
+    member.clone().on_progress(move |event| {
+        let should_send = match &event {
+            Progress::Ready => false,
+            Progress::Note(note) => unpoisoned(&seen_notes).insert(note.clone()),
+            _ => true,
+        };
+        if should_send {
+            progress.send(event);
+        }
     })
 }
 
-/// Checks the containers and finds their images, before any VM starts.
-async fn resolve(
-    members: &[VmBuilder],
-    is_cluster: bool,
-) -> Result<Vec<Option<ResolvedContainer>>> {
-    for member in members {
-        if let Some(spec) = member.container_spec() {
-            spec.0.check().map_err(|e| cannot_start(&spec.0, e))?;
-            if member.request().is_ok_and(|request| request.spec.kernel.lean) {
-                let error = Error::refused(
-                    "a lean VM has no systemd to run a container",
-                    "leave out `lean`",
-                );
-                return Err(cannot_start(&spec.0, error));
-            }
-        }
-    }
-    // One service may use the image that another one builds.
-    let mut built = Vec::new();
-    for member in members {
-        if let Some(spec) = member.container_spec().map(|container| &container.0)
-            && let (Some(file), Some(service)) = (&spec.service.built_by, &spec.service.name)
-        {
-            member.progress.begin(Stage::ContainerImage);
-            tool::compose_build(file, service).await.map_err(|e| cannot_start(spec, e))?;
-            built.push(spec.image.as_str());
-        }
-    }
-    let mut containers: Vec<Option<ResolvedContainer>> = Vec::new();
-    for member in members {
-        containers.push(match member.container_spec() {
-            Some(container) => {
-                let resolved =
-                    resolve_one(member, &container.0, is_cluster, &built, &containers).await;
-                Some(resolved.map_err(|e| cannot_start(&container.0, e))?)
-            }
-            None => None,
-        });
-    }
-    check_dependencies(&containers)?;
-    Ok(containers)
-}
-
-async fn resolve_one(
-    member: &VmBuilder,
-    spec: &ContainerSpec,
-    is_cluster: bool,
-    built: &[&str],
-    earlier: &[Option<ResolvedContainer>],
-) -> Result<ResolvedContainer> {
-    let request = member.request()?;
-    let arch = request.spec.arch;
-    let is_built = built.iter().any(|image| tool::is_same_image(image, &spec.image));
-    let mut known = earlier.iter().flatten().map(|it| &it.image);
-    let image = match known.find(|image| image.reference == spec.image && image.arch == arch) {
-        Some(image) if spec.service.pull_policy != PullPolicy::Always => image.clone(),
-        _ => Arc::new(ContainerImage::find(spec, arch, is_built, &member.progress).await?),
-    };
-    if settings::command_line(spec, &image.description).is_empty() {
-        return Err(Error::refused("the image has no command", "give the container one"));
-    }
-    let hostname = match request.label {
-        Some(label) => label.to_string(),
-        None if is_cluster => request.name.to_string(),
-        None => LONE_HOSTNAME.to_owned(),
-    };
-    Ok(ResolvedContainer {
-        spec: Arc::new(spec.clone()),
-        image,
-        hostname,
-        progress: member.progress.clone(),
-    })
-}
-
-/// Without a health check, the wait for `service_healthy` would end at once.
-fn check_dependencies(containers: &[Option<ResolvedContainer>]) -> Result<()> {
-    let all = || containers.iter().flatten();
-    for container in all() {
-        for dependency in &container.spec.service.depends_on {
-            let Some(other) = all().find(|other| other.hostname == dependency.label.as_str())
-            else {
-                continue;
-            };
-            if dependency.condition == DependsCondition::Healthy
-                && settings::health_check_command(&other.spec, &other.image.description).is_empty()
-            {
-                let message = format!(
-                    "it waits for {} to be healthy, which has no health check",
-                    other.spec.title()
-                );
-                let hint = "add a `healthcheck`, or use the condition `service_started`";
-                return Err(cannot_start(&container.spec, Error::refused(message, hint)));
-            }
-        }
-    }
-    Ok(())
-}
-
+/// One start of a group of VMs. `containers` has an entry for each of the `members`.
 struct ContainerLaunch<'a> {
     engine: &'a Engine,
     group: &'a StartGroup,
@@ -203,41 +118,55 @@ struct ContainerLaunch<'a> {
 }
 
 impl ContainerLaunch<'_> {
+    /// Forks the running snapshot if all members can use it, and otherwise starts them and deploys their containers.
     async fn run(&self) -> Result<Vec<Vm>> {
         self.report_writable_bind_mounts();
+
         let mut is_new = Vec::new();
         let mut is_cacheable = Vec::new();
         for member in self.members {
-            // A failed start destroys the new VMs, so any doubt must end the start here.
             let exists = match self.engine.find(member.request()?.name).await {
+                Ok(_) => true,
                 Err(e) if e.kind() == ErrorKind::NotFound => false,
-                found => found.map(|_| true)?,
+                // A failed start destroys the new VMs, so a VM that merely cannot be read must not count as new.
+                Err(e) => return Err(e),
             };
             is_new.push(!exists);
             is_cacheable.push(!exists && self.can_use_snapshots(member).await?);
         }
-        // Saved containers know their addresses, which a VM only keeps in a cluster of its own.
-        if is_cacheable.iter().all(|is| *is) && self.is_new_cluster().await? {
+
+        // The addresses of the saved VMs are part of their containers' settings. A member's address depends on its
+        // index, so the forks only get the same addresses in a cluster that has no other members.
+        let all_cacheable = !is_cacheable.contains(&false);
+        if all_cacheable && self.is_new_cluster().await? {
             let snapshot = self.running_snapshot().await?;
-            let forks = self
-                .members
-                .iter()
-                .enumerate()
-                .map(|(place, member)| fork_of(&snapshot, place, member));
-            let forks = forks.collect::<Result<Vec<_>>>()?;
+            let mut forks = Vec::new();
+            for (index, member) in self.members.iter().enumerate() {
+                forks.push(fork_of(&snapshot, index, member)?);
+            }
             return start_forks(self.engine, self.group, &forks, &[Some(snapshot)]).await;
         }
 
-        // The VMs are bound to this process until their containers run, so that an interrupted start leaves none behind.
-        let bound = self.members.iter().zip(&is_new);
-        let bound: Vec<_> = bound
-            .map(|(it, is_new)| if *is_new { it.clone().detached(false) } else { it.clone() })
-            .collect();
-        let vms = self.start_with_images(self.group, &bound, &is_cacheable).await?;
+        // New VMs stay bound to this process until their containers run, so that an interrupted start leaves none
+        // behind.
+        let mut bound_members = Vec::new();
+        for (member, is_new) in self.members.iter().zip(&is_new) {
+            let member = member.clone();
+            bound_members.push(if *is_new { member.detached(false) } else { member });
+        }
+        let vms = self.start_with_images(self.group, &bound_members, &is_cacheable).await?;
+
         if let Err(e) = deploy(&vms, self.containers).await {
-            destroy(vms.iter().zip(is_new).filter_map(|(vm, is_new)| is_new.then_some(vm))).await;
+            let mut new_vms = Vec::new();
+            for (vm, is_new) in vms.iter().zip(is_new) {
+                if is_new {
+                    new_vms.push(vm);
+                }
+            }
+            destroy(new_vms.into_iter()).await;
             return Err(e);
         }
+
         for (vm, member) in vms.iter().zip(self.members) {
             if member.request()?.detached {
                 vm.become_detached().await?;
@@ -246,10 +175,13 @@ impl ContainerLaunch<'_> {
         Ok(vms)
     }
 
+    /// Tells the user that a Compose service's writable bind mounts are only copies, unlike in Docker.
     fn report_writable_bind_mounts(&self) {
-        for container in
-            self.containers.iter().flatten().filter(|it| it.spec.service.name.is_some())
-        {
+        for container in self.containers.iter().flatten() {
+            let is_compose_service = container.spec.service.name.is_some();
+            if !is_compose_service {
+                continue;
+            }
             for mount in container.spec.mounts.iter().filter(|mount| !mount.is_read_only) {
                 if let MountSource::Copy(host) | MountSource::Empty(host) = &mount.source {
                     container.progress.note(format!(
@@ -262,6 +194,7 @@ impl ContainerLaunch<'_> {
         }
     }
 
+    /// Whether the member asks for a warm start, and both its options and the host allow it to be saved.
     async fn can_use_snapshots(&self, member: &VmBuilder) -> Result<bool> {
         let request = member.clone().needs(Capability::Snapshot).request()?;
         let spec = &request.spec;
@@ -274,6 +207,7 @@ impl ContainerLaunch<'_> {
         Ok(self.engine.check_needs(request.backend, spec.arch, spec.needed()).await.is_ok())
     }
 
+    /// Whether the cluster that the VMs will join has no members yet.
     async fn is_new_cluster(&self) -> Result<bool> {
         let cluster = match self.group {
             StartGroup::Alone => self.members[0].request()?.name.likely_cluster(),
@@ -285,45 +219,45 @@ impl ContainerLaunch<'_> {
         }
     }
 
-    /// The snapshot of all VMs with healthy containers.
+    /// Returns the snapshot of all VMs with healthy containers. If it is not cached, a temporary cluster builds it.
     async fn running_snapshot(&self) -> Result<Snapshot> {
-        let group = unique_name()?;
+        let cluster = unique_name()?;
         let mut members = Vec::new();
-        for (place, member) in self.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             let request = member.request()?;
-            let label = match &self.containers[place] {
+            let label = match &self.containers[index] {
                 Some(container) => Name::new(&container.hostname)?,
                 None => request.label.unwrap_or(request.name),
             };
-            members.push(temporary_vm(member, &format!("{group}-{}", place + 1), label)?);
+            members.push(temporary_vm(member, &format!("{cluster}-{}", index + 1), label)?);
         }
+
         let mut identity =
             SetupIdentity { name: "containers".to_owned(), ..SetupIdentity::default() };
         describe_containers(self.containers, &mut identity)?;
         let make = async {
-            let group = StartGroup::Cluster { name: group, boots_at_once: None };
-            let vms = self.start_with_images(&group, &members, &vec![true; members.len()]).await?;
+            let group = StartGroup::Cluster { name: cluster, boots_at_once: None };
+            let is_cacheable = vec![true; members.len()];
+            let vms = self.start_with_images(&group, &members, &is_cacheable).await?;
             deploy(&vms, self.containers).await.map(|()| vms)
         };
         self.cached_snapshot(&identity, &members, Box::pin(make)).await
     }
 
-    /// The snapshot of one VM with the unpacked image.
+    /// Returns the snapshot of one VM with the unpacked image. If it is not cached, a temporary VM builds it.
     async fn image_snapshot(
         &self,
         member: &VmBuilder,
         container: &ResolvedContainer,
     ) -> Result<Snapshot> {
         let members = [temporary_vm(member, unique_name()?.as_str(), Name::new("image")?)?];
+        // The unpacked files depend on the layers and on the guest program that unpacks them.
+        let image_version = container.image.description.layer_digests.concat()
+            + guest::container::RECEIVE_LAYERS.main.text;
         let identity = SetupIdentity {
             name: "container-image".to_owned(),
             variant: container.image.reference.clone(),
-            parts: [(
-                "its image".to_owned(),
-                container.image.description.layer_digests.concat()
-                    + guest::container::RECEIVE_LAYERS.main.text,
-            )]
-            .into(),
+            parts: [("its image".to_owned(), image_version)].into(),
             ..SetupIdentity::default()
         };
         let make = async {
@@ -335,26 +269,28 @@ impl ContainerLaunch<'_> {
         snapshot.map_err(|e| cannot_start(&container.spec, e))
     }
 
-    /// Starts the VMs, where possible as forks that have their images already.
+    /// Starts the VMs, but not their containers. A cacheable member with a container is forked from its image snapshot.
     async fn start_with_images(
         &self,
         group: &StartGroup,
         members: &[VmBuilder],
         is_cacheable: &[bool],
     ) -> Result<Vec<Vm>> {
-        let mut finds = Vec::new();
-        for (place, member) in members.iter().enumerate() {
-            let container = self.containers[place].as_ref().filter(|_| is_cacheable[place]);
-            finds.push(async move {
+        let mut lookups = Vec::new();
+        for (index, member) in members.iter().enumerate() {
+            let container = self.containers[index].as_ref();
+            let can_fork = is_cacheable[index];
+            lookups.push(async move {
                 match container {
-                    Some(container) => {
+                    Some(container) if can_fork => {
                         Box::pin(self.image_snapshot(member, container)).await.map(Some)
                     }
-                    None => Ok(None),
+                    _ => Ok(None),
                 }
             });
         }
-        let snapshots = try_join_all(finds).await?;
+        let snapshots = try_join_all(lookups).await?;
+
         let mut builders = Vec::new();
         for (member, snapshot) in members.iter().zip(&snapshots) {
             builders.push(match snapshot {
@@ -365,7 +301,8 @@ impl ContainerLaunch<'_> {
         start_forks(self.engine, group, &builders, &snapshots).await
     }
 
-    /// Returns the snapshot. If there is none, one process saves the VMs that `make` returns, while the others wait.
+    /// Returns the cached snapshot for this identity. If it is missing or stale, this awaits `make`, and saves and
+    /// destroys the VMs that it returns. Concurrent starts take turns, so that only one of them does that work.
     async fn cached_snapshot(
         &self,
         identity: &SetupIdentity,
@@ -376,34 +313,41 @@ impl ContainerLaunch<'_> {
         if let SetupLookup::Current(snapshot) = key.look_up(None)? {
             return Ok(*snapshot);
         }
-        let came = SystemTime::now();
+
+        let waiting_since = SystemTime::now();
         let progress = members[0].progress.clone();
-        let waiting = "waiting for another start to prepare the same container";
-        let _turn = key
-            .turn(ProgressSink::new(move |_| progress.send(Progress::Note(waiting.to_owned()))))
-            .await?;
+        let note = "waiting for another start to prepare the same container";
+        let on_wait = ProgressSink::new(move |_| progress.send(Progress::Note(note.to_owned())));
+        let _turn = key.turn(on_wait).await?;
+
+        // Another start may have built the snapshot while this one waited.
         match key.look_up(None)? {
             SetupLookup::Current(snapshot) => return Ok(*snapshot),
-            SetupLookup::Stale(why) => {
-                members[0].progress.note(format!("preparing the container again because {why}"));
+            SetupLookup::Stale(reason) => {
+                members[0].progress.note(format!("preparing the container again because {reason}"));
             }
             SetupLookup::New => {}
         }
-        if let Some(failure) = key.failure_since(came)? {
+        // If that start failed instead, report its error rather than repeat the same attempt.
+        if let Some(failure) = key.failure_since(waiting_since)? {
             let error = Error::new(
                 ErrorKind::CommandFailed,
                 "another start of the same container has just failed",
             );
             return Err(error.detail(failure));
         }
+
         let recorder = key.record()?;
         let vms = make.await.inspect_err(|e| drop(key.note_failure(&e.report())))?;
         let recorded = recorder.finish()?;
+
+        // If an input, such as a copied file, changed during `make`, the VMs may not match the key. Do not cache them.
         let changed_part = key.changed_part(&SetupKey::of(identity, members, self.engine).await?);
         if let Some(input) = recorded.changed_declared.clone().or(changed_part) {
             let message = format!("{input} changed while the container was starting");
             return Err(Error::new(ErrorKind::Conflict, message).hint("try again"));
         }
+
         let vms = &vms;
         let save =
             |name: String| async move { vm::snapshot::save(self.engine, vms, true, &name).await };
@@ -415,7 +359,8 @@ impl ContainerLaunch<'_> {
     }
 }
 
-/// Starts VMs, some of which are forks of `snapshots`. If one cannot be restored, they are removed for the next attempt.
+/// Starts VMs, some of which are forks of `snapshots`. If a snapshot cannot be restored, all of these snapshots are
+/// removed, so that the next attempt rebuilds them.
 async fn start_forks(
     engine: &Engine,
     group: &StartGroup,
@@ -433,26 +378,31 @@ async fn start_forks(
     };
     if started.as_ref().is_err_and(|e| e.kind() == ErrorKind::SnapshotUnusable) {
         for snapshot in snapshots.iter().flatten() {
-            snapshot.remove().unwrap_or_else(|e| log::debug!("{}", e.report()));
+            if let Err(e) = snapshot.remove() {
+                log::debug!("{}", e.report());
+            }
         }
     }
     started
 }
 
-fn fork_of(snapshot: &Snapshot, place: usize, member: &VmBuilder) -> Result<VmBuilder> {
-    let saved = snapshot.record().members.get(place).map(|saved| &saved.record);
-    let saved =
-        saved.ok_or_else(|| Error::new(ErrorKind::SnapshotUnusable, "the snapshot lacks a VM"))?;
+/// Returns a builder that starts `member` as a fork of the snapshot's VM at `index`.
+fn fork_of(snapshot: &Snapshot, index: usize, member: &VmBuilder) -> Result<VmBuilder> {
+    let Some(saved) = snapshot.record().members.get(index) else {
+        return Err(Error::new(ErrorKind::SnapshotUnusable, "the snapshot lacks a VM"));
+    };
+    let saved = &saved.record;
     Ok(member.clone().without_options().restored(&saved.spec, snapshot.origin(&saved.name)?))
 }
 
-/// A VM like the caller's, which only runs to be saved.
+/// Returns a builder for a VM with the member's options, which only runs until its snapshot has been taken.
 fn temporary_vm(member: &VmBuilder, name: &str, label: Name) -> Result<VmBuilder> {
     let builder = member.named(&Name::new(name)?).labelled(label).needs(Capability::Snapshot);
     Ok(builder.ephemeral(true).detached(false).host_routable(false))
 }
 
-/// The last letter keeps the name from being read as a cluster's member.
+/// Returns a random name for a temporary VM or cluster. It ends with a letter, because a VM whose name ends with
+/// `-<digits>` is assumed to belong to the cluster named by the rest.
 fn unique_name() -> Result<Name> {
     Name::new(&format!("container-{}x", random::hex::<4>()?))
 }

@@ -1,7 +1,10 @@
-//! Owns loading a container image into a guest.
+//! Loads a container image into a guest, and installs podman there if it is missing.
 //!
-//! `podman load` hashes and copies every layer several times, which is slow in an emulated guest. So the host decompresses
-//! and verifies the layers, the guest's tar unpacks each one once, and the kernel's overlayfs combines them.
+//! `podman load` hashes and copies every layer several times, which is slow in an emulated guest. So the host
+//! decompresses and verifies the layers, the guest's tar unpacks each one once, and the kernel's overlayfs combines
+//! them.
+//!
+//! Each completed step leaves a *stamp*, a small file in the guest that lets a later start skip the step.
 
 use std::cell::Cell;
 use std::io::Read;
@@ -27,30 +30,33 @@ use crate::ssh::{Child, Command, Stdio};
 use crate::sys::packages::can_build_images;
 use crate::sys::random;
 
-/// For each command, and for the transfer of all layers.
+/// The timeout for each guest command, and for the transfer of all layers.
 const STEP_TIMEOUT: Duration = Duration::from_hours(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long the receiver may take to exit and explain itself, once a transfer has failed.
+/// How long the receiver may take to exit and print its error, once a transfer has failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// With [`CHUNK_BYTES`], this bounds the host's memory for an image of any size.
 const CHUNKS_QUEUED: usize = 4;
 const TAR_BLOCK_BYTES: usize = 512;
+const INSTALL_WARNINGS_MAX: usize = 10;
+/// The limit for the receiver's first line of output, which contains its port.
+const PORT_LINE_BYTES_MAX: u64 = 16;
 
-/// A [`root_command`] that is one line of shell.
-pub(super) fn root_shell(vm: &Vm, what: &str, script: &str) -> Command {
+/// Returns a [`root_command`] that runs a shell script. Further arguments become `$0`, `$1` and so on.
+pub(super) fn root_shell(vm: &Vm, description: &str, script: &str) -> Command {
     let mut command = vm.command("sh");
     command.args(["-c", script]);
-    root_command(what, command)
+    root_command(description, command)
 }
 
-/// Makes the command run as root. Errors show `what` in place of its text.
-pub(super) fn root_command(what: &str, mut command: Command) -> Command {
+/// Makes the command run as root. Errors show `description` instead of its command line.
+pub(super) fn root_command(description: &str, mut command: Command) -> Command {
     command.sudo().for_fleetbox().timeout(STEP_TIMEOUT);
-    show_as(&mut command, what.to_owned());
+    show_as(&mut command, description.to_owned());
     command
 }
 
-/// A stamp says that a step is complete. It is empty until then.
+/// Returns the text of a stamp, or an empty string if its step has not been completed.
 pub(super) async fn read_stamp(vm: &Vm, name: &str) -> Result<String> {
     // A fake guest's commands would run on the host.
     vm.able("run a container", |can| can.guest)?;
@@ -59,7 +65,9 @@ pub(super) async fn read_stamp(vm: &Vm, name: &str) -> Result<String> {
     Ok(command.output().await?.stdout_text())
 }
 
+/// Records that a step is complete.
 pub(super) async fn write_stamp(vm: &Vm, name: &str, text: &str) -> Result<()> {
+    // Sync before writing too, so that a power cut cannot keep the stamp and lose the step's files.
     let mut command = root_shell(
         vm,
         "sync the container's files",
@@ -74,12 +82,18 @@ pub(super) async fn load(vm: &Vm, image: &ContainerImage, progress: &ProgressSin
     if read_stamp(vm, "image").await? == stamp {
         return Ok(());
     }
+
     let (archive, ()) = tokio::try_join!(image.archive(progress), prepare_guest(vm, progress))?;
     progress.begin(Stage::ContainerLoad);
-    let transfer = tokio::time::timeout(STEP_TIMEOUT, transfer(vm, &archive, progress)).await;
-    let late =
-        |_| Error::new(ErrorKind::TimedOut, "the guest did not unpack the image within an hour");
-    transfer.map_err(late)?.map_err(|e| e.within(format!("cannot load {}", image.reference)))?;
+    let Ok(transferred) =
+        tokio::time::timeout(STEP_TIMEOUT, transfer(vm, &archive, progress)).await
+    else {
+        return Err(Error::new(
+            ErrorKind::TimedOut,
+            "the guest did not unpack the image within an hour",
+        ));
+    };
+    transferred.map_err(|e| e.within(format!("cannot load {}", image.reference)))?;
     write_stamp(vm, "image", &stamp).await
 }
 
@@ -112,57 +126,83 @@ pub(super) async fn require_program(
         e.within(format!("the VM's image has no {program}, and it cannot be installed")).hint(hint)
     })?;
     let messages = harmless(&output.stderr);
-    for warning in messages.lines().filter_map(|line| line.strip_prefix("fleetbox: ")).take(10) {
+    // The script's own warnings have this prefix, unlike the package manager's output.
+    let warnings = messages.lines().filter_map(|line| line.strip_prefix("fleetbox: "));
+    for warning in warnings.take(INSTALL_WARNINGS_MAX) {
         progress.note(format!("{warning:.500}"));
     }
     Ok(())
 }
 
+/// Streams the layers to the *receiver*, a guest program that unpacks them (`guest/container/receive_layers.py`).
+///
+/// Each layer travels over its own plain TCP connection, because decrypting SSH would take an emulated guest longer
+/// than unpacking. Other VMs can reach the receiver's port too, so it only accepts connections that begin with a random
+/// token.
 async fn transfer(vm: &Vm, archive: &Arc<ImageArchive>, progress: &ProgressSink) -> Result<()> {
     let token = random::hex::<16>()?;
     let mut command = root_command("unpack the image", vm.python(&container::RECEIVE_LAYERS));
     command.arg(format!("{CONTAINER_DIR}/layers"));
     command.arg(archive.layers.len().to_string()).stdin_bytes(format!("{token}\n"));
     let mut receiver = command.stdout(Stdio::Piped).stderr(Stdio::Piped).spawn().await?;
-    let sent = async {
+
+    let send_layers = async {
         let port = read_port(&mut receiver).await?;
         for index in 0..archive.layers.len() {
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, vm.dial(port)).await;
-            let mut connection = connected.ok().and_then(Result::ok).ok_or_else(|| {
-                Error::new(ErrorKind::Connect, format!("cannot connect to the guest's port {port}"))
-                    .hint("turn off the firewall in the VM's image")
-            })?;
-            connection.write_all(token.as_bytes()).await?;
-            let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(CHUNKS_QUEUED);
-            let write = async move {
-                while let Some(chunk) = chunks.recv().await {
-                    connection.write_all(&chunk).await?;
-                }
-                connection.shutdown().await.map_err(Error::from)
-            };
-            let (archive, progress) = (archive.clone(), progress.clone());
-            let read = work::run("read an image layer", move |_| {
-                read_layer(&archive, index, &sender, &progress)
-            });
-            tokio::try_join!(read, write)?;
+            send_layer(vm, port, &token, archive, index, progress).await?;
         }
         Ok::<_, Error>(())
     };
-    match sent.await {
+    match send_layers.await {
         Ok(()) => require_success(receiver).await,
+        // The archive is at fault, and the guest could only complain about the truncated stream.
         Err(e) if e.kind() == ErrorKind::ImageUnreadable => Err(e),
-        // The guest's own message says more than a broken connection.
+        // If the receiver failed, the host only sees a broken connection, so prefer the receiver's own error.
         Err(e) => match tokio::time::timeout(EXIT_TIMEOUT, require_success(receiver)).await {
-            Ok(Err(of_guest)) => Err(of_guest),
+            Ok(Err(guest_error)) => Err(guest_error),
             _ => Err(e),
         },
     }
 }
 
+/// Sends the token and then one layer to the receiver, over a new connection.
+async fn send_layer(
+    vm: &Vm,
+    port: u16,
+    token: &str,
+    archive: &Arc<ImageArchive>,
+    index: usize,
+    progress: &ProgressSink,
+) -> Result<()> {
+    let Ok(Ok(mut connection)) = tokio::time::timeout(CONNECT_TIMEOUT, vm.dial(port)).await else {
+        let message = format!("cannot connect to the guest's port {port}");
+        return Err(
+            Error::new(ErrorKind::Connect, message).hint("turn off the firewall in the VM's image")
+        );
+    };
+    connection.write_all(token.as_bytes()).await?;
+
+    // Decompressing and hashing would block the runtime, so a worker thread does that and passes on the chunks.
+    let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(CHUNKS_QUEUED);
+    let write = async move {
+        while let Some(chunk) = chunks.recv().await {
+            connection.write_all(&chunk).await?;
+        }
+        connection.shutdown().await.map_err(Error::from)
+    };
+    let archive = archive.clone();
+    let progress = progress.clone();
+    let read =
+        work::run("read an image layer", move |_| read_layer(&archive, index, &sender, &progress));
+    tokio::try_join!(read, write)?;
+    Ok(())
+}
+
+/// Reads the port number that the receiver prints once it is listening.
 async fn read_port(receiver: &mut Child) -> Result<u16> {
     let mut line = String::new();
     if let Some(output) = &mut receiver.stdout {
-        BufReader::new(output.take(16)).read_line(&mut line).await?;
+        BufReader::new(output.take(PORT_LINE_BYTES_MAX)).read_line(&mut line).await?;
     }
     line.trim()
         .parse()
@@ -179,17 +219,21 @@ async fn require_success(receiver: Child) -> Result<()> {
         .hint("the guest needs Python 3, GNU tar, and a disk with room for the image"))
 }
 
-/// Sends the layer's tar stream, and checks it against the digest that the cache key was made from.
+/// Decompresses a layer into `chunks`, and verifies it against the digest that the cache key was made from. This
+/// blocks.
 fn read_layer(
     archive: &ImageArchive,
     index: usize,
     chunks: &mpsc::Sender<Vec<u8>>,
     progress: &ProgressSink,
 ) -> Result<()> {
-    let total = archive.layers.iter().map(|layer| layer.bytes).sum();
-    let done = Cell::new(archive.layers[..index].iter().map(|layer| layer.bytes).sum::<u64>());
-    let count = |bytes| done.update(|done| done + bytes);
-    let mut layer = archive.read_layer(index, &count)?.take(UNPACKED_BYTES_MAX);
+    // Progress counts the bytes stored in the archive, because the decompressed size is not known in advance.
+    let total_bytes = archive.layers.iter().map(|layer| layer.bytes).sum();
+    let earlier_bytes: u64 = archive.layers[..index].iter().map(|layer| layer.bytes).sum();
+    let done_bytes = Cell::new(earlier_bytes);
+    let on_read = |bytes| done_bytes.update(|done| done + bytes);
+
+    let mut layer = archive.read_layer(index, &on_read)?.take(UNPACKED_BYTES_MAX);
     let mut hash = Sha256::new();
     let mut buffer = vec![0; CHUNK_BYTES];
     let ended = |_| Error::new(ErrorKind::Io, "the transfer has ended");
@@ -204,13 +248,16 @@ fn read_layer(
         hash.update(&chunk);
         chunks.blocking_send(chunk).map_err(ended)?;
         sent_bytes += length;
-        progress.advance(Stage::ContainerLoad, done.get(), Some(total));
+        progress.advance(Stage::ContainerLoad, done_bytes.get(), Some(total_bytes));
     }
-    if format!("sha256:{}", hex(&hash.finalize())) != archive.description.layer_digests[index] {
+
+    let digest = format!("sha256:{}", hex(&hash.finalize()));
+    if digest != archive.description.layer_digests[index] {
         return Err(damaged(&format!("layer {} does not match its digest", index + 1)));
     }
-    // umoci ends a layer right after its last file. Docker accepts that, but GNU tar only reads whole blocks.
-    chunks
-        .blocking_send(vec![0; sent_bytes.next_multiple_of(TAR_BLOCK_BYTES) - sent_bytes])
-        .map_err(ended)
+
+    // The image builder umoci ends a layer right after its last file, without padding. Docker accepts that, but GNU tar
+    // only reads whole blocks.
+    let padding_bytes = sent_bytes.next_multiple_of(TAR_BLOCK_BYTES) - sent_bytes;
+    chunks.blocking_send(vec![0; padding_bytes]).map_err(ended)
 }

@@ -1,14 +1,17 @@
-//! Owns [`Container`], the description of a container that a VM runs with podman.
+//! Runs a container in a VM. Each container gets its own VM, in which a systemd unit runs it with podman on the VM's
+//! network. This file defines [`Container`], the public builder.
 //!
-//! | step | file |
-//! |---|---|
-//! | find the image, with a tool on the host or in an archive | `image`, `tool`, `archive` |
-//! | choose between cached snapshots and a new deployment | `launch` |
-//! | unpack the layers in the guest | `load` |
-//! | configure the containers, and start them in order | `deploy`, `install`, `settings`, `health` |
+//! A start passes through these files:
 //!
-//! `compose` translates a Compose file into these descriptions. The scripts in `guest/container/` do the work inside
-//! the VM. `builder` is the only way in from `api`.
+//! 1. `builder` attaches a container to a `VmBuilder`, and is the only entry point from `api`. `spec` holds the
+//!    container's settings, and `compose` derives them from a Compose file.
+//! 2. `launch` takes over the start. It calls `resolve` to find each `image`, with a host `tool` such as docker or in
+//!    an `archive`, and then forks cached snapshots if it can.
+//! 3. Otherwise `deploy` sets up each running VM: `load` unpacks the image's layers in the guest, and `install` copies
+//!    in the files that `settings` generates.
+//! 4. `deploy` starts the containers in dependency order, and `health` waits until they are ready.
+//!
+//! The scripts in `guest/container/` do the work inside the VM. `doctor` reports which host tools are available.
 
 mod archive;
 mod compose;
@@ -20,6 +23,7 @@ mod image;
 mod install;
 pub(crate) mod launch;
 mod load;
+mod resolve;
 mod settings;
 mod spec;
 mod tool;

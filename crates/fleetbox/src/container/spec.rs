@@ -1,4 +1,8 @@
-//! Owns the settings of a container as plain data, and their checks.
+//! Defines and validates a container's settings. They are plain data, filled in by the `Container` builder or from a
+//! Compose file.
+//!
+//! An existing VM stores a digest of these settings as JSON, and a start rejects a VM whose digest differs. So the JSON
+//! of an unchanged container must stay the same across releases, which is why many fields are skipped when serializing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +14,8 @@ use serde::Serialize;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::{Name, is_default};
 
-/// Its JSON identifies a container in cache keys and in existing VMs, so a new field must be skipped by default.
+/// One container's settings. Their JSON identifies the container in cache keys and in existing VMs, so a new field must
+/// not be serialized while it has its default value.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct ContainerSpec {
     pub image: String,
@@ -24,6 +29,7 @@ pub(super) struct ContainerSpec {
     pub health_test: Option<Vec<String>>,
     #[serde(skip)]
     pub start_timeout: Option<Duration>,
+    /// Whether the container is expected to exit with code 0. For any other container, an exit is a failure.
     pub is_job: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub service: ServiceSettings,
@@ -32,6 +38,7 @@ pub(super) struct ContainerSpec {
 /// The settings that only a Compose file provides.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct ServiceSettings {
+    /// The service's name, or `None` if the container is not from a Compose file.
     pub name: Option<String>,
     /// The Compose file that builds the image.
     #[serde(skip)]
@@ -49,6 +56,7 @@ pub(super) struct ServiceSettings {
     /// `NAME=VALUE` pairs. They are set in the VM, because the container has no network namespace of its own.
     pub network_sysctls: Vec<String>,
     pub secrets: Vec<ContainerSecret>,
+    /// All the selected services of the Compose file, including this one.
     pub peers: Vec<ServicePeer>,
     pub depends_on: Vec<ServiceDependency>,
     #[serde(skip_serializing_if = "is_default")]
@@ -61,6 +69,7 @@ pub(super) struct ServiceSettings {
     pub health_schedule: HealthSchedule,
 }
 
+/// When to pull an image from its registry. `Missing` pulls it only if the host does not have it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) enum PullPolicy {
     #[default]
@@ -100,14 +109,18 @@ pub(super) struct ContainerMount {
 
 #[derive(Debug, Clone, Serialize)]
 pub(super) enum MountSource {
+    /// A named volume.
     Volume(String),
+    /// A volume without a name, such as one that the image declares.
     Anonymous,
+    /// A host file or directory, which is copied into the guest in place of a bind mount.
     Copy(PathBuf),
     /// A bind mount whose host path does not exist, for which Docker would create a directory.
     Empty(#[serde(skip)] PathBuf),
     Tmpfs,
 }
 
+/// A Compose secret, which the container sees as a read-only file at `target`.
 #[derive(Clone, PartialEq, Serialize)]
 pub(super) struct ContainerSecret {
     pub target: String,
@@ -116,7 +129,8 @@ pub(super) struct ContainerSecret {
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,
-    /// Compose binds a secret's file as it is, and ignores the three fields above.
+    /// The owner and mode of the secret's host file. They override the three fields above, because Compose bind-mounts
+    /// such a file unchanged.
     #[serde(skip)]
     pub file_access: Option<FileAccess>,
 }
@@ -128,6 +142,7 @@ pub(super) struct FileAccess {
     pub mode: u32,
 }
 
+/// Leaves out the content, so that it cannot leak into logs.
 impl fmt::Debug for ContainerSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ContainerSecret")
@@ -143,7 +158,7 @@ pub(super) struct ServicePeer {
     pub label: Name,
     /// The names that resolve to it. Empty if the two share no network, which also blocks their traffic.
     pub names: Vec<String>,
-    /// The name that Compose gives to its container, unless the file has one.
+    /// The container name that Compose generates. `None` if the file sets `container_name`.
     #[serde(skip)]
     pub default_name: Option<String>,
 }
@@ -186,15 +201,10 @@ impl ContainerSpec {
             let message = format!("{name:?} is not the name of an environment variable");
             return Err(Error::refused(message, "use a name without `=`"));
         }
-        let mut texts = (self.env.keys().chain(self.env.values().flatten()))
-            .chain(
-                [&self.entrypoint, &self.command, &self.health_test]
-                    .into_iter()
-                    .flatten()
-                    .flatten(),
-            )
-            .chain(&self.user);
-        if texts.any(|text| text.contains('\0')) {
+        let variables = self.env.keys().chain(self.env.values().flatten());
+        let commands = [&self.entrypoint, &self.command, &self.health_test];
+        let command_words = commands.into_iter().flatten().flatten();
+        if variables.chain(command_words).chain(&self.user).any(|text| text.contains('\0')) {
             let hint = "remove it; programs cannot receive that byte";
             return Err(Error::refused("a command or variable contains NUL", hint));
         }
@@ -226,8 +236,9 @@ fn is_volume_name(name: &str) -> bool {
 }
 
 fn check_target(path: &str) -> Result<()> {
-    // podman separates the parts of a mount with colons.
-    if path.starts_with('/') && !path.trim_matches('/').is_empty() && !path.contains([':', '\0']) {
+    let is_below_root = path.starts_with('/') && !path.trim_matches('/').is_empty();
+    // podman separates the parts of a `--volume` argument with colons.
+    if is_below_root && !path.contains([':', '\0']) {
         return Ok(());
     }
     Err(Error::new(ErrorKind::InvalidPath, format!("cannot mount anything at {path:?}"))

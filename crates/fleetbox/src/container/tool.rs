@@ -1,5 +1,8 @@
-//! Owns running the host's container tools. They know the user's logins, mirrors and local images, so fleetbox never
-//! talks to a registry or sees a credential.
+//! Runs the host's container tools: docker, podman or skopeo to inspect, pull and export images, and Docker Compose to
+//! read Compose files and build their images.
+//!
+//! These tools know the user's logins, mirrors and local images, so fleetbox never talks to a registry or sees a
+//! credential. A *reference* is an image's name, such as `redis:8` or `example.org/team/app`.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -24,12 +27,15 @@ use crate::model::check::{Check, Verdict};
 use crate::model::spec::Arch;
 use crate::sys::which::which;
 
-/// For a question that a tool answers at once, unless its daemon or registry hangs.
+/// The timeout for a query, which a tool answers immediately unless its daemon or registry hangs.
 const QUERY_TIMEOUT: Duration = Duration::from_mins(2);
-/// For a pull, an export or a build.
+/// The timeout for a pull, an export or a build.
 const WORK_TIMEOUT: Duration = Duration::from_hours(1);
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
+/// How many of a failed tool's last lines of standard error appear in the error.
 const ERROR_LINES: usize = 20;
+/// The length of an abbreviated image ID.
+const IMAGE_ID_DIGITS_MIN: usize = 12;
 
 words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,11 +55,14 @@ impl ImageTool {
     pub(super) async fn find() -> Result<Self> {
         let candidates = match env::text(env::CONTAINER_TOOL)? {
             None => IMAGE_TOOLS.to_vec(),
-            Some(name) => vec![Self::of_word(&name).ok_or_else(|| {
-                let message = format!("{} cannot be {name:?}", env::CONTAINER_TOOL);
-                Error::new(ErrorKind::InvalidSetting, message)
-                    .hint("set it to docker, podman or skopeo")
-            })?],
+            Some(name) => {
+                let Some(tool) = Self::of_word(&name) else {
+                    let message = format!("{} cannot be {name:?}", env::CONTAINER_TOOL);
+                    return Err(Error::new(ErrorKind::InvalidSetting, message)
+                        .hint("set it to docker, podman or skopeo"));
+                };
+                vec![tool]
+            }
         };
         let mut problems = Vec::new();
         for tool in candidates {
@@ -67,21 +76,25 @@ impl ImageTool {
             .hint("install docker, podman or skopeo, or pass the path of an image archive"))
     }
 
-    /// The tool that sees what Compose has built. Without Docker's client, Compose may have used podman's socket.
+    /// Returns the tool whose local store contains the images that Compose has built. That is docker if it works.
+    /// Otherwise Compose may have built them through podman's socket.
     pub(super) async fn for_built_images() -> Result<Self> {
-        match Self::Docker.probe().await {
-            Ok(()) => Ok(Self::Docker),
-            Err(e) => Self::find().await.ok().filter(|tool| *tool == Self::Podman).ok_or(e),
+        let Err(docker_error) = Self::Docker.probe().await else { return Ok(Self::Docker) };
+        match Self::find().await {
+            Ok(Self::Podman) => Ok(Self::Podman),
+            _ => Err(docker_error),
         }
     }
 
-    /// Docker's client is often installed without a daemon, or without the right to use it.
+    /// Checks that the tool works. Docker's client is often installed without a daemon, or without permission to use
+    /// it, so this runs `version`, which also contacts the daemon.
     async fn probe(self) -> Result<()> {
-        let question = if self == Self::Skopeo { "--version" } else { "version" };
-        ToolCall::new(self.as_str(), [question]).output().await.map(drop)
+        let argument = if self == Self::Skopeo { "--version" } else { "version" };
+        ToolCall::new(self.as_str(), [argument]).output().await.map(drop)
     }
 
-    /// Describes the image. docker and podman pull it only if they do not have it; skopeo asks the registry every time.
+    /// Returns the image's description. docker and podman inspect their local copy, and pull it first if `policy`
+    /// requires that. skopeo has no local store, so it asks the registry every time.
     pub(super) async fn describe(
         self,
         reference: &str,
@@ -97,9 +110,14 @@ impl ImageTool {
                 ))
                 .hint("build or load it with docker or podman, or change `pull_policy`")
         };
-        if self == Self::Skopeo && policy == PullPolicy::Never {
-            return Err(not_local(Error::new(ErrorKind::ContainerTool, "skopeo stores no images")));
-        } else if self == Self::Skopeo {
+
+        if self == Self::Skopeo {
+            if policy == PullPolicy::Never {
+                return Err(not_local(Error::new(
+                    ErrorKind::ContainerTool,
+                    "skopeo stores no images",
+                )));
+            }
             require_online(reference)?;
             let source = format!("docker://{reference}");
             let call = skopeo(arch, "inspect", "--tls-verify", reference)
@@ -107,34 +125,47 @@ impl ImageTool {
             let config = call.json().await.map_err(|e| self.fetch_failed(reference, e))?;
             return ImageDescription::from_config(&config);
         }
-        let inspect = async || match self.inspect_variant(reference, arch).await {
-            Some(images) => Ok(images),
-            None => ToolCall::new(self.as_str(), ["image", "inspect", reference]).json().await,
-        };
-        match inspect().await {
+
+        // Use the local image if there is one, unless the policy demands a pull.
+        match self.inspect(reference, arch).await {
             Ok(images) if policy != PullPolicy::Always => {
                 return ImageDescription::from_inspect_output(&images[0]);
             }
             Err(e) if policy == PullPolicy::Never => return Err(not_local(e)),
             _ => {}
         }
+
         require_online(reference)?;
         progress.begin(Stage::ContainerImage);
-        let platform = platform_option(arch);
-        let plain_http =
-            (self == Self::Podman && is_on_loopback(reference)).then_some("--tls-verify=false");
-        let pull = ToolCall::new(self.as_str(), ["pull", "--quiet", &platform])
-            .args(plain_http)
-            .args([qualified(reference)]);
-        pull.with_work_timeout().output().await.map_err(|e| self.fetch_failed(reference, e))?;
-        ImageDescription::from_inspect_output(&inspect().await?[0])
+        let mut pull = ToolCall::new(self.as_str(), ["pull", "--quiet", &platform_option(arch)]);
+        if self == Self::Podman && is_on_loopback(reference) {
+            // Docker accepts plain HTTP from a registry on this host by default, but podman does not.
+            pull = pull.args(["--tls-verify=false"]);
+        }
+        let pull = pull.args([qualified(reference)]).with_work_timeout();
+        pull.output().await.map_err(|e| self.fetch_failed(reference, e))?;
+
+        let images = self.inspect(reference, arch).await?;
+        ImageDescription::from_inspect_output(&images[0])
     }
 
-    /// With Docker's containerd store, one name can have an image for each platform. Returns `None` if there is no such
-    /// variant, or if the tool cannot select one, like Docker before 28.1.
+    /// Runs `image inspect` on the local image, and returns the JSON array that it prints.
+    async fn inspect(self, reference: &str, arch: Arch) -> Result<Value> {
+        match self.inspect_variant(reference, arch).await {
+            Some(images) => Ok(images),
+            None => ToolCall::new(self.as_str(), ["image", "inspect", reference]).json().await,
+        }
+    }
+
+    /// Inspects the image's variant for `arch`. With Docker's containerd store, one name can refer to an image for each
+    /// platform. Returns `None` if there is no such variant, or if the tool cannot select one, like Docker before 28.1.
     async fn inspect_variant(self, reference: &str, arch: Arch) -> Option<Value> {
-        let words = ["image", "inspect", &platform_option(arch), reference];
-        (self == Self::Docker).then(|| ToolCall::new(self.as_str(), words))?.json().await.ok()
+        if self != Self::Docker {
+            return None;
+        }
+        let platform = platform_option(arch);
+        let call = ToolCall::new(self.as_str(), ["image", "inspect", &platform, reference]);
+        call.json().await.ok()
     }
 
     /// Writes the image to a temporary archive.
@@ -148,17 +179,21 @@ impl ImageTool {
                 "docker-archive:/dev/stdout",
             ])
         } else {
-            let platform =
-                self.inspect_variant(reference, arch).await.map(|_| platform_option(arch));
-            // Given a name without a tag, Docker would save all its tags.
-            let is_id =
-                reference.len() >= 12 && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let mut save = ToolCall::new(self.as_str(), ["save"]);
+            // Only pass `--platform` if the tool has shown that it can select that variant.
+            if self.inspect_variant(reference, arch).await.is_some() {
+                save = save.args([platform_option(arch)]);
+            }
+            // Given a name without a tag, Docker would save all its tags. An image ID must not get a tag.
+            let is_id = reference.len() >= IMAGE_ID_DIGITS_MIN
+                && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
             let name = if is_id { reference.to_owned() } else { tagged(reference) };
-            ToolCall::new(self.as_str(), ["save"]).args(platform).args([name])
+            save.args([name])
         };
         let file = temporary_file()?;
         let exported = call.with_work_timeout().stdout(file.try_clone()?).output().await;
-        exported.map(|_| file).map_err(|e| self.fetch_failed(reference, e))
+        exported.map_err(|e| self.fetch_failed(reference, e))?;
+        Ok(file)
     }
 
     fn fetch_failed(self, reference: &str, error: Error) -> Error {
@@ -173,7 +208,9 @@ fn platform_option(arch: Arch) -> String {
     format!("--platform=linux/{}", arch.debian())
 }
 
+/// Appends `:latest` if the reference has no tag.
 fn tagged(reference: &str) -> String {
+    // A colon before the last slash belongs to the registry's port.
     let has_tag = reference.rsplit('/').next().is_some_and(|name| name.contains(':'));
     format!("{reference}{}", if has_tag { "" } else { ":latest" })
 }
@@ -185,20 +222,22 @@ pub(super) fn is_same_image(one: &str, other: &str) -> bool {
     full(one) == full(other)
 }
 
+/// Prepares a skopeo command. `tls_option` is the option with which this `action` turns off TLS verification.
 fn skopeo(arch: Arch, action: &str, tls_option: &str, reference: &str) -> ToolCall {
     let call =
         ToolCall::new("skopeo", ["--override-os=linux", "--override-arch", arch.debian(), action]);
-    // Docker also accepts plain HTTP from a registry on this host.
-    call.args(is_on_loopback(reference).then(|| format!("{tls_option}=false")))
+    // Follow Docker, which accepts plain HTTP from a registry on this host.
+    if is_on_loopback(reference) { call.args([format!("{tls_option}=false")]) } else { call }
 }
 
-/// The registry that the reference names. Docker's rule is that a host name contains a dot or a port, or is `localhost`.
+/// The registry that the reference names. Docker's rule is that a host name contains a dot or a port, or is
+/// `localhost`.
 fn registry(reference: &str) -> Option<&str> {
     let (first, _) = reference.split_once('/')?;
     (first.contains(['.', ':']) || first == "localhost").then_some(first)
 }
 
-/// podman would otherwise ask which registry is meant.
+/// Prepends `docker.io/` if the reference names no registry. podman would otherwise ask which registry is meant.
 fn qualified(reference: &str) -> String {
     let prefix = if registry(reference).is_some() { "" } else { "docker.io/" };
     format!("{prefix}{reference}")
@@ -218,11 +257,11 @@ fn require_online(reference: &str) -> Result<()> {
         .hint(format!("unset {}, or pass the path of an image archive", env::OFFLINE)))
 }
 
-/// The words that run Docker Compose.
+/// The command that runs Docker Compose: `docker compose` or `docker-compose`.
 pub(super) struct ComposeProgram(&'static [&'static str]);
 
 impl ComposeProgram {
-    /// The plugin of docker, or else the standalone program. Neither needs a daemon to read a file.
+    /// Finds the docker plugin, or else the standalone program. Neither needs a daemon to read a file.
     pub(super) async fn find() -> Result<Self> {
         for program in [Self(&["docker", "compose"]), Self(&["docker-compose"])] {
             if program.call().args(["version"]).output().await.is_ok() {
@@ -239,10 +278,16 @@ impl ComposeProgram {
         ToolCall::new(self.0[0], &self.0[1..])
     }
 
-    /// The values that Compose sees for these variables, which includes those in `.env`.
+    /// Returns the values that Compose sees for these variables, including variables from the project's `.env` file.
     pub(super) async fn variables(&self, directory: &Path, names: &[String]) -> Result<Value> {
-        let probe = serde_json::json!({"name": "probe", "services": {"probe": {"image": "none", "environment": names}}});
+        // Compose fills in every `environment` entry that has no value. So let it resolve a dummy service that lists
+        // the names, and read the values from its output.
+        let probe = serde_json::json!({
+            "name": "probe",
+            "services": {"probe": {"image": "none", "environment": names}},
+        });
         let file = temporary_file()?;
+        // A positioned write leaves the file's offset at 0, where Compose will start reading.
         std::os::unix::fs::FileExt::write_all_at(&file, probe.to_string().as_bytes(), 0)?;
         let mut call = self.call().args(["--project-directory"]).args([directory]);
         call.command.stdin(file);
@@ -250,7 +295,7 @@ impl ComposeProgram {
         Ok(model["services"]["probe"]["environment"].clone())
     }
 
-    /// A call for a file, or for a directory in which Compose looks for its default files.
+    /// Prepares a call for a project, which is a Compose file or a directory that contains the default files.
     pub(super) fn call_for_project(&self, project: &Path) -> ToolCall {
         let mut call = self.call();
         if project.is_dir() {
@@ -262,7 +307,8 @@ impl ComposeProgram {
     }
 }
 
-/// Runs at every start: an image that is older than its source would let a broken change pass.
+/// Builds a service's image. This runs at every start, because an outdated image would let a broken change pass its
+/// tests.
 pub(super) async fn compose_build(project: &Path, service: &str) -> Result<()> {
     let call = ComposeProgram::find().await?.call_for_project(project);
     let built = call.args(["build", "--quiet", service]).with_work_timeout().output().await;
@@ -272,7 +318,7 @@ pub(super) async fn compose_build(project: &Path, service: &str) -> Result<()> {
     })
 }
 
-/// The row of `fleetbox doctor`. It is about the caller's host, even if the VMs run elsewhere.
+/// Returns the `containers` row of `fleetbox doctor`. It describes the caller's host, even if the VMs run elsewhere.
 pub(crate) async fn check_tools() -> Check {
     let mut found = Vec::new();
     for tool in IMAGE_TOOLS {
@@ -282,9 +328,11 @@ pub(crate) async fn check_tools() -> Check {
     }
     let compose = ComposeProgram::find().await;
     let images = if found.is_empty() { "archives only".to_owned() } else { found.join(", ") };
-    let files =
-        compose.as_ref().map_or_else(|_| "no tool".to_owned(), |program| program.0.join(" "));
-    let detail = format!("images: {images}; Compose files: {files}");
+    let compose_tool = match &compose {
+        Ok(program) => program.0.join(" "),
+        Err(_) => "no tool".to_owned(),
+    };
+    let detail = format!("images: {images}; Compose files: {compose_tool}");
     let checked = if found.is_empty() || compose.is_err() {
         let fix = "to run containers, install docker, podman or skopeo; for Compose files, also install Docker Compose";
         Err(Error::new(ErrorKind::ContainerTool, detail).hint(fix))
@@ -339,26 +387,29 @@ impl ToolCall {
         })
     }
 
+    /// Runs the tool, and returns its output if it succeeds. Otherwise the error quotes the end of its standard error.
     pub(super) async fn output(mut self) -> Result<ToolOutput> {
         let program = self.program;
-        let failed = |what: &str| Error::new(ErrorKind::ContainerTool, format!("{program} {what}"));
+        let failed =
+            |problem: &str| Error::new(ErrorKind::ContainerTool, format!("{program} {problem}"));
         if which(program).is_none() {
             return Err(failed("is not installed"));
         }
+
         let run = async {
             let mut child = self.command.spawn()?;
-            let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+            let stdout = child.stdout.take();
+            let stderr = child.stderr.take();
+            // Read both pipes while waiting, because the tool blocks if either one fills up.
             tokio::try_join!(read_bounded(stdout), read_bounded(stderr), child.wait())
         };
-        let (stdout, stderr, status) = tokio::time::timeout(self.timeout, run)
-            .await
-            .map_err(|_| {
-                failed(&format!(
-                    "did not finish within {}",
-                    humantime::format_duration(self.timeout)
-                ))
-            })?
-            .map_err(|e| failed("could not be run").source(e))?;
+        let Ok(finished) = tokio::time::timeout(self.timeout, run).await else {
+            let timeout = humantime::format_duration(self.timeout);
+            return Err(failed(&format!("did not finish within {timeout}")));
+        };
+        let (stdout, stderr, status) =
+            finished.map_err(|e| failed("could not be run").source(e))?;
+
         let stderr = harmless(stderr.trim_ascii());
         if status.success() {
             return Ok(ToolOutput { stdout, stderr });

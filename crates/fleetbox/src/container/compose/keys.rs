@@ -1,4 +1,8 @@
-//! Owns reading one mapping of a Compose model so that no key goes unnoticed: any key that is left over is a problem.
+//! Reads the mappings of a Compose model in a way that detects unsupported keys.
+//!
+//! Silently ignoring a key could change how a service behaves. So reading a key removes it from its [`ComposeKeys`],
+//! and dropping that value reports every key that is left. Problems are collected instead of returned, so that the user
+//! sees all of them at once.
 
 use std::cell::RefCell;
 
@@ -10,8 +14,9 @@ use crate::base::erased::json;
 /// Everything that is wrong with a file, one line each.
 pub(super) type ComposeProblems = RefCell<Vec<String>>;
 
+/// The keys of one mapping that have not been read yet.
 pub(super) struct ComposeKeys<'a> {
-    /// Such as `service web`.
+    /// The part of the file that problems are attributed to, such as `service web`.
     owner: String,
     /// The keys above this mapping, each followed by a dot.
     prefix: String,
@@ -39,15 +44,20 @@ impl<'a> ComposeKeys<'a> {
         keys
     }
 
-    pub(super) fn refuse(&self, key: &str, why: &str) {
+    /// Records a problem with a key, or with the whole mapping if `key` is empty. `problem` continues the sentence that
+    /// begins with the key's path, as in "is not supported".
+    pub(super) fn refuse(&self, key: &str, problem: &str) {
         let path = format!("{}{key}", self.prefix);
-        let line = format!("{}: `{}` {why}", self.owner, path.trim_end_matches('.').escape_debug());
+        let line =
+            format!("{}: `{}` {problem}", self.owner, path.trim_end_matches('.').escape_debug());
         let mut problems = self.problems.borrow_mut();
         if !problems.contains(&line) {
             problems.push(line);
         }
     }
 
+    /// Removes a key and returns its value. Returns `None` if it is missing or null, or if it has the wrong type, which
+    /// is recorded as a problem.
     pub(super) fn take<T: DeserializeOwned>(&mut self, key: &str) -> Option<T> {
         let value = self.entries.remove(key).filter(|value| !value.is_null())?;
         json::from_value(&value)
@@ -55,7 +65,7 @@ impl<'a> ComposeKeys<'a> {
             .ok()
     }
 
-    /// A scalar as text. Compose writes some numbers as strings, depending on its version.
+    /// Takes a scalar as text. Depending on its version, Compose prints some numbers as strings.
     pub(super) fn text(&mut self, key: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(text) => Some(text),
@@ -63,6 +73,7 @@ impl<'a> ComposeKeys<'a> {
         }
     }
 
+    /// Takes a scalar and parses its text. If that fails, this records a problem and returns `None`.
     pub(super) fn parsed<T, E: ToString>(
         &mut self,
         key: &str,
@@ -74,7 +85,7 @@ impl<'a> ComposeKeys<'a> {
             .ok()
     }
 
-    /// Accepts keys that make no difference in a VM.
+    /// Discards keys that make no difference in a VM, so that they are not reported.
     pub(super) fn accept(&mut self, keys: &[&str]) {
         self.entries.retain(|key, _| !keys.contains(&key.as_str()));
     }
@@ -86,32 +97,40 @@ impl<'a> ComposeKeys<'a> {
         }
     }
 
+    /// Accepts a nested mapping only if it is empty. Each key in it is reported as unsupported.
+    pub(super) fn accept_empty(&mut self, key: &str) {
+        drop(self.section(key));
+    }
+
     pub(super) fn has(&self, key: &str) -> bool {
         self.entries.contains_key(key)
     }
 
+    /// Takes a nested mapping, which is empty if the key is missing.
     pub(super) fn section(&mut self, key: &str) -> Self {
         let mapping = self.take(key).unwrap_or_default();
         self.child(key, mapping)
     }
 
-    /// The mappings in a list.
+    /// Takes a list of mappings, such as `ports`.
     pub(super) fn listed_sections(&mut self, key: &str) -> Vec<Self> {
         let items: Vec<Value> = self.take(key).unwrap_or_default();
         items.into_iter().map(|item| self.child(key, item)).collect()
     }
 
-    /// The mappings in a mapping, with their names.
+    /// Takes a mapping from names to mappings, such as `networks`.
     pub(super) fn named_sections(&mut self, key: &str) -> Vec<(String, Self)> {
         let entries: Map<String, Value> = self.take(key).unwrap_or_default();
-        let child = |(name, mapping)| {
+        let mut sections = Vec::new();
+        for (name, mapping) in entries {
             let keys = self.child(&format!("{key}.{name}"), mapping);
-            (name, keys)
-        };
-        entries.into_iter().map(child).collect()
+            sections.push((name, keys));
+        }
+        sections
     }
 
-    /// A mapping that belongs below this one, such as the definition of a volume that a service uses.
+    /// Wraps a mapping so that its problems are reported under `key`. It may come from elsewhere in the file, such as
+    /// the top-level definition of a volume that this service uses.
     pub(super) fn child(&self, key: &str, mapping: Value) -> Self {
         Self::with_prefix(
             self.owner.clone(),
@@ -124,6 +143,7 @@ impl<'a> ComposeKeys<'a> {
 
 impl Drop for ComposeKeys<'_> {
     fn drop(&mut self) {
+        // Compose reserves the `x-` prefix for extensions, which other tools ignore.
         for key in self.entries.keys().filter(|key| !key.starts_with("x-")) {
             self.refuse(key, "is not supported");
         }

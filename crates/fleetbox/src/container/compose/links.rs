@@ -1,5 +1,8 @@
-//! Owns what concerns several services of a Compose file: their names, who reaches whom, the order of their starts, and
-//! what they cannot share.
+//! Connects the translated services of a Compose file: it assigns their VM labels, works out by which names they reach
+//! each other, and records their start order.
+//!
+//! Each service runs in its own VM, so services cannot share volumes, writable host paths or network namespaces. This
+//! file reports each attempt to do so as a problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,10 +15,12 @@ use crate::model::spec::Name;
 use crate::model::spec::label_of;
 
 const OWN_VM_REASON: &str = "because each service runs in its own VM";
+/// Directory names that suggest configuration files.
 const CONFIGURATION_NAMES: [&str; 6] =
     ["conf", "conf.d", "config", "configs", "configuration", "etc"];
 
-/// Completes each service's container. Returns the VM labels, in the order of the services.
+/// Adds the peers and dependencies to each service's container, and records what the services cannot share. Returns the
+/// VM labels, in the order of the services.
 pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) -> Vec<Name> {
     let mut problems = problems.borrow_mut();
     let mut labels: Vec<Name> = Vec::new();
@@ -32,10 +37,12 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
     }
     problems.extend(shared_storage_problems(services));
     problems.extend(shared_network_problem(services));
+    // If a service got no label, the two lists no longer line up. The file is rejected anyway.
     if labels.len() < services.len() {
         return labels;
     }
 
+    // Each service is updated from all the others, so read those from a copy.
     let all = services.to_vec();
     for service in services {
         for (other, label) in all.iter().zip(&labels) {
@@ -51,14 +58,16 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
                     .depends_on
                     .push(ServiceDependency { label: label.clone(), condition: *condition });
             }
-            service.container.is_job |=
-                other.depends_on.get(&service.name) == Some(&DependsCondition::Completed);
+            // An exit is normally a failure, but not if another service waits for this one to complete.
+            if other.depends_on.get(&service.name) == Some(&DependsCondition::Completed) {
+                service.container.is_job = true;
+            }
         }
     }
     labels
 }
 
-/// The names of `other` on the networks that both are on.
+/// Returns the names by which `service` can reach `other`. The list is empty if they share no network.
 fn names_seen_by(service: &ComposeService, other: &ComposeService) -> Vec<String> {
     let shared =
         other.networks.iter().filter(|(network, _)| service.networks.contains_key(*network));
@@ -68,17 +77,26 @@ fn names_seen_by(service: &ComposeService, other: &ComposeService) -> Vec<String
             names.push(name.clone());
         }
     }
-    if !names.is_empty() {
-        let links = service.links.iter().filter_map(|link| link.split_once(':'));
-        names.extend(
-            links.filter(|(linked, _)| *linked == other.name).map(|(_, alias)| alias.to_owned()),
-        );
+    if names.is_empty() {
+        return names;
+    }
+
+    // An entry `SERVICE:ALIAS` in `links` adds a name that only this service sees.
+    for link in &service.links {
+        if let Some((linked, alias)) = link.split_once(':')
+            && linked == other.name
+        {
+            names.push(alias.to_owned());
+        }
     }
     names
 }
 
-/// Makes a directory of configuration files read-only if several services bind it. It usually just lacks `:ro`. A service
-/// that does write there gets an error, rather than a change that the others never see. Returns a warning for each.
+/// Makes a configuration directory read-only if several services bind it writable. Returns a warning for each
+/// directory.
+///
+/// Shared writable paths are normally rejected, but such a mount usually just lacks `:ro`. A service that does write
+/// there then gets an error, instead of making a change that the others would never see.
 pub(super) fn protect_shared_configuration(services: &mut [ComposeService]) -> Vec<String> {
     let mut users: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
     for service in &*services {
@@ -89,6 +107,8 @@ pub(super) fn protect_shared_configuration(services: &mut [ComposeService]) -> V
         }
     }
     users.retain(|host, names| names.len() > 1 && holds_configuration(host));
+
+    // Update both the records that the check for shared storage reads, and the mounts themselves.
     for service in services {
         for storage in &mut service.storage {
             if let StorageUse::Bind { host, is_read_only } = storage {
@@ -109,31 +129,39 @@ pub(super) fn protect_shared_configuration(services: &mut [ComposeService]) -> V
         .collect()
 }
 
-/// An empty directory is waiting for one of the services to fill it.
+/// Whether the directory is named like a configuration directory and contains something. An empty one is presumably
+/// meant to be filled by a service, so it must stay writable.
 fn holds_configuration(directory: &Path) -> bool {
     CONFIGURATION_NAMES.iter().any(|name| directory.ends_with(name))
         && directory.read_dir().is_ok_and(|mut entries| entries.next().is_some())
 }
 
-/// Each VM would get storage of its own, so one service would never see what another one writes.
-fn shared_storage_problems(services: &[ComposeService]) -> impl Iterator<Item = String> {
+/// Returns a problem for each volume or writable path that several services use. Each VM would get its own copy, so one
+/// service would never see what another one writes.
+fn shared_storage_problems(services: &[ComposeService]) -> Vec<String> {
+    // Group the services by conflict, so that each conflict takes one line however many services it involves.
     let mut users: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-    for (place, service) in services.iter().enumerate() {
-        for other in &services[..place] {
+    for (index, service) in services.iter().enumerate() {
+        for other in &services[..index] {
             for own in &service.storage {
-                for shared in
+                for conflict in
                     other.storage.iter().filter_map(|theirs| storage_conflict(own, theirs))
                 {
-                    users.entry(shared).or_default().extend([service.name.as_str(), &other.name]);
+                    users.entry(conflict).or_default().extend([service.name.as_str(), &other.name]);
                 }
             }
         }
     }
-    users.into_iter().map(|(shared, names)| {
-        format!("{}: `volumes` cannot share {shared}", format_service_list(&names))
-    })
+
+    let mut problems = Vec::new();
+    for (conflict, names) in users {
+        problems
+            .push(format!("{}: `volumes` cannot share {conflict}", format_service_list(&names)));
+    }
+    problems
 }
 
+/// Describes the storage that two uses would share, if any. The text completes "cannot share ...".
 fn storage_conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
     match (own, theirs) {
         (StorageUse::Volume(own), StorageUse::Volume(theirs)) if own == theirs => {
@@ -142,14 +170,17 @@ fn storage_conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
         (
             StorageUse::Bind { host, is_read_only },
             StorageUse::Bind { host: their_host, is_read_only: is_theirs_read_only },
-        ) if (host.starts_with(their_host) || their_host.starts_with(host))
-            && !(*is_read_only && *is_theirs_read_only) =>
-        {
+        ) => {
+            let overlaps = host.starts_with(their_host) || their_host.starts_with(host);
+            if !overlaps {
+                return None;
+            }
             let writable = match (is_read_only, is_theirs_read_only) {
-                (true, _) => their_host,
-                (_, true) => host,
-                // The outer path sorts first.
-                _ => host.min(their_host),
+                (true, true) => return None,
+                (true, false) => their_host,
+                (false, true) => host,
+                // Name the outer path, which sorts first.
+                (false, false) => host.min(their_host),
             };
             let writable = writable.display();
             Some(format!(
@@ -160,38 +191,48 @@ fn storage_conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
     }
 }
 
+/// Returns one problem for all services that ask for the network namespace of the host or of another container.
 fn shared_network_problem(services: &[ComposeService]) -> Option<String> {
     let sharing = services.iter().filter(|service| service.shares_network);
     let names: BTreeSet<_> = sharing.map(|service| service.name.as_str()).collect();
-    let why = format!(
-        "`network_mode` cannot share a network namespace, {OWN_VM_REASON}; use service names and `ports`"
-    );
-    (!names.is_empty()).then(|| format!("{}: {why}", format_service_list(&names)))
-}
-
-/// Merges the lines that say the same of several services. Large files often repeat a key in each.
-pub(super) fn merge_repeated_problems(lines: &[String]) -> Vec<String> {
-    let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (name, text) in lines.iter().filter_map(|line| split_service_line(line)) {
-        services.entry(text).or_default().insert(name);
+    if names.is_empty() {
+        return None;
     }
-    let merge = |line| match split_service_line(line) {
-        Some((_, text)) => {
-            let names = Vec::from_iter(services.remove(text)?);
-            let noun = if names.len() == 1 { "service" } else { "services" };
-            Some(format!("{noun} {}: {text}", names.join(", ")))
-        }
-        None => Some(line.to_owned()),
-    };
-    lines.iter().map(String::as_str).filter_map(merge).collect()
+    Some(format!(
+        "{}: `network_mode` cannot share a network namespace, {OWN_VM_REASON}; use service names and `ports`",
+        format_service_list(&names)
+    ))
 }
 
-/// Splits a line into the name of its service and the rest.
+/// Merges lines that report the same problem for different services, as in `services a, b: ...`. Large files often
+/// repeat an unsupported key in every service.
+pub(super) fn merge_repeated_problems(lines: &[String]) -> Vec<String> {
+    let mut services_by_problem: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (name, problem) in lines.iter().filter_map(|line| split_service_line(line)) {
+        services_by_problem.entry(problem).or_default().insert(name);
+    }
+
+    let mut merged = Vec::new();
+    for line in lines {
+        let Some((_, problem)) = split_service_line(line) else {
+            merged.push(line.clone());
+            continue;
+        };
+        // The first line with a problem lists all its services. Removing the entry makes the later lines disappear.
+        let Some(names) = services_by_problem.remove(problem) else { continue };
+        let names: Vec<_> = names.into_iter().collect();
+        let noun = if names.len() == 1 { "service" } else { "services" };
+        merged.push(format!("{noun} {}: {problem}", names.join(", ")));
+    }
+    merged
+}
+
+/// Splits `service NAME: PROBLEM` into the name and the problem. Returns `None` for any other line.
 fn split_service_line(line: &str) -> Option<(&str, &str)> {
     line.strip_prefix("service ")?.split_once(": ")
 }
 
-/// Such as `services a, b and 5 more`.
+/// Formats names for a message, as in `services a, b and 5 more`.
 fn format_service_list(names: &BTreeSet<&str>) -> String {
     match names.iter().collect::<Vec<_>>().as_slice() {
         [only] => format!("service {only}"),

@@ -1,5 +1,13 @@
-//! Owns [`Compose`]: a Compose file as a cluster. `docker compose config` parses the file; this module only translates
-//! the model that it prints.
+//! Defines [`Compose`], which translates a Compose file into a cluster with one VM for each service.
+//!
+//! fleetbox does not parse the file itself. `docker compose config` resolves its variables, includes and profiles, and
+//! prints a normalized form, called the *model* here. The model passes through these files:
+//!
+//! 1. `keys` wraps each of its mappings, and reports every key that the translation does not consume.
+//! 2. `service` translates one service into a container. It calls `runtime` for podman's options, `storage` for mounts
+//!    and secrets, and `vm_options` for the `x-fleetbox` extension.
+//! 3. `links` connects the services by name and dependency, and rejects anything that they cannot share.
+//! 4. This file reports all problems in one error, or turns the result into a cluster builder.
 
 mod keys;
 mod links;
@@ -28,7 +36,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::label_of;
 use crate::model::spec::{Name, absolute};
 
-/// The memory of a service's VM, unless something sets it.
+/// The default memory size of a service's VM.
 const MEMORY_MIB: u32 = 1024;
 
 /// A Compose file, translated into one VM for each service.
@@ -51,8 +59,10 @@ const MEMORY_MIB: u32 = 1024;
 #[derive(Debug, Clone)]
 pub struct Compose {
     name: String,
+    /// The top-level `x-fleetbox` options, which apply to every VM.
     vm: ComposeVmOptions,
     services: Vec<ComposeService>,
+    /// Each service's VM label, in the same order as `services`.
     labels: Vec<Name>,
     warnings: Vec<String>,
 }
@@ -86,8 +96,8 @@ impl Compose {
         Self::read_services(path, Vec::<String>::new()).await
     }
 
-    /// Like [`Compose::read`], but only takes these services and their dependencies, as `docker compose up SERVICE…` does.
-    /// Their profiles need not be active. An empty list selects all active services.
+    /// Like [`Compose::read`], but only takes these services and their dependencies, as `docker compose up SERVICE…`
+    /// does. Their profiles need not be active. An empty list selects all active services.
     ///
     /// # Errors
     /// Same as [`Compose::read`]. An unknown service is an [`ErrorKind::InvalidSpec`].
@@ -106,6 +116,8 @@ impl Compose {
             return Err(Error::new(ErrorKind::InvalidPath, "it does not exist")
                 .hint("relative paths start at the working directory"));
         }
+
+        // The translation uses the JSON model, but only the YAML model includes the services' `x-fleetbox` keys.
         let program = tool::ComposeProgram::find().await?;
         let config = |format| {
             program
@@ -122,6 +134,7 @@ impl Compose {
             };
             e.of_kind(ErrorKind::InvalidSpec).hint(hint)
         })?;
+
         // Compose doubles every dollar sign, so that its output can be read as a Compose file again.
         let unescaped = |output: &[u8]| String::from_utf8_lossy(output).replace("$$", "$");
         let unreadable = || {
@@ -134,12 +147,14 @@ impl Compose {
             .map_err(|e| unreadable().source(e))?;
         vm_options::add_service_extensions(&mut model, documents.first().ok_or_else(unreadable)?);
         add_secret_variables(&mut model, &program, project_directory(path)).await?;
+
         let mut compose = Self::translate(model.into(), path)?;
         compose.warnings.extend(json.stderr.lines().map(warning_text));
         compose.warnings.dedup();
         Ok(compose)
     }
 
+    /// Translates a model. It continues after a problem, so that the error can list all of them.
     fn translate(model: Value, path: &Path) -> Result<Self> {
         let directory = project_directory(path);
         let problems = ComposeProblems::default();
@@ -155,6 +170,7 @@ impl Compose {
             secrets: top.take("secrets").unwrap_or_default(),
             vm: &vm,
         };
+
         let mut services = Vec::new();
         for (name, keys) in top.take::<Map<String, Value>>("services").unwrap_or_default() {
             let keys = ComposeKeys::new(format!("service {name}"), keys, &problems);
@@ -163,7 +179,10 @@ impl Compose {
         if services.is_empty() {
             top.refuse("services", "has no active service; set COMPOSE_PROFILES, or select one");
         }
+        // Dropping the mapping records its unread keys as problems.
         drop(top);
+
+        // This comes before `link`, which would reject these directories as shared writable storage.
         let mut warnings = links::protect_shared_configuration(&mut services);
         let labels = links::link(&mut services, &problems);
 
@@ -223,9 +242,9 @@ impl Compose {
         let names: Vec<_> = self.labels.iter().map(|label| format!("{name}-{label}")).collect();
         let mut builder = Cluster::builder(name).members(&names).every(|vm| self.configure_all(vm));
         let shared = std::sync::Arc::new(self.clone());
-        for (place, member) in names.into_iter().enumerate() {
+        for (index, member) in names.into_iter().enumerate() {
             let compose = shared.clone();
-            builder = builder.member(member, move |vm| compose.configure_one(place, vm));
+            builder = builder.member(member, move |vm| compose.configure_one(index, vm));
         }
         builder
     }
@@ -234,18 +253,19 @@ impl Compose {
         &self.labels
     }
 
+    /// Applies the options that all services share.
     pub(crate) fn configure_all(&self, vm: VmBuilder) -> VmBuilder {
         self.vm.apply(vm.default_memory_mib(MEMORY_MIB))
     }
 
-    /// Makes the VM that of the service at this place in [`Compose::labels`].
-    pub(crate) fn configure_one(&self, place: usize, vm: VmBuilder) -> VmBuilder {
-        let service = &self.services[place];
-        service
-            .vm
-            .apply(service.arch.into_iter().fold(vm, VmBuilder::arch))
-            .labelled(self.labels[place].clone())
-            .container(Container(service.container.clone()))
+    /// Configures a VM to run the service at this index in [`Compose::labels`].
+    pub(crate) fn configure_one(&self, index: usize, mut vm: VmBuilder) -> VmBuilder {
+        let service = &self.services[index];
+        if let Some(arch) = service.arch {
+            vm = vm.arch(arch);
+        }
+        vm = service.vm.apply(vm);
+        vm.labelled(self.labels[index].clone()).container(Container(service.container.clone()))
     }
 }
 
@@ -253,7 +273,7 @@ fn project_directory(path: &Path) -> &Path {
     if path.is_dir() { path } else { path.parent().unwrap_or(path) }
 }
 
-/// Gives each secret that comes from a variable its `content`, which Compose leaves out of the model.
+/// Sets `content` for each secret that comes from an environment variable. The model only contains the variable's name.
 async fn add_secret_variables(
     model: &mut Map<String, Value>,
     program: &tool::ComposeProgram,
@@ -266,21 +286,29 @@ async fn add_secret_variables(
     let mut names: Vec<_> = secrets.values().filter_map(variable).collect();
     names.sort_unstable();
     names.dedup();
-    if !names.is_empty() {
-        let values = program.variables(directory, &names).await?;
-        for secret in secrets.values_mut() {
-            if let Some(name) = variable(secret) {
-                secret["content"] =
-                    values[name].as_str().map(|text| text.replace("$$", "$")).into();
-            }
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    let values = program.variables(directory, &names).await?;
+    for secret in secrets.values_mut() {
+        if let Some(name) = variable(secret) {
+            // Compose doubles the dollar signs in this output too.
+            let content = values[name].as_str().map(|text| text.replace("$$", "$"));
+            secret["content"] = content.into();
         }
     }
     Ok(())
 }
 
-/// Without a terminal, Compose logs `time="…" level=warning msg="TEXT"`.
+/// Extracts the message from a line of Compose's log. Without a terminal, the format is
+/// `time="…" level=warning msg="TEXT"`. Any other line is returned unchanged.
 fn warning_text(line: &str) -> String {
-    let message =
-        line.split_once(" msg=").and_then(|(_, quoted)| json::from_slice(quoted.as_bytes()).ok());
-    message.unwrap_or_else(|| line.to_owned())
+    // Parsing the quoted text as a JSON string undoes its escapes.
+    if let Some((_, quoted)) = line.split_once(" msg=")
+        && let Ok(message) = json::from_slice::<String>(quoted.as_bytes())
+    {
+        return message;
+    }
+    line.to_owned()
 }

@@ -1,4 +1,4 @@
-//! Tests today's translation against the VMs that each release made from a Compose file.
+//! Tests that the current translation of a Compose file still matches the VMs that each release created from it.
 
 use super::super::deploy::digest;
 use super::super::image::ImageDescription;

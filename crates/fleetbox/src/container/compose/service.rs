@@ -1,4 +1,8 @@
-//! Owns translating one service of a Compose model. `links` handles what concerns several services.
+//! Translates one service of a Compose model into a container and the options of its VM.
+//!
+//! Each function consumes the keys that it supports from a [`ComposeKeys`], which reports the remaining keys as
+//! unsupported when it is dropped. Anything that involves other services is only collected here, for `links` to
+//! resolve.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,12 +21,14 @@ use crate::model::spec::Arch;
 
 /// The guest's sshd and resolver listen on these, and the container shares their network.
 const RESERVED_PORTS: [u16; 2] = [22, 53];
-/// What a VM needs beside its container's memory limit.
+/// The memory that a VM needs in addition to its container's limit.
 const GUEST_MEMORY_MIB: u32 = 256;
 /// These only matter to a person who runs `docker compose`.
 const IGNORED_KEYS: [&str; 4] = ["annotations", "attach", "develop", "logging"];
+/// The longest `stop_grace_period`. fleetbox waits at most five minutes for a container to stop.
+const GRACE_PERIOD_MAX_S: u64 = 240;
 
-/// What a service may refer to.
+/// The top-level parts of a Compose file that a service may refer to.
 pub(super) struct ComposeProject<'a> {
     pub name: &'a str,
     /// The file, or the directory that contains the default files.
@@ -34,6 +40,7 @@ pub(super) struct ComposeProject<'a> {
     pub vm: &'a ComposeVmOptions,
 }
 
+/// A translated service, with the details that `links` needs to connect it to the others.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ComposeService {
     pub name: String,
@@ -46,7 +53,7 @@ pub(super) struct ComposeService {
     pub shares_network: bool,
     pub depends_on: BTreeMap<String, DependsCondition>,
     pub storage: Vec<StorageUse>,
-    /// The name of its container, unless the file gives one.
+    /// The container name that Compose generates. `None` if the file sets `container_name`.
     pub default_name: Option<String>,
     /// Each is `SERVICE` or `SERVICE:ALIAS`.
     pub links: Vec<String>,
@@ -61,6 +68,7 @@ pub(super) struct ServicePort {
     pub is_udp: bool,
 }
 
+/// Translates one service. Any problems are recorded through `keys`.
 pub(super) fn translate(
     name: &str,
     mut keys: ComposeKeys<'_>,
@@ -108,10 +116,10 @@ impl ComposeService {
         self.container.service.pull_policy = match keys.text("pull_policy").as_deref() {
             None | Some("missing" | "if_not_present" | "build") => PullPolicy::Missing,
             Some("never") => PullPolicy::Never,
-            // This includes `daily` and the like.
+            // Besides `always`, this covers periodic policies such as `daily`.
             Some(_) => PullPolicy::Always,
         };
-        // This is the name that Compose gives to an image that it builds.
+        // Without `image`, Compose names the image that it builds after the project and the service.
         let image = keys.text("image").unwrap_or_else(|| format!("{}-{}", project.name, self.name));
         self.container.image = match archive_path(&image) {
             Some(path) => project.directory.join(path).display().to_string(),
@@ -140,6 +148,7 @@ impl ComposeService {
             options.push("--interactive".to_owned());
         }
         for (name, value) in keys.take::<BTreeMap<String, String>>("sysctls").unwrap_or_default() {
+            // The container has no network namespace of its own, so network sysctls are set in the VM.
             if name.starts_with("net.") {
                 service.network_sysctls.push(format!("{name}={value}"));
             } else {
@@ -164,50 +173,66 @@ impl ComposeService {
         };
     }
 
+    /// Passes the CPU and memory limits to podman, and enlarges the VM if the container needs more memory.
     fn read_resources(&mut self, mut deploy: ComposeKeys<'_>, project: &ComposeProject<'_>) {
         deploy.accept_only("replicas", "1");
-        drop(deploy.section("placement"));
+        deploy.accept_empty("placement");
         let mut resources = deploy.section("resources");
+
         let mut limits = resources.section("limits");
         let options = &mut self.container.service.podman_options;
-        options
-            .extend(limits.parsed("cpus", str::parse::<f64>).map(|cpus| format!("--cpus={cpus}")));
-        let limit = limits.parsed("memory", str::parse::<u64>);
-        options.extend(limit.map(|bytes| format!("--memory={bytes}")));
-        let reservation = resources.section("reservations").parsed("memory", str::parse::<u64>);
+        if let Some(cpus) = limits.parsed("cpus", str::parse::<f64>) {
+            options.push(format!("--cpus={cpus}"));
+        }
+        let limit_bytes = limits.parsed("memory", str::parse::<u64>);
+        if let Some(bytes) = limit_bytes {
+            options.push(format!("--memory={bytes}"));
+        }
+        let reserved_bytes = resources.section("reservations").parsed("memory", str::parse::<u64>);
 
-        let needed_mib =
-            limit.max(reservation).map(|bytes| u32::try_from(bytes >> 20).unwrap_or(u32::MAX));
-        let needed_mib = needed_mib.map(|mib| mib.saturating_add(GUEST_MEMORY_MIB));
-        let default_mib = project.vm.memory_mib.unwrap_or(super::MEMORY_MIB);
-        self.vm.memory_mib = self.vm.memory_mib.or(needed_mib.filter(|mib| *mib > default_mib));
+        // A size in the service's own `x-fleetbox` takes precedence, and a small limit never shrinks the VM.
+        if self.vm.memory_mib.is_none()
+            && let Some(container_bytes) = limit_bytes.max(reserved_bytes)
+        {
+            let container_mib = u32::try_from(container_bytes >> 20).unwrap_or(u32::MAX);
+            let needed_mib = container_mib.saturating_add(GUEST_MEMORY_MIB);
+            let default_mib = project.vm.memory_mib.unwrap_or(super::MEMORY_MIB);
+            if needed_mib > default_mib {
+                self.vm.memory_mib = Some(needed_mib);
+            }
+        }
     }
 
+    /// Collects the names by which other services can reach this one on each of its networks.
     fn read_networks(&mut self, keys: &mut ComposeKeys<'_>, project: &ComposeProject<'_>) {
         match keys.text("network_mode") {
+            // A mode with a colon is `service:NAME` or `container:NAME`. `links` reports all such services together.
             Some(mode) if mode == "host" || mode.contains(':') => self.shares_network = true,
             Some(_) => keys.refuse("network_mode", "is not supported"),
             None => {}
         }
-        let mut own_names = vec![self.name.clone()];
         self.links = keys.take("links").unwrap_or_default();
-        self.default_name =
-            (!keys.has("container_name")).then(|| format!("{}-{}-1", project.name, self.name));
+
+        if !keys.has("container_name") {
+            self.default_name = Some(format!("{}-{}-1", project.name, self.name));
+        }
+        let mut own_names = vec![self.name.clone()];
         own_names.extend(keys.text("container_name"));
         own_names.extend(self.container.service.hostname.clone());
+
         for (network, mut attachment) in keys.named_sections("networks") {
             let aliases: Vec<String> = attachment.take("aliases").unwrap_or_default();
             let mut definition =
                 keys.child(&format!("networks.{network}"), project.networks[&network].clone());
             definition.accept(&["name", "labels", "attachable"]);
             definition.accept_only("driver", "bridge");
-            drop(definition.section("ipam"));
+            definition.accept_empty("ipam");
             self.networks.insert(network, [&own_names[..], &aliases].concat());
         }
     }
 
     fn read_ports(&mut self, keys: &mut ComposeKeys<'_>) {
-        // Of a range, Docker uses the first port that is free.
+        // The text may be a range or include a protocol, as in `80-81/tcp`. Docker uses the first free port of a range.
         let first_port = |text: &str| text.split(['-', '/']).next().unwrap_or(text).parse::<u16>();
         for mut port in keys.listed_sections("ports") {
             // Published ports are only forwarded from the host's loopback interface.
@@ -226,7 +251,8 @@ impl ComposeService {
 
     fn read_dependencies(&mut self, keys: &mut ComposeKeys<'_>) {
         for (other, mut dependency) in keys.named_sections("depends_on") {
-            // `restart` concerns `docker compose restart`, and a service that is not required is absent or must start anyway.
+            // `restart` only affects `docker compose restart`. `required` makes no difference either: an optional
+            // dependency is either not selected, or has to start like every other service.
             dependency.accept(&["required", "restart"]);
             let condition = dependency.parsed("condition", |text| match text {
                 "service_started" => Ok(DependsCondition::Started),
@@ -245,10 +271,9 @@ fn refuse_reserved(keys: &ComposeKeys<'_>, key: &str, port: u16) {
     }
 }
 
-/// A container has five minutes in all to stop.
 fn grace_seconds(text: &str) -> Result<u64, String> {
     match humantime::parse_duration(text).map_err(|e| e.to_string())?.as_secs() {
-        seconds @ ..=240 => Ok(seconds),
+        seconds @ ..=GRACE_PERIOD_MAX_S => Ok(seconds),
         _ => Err("the limit is four minutes".to_owned()),
     }
 }

@@ -1,4 +1,8 @@
-//! Owns translating a service's volumes, bind mounts and secrets.
+//! Translates a Compose service's volumes, bind mounts, tmpfs mounts and secrets.
+//!
+//! The container runs in a VM, so a bind mount becomes a copy of the host path, and sockets and devices cannot be
+//! bound. Each named volume and bind mount is also recorded as a [`StorageUse`], so that `links` can reject storage
+//! that several services would have to share.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +18,7 @@ use crate::sys::user;
 
 /// Docker's limit.
 const SECRET_BYTES_MAX: u64 = 500 << 10;
-/// Copies of these would be empty or endless.
+/// The kernel generates the contents of these directories, so a copy would be empty or endless.
 const LIVE_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// Storage that another service might use too.
@@ -24,6 +28,7 @@ pub(super) enum StorageUse {
     Bind { host: PathBuf, is_read_only: bool },
 }
 
+/// Translates the `volumes` key. The model always uses the long syntax, with a `type`, `source` and `target` for each.
 pub(super) fn read_volumes(
     service: &mut ComposeService,
     keys: &mut ComposeKeys<'_>,
@@ -34,11 +39,13 @@ pub(super) fn read_volumes(
         let is_read_only = volume.take("read_only").unwrap_or(false);
         let target = volume.text("target").unwrap_or_default();
         let kind = volume.text("type").unwrap_or_default();
-        drop(volume.section("volume"));
+        volume.accept_empty("volume");
         if kind != "bind" {
-            // Compose puts `:Z` here for every kind of mount. Containers run without SELinux labels.
+            // Compose stores the `:Z` flag under `bind` for every type of mount. It has no effect, because containers
+            // run without SELinux labels.
             volume.section("bind").accept(&["selinux", "create_host_path"]);
         }
+
         let mut options = Vec::new();
         let source = match (kind.as_str(), volume.text("source")) {
             ("volume", Some(name)) => {
@@ -46,10 +53,9 @@ pub(super) fn read_volumes(
                     keys.child(&format!("volumes.{name}"), project.volumes[&name].clone());
                 definition.accept(&["labels"]);
                 definition.accept_only("driver", "local");
-                // Two keys can have the same name, and are then the same volume.
-                service.storage.push(StorageUse::Volume(
-                    definition.text("name").unwrap_or_else(|| name.clone()),
-                ));
+                // Two definitions with the same `name` are the same volume, so sharing is detected by that name.
+                let real_name = definition.text("name").unwrap_or_else(|| name.clone());
+                service.storage.push(StorageUse::Volume(real_name));
                 if definition.has("driver_opts") {
                     options = tmpfs_volume_options(definition.section("driver_opts"));
                     MountSource::Tmpfs
@@ -60,14 +66,22 @@ pub(super) fn read_volumes(
             ("volume", None) => MountSource::Anonymous,
             ("tmpfs", _) => {
                 let mut tmpfs = volume.section("tmpfs");
-                options.extend(tmpfs.text("size").map(|size| format!("size={size}")));
-                options.extend(tmpfs.take::<u32>("mode").map(|mode| format!("mode={mode:o}")));
+                if let Some(size) = tmpfs.text("size") {
+                    options.push(format!("size={size}"));
+                }
+                if let Some(mode) = tmpfs.take::<u32>("mode") {
+                    options.push(format!("mode={mode:o}"));
+                }
                 MountSource::Tmpfs
             }
             ("bind", Some(host)) => {
-                // A single file is nearly always a schema, key or configuration that merely lacks `:ro`.
-                let is_read_only = is_read_only || Path::new(&host).is_file();
-                service.storage.push(StorageUse::Bind { host: host.clone().into(), is_read_only });
+                // A single file is nearly always a schema, key or configuration that merely lacks `:ro`, so services
+                // may share it. The mount itself stays writable.
+                let counts_as_read_only = is_read_only || Path::new(&host).is_file();
+                service.storage.push(StorageUse::Bind {
+                    host: host.clone().into(),
+                    is_read_only: counts_as_read_only,
+                });
                 bind_source(&mut volume, host.into())
             }
             _ => {
@@ -79,7 +93,8 @@ pub(super) fn read_volumes(
     }
 }
 
-/// The mount options of a named volume that is a tmpfs. Unlike a plain tmpfs, it lets programs run.
+/// Returns the mount options for a named volume whose `driver_opts` make it a tmpfs. Unlike a plain tmpfs, such a
+/// volume allows programs to run by default.
 fn tmpfs_volume_options(mut driver: ComposeKeys<'_>) -> Vec<String> {
     driver.accept_only("type", "tmpfs");
     driver.accept(&["device"]);
@@ -93,6 +108,7 @@ fn tmpfs_volume_options(mut driver: ComposeKeys<'_>) -> Vec<String> {
     options
 }
 
+/// Translates the `tmpfs` key, whose entries are `PATH` or `PATH:OPTIONS`.
 pub(super) fn read_tmpfs(service: &mut ComposeService, keys: &mut ComposeKeys<'_>) {
     for entry in keys.take::<Vec<String>>("tmpfs").unwrap_or_default() {
         let (target, options) = entry.split_once(':').unwrap_or((&entry, ""));
@@ -105,6 +121,7 @@ pub(super) fn read_tmpfs(service: &mut ComposeService, keys: &mut ComposeKeys<'_
     }
 }
 
+/// Splits a comma-separated list of mount options. An option that podman does not support is a problem of `key`.
 fn tmpfs_options(list: &str, keys: &ComposeKeys<'_>, key: &str) -> Vec<String> {
     const PODMAN_OPTIONS: [&str; 7] = ["size", "mode", "ro", "rw", "exec", "suid", "dev"];
     let options: Vec<_> = list.split_terminator(',').map(str::to_owned).collect();
@@ -116,21 +133,23 @@ fn tmpfs_options(list: &str, keys: &ComposeKeys<'_>, key: &str) -> Vec<String> {
     options
 }
 
+/// Decides what a bind mount becomes: a copy of the host path, or an empty directory if Docker would create the path.
+/// After a problem, the result is only a placeholder.
 fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
-    // The short syntax always has this mapping, and lets Docker create a missing directory.
+    // With the short syntax, Docker creates a missing host directory. Compose always prints a `bind` mapping for that
+    // syntax, so its presence is the default for `create_host_path`.
     let has_options = volume.has("bind");
     let mut options = volume.section("bind");
     options.accept(&["selinux"]);
     let may_create = options.take("create_host_path").unwrap_or(has_options);
+
     let shown = host.display();
-    let is_special = host.exists() && !host.is_file() && !host.is_dir();
-    if is_special || is_uncopyable(&host) {
-        volume.refuse(
-            "",
-            &format!(
-                "cannot bind {shown}: a bind mount is a copy, so sockets and devices do not work"
-            ),
+    let is_special_file = host.exists() && !host.is_file() && !host.is_dir();
+    if is_special_file || is_uncopyable(&host) {
+        let problem = format!(
+            "cannot bind {shown}: a bind mount is a copy, so sockets and devices do not work"
         );
+        volume.refuse("", &problem);
     } else if host.exists() {
         return MountSource::Copy(host);
     } else if !may_create {
@@ -139,11 +158,14 @@ fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
     MountSource::Empty(host)
 }
 
+/// Whether the path alone shows that a copy cannot work, even if nothing exists there on this host.
 fn is_uncopyable(host: &Path) -> bool {
     let is_socket = host.extension().is_some_and(|extension| extension == "sock");
-    is_socket || host.parent().is_none() || LIVE_DIRECTORIES.iter().any(|dir| host.starts_with(dir))
+    let is_root = host.parent().is_none();
+    is_socket || is_root || LIVE_DIRECTORIES.iter().any(|dir| host.starts_with(dir))
 }
 
+/// Translates the `secrets` key, and reads each secret's content on the host.
 pub(super) fn read_secrets(
     service: &mut ComposeService,
     keys: &mut ComposeKeys<'_>,
@@ -155,7 +177,9 @@ pub(super) fn read_secrets(
         let definition = keys.child(&format!("secrets.{name}"), project.secrets[&name].clone());
         let file_access = project.secrets[&name]["file"].as_str().and_then(file_access);
         let content = secret_content(definition).unwrap_or_default();
+        // This masks the secret in failure pages.
         secrets::remember(&content);
+
         let mode = match secret.take("mode") {
             Some(Value::String(octal)) => u32::from_str_radix(&octal, 8).ok(),
             Some(number) => number.as_u64().and_then(|mode| mode.try_into().ok()),
@@ -172,15 +196,21 @@ pub(super) fn read_secrets(
     }
 }
 
-/// On a Mac, Docker lets every user of a container read a bound file.
+/// Returns the owner and mode of a secret's host file, which Docker's bind mount would show in the container.
 fn file_access(path: &str) -> Option<FileAccess> {
-    let file = std::fs::metadata(path).ok().filter(|_| std::env::consts::OS == "linux")?;
+    // On a Mac, Docker lets every user of a container read a bound file, so the host's permissions do not apply.
+    if std::env::consts::OS != "linux" {
+        return None;
+    }
+    let file = std::fs::metadata(path).ok()?;
     Some(FileAccess { uid: file.uid(), gid: file.gid(), mode: file.mode() & 0o777 })
 }
 
+/// Reads a secret from its environment variable or file. Any failure is recorded as a problem.
 fn secret_content(mut definition: ComposeKeys<'_>) -> Option<Vec<u8>> {
     definition.accept(&["name", "labels"]);
     if let Some(variable) = definition.text("environment") {
+        // `add_secret_variables` has stored the variable's value under this key.
         let value = definition.text("content");
         if value.is_none() {
             definition.refuse(

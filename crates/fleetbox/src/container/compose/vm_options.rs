@@ -1,4 +1,5 @@
-//! Owns the `x-fleetbox` extension, which configures the VMs of a Compose file.
+//! Reads `x-fleetbox`, the Compose extension that sets VM options such as memory and kernel. It can appear at the top
+//! level of a file for all VMs, and in a service for that service's VM.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,11 +29,12 @@ pub(super) struct ComposeVmOptions {
 impl ComposeVmOptions {
     /// Relative paths start at `directory`.
     pub(super) fn read(keys: &mut ComposeKeys<'_>, directory: &Path) -> Self {
-        let is_path = |image: &str| image.starts_with('.');
-        let image = keys.text("image");
+        let image = match keys.text("image") {
+            Some(path) if path.starts_with('.') => Some(directory.join(path).display().to_string()),
+            other => other,
+        };
         Self {
-            image: image
-                .map(|it| if is_path(&it) { directory.join(it).display().to_string() } else { it }),
+            image,
             memory_mib: keys
                 .parsed("memory", |text| value::whole(text, MIB, MEMORY_MIB_MIN, MEMORY_MIB_MAX)),
             cpus: keys.parsed("cpus", |text| value::whole(text, 1, 1, CPUS_MAX)),
@@ -44,21 +46,39 @@ impl ComposeVmOptions {
         }
     }
 
+    /// Applies the options that are set, and leaves the builder's other options unchanged.
     pub(super) fn apply(&self, mut vm: VmBuilder) -> VmBuilder {
-        vm = self.image.iter().fold(vm, VmBuilder::image);
-        vm = self.memory_mib.into_iter().fold(vm, VmBuilder::memory_mib);
-        vm = self.cpus.into_iter().fold(vm, VmBuilder::cpus);
-        vm = self.disk_gib.into_iter().fold(vm, VmBuilder::disk_gib);
-        vm = self.durable.into_iter().fold(vm, VmBuilder::durable);
-        vm = self.kernel.iter().fold(vm, VmBuilder::kernel);
-        self.kernel_args.iter().fold(vm, |vm, args| vm.kernel_args(args))
+        if let Some(image) = &self.image {
+            vm = vm.image(image);
+        }
+        if let Some(memory_mib) = self.memory_mib {
+            vm = vm.memory_mib(memory_mib);
+        }
+        if let Some(cpus) = self.cpus {
+            vm = vm.cpus(cpus);
+        }
+        if let Some(disk_gib) = self.disk_gib {
+            vm = vm.disk_gib(disk_gib);
+        }
+        if let Some(durable) = self.durable {
+            vm = vm.durable(durable);
+        }
+        if let Some(kernel) = &self.kernel {
+            vm = vm.kernel(kernel);
+        }
+        if let Some(args) = &self.kernel_args {
+            vm = vm.kernel_args(args);
+        }
+        vm
     }
 }
 
-/// Compose leaves the extensions of services out of its JSON, so they are taken from its YAML.
+/// Copies each service's `x-fleetbox` from Compose's YAML output into its JSON model, which omits the extensions of
+/// services.
 pub(super) fn add_service_extensions(model: &mut Map<String, Value>, yaml: &Yaml) {
-    let services = model.get_mut("services").and_then(Value::as_object_mut);
-    for (name, service) in services.into_iter().flatten() {
+    let Some(services) = model.get_mut("services").and_then(Value::as_object_mut) else { return };
+    for (name, service) in services {
+        // Indexing YAML with a missing key gives `BadValue`.
         let extension = &yaml["services"][name.as_str()][EXTENSION];
         if let Some(service) = service.as_object_mut()
             && !extension.is_badvalue()
