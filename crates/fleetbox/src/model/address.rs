@@ -14,9 +14,9 @@ pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(NETWORK[0], NETWORK[1], NETWO
 /// The address from which the host connects to members.
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(NETWORK[0], NETWORK[1], NETWORK[2], 2);
 /// The highest number of a cluster's further networks. Network `n` has the subnet `n` after [`NETWORK`].
-pub(crate) const NETWORK_MAX: u8 = 15;
+pub(crate) const EXTRA_NETWORKS_MAX: u8 = 15;
 /// In the number of a port, the number of its network comes from this bit on.
-const PORT_BITS: u32 = 24;
+const PORT_NETWORK_SHIFT: u32 = 24;
 /// What stands for the address of a NIC that has none.
 pub(crate) const UNADDRESSED: Ipv4Addr = Ipv4Addr::BROADCAST;
 /// A unique local network (RFC 4193), whose 40 random bits were drawn once for all clusters.
@@ -35,7 +35,7 @@ pub(crate) const HOST_MAC_PREFIX: [u8; 5] = [0x52, 0x54, 0x00, 0xfb, 0x00];
 /// The first bytes of the MAC addresses that name a member to the gateway.
 pub(crate) const DOOR_PREFIX: [u8; 2] = [0x52, 0x56];
 /// The last byte of the first member's address.
-const FIRST_HOST: u8 = 10;
+const FIRST_MEMBER_OCTET: u8 = 10;
 /// The port of a guest's sshd.
 pub(crate) const SSH_PORT: u16 = 22;
 /// The most members of a cluster: the last byte of an address is 10 to 249.
@@ -58,23 +58,23 @@ pub(crate) const fn in_ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let host = address.octets()[3] as u16;
     let digits = ((host / 100) << 8) | ((host / 10 % 10) << 4) | (host % 10);
     let [a, b, c, _] = NETWORK6;
-    Ipv6Addr::new(a, b, c, number_of(address) as u16, 0, 0, 0, digits)
+    Ipv6Addr::new(a, b, c, network_of_address(address) as u16, 0, 0, 0, digits)
 }
 
 /// The number of the cluster's network that has this address; 0 for the first one and for other addresses.
-const fn number_of(address: Ipv4Addr) -> u8 {
+const fn network_of_address(address: Ipv4Addr) -> u8 {
     let number = address.octets()[2].wrapping_sub(NETWORK[2]);
-    if number <= NETWORK_MAX { number } else { 0 }
+    if number <= EXTRA_NETWORKS_MAX { number } else { 0 }
 }
 
 /// The port with that count among all ports, on the network with that number.
 pub(crate) fn port_number(count: u32, network: u8) -> u32 {
-    (u32::from(network) << PORT_BITS) | count
+    (u32::from(network) << PORT_NETWORK_SHIFT) | count
 }
 
 /// The number of the network that the port is on.
 pub(crate) fn network_of(port: u32) -> u8 {
-    (port >> PORT_BITS) as u8
+    (port >> PORT_NETWORK_SHIFT) as u8
 }
 
 /// The MAC address by which frames of this member reach the gateway of a network of the kernel. The kernel writes it
@@ -127,7 +127,7 @@ pub(crate) fn place(index: usize) -> Result<MemberAddress> {
     let Some(host) = u8::try_from(index)
         .ok()
         .filter(|i| usize::from(*i) < MEMBERS_MAX)
-        .and_then(|i| i.checked_add(FIRST_HOST))
+        .and_then(|i| i.checked_add(FIRST_MEMBER_OCTET))
     else {
         return Err(Error::refused(
             format!("a cluster can have at most {MEMBERS_MAX} members"),
@@ -143,7 +143,7 @@ pub(crate) fn place(index: usize) -> Result<MemberAddress> {
 }
 
 /// The addresses of a member's extra NIC: its place among them, from 1 on, and its network's number.
-pub(crate) fn of_nic(member: Ipv4Addr, place: u8, network: u8) -> MemberAddress {
+pub(crate) fn extra_nic_addresses(member: Ipv4Addr, place: u8, network: u8) -> MemberAddress {
     let [a, b, c, host] = member.octets();
     MemberAddress {
         address: Ipv4Addr::new(a, b, c.wrapping_add(network), host),
@@ -181,22 +181,22 @@ pub(crate) fn host_subnets(first: u8) -> impl Iterator<Item = HostSubnet> {
 }
 
 impl HostSubnet {
-    fn at(self, host: u8) -> Ipv4Addr {
+    fn address_ending_in(self, host: u8) -> Ipv4Addr {
         Ipv4Addr::new(198, 19, self.number, host)
     }
 
     pub(crate) fn network(self) -> Ipv4Addr {
-        self.at(0)
+        self.address_ending_in(0)
     }
 
     /// The host's own address in this subnet.
     pub(crate) fn host(self) -> Ipv4Addr {
-        self.at(1)
+        self.address_ending_in(1)
     }
 
     /// The address in this subnet of the member that has the address `member` in the cluster.
     pub(crate) fn of(self, member: Ipv4Addr) -> Ipv4Addr {
-        self.at(member.octets()[3])
+        self.address_ending_in(member.octets()[3])
     }
 
     /// The interface name of the host's end of the link; at most 15 bytes (IFNAMSIZ).
@@ -217,7 +217,7 @@ pub(crate) fn is_ours(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
             let [a, b, c, _] = address.octets();
-            [a, b] == NETWORK[..2] && c.wrapping_sub(NETWORK[2]) <= NETWORK_MAX
+            [a, b] == NETWORK[..2] && c.wrapping_sub(NETWORK[2]) <= EXTRA_NETWORKS_MAX
         }
         IpAddr::V6(address) => address.segments()[..3] == NETWORK6[..3],
     }
@@ -273,8 +273,10 @@ mod tests {
         let further = Ipv4Addr::new(10, 213, 79, 10);
         assert_eq!(in_ipv6(further).to_string(), "fdc5:2eca:8db9:2::10");
         assert!(is_ours(further.into()) && !is_ours(Ipv4Addr::new(10, 213, 93, 1).into()));
-        assert_eq!(network_of(port_number(70_000, NETWORK_MAX)), NETWORK_MAX);
-        assert!(tap_name(port_number((1 << PORT_BITS) - 1, NETWORK_MAX)).len() < 16);
+        assert_eq!(network_of(port_number(70_000, EXTRA_NETWORKS_MAX)), EXTRA_NETWORKS_MAX);
+        assert!(
+            tap_name(port_number((1 << PORT_NETWORK_SHIFT) - 1, EXTRA_NETWORKS_MAX)).len() < 16
+        );
         let all: HashSet<_> = (0..=255).map(|n| in_ipv6(Ipv4Addr::new(0, 0, 0, n))).collect();
         assert_eq!(all.len(), 256);
         assert_eq!(behind_door(door(GATEWAY)), Some(GATEWAY));

@@ -41,7 +41,7 @@ words! {
 pub struct Check {
     /// The name of the check, in a word or two.
     // By a plain `&str` serde would borrow from its input.
-    #[serde(deserialize_with = "name")]
+    #[serde(deserialize_with = "deserialize_name")]
     #[expect(unused_qualifications, reason = "serde would borrow a plain `&str` from its input")]
     pub name: &'static std::primitive::str,
     /// The result.
@@ -68,7 +68,7 @@ impl Check {
     }
 }
 
-fn name<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
+fn deserialize_name<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
     Name::deserialize(from).map(|name| &*String::from(name).leak())
 }
 

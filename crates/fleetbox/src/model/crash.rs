@@ -274,13 +274,13 @@ impl CrashState {
     }
 
     /// The events between the last flush and the point.
-    fn window(&self, events: &[DiskEvent]) -> Range<usize> {
+    fn unflushed_events(&self, events: &[DiskEvent]) -> Range<usize> {
         let before = &events[..self.point.min(events.len())];
         before.iter().rposition(|event| *event == DiskEvent::Flush).unwrap_or(0)..before.len()
     }
 
     pub(crate) fn unflushed(&self, events: &[DiskEvent]) -> impl Iterator<Item = WritePiece> {
-        self.window(events).flat_map(|event| {
+        self.unflushed_events(events).flat_map(|event| {
             events[event].pieces(self.by_sector).map(move |range| WritePiece { event, range })
         })
     }
@@ -294,7 +294,7 @@ impl CrashState {
 
     /// What has reached the disk, in its order.
     pub(crate) fn kept(&self, events: &[DiskEvent]) -> Vec<WritePiece> {
-        let window = self.window(events);
+        let window = self.unflushed_events(events);
         let durable =
             (0..window.end).filter(|event| *event < window.start || events[*event].is_barrier());
         let mut kept: Vec<_> =

@@ -13,14 +13,14 @@ use crate::model::spec::DEFAULT_USER;
 /// The maximum number of fixtures of a VM. Each is a drive, and every backend has room for this many.
 pub(crate) const FIXTURES_MAX: usize = 16;
 /// The maximum length of a guest path in bytes. A restored guest gets the path in hexadecimal, in one Ethernet frame.
-const GUEST_BYTES_MAX: usize = 512;
+const GUEST_PATH_BYTES_MAX: usize = 512;
 /// Directories that a fixture must not replace. It can be below most of them.
-const NEEDED: &[&str] = &[
+const SYSTEM_DIRS: &[&str] = &[
     "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib32", "/lib64", "/libx32", "/proc",
     "/root", "/run", "/sbin", "/sys", "/tmp", "/usr", "/var",
 ];
 /// File systems of the guest's kernel, in which no directory can be made.
-const MADE_BY_KERNEL: &[&str] = &["/dev", "/proc", "/sys"];
+const KERNEL_FILE_SYSTEMS: &[&str] = &["/dev", "/proc", "/sys"];
 
 /// A host directory that is made available read-only in a guest.
 ///
@@ -147,8 +147,8 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
         if fixture.is_blank() && fixture.host.as_os_str().is_empty() {
             continue;
         }
-        check_host("fixture", &fixture.host)?;
-        check_guest("fixture", &fixture.guest)?;
+        check_host_path("fixture", &fixture.host)?;
+        check_guest_path("fixture", &fixture.guest)?;
         if fixtures[..place].iter().any(|before| before.guest == fixture.guest) {
             let guest = fixture.guest.escape_debug();
             return Err(Error::refused(
@@ -160,7 +160,7 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn check_host(what: &str, host: &Path) -> Result<()> {
+pub(super) fn check_host_path(what: &str, host: &Path) -> Result<()> {
     let problem = if host.as_os_str().is_empty() {
         "is empty"
     } else if host.to_str().is_none() {
@@ -176,7 +176,7 @@ pub(super) fn check_host(what: &str, host: &Path) -> Result<()> {
     .hint("specify the path of a directory"))
 }
 
-pub(super) fn check_guest(what: &str, guest: &str) -> Result<()> {
+pub(super) fn check_guest_path(what: &str, guest: &str) -> Result<()> {
     let below = |dir: &&&str| Path::new(guest).starts_with(dir);
     let home = format!("/home/{DEFAULT_USER}");
     let problem = if !guest.starts_with('/') {
@@ -184,15 +184,15 @@ pub(super) fn check_guest(what: &str, guest: &str) -> Result<()> {
     } else if guest.contains(char::is_control) || guest.ends_with([' ', '\\']) {
         // The path is a line of a systemd unit, which allows none of these (systemd.syntax(7)).
         "contains a control character, or ends with a space or backslash".to_owned()
-    } else if guest.len() > GUEST_BYTES_MAX {
-        format!("is longer than {GUEST_BYTES_MAX} bytes")
+    } else if guest.len() > GUEST_PATH_BYTES_MAX {
+        format!("is longer than {GUEST_PATH_BYTES_MAX} bytes")
     } else if guest.split('/').any(|name| name.len() > 255) {
         "contains a name of more than 255 bytes".to_owned()
     } else if guest.split('/').any(|name| name == "." || name == "..") {
         "contains . or ..".to_owned()
-    } else if guest == "/" || NEEDED.contains(&guest) || guest == home {
+    } else if guest == "/" || SYSTEM_DIRS.contains(&guest) || guest == home {
         "is a directory the guest needs for itself".to_owned()
-    } else if let Some(dir) = MADE_BY_KERNEL.iter().find(below) {
+    } else if let Some(dir) = KERNEL_FILE_SYSTEMS.iter().find(below) {
         format!("is in {dir}, where directories cannot be created")
     } else if Path::new(guest).starts_with(format!("{home}/.ssh")) {
         "is reserved for the guest's SSH key".to_owned()

@@ -58,7 +58,7 @@ impl KernelSpec {
 
     /// The caller's parameters for a module, as `init_module` takes them. `module` is spelled with underscores.
     pub(crate) fn module_parameters(&self, module: &str) -> String {
-        let scoped = self.words().filter_map(|word| word.split_once('.'));
+        let scoped = self.split_arguments().filter_map(|word| word.split_once('.'));
         let parameters: Vec<_> = scoped
             .filter(|(name, _)| name.trim_start_matches('"').replace('-', "_") == module)
             // The quotes may enclose the whole argument.
@@ -73,7 +73,8 @@ impl KernelSpec {
 
     /// Whether `modprobe.blacklist=` keeps udev from loading this module.
     pub(crate) fn blacklists(&self, module: &str) -> bool {
-        let lists = self.words().filter_map(|word| word.strip_prefix("modprobe.blacklist="));
+        let lists =
+            self.split_arguments().filter_map(|word| word.strip_prefix("modprobe.blacklist="));
         lists.flat_map(|list| list.split(',')).any(|name| name.replace('-', "_") == module)
     }
 
@@ -82,11 +83,11 @@ impl KernelSpec {
         const PREFIXES: [&str; 7] =
             ["systemd.", "udev.", "fsck.", "luks.", "cloud-init=", "ds=", "net.ifnames=1"];
         let is_unused = |word: &&str| PREFIXES.iter().any(|prefix| word.starts_with(prefix));
-        self.words().filter(|_| self.lean).filter(is_unused).collect()
+        self.split_arguments().filter(|_| self.lean).filter(is_unused).collect()
     }
 
     /// The arguments. A space between double quotes does not separate them.
-    fn words(&self) -> impl Iterator<Item = &str> {
+    fn split_arguments(&self) -> impl Iterator<Item = &str> {
         let mut is_quoted = false;
         self.args.split(move |c| {
             is_quoted ^= c == '"';

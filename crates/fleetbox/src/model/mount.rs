@@ -40,8 +40,8 @@ pub(super) fn check(mounts: &[LiveMount], fixtures: &[FixtureSpec]) -> Result<()
     }
     let mut taken: Vec<&String> = fixtures.iter().map(|fixture| &fixture.guest).collect();
     for LiveMount { host, guest, .. } in mounts {
-        fixture::check_host("mount", host)?;
-        fixture::check_guest("mount", guest)?;
+        fixture::check_host_path("mount", host)?;
+        fixture::check_guest_path("mount", guest)?;
         if taken.contains(&guest) {
             let message = format!("two directories would be mounted at {guest:?} in the guest");
             return Err(Error::refused(message, "give each one a different guest path"));

@@ -76,7 +76,7 @@ impl Nic {
 impl From<&str> for Nic {
     /// Parses a NIC specification. If it is invalid, the error is reported when the VM starts.
     fn from(text: &str) -> Self {
-        Self::read(text).unwrap_or_else(|_| Self::on(text))
+        Self::parse_unchecked(text).unwrap_or_else(|_| Self::on(text))
     }
 }
 
@@ -89,7 +89,7 @@ impl From<String> for Nic {
 impl FromStr for Nic {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let nic = Self::read(text)?;
+        let nic = Self::parse_unchecked(text)?;
         check(std::slice::from_ref(&nic))?;
         Ok(nic)
     }
@@ -100,7 +100,7 @@ impl Nic {
         &self.network
     }
 
-    fn read(text: &str) -> Result<Self> {
+    fn parse_unchecked(text: &str) -> Result<Self> {
         let (network, options) = text.split_once(':').map_or((text, None), |(n, o)| (n, Some(o)));
         options.into_iter().flat_map(|options| options.split(',')).try_fold(
             Self::on(network),
@@ -244,7 +244,7 @@ pub(crate) fn placed(member: Ipv4Addr, nics: &[Nic], numbers: &[u8]) -> Vec<Plac
 
 /// The NIC at that place among the member's extra NICs, from 1 on.
 pub(crate) fn place(member: Ipv4Addr, place: u8, nic: &Nic, number: u8) -> PlacedNic {
-    let MemberAddress { address, mac } = address::of_nic(member, place, number);
+    let MemberAddress { address, mac } = address::extra_nic_addresses(member, place, number);
     let address = (!nic.bare).then_some(address);
     let mac = nic.mac.clone().unwrap_or(mac);
     PlacedNic { network: nic.network.clone(), number, mac, address, mtu: nic.mtu }
@@ -263,13 +263,18 @@ pub(crate) fn numbers(
         let is_free = |number: &u8| known.iter().all(|(_, other)| other != number);
         let number = match there {
             Some((_, number)) => Some(*number),
-            None => {
-                preferred.get(at).copied().into_iter().chain(1..=address::NETWORK_MAX).find(is_free)
-            }
+            None => preferred
+                .get(at)
+                .copied()
+                .into_iter()
+                .chain(1..=address::EXTRA_NETWORKS_MAX)
+                .find(is_free),
         };
         let number = number.ok_or_else(|| {
-            let message =
-                format!("a cluster can have at most {} extra networks", address::NETWORK_MAX);
+            let message = format!(
+                "a cluster can have at most {} extra networks",
+                address::EXTRA_NETWORKS_MAX
+            );
             Error::refused(message, "use fewer networks, or several clusters")
         })?;
         known.push((nic.network.clone(), number));
@@ -294,7 +299,8 @@ mod tests {
         assert_eq!(of(&["back", "front", "side"], &[]), [2, 1, 3]);
         assert_eq!(of(&["front", "front:bare"], &[5, 6]), [5, 5]);
         assert_eq!(of(&["front"], &[2]), [1]);
-        let all = (1..=address::NETWORK_MAX).map(|number| (number.to_string(), number)).collect();
+        let all =
+            (1..=address::EXTRA_NETWORKS_MAX).map(|number| (number.to_string(), number)).collect();
         assert!(numbers(all, &nics(&["back"]), &[]).is_err());
     }
 

@@ -10,47 +10,47 @@ use crate::model::address;
 /// Networks that no guest reaches, whatever a policy says: this host (RFC 1122) and its loopback, link-local addresses,
 /// where clouds serve their instances' secrets, the subnets that fleetbox uses between the host and clusters,
 /// multicast, and reserved and broadcast addresses. Some clouds serve their secrets at single addresses elsewhere.
-const NEVER: [Ipv4Net; 9] = [
-    four([0, 0, 0, 0], 8),
-    four([127, 0, 0, 0], 8),
-    four([169, 254, 0, 0], 16),
-    four([198, 19, 0, 0], 16),
-    four([224, 0, 0, 0], 4),
-    four([240, 0, 0, 0], 4),
+const BLOCKED_V4: [Ipv4Net; 9] = [
+    ipv4_net([0, 0, 0, 0], 8),
+    ipv4_net([127, 0, 0, 0], 8),
+    ipv4_net([169, 254, 0, 0], 16),
+    ipv4_net([198, 19, 0, 0], 16),
+    ipv4_net([224, 0, 0, 0], 4),
+    ipv4_net([240, 0, 0, 0], 4),
     // Azure: learn.microsoft.com/azure/virtual-network/what-is-ip-address-168-63-129-16
-    four([168, 63, 129, 16], 32),
+    ipv4_net([168, 63, 129, 16], 32),
     // Alibaba Cloud: www.alibabacloud.com/help/en/ecs/user-guide/view-instance-metadata
-    four([100, 100, 100, 200], 32),
+    ipv4_net([100, 100, 100, 200], 32),
     // Oracle: docs.oracle.com/en/cloud/cloud-at-customer/occ-get-started/retrieve-predefined-instance-metadata.html
-    four([192, 0, 0, 192], 32),
+    ipv4_net([192, 0, 0, 192], 32),
 ];
 /// The same for IPv6: unspecified and loopback, link-local and site-local addresses, multicast, and clouds' addresses.
-const NEVER6: [Ipv6Net; 8] = [
-    six([0; 8], 128),
-    six([0, 0, 0, 0, 0, 0, 0, 1], 128),
-    six([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),
-    six([0xfec0, 0, 0, 0, 0, 0, 0, 0], 10),
-    six([0xff00, 0, 0, 0, 0, 0, 0, 0], 8),
+const BLOCKED_V6: [Ipv6Net; 8] = [
+    ipv6_net([0; 8], 128),
+    ipv6_net([0, 0, 0, 0, 0, 0, 0, 1], 128),
+    ipv6_net([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),
+    ipv6_net([0xfec0, 0, 0, 0, 0, 0, 0, 0], 10),
+    ipv6_net([0xff00, 0, 0, 0, 0, 0, 0, 0], 8),
     // Amazon: docs.aws.amazon.com/AWSEC2/latest/UserGuide/instancedata-data-retrieval.html
-    six([0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254], 128),
+    ipv6_net([0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254], 128),
     // Google: cloud.google.com/compute/docs/metadata/querying-metadata
-    six([0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254], 128),
+    ipv6_net([0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254], 128),
     // Oracle: docs.oracle.com/iaas/Content/Compute/Tasks/gettingmetadata.htm
-    six([0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe], 128),
+    ipv6_net([0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe], 128),
 ];
 /// Networks that no public name may resolve to (RFC 1918, RFC 6598, RFC 4193).
-const PRIVATE: [Ipv4Net; 4] = [
-    four([10, 0, 0, 0], 8),
-    four([100, 64, 0, 0], 10),
-    four([172, 16, 0, 0], 12),
-    four([192, 168, 0, 0], 16),
+const PRIVATE_V4: [Ipv4Net; 4] = [
+    ipv4_net([10, 0, 0, 0], 8),
+    ipv4_net([100, 64, 0, 0], 10),
+    ipv4_net([172, 16, 0, 0], 12),
+    ipv4_net([192, 168, 0, 0], 16),
 ];
-const PRIVATE6: Ipv6Net = six([0xfc00, 0, 0, 0, 0, 0, 0, 0], 7);
+const PRIVATE_V6: Ipv6Net = ipv6_net([0xfc00, 0, 0, 0, 0, 0, 0, 0], 7);
 /// Translators reach the IPv4 address in the last four bytes of such an address (RFC 6052).
-const TRANSLATED: Ipv6Net = six([0x64, 0xff9b, 0, 0, 0, 0, 0, 0], 96);
+const NAT64_PREFIX: Ipv6Net = ipv6_net([0x64, 0xff9b, 0, 0, 0, 0, 0, 0], 96);
 /// Domains that are not public (RFC 2606, RFC 6761, RFC 6762, RFC 8375, and `.internal`), or that many networks use
 /// privately.
-const PRIVATE_NAMES: [&str; 10] = [
+const PRIVATE_DOMAINS: [&str; 10] = [
     "internal",
     "local",
     "localhost",
@@ -63,11 +63,11 @@ const PRIVATE_NAMES: [&str; 10] = [
     "private",
 ];
 
-const fn four([a, b, c, d]: [u8; 4], length: u8) -> Ipv4Net {
+const fn ipv4_net([a, b, c, d]: [u8; 4], length: u8) -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), length)
 }
 
-const fn six(words: [u16; 8], length: u8) -> Ipv6Net {
+const fn ipv6_net(words: [u16; 8], length: u8) -> Ipv6Net {
     let [first, second, third, fourth, rest @ ..] = words;
     Ipv6Net::new_assert(
         Ipv6Addr::new(first, second, third, fourth, rest[0], rest[1], rest[2], rest[3]),
@@ -76,9 +76,9 @@ const fn six(words: [u16; 8], length: u8) -> Ipv6Net {
 }
 
 /// The address that a connection there reaches in the end: some IPv6 addresses only wrap an IPv4 address.
-pub(crate) fn plain(address: IpAddr) -> IpAddr {
+pub(crate) fn effective_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(six) if TRANSLATED.contains(&six) => {
+        IpAddr::V6(six) if NAT64_PREFIX.contains(&six) => {
             let [.., a, b, c, d] = six.octets();
             Ipv4Addr::new(a, b, c, d).into()
         }
@@ -87,37 +87,37 @@ pub(crate) fn plain(address: IpAddr) -> IpAddr {
 }
 
 /// Whether no guest may ever reach the address.
-pub(crate) fn is_never(address: IpAddr) -> bool {
-    match plain(address) {
-        IpAddr::V4(address) => NEVER.iter().any(|never| never.contains(&address)),
-        IpAddr::V6(address) => NEVER6.iter().any(|never| never.contains(&address)),
+pub(crate) fn is_always_blocked(address: IpAddr) -> bool {
+    match effective_address(address) {
+        IpAddr::V4(address) => BLOCKED_V4.iter().any(|never| never.contains(&address)),
+        IpAddr::V6(address) => BLOCKED_V6.iter().any(|never| never.contains(&address)),
     }
 }
 
 /// Whether a guest may ever reach any address of the network.
-pub(crate) fn has_reachable(network: &IpNet) -> bool {
+pub(crate) fn has_reachable_address(network: &IpNet) -> bool {
     match network {
-        IpNet::V4(network) => !NEVER.iter().any(|never| never.contains(network)),
-        IpNet::V6(network) => !NEVER6.iter().any(|never| never.contains(network)),
+        IpNet::V4(network) => !BLOCKED_V4.iter().any(|never| never.contains(network)),
+        IpNet::V6(network) => !BLOCKED_V6.iter().any(|never| never.contains(network)),
     }
 }
 
 pub(crate) fn is_private(address: IpAddr) -> bool {
-    match plain(address) {
-        IpAddr::V4(address) => PRIVATE.iter().any(|private| private.contains(&address)),
-        IpAddr::V6(address) => PRIVATE6.contains(&address),
+    match effective_address(address) {
+        IpAddr::V4(address) => PRIVATE_V4.iter().any(|private| private.contains(&address)),
+        IpAddr::V6(address) => PRIVATE_V6.contains(&address),
     }
 }
 
 /// Whether a guest may get the address in an answer of the host's name servers.
 pub(crate) fn may_be_told(address: IpAddr) -> bool {
-    !is_never(address) && !address::is_ours(plain(address))
+    !is_always_blocked(address) && !address::is_ours(effective_address(address))
 }
 
 /// Whether the name belongs to the public domain name system.
 pub(crate) fn is_public(name: &str) -> bool {
     name.contains('.')
-        && !PRIVATE_NAMES.iter().any(|private| {
+        && !PRIVATE_DOMAINS.iter().any(|private| {
             name.strip_suffix(private).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
         })
 }

@@ -89,7 +89,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    fn of(name: String, source: DiskSource) -> Self {
+    fn with_source(name: String, source: DiskSource) -> Self {
         Self {
             serial: name.clone(),
             name,
@@ -115,19 +115,19 @@ impl Disk {
             Ok(bytes) => DiskSource::Blank { bytes },
             Err(why) => DiskSource::Invalid(format!("has the size {size:?}, which is {why}")),
         };
-        Self::of(name.into(), source)
+        Self::with_source(name.into(), source)
     }
 
     /// Creates a disk from a private copy of a raw or qcow2 file on the host. The file is copied when the disk is
     /// created, and the original is never modified.
     pub fn file(name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
-        Self::of(name.into(), DiskSource::File(super::spec::absolute(path.into())))
+        Self::with_source(name.into(), DiskSource::File(super::spec::absolute(path.into())))
     }
 
     /// Creates a disk from a private copy of an image: an alias, URL or path in any format that
     /// [`VmBuilder::image`](crate::VmBuilder::image) accepts. It cannot be a derived image or the VM's boot image.
     pub fn image(name: impl Into<String>, image: impl Into<String>) -> Self {
-        Self::of(name.into(), DiskSource::Image(image.into()))
+        Self::with_source(name.into(), DiskSource::Image(image.into()))
     }
 
     /// Sets how the disk is connected. Default: [`Bus::Virtio`].

@@ -13,7 +13,7 @@ impl From<&str> for Disk {
     /// Parses a disk specification. If it is invalid, the error is reported when the disk is used.
     fn from(text: &str) -> Self {
         let (name, rest) = text.split_once(':').unwrap_or((text, ""));
-        let invalid = |problem| Self::of(name.to_owned(), DiskSource::Invalid(problem));
+        let invalid = |problem| Self::with_source(name.to_owned(), DiskSource::Invalid(problem));
         let mut parts = rest.split(',');
         let source = parts.next().unwrap_or_default();
         let disk = match source.split_once('=') {

@@ -94,20 +94,20 @@ impl<'a> MimeEntity<'a> {
     pub(crate) fn content(&self) -> Result<Vec<u8>> {
         match self.header("content-transfer-encoding").map(str::to_ascii_lowercase).as_deref() {
             None | Some("7bit" | "8bit" | "binary") => Ok(self.body.into()),
-            Some("base64") => base64(self.body),
-            Some("quoted-printable") => Ok(quoted_printable(self.body)),
+            Some("base64") => decode_base64(self.body),
+            Some("quoted-printable") => Ok(decode_quoted_printable(self.body)),
             Some(other) => Err(invalid(&format!("the encoding {other:?} is unknown"))),
         }
     }
 }
 
-pub(super) fn base64(text: &str) -> Result<Vec<u8>> {
+pub(super) fn decode_base64(text: &str) -> Result<Vec<u8>> {
     let packed: String = text.split_ascii_whitespace().collect();
     let wrong = |e| Error::refused("the content is not valid Base64", "encode it again").source(e);
     BASE64.decode(packed.as_bytes()).map_err(wrong)
 }
 
-fn quoted_printable(text: &str) -> Vec<u8> {
+fn decode_quoted_printable(text: &str) -> Vec<u8> {
     let mut pieces = text.as_bytes().split(|byte| *byte == b'=');
     let mut bytes = pieces.next().unwrap_or_default().to_vec();
     for piece in pieces {

@@ -58,7 +58,7 @@ impl UserData {
     /// Reads the texts of a record. One that only an earlier release has accepted is left to cloud-init.
     pub(crate) fn read_stored(&self) -> UserParts {
         let lenient = |reader: &mut PartReader, text: &str| {
-            reader.read(text).or_else(|_| Ok(vec![UserPart::unread(text)]))
+            reader.read(text).or_else(|_| Ok(vec![UserPart::unparsed(text)]))
         };
         self.read_with(lenient).unwrap_or_default()
     }
@@ -68,7 +68,7 @@ impl UserData {
         read: fn(&mut PartReader, &str) -> Result<Vec<UserPart>>,
     ) -> Result<UserParts> {
         let files = self.files.iter().map(|(_, content)| content.len());
-        let (mut reader, mut parts) = (PartReader::beside(files.sum()), UserParts::default());
+        let (mut reader, mut parts) = (PartReader::new(files.sum()), UserParts::default());
         for text in &self.parts {
             parts.user.extend(read(&mut reader, text)?);
         }

@@ -7,7 +7,7 @@ use std::io::Read;
 use serde_json::{Map, Value};
 
 use super::mime::{self, MimeEntity};
-use super::yaml::{self, Unread};
+use super::yaml::{self, UserDataYamlError};
 use super::{BYTES_MAX, too_large};
 use crate::base::error::{Error, Result};
 use crate::base::text;
@@ -20,7 +20,7 @@ const TEMPLATE: &str = "text/jinja2";
 /// cloud-init tells a part of this type by its beginning.
 const PLAIN: &str = "text/plain";
 /// The beginnings of parts, each before those that it begins with, and their types.
-const FORMS: [(&str, &str); 9] = [
+const TYPES_BY_PREFIX: [(&str, &str); 9] = [
     ("#cloud-config-archive", ARCHIVE),
     ("#cloud-config-jsonp", "text/cloud-config-jsonp"),
     ("#cloud-config", CLOUD_CONFIG),
@@ -32,9 +32,9 @@ const FORMS: [(&str, &str); 9] = [
     ("#!", SCRIPT),
 ];
 /// How a text is merged with those before it: lists are joined, and of two other values the earlier one stays.
-const JOIN: &str = "list(append)+dict(no_replace,recurse_list)+str()";
+const APPEND_MERGE_TYPE: &str = "list(append)+dict(no_replace,recurse_list)+str()";
 /// The keys whose lists are joined with fleetbox's own. Another value would be dropped.
-const LISTS: [&str; 5] = ["users", "bootcmd", "runcmd", "write_files", "packages"];
+const LIST_KEYS: [&str; 5] = ["users", "bootcmd", "runcmd", "write_files", "packages"];
 const PARTS_MAX: usize = 500;
 /// The most containers around a part.
 const NESTING_MAX: usize = 8;
@@ -53,10 +53,10 @@ pub(crate) struct UserPart {
 }
 
 impl UserPart {
-    pub(super) fn unread(text: &str) -> Self {
+    pub(super) fn unparsed(text: &str) -> Self {
         Self {
             content_type: PLAIN.into(),
-            merge: Some(JOIN.into()),
+            merge: Some(APPEND_MERGE_TYPE.into()),
             content: text.into(),
             ..Self::default()
         }
@@ -73,7 +73,7 @@ impl UserPart {
             ["merge_how", "merge_type"].iter().any(|key| self.config.contains_key(*key));
         self.is_opaque()
             || has_own_way
-            || !self.config.is_empty() && self.merge.as_deref() != Some(JOIN)
+            || !self.config.is_empty() && self.merge.as_deref() != Some(APPEND_MERGE_TYPE)
     }
 
     /// Whether it fetches or runs something in cloud-init's stage `init`.
@@ -95,32 +95,32 @@ pub(crate) fn unpacked(bytes: Vec<u8>) -> Result<Vec<u8>> {
     if content.len() > BYTES_MAX { Err(too_large()) } else { Ok(content) }
 }
 
-fn form(text: &str) -> Option<(&'static str, &'static str)> {
+fn detect_type(text: &str) -> Option<(&'static str, &'static str)> {
     let begins = |prefix: &str| {
         text.trim_start().get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix))
     };
-    FORMS.into_iter().find(|(prefix, _)| begins(prefix))
+    TYPES_BY_PREFIX.into_iter().find(|(prefix, _)| begins(prefix))
 }
 
 /// Reads texts within limits that they share.
 pub(super) struct PartReader {
     bytes_left: usize,
     /// What is left for all levels of containers together.
-    unpacked_left: usize,
+    unpacked_bytes_left: usize,
     values_left: usize,
-    count: usize,
+    part_count: usize,
     /// The type and the file name of each script.
     pub scripts: BTreeSet<(String, String)>,
 }
 
 impl PartReader {
     /// A reader for the room that files of this size leave.
-    pub(super) fn beside(file_bytes: usize) -> Self {
+    pub(super) fn new(file_bytes: usize) -> Self {
         Self {
             bytes_left: BYTES_MAX.saturating_sub(file_bytes),
-            unpacked_left: 4 * BYTES_MAX,
+            unpacked_bytes_left: 4 * BYTES_MAX,
             values_left: yaml::VALUES_MAX,
-            count: 0,
+            part_count: 0,
             scripts: BTreeSet::new(),
         }
     }
@@ -128,12 +128,12 @@ impl PartReader {
     pub(super) fn read(&mut self, text: &str) -> Result<Vec<UserPart>> {
         let text = text::unix(text);
         let message = MimeEntity::of(text.trim_start());
-        let is_mime = form(&text).is_none()
+        let is_mime = detect_type(&text).is_none()
             && message.header("content-type").or(message.header("mime-version")).is_some();
         let mut parts = if is_mime {
-            self.entity(&message, 0)?
+            self.read_mime_entity(&message, 0)?
         } else {
-            self.part(UserPart { merge: None, ..UserPart::unread(&text) }, 0)?
+            self.read_part(UserPart { merge: None, ..UserPart::unparsed(&text) }, 0)?
         };
         if parts.is_empty() {
             return Err(Error::refused(
@@ -143,13 +143,13 @@ impl PartReader {
         }
         // The further cloud-configs of a container are merged as on any cloud.
         if let Some(first) = parts.iter_mut().find(|part| !part.config.is_empty()) {
-            first.merge.get_or_insert(JOIN.into());
+            first.merge.get_or_insert(APPEND_MERGE_TYPE.into());
         }
         Ok(parts)
     }
 
     /// Reads the items of a container that is inside of `depth` others.
-    fn each<T>(
+    fn read_children<T>(
         &mut self,
         items: &[T],
         depth: usize,
@@ -170,25 +170,30 @@ impl PartReader {
         Ok(parts)
     }
 
-    fn entity(&mut self, entity: &MimeEntity<'_>, depth: usize) -> Result<Vec<UserPart>> {
+    fn read_mime_entity(&mut self, entity: &MimeEntity<'_>, depth: usize) -> Result<Vec<UserPart>> {
         let content_type = entity.content_type();
         if content_type.starts_with("multipart/") {
-            return self.each(&entity.parts()?, depth, Self::entity);
+            return self.read_children(&entity.parts()?, depth, Self::read_mime_entity);
         }
         let merge =
             entity.header("merge-type").or(entity.header("x-merge-type")).map(str::to_owned);
         let (filename, content) = (entity.filename().map(str::to_owned), entity.content()?);
-        self.part(UserPart { content_type, filename, merge, content, config: Map::new() }, depth)
+        self.read_part(
+            UserPart { content_type, filename, merge, content, config: Map::new() },
+            depth,
+        )
     }
 
     /// Reads an entry of an archive.
-    fn entry(&mut self, entry: &Value, depth: usize) -> Result<Vec<UserPart>> {
+    fn read_archive_entry(&mut self, entry: &Value, depth: usize) -> Result<Vec<UserPart>> {
         let (content, guessed) = match (
             entry.as_str().or(entry["content"].as_str()),
-            entry["content"][yaml::BINARY].as_str(),
+            entry["content"][yaml::BINARY_KEY].as_str(),
         ) {
-            (Some(text), _) => (text.into(), form(text).map_or(CLOUD_CONFIG, |(_, kind)| kind)),
-            (_, Some(binary)) => (mime::base64(binary)?, PLAIN),
+            (Some(text), _) => {
+                (text.into(), detect_type(text).map_or(CLOUD_CONFIG, |(_, kind)| kind))
+            }
+            (_, Some(binary)) => (mime::decode_base64(binary)?, PLAIN),
             _ => {
                 return Err(Error::refused(
                     "its content is missing or is not text",
@@ -199,12 +204,15 @@ impl PartReader {
         let field = |name| entry[name].as_str().map(str::to_owned);
         let content_type = field("type").unwrap_or(guessed.into()).to_ascii_lowercase();
         let (filename, merge) = (field("filename"), field("Merge-Type").or(field("X-Merge-Type")));
-        self.part(UserPart { content_type, filename, merge, content, config: Map::new() }, depth)
+        self.read_part(
+            UserPart { content_type, filename, merge, content, config: Map::new() },
+            depth,
+        )
     }
 
-    fn part(&mut self, mut part: UserPart, depth: usize) -> Result<Vec<UserPart>> {
-        self.count += 1;
-        if self.count > PARTS_MAX {
+    fn read_part(&mut self, mut part: UserPart, depth: usize) -> Result<Vec<UserPart>> {
+        self.part_count += 1;
+        if self.part_count > PARTS_MAX {
             let message = format!("the user data is too large: the limit is {PARTS_MAX} parts");
             return Err(Error::refused(message, "merge some of the parts"));
         }
@@ -216,8 +224,8 @@ impl PartReader {
         if ["gzip", "gunzip", "compress"].iter().any(|word| packing.starts_with(word)) {
             (part.content, part.content_type) = (unpacked(part.content)?, PLAIN.into());
         }
-        self.unpacked_left =
-            self.unpacked_left.checked_sub(part.content.len()).ok_or_else(too_large)?;
+        self.unpacked_bytes_left =
+            self.unpacked_bytes_left.checked_sub(part.content.len()).ok_or_else(too_large)?;
         // A part that is no text may be for a part handler. Otherwise the guest warns of it.
         if let (true, Ok(text)) =
             (part.content_type.starts_with("text/"), str::from_utf8(&part.content))
@@ -226,31 +234,33 @@ impl PartReader {
             if text.trim().is_empty() {
                 return Ok(Vec::new());
             }
-            settle_form(&mut part, &text)?;
+            normalize_type_and_prefix(&mut part, &text)?;
             match &*part.content_type {
-                ARCHIVE => return self.archive(&text, depth),
-                CLOUD_CONFIG => part.config = self.config(&text)?,
+                ARCHIVE => return self.read_archive(&text, depth),
+                CLOUD_CONFIG => part.config = self.read_cloud_config(&text)?,
                 TEMPLATE if text.to_ascii_lowercase().contains("#cloud-config") => {
-                    part.config = keys(&text);
+                    part.config = scan_top_level_keys(&text);
                 }
                 _ => {}
             }
         }
-        self.admit(&part).map(|()| vec![part])
+        self.reserve_in_seed(&part).map(|()| vec![part])
     }
 
-    fn archive(&mut self, text: &str, depth: usize) -> Result<Vec<UserPart>> {
+    fn read_archive(&mut self, text: &str, depth: usize) -> Result<Vec<UserPart>> {
         match yaml::read(text, &mut self.values_left) {
-            Ok(Value::Array(entries)) => self.each(&entries, depth, Self::entry),
+            Ok(Value::Array(entries)) => {
+                self.read_children(&entries, depth, Self::read_archive_entry)
+            }
             Ok(_) => Err(Error::refused(
                 "the archive is not a list",
                 "begin each part with `- content:`",
             )),
-            Err(Unread::Refused(e) | Unread::Lax(e)) => Err(e),
+            Err(UserDataYamlError::Refused(e) | UserDataYamlError::Indentation(e)) => Err(e),
         }
     }
 
-    fn config(&mut self, text: &str) -> Result<Map<String, Value>> {
+    fn read_cloud_config(&mut self, text: &str) -> Result<Map<String, Value>> {
         let config = match yaml::read(text, &mut self.values_left) {
             Ok(Value::Object(config)) => config,
             // It has only comments. cloud-init warns about that, but nothing is lost.
@@ -261,8 +271,8 @@ impl PartReader {
                     "write lines such as `packages: [nginx]`",
                 ));
             }
-            Err(Unread::Lax(_)) => return Ok(keys(text)),
-            Err(Unread::Refused(e)) => return Err(e),
+            Err(UserDataYamlError::Indentation(_)) => return Ok(scan_top_level_keys(text)),
+            Err(UserDataYamlError::Refused(e)) => return Err(e),
         };
         let refused = |key: &str, problem: &str, hint: &str| {
             let line = text.lines().position(|line| line.starts_with(key));
@@ -272,7 +282,7 @@ impl PartReader {
         let is_odd = |key: &&str| {
             config.get(*key).is_some_and(|value| !value.is_array() && !value.is_null())
         };
-        if let Some(key) = LISTS.into_iter().find(is_odd) {
+        if let Some(key) = LIST_KEYS.into_iter().find(is_odd) {
             return refused(key, "is not a list", "begin each entry with `- `");
         }
         let ends = |state: &Value| {
@@ -289,7 +299,7 @@ impl PartReader {
     }
 
     /// Refuses a part that cannot be written into the seed, or that would replace another one's file.
-    fn admit(&mut self, part: &UserPart) -> Result<()> {
+    fn reserve_in_seed(&mut self, part: &UserPart) -> Result<()> {
         let mut bytes = part.content.len();
         for header in part.filename.iter().chain(&part.merge).chain([&part.content_type]) {
             if header.len() > HEADER_BYTES_MAX
@@ -317,9 +327,9 @@ impl PartReader {
 }
 
 /// Gives the part its type, and the beginning that the kernel and cloud-init's handlers expect.
-fn settle_form(part: &mut UserPart, text: &str) -> Result<()> {
+fn normalize_type_and_prefix(part: &mut UserPart, text: &str) -> Result<()> {
     let is_untyped = [PLAIN, "text/x-not-multipart"].contains(&&*part.content_type);
-    let Some((prefix, kind)) = form(text) else {
+    let Some((prefix, kind)) = detect_type(text) else {
         if is_untyped {
             return Err(Error::refused(
                 "the first line does not identify a cloud-config, a script or any other form of user data",
@@ -342,7 +352,7 @@ fn settle_form(part: &mut UserPart, text: &str) -> Result<()> {
 }
 
 /// The top-level keys of a cloud-config that only the guest can read.
-fn keys(text: &str) -> Map<String, Value> {
+fn scan_top_level_keys(text: &str) -> Map<String, Value> {
     let is_key = |key: &&str| {
         !key.is_empty() && key.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-".contains(&b))
     };

@@ -14,13 +14,13 @@ const DEPTH_MAX: usize = 64;
 pub(super) const VALUES_MAX: usize = 100_000;
 const VALUE_BYTES: usize = 64;
 /// The key below which the text of a value with this tag is.
-pub(super) const BINARY: &str = "!!binary";
+pub(super) const BINARY_KEY: &str = "!!binary";
 
 /// Why a text has no value.
-pub(super) enum Unread {
+pub(super) enum UserDataYamlError {
     Refused(Error),
     /// YAML 1.2 forbids the indentation of a line in brackets or quotes, which `PyYAML` does not look at.
-    Lax(Error),
+    Indentation(Error),
 }
 
 /// A value, how many it counts for, and the levels below it.
@@ -40,7 +40,7 @@ struct YamlReader<'a> {
 }
 
 /// Reads one document, which takes its share of `values_left`.
-pub(super) fn read(text: &str, values_left: &mut usize) -> Result<Value, Unread> {
+pub(super) fn read(text: &str, values_left: &mut usize) -> Result<Value, UserDataYamlError> {
     let is_odd = |c: char| c.is_control() && !"\t\r\u{85}".contains(c);
     if let Some(at) = text.lines().position(|line| line.contains(is_odd)) {
         return Err(invalid(at + 1, "it contains a control character", "remove it"));
@@ -50,16 +50,16 @@ pub(super) fn read(text: &str, values_left: &mut usize) -> Result<Value, Unread>
         YamlReader { parser, anchors: HashMap::new(), scalars: Vec::new(), values_left };
     let mut document = None;
     loop {
-        match reader.next()? {
+        match reader.next_event()? {
             (Event::StreamEnd, _) => break,
             (Event::DocumentStart, at) if document.is_some() => {
                 return Err(invalid(at.line(), "a second document begins", "remove the `---`"));
             }
             (Event::StreamStart | Event::DocumentStart | Event::DocumentEnd, _) => {}
-            first => document = Some(reader.node(first, 0)?.value),
+            first => document = Some(reader.read_node(first, 0)?.value),
         }
     }
-    match stray_tab(text, &reader.scalars) {
+    match find_stray_tab(text, &reader.scalars) {
         Some(line) => Err(invalid(
             line,
             "cloud-init does not accept tabs outside quotes",
@@ -69,44 +69,50 @@ pub(super) fn read(text: &str, values_left: &mut usize) -> Result<Value, Unread>
     }
 }
 
-fn error(line: usize, why: &str, hint: &str) -> Error {
+fn syntax_error(line: usize, why: &str, hint: &str) -> Error {
     Error::refused(format!("line {line} is not valid YAML"), hint).because(why)
 }
 
-fn invalid(line: usize, why: &str, hint: &str) -> Unread {
-    Unread::Refused(error(line, why, hint))
+fn invalid(line: usize, why: &str, hint: &str) -> UserDataYamlError {
+    UserDataYamlError::Refused(syntax_error(line, why, hint))
 }
 
-fn too_deep(at: Marker) -> Unread {
+fn too_deep(at: Marker) -> UserDataYamlError {
     let message =
         format!("line {} is nested too deeply: the limit is {DEPTH_MAX} levels", at.line());
-    Unread::Refused(Error::refused(message, "put such data into a file"))
+    UserDataYamlError::Refused(Error::refused(message, "put such data into a file"))
 }
 
 impl YamlReader<'_> {
-    fn next(&mut self) -> Result<(Event, Marker), Unread> {
+    fn next_event(&mut self) -> Result<(Event, Marker), UserDataYamlError> {
         self.parser.next_token().map_err(|e: ScanError| {
             let hint = "run `cloud-init schema --config-file FILE` for details";
-            let error = error(e.marker().line(), e.info(), hint);
+            let error = syntax_error(e.marker().line(), e.info(), hint);
             match e.info() {
                 "recursion limit exceeded" => too_deep(*e.marker()),
-                why if why.starts_with("invalid indentation") => Unread::Lax(error),
-                "tab cannot be used as indentation" => Unread::Lax(error),
-                _ => Unread::Refused(error),
+                why if why.starts_with("invalid indentation") => {
+                    UserDataYamlError::Indentation(error)
+                }
+                "tab cannot be used as indentation" => UserDataYamlError::Indentation(error),
+                _ => UserDataYamlError::Refused(error),
             }
         })
     }
 
-    fn spend(&mut self, values: usize, at: Marker) -> Result<(), Unread> {
+    fn spend(&mut self, values: usize, at: Marker) -> Result<(), UserDataYamlError> {
         *self.values_left = self.values_left.checked_sub(values).ok_or_else(|| {
             let line = at.line();
             let message = format!("the YAML is too large at line {line}: the limit is {VALUES_MAX} values, with aliases expanded");
-            Unread::Refused(Error::refused(message, "use fewer nested aliases"))
+            UserDataYamlError::Refused(Error::refused(message, "use fewer nested aliases"))
         })?;
         Ok(())
     }
 
-    fn node(&mut self, (event, at): (Event, Marker), depth: usize) -> Result<YamlNode, Unread> {
+    fn read_node(
+        &mut self,
+        (event, at): (Event, Marker),
+        depth: usize,
+    ) -> Result<YamlNode, UserDataYamlError> {
         if depth > DEPTH_MAX {
             return Err(too_deep(at));
         }
@@ -116,14 +122,14 @@ impl YamlReader<'_> {
                 let weight = 1 + text.len() / VALUE_BYTES;
                 self.spend(weight, at)?;
                 let value = match tag {
-                    Some(tag) if tag.suffix == "binary" => json!({ BINARY: text }),
-                    None if style == TScalarStyle::Plain => plain(text),
+                    Some(tag) if tag.suffix == "binary" => json!({ BINARY_KEY: text }),
+                    None if style == TScalarStyle::Plain => plain_scalar_value(text),
                     _ => text.into(),
                 };
                 (YamlNode { value, weight, height: 0 }, anchor)
             }
-            Event::SequenceStart(anchor, _) => (self.collection(at, depth, false)?, anchor),
-            Event::MappingStart(anchor, _) => (self.collection(at, depth, true)?, anchor),
+            Event::SequenceStart(anchor, _) => (self.read_collection(at, depth, false)?, anchor),
+            Event::MappingStart(anchor, _) => (self.read_collection(at, depth, true)?, anchor),
             Event::Alias(anchor) if self.anchors.contains_key(&anchor) => {
                 let YamlNode { weight, height, .. } = self.anchors[&anchor];
                 self.spend(weight, at)?;
@@ -141,26 +147,34 @@ impl YamlReader<'_> {
         Ok(node)
     }
 
-    fn collection(&mut self, at: Marker, depth: usize, is_map: bool) -> Result<YamlNode, Unread> {
+    fn read_collection(
+        &mut self,
+        at: Marker,
+        depth: usize,
+        is_map: bool,
+    ) -> Result<YamlNode, UserDataYamlError> {
         self.spend(1, at)?;
         let (mut items, mut weight, mut height) = (Vec::new(), 1, 0);
         loop {
-            let (event, at) = self.next()?;
+            let (event, at) = self.next_event()?;
             if matches!(event, Event::SequenceEnd | Event::MappingEnd) {
                 break;
             }
-            let item = self.node((event, at), depth + 1)?;
+            let item = self.read_node((event, at), depth + 1)?;
             (weight, height) = (weight + item.weight, height.max(item.height + 1));
             items.push((item.value, at.line()));
         }
-        let value =
-            if is_map { map(items)? } else { items.into_iter().map(|(item, _)| item).collect() };
+        let value = if is_map {
+            build_map(items)?
+        } else {
+            items.into_iter().map(|(item, _)| item).collect()
+        };
         Ok(YamlNode { value, weight, height })
     }
 }
 
 /// The value of a scalar without quotes, in YAML 1.1.
-fn plain(text: String) -> Value {
+fn plain_scalar_value(text: String) -> Value {
     match &*text.to_ascii_lowercase() {
         "" | "~" | "null" => Value::Null,
         "true" | "yes" | "on" => true.into(),
@@ -170,7 +184,7 @@ fn plain(text: String) -> Value {
 }
 
 /// The map of keys and values in turn, each with its line.
-fn map(items: Vec<(Value, usize)>) -> Result<Value, Unread> {
+fn build_map(items: Vec<(Value, usize)>) -> Result<Value, UserDataYamlError> {
     let (mut map, mut merged, mut items) = (Map::new(), Vec::new(), items.into_iter());
     while let Some(((key, line), (value, _))) = items.next().zip(items.next()) {
         let key = match key {
@@ -203,7 +217,7 @@ fn map(items: Vec<(Value, usize)>) -> Result<Value, Unread> {
 }
 
 /// The line of a tab that is in no quotes, block or comment. `PyYAML` refuses it, although YAML allows it.
-fn stray_tab(text: &str, scalars: &[(Marker, TScalarStyle)]) -> Option<usize> {
+fn find_stray_tab(text: &str, scalars: &[(Marker, TScalarStyle)]) -> Option<usize> {
     let mut scalars = scalars.iter().peekable();
     let (mut quote, mut block_column) = (None, None);
     for (number, line) in (1..).zip(text.lines()) {

@@ -8,7 +8,9 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use tokio::sync::watch;
 
-use super::special::{has_reachable, is_never, is_private, is_public, may_be_told, plain};
+use super::special::{
+    effective_address, has_reachable_address, is_always_blocked, is_private, is_public, may_be_told,
+};
 use crate::base::error::{Error, Result};
 use crate::model::address;
 use crate::model::egress::Egress;
@@ -44,14 +46,14 @@ pub(crate) enum CheckedEgress {
 /// A destination outside: a name, all names below one, or a network; at one port or at all ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Destination {
-    place: DestinationPlace,
+    host: DestinationHost,
     port: Option<u16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum DestinationPlace {
+enum DestinationHost {
     Name(String),
-    Below(String),
+    SubdomainsOf(String),
     Network(IpNet),
 }
 
@@ -78,9 +80,10 @@ impl RuleSet {
     /// The names that the member's policy allows at that port.
     pub(crate) fn names_for(&self, member: Ipv4Addr, port: u16) -> Vec<String> {
         match self.members.get(&member).map(|reach| &reach.egress) {
-            Some(CheckedEgress::Only(allowed)) => {
-                allowed.iter().filter_map(|destination| destination.name_at(port)).collect()
-            }
+            Some(CheckedEgress::Only(allowed)) => allowed
+                .iter()
+                .filter_map(|destination| destination.exact_name_for_port(port))
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -92,12 +95,12 @@ impl RuleSet {
 
 impl Reach {
     fn allow(&self, to: SocketAddr, names: &BTreeSet<String>) -> bool {
-        let to = SocketAddr::new(plain(to.ip()), to.port());
+        let to = SocketAddr::new(effective_address(to.ip()), to.port());
         if address::is_gateway(to.ip()) {
             if !self.host_ports.contains(&to.port()) {
                 return false;
             }
-        } else if is_never(to.ip()) || address::is_ours(to.ip()) {
+        } else if is_always_blocked(to.ip()) || address::is_ours(to.ip()) {
             // Members reach one another without the gateway.
             return false;
         }
@@ -116,7 +119,7 @@ impl Reach {
             CheckedEgress::Allow => true,
             CheckedEgress::Deny => false,
             CheckedEgress::Only(allowed) => {
-                allowed.iter().any(|destination| destination.has_name(name))
+                allowed.iter().any(|destination| destination.includes_name(name))
             }
         }
     }
@@ -129,7 +132,8 @@ impl Reach {
     /// Whether the name may resolve to the address. A public name may not resolve to a private address unless that
     /// address is listed itself: otherwise the name's owner could let guests into the networks around the host.
     pub(crate) fn may_lead(&self, name: &str, to: IpAddr) -> bool {
-        let listed = |allowed: &[Destination]| allowed.iter().any(|place| place.has_address(to));
+        let listed =
+            |allowed: &[Destination]| allowed.iter().any(|place| place.includes_address(to));
         may_be_told(to)
             && match &self.egress {
                 CheckedEgress::Allow => true,
@@ -171,35 +175,35 @@ impl TryFrom<&Egress> for CheckedEgress {
 
 impl Destination {
     fn includes(&self, to: SocketAddr, names: &BTreeSet<String>) -> bool {
-        self.is_at(to.port())
-            && (self.has_address(to.ip()) || names.iter().any(|name| self.has_name(name)))
+        self.includes_port(to.port())
+            && (self.includes_address(to.ip()) || names.iter().any(|name| self.includes_name(name)))
     }
 
-    fn is_at(&self, port: u16) -> bool {
+    fn includes_port(&self, port: u16) -> bool {
         self.port.is_none_or(|own| own == port)
     }
 
-    fn has_address(&self, address: IpAddr) -> bool {
-        match &self.place {
-            DestinationPlace::Network(network) => network.contains(&plain(address)),
-            DestinationPlace::Name(_) | DestinationPlace::Below(_) => false,
+    fn includes_address(&self, address: IpAddr) -> bool {
+        match &self.host {
+            DestinationHost::Network(network) => network.contains(&effective_address(address)),
+            DestinationHost::Name(_) | DestinationHost::SubdomainsOf(_) => false,
         }
     }
 
-    fn has_name(&self, name: &str) -> bool {
-        match &self.place {
-            DestinationPlace::Name(own) => own == name,
-            DestinationPlace::Below(parent) => {
+    fn includes_name(&self, name: &str) -> bool {
+        match &self.host {
+            DestinationHost::Name(own) => own == name,
+            DestinationHost::SubdomainsOf(parent) => {
                 name.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.'))
             }
-            DestinationPlace::Network(_) => false,
+            DestinationHost::Network(_) => false,
         }
     }
 
     /// The destination's name, if it is a single name and includes that port.
-    fn name_at(&self, port: u16) -> Option<String> {
-        match &self.place {
-            DestinationPlace::Name(name) if self.is_at(port) => Some(name.clone()),
+    fn exact_name_for_port(&self, port: u16) -> Option<String> {
+        match &self.host {
+            DestinationHost::Name(name) if self.includes_port(port) => Some(name.clone()),
             _ => None,
         }
     }
@@ -235,10 +239,10 @@ impl FromStr for Destination {
             if network.trunc() != network {
                 return Err(refused("the address has bits outside its prefix"));
             }
-            return at_network(text, network, port);
+            return network_destination(text, network, port);
         }
         if let Ok(address) = place.parse::<IpAddr>() {
-            return at_network(text, address.into(), port);
+            return network_destination(text, address.into(), port);
         }
         let lower = place.trim_end_matches('.').to_ascii_lowercase();
         let (name, below) = match lower.strip_prefix("*.") {
@@ -249,23 +253,23 @@ impl FromStr for Destination {
             return Err(refused("it is not a host name"));
         }
         let place = if below {
-            DestinationPlace::Below(name.to_owned())
+            DestinationHost::SubdomainsOf(name.to_owned())
         } else {
-            DestinationPlace::Name(name.to_owned())
+            DestinationHost::Name(name.to_owned())
         };
-        Ok(Self { place, port })
+        Ok(Self { host: place, port })
     }
 }
 
 /// A network as a destination. A network of which guests reach nothing is an error.
-fn at_network(text: &str, network: IpNet, port: Option<u16>) -> Result<Destination> {
-    if !has_reachable(&network) {
+fn network_destination(text: &str, network: IpNet, port: Option<u16>) -> Result<Destination> {
+    if !has_reachable_address(&network) {
         return Err(Error::refused(
             format!("\"{text}\" cannot be allowed: these addresses are always blocked for guests"),
             "for a service on the host's loopback, set `host_port` and allow host.fleetbox.internal",
         ));
     }
-    Ok(Destination { place: DestinationPlace::Network(network), port })
+    Ok(Destination { host: DestinationHost::Network(network), port })
 }
 
 /// Whether the name is a host name (RFC 1123), also with the underscores of service names. A last label that is a number
@@ -288,173 +292,4 @@ pub(crate) fn is_host_name(name: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::error::ErrorKind;
-
-    const MEMBER: Ipv4Addr = Ipv4Addr::new(10, 213, 77, 10);
-
-    fn reach(egress: CheckedEgress) -> RuleSet {
-        let reach = Reach { egress, host_ports: vec![8080], lent_ports: None };
-        RuleSet { members: HashMap::from([(MEMBER, reach)]) }
-    }
-
-    fn only(allowed: &[&str]) -> RuleSet {
-        reach(CheckedEgress::Only(allowed.iter().map(|text| text.parse().unwrap()).collect()))
-    }
-
-    fn to(address: [u8; 4], port: u16) -> SocketAddr {
-        SocketAddr::new(address.into(), port)
-    }
-
-    fn names(names: &[&str]) -> BTreeSet<String> {
-        names.iter().map(|name| (*name).to_owned()).collect()
-    }
-
-    #[test]
-    fn networks_addresses_and_ports_are_matched() {
-        let rules = only(&["192.0.2.0/24:443", "198.51.100.7"]);
-        let none = names(&[]);
-        assert!(rules.allow(MEMBER, to([192, 0, 2, 9], 443), &none));
-        assert!(!rules.allow(MEMBER, to([192, 0, 2, 9], 80), &none));
-        assert!(!rules.allow(MEMBER, to([192, 0, 3, 9], 443), &none));
-        assert!(rules.allow(MEMBER, to([198, 51, 100, 7], 1), &none));
-        assert!(!rules.allow(MEMBER, to([198, 51, 100, 8], 1), &none));
-        assert!(only(&["0.0.0.0/0"]).allow(MEMBER, to([9, 9, 9, 9], 9), &none));
-        let six = only(&["2001:db8::/32", "[2001:db9::1]:443", "2001:db9::2"]);
-        for (address, allowed) in [
-            ("[2001:db8:1::9]:80", true),
-            ("[2001:db9::1]:443", true),
-            ("[2001:db9::1]:80", false),
-            ("[2001:db9::2]:80", true),
-            ("[2001:db9::3]:80", false),
-            ("[::ffff:9.9.9.9]:80", false),
-        ] {
-            assert_eq!(six.allow(MEMBER, address.parse().unwrap(), &none), allowed, "{address}");
-        }
-    }
-
-    #[test]
-    fn a_name_allows_the_addresses_it_led_to() {
-        let address = [192, 0, 2, 1];
-        let rules = only(&["deb.example.org:80", "*.pool.example.org", "host.fleetbox.internal"]);
-        assert!(!rules.allow(MEMBER, to(address, 80), &names(&[])));
-        let led = names(&["deb.example.org"]);
-        assert!(rules.allow(MEMBER, to(address, 80), &led));
-        assert!(!rules.allow(MEMBER, to(address, 443), &led));
-        assert_eq!(rules.names_for(MEMBER, 80), ["deb.example.org", "host.fleetbox.internal"]);
-        let reach = rules.of(MEMBER).unwrap();
-        assert!(reach.allow_name("a.pool.example.org"));
-        assert!(!reach.allow_name("pool.example.org"));
-        assert!(!reach.allow_name("evilpool.example.org"));
-    }
-
-    #[test]
-    fn who_is_no_member_reaches_nothing() {
-        let rules = reach(CheckedEgress::Allow);
-        let stranger = Ipv4Addr::new(10, 213, 77, 11);
-        assert!(rules.allow(MEMBER, to([9, 9, 9, 9], 9), &names(&[])));
-        assert!(!rules.allow(stranger, to([9, 9, 9, 9], 9), &names(&[])));
-        assert!(rules.of(stranger).is_none());
-        assert!(!RuleSet::default().allow(MEMBER, to([9, 9, 9, 9], 9), &names(&[])));
-    }
-
-    #[test]
-    fn of_the_host_only_the_ports_that_were_asked_for_are_reached_and_only_if_the_policy_agrees() {
-        let host = |port| SocketAddr::new(address::GATEWAY.into(), port);
-        let known = names(&[address::HOST_NAME]);
-        for (rules, reached) in [
-            (reach(CheckedEgress::Allow), true),
-            (reach(CheckedEgress::Deny), false),
-            (only(&["host.fleetbox.internal"]), true),
-            (only(&["host.fleetbox.internal:8080"]), true),
-            (only(&["host.fleetbox.internal:22"]), false),
-            (only(&["0.0.0.0/0"]), true),
-            (only(&["example.org"]), false),
-        ] {
-            assert_eq!(rules.allow(MEMBER, host(8080), &known), reached, "{rules:?}");
-            assert!(!rules.allow(MEMBER, host(22), &known), "{rules:?}");
-        }
-    }
-
-    #[test]
-    fn no_policy_reaches_the_host_itself_or_its_link() {
-        let edges = [
-            [0, 0, 0, 0],
-            [0, 1, 2, 3],
-            [127, 0, 0, 1],
-            [127, 255, 255, 254],
-            [169, 254, 169, 254],
-            [198, 19, 7, 11],
-            [224, 0, 0, 1],
-            [239, 255, 255, 255],
-            [240, 0, 0, 1],
-            [255, 255, 255, 255],
-            [168, 63, 129, 16],
-            [100, 100, 100, 200],
-            [192, 0, 0, 192],
-            // Another member, which the gateway does not reach.
-            [10, 213, 77, 11],
-        ];
-        for rules in [reach(CheckedEgress::Allow), only(&["0.0.0.0/0", "rebound.example.org"])] {
-            for address in edges {
-                let led = names(&["rebound.example.org"]);
-                assert!(!rules.allow(MEMBER, to(address, 80), &led), "{address:?}");
-            }
-            for other in
-                [[10, 0, 0, 1], [172, 17, 0, 1], [192, 168, 1, 1], [100, 64, 0, 1], [198, 18, 0, 1]]
-            {
-                assert!(rules.allow(MEMBER, to(other, 80), &names(&[])), "{other:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn a_name_of_the_world_leads_to_no_private_address_unless_that_is_listed() {
-        let rules = only(&["app.example.org", "db.corp", "printer", "10.7.0.0/16"]);
-        let reach = rules.of(MEMBER).unwrap();
-        for (name, address, may) in [
-            ("app.example.org", [203, 0, 113, 5], true),
-            ("app.example.org", [192, 168, 1, 1], false),
-            ("app.example.org", [172, 31, 0, 1], false),
-            ("app.example.org", [100, 127, 0, 1], false),
-            ("app.example.org", [10, 7, 1, 1], true),
-            ("app.example.org", [127, 0, 0, 1], false),
-            ("app.example.org", [10, 213, 77, 1], false),
-            ("db.corp", [10, 8, 0, 1], true),
-            ("printer", [192, 168, 1, 9], true),
-            ("printer", [169, 254, 1, 9], false),
-        ] {
-            assert_eq!(reach.may_lead(name, address.into()), may, "{name} {address:?}");
-        }
-    }
-
-    #[test]
-    fn what_is_no_destination_is_refused_with_the_forms_there_are() {
-        for text in [
-            "",
-            "*",
-            "a b",
-            "http://x.org",
-            "10.0.0.0/33",
-            "10.0.0.1/8",
-            "example.org:0",
-            "example.org:x",
-            "::1",
-            "[::1]:80",
-            "[2001:db8::1",
-            "2001:db8::1/32",
-            "fe80::/64",
-            "1.2.3",
-            "-x.org",
-            "*.*.org",
-            "256.1.1.1",
-            "127.0.0.1:80",
-            "169.254.169.254",
-            "224.0.0.0/8",
-        ] {
-            let error = text.parse::<Destination>().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{text}");
-        }
-    }
-}
+mod tests;

@@ -334,9 +334,9 @@ impl VmSpec {
 
     /// Refuses values that no host supports, before any work.
     pub(crate) fn check(&self) -> Result<()> {
-        within("cpus", self.cpus, 1, CPUS_MAX)?;
-        within("memory_mib", self.memory_mib, MEMORY_MIB_MIN, MEMORY_MIB_MAX)?;
-        within("disk_gib", self.disk_gib, 1, DISK_GIB_MAX)?;
+        check_range("cpus", self.cpus, 1, CPUS_MAX)?;
+        check_range("memory_mib", self.memory_mib, MEMORY_MIB_MIN, MEMORY_MIB_MAX)?;
+        check_range("disk_gib", self.disk_gib, 1, DISK_GIB_MAX)?;
         if self.image.trim().is_empty() {
             return Err(Error::refused(
                 "the image name is empty",
@@ -401,7 +401,7 @@ pub(crate) fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-fn within(what: &str, value: u32, min: u32, max: u32) -> Result<()> {
+fn check_range(what: &str, value: u32, min: u32, max: u32) -> Result<()> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
@@ -417,66 +417,4 @@ pub fn label_of(service: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_host_name_labels() {
-        for good in ["a", "web", "node-1", "0", &"x".repeat(63)] {
-            assert_eq!(Name::new(good).unwrap().as_str(), good);
-        }
-        for bad in [
-            "",
-            "-a",
-            "a-",
-            "a/b",
-            "..",
-            ".",
-            "a.b",
-            "Web",
-            "a b",
-            "a\u{1b}[2J",
-            "a\0b",
-            "ä",
-            &"x".repeat(64),
-        ] {
-            let error = Name::new(bad).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::InvalidName, "{bad:?}");
-            assert!(!error.report().contains('\u{1b}'), "{bad:?} reaches the terminal");
-        }
-    }
-
-    #[test]
-    fn the_cluster_is_the_name_without_its_number() {
-        for (vm, cluster) in [
-            ("web", "web"),
-            ("web-1", "web"),
-            ("a-b-22", "a-b"),
-            ("a-1b", "a-1b"),
-            ("1", "1"),
-            ("a--1", "a--1"),
-        ] {
-            assert_eq!(Name::new(vm).unwrap().likely_cluster().as_str(), cluster);
-        }
-    }
-
-    #[test]
-    fn absurd_sizes_are_refused_with_the_range() {
-        let default = VmSpec::default();
-        default.check().unwrap();
-        for bad in [
-            VmSpec { cpus: 0, ..default.clone() },
-            VmSpec { cpus: 100_000, ..default.clone() },
-            VmSpec { memory_mib: 0, ..default.clone() },
-            VmSpec { memory_mib: u32::MAX, ..default.clone() },
-            VmSpec { disk_gib: 0, ..default.clone() },
-            VmSpec { disk_gib: u32::MAX, ..default.clone() },
-            VmSpec { image: "  ".to_owned(), ..default.clone() },
-            VmSpec { host_ports: vec![80, 0], ..default.clone() },
-        ] {
-            let error = bad.check().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::InvalidSpec);
-            assert!(error.hint_text().is_some());
-        }
-    }
-}
+mod tests;
