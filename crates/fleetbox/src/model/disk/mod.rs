@@ -1,5 +1,11 @@
-//! Owns [`Disk`], a disk that a VM has besides its root disk, and its forms in records and plans. It must not look at
-//! the host's files: every check here is pure.
+//! Defines and validates the extra disks that a VM can have besides its root disk. Nothing here reads the host's files.
+//!
+//! A disk takes three forms on its way to a backend:
+//!
+//! 1. A [`Disk`] is what the user asks for, with the builder methods or in the syntax that `text` parses.
+//! 2. A [`PlacedDisk`] in the VM's record adds its size and its *slots*. A slot is room for one disk controller, and a
+//!    VM gets a fixed number of slots when it is created.
+//! 3. A [`DiskPlan`] in the boot plan adds the paths of its files.
 
 mod text;
 
@@ -12,11 +18,11 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::value;
 use crate::base::words::words;
 
-/// The name by which callers mean the disk with the root file system.
+/// The name by which callers refer to the root disk.
 pub(crate) const ROOT: &str = "root";
-/// The most slots that a VM has for disks. Each path to a disk takes one.
+/// The maximum number of disk slots per VM. A disk occupies one slot, or two with multipath.
 pub(crate) const SLOTS_MAX: usize = 16;
-/// The most bytes in the serial number of a virtio or NVMe disk.
+/// The maximum length of the serial number of a virtio or NVMe disk.
 const SERIAL_BYTES_MAX: usize = 20;
 const GIB: u64 = 1 << 30;
 
@@ -39,7 +45,7 @@ words! {
     pub fn as_str;
 }
 
-/// What a disk has on it at first.
+/// The initial content of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DiskSource {
@@ -48,7 +54,8 @@ pub(crate) enum DiskSource {
     },
     File(PathBuf),
     Image(String),
-    /// The description could not be read, for this reason. The start reports it.
+    /// The disk's description could not be parsed, for this reason. The constructors of [`Disk`] cannot fail, so the
+    /// error is carried along until the disk is validated.
     Invalid(String),
 }
 
@@ -113,7 +120,7 @@ impl Disk {
     pub fn blank(name: impl Into<String>, size: &str) -> Self {
         let source = match value::bytes(size, GIB) {
             Ok(bytes) => DiskSource::Blank { bytes },
-            Err(why) => DiskSource::Invalid(format!("has the size {size:?}, which is {why}")),
+            Err(reason) => DiskSource::Invalid(format!("has the size {size:?}, which is {reason}")),
         };
         Self::with_source(name.into(), source)
     }
@@ -195,18 +202,24 @@ impl Disk {
         }
     }
 
-    /// The number of its controllers.
+    /// Returns the number of controllers, and therefore slots, that the disk needs.
     pub(crate) fn controllers(&self) -> usize {
-        1 + usize::from(self.multipath)
+        if self.multipath { 2 } else { 1 }
     }
 
-    /// The first digit 3 marks a name that was assigned locally (SPC-4, "NAA designator format").
+    /// Returns the WWN that the user has set, or else one that is derived from the serial number.
     pub(crate) fn world_wide_name(&self) -> u64 {
-        let sum = || crate::base::digest::crc32(self.serial.as_bytes());
-        self.wwn.unwrap_or_else(|| 3 << 60 | u64::from(sum()))
+        // A first hexadecimal digit of 3 marks a locally assigned name (SPC-4, "NAA designator format").
+        const LOCALLY_ASSIGNED: u64 = 3 << 60;
+
+        if let Some(wwn) = self.wwn {
+            return wwn;
+        }
+        let checksum = crate::base::digest::crc32(self.serial.as_bytes());
+        LOCALLY_ASSIGNED | u64::from(checksum)
     }
 
-    /// The link to the disk that udev makes in a guest (systemd's `60-persistent-storage.rules`).
+    /// Returns the symbolic link that udev creates for the disk in a guest (systemd's `60-persistent-storage.rules`).
     pub(crate) fn guest_path(&self) -> String {
         match self.bus {
             Bus::Virtio => format!("/dev/disk/by-id/virtio-{}", self.serial),
@@ -215,22 +228,27 @@ impl Disk {
         }
     }
 
-    /// What keeps a VM with this disk from being saved, if anything does.
+    /// Describes this disk if it prevents a snapshot of its VM, and otherwise returns `None`.
     pub(crate) fn unsavable(&self) -> Option<&'static str> {
-        let nvme = (self.bus == Bus::Nvme).then_some("an NVMe disk");
-        nvme.or(self.shared.then_some("a shared disk"))
+        if self.bus == Bus::Nvme {
+            Some("an NVMe disk")
+        } else if self.shared {
+            Some("a shared disk")
+        } else {
+            None
+        }
     }
 
-    /// An error that says what is wrong with this disk.
+    /// Creates an error about this disk. `problem` continues the sentence after the disk's name.
     pub(crate) fn refused(&self, problem: &str, hint: &str) -> Error {
         Error::refused(format!("the disk \"{}\" {problem}", self.name.escape_debug()), hint)
     }
 
-    /// Refuses a size that this disk cannot have.
+    /// Checks that `bytes` is within the size limits, and is a whole number of this disk's logical blocks.
     pub(crate) fn check_size(&self, bytes: u64) -> Result<()> {
         let block_bytes = u64::from(self.logical_block_bytes);
-        if (1..=u64::from(DISK_GIB_MAX) * GIB).contains(&bytes) && bytes.is_multiple_of(block_bytes)
-        {
+        let max_bytes = u64::from(DISK_GIB_MAX) * GIB;
+        if (1..=max_bytes).contains(&bytes) && bytes.is_multiple_of(block_bytes) {
             return Ok(());
         }
         let hint = format!("use a nonzero multiple of {block_bytes} bytes, up to 64T");
@@ -242,24 +260,28 @@ impl Disk {
             return Err(self.refused(problem, text::HINT));
         }
         Name::new(&self.name)?;
-        let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
-        let blocks = (self.logical_block_bytes, self.physical_block_bytes);
+        let is_serial_byte = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
+        let has_valid_serial = (1..=SERIAL_BYTES_MAX).contains(&self.serial.len())
+            && self.serial.bytes().all(is_serial_byte);
+        let has_valid_block_sizes = matches!(
+            (self.logical_block_bytes, self.physical_block_bytes),
+            (512, 512 | 4096) | (4096, 4096)
+        );
+        let has_scsi_options = self.wwn.is_some() || self.rotational || self.multipath;
         let is_blank = matches!(self.source, DiskSource::Blank { .. });
+
         let (problem, hint) = if self.name == ROOT {
             ("has a name that is reserved for the root disk", "give it another name")
-        } else if !(1..=SERIAL_BYTES_MAX).contains(&self.serial.len())
-            || !self.serial.bytes().all(is_plain)
-        {
+        } else if !has_valid_serial {
             ("has an invalid serial number", "use 1 to 20 letters, digits, - and _")
         } else if self.serial.starts_with("fleetbox-") {
             (
                 "has a serial number that is reserved for fixtures",
                 "use a serial number that does not start with fleetbox-",
             )
-        } else if !matches!(blocks, (512, 512 | 4096) | (4096, 4096)) {
+        } else if !has_valid_block_sizes {
             ("has unsupported block sizes", "use 512/512, 512/4096 or 4096/4096")
-        } else if self.bus != Bus::Scsi && (self.wwn.is_some() || self.rotational || self.multipath)
-        {
+        } else if self.bus != Bus::Scsi && has_scsi_options {
             ("must be a SCSI disk to use rotational, wwn or multipath", "set bus=scsi")
         } else if self.wwn == Some(0) {
             ("has the WWN 0", "use a nonzero WWN, such as 0x5000c50015ea71ad")
@@ -281,18 +303,18 @@ impl Disk {
     }
 }
 
-/// Refuses disks that no VM can have together.
+/// Validates each of a VM's disks, and checks that their names, serial numbers and WWNs are unique.
 pub(crate) fn check(disks: &[Disk]) -> Result<()> {
-    for (place, disk) in disks.iter().enumerate() {
+    for (index, disk) in disks.iter().enumerate() {
         disk.check()?;
-        let is_twin = |other: &&Disk| {
+        let conflicts = |other: &&Disk| {
             other.name == disk.name
                 || other.serial == disk.serial
                 || other.world_wide_name() == disk.world_wide_name()
         };
-        if let Some(twin) = disks[..place].iter().find(is_twin) {
+        if let Some(earlier) = disks[..index].iter().find(conflicts) {
             let problem =
-                format!("has the same name, serial number or WWN as the disk \"{}\"", twin.name);
+                format!("has the same name, serial number or WWN as the disk \"{}\"", earlier.name);
             return Err(
                 disk.refused(&problem, "give each disk a unique name, serial number and WWN")
             );
@@ -310,7 +332,7 @@ pub(crate) struct PlacedDisk {
     pub size_bytes: u64,
     /// The slot of each controller. A detached disk has none.
     pub slots: Vec<u8>,
-    /// The number of layers below the disk's overlay. Each snapshot that it comes from adds one.
+    /// The number of layers below the disk's overlay. Each snapshot in the disk's history adds one.
     pub layers: u16,
 }
 
@@ -320,9 +342,11 @@ impl PlacedDisk {
     }
 }
 
-/// The slots for the disk's controllers, in a VM with `all` slots that has the `others` already.
-pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], all: u8) -> Result<Vec<u8>> {
-    let free = (0..all).filter(|slot| others.iter().all(|other| !other.slots.contains(slot)));
+/// Chooses a free slot for each of the disk's controllers, in a VM that has `slot_count` slots and already contains the
+/// `others`.
+pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], slot_count: u8) -> Result<Vec<u8>> {
+    let free =
+        (0..slot_count).filter(|slot| others.iter().all(|other| !other.slots.contains(slot)));
     let slots: Vec<u8> = free.take(disk.controllers()).collect();
     if slots.len() == disk.controllers() {
         return Ok(slots);
@@ -335,7 +359,7 @@ pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], all: u8) -> Result<
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskPlan {
     pub placed: PlacedDisk,
-    /// The file that gets the guest's writes: a qcow2 overlay, or the raw file of a shared disk.
+    /// The file that receives the guest's writes: a qcow2 overlay, or the raw file of a shared disk.
     pub file: PathBuf,
     /// The overlays below it, the lowest first.
     pub layers: Vec<PathBuf>,
@@ -343,6 +367,7 @@ pub(crate) struct DiskPlan {
     pub base: Option<PathBuf>,
 }
 
+/// The error for an operation that requires a durable disk.
 pub(crate) fn not_durable(disk: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("the VM has no durable disk {disk:?}"))
         .hint("create the VM with `durable`, or set that option on an extra disk")

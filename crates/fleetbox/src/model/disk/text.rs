@@ -1,4 +1,6 @@
-//! Owns reading the text form of a [`Disk`]. It must not judge the values.
+//! Parses the text form of a [`Disk`], such as `data:10G,bus=scsi`.
+//!
+//! Only the syntax is handled here. [`Disk::check`] validates the values.
 
 use std::str::FromStr;
 
@@ -16,17 +18,24 @@ impl From<&str> for Disk {
         let invalid = |problem| Self::with_source(name.to_owned(), DiskSource::Invalid(problem));
         let mut parts = rest.split(',');
         let source = parts.next().unwrap_or_default();
-        let disk = match source.split_once('=') {
+        let mut disk = match source.split_once('=') {
             Some(("file", path)) => Self::file(name, path),
             Some(("image", image)) => Self::image(name, image),
             _ if source.is_empty() => invalid("has no size".to_owned()),
             _ => Self::blank(name, source),
         };
-        let read = parts.try_fold(disk, |disk, part| with_option(disk, part).ok_or(part));
-        read.unwrap_or_else(|part| invalid(format!("has the invalid option {part:?}")))
+
+        for option in parts {
+            let Some(updated) = with_option(disk, option) else {
+                return invalid(format!("has the invalid option {option:?}"));
+            };
+            disk = updated;
+        }
+        disk
     }
 }
 
+/// Applies one option, or returns `None` if it is unknown or its value cannot be parsed.
 fn with_option(disk: Disk, option: &str) -> Option<Disk> {
     Some(match option.split_once('=').unwrap_or((option, "")) {
         ("bus", word) => disk.bus(Bus::of_word(word)?),
@@ -50,6 +59,7 @@ impl FromStr for Disk {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
         let disk = Self::from(text);
-        disk.check().map(|()| disk)
+        disk.check()?;
+        Ok(disk)
     }
 }

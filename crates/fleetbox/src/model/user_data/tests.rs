@@ -1,4 +1,5 @@
-//! Owns the tests of reading user data. `prepare/seed/additions/tests.rs` holds it against cloud-init itself.
+//! Tests the parsing of user data. `engine/prepare/seed/additions/tests.rs` compares the results with cloud-init
+//! itself.
 
 use std::io::Write;
 
