@@ -1,25 +1,29 @@
-//! Owns the arithmetic of addresses: which address, MAC and interface name the member with a given index has. It
-//! must not do any I/O. Every cluster has a network of its own, so all use the same plan.
+//! Computes the IP addresses, MAC addresses and interface names in a cluster. Nothing here does I/O.
+//!
+//! Each cluster has a private network, so all clusters can use the same addresses. The main network is 10.213.77.0/24:
+//! the gateway is .1, the host is .2, and the member with index `i` is `10 + i`. Extra networks are numbered from 1,
+//! and use the subnets that follow. Every IPv4 address has an IPv6 counterpart ([`in_ipv6`]).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::base::error::{Error, Result};
 
-/// This network avoids the ranges that homes, offices, Docker (172.17.0.0/16) and libvirt (192.168.122.0/24) use,
-/// because guests must reach those.
+/// The first three octets of the main network. It avoids the ranges that homes, offices, Docker (172.17.0.0/16) and
+/// libvirt (192.168.122.0/24) use, because guests must be able to reach those networks.
 const NETWORK: [u8; 3] = [10, 213, 77];
 pub(crate) const PREFIX_LENGTH: u8 = 24;
 /// The gateway and name server. Guests reach the outside through it.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(NETWORK[0], NETWORK[1], NETWORK[2], 1);
 /// The address from which the host connects to members.
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(NETWORK[0], NETWORK[1], NETWORK[2], 2);
-/// The highest number of a cluster's further networks. Network `n` has the subnet `n` after [`NETWORK`].
+/// The maximum number of extra networks in a cluster. Network `n` uses the `n`th subnet after [`NETWORK`].
 pub(crate) const EXTRA_NETWORKS_MAX: u8 = 15;
-/// In the number of a port, the number of its network comes from this bit on.
+/// The position of the network number within a [`port_number`].
 const PORT_NETWORK_SHIFT: u32 = 24;
-/// What stands for the address of a NIC that has none.
+/// The placeholder address of a NIC that has no IP address.
 pub(crate) const UNADDRESSED: Ipv4Addr = Ipv4Addr::BROADCAST;
-/// A unique local network (RFC 4193), whose 40 random bits were drawn once for all clusters.
+/// The IPv6 prefix of the main network. It is a unique local prefix (RFC 4193), whose 40 random bits were chosen once
+/// for all clusters.
 const NETWORK6: [u16; 4] = [0xfdc5, 0x2eca, 0x8db9, 0];
 pub(crate) const PREFIX_LENGTH6: u8 = 64;
 pub(crate) const GATEWAY6: Ipv6Addr = in_ipv6(GATEWAY);
@@ -32,18 +36,18 @@ pub(crate) const GATEWAY_MAC: Mac = [0x52, 0x54, 0x00, 0xfb, 0x00, 0x01];
 pub(crate) const HOST_MAC: Mac = [0x52, 0x54, 0x00, 0xfb, 0x00, 0x02];
 /// The prefix of [`GATEWAY_MAC`] and [`HOST_MAC`]. No guest may send from such an address.
 pub(crate) const HOST_MAC_PREFIX: [u8; 5] = [0x52, 0x54, 0x00, 0xfb, 0x00];
-/// The first bytes of the MAC addresses that name a member to the gateway.
+/// The first two bytes of every [`door`] address.
 pub(crate) const DOOR_PREFIX: [u8; 2] = [0x52, 0x56];
-/// The last byte of the first member's address.
+/// The last octet of the first member's address.
 const FIRST_MEMBER_OCTET: u8 = 10;
 /// The port of a guest's sshd.
 pub(crate) const SSH_PORT: u16 = 22;
-/// The most members of a cluster: the last byte of an address is 10 to 249.
+/// The maximum number of members in a cluster. Their addresses end in 10 to 249.
 pub(crate) const MEMBERS_MAX: usize = 240;
 /// The domain of the members' names.
 pub(crate) const DOMAIN: &str = "fleetbox.internal";
-/// The label after a member's name that gives its IPv6 address. The name alone has only an IPv4 address: most programs
-/// ask for IPv6 first, and many services do not listen there.
+/// The DNS label that selects a member's IPv6 address when it follows the member's name. The plain name resolves only
+/// to IPv4, because most programs try IPv6 first, and many services do not listen there.
 pub(crate) const IPV6: &str = "ip6";
 /// The name of the network that every member is on, which has the gateway.
 pub(crate) const MAIN_NETWORK: &str = "main";
@@ -52,24 +56,26 @@ pub(crate) const MTU: u32 = 1500;
 /// The host's name in guests.
 pub(crate) const HOST_NAME: &str = "host.fleetbox.internal";
 
-/// The IPv6 address of the member or host with that IPv4 address. It ends in the same digits: 10.213.77.10 belongs to
-/// `fdc5:2eca:8db9::10`, and 10.213.78.10 on the first further network to `fdc5:2eca:8db9:1::10`.
+/// Returns the IPv6 counterpart of a member's or the host's IPv4 address. Both end in the same digits: 10.213.77.10
+/// becomes `fdc5:2eca:8db9::10`, and 10.213.78.10 on the first extra network becomes `fdc5:2eca:8db9:1::10`.
 pub(crate) const fn in_ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let host = address.octets()[3] as u16;
+    // IPv6 addresses are written in hexadecimal, so each decimal digit gets four bits: 249 becomes 0x249.
     let digits = ((host / 100) << 8) | ((host / 10 % 10) << 4) | (host % 10);
     let [a, b, c, _] = NETWORK6;
     Ipv6Addr::new(a, b, c, network_of_address(address) as u16, 0, 0, 0, digits)
 }
 
-/// The number of the cluster's network that has this address; 0 for the first one and for other addresses.
+/// Returns the number of the network that contains `address`, or 0 if it is not in an extra network.
 const fn network_of_address(address: Ipv4Addr) -> u8 {
     let number = address.octets()[2].wrapping_sub(NETWORK[2]);
     if number <= EXTRA_NETWORKS_MAX { number } else { 0 }
 }
 
-/// The port with that count among all ports, on the network with that number.
-pub(crate) fn port_number(count: u32, network: u8) -> u32 {
-    (u32::from(network) << PORT_NETWORK_SHIFT) | count
+/// Identifies a port of a bridge or switch. The top byte is the network number, and the rest is `sequence`, which
+/// counts the ports of all networks.
+pub(crate) fn port_number(sequence: u32, network: u8) -> u32 {
+    (u32::from(network) << PORT_NETWORK_SHIFT) | sequence
 }
 
 /// The number of the network that the port is on.
@@ -77,14 +83,17 @@ pub(crate) fn network_of(port: u32) -> u8 {
     (port >> PORT_NETWORK_SHIFT) as u8
 }
 
-/// The MAC address by which frames of this member reach the gateway of a network of the kernel. The kernel writes it
-/// into frames to the gateway, which so knows the member at whose port a frame came in, whatever the guest wrote.
+/// Returns a member's *door*: a MAC address of the gateway that contains the member's IPv4 address.
+///
+/// On a kernel network, the frames of all members reach the gateway through one tap, and a guest can write any source
+/// address. The kernel therefore replaces the destination of each frame to the gateway with the door of the port where
+/// the frame entered. That tells the gateway which member really sent it.
 pub(crate) const fn door(member: Ipv4Addr) -> Mac {
     let [a, b, c, d] = member.octets();
     [DOOR_PREFIX[0], DOOR_PREFIX[1], a, b, c, d]
 }
 
-/// The member whose [`door`] this is.
+/// Returns the member that a [`door`] address identifies, or `None` for any other MAC address.
 pub(crate) fn behind_door(mac: Mac) -> Option<Ipv4Addr> {
     let [first, second, a, b, c, d] = mac;
     ([first, second] == DOOR_PREFIX).then(|| Ipv4Addr::new(a, b, c, d))
@@ -100,12 +109,12 @@ pub(crate) fn is_host_side(address: IpAddr) -> bool {
     is_gateway(address) || address == HOST || address == HOST6
 }
 
-/// The address from which the host connects to that address of a guest.
+/// Returns the source address that the host uses to connect to `guest`.
 pub(crate) fn host_for(guest: IpAddr) -> IpAddr {
     if guest.is_ipv4() { HOST.into() } else { HOST6.into() }
 }
 
-/// Reads a MAC address in its usual form, `52:54:00:0a:d5:0a`.
+/// Parses a MAC address in its usual form, `52:54:00:0a:d5:0a`.
 pub(crate) fn mac(text: &str) -> Option<Mac> {
     let mut mac = Mac::default();
     let mut bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16));
@@ -122,13 +131,13 @@ pub(crate) struct MemberAddress {
     pub mac: String,
 }
 
-/// The addresses of the member `index`. They are the same at every start.
+/// Assigns the addresses of the member with this index. They depend on nothing else, so they survive restarts.
 pub(crate) fn place(index: usize) -> Result<MemberAddress> {
-    let Some(host) = u8::try_from(index)
-        .ok()
-        .filter(|i| usize::from(*i) < MEMBERS_MAX)
-        .and_then(|i| i.checked_add(FIRST_MEMBER_OCTET))
-    else {
+    let last_octet = match u8::try_from(index) {
+        Ok(offset) if index < MEMBERS_MAX => offset.checked_add(FIRST_MEMBER_OCTET),
+        _ => None,
+    };
+    let Some(host) = last_octet else {
         return Err(Error::refused(
             format!("a cluster can have at most {MEMBERS_MAX} members"),
             "remove members, or use several clusters",
@@ -137,17 +146,18 @@ pub(crate) fn place(index: usize) -> Result<MemberAddress> {
     let [a, b, c] = NETWORK;
     Ok(MemberAddress {
         address: Ipv4Addr::new(a, b, c, host),
-        // 52:54:00 is the prefix QEMU's documentation gives to virtual machines.
+        // 52:54:00 is the prefix that QEMU's documentation uses for VMs.
         mac: format!("52:54:00:{a:02x}:{b:02x}:{host:02x}"),
     })
 }
 
-/// The addresses of a member's extra NIC: its place among them, from 1 on, and its network's number.
-pub(crate) fn extra_nic_addresses(member: Ipv4Addr, place: u8, network: u8) -> MemberAddress {
+/// Assigns the addresses of an extra NIC. `position` counts the member's extra NICs from 1, and makes the MAC address
+/// unique. `network` is the number of the NIC's network, and selects the subnet.
+pub(crate) fn extra_nic_addresses(member: Ipv4Addr, position: u8, network: u8) -> MemberAddress {
     let [a, b, c, host] = member.octets();
     MemberAddress {
         address: Ipv4Addr::new(a, b, c.wrapping_add(network), host),
-        mac: format!("52:54:{place:02x}:{a:02x}:{b:02x}:{host:02x}"),
+        mac: format!("52:54:{position:02x}:{a:02x}:{b:02x}:{host:02x}"),
     }
 }
 
@@ -161,21 +171,22 @@ pub(crate) fn tap_name(number: u32) -> String {
     format!("fbtap{number}")
 }
 
-/// The interfaces of a relay for the tap with this number: the separate bridge that the tap is moved to, the relay's
-/// own port on that bridge, and the relay's port on the cluster's bridge.
+/// Names the interfaces of a relay, which copies a tap's frames in userspace to apply link faults. In order, they are
+/// the separate bridge that the tap is moved to, the relay's port on that bridge, and its port on the cluster's bridge.
 pub(crate) fn relay_names(number: u32) -> [String; 3] {
     [format!("fbmid{number}"), format!("fbin{number}"), format!("fbout{number}")]
 }
 
-/// The subnet through which only the host reaches the members of one cluster. Unlike [`NETWORK`] it differs between
-/// clusters. It is taken from 198.18.0.0/15, which is reserved for tests of network devices (RFC 2544), so no real
-/// network uses it.
+/// A subnet through which the host, and only the host, can route to the members of one cluster.
+///
+/// Unlike [`NETWORK`], it differs between clusters. It is taken from 198.18.0.0/15, which is reserved for tests of
+/// network devices (RFC 2544), so no real network uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HostSubnet {
     number: u8,
 }
 
-/// All host subnets, beginning with number `first`.
+/// Yields all 256 host subnets, starting at number `first` and wrapping around.
 pub(crate) fn host_subnets(first: u8) -> impl Iterator<Item = HostSubnet> {
     (0..=u8::MAX).map(move |step| HostSubnet { number: first.wrapping_add(step) })
 }
@@ -194,7 +205,7 @@ impl HostSubnet {
         self.address_ending_in(1)
     }
 
-    /// The address in this subnet of the member that has the address `member` in the cluster.
+    /// Translates a member's address in the cluster to its address in this subnet.
     pub(crate) fn of(self, member: Ipv4Addr) -> Ipv4Addr {
         self.address_ending_in(member.octets()[3])
     }
@@ -206,13 +217,14 @@ impl HostSubnet {
 
     /// Whether that network and this subnet have any address in common.
     pub(crate) fn overlaps(self, network: Ipv4Addr, prefix_length: u8) -> bool {
-        let length = u32::from(prefix_length.min(PREFIX_LENGTH));
-        let mask = u32::MAX.checked_shl(32 - length).unwrap_or(0);
+        // Two networks overlap if they agree in all bits of the shorter prefix.
+        let shorter_prefix = u32::from(prefix_length.min(PREFIX_LENGTH));
+        let mask = u32::MAX.checked_shl(32 - shorter_prefix).unwrap_or(0);
         (network.to_bits() ^ self.network().to_bits()) & mask == 0
     }
 }
 
-/// Whether the address is in a subnet of the cluster's networks.
+/// Whether the address is inside the cluster, on its main network or an extra one.
 pub(crate) fn is_ours(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
@@ -229,7 +241,7 @@ pub(crate) fn cluster_subnet() -> [Ipv4Addr; 2] {
     [Ipv4Addr::new(a, b, c, 0), Ipv4Addr::new(a, b, c, u8::MAX)]
 }
 
-/// Only a published port may listen beyond the loopback.
+/// Rejects a listening address outside the host's loopback interface, unless the user has published the port.
 pub(crate) fn check_listen_address(listen: std::net::SocketAddr, published: bool) -> Result<()> {
     if published || listen.ip().is_loopback() {
         return Ok(());

@@ -1,7 +1,8 @@
-//! Plain data about the guest agent: the addresses of its control channel, whether a VM has it, and [`Via`].
+//! Defines the data about the guest agent: the addresses of its control channel, whether a VM has an agent, and
+//! [`Via`].
 //!
-//! The control channel is an extra NIC that leads straight to the holder. It is a network of its own for each VM, so
-//! all VMs use the same addresses on it, and a fork need not change them.
+//! The control channel is a hidden NIC that leads straight to the holder. Each VM has a separate network for it, so all
+//! VMs use the same addresses there, and a fork does not need to change them.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::str::FromStr;
@@ -14,7 +15,8 @@ use crate::base::words::{Worded, words};
 
 /// The MAC address of the control NIC, by which the agent finds it. Snapshots contain it, so it can never change.
 pub(crate) const MAC: &str = "52:54:00:fb:01:01";
-/// Where the agent listens. The address is that of a cluster's first member, because the switch serves only that subnet.
+/// Where the agent listens. This is the same IP address as a cluster's first member, because the switch serves only
+/// that subnet.
 pub(crate) const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 213, 77, 10), 1);
 
 words! {
@@ -39,11 +41,11 @@ words! {
 }
 
 impl Via {
-    /// The way that `FLEETBOX_VIA` chooses for callers that do not.
+    /// Reads the default from `FLEETBOX_VIA`, for callers that do not choose.
     pub(crate) fn from_env() -> Result<Self> {
-        let Some(word) = env::text(env::VIA)? else { return Ok(Self::default()) };
-        word.parse().map_err(|e: Error| {
-            let message = format!("{} cannot be \"{}\"", env::VIA, word.escape_debug());
+        let Some(value) = env::text(env::VIA)? else { return Ok(Self::default()) };
+        value.parse().map_err(|e: Error| {
+            let message = format!("{} cannot be \"{}\"", env::VIA, value.escape_debug());
             Error::new(ErrorKind::InvalidSetting, message).hint(e.hint_text().unwrap_or_default())
         })
     }
@@ -58,11 +60,12 @@ impl FromStr for Via {
     }
 }
 
-/// Whether a VM has a guest agent. Forks inherit this. A start whose boot cannot run the agent turns it off for good.
+/// Whether a VM has a guest agent. Forks inherit this state. If a boot cannot run the agent, the agent is turned off
+/// permanently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum AgentState {
-    /// The VM has no control NIC: the user has declined it, or an earlier release has created the VM.
+    /// The VM has no control NIC, because the user declined the agent or an earlier release created the VM.
     #[default]
     Absent,
     Running,
@@ -71,6 +74,7 @@ pub(crate) enum AgentState {
 }
 
 impl AgentState {
+    /// Whether the VM has a control NIC, even if no agent listens on it.
     pub(crate) fn has_nic(self) -> bool {
         self != Self::Absent
     }

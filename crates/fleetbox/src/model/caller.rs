@@ -1,20 +1,21 @@
-//! Owns the types that separate the caller's own paths from anything that an engine has answered.
+//! Defines wrapper types that keep the caller's own paths apart from anything that an engine has returned.
 //!
-//! A remote host is untrusted, and specs, records and image references all come back from it. If one of those could be opened
-//! as a local path, the host could make the caller upload any file.
+//! A remote host is untrusted, and specs, records and image references all come back from it. If such a value could be
+//! opened as a local path, the host could make the caller upload any file.
 
 use std::ops::Deref;
 
 use super::spec::VmSpec;
 
-/// A value that the calling program passed to the public API. Only the paths in such a value are uploaded to a remote host.
+/// A value that the calling program passed to the public API. Only the paths in such a value are uploaded to a remote
+/// host.
 ///
 /// It must never implement `Deserialize` or `DerefMut`, so that no reply can produce or change one.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FromCaller<T>(T);
 
 impl<T> FromCaller<T> {
-    /// Only for arguments of the public API.
+    /// Marks a value as the caller's own. Use this only for arguments of the public API.
     pub(crate) fn argument(value: T) -> Self {
         Self(value)
     }
@@ -31,7 +32,8 @@ impl<T> Deref for FromCaller<T> {
 /// The caller's options applied to a spec without an image. It contains nothing from a snapshot or a record.
 pub(crate) type CallerSpec = FromCaller<VmSpec>;
 
-/// An image reference that only the engine resolves. It is not a string, so it cannot be passed where a caller names a file.
+/// An image reference that only the engine resolves. It is not a string, so it cannot be passed where a caller names a
+/// file.
 #[derive(Debug, Clone)]
 pub(crate) struct EngineImage(String);
 

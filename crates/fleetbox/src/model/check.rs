@@ -1,4 +1,6 @@
-//! Owns what can be asked of a host, and the verdicts. It must not look at the host.
+//! Defines the results of `fleetbox doctor`'s host checks, and the host features that a test can require.
+//!
+//! The engine performs the checks. Nothing here inspects the host.
 
 use std::str::FromStr;
 
@@ -40,7 +42,7 @@ words! {
 #[non_exhaustive]
 pub struct Check {
     /// The name of the check, in a word or two.
-    // By a plain `&str` serde would borrow from its input.
+    // serde borrows from its input for any field that is spelled `&str`. The full path prevents that.
     #[serde(deserialize_with = "deserialize_name")]
     #[expect(unused_qualifications, reason = "serde would borrow a plain `&str` from its input")]
     pub name: &'static std::primitive::str,
@@ -53,23 +55,36 @@ pub struct Check {
 }
 
 impl Check {
-    /// The verdict on a failed check is `otherwise`, and the error's hint is the fix.
-    pub(crate) fn of(name: &'static str, otherwise: Verdict, checked: Result<String>) -> Self {
-        match checked {
-            Ok(detail) => Self { name, verdict: Verdict::Good, detail, fix: None },
-            Err(e) => {
-                let fix = Some(e.hint_text().unwrap_or("see the message").to_owned());
-                // The first line of a VMM's log is its command line, and the last one tells most.
-                let said = e.detail_text().and_then(|log| log.lines().skip(1).last());
-                let detail = said.map_or(e.line(), |said| format!("{}: {said}", e.line()));
-                Self { name, verdict: otherwise, detail, fix }
-            }
-        }
+    /// Converts the outcome of a check. An error gets `failure_verdict`, and its hint becomes the fix.
+    pub(crate) fn of(
+        name: &'static str,
+        failure_verdict: Verdict,
+        outcome: Result<String>,
+    ) -> Self {
+        let error = match outcome {
+            Ok(detail) => return Self { name, verdict: Verdict::Good, detail, fix: None },
+            Err(error) => error,
+        };
+        let fix = error.hint_text().unwrap_or("see the message").to_owned();
+
+        // The error may include a VMM's log. Its first line is only the command line, and its last line is the most
+        // informative.
+        let last_log_line = error.detail_text().and_then(|log| log.lines().skip(1).last());
+        let detail = match last_log_line {
+            Some(log_line) => format!("{}: {log_line}", error.line()),
+            None => error.line(),
+        };
+        Self { name, verdict: failure_verdict, detail, fix: Some(fix) }
     }
 }
 
-fn deserialize_name<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
-    Name::deserialize(from).map(|name| &*String::from(name).leak())
+/// The public field [`Check::name`] is a `&'static str`, so a name from a remote host has to be leaked. Parsing it as a
+/// [`Name`] first limits its length.
+fn deserialize_name<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<&'static str, D::Error> {
+    let name = Name::deserialize(deserializer)?;
+    Ok(String::from(name).leak())
 }
 
 words! {

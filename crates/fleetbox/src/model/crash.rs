@@ -1,4 +1,13 @@
-//! Owns what a recorded disk was asked to do, and the states in which a power cut may leave it. It must not choose states.
+//! Defines the data of a crash test: the recorded requests to a disk, and the states in which a power cut can leave it.
+//!
+//! - A *recording* is the list of [`DiskEvent`]s that a workload caused. It includes *marks*, with which the workload
+//!   records its acknowledged writes.
+//! - A *crash point* is a position in a recording at which the power is cut.
+//! - Writes before the last flush are durable. Later writes are split into *pieces* of a block or a sector, and each
+//!   piece may or may not have reached the disk.
+//! - A [`CrashState`] is a crash point together with the set of pieces that were lost.
+//!
+//! `testing/crash/` chooses which states to check.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,11 +21,11 @@ use crate::base::words::{Worded, words};
 
 pub(crate) const SECTOR_BYTES: u64 = 512;
 pub(crate) const BLOCK_BYTES: u64 = 4096;
-/// The last mark of each recording, as in the kernel's.
+/// The last mark of every recording, as in the logs of the kernel's dm-log-writes.
 pub(crate) const END_MARK: &str = "dm-log-writes-end";
-/// A mark shares a sector with four numbers and a NUL.
+/// The maximum length of a mark. It must fit into one sector, together with four 64-bit header fields and a NUL.
 pub(crate) const MARK_BYTES_MAX: usize = 479;
-/// With this limit a [`CrashState`] fits into one message to a holder.
+/// The maximum size of a recording. With this limit, a [`CrashState`] fits into one message to a holder.
 pub(crate) const RECORDING_MIB_MAX: u32 = 1024;
 
 words! {
@@ -67,33 +76,37 @@ impl std::str::FromStr for CrashModel {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DiskEvent {
     Write(u64, u32),
-    /// A write that is durable when it is answered. Earlier writes need not be.
+    /// A write with "force unit access", which is durable once it completes. Unlike a flush, it does not make earlier
+    /// writes durable.
     Fua(u64, u32),
     Discard(u64, u32),
     Flush,
+    /// A mark of the workload, or an encoded [`RecordingNote`].
     Mark(String),
 }
 
-/// No mark of a user can contain a line break.
+/// Distinguishes a [`RecordingNote`] from a user's mark, which cannot contain a line break.
 const NOTE_PREFIX: char = '\n';
 
-/// What fleetbox itself notes in a recording. It is stored as a mark, but is none for a check.
+/// An annotation that fleetbox itself adds to a recording. It is stored as a mark, but checks never see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RecordingNote {
-    /// Faults count the requests from here on.
+    /// The request numbers of injected I/O errors count from here.
     WorkloadBegins,
     FailedWrite {
         offset: u64,
     },
     FailedFlush,
-    /// The events before this one are a crash state, and those after it are the recovery from it.
+    /// The events before this note form a crash state, and the events after it are the recovery from that state.
+    /// `first_cut` describes the moment of the power cut, for messages.
     RecoveryBegins {
         first_cut: String,
     },
 }
 
 impl RecordingNote {
+    /// Encodes this note as the text of a mark.
     pub(crate) fn text(&self) -> String {
         format!("{NOTE_PREFIX}{}", serde_json::json!(self))
     }
@@ -105,14 +118,16 @@ impl From<RecordingNote> for DiskEvent {
     }
 }
 
-/// One of a crash test's recordings. Each model has one of the workload; those of recoveries and faults are numbered.
+/// Identifies one of a crash test's recordings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordingId {
     pub model: CrashModel,
+    /// `None` for the model's recording of the plain workload. Recordings of recoveries and I/O errors are numbered.
     pub number: Option<u32>,
 }
 
 impl RecordingId {
+    /// Identifies the recording of the plain workload under `model`.
     pub(crate) fn of(model: CrashModel) -> Self {
         Self { model, number: None }
     }
@@ -181,23 +196,26 @@ impl std::fmt::Display for InjectedFault {
     }
 }
 
-/// A part of a write that reaches the disk whole or not at all.
+/// A part of a write or discard that reaches the disk either completely or not at all.
 pub(crate) struct WritePiece {
-    /// The index of its event.
+    /// The index of its event in the recording.
     pub event: usize,
+    /// The affected bytes of the disk.
     pub range: Range<u64>,
 }
 
 impl DiskEvent {
+    /// Returns the bytes of the disk that this event changes. The range is empty for flushes and marks.
     pub(crate) fn range(&self) -> Range<u64> {
         match *self {
-            Self::Write(at, bytes) | Self::Fua(at, bytes) | Self::Discard(at, bytes) => {
-                at..at.saturating_add(bytes.into())
-            }
+            Self::Write(offset, length)
+            | Self::Fua(offset, length)
+            | Self::Discard(offset, length) => offset..offset.saturating_add(length.into()),
             Self::Flush | Self::Mark(_) => 0..0,
         }
     }
 
+    /// Returns the text if this is a mark of the workload, but not if it is a [`RecordingNote`].
     pub(crate) fn mark(&self) -> Option<&str> {
         match self {
             Self::Mark(text) if !text.starts_with(NOTE_PREFIX) => Some(text),
@@ -218,44 +236,60 @@ impl DiskEvent {
         matches!(self, Self::Write(..) | Self::Fua(..))
     }
 
-    /// Whether it makes something durable.
+    /// Whether this event makes any data durable.
     pub(crate) fn is_barrier(&self) -> bool {
         matches!(self, Self::Flush | Self::Fua(..))
     }
 
-    /// The parts that a power cut before the next flush may lose, each by itself.
+    /// Splits this event into the byte ranges that a power cut before the next flush can lose independently.
+    ///
+    /// A write is split at block boundaries, or at sector boundaries with `by_sector`. A discard is a single piece.
+    /// Other events yield nothing, including a [`DiskEvent::Fua`] write, which cannot be lost.
     pub(crate) fn pieces(&self, by_sector: bool) -> impl Iterator<Item = Range<u64>> + use<> {
-        let (Range { mut start, end }, unit) = match self {
-            Self::Write(..) => (self.range(), if by_sector { SECTOR_BYTES } else { BLOCK_BYTES }),
-            Self::Discard(..) => (self.range(), u64::MAX),
-            _ => (0..0, 1),
+        let mut remaining = match self {
+            Self::Write(..) | Self::Discard(..) => self.range(),
+            _ => 0..0,
         };
+        let piece_bytes = match self {
+            Self::Discard(..) => u64::MAX,
+            _ if by_sector => SECTOR_BYTES,
+            _ => BLOCK_BYTES,
+        };
+
         std::iter::from_fn(move || {
-            let piece = start..end.min(start.saturating_add(unit - start % unit));
-            start = piece.end;
-            (!piece.is_empty()).then_some(piece)
+            if remaining.is_empty() {
+                return None;
+            }
+            // Boundaries are aligned on the disk, so the first and last piece of a write can be shorter.
+            let start = remaining.start;
+            let next_boundary = start.saturating_add(piece_bytes - start % piece_bytes);
+            let end = remaining.end.min(next_boundary);
+            remaining.start = end;
+            Some(start..end)
         })
     }
 }
 
-/// The content of a disk after a power cut.
+/// The content of a disk after a power cut, relative to a recording.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CrashState {
-    /// How many events came before it.
+    /// The crash point: the number of events that happened before the power cut.
     pub point: usize,
+    /// Whether writes are split into sectors rather than blocks.
     pub by_sector: bool,
-    /// A bit for each [unflushed](CrashState::unflushed) piece.
+    /// A bitmap with one bit for each [unflushed](CrashState::unflushed) piece, which is set if the piece was lost.
+    /// Pieces beyond its end were not lost.
     #[serde(with = "crate::base::base64")]
     lost: Vec<u8>,
 }
 
 impl CrashState {
-    /// The state that has all writes.
+    /// Returns the state at `point` in which nothing was lost.
     pub(crate) fn whole(point: usize, by_sector: bool) -> Self {
         Self { point, by_sector, lost: Vec::new() }
     }
 
-    /// The state at the same point that lacks just these of the unflushed pieces.
+    /// Returns the state at the same point that loses exactly the unflushed pieces with these indices.
     pub(crate) fn losing(&self, pieces: impl IntoIterator<Item = usize>) -> Self {
         let mut lost = Vec::new();
         for piece in pieces {
@@ -265,20 +299,24 @@ impl CrashState {
         Self { lost, ..*self }
     }
 
+    /// Whether the unflushed piece with this index was lost.
     pub(crate) fn loses(&self, piece: usize) -> bool {
         self.lost.get(piece / 8).is_some_and(|bits| bits >> (piece % 8) & 1 == 1)
     }
 
+    /// Returns the indices of the lost pieces.
     pub(crate) fn lost(&self) -> Vec<usize> {
         (0..self.lost.len() * 8).filter(|piece| self.loses(*piece)).collect()
     }
 
-    /// The events between the last flush and the point.
+    /// Returns the indices of the events from the last flush up to the crash point.
     fn unflushed_events(&self, events: &[DiskEvent]) -> Range<usize> {
-        let before = &events[..self.point.min(events.len())];
-        before.iter().rposition(|event| *event == DiskEvent::Flush).unwrap_or(0)..before.len()
+        let before_crash = &events[..self.point.min(events.len())];
+        let last_flush = before_crash.iter().rposition(|event| *event == DiskEvent::Flush);
+        last_flush.unwrap_or(0)..before_crash.len()
     }
 
+    /// Yields the pieces that a power cut at this point could lose, in the order of the bits in `lost`.
     pub(crate) fn unflushed(&self, events: &[DiskEvent]) -> impl Iterator<Item = WritePiece> {
         self.unflushed_events(events).flat_map(|event| {
             events[event].pieces(self.by_sector).map(move |range| WritePiece { event, range })
@@ -292,31 +330,40 @@ impl CrashState {
             .map(|(_, piece)| piece)
     }
 
-    /// What has reached the disk, in its order.
+    /// Returns everything that reached the disk in this state, in the order in which it must be replayed.
     pub(crate) fn kept(&self, events: &[DiskEvent]) -> Vec<WritePiece> {
-        let window = self.unflushed_events(events);
-        let durable =
-            (0..window.end).filter(|event| *event < window.start || events[*event].is_barrier());
-        let mut kept: Vec<_> =
-            durable.map(|event| WritePiece { event, range: events[event].range() }).collect();
-        kept.extend(
-            self.unflushed(events)
-                .enumerate()
-                .filter(|(piece, _)| !self.loses(*piece))
-                .map(|(_, piece)| piece),
-        );
+        let unflushed = self.unflushed_events(events);
+        let mut kept = Vec::new();
+
+        // Everything before the last flush is durable, and so is each FUA write after it.
+        for (index, event) in events[..unflushed.end].iter().enumerate() {
+            if index < unflushed.start || event.is_barrier() {
+                kept.push(WritePiece { event: index, range: event.range() });
+            }
+        }
+        for (index, piece) in self.unflushed(events).enumerate() {
+            if !self.loses(index) {
+                kept.push(piece);
+            }
+        }
+
+        // Flushes and marks write nothing.
         kept.retain(|piece| !piece.range.is_empty());
+        // FUA writes and surviving pieces can overlap, so restore the recorded order.
         kept.order_by_key(|piece| piece.event);
         kept
     }
 
+    /// Returns the marks that the workload had recorded before the power cut.
     pub(crate) fn marks(&self, events: &[DiskEvent]) -> Vec<String> {
         events.iter().take(self.point).filter_map(DiskEvent::mark).map(str::to_owned).collect()
     }
 }
 
-/// A failing state, as it is kept beside its recording. Format 1 has no model, causes or mount point. Format 3 adds the
-/// fields after the check's timeout, and is only written if one of them is needed.
+/// A finding as it is stored beside its recording: the failing state, and the settings needed to replay it.
+///
+/// Format 1 lacks the model, the causes and the mount point. Format 3 adds the fields after `check_timeout`. See
+/// [`FindingRecord::with_format`] for when it is written.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FindingRecord {
     pub format: u32,
@@ -333,12 +380,12 @@ pub(crate) struct FindingRecord {
     pub check: Option<String>,
     pub allowed: Vec<String>,
     pub check_timeout: Duration,
-    /// The number of the recording, unless it is the model's recording of the workload.
+    /// The [`RecordingId::number`] of the recording that `state` refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<FaultRecord>,
-    /// Releases without this field replay the finding without a boot.
+    /// Whether each check follows a real boot. Releases that lack this field replay the finding without a boot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub real_boots: bool,
     /// The test's other findings, which share its snapshot.
@@ -346,7 +393,7 @@ pub(crate) struct FindingRecord {
     pub others: Vec<FindingRecord>,
 }
 
-/// What it takes to run a workload with a finding's fault again.
+/// The settings needed to run a workload again with a finding's I/O error.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FaultRecord {
     pub injected: InjectedFault,
@@ -359,10 +406,11 @@ pub(crate) struct FaultRecord {
 impl FindingRecord {
     pub(crate) const FORMAT: u32 = 3;
 
-    /// Sets the oldest format that can hold this record, so that an engine of an earlier release can still read most.
+    /// Selects the oldest format that can represent this record, so that engines of earlier releases can still read
+    /// most findings.
     pub(crate) fn with_format(self) -> Self {
-        let is_plain = self.recording.is_none() && self.others.is_empty();
-        Self { format: if is_plain { 2 } else { Self::FORMAT }, ..self }
+        let fits_format_2 = self.recording.is_none() && self.others.is_empty();
+        Self { format: if fits_format_2 { 2 } else { Self::FORMAT }, ..self }
     }
 
     pub(crate) fn recording_id(&self) -> RecordingId {
@@ -370,14 +418,17 @@ impl FindingRecord {
     }
 }
 
-/// Refuses what can be told from the path alone. The guest checks whether the directory is in use.
+/// Validates the mount point of the recorded disk, as far as the path alone allows. The guest checks whether the
+/// directory is in use.
 pub(crate) fn check_mount_point(path: &str) -> Result<()> {
+    const PATH_BYTES_MAX: usize = 1000;
+
     let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let problem = match parts[..] {
         _ if !path.starts_with('/') || parts.contains(&"..") => {
             "it must be an absolute path without `..`"
         }
-        _ if path.len() > 1000 || path.contains(char::is_control) => {
+        _ if path.len() > PATH_BYTES_MAX || path.contains(char::is_control) => {
             "it is too long, or contains a control character"
         }
         [] => "the root file system cannot be replaced",
@@ -390,6 +441,7 @@ pub(crate) fn check_mount_point(path: &str) -> Result<()> {
     Err(Error::refused(format!("cannot use {path:?} as the mount point"), hint).because(problem))
 }
 
+/// Validates the size limit of a recording, and converts it to bytes.
 pub(crate) fn recording_bytes(limit_mib: u32) -> Result<u64> {
     if (1..=RECORDING_MIB_MAX).contains(&limit_mib) {
         return Ok(u64::from(limit_mib) << 20);

@@ -1,5 +1,6 @@
-//! Owns [`Egress`], the policy for what guests may reach outside their cluster, as users write it. It must not
-//! enforce the policy.
+//! Defines [`Egress`], the policy for a guest's outbound traffic, in the form that users write it.
+//!
+//! Destinations are still plain strings here. `policy` parses and evaluates them, and the holder enforces the result.
 
 use std::fmt;
 
@@ -62,7 +63,7 @@ impl Egress {
         Self::list_or_deny(ports.iter().map(|port| format!("{HOST_NAME}:{port}")).collect())
     }
 
-    /// The same policy without its entries for single ports of the host.
+    /// Returns this policy without its `host.fleetbox.internal:PORT` entries.
     pub(crate) fn without_host_ports(&self) -> Self {
         let Self::Only(destinations) = self else { return self.clone() };
         let prefix = format!("{HOST_NAME}:");
@@ -70,6 +71,7 @@ impl Egress {
         Self::list_or_deny(others.cloned().collect())
     }
 
+    /// An empty [`Egress::Only`] is invalid, so an empty list becomes [`Egress::Deny`].
     fn list_or_deny(destinations: Vec<String>) -> Self {
         if destinations.is_empty() { Self::Deny } else { Self::Only(destinations) }
     }

@@ -1,5 +1,7 @@
-//! Owns the description of faults in networks and disks, both for users and on the wire, where the rules of
-//! `control::message` apply to it. It must not cause a fault.
+//! Describes the network and disk faults that are active in a cluster. The holder injects and heals them.
+//!
+//! Users see these types, but they are also sent to and from the holder, so the compatibility rules in
+//! `control::message` apply to them.
 
 use std::fmt;
 use std::time::Duration;
@@ -33,7 +35,10 @@ pub struct FaultInfo {
 impl fmt::Display for FaultInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.what)?;
-        self.network.iter().try_for_each(|network| write!(f, " --network {network}"))
+        if let Some(network) = &self.network {
+            write!(f, " --network {network}")?;
+        }
+        Ok(())
     }
 }
 
@@ -142,8 +147,13 @@ impl fmt::Display for FaultKind {
             Self::Unplug { vm, nic } => write!(f, "unplug {vm} {nic}"),
             Self::Disk { vm, disk, name, controller } => {
                 write!(f, "disk {vm} {disk}")?;
-                name.iter().try_for_each(|name| write!(f, " --disk {name}"))?;
-                controller.iter().try_for_each(|number| write!(f, " --controller {number}"))
+                if let Some(name) = name {
+                    write!(f, " --disk {name}")?;
+                }
+                if let Some(number) = controller {
+                    write!(f, " --controller {number}")?;
+                }
+                Ok(())
             }
             Self::Egress { vm, policy } => {
                 write!(f, "egress ")?;
@@ -156,26 +166,27 @@ impl fmt::Display for FaultKind {
     }
 }
 
-/// Selects some of the faults.
+/// Selects some of a cluster's active faults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FaultFilter {
-    /// The faults of the network.
+    /// All faults except disk faults.
     Network,
-    /// The faults of one member's disk.
+    /// The disk faults of one member.
     Disk { vm: Name },
-    /// The fault with that number.
+    /// The fault with this ID.
     One { id: u64 },
 }
 
 impl FaultFilter {
-    pub(crate) fn has(&self, number: u64, fault: &FaultKind) -> bool {
+    /// Whether this filter selects `fault`, whose ID is `fault_id`.
+    pub(crate) fn has(&self, fault_id: u64, fault: &FaultKind) -> bool {
         match self {
             Self::Network => !matches!(fault, FaultKind::Disk { .. }),
             Self::Disk { vm } => {
-                matches!(fault, FaultKind::Disk { vm: at, .. } if vm.as_str() == at)
+                matches!(fault, FaultKind::Disk { vm: affected, .. } if vm.as_str() == affected)
             }
-            Self::One { id } => *id == number,
+            Self::One { id } => *id == fault_id,
         }
     }
 }

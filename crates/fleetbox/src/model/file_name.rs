@@ -1,33 +1,44 @@
-//! Owns the check that a word of a record can be the name of a file. It must not know the records.
+//! Rejects paths in the fields of records and requests that are used as file names.
 //!
-//! Whoever owns the state directory can write anything into a record, and root works there under sudo. With a `..` in such a
-//! word, root would link or remove files elsewhere.
+//! The owner of a state directory can write anything into its records, and root reads them when fleetbox runs under
+//! sudo. If such a field contained `..`, root could be tricked into linking or removing files elsewhere.
 
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error};
 use serde_json::Value;
 
 use crate::base::error::Result;
 
-/// Reads a field whose words become names of files, for `#[serde(deserialize_with = …)]`: one word or a list, which may
-/// be absent. An empty word stands for no file.
-pub(crate) fn read<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    let value = Value::deserialize(from)?;
-    let words = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
-    let is_path = |word: &&str| word.contains('/') || [".", ".."].contains(word);
-    match words.iter().filter_map(Value::as_str).find(is_path) {
-        Some(word) => Err(D::Error::custom(format_args!("{word:?} is not a valid file name"))),
-        None => serde_json::from_value(value).map_err(D::Error::custom),
+/// Deserializes a field that contains file names, for use with `#[serde(deserialize_with = …)]`.
+///
+/// The field can be a string or a list of strings, and can be optional. An empty string is accepted, and means no file.
+pub(crate) fn read<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    // Going through a JSON value lets one function check all of these field types.
+    let value = Value::deserialize(deserializer)?;
+    let items = match &value {
+        Value::Array(items) => items.as_slice(),
+        single => std::slice::from_ref(single),
+    };
+    for name in items.iter().filter_map(Value::as_str) {
+        if name.contains('/') || name == "." || name == ".." {
+            return Err(D::Error::custom(format_args!("{name:?} is not a valid file name")));
+        }
     }
+    serde_json::from_value(value).map_err(D::Error::custom)
 }
 
-/// Such a word in a request. It is not empty.
+/// A file name in a request. Deserializing it fails if it is empty or a path.
 #[derive(Debug, Clone, serde::Serialize)]
 pub(crate) struct FileWord(pub String);
 
 impl<'de> Deserialize<'de> for FileWord {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let word = Some(read::<D, String>(from)?).filter(|word| !word.is_empty());
-        word.map(Self).ok_or_else(|| D::Error::custom("the file name is empty"))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = read::<D, String>(deserializer)?;
+        if name.is_empty() {
+            return Err(D::Error::custom("the file name is empty"));
+        }
+        Ok(Self(name))
     }
 }
 

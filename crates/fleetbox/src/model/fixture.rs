@@ -1,5 +1,7 @@
-//! Owns [`Fixture`], a directory of the host that guests can read, and its form in a VM's record. It must not look at
-//! the host's files: every check here is pure.
+//! Defines [`Fixture`], a read-only copy of a host directory in a guest, and validates its paths.
+//!
+//! [`FixtureSpec`] is the form that a VM's record stores. The checks only examine the text of the paths, and never the
+//! host's files. Live mounts use the same checks.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -10,16 +12,19 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::value::PathPair;
 use crate::model::spec::DEFAULT_USER;
 
-/// The maximum number of fixtures of a VM. Each is a drive, and every backend has room for this many.
+/// The maximum number of fixtures per VM. Each needs a drive, and every backend has room for this many.
 pub(crate) const FIXTURES_MAX: usize = 16;
-/// The maximum length of a guest path in bytes. A restored guest gets the path in hexadecimal, in one Ethernet frame.
+/// The maximum length of a guest path. A restored guest receives the path in hexadecimal, and it must fit into one
+/// Ethernet frame.
 const GUEST_PATH_BYTES_MAX: usize = 512;
-/// Directories that a fixture must not replace. It can be below most of them.
+/// The maximum length of one path component on Linux.
+const COMPONENT_BYTES_MAX: usize = 255;
+/// Directories that a fixture must not replace. Most of them can contain a fixture.
 const SYSTEM_DIRS: &[&str] = &[
     "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib32", "/lib64", "/libx32", "/proc",
     "/root", "/run", "/sbin", "/sys", "/tmp", "/usr", "/var",
 ];
-/// File systems of the guest's kernel, in which no directory can be made.
+/// The guest kernel's virtual file systems, in which no mount point can be created.
 const KERNEL_FILE_SYSTEMS: &[&str] = &["/dev", "/proc", "/sys"];
 
 /// A host directory that is made available read-only in a guest.
@@ -99,27 +104,31 @@ impl FromStr for Fixture {
 /// A fixture in its VM's record. It does not change after the VM is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FixtureSpec {
-    /// A directory of the host. If it is empty, the fixture has no content.
+    /// The host directory. If this path is empty, the fixture has no content.
     pub host: PathBuf,
-    /// The path in the guest. If it is empty, nothing is mounted, and the drive is a placeholder for the fixture of
-    /// a VM that is restored later.
+    /// The mount point in the guest. If it is empty, the drive is a [placeholder](Self::blank), and is not mounted.
     pub guest: String,
     pub preserve_modes: bool,
 }
 
 impl FixtureSpec {
+    /// Converts a user's fixture, making its host path absolute and normalizing its guest path.
     pub(crate) fn of(fixture: Fixture) -> Self {
         let Fixture { host, guest, preserve_modes } = fixture;
         Self { host: super::spec::absolute(host), guest: tidy(&guest), preserve_modes }
     }
 
-    /// The fixture as the public API shows it; `None` for a placeholder drive.
+    /// Converts back to the public type. Returns `None` for a placeholder drive.
     pub(crate) fn asked(&self) -> Option<Fixture> {
+        if self.is_blank() {
+            return None;
+        }
         let Self { host, guest, preserve_modes } = self.clone();
-        (!self.is_blank()).then_some(Fixture { host, guest, preserve_modes })
+        Some(Fixture { host, guest, preserve_modes })
     }
 
-    /// A placeholder drive, for a fixture that is not known yet.
+    /// Creates a placeholder drive. A golden snapshot contains these, for the fixtures of the VMs that are restored
+    /// from it later.
     pub(crate) fn blank() -> Self {
         Self { host: PathBuf::new(), guest: String::new(), preserve_modes: false }
     }
@@ -128,14 +137,14 @@ impl FixtureSpec {
         self.guest.is_empty()
     }
 
-    /// The path components from the root of `other` to this fixture, if this fixture is inside `other`.
+    /// If this fixture is mounted inside `other`, returns the path components from `other`'s mount point to this one.
     pub(crate) fn inside(&self, other: &FixtureSpec) -> Option<Vec<&str>> {
         let rest = self.guest.strip_prefix(&other.guest)?.strip_prefix('/')?;
         Some(rest.split('/').collect())
     }
 }
 
-/// Refuses fixtures that no guest can have, before any work.
+/// Validates the number and the paths of a VM's fixtures.
 pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
     if fixtures.len() > FIXTURES_MAX {
         return Err(Error::refused(
@@ -143,13 +152,14 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
             "put several directories into one fixture",
         ));
     }
-    for (place, fixture) in fixtures.iter().enumerate() {
+    for (index, fixture) in fixtures.iter().enumerate() {
+        // A placeholder has neither path. An empty guest path alone is the user's mistake.
         if fixture.is_blank() && fixture.host.as_os_str().is_empty() {
             continue;
         }
         check_host_path("fixture", &fixture.host)?;
         check_guest_path("fixture", &fixture.guest)?;
-        if fixtures[..place].iter().any(|before| before.guest == fixture.guest) {
+        if fixtures[..index].iter().any(|earlier| earlier.guest == fixture.guest) {
             let guest = fixture.guest.escape_debug();
             return Err(Error::refused(
                 format!("there are two fixtures at \"{guest}\" in the guest"),
@@ -160,7 +170,8 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn check_host_path(what: &str, host: &Path) -> Result<()> {
+/// Checks that a host path is not empty, and is UTF-8 so that a record can store it. `noun` is "fixture" or "mount".
+pub(super) fn check_host_path(noun: &str, host: &Path) -> Result<()> {
     let problem = if host.as_os_str().is_empty() {
         "is empty"
     } else if host.to_str().is_none() {
@@ -171,28 +182,29 @@ pub(super) fn check_host_path(what: &str, host: &Path) -> Result<()> {
     let shown = host.to_string_lossy();
     Err(Error::new(
         ErrorKind::InvalidPath,
-        format!("the {what}'s host path \"{}\" {problem}", shown.escape_debug()),
+        format!("the {noun}'s host path \"{}\" {problem}", shown.escape_debug()),
     )
     .hint("specify the path of a directory"))
 }
 
-pub(super) fn check_guest_path(what: &str, guest: &str) -> Result<()> {
-    let below = |dir: &&&str| Path::new(guest).starts_with(dir);
+/// Checks that a guest can mount a directory at this path without breaking itself. `noun` is "fixture" or "mount".
+pub(super) fn check_guest_path(noun: &str, guest: &str) -> Result<()> {
+    let contains_path = |dir: &&&str| Path::new(guest).starts_with(dir);
     let home = format!("/home/{DEFAULT_USER}");
     let problem = if !guest.starts_with('/') {
         "is not absolute".to_owned()
     } else if guest.contains(char::is_control) || guest.ends_with([' ', '\\']) {
-        // The path is a line of a systemd unit, which allows none of these (systemd.syntax(7)).
+        // The path is written into a line of a systemd unit, which cannot represent these (systemd.syntax(7)).
         "contains a control character, or ends with a space or backslash".to_owned()
     } else if guest.len() > GUEST_PATH_BYTES_MAX {
         format!("is longer than {GUEST_PATH_BYTES_MAX} bytes")
-    } else if guest.split('/').any(|name| name.len() > 255) {
-        "contains a name of more than 255 bytes".to_owned()
+    } else if guest.split('/').any(|name| name.len() > COMPONENT_BYTES_MAX) {
+        format!("contains a name of more than {COMPONENT_BYTES_MAX} bytes")
     } else if guest.split('/').any(|name| name == "." || name == "..") {
         "contains . or ..".to_owned()
     } else if guest == "/" || SYSTEM_DIRS.contains(&guest) || guest == home {
         "is a directory the guest needs for itself".to_owned()
-    } else if let Some(dir) = KERNEL_FILE_SYSTEMS.iter().find(below) {
+    } else if let Some(dir) = KERNEL_FILE_SYSTEMS.iter().find(contains_path) {
         format!("is in {dir}, where directories cannot be created")
     } else if Path::new(guest).starts_with(format!("{home}/.ssh")) {
         "is reserved for the guest's SSH key".to_owned()
@@ -201,7 +213,7 @@ pub(super) fn check_guest_path(what: &str, guest: &str) -> Result<()> {
     };
     Err(Error::new(
         ErrorKind::InvalidPath,
-        format!("the {what}'s guest path \"{}\" {problem}", guest.escape_debug()),
+        format!("the {noun}'s guest path \"{}\" {problem}", guest.escape_debug()),
     )
     .hint("use a dedicated absolute path, such as /srv/data"))
 }

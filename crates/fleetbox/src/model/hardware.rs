@@ -1,4 +1,6 @@
-//! Owns the settings of a VM's firmware, processors and further devices. It must not know how a VMM gets them.
+//! Defines and validates a VM's optional hardware settings, such as its firmware, TPM, clock and CPU topology.
+//!
+//! Each backend translates these settings into the arguments of its VMM.
 
 use std::str::FromStr;
 
@@ -8,7 +10,7 @@ use super::spec::{Arch, VmSpec};
 use crate::base::error::{Error, Result};
 use crate::base::words::{Worded, words};
 
-/// The first second of the year 10000, which no clock shows.
+/// The start of the year 10000 in Unix time. The real-time clock must be set to an earlier time.
 const RTC_SECONDS_END: u64 = 253_402_300_800;
 
 words! {
@@ -42,70 +44,85 @@ impl FromStr for Firmware {
     }
 }
 
-/// How a VM differs from the usual one.
+/// The ways in which a VM's hardware differs from the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Hardware {
     pub firmware: Option<Firmware>,
     pub tpm: bool,
-    /// The strings of the SMBIOS table of type 11.
+    /// The OEM strings in the SMBIOS table (type 11).
     pub smbios_strings: Vec<String>,
     /// The time of the real-time clock at each start, in seconds since 1970.
     pub rtc_base_s: Option<u64>,
     pub cpu_model: Option<String>,
-    /// The numbers of sockets, of cores in each, and of threads in each core.
+    /// The number of sockets, cores per socket, and threads per core.
     pub topology: Option<[u32; 3]>,
     pub numa_nodes: Option<u32>,
     pub hugepages: bool,
-    /// Whether the VMM has a stub for gdb.
+    /// Whether the VMM provides a gdb stub.
     pub gdb: bool,
     pub qemu_args: Vec<String>,
     pub cloud_hypervisor_args: Vec<String>,
 }
 
 impl Hardware {
-    /// Whether it needs a backend with [`Capability::Hardware`](crate::Capability). Every backend has UEFI.
+    /// Whether these settings need a backend with [`Capability::Hardware`](crate::Capability).
     pub(crate) fn is_special(&self) -> bool {
-        let firmware = self.firmware.filter(|firmware| *firmware != Firmware::Uefi);
-        Self { firmware, gdb: false, cloud_hypervisor_args: Vec::new(), ..self.clone() }
-            != Self::default()
+        // Clear the settings that do not need it, and see whether any remain. Every backend supports UEFI, and gdb has
+        // its own capability.
+        let mut remaining = Self { gdb: false, cloud_hypervisor_args: Vec::new(), ..self.clone() };
+        if remaining.firmware == Some(Firmware::Uefi) {
+            remaining.firmware = None;
+        }
+        remaining != Self::default()
     }
 }
 
-/// Refuses hardware that does not fit the rest of the VM.
+/// Validates the hardware settings, and checks that they are consistent with the rest of the spec.
 pub(super) fn check(spec: &VmSpec) -> Result<()> {
     let hardware = &spec.hardware;
-    let nodes = hardware.numa_nodes.unwrap_or(1);
-    let product = |parts: [u32; 3]| parts.into_iter().fold(1, u32::saturating_mul);
-    let is_odd = |text: &String| text.is_empty() || text.contains('\0');
-    let (cpus, memory_mib) = (spec.cpus, spec.memory_mib);
-    if let Some(other) = hardware.topology.map(product).filter(|other| *other != cpus) {
-        let message = format!("the VM has {cpus} CPUs, but its CPU topology adds up to {other}");
-        return Err(Error::refused(message, "set only the topology, and omit the CPU count"));
+    let cpus = spec.cpus;
+    let memory_mib = spec.memory_mib;
+
+    if let Some([sockets, cores, threads]) = hardware.topology {
+        let total = sockets.saturating_mul(cores).saturating_mul(threads);
+        if total != cpus {
+            let message =
+                format!("the VM has {cpus} CPUs, but its CPU topology adds up to {total}");
+            return Err(Error::refused(message, "set only the topology, and omit the CPU count"));
+        }
     }
+
+    let nodes = hardware.numa_nodes.unwrap_or(1);
     if !cpus.is_multiple_of(nodes) || !memory_mib.is_multiple_of(nodes) {
         let message = format!(
             "{cpus} CPUs and {memory_mib} MiB cannot be split evenly among {nodes} NUMA nodes"
         );
         return Err(Error::refused(message, "use a number of nodes that divides both"));
     }
-    let (problem, hint) = if hardware.firmware == Some(Firmware::Bios) && spec.arch != Arch::X86_64
-    {
-        ("only x86 guests have a BIOS", "use uefi")
-    } else if hardware.firmware.is_some() && !super::spec::is_default(&spec.kernel) {
-        (
+
+    if hardware.firmware == Some(Firmware::Bios) && spec.arch != Arch::X86_64 {
+        return Err(Error::refused("only x86 guests have a BIOS", "use uefi"));
+    }
+    if hardware.firmware.is_some() && !super::spec::is_default(&spec.kernel) {
+        return Err(Error::refused(
             "when firmware is set, the image's boot loader chooses the kernel and its arguments",
             "use either the firmware option or the kernel options",
-        )
-    } else if hardware.smbios_strings.iter().chain(&hardware.cpu_model).any(is_odd) {
-        (
+        ));
+    }
+
+    let is_invalid = |text: &String| text.is_empty() || text.contains('\0');
+    if hardware.smbios_strings.iter().chain(&hardware.cpu_model).any(is_invalid) {
+        return Err(Error::refused(
             "an SMBIOS string or the CPU model is empty or contains a NUL byte",
             "use non-empty text without NUL bytes",
-        )
-    } else if hardware.rtc_base_s.is_some_and(|seconds| seconds >= RTC_SECONDS_END) {
-        ("the real-time clock cannot be set to that time", "use a year from 1970 to 9999")
-    } else {
-        return Ok(());
-    };
-    Err(Error::refused(problem, hint))
+        ));
+    }
+    if hardware.rtc_base_s.is_some_and(|seconds| seconds >= RTC_SECONDS_END) {
+        return Err(Error::refused(
+            "the real-time clock cannot be set to that time",
+            "use a year from 1970 to 9999",
+        ));
+    }
+    Ok(())
 }

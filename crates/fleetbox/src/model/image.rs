@@ -1,4 +1,4 @@
-//! Owns what callers say and hear about images.
+//! Defines the public types for listing disk images and for building an image from Debian packages.
 
 use std::path::PathBuf;
 
@@ -91,5 +91,5 @@ impl BuildOptions {
     }
 }
 
-/// The prefix of references to layers without a name. It is followed by the first digits of the key.
+/// The prefix of a reference to a derived image that has no name. The first digits of its top layer's key follow.
 pub(crate) const PREFIX: &str = "derived:";

@@ -1,4 +1,6 @@
-//! Owns the settings of an impaired link and an impaired disk. It must not check or apply them.
+//! Defines the settings that make a network link or a disk slow or unreliable, and formats them as CLI options.
+//!
+//! The settings are neither validated nor applied here.
 
 use std::fmt;
 use std::str::FromStr;
@@ -69,38 +71,54 @@ impl fmt::Display for Impairment {
         let mut parts = Vec::new();
         for (name, duration) in [("latency", self.latency), ("jitter", self.jitter)] {
             if !duration.is_zero() {
-                let text = humantime::format_duration(duration).to_string();
-                parts.push(format!("--{name} {}", text.replace(' ', "")));
+                parts.push(format!("--{name} {}", format_duration(duration)));
             }
         }
-        for (name, share) in [
+        for (name, fraction) in [
             ("loss", self.loss),
             ("duplicate", self.duplicate),
             ("reorder", self.reorder),
             ("corrupt", self.corrupt),
         ] {
-            if share > 0.0 {
-                // Rounded to hide the digits of the binary form, unless the rounded number differs.
-                let percent = (share * 1e8).round() / 1e6;
-                #[expect(clippy::float_cmp, reason = "what is read back shall be the same")]
-                let same = percent / 100.0 == share;
-                parts.push(if same {
-                    format!("--{name} {percent}%")
-                } else {
-                    format!("--{name} {share}")
-                });
+            if fraction > 0.0 {
+                parts.push(format!("--{name} {}", format_fraction(fraction)));
             }
         }
-        if let Some(kbit) = self.bandwidth_kbit_per_s {
-            parts.push(match kbit {
-                whole if whole % 1_000_000 == 0 => format!("--bandwidth {}gbit", whole / 1_000_000),
-                whole if whole % 1000 == 0 => format!("--bandwidth {}mbit", whole / 1000),
-                kbit => format!("--bandwidth {kbit}kbit"),
-            });
+        if let Some(kbit_per_s) = self.bandwidth_kbit_per_s {
+            parts.push(format!("--bandwidth {}", format_bandwidth(kbit_per_s)));
         }
-        parts.extend(self.mtu.map(|mtu| format!("--mtu {mtu}")));
-        parts.extend(self.direction.map(|only| format!("--direction {}", only.as_str())));
+        if let Some(mtu) = self.mtu {
+            parts.push(format!("--mtu {mtu}"));
+        }
+        if let Some(direction) = self.direction {
+            parts.push(format!("--direction {}", direction.as_str()));
+        }
         f.write_str(&parts.join(" "))
+    }
+}
+
+/// Formats a duration without spaces, so that it is a single argument on a command line.
+fn format_duration(duration: Duration) -> String {
+    humantime::format_duration(duration).to_string().replace(' ', "")
+}
+
+/// Formats a fraction as a percentage, unless parsing that percentage would give a different value.
+fn format_fraction(fraction: f64) -> String {
+    // Multiplying by 100 can expose floating-point noise (0.07 becomes 7.000000000000001), so round to six decimals.
+    let percent = (fraction * 1e8).round() / 1e6;
+    #[expect(clippy::float_cmp, reason = "the parsed value must be exactly the same")]
+    let is_exact = percent / 100.0 == fraction;
+    if is_exact { format!("{percent}%") } else { fraction.to_string() }
+}
+
+/// Formats a bandwidth in the largest unit that gives a whole number.
+fn format_bandwidth(kbit_per_s: u64) -> String {
+    if kbit_per_s.is_multiple_of(1_000_000) {
+        format!("{}gbit", kbit_per_s / 1_000_000)
+    } else if kbit_per_s.is_multiple_of(1000) {
+        format!("{}mbit", kbit_per_s / 1000)
+    } else {
+        format!("{kbit_per_s}kbit")
     }
 }
 
@@ -131,23 +149,26 @@ pub struct DiskImpairment {
     pub bad_sector: Option<u64>,
 }
 
-/// Chooses one flush of a durable disk.
+/// Selects the flush of a durable disk that is stalled, so that the power can be cut while it is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlushAim {
-    /// Counted from 1.
+    /// The number of the flush, counted from 1.
     pub nth: u64,
-    /// The count begins with the first flush that stores at least this much.
+    /// Counting begins with the first flush that stores at least this many KiB.
     pub from_kib: u64,
 }
 
-/// QEMU needs one rule for each request that it counts.
+/// The maximum for `fail_write` and `fail_flush`. There is a limit because QEMU needs one rule for each request that it
+/// counts.
 pub(crate) const NTH_REQUEST_MAX: u64 = 10_000;
 
 impl DiskImpairment {
+    /// Whether a single, numbered write or flush is set to fail.
     pub(crate) fn fails_once(&self) -> bool {
         self.fail_write.is_some() || self.fail_flush.is_some()
     }
 
+    /// Whether any request is set to fail, rather than just being slow.
     pub(crate) fn has_errors(&self) -> bool {
         self.read_errors || self.write_errors || self.fails_once() || self.bad_sector.is_some()
     }
@@ -157,19 +178,29 @@ impl DiskImpairment {
 impl fmt::Display for DiskImpairment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
-        parts.extend(self.iops.map(|iops| format!("--iops {iops}")));
-        parts.extend(self.kib_per_s.map(|kib| format!("--kib-per-s {kib}")));
-        let delay = self
-            .flush_delay
-            .map(|delay| humantime::format_duration(delay).to_string().replace(' ', ""));
-        parts.extend(delay.map(|delay| format!("--flush-delay {delay}")));
-        parts.extend(self.fail_write.map(|nth| format!("--fail-write {nth}")));
-        parts.extend(self.fail_flush.map(|nth| format!("--fail-flush {nth}")));
-        parts.extend(self.bad_sector.map(|sector| format!("(bad sector {sector})")));
-        for (on, word) in
-            [(self.read_errors, "--read-errors"), (self.write_errors, "--write-errors")]
-        {
-            parts.extend(on.then(|| word.to_owned()));
+        if let Some(iops) = self.iops {
+            parts.push(format!("--iops {iops}"));
+        }
+        if let Some(kib_per_s) = self.kib_per_s {
+            parts.push(format!("--kib-per-s {kib_per_s}"));
+        }
+        if let Some(delay) = self.flush_delay {
+            parts.push(format!("--flush-delay {}", format_duration(delay)));
+        }
+        if let Some(nth) = self.fail_write {
+            parts.push(format!("--fail-write {nth}"));
+        }
+        if let Some(nth) = self.fail_flush {
+            parts.push(format!("--fail-flush {nth}"));
+        }
+        if let Some(sector) = self.bad_sector {
+            parts.push(format!("(bad sector {sector})"));
+        }
+        if self.read_errors {
+            parts.push("--read-errors".to_owned());
+        }
+        if self.write_errors {
+            parts.push("--write-errors".to_owned());
         }
         f.write_str(&parts.join(" "))
     }

@@ -1,4 +1,7 @@
-//! Owns the settings for a kernel that the caller gives. It must not read the kernel: every check here is pure.
+//! Defines a VM's kernel settings (a custom kernel or initrd, extra arguments, and lean boot), and parses the
+//! arguments.
+//!
+//! A *lean boot* skips systemd and cloud-init, and runs fleetbox's own init. Nothing here reads the kernel's files.
 
 use std::path::{Path, PathBuf};
 
@@ -6,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::error::{Error, Result};
 
-/// The guest's path of the fixture with the kernel's modules. The guest puts in the release, which may differ at each
-/// start.
+/// The guest path of the fixture that contains the kernel's modules. The guest substitutes the kernel release, which
+/// may differ at each start.
 pub(crate) const MODULES: &str = "/lib/modules/$(uname -r)";
 
-/// The largest kernel configuration that is read.
+/// The maximum size of a kernel configuration file.
 pub(crate) const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
 /// The names of fleetbox's own kernel arguments that `fleetbox.omit=` can remove.
@@ -25,28 +28,29 @@ pub(crate) const OPTIONAL_ARGUMENTS: [&str; 8] = [
     "tsc",
 ];
 
-/// What the caller gives in place of the image's kernel, or in addition.
+/// The caller's settings that replace or extend the image's kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct KernelSpec {
     pub file: Option<PathBuf>,
     pub initrd: Option<PathBuf>,
-    /// The end of the kernel's command line. It begins with a space, unless it is empty.
+    /// The text that is appended to the kernel command line. Unless it is empty, it begins with a space.
     pub args: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lean: bool,
-    /// Whether the caller adds modules to the image's own kernel. A golden snapshot has no fixture that would show it.
+    /// Whether the caller adds modules to the image's own kernel. The modules fixture cannot show this, because a
+    /// golden snapshot has only placeholder fixtures.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub extends_image: bool,
 }
 
 impl KernelSpec {
-    /// The caller's files.
+    /// Yields the custom kernel and initrd, if there are any.
     pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {
         self.file.iter().chain(&self.initrd)
     }
 
-    /// Whether the VM boots this kernel whatever its guest installs.
+    /// Whether the VM keeps booting this kernel, even if the guest installs another one.
     pub(crate) fn is_fixed(&self) -> bool {
         self.lean || self.extends_image || self.files().next().is_some()
     }
@@ -56,60 +60,74 @@ impl KernelSpec {
         self.args.rsplit(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// The caller's parameters for a module, as `init_module` takes them. `module` is spelled with underscores.
+    /// Collects the caller's `MODULE.PARAMETER` arguments for one module, in the form that `init_module` takes.
+    ///
+    /// `module` must be spelled with underscores. As for modprobe, the arguments may use hyphens instead.
     pub(crate) fn module_parameters(&self, module: &str) -> String {
-        let scoped = self.split_arguments().filter_map(|word| word.split_once('.'));
-        let parameters: Vec<_> = scoped
-            .filter(|(name, _)| name.trim_start_matches('"').replace('-', "_") == module)
-            // The quotes may enclose the whole argument.
-            .map(
-                |(name, rest)| {
-                    if name.starts_with('"') { format!("\"{rest}") } else { rest.into() }
-                },
-            )
-            .collect();
+        let mut parameters = Vec::new();
+        for argument in self.split_arguments() {
+            let Some((name, parameter)) = argument.split_once('.') else { continue };
+            if name.trim_start_matches('"').replace('-', "_") != module {
+                continue;
+            }
+            if name.starts_with('"') {
+                // The whole argument is quoted, as in `"module.key=a b"`, so keep the opening quote.
+                parameters.push(format!("\"{parameter}"));
+            } else {
+                parameters.push(parameter.to_owned());
+            }
+        }
         parameters.join(" ")
     }
 
     /// Whether `modprobe.blacklist=` keeps udev from loading this module.
     pub(crate) fn blacklists(&self, module: &str) -> bool {
-        let lists =
-            self.split_arguments().filter_map(|word| word.strip_prefix("modprobe.blacklist="));
+        let lists = self
+            .split_arguments()
+            .filter_map(|argument| argument.strip_prefix("modprobe.blacklist="));
         lists.flat_map(|list| list.split(',')).any(|name| name.replace('-', "_") == module)
     }
 
-    /// The caller's arguments for programs that a lean boot does not run.
+    /// Returns the caller's arguments that have no effect, because a lean boot skips the programs that read them.
     pub(crate) fn unused_arguments(&self) -> Vec<&str> {
         const PREFIXES: [&str; 7] =
             ["systemd.", "udev.", "fsck.", "luks.", "cloud-init=", "ds=", "net.ifnames=1"];
-        let is_unused = |word: &&str| PREFIXES.iter().any(|prefix| word.starts_with(prefix));
-        self.split_arguments().filter(|_| self.lean).filter(is_unused).collect()
+
+        if !self.lean {
+            return Vec::new();
+        }
+        let is_unused =
+            |argument: &&str| PREFIXES.iter().any(|prefix| argument.starts_with(prefix));
+        self.split_arguments().filter(is_unused).collect()
     }
 
-    /// The arguments. A space between double quotes does not separate them.
+    /// Splits `args` at each space that is not between double quotes.
     fn split_arguments(&self) -> impl Iterator<Item = &str> {
         let mut is_quoted = false;
         self.args.split(move |c| {
-            is_quoted ^= c == '"';
+            if c == '"' {
+                is_quoted = !is_quoted;
+            }
             c == ' ' && !is_quoted
         })
     }
 
+    /// Returns the type of the root file system.
     pub(crate) fn root_type(&self) -> &str {
         self.argument("rootfstype").unwrap_or("ext4")
     }
 
     pub(super) fn check(&self) -> Result<()> {
-        if self.lean
-            && (self.argument("init").is_some() || self.args.split(' ').any(|word| word == "--"))
-        {
+        // The kernel passes everything after `--` to init.
+        let has_init_arguments = self.args.split(' ').any(|word| word == "--");
+        if self.lean && (self.argument("init").is_some() || has_init_arguments) {
             return Err(Error::refused(
                 "a lean boot uses its own init",
                 "remove `init=` and `--` from the kernel arguments",
             ));
         }
         if let Some(name) =
-            omitted_arguments(&self.args).find(|it| !OPTIONAL_ARGUMENTS.contains(it))
+            omitted_arguments(&self.args).find(|name| !OPTIONAL_ARGUMENTS.contains(name))
         {
             return Err(Error::refused(
                 format!("fleetbox.omit cannot remove the kernel argument {name:?}"),
@@ -126,8 +144,9 @@ impl KernelSpec {
     }
 }
 
+/// Whether the path names a Debian package.
 pub(crate) fn is_package(path: &Path) -> bool {
-    path.extension().is_some_and(|it| it == "deb")
+    path.extension().is_some_and(|extension| extension == "deb")
 }
 
 /// The names in each `fleetbox.omit=NAME,NAME` among these kernel arguments.

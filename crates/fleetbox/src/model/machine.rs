@@ -1,4 +1,8 @@
-//! Owns the kinds of backends and networks, and what each backend can do.
+//! Lists the ways in which a host can run a VM: the backends and their capabilities, the kinds of network, and the
+//! accelerators.
+//!
+//! [`Backend::capabilities`] is the table that other code consults to find out what a backend supports. The engine
+//! chooses among these options (`engine/choose/`).
 
 use std::str::FromStr;
 
@@ -113,14 +117,14 @@ pub struct Capabilities {
     pub console: bool,
     /// [`VmBuilder::mount`](crate::VmBuilder::mount).
     pub mounts: bool,
-    /// Its VMs boot an image into an operating system of their own, in memory that they need.
+    /// Whether VMs boot a real operating system from an image, and so need their memory. Only fake VMs do not.
     pub(crate) guest: bool,
-    /// The disk's file may lack what the guest wrote until the guest flushes it.
+    /// Whether a guest's writes may be missing from the disk's file until the guest flushes them.
     pub(crate) holds_back_writes: bool,
     pub(crate) firmware: FirmwareKind,
-    /// Its VMs have a virtio console in place of a serial port.
+    /// Whether VMs have a virtio console instead of a serial port.
     pub(crate) virtio_console: bool,
-    /// The host reaches a guest directly by an extra NIC, which the VMM connects.
+    /// Whether the VMM can connect an additional NIC, through which the host reaches the guest directly.
     pub(crate) host_nic: bool,
 }
 
@@ -190,14 +194,14 @@ impl Capabilities {
     }
 }
 
-/// The place of the firmwares that a backend can run.
+/// Where a backend's firmware comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FirmwareKind {
-    /// They are files with known names, made for cloud-hypervisor.
+    /// Files that are built for cloud-hypervisor, and are found by their well-known names.
     CloudHypervisor,
-    /// QEMU's packages describe them.
+    /// Files that are listed in the firmware descriptors of QEMU's packages.
     Described,
-    /// The VMM has its own.
+    /// The firmware is part of the VMM.
     BuiltIn,
 }
 
@@ -272,13 +276,13 @@ impl FromStr for Backend {
     }
 }
 
-/// How the guest's instructions are run.
+/// The accelerator, which executes the guest's instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Accel {
-    /// The host's processor, on Linux.
+    /// Hardware virtualization on Linux.
     Kvm,
-    /// The host's processor, on macOS (Hypervisor.framework).
+    /// Hardware virtualization on macOS (Hypervisor.framework).
     Hvf,
     /// QEMU's software emulation.
     Tcg,

@@ -1,5 +1,22 @@
-//! Owns the data that higher floors share: specs, boot plans, saved VMs and faults. It has types, their checks
-//! and their text forms only; it must not act on anything.
+//! The plain data that the higher layers share, with its validation and its text forms. Nothing here starts a process
+//! or opens a file or socket.
+//!
+//! As a VM starts, its description takes these forms:
+//!
+//! 1. The caller's options become a `spec`, whose parts are defined in `disk`, `fixture`, `mount`, `nic`, `egress`,
+//!    `kernel`, `hardware` and `user_data`. `caller` marks the paths in it that may be uploaded to a remote host.
+//! 2. A `request` carries the spec to the engine, which chooses a backend (`machine`) and assigns an `address`.
+//! 3. The engine stores the new VM as a `record`. `file_name` guards the fields that become file names, and
+//!    `given_code` identifies a custom kernel's builds.
+//! 4. The engine sends the holder a boot `plan`. `saved` adds the plans for saving and restoring a snapshot, and `vz`
+//!    defines the holder's messages to the VMM on macOS.
+//!
+//! For a running cluster, `policy` and `special` decide which outbound traffic is allowed, `fault` and `impairment`
+//! describe injected faults, and `timeline` describes what has happened. `agent` contains the guest agent's settings,
+//! and `crash` the recordings of crash tests. `image` and `check` describe a host's images and requirements, and
+//! `upkeep` lists the maintenance jobs of guest distributions.
+//!
+//! Many of these types are stored on disk or sent to other releases, so their field names cannot change.
 
 pub(crate) mod address;
 pub(crate) mod agent;

@@ -1,4 +1,7 @@
-//! Owns the settings of a live mount: a directory that host and guest both use. It must not look at the directory.
+//! Defines and validates live mounts: host directories that a guest shares with the host while it runs.
+//!
+//! Unlike a fixture, a live mount is not a copy. The checks here only examine the paths, and never the directory
+//! itself.
 
 use std::path::PathBuf;
 
@@ -7,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::fixture::{self, FixtureSpec};
 use crate::base::error::{Error, Result};
 
-/// The most live mounts of a VM. They are the functions of one PCI device.
+/// The maximum number of live mounts per VM. Each is a function of the same PCI device, which can have eight.
 const MOUNTS_MAX: usize = 8;
 
 /// A host directory that is [mounted](crate::VmBuilder::mount) live in a guest.
@@ -23,13 +26,16 @@ pub struct LiveMount {
 }
 
 impl LiveMount {
-    /// The name by which the guest finds this mount, which has that place among those of its VM. `mount.py` reads it.
-    pub(crate) fn tag(&self, place: usize) -> String {
-        format!("live-{place}-{}", if self.read_only { "ro" } else { "rw" })
+    /// Returns the tag by which the guest finds this mount. `index` is its position among the VM's mounts. The guest's
+    /// `mount.py` parses the tag.
+    pub(crate) fn tag(&self, index: usize) -> String {
+        let access = if self.read_only { "ro" } else { "rw" };
+        format!("live-{index}-{access}")
     }
 }
 
-/// Refuses mounts that no guest with these fixtures can have.
+/// Validates the number and the paths of a VM's mounts. A mount may not share its guest path with another mount or a
+/// fixture.
 pub(super) fn check(mounts: &[LiveMount], fixtures: &[FixtureSpec]) -> Result<()> {
     if mounts.len() > MOUNTS_MAX {
         let message = format!("too many mounts: {} (the maximum is {MOUNTS_MAX})", mounts.len());
@@ -38,15 +44,15 @@ pub(super) fn check(mounts: &[LiveMount], fixtures: &[FixtureSpec]) -> Result<()
             "mount a parent directory that contains several of them",
         ));
     }
-    let mut taken: Vec<&String> = fixtures.iter().map(|fixture| &fixture.guest).collect();
+    let mut used_paths: Vec<&String> = fixtures.iter().map(|fixture| &fixture.guest).collect();
     for LiveMount { host, guest, .. } in mounts {
         fixture::check_host_path("mount", host)?;
         fixture::check_guest_path("mount", guest)?;
-        if taken.contains(&guest) {
+        if used_paths.contains(&guest) {
             let message = format!("two directories would be mounted at {guest:?} in the guest");
             return Err(Error::refused(message, "give each one a different guest path"));
         }
-        taken.push(guest);
+        used_paths.push(guest);
     }
     Ok(())
 }

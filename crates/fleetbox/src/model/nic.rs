@@ -1,5 +1,8 @@
-//! Owns the description of the NICs that a VM has besides its first one, and the addresses that follow from a
-//! NIC's place. It must not make a NIC.
+//! Describes a VM's extra NICs, which connect it to networks other than the cluster's main network.
+//!
+//! A [`Nic`] is what the user asks for, and names its network. When the VM is created, [`numbers`] gives each network
+//! name a number within the cluster. That number and the NIC's position determine its addresses, which a [`PlacedNic`]
+//! contains. The holder creates the actual devices.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -11,13 +14,15 @@ use super::address::{self, DOOR_PREFIX, HOST_MAC_PREFIX, IPV6, MAIN_NETWORK, Mem
 use super::spec::Name;
 use crate::base::error::{Error, Result};
 
-/// The most extra NICs of one VM.
+/// The maximum number of extra NICs per VM.
 const NICS_MAX: usize = 7;
-/// The most slots for NICs that are attached while the VM runs.
+/// The maximum number of slots for hot-plugging NICs into a running VM.
 const SLOTS_MAX: u8 = 8;
-/// The word after a network's name for a NIC without an address.
+/// The option that leaves a NIC without an IP address.
 const BARE: &str = "bare";
+/// The smallest MTU that IPv6 allows (RFC 8200).
 const MTU_MIN: u32 = 1280;
+/// The largest MTU that a tap device accepts.
 const MTU_MAX: u32 = 65_520;
 
 /// An extra NIC, for use with [`VmBuilder::nic`](crate::VmBuilder::nic).
@@ -76,6 +81,7 @@ impl Nic {
 impl From<&str> for Nic {
     /// Parses a NIC specification. If it is invalid, the error is reported when the VM starts.
     fn from(text: &str) -> Self {
+        // This cannot fail, so invalid text becomes the network name, which `check` rejects later.
         Self::parse_unchecked(text).unwrap_or_else(|_| Self::on(text))
     }
 }
@@ -100,37 +106,47 @@ impl Nic {
         &self.network
     }
 
+    /// Parses `NETWORK[:OPTION,...]` without validating the values.
     fn parse_unchecked(text: &str) -> Result<Self> {
-        let (network, options) = text.split_once(':').map_or((text, None), |(n, o)| (n, Some(o)));
-        options.into_iter().flat_map(|options| options.split(',')).try_fold(
-            Self::on(network),
-            |nic, option| match (option, option.split_once('=')) {
-                (BARE, _) => Ok(nic.without_address()),
-                (_, Some(("mtu", bytes))) if bytes.parse::<u32>().is_ok() => {
-                    Ok(nic.mtu(bytes.parse().unwrap_or_default()))
-                }
-                (_, Some(("mac", address))) => Ok(nic.mac(address)),
-                _ => Err(Error::refused(
-                    format!("\"{}\" is not a valid NIC specification", text.escape_debug()),
-                    "write NETWORK, or with options NETWORK:bare,mtu=9000,mac=02:00:00:00:00:07",
-                )),
-            },
-        )
+        let Some((network, options)) = text.split_once(':') else { return Ok(Self::on(text)) };
+        let invalid = || {
+            Error::refused(
+                format!("\"{}\" is not a valid NIC specification", text.escape_debug()),
+                "write NETWORK, or with options NETWORK:bare,mtu=9000,mac=02:00:00:00:00:07",
+            )
+        };
+
+        let mut nic = Self::on(network);
+        for option in options.split(',') {
+            nic = match option.split_once('=') {
+                None if option == BARE => nic.without_address(),
+                Some(("mtu", bytes)) => nic.mtu(bytes.parse::<u32>().map_err(|_| invalid())?),
+                Some(("mac", address)) => nic.mac(address),
+                _ => return Err(invalid()),
+            };
+        }
+        Ok(nic)
     }
 }
 
 impl fmt::Display for Nic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut options = Vec::new();
-        options.extend(self.bare.then(|| BARE.to_owned()));
-        options.extend(self.mtu.map(|bytes| format!("mtu={bytes}")));
-        options.extend(self.mac.as_ref().map(|address| format!("mac={address}")));
+        if self.bare {
+            options.push(BARE.to_owned());
+        }
+        if let Some(bytes) = self.mtu {
+            options.push(format!("mtu={bytes}"));
+        }
+        if let Some(address) = &self.mac {
+            options.push(format!("mac={address}"));
+        }
+
         f.write_str(&self.network)?;
         if options.is_empty() { Ok(()) } else { write!(f, ":{}", options.join(",")) }
     }
 }
 
-/// Refuses an MTU that no NIC can have. IPv6 needs the smallest one (RFC 8200), and a tap takes no more than the largest.
 pub(super) fn check_mtu(bytes: Option<u32>) -> Result<()> {
     match bytes {
         Some(bytes) if !(MTU_MIN..=MTU_MAX).contains(&bytes) => Err(Error::refused(
@@ -149,13 +165,15 @@ pub(super) fn check_slots(slots: u8) -> Result<()> {
     Err(Error::refused(message, format!("a VM can have at most {SLOTS_MAX}")))
 }
 
-/// Refuses NICs that no VM can have.
+/// Validates the extra NICs of one VM, individually and against each other.
 pub(crate) fn check(nics: &[Nic]) -> Result<()> {
     if nics.len() > NICS_MAX {
         let message = format!("too many extra NICs: {}", nics.len());
         return Err(Error::refused(message, format!("a VM can have at most {NICS_MAX}")));
     }
-    for (at, nic) in nics.iter().enumerate() {
+    for (index, nic) in nics.iter().enumerate() {
+        let earlier = &nics[..index];
+
         let network = Name::new(&nic.network)?;
         if [IPV6, MAIN_NETWORK].contains(&network.as_str()) {
             let message = format!("an extra network cannot be named {network}");
@@ -164,16 +182,17 @@ pub(crate) fn check(nics: &[Nic]) -> Result<()> {
             return Err(Error::refused(message, hint));
         }
         check_mtu(nic.mtu)?;
-        if let Some(text) = &nic.mac {
-            check_mac(text)?;
+        if let Some(mac) = &nic.mac {
+            check_mac(mac)?;
+            if earlier.iter().any(|other| other.mac == nic.mac) {
+                let message = format!("two NICs have the MAC address {}", mac.escape_debug());
+                return Err(Error::refused(message, "give each NIC a unique address"));
+            }
         }
-        let earlier = &nics[..at];
-        if nic.mac.is_some() && earlier.iter().any(|other| other.mac == nic.mac) {
-            let message = format!("two NICs have the MAC address {}", given(nic));
-            return Err(Error::refused(message, "give each NIC a unique address"));
-        }
-        let is_same = |other: &Nic| !other.bare && other.network == nic.network;
-        if !nic.bare && earlier.iter().any(is_same) {
+
+        // A VM's IP address depends only on the network, so a second NIC there would get the same address.
+        let has_same_address = |other: &Nic| !other.bare && other.network == nic.network;
+        if !nic.bare && earlier.iter().any(has_same_address) {
             return Err(Error::refused(
                 format!("two NICs have an address on the network {network}"),
                 format!("write {network}:{BARE}, or `without_address`, for one of them"),
@@ -183,31 +202,27 @@ pub(crate) fn check(nics: &[Nic]) -> Result<()> {
     Ok(())
 }
 
-fn given(nic: &Nic) -> String {
-    nic.mac.as_deref().unwrap_or_default().escape_debug().to_string()
-}
-
 fn check_mac(text: &str) -> Result<()> {
-    let is_for_guests = |mac: &address::Mac| {
-        let is_of_one = mac[0] & 1 == 0 && *mac != address::Mac::default();
-        is_of_one && !mac.starts_with(&HOST_MAC_PREFIX) && !mac.starts_with(&DOOR_PREFIX)
-    };
-    // VMMs take only two digits for each byte.
-    let is_plain = |mac: &address::Mac| mac.map(|byte| format!("{byte:02x}")).join(":") == text;
-    match address::mac(text).filter(|mac| is_for_guests(mac) && is_plain(mac)) {
-        Some(_) => Ok(()),
-        None => Err(Error::refused(
-            format!("\"{}\" is not a valid MAC address for a NIC", text.escape_debug()),
-            "use a locally administered address, such as 02:00:00:00:00:07",
-        )),
+    if let Some(mac) = address::mac(text) {
+        let is_unicast = mac[0] & 1 == 0 && mac != address::Mac::default();
+        let is_reserved = mac.starts_with(&HOST_MAC_PREFIX) || mac.starts_with(&DOOR_PREFIX);
+        // VMMs require exactly two digits for each byte.
+        let is_canonical = mac.map(|byte| format!("{byte:02x}")).join(":") == text;
+        if is_unicast && !is_reserved && is_canonical {
+            return Ok(());
+        }
     }
+    Err(Error::refused(
+        format!("\"{}\" is not a valid MAC address for a NIC", text.escape_debug()),
+        "use a locally administered address, such as 02:00:00:00:00:07",
+    ))
 }
 
-/// An extra NIC of a member, with the addresses that its place gives it.
+/// An extra NIC whose addresses have been assigned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PlacedNic {
     pub network: String,
-    /// The network's number in its cluster, from 1 on.
+    /// The network's number within its cluster, counted from 1.
     pub number: u8,
     pub mac: String,
     pub address: Option<Ipv4Addr>,
@@ -236,51 +251,53 @@ pub struct NicTraffic {
     pub dropped: u64,
 }
 
-/// The extra NICs of the member with that address. `numbers` has the network's number for each.
-pub(crate) fn placed(member: Ipv4Addr, nics: &[Nic], numbers: &[u8]) -> Vec<PlacedNic> {
-    let nics = (1..).zip(nics).zip(numbers);
-    nics.map(|((at, nic), number)| place(member, at, nic, *number)).collect()
+/// Assigns addresses to all extra NICs of a member. `network_numbers` contains one entry for each NIC.
+pub(crate) fn placed(member: Ipv4Addr, nics: &[Nic], network_numbers: &[u8]) -> Vec<PlacedNic> {
+    let mut placed = Vec::new();
+    for (position, (nic, number)) in (1..).zip(nics.iter().zip(network_numbers)) {
+        placed.push(place(member, position, nic, *number));
+    }
+    placed
 }
 
-/// The NIC at that place among the member's extra NICs, from 1 on.
-pub(crate) fn place(member: Ipv4Addr, place: u8, nic: &Nic, number: u8) -> PlacedNic {
-    let MemberAddress { address, mac } = address::extra_nic_addresses(member, place, number);
-    let address = (!nic.bare).then_some(address);
+/// Assigns addresses to one NIC on the network `number`. `position` counts the member's extra NICs from 1.
+pub(crate) fn place(member: Ipv4Addr, position: u8, nic: &Nic, number: u8) -> PlacedNic {
+    let MemberAddress { address, mac } = address::extra_nic_addresses(member, position, number);
+    let address = if nic.bare { None } else { Some(address) };
     let mac = nic.mac.clone().unwrap_or(mac);
     PlacedNic { network: nic.network.clone(), number, mac, address, mtu: nic.mtu }
 }
 
-/// The number of each NIC's network. `known` has those that other members are on. A new network gets its number in
-/// `preferred`, if no other has that, else the lowest free one.
+/// Returns the network number for each of a new member's NICs.
+///
+/// All members must agree on a network's number, because it selects the subnet. `known` contains the name and number
+/// of each network that other members use. A new network gets the NIC's entry in `preferred` if that number is free,
+/// and otherwise the lowest free number. A fork prefers the numbers that its VM was saved with.
 pub(crate) fn numbers(
     mut known: Vec<(String, u8)>,
     nics: &[Nic],
     preferred: &[u8],
 ) -> Result<Vec<u8>> {
     let mut numbers = Vec::new();
-    for (at, nic) in nics.iter().enumerate() {
-        let there = known.iter().find(|(network, _)| *network == nic.network);
-        let is_free = |number: &u8| known.iter().all(|(_, other)| other != number);
-        let number = match there {
-            Some((_, number)) => Some(*number),
-            None => preferred
-                .get(at)
-                .copied()
-                .into_iter()
-                .chain(1..=address::EXTRA_NETWORKS_MAX)
-                .find(is_free),
+    for (index, nic) in nics.iter().enumerate() {
+        let number = match known.iter().find(|(network, _)| *network == nic.network) {
+            Some((_, number)) => *number,
+            None => free_network_number(&known, preferred.get(index).copied())?,
         };
-        let number = number.ok_or_else(|| {
-            let message = format!(
-                "a cluster can have at most {} extra networks",
-                address::EXTRA_NETWORKS_MAX
-            );
-            Error::refused(message, "use fewer networks, or several clusters")
-        })?;
         known.push((nic.network.clone(), number));
         numbers.push(number);
     }
     Ok(numbers)
+}
+
+fn free_network_number(known: &[(String, u8)], preferred: Option<u8>) -> Result<u8> {
+    let is_free = |number: &u8| known.iter().all(|(_, used)| used != number);
+    let mut candidates = preferred.into_iter().chain(1..=address::EXTRA_NETWORKS_MAX);
+    candidates.find(is_free).ok_or_else(|| {
+        let message =
+            format!("a cluster can have at most {} extra networks", address::EXTRA_NETWORKS_MAX);
+        Error::refused(message, "use fewer networks, or several clusters")
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Owns the boot plan: all that a backend needs to know of a VM.
+//! Defines the boot plan, which contains everything that a backend needs to start one VM.
+//!
+//! The engine builds the plan from a VM's record (`engine/launch/plan.rs`), and sends it to the holder. All choices are
+//! already made and all paths are resolved, so a backend never reads the store.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -14,14 +17,14 @@ use super::nic::PlacedNic;
 use super::saved::Restore;
 use super::spec::{Arch, Name, is_default};
 
-/// How the processors of an emulated VM share those of the host.
+/// How the virtual CPUs of an emulated VM are mapped to host threads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Turns {
-    /// Each processor runs in a thread of its own.
+    /// Each virtual CPU runs in its own thread.
     #[default]
     SideBySide,
-    /// All processors take turns in one thread.
+    /// All virtual CPUs take turns in a single thread.
     InTurn,
 }
 
@@ -29,9 +32,10 @@ pub(crate) enum Turns {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum QemuWorkaround {
-    /// On a Mac, QEMU emulates the interrupt controller. With the one in macOS, pausing a VM can hang.
+    /// On a Mac, QEMU emulates the interrupt controller, because pausing a VM can hang with the one that macOS
+    /// provides.
     EmulatedInterruptController,
-    /// QEMU emulates an older Arm CPU. With the feature E0PD, it aborts under a recent Linux.
+    /// QEMU emulates an older Arm CPU, because it aborts when a recent Linux guest runs on a CPU with the E0PD feature.
     CpuWithoutE0pd,
 }
 
@@ -39,7 +43,7 @@ impl QemuWorkaround {
     pub(crate) const ALL: [Self; 2] = [Self::EmulatedInterruptController, Self::CpuWithoutE0pd];
 }
 
-/// The first program that a VM's processor runs.
+/// The first program that a VM runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Boot {
@@ -49,46 +53,50 @@ pub(crate) enum Boot {
     Firmware(FirmwareFiles),
     /// The VMM's own BIOS, which starts the boot loader on the disk.
     Bios,
-    /// Nothing: there is no processor.
+    /// The VM has no program to run.
     Nothing,
 }
 
+/// The files of a UEFI firmware.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FirmwareFiles {
-    /// Empty if the firmware is a part of the VMM.
+    /// The firmware's code. The path is empty if the firmware is built into the VMM.
     pub code: PathBuf,
-    /// The VM's own file, which the firmware writes to, or the template for it; `None` if the VMM keeps no
-    /// variables.
+    /// The variable store: either the VM's own file, which the firmware writes to, or the template for that file.
+    /// `None` if the VMM keeps no variables.
     pub variables: Option<PathBuf>,
     /// The format of both files.
     pub format: String,
 }
 
-/// Everything a backend needs to boot one VM; made by `launch`, sent to the holder.
+/// Everything that a backend needs to boot or restore one VM.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct BootPlan {
     pub vm: Name,
     pub backend: Backend,
+    /// The VMM's executable.
     pub program: PathBuf,
     pub accel: Accel,
     pub arch: Arch,
     pub cpus: u32,
     pub memory_mib: u32,
     pub boot: Boot,
-    /// A qcow2 overlay on `image`.
+    /// The root disk: a qcow2 overlay on `layers` and `image`.
     pub disk: PathBuf,
     pub image: PathBuf,
+    /// The cloud-init seed drive.
     pub seed: PathBuf,
     pub mac: String,
     pub address: Ipv4Addr,
-    /// The MTU of the NIC with these addresses, if it is not the usual one.
+    /// The MTU of the main NIC, if it is not the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// The MAC address of its [NIC for the host](Capabilities::host_nic), if it has one.
+    /// The MAC address of the NIC through which the host reaches the guest directly, if there is one
+    /// (`Capabilities::host_nic`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_mac: Option<String>,
-    /// The NICs on further networks.
+    /// The NICs on extra networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<PlacedNic>,
     /// Whether the VM has the guest agent's NIC, which comes after all others.
@@ -105,42 +113,43 @@ pub(crate) struct BootPlan {
     pub nested_virt: bool,
     /// A power cut loses what the guest did not flush, and nothing else.
     pub durable: bool,
-    /// The disk's size as the guest sees it; 0 if the sender of the plan did not give it.
+    /// The root disk's size as the guest sees it, or 0 if the sender of the plan did not specify it.
     pub disk_bytes: u64,
     /// The disk's backing files: each is an overlay on the next, the last on `image`. Empty if the disk is an
     /// overlay on `image` itself.
     pub layers: Vec<PathBuf>,
-    /// Further names under which the other members can resolve it.
+    /// Additional names by which the other members can resolve this VM.
     pub aliases: Vec<Name>,
-    /// A directory for files that the VMM writes on request. It is made when the VMM starts.
+    /// A directory for files that the VMM writes on request. It is created when the VMM starts.
     pub scratch: PathBuf,
-    /// The directory outside of which the backend changes no file's owner or mode.
+    /// The state directory. The backend never changes the owner or mode of a file outside it.
     #[serde(rename = "state_root")]
     pub state_dir: PathBuf,
     /// The snapshot from which the VM is restored instead of booting.
     pub restore: Option<Box<Restore>>,
-    /// The file of its memory reservation, if any: the holder keeps a share of it while the VM runs.
+    /// The file of the VM's memory reservation, if it has one. The holder shares the reservation while the VM runs.
     pub memory: Option<PathBuf>,
-    /// Further drives, read-only for the guest.
+    /// The read-only drives that contain the fixtures.
     pub fixtures: Vec<Drive>,
-    /// How the processors run if they are emulated.
+    /// Only applies if the CPUs are emulated.
     pub turns: Turns,
-    /// The ports of the host's loopback that the guest reaches.
+    /// The host loopback ports that are exposed to the guest.
     pub host_ports: Vec<u16>,
-    /// If the caller is on another host: the ports of this one that stand in for those.
+    /// Set if the caller is on another host. Each pair maps one of the caller's ports to the port on this host that
+    /// forwards to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lent_ports: Option<Vec<(u16, u16)>>,
     /// Whether the guest may send with a MAC or IPv4 address that is not its own.
     pub allow_foreign_senders: bool,
-    /// The destinations outside the cluster that the guest reaches, unless a fault of the network sets others.
+    /// The policy for outbound traffic. An egress fault can override it.
     pub egress: Egress,
     /// The kind of the network that carries its frames.
     #[serde(default)]
     pub network: NetworkKind,
-    /// Whether the caller gave the kernel or its initrd, so that what the disk asks for does not count.
+    /// Whether the VM keeps booting the same kernel, regardless of which kernel is installed on its disk.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keeps_kernel: bool,
-    /// The end of the command line of any kernel that it boots.
+    /// The text that is appended to the command line of every kernel that the VM boots.
     #[serde(default, skip_serializing_if = "is_default")]
     pub kernel_args: String,
     /// The extra disks that are attached.
@@ -162,7 +171,7 @@ pub(crate) struct BootPlan {
     pub workaround: Option<QemuWorkaround>,
 }
 
-/// The program that is a VM's TPM, and the directory for its state.
+/// The program that emulates a VM's TPM, and the directory for the TPM's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TpmPlan {
     pub swtpm: PathBuf,
@@ -183,11 +192,10 @@ impl BootPlan {
     /// A plan that restores from a snapshot, for fuzz inputs that are not plans themselves.
     #[cfg(feature = "unstable-fuzz")]
     pub(crate) fn fuzzed() -> Self {
-        let (memory, device) = ("/m/memory".into(), "/m/device".into());
         let restore = Restore {
             stays_in_past: false,
-            memory,
-            device,
+            memory: "/m/memory".into(),
+            device: "/m/device".into(),
             identity: super::saved::Identity::sample(),
             mounts: Vec::new(),
         };

@@ -1,4 +1,8 @@
-//! Owns the records of VMs and snapshots. `store` reads and writes them.
+//! Defines the records that describe VMs and snapshots in the state directory. `store` reads and writes them as JSON.
+//!
+//! A VM's record contains its spec and everything that was decided when it was created, such as its addresses, image
+//! and backend. A snapshot's record contains a copy of each saved VM's record, and what is needed to verify that the
+//! snapshot can be restored.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,17 +17,17 @@ use super::machine::Backend;
 use super::nic::{self, PlacedNic};
 use super::spec::{Name, VmSpec, is_default};
 
-/// A VM as it was created.
+/// The stored description of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VmRecord {
     pub format: u32,
     pub name: Name,
     pub cluster: Name,
-    /// The member's number in its cluster. Its address and MAC address follow from it.
+    /// The member's index in its cluster, which determines its IP and MAC addresses.
     pub index: usize,
     pub address: Ipv4Addr,
     pub mac: String,
-    /// The numbers of the networks of its extra NICs, in the order of [`VmSpec::nics`].
+    /// The network number of each extra NIC, in the order of [`VmSpec::nics`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<u8>,
     /// The MAC address of the NIC by which a Mac reaches it directly, if it has one.
@@ -46,28 +50,28 @@ pub(crate) struct VmRecord {
     /// the last one on the image. Empty if the disk is based on the image directly.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
-    /// The extra disks as they are now, also the detached ones.
+    /// The current extra disks, including detached ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placed_disks: Vec<PlacedDisk>,
-    /// More names by which the other members reach it.
+    /// Additional names by which the other members can resolve this VM.
     pub aliases: Vec<Name>,
     /// The VM's label in its test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
-    /// The snapshot that it was last saved in, or was made from.
+    /// The snapshot that the VM was last saved in or forked from.
     pub snapshot: Option<SnapshotOf>,
     /// The machine-id(5) that the guest was given, if it did not choose one itself.
     pub machine_id: Option<String>,
     /// Whether the disk is removed when the VM is.
     pub ephemeral: bool,
-    /// Whether it only runs to be saved as a golden snapshot.
+    /// Whether the VM only runs in order to be saved as a golden snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub golden: bool,
     /// The time in UTC, in the format of RFC 3339.
     pub created_at: String,
 }
 
-/// A VM in a named snapshot.
+/// Identifies one VM in a named snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotOf {
     pub snapshot: Name,
@@ -75,7 +79,7 @@ pub(crate) struct SnapshotOf {
     pub vm: Name,
 }
 
-/// The size and time of an image, which show whether it was changed after overlays were based on it.
+/// A file's size and modification time. They reveal whether an image has changed since overlays were based on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImageStamp {
     pub size_bytes: u64,
@@ -83,7 +87,7 @@ pub(crate) struct ImageStamp {
 }
 
 impl VmRecord {
-    /// Whether the guest's init is fleetbox's.
+    /// Whether the guest uses a lean boot, with fleetbox's own init. A fake VM has no guest, so it never does.
     pub(crate) fn is_lean(&self) -> bool {
         self.spec.kernel.lean && self.backend.capabilities().guest
     }
@@ -92,7 +96,7 @@ impl VmRecord {
         VmId { cluster: self.cluster.clone(), name: self.name.clone() }
     }
 
-    /// Its extra NICs.
+    /// Returns the extra NICs with their addresses.
     pub(crate) fn nics(&self) -> Vec<PlacedNic> {
         nic::placed(self.address, &self.spec.nics, &self.networks)
     }
@@ -102,7 +106,7 @@ impl VmRecord {
         self.label.as_ref().unwrap_or(&self.name)
     }
 
-    /// Where a hint may send a reader for the console of a failed boot.
+    /// Returns a phrase for error hints that tells the user where to find the console output of a failed boot.
     pub(crate) fn console_place(&self) -> String {
         if self.ephemeral {
             return "the console above (the log is deleted with the VM, but a test's failure bundle keeps a \
@@ -116,7 +120,7 @@ impl VmRecord {
     }
 }
 
-/// A snapshot as it was made.
+/// The stored description of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotRecord {
     pub format: u32,
@@ -136,55 +140,55 @@ pub(crate) struct SavedMember {
     /// The VM's disk and the layers below it, without the image, as files in the member's directory.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
-    /// The token that the guest's helper waits for.
+    /// The token that the snapshot helper in the guest is waiting for.
     pub token: String,
     /// The VMM and host that can restore it.
     pub maker: Maker,
+    /// The stamp of the file that contains the guest's memory.
     pub memory: ImageStamp,
     /// The sha256 of the device state, in hexadecimal.
     pub device_digest: String,
     /// The sizes of its files, to detect truncation. Empty before format 3.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub file_sizes: BTreeMap<String, u64>,
-    /// The public key that the guest accepts logins from. Unknown before format 3.
+    /// The public key that the guest accepts for logins. Unknown before format 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub login_key: Option<String>,
 }
 
-/// The VMM and host that made a snapshot. Only the same ones can restore it.
+/// The VMM, VM configuration and host with which a snapshot was created. Restoring it requires the same ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Maker {
     pub backend: Backend,
     /// The VMM's program: its path, size and modification time.
     pub program: String,
-    /// The sha256 of the VM's description for the VMM.
+    /// The sha256 of the VM configuration that the VMM is given.
     pub machine: String,
     /// The host's processor and kernel, if guests depend on them.
     pub host: String,
 }
 
 impl Maker {
-    /// Says why this VMM and host cannot restore what `made` has saved, or returns `None` if they can.
-    pub(crate) fn differs(&self, made: &Maker) -> Option<String> {
-        let pairs = [
-            ("the VMM is", &self.program, &made.program),
-            ("the processor or kernel is", &self.host, &made.host),
-        ];
-        if self.backend != made.backend {
-            return Some(format!(
+    /// Explains why this VMM and host cannot restore a snapshot that `saved` created. Returns `None` if they can.
+    pub(crate) fn differs(&self, saved: &Maker) -> Option<String> {
+        if self.backend != saved.backend {
+            Some(format!(
                 "it was created with {}, but this host uses {}",
-                made.backend, self.backend
-            ));
+                saved.backend, self.backend
+            ))
+        } else if self.program != saved.program {
+            Some(format!("the VMM is {}, but was {}", self.program, saved.program))
+        } else if self.host != saved.host {
+            Some(format!("the processor or kernel is {}, but was {}", self.host, saved.host))
+        } else if self.machine != saved.machine {
+            Some("the VMM would configure the VM differently".to_owned())
+        } else {
+            None
         }
-        let told = pairs.iter().find(|(_, here, there)| here != there);
-        if let Some((what, here, there)) = told {
-            return Some(format!("{what} {here}, but was {there}"));
-        }
-        (self.machine != made.machine)
-            .then(|| "the VMM would configure the VM differently".to_owned())
     }
 }
 
+/// Identifies a VM on one host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct VmId {
     pub cluster: Name,

@@ -1,4 +1,7 @@
-//! Owns what a caller asks of an engine, as plain data.
+//! Defines the arguments of the requests that a caller sends to an engine, most importantly [`StartRequest`].
+//!
+//! The engine may run on a remote host, so these types are serializable. Fields marked `#[serde(skip)]` stay with the
+//! caller.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,51 +21,55 @@ use super::record::SnapshotOf;
 use super::spec::{Name, VmSpec, is_default};
 use crate::base::error::Error;
 
-/// The arguments of a start.
+/// A request to start a VM, and to create it first if it does not exist.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StartRequest {
     pub name: Name,
-    /// The cluster that the VM must be in. The default is the cluster that has the VM, else the one its name suggests.
+    /// The cluster that the VM must be in. The default is the cluster that already contains the VM, or else
+    /// [`Name::likely_cluster`].
     pub cluster: Option<Name>,
-    /// The index of a VM that is made now, if no other member has it. The default is the lowest free one.
+    /// The preferred index for a new VM. If it is taken or `None`, the VM gets the lowest free index.
     pub index: Option<usize>,
     /// The label of a new VM in its test.
     pub label: Option<Name>,
     pub spec: VmSpec,
-    /// The settings that the caller has named, such as `kernel.initrd`. The spec does not tell a default from the same
-    /// value that was asked for.
+    /// The settings that the caller has set explicitly, such as `kernel.initrd`. In the spec, a default looks the same
+    /// as an explicit request for that value.
     pub given: BTreeSet<String>,
     pub backend: Option<Backend>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub fallback: Fallback,
-    /// The kind of network that the cluster gets, if this start makes it.
+    /// The kind of network for the cluster, if this start creates it.
     pub network: Option<NetworkKind>,
-    /// The origin of the VM if it is made now.
+    /// Where the VM comes from, if this start creates it.
     pub origin: Origin,
     pub detached: bool,
     pub ephemeral: bool,
     pub host_routable: bool,
-    /// Whether a VM that does not come up is left running.
+    /// Whether to leave the VM running if it fails to become ready.
     pub keep_failed: bool,
     pub timeout: Option<Duration>,
-    /// How the caller will reach the guest. With the agent, the start does not insist on a login.
+    /// How the caller will reach the guest. With the agent, the start does not require an SSH login to succeed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub via: Via,
-    /// The guest of the snapshot has accepted a login, so its restore need not try one.
+    /// Whether the guest in the snapshot has already accepted a login, so that the restore can skip trying one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trusts_login: bool,
+    /// The files that the caller has uploaded, if it is on another host.
     pub sent: Option<SentFiles>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<MemoryClaim>,
-    /// The files and ports that the caller has named, which are all that a remote host may get.
+    /// The files and ports that the caller itself has specified. A remote host is given nothing else.
     #[serde(skip)]
     pub named: Arc<CallerSpec>,
 }
 
-/// The memory that a host keeps free between placement and start. The start exchanges it for its own reservations in one
-/// step, so that no other caller can take it in between.
+/// Memory that a host keeps free from the moment when it is chosen for a VM until that VM starts.
+///
+/// The start exchanges the claim for its own reservations in one step, so that no other caller can take the memory in
+/// between.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct MemoryClaim {
     pub name: Name,
@@ -77,9 +84,10 @@ impl MemoryClaim {
     }
 }
 
-/// What may run a VM when the best way does not work, from lenient to strict.
+/// What a start may fall back to if the best backend does not work. The variants are ordered from lenient to strict.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Fallback {
+    /// Another backend, or software emulation.
     #[default]
     Any,
     /// Another backend, but no emulation.
@@ -87,7 +95,7 @@ pub(crate) enum Fallback {
     Never,
 }
 
-/// The origin of a VM that is made.
+/// Where a new VM's initial state comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
     /// The VM boots its image.
@@ -95,31 +103,35 @@ pub(crate) enum Origin {
     Boot,
     /// The VM boots its image, to be saved as a golden snapshot.
     Golden,
-    /// The VM is restored from a golden snapshot, which was booted once for all that want the same.
+    /// The VM is restored from a golden snapshot, which all VMs with the same configuration share.
     Warm,
     /// The VM is a fork of a snapshot.
     Snapshot(SnapshotOf, Forking),
 }
 
-/// How a fork comes to run.
+/// How a fork is started from its snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Forking {
+    /// The saved memory is restored.
     Restore,
-    /// Like `Restore`, but the wall clock goes on from the time of the snapshot.
+    /// Like `Restore`, but the wall clock continues from the time of the snapshot.
     RestoreInPast,
-    /// It boots from the snapshot's disks if its memory cannot be restored here.
+    /// Like `Restore` if this host can restore the memory, and otherwise like `Boot`.
     RestoreOrBoot,
+    /// The fork boots from the snapshot's disks.
     Boot,
 }
 
-/// The members to start. Everything is checked that does not need the host.
+/// A request to start the members of a cluster. It has passed all checks that do not depend on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ClusterPlan {
     pub cluster: Name,
     pub requests: Vec<StartRequest>,
+    /// The maximum number of members that boot concurrently.
     pub boots_at_once: Option<usize>,
 }
 
+/// The error for a cluster with too many members.
 pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
     Error::refused(
         format!(
@@ -129,6 +141,7 @@ pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
     )
 }
 
+/// The error for a cluster without members.
 pub(crate) fn nobody() -> Error {
     Error::refused(
         "a cluster needs at least one member",
@@ -136,24 +149,27 @@ pub(crate) fn nobody() -> Error {
     )
 }
 
-/// The blobs that stand for the files of a caller on another host.
+/// What a caller on another host has uploaded for a start. Each upload is stored as a *blob*, and is referred to by the
+/// blob's file name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SentFiles {
+    /// The blob for each of the caller's paths.
     pub files: BTreeMap<PathBuf, FileWord>,
-    /// The modules for the initramfs, as JSON.
+    /// The blob that lists the modules for the initramfs, as JSON.
     pub early: Option<FileWord>,
-    /// The builds of the kernel and its modules, as JSON.
+    /// The blob that identifies the builds of the kernel and its modules, as JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<FileWord>,
     /// The modules that the caller adds, by their file names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub modules: BTreeMap<String, FileWord>,
-    /// The caller's ports, each with its stand-in on this host.
+    /// Each of the caller's exposed ports, with the port on the engine's host that forwards to it.
     pub ports: Vec<(u16, u16)>,
-    /// Lists of fixtures, each with its drives.
+    /// Lists of fixtures, each with the blobs of its packed drives.
     pub drives: Vec<(Vec<FixtureSpec>, Vec<FileWord>)>,
 }
 
+/// Identifies a named or golden snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SnapshotId {
     pub name: FileWord,
@@ -166,34 +182,42 @@ impl SnapshotId {
     }
 }
 
+/// Selects one of the logs of a VM or its holder.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum LogKind {
     Console,
-    /// The consoles of the starts before the current one, one after the other.
+    /// The console output of the VM's earlier starts, concatenated.
     EarlierConsoles,
     #[serde(rename = "Monitor")]
     Vmm,
     Holder,
 }
 
-/// The layer that a step of a recipe has left on a VM's disk.
+/// A request to save a VM's disk as a layer of a derived image, after one step of a recipe has run on it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LayerPlan {
+    /// The cache key of the new layer.
     pub key: FileWord,
+    /// The key of the layer below it, if there is one.
     pub parent: Option<FileWord>,
     /// The image that the first step ran on.
     pub from: String,
     pub step: String,
     /// The derived image's name in messages.
     pub label: String,
-    /// The digest of an image that has the same kernel.
+    /// The digest of an image with the same kernel, whose extracted kernel the new layer can share.
     pub kernel_of: Option<FileWord>,
 }
 
-/// The files of a family of setups. The first two are notes that only tests interpret.
+/// Selects one of the files that the setup cache keeps for a *family*: the cached versions of one setup.
+///
+/// The engine stores `Inputs` and `Failure` without interpreting them.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum SetupFile {
+    /// The manifest of the setup's inputs.
     Inputs,
+    /// The setup's last failure.
     Failure,
+    /// The lock that lets only one test at a time run the setup.
     Turn,
 }

@@ -1,5 +1,8 @@
-//! Owns the plans that tell a backend how to save a running VM, and how to restore one. It must not save or
-//! restore.
+//! Defines the plans that tell a backend how to save a running VM in a snapshot, and how to restore one.
+//!
+//! A restored guest wakes up with the host name, keys and addresses that it was saved with. A *snapshot helper*
+//! therefore waits inside the guest while it is saved. After a restore, the holder sends the helper a new [`Identity`]
+//! to apply.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,32 +14,34 @@ use crate::model::address;
 use crate::model::nic::PlacedNic;
 use crate::model::spec::Name;
 
-/// How and where to save one running VM. The directory of the files exists already, and so do both disks, as
-/// empty overlays on the backing file of the VM's own disk.
+/// Where to save one running VM.
+///
+/// The directory for these files must already exist. So must `disk` and `spare`, as empty overlays on the same backing
+/// file as the VM's own disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavePlan {
     pub vm: Name,
-    /// The file for the guest's memory, byte by byte.
+    /// The file for a byte-for-byte copy of the guest's memory.
     pub memory: PathBuf,
     /// The file for the rest of the VM's state.
     pub device: PathBuf,
-    /// The disk that gets a copy of the VM's own overlay.
+    /// The disk that receives a copy of the VM's own overlay.
     pub disk: PathBuf,
-    /// A disk of the same size that the backend may use as it needs. The caller removes it.
+    /// A scratch disk of the same size for the backend. The caller removes it.
     pub spare: PathBuf,
     /// The log of the VMMs that the backend starts in order to save.
     pub vmm_log: PathBuf,
-    /// The token for the message that tells the guest's helper to keep the guest's own identity.
+    /// The token for the message that tells the snapshot helper to keep the guest's current identity.
     pub token: String,
-    /// The same two disks for each extra disk that is attached.
+    /// The destination and scratch disk for each attached extra disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskSave>,
-    /// A directory that the backend may use for a TPM, if the VM has one. The caller removes it.
+    /// A scratch directory for the backend, if the VM has a TPM. The caller removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spare_tpm: Option<PathBuf>,
 }
 
-/// The extension of the file beside the spare disk that the backend may use for a firmware's variables.
+/// The extension of a scratch file beside [`SavePlan::spare`], which the backend may use for firmware variables.
 pub(crate) const SPARE_VARIABLES: &str = "fd";
 
 /// Where to save one extra disk.
@@ -54,9 +59,9 @@ pub(crate) struct Restore {
     pub memory: PathBuf,
     pub device: PathBuf,
     pub identity: Identity,
-    /// The drives that the guest has not looked at yet, in the order in which to mount them.
+    /// The drives that the guest has not read yet, in the order in which it must mount them.
     pub mounts: Vec<Mount>,
-    /// The guest's wall clock is not set to the present.
+    /// Whether the guest's wall clock continues from the time of the snapshot, instead of being set to the present.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_in_past: bool,
 }
@@ -73,11 +78,11 @@ pub(crate) struct Mount {
 /// The identity that a restored guest gets instead of the one it was saved with.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// The token that the guest's helper waits for.
+    /// The token that the snapshot helper in the guest is waiting for.
     pub token: String,
     pub hostname: String,
     pub fqdn: String,
-    /// The address that the guest's own names lead to, if that is not its loopback.
+    /// The address that the guest's own names resolve to, if that is not a loopback address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_address: Option<Ipv4Addr>,
     /// 32 hexadecimal digits (machine-id(5)); with `None` the guest keeps its own.
@@ -86,10 +91,11 @@ pub(crate) struct Identity {
     pub host_key_private_openssh: String,
     pub host_key_public: String,
     pub nics: Vec<NicIdentity>,
-    /// The IPv4 addresses of members that were saved at the same instant and are restored with it. Connections with them
-    /// stay open, also over IPv6.
+    /// The IPv4 addresses of the members that were saved at the same instant and are restored together with this one.
+    /// Connections to them stay open, including IPv6 connections.
     pub fellows: Vec<Ipv4Addr>,
-    /// Whether the guest has the helper of release 1d7dc80, which knows one NIC and IPv4, and makes no last report.
+    /// Whether the guest runs the snapshot helper of release 1d7dc80, which supports only one NIC and IPv4, and sends
+    /// no final report.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_first_helper: bool,
 }
@@ -102,6 +108,7 @@ pub(crate) struct NicIdentity {
     pub addresses: Vec<AddressIdentity>,
 }
 
+/// An IP address that replaces the `saved` address of an interface.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct AddressIdentity {
     pub address: IpAddr,
@@ -112,41 +119,58 @@ pub(crate) struct AddressIdentity {
 }
 
 impl NicIdentity {
-    /// The identity of the interface through which the host reaches the guest.
-    pub(crate) fn primary((mac, address): (&str, Ipv4Addr), saved: (&str, Ipv4Addr)) -> Self {
-        let gateways = [address::GATEWAY.into(), address::GATEWAY6.into()].map(Some);
-        Self::new((mac, saved.0), Some((address, saved.1)), gateways)
-    }
-
-    /// The identity of one of the guest's other interfaces.
-    pub(crate) fn further(nic: &PlacedNic, saved: &PlacedNic) -> Self {
-        Self::new((&nic.mac, &saved.mac), nic.address.zip(saved.address), [None; 2])
-    }
-
-    fn new(
-        (mac, saved_mac): (&str, &str),
-        addresses: Option<(Ipv4Addr, Ipv4Addr)>,
-        gateways: [Option<IpAddr>; 2],
+    /// Creates the identity of the main NIC, which has the default routes. The arguments are its new and its saved
+    /// addresses.
+    pub(crate) fn primary(
+        (mac, ipv4): (&str, Ipv4Addr),
+        (saved_mac, saved_ipv4): (&str, Ipv4Addr),
     ) -> Self {
-        let both = |address: Ipv4Addr| [address.into(), address::in_ipv6(address).into()];
-        let lengths = [address::PREFIX_LENGTH, address::PREFIX_LENGTH6];
-        let of = |(address, saved)| both(address).into_iter().zip(both(saved));
-        let all = addresses.into_iter().flat_map(of).zip(lengths).zip(gateways);
-        let addresses = all.map(|(((address, saved), prefix_length), gateway)| AddressIdentity {
-            address,
-            saved,
-            prefix_length,
-            gateway,
-        });
+        let addresses = vec![
+            AddressIdentity::ipv4(ipv4, saved_ipv4, Some(address::GATEWAY.into())),
+            AddressIdentity::ipv6(ipv4, saved_ipv4, Some(address::GATEWAY6.into())),
+        ];
+        Self::new(mac, saved_mac, addresses)
+    }
+
+    /// Creates the identity of an extra NIC, which has no gateway and may have no IP addresses.
+    pub(crate) fn further(nic: &PlacedNic, saved: &PlacedNic) -> Self {
+        let mut addresses = Vec::new();
+        if let Some(ipv4) = nic.address
+            && let Some(saved_ipv4) = saved.address
+        {
+            addresses.push(AddressIdentity::ipv4(ipv4, saved_ipv4, None));
+            addresses.push(AddressIdentity::ipv6(ipv4, saved_ipv4, None));
+        }
+        Self::new(&nic.mac, &saved.mac, addresses)
+    }
+
+    fn new(mac: &str, saved_mac: &str, addresses: Vec<AddressIdentity>) -> Self {
+        Self { mac: mac.to_ascii_lowercase(), saved_mac: saved_mac.to_ascii_lowercase(), addresses }
+    }
+}
+
+impl AddressIdentity {
+    fn ipv4(new: Ipv4Addr, saved: Ipv4Addr, gateway: Option<IpAddr>) -> Self {
         Self {
-            mac: mac.to_ascii_lowercase(),
-            saved_mac: saved_mac.to_ascii_lowercase(),
-            addresses: addresses.collect(),
+            address: new.into(),
+            saved: saved.into(),
+            prefix_length: address::PREFIX_LENGTH,
+            gateway,
+        }
+    }
+
+    /// Uses the IPv6 counterparts of the two IPv4 addresses.
+    fn ipv6(new: Ipv4Addr, saved: Ipv4Addr, gateway: Option<IpAddr>) -> Self {
+        Self {
+            address: address::in_ipv6(new).into(),
+            saved: address::in_ipv6(saved).into(),
+            prefix_length: address::PREFIX_LENGTH6,
+            gateway,
         }
     }
 }
 
-/// Leaves out the secrets.
+/// Omits the secrets: the token and the private host key.
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { hostname, nics, .. } = self;

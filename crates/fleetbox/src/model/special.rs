@@ -1,5 +1,9 @@
-//! Owns which addresses and names outside a cluster are special: those that no guest reaches, and private ones. It must
-//! not know policies.
+//! Classifies addresses and names outside a cluster, independently of any egress policy.
+//!
+//! - *Blocked* addresses are unreachable under every policy, because they lead to the host itself or to its secrets.
+//! - *Private* addresses are reachable, but listing a *public* name in a policy does not grant access to them.
+//!
+//! An IPv6 address can embed an IPv4 address, so each check of an address starts with [`effective_address`].
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,16 +11,19 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::model::address;
 
-/// Networks that no guest reaches, whatever a policy says: this host (RFC 1122) and its loopback, link-local addresses,
-/// where clouds serve their instances' secrets, the subnets that fleetbox uses between the host and clusters,
-/// multicast, and reserved and broadcast addresses. Some clouds serve their secrets at single addresses elsewhere.
+/// The IPv4 networks that no guest may reach, whatever its policy allows.
 const BLOCKED_V4: [Ipv4Net; 9] = [
+    // "This host" (RFC 1122), and its loopback interface.
     ipv4_net([0, 0, 0, 0], 8),
     ipv4_net([127, 0, 0, 0], 8),
+    // Link-local addresses, where most clouds serve an instance's secrets.
     ipv4_net([169, 254, 0, 0], 16),
+    // The subnets that fleetbox uses between the host and its clusters.
     ipv4_net([198, 19, 0, 0], 16),
+    // Multicast, reserved and broadcast addresses.
     ipv4_net([224, 0, 0, 0], 4),
     ipv4_net([240, 0, 0, 0], 4),
+    // Some clouds serve their secrets at a single address elsewhere.
     // Azure: learn.microsoft.com/azure/virtual-network/what-is-ip-address-168-63-129-16
     ipv4_net([168, 63, 129, 16], 32),
     // Alibaba Cloud: www.alibabacloud.com/help/en/ecs/user-guide/view-instance-metadata
@@ -24,7 +31,8 @@ const BLOCKED_V4: [Ipv4Net; 9] = [
     // Oracle: docs.oracle.com/en/cloud/cloud-at-customer/occ-get-started/retrieve-predefined-instance-metadata.html
     ipv4_net([192, 0, 0, 192], 32),
 ];
-/// The same for IPv6: unspecified and loopback, link-local and site-local addresses, multicast, and clouds' addresses.
+/// The IPv6 networks that no guest may reach: the unspecified and loopback addresses, link-local, site-local and
+/// multicast addresses, and the addresses where clouds serve an instance's secrets.
 const BLOCKED_V6: [Ipv6Net; 8] = [
     ipv6_net([0; 8], 128),
     ipv6_net([0, 0, 0, 0, 0, 0, 0, 1], 128),
@@ -38,7 +46,7 @@ const BLOCKED_V6: [Ipv6Net; 8] = [
     // Oracle: docs.oracle.com/iaas/Content/Compute/Tasks/gettingmetadata.htm
     ipv6_net([0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe], 128),
 ];
-/// Networks that no public name may resolve to (RFC 1918, RFC 6598, RFC 4193).
+/// Networks that a public name may not resolve to (RFC 1918, RFC 6598, RFC 4193).
 const PRIVATE_V4: [Ipv4Net; 4] = [
     ipv4_net([10, 0, 0, 0], 8),
     ipv4_net([100, 64, 0, 0], 10),
@@ -46,7 +54,7 @@ const PRIVATE_V4: [Ipv4Net; 4] = [
     ipv4_net([192, 168, 0, 0], 16),
 ];
 const PRIVATE_V6: Ipv6Net = ipv6_net([0xfc00, 0, 0, 0, 0, 0, 0, 0], 7);
-/// Translators reach the IPv4 address in the last four bytes of such an address (RFC 6052).
+/// A NAT64 translator forwards such an address to the IPv4 address in its last four bytes (RFC 6052).
 const NAT64_PREFIX: Ipv6Net = ipv6_net([0x64, 0xff9b, 0, 0, 0, 0, 0, 0], 96);
 /// Domains that are not public (RFC 2606, RFC 6761, RFC 6762, RFC 8375, and `.internal`), or that many networks use
 /// privately.
@@ -63,23 +71,22 @@ const PRIVATE_DOMAINS: [&str; 10] = [
     "private",
 ];
 
-const fn ipv4_net([a, b, c, d]: [u8; 4], length: u8) -> Ipv4Net {
-    Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), length)
+const fn ipv4_net(octets: [u8; 4], prefix_length: u8) -> Ipv4Net {
+    Ipv4Net::new_assert(Ipv4Addr::from_octets(octets), prefix_length)
 }
 
-const fn ipv6_net(words: [u16; 8], length: u8) -> Ipv6Net {
-    let [first, second, third, fourth, rest @ ..] = words;
-    Ipv6Net::new_assert(
-        Ipv6Addr::new(first, second, third, fourth, rest[0], rest[1], rest[2], rest[3]),
-        length,
-    )
+const fn ipv6_net(segments: [u16; 8], prefix_length: u8) -> Ipv6Net {
+    Ipv6Net::new_assert(Ipv6Addr::from_segments(segments), prefix_length)
 }
 
-/// The address that a connection there reaches in the end: some IPv6 addresses only wrap an IPv4 address.
+/// Returns the address that a connection to `address` finally reaches.
+///
+/// IPv4-mapped and NAT64 addresses only wrap an IPv4 address. Without unwrapping them, a guest could reach a blocked
+/// address by writing it as `::ffff:127.0.0.1`.
 pub(crate) fn effective_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(six) if NAT64_PREFIX.contains(&six) => {
-            let [.., a, b, c, d] = six.octets();
+        IpAddr::V6(ipv6) if NAT64_PREFIX.contains(&ipv6) => {
+            let [.., a, b, c, d] = ipv6.octets();
             Ipv4Addr::new(a, b, c, d).into()
         }
         address => address,
@@ -89,16 +96,16 @@ pub(crate) fn effective_address(address: IpAddr) -> IpAddr {
 /// Whether no guest may ever reach the address.
 pub(crate) fn is_always_blocked(address: IpAddr) -> bool {
     match effective_address(address) {
-        IpAddr::V4(address) => BLOCKED_V4.iter().any(|never| never.contains(&address)),
-        IpAddr::V6(address) => BLOCKED_V6.iter().any(|never| never.contains(&address)),
+        IpAddr::V4(address) => BLOCKED_V4.iter().any(|blocked| blocked.contains(&address)),
+        IpAddr::V6(address) => BLOCKED_V6.iter().any(|blocked| blocked.contains(&address)),
     }
 }
 
-/// Whether a guest may ever reach any address of the network.
+/// Whether the network extends beyond the blocked networks, so that a policy could allow some of it.
 pub(crate) fn has_reachable_address(network: &IpNet) -> bool {
     match network {
-        IpNet::V4(network) => !BLOCKED_V4.iter().any(|never| never.contains(network)),
-        IpNet::V6(network) => !BLOCKED_V6.iter().any(|never| never.contains(network)),
+        IpNet::V4(network) => !BLOCKED_V4.iter().any(|blocked| blocked.contains(network)),
+        IpNet::V6(network) => !BLOCKED_V6.iter().any(|blocked| blocked.contains(network)),
     }
 }
 
@@ -109,17 +116,18 @@ pub(crate) fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// Whether a guest may get the address in an answer of the host's name servers.
+/// Whether an address from the host's name servers may appear in a DNS answer to a guest. It must be neither blocked
+/// nor inside the cluster.
 pub(crate) fn may_be_told(address: IpAddr) -> bool {
     !is_always_blocked(address) && !address::is_ours(effective_address(address))
 }
 
 /// Whether the name belongs to the public domain name system.
 pub(crate) fn is_public(name: &str) -> bool {
-    name.contains('.')
-        && !PRIVATE_DOMAINS.iter().any(|private| {
-            name.strip_suffix(private).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-        })
+    let is_in_domain = |domain: &str| {
+        name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
+    name.contains('.') && !PRIVATE_DOMAINS.into_iter().any(is_in_domain)
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Owns the entries of a cluster's timeline, and how they are displayed.
+//! Defines the entries of a cluster's timeline, and formats them for display.
+//!
+//! The timeline is the holder's log of what happened to a cluster and its members, such as boots, power cuts and
+//! faults.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};

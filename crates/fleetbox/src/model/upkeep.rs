@@ -1,6 +1,10 @@
-//! Owns the names of the units by which distributions maintain themselves. No test asked for their work.
+//! Lists the systemd units with which distributions maintain themselves, such as package updates and log rotation.
+//!
+//! No test asks for this background work. The health check uses the list to recognize failures of these units. The
+//! snapshot helper restarts their timers last, and not at all during a crash test.
 
-/// A regular expression for their names, without `.timer` or `.service`. Rust, Python and grep read it alike.
+/// A regular expression for the unit names, without `.timer` or `.service`. It must mean the same in Rust, Python and
+/// grep.
 pub(crate) const UNITS: &str = "(apt-daily|apt-daily-upgrade|apt-listchanges|dnf-.*|dpkg-db-backup|e2scrub_all|esm-cache|fstrim|\
     fwupd-refresh|logrotate|man-db|mlocate-updatedb|motd-news|packagekit-.*|plocate-updatedb|snapd[.].*|sysstat-.*|\
     systemd-tmpfiles-clean|ua-timer|unbound-anchor|update-notifier-.*|xfs_scrub_all)";

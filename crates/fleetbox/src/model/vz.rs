@@ -1,14 +1,19 @@
-//! Owns the calls of Apple's Virtualization.framework as data: what a holder asks of a VMM, what the VMM answers,
-//! and what a Mac must have for it. It must not call anything.
+//! Defines the protocol between the holder and the VMM of the `vz` backend, which uses Apple's
+//! Virtualization.framework.
+//!
+//! The VMM is a signed copy of the current executable. The holder sends it one [`VzCall`] at a time as a JSON line, and
+//! the VMM makes the framework call and answers with a [`VzReport`]. Because the calls are plain data, the logic that
+//! orders them stays in the holder, and also runs on Linux. Nothing here calls the framework.
 
 use std::os::fd::RawFd;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The version of these messages. A VMM of version 1 serves, too: it exits by itself when its guest stops.
+/// The version of this protocol. The holder also accepts a VMM of version 1, which exits by itself when its guest
+/// stops.
 pub(crate) const WIRE: u32 = 2;
-/// A guest writes this to its console before it reboots, which the framework does not tell.
+/// A guest writes this to its console before it reboots, because the framework reports a reboot like a shutdown.
 pub(crate) const REBOOT_MARK: &str = "fleetbox: the guest reboots";
 /// The entitlement without which a process cannot use the framework.
 pub(crate) const ENTITLEMENT: &str = "com.apple.security.virtualization";
@@ -16,35 +21,36 @@ pub(crate) const ENTITLEMENT: &str = "com.apple.security.virtualization";
 /// The facts about a Mac that decide what the framework can do there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MacHost {
-    /// The first number of the version of macOS.
+    /// The major version of macOS.
     pub release: u32,
     /// Whether the kernel supports hypervisors. Most virtual Macs do not.
     pub hypervisor: bool,
     /// Whether Rosetta translates this process.
     pub translated: bool,
-    /// Whether guests can have guests.
+    /// Whether nested virtualization is supported.
     pub nested: bool,
 }
 
-/// A `VZVirtualMachineConfiguration`. Every VM also has a source of entropy and a balloon.
+/// The settings for a `VZVirtualMachineConfiguration`. Every VM also gets an entropy device and a memory balloon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VzConfiguration {
     pub cpus: u32,
     pub memory_bytes: u64,
     pub nested: bool,
-    /// The machine identifier that a saved state belongs to. If it is empty, the framework makes one.
+    /// The framework's machine identifier, to which a saved state is tied. If it is empty, the framework generates one.
     pub identifier: Vec<u8>,
     pub loader: VzLoader,
-    /// The NBD server of the first disk.
+    /// The URL of the NBD server that provides the root disk.
     pub disk_url: String,
     /// The extra disks, which are raw and read-only.
     pub drives: Vec<VzDrive>,
     #[serde(rename = "cards")]
     pub nics: Vec<VzNic>,
-    /// The VMM's descriptor that gets the output of the virtio console.
+    /// The VMM's file descriptor to which the virtio console's output is written.
     pub console_fd: RawFd,
 }
 
+/// How the VM boots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum VzLoader {
@@ -53,7 +59,7 @@ pub(crate) enum VzLoader {
         initrd: Option<PathBuf>,
         cmdline: String,
     },
-    /// The framework's own firmware. It makes the file of its variables if that is missing.
+    /// The framework's built-in firmware. The variable store is created if it is missing.
     Efi {
         variables: PathBuf,
     },
@@ -68,24 +74,25 @@ pub(crate) struct VzDrive {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VzNic {
     pub mac: String,
-    /// The VMM's descriptor of the NIC's port on the switch. A NIC without one is on the framework's NAT.
+    /// The VMM's file descriptor for the NIC's port on the switch. With `None`, the NIC uses the framework's NAT.
     pub port_fd: Option<RawFd>,
     pub mtu: u32,
 }
 
-/// A call of the framework. The holder makes one at a time.
+/// A request from the holder to the VMM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
 pub(crate) enum VzCall {
-    /// Makes a stopped VM, in place of the one before. The answer is its identifier.
+    /// Creates a stopped VM, which replaces any previous one. The answer contains its identifier.
     Create(Box<VzConfiguration>),
     Start,
-    /// Cuts the VM's power. The VMM stays.
+    /// Cuts the VM's power. The VMM keeps running.
     Stop,
     /// Presses the power button.
     RequestStop,
     Pause,
     Resume,
+    /// Resizes the balloon, so that the guest is left with `left_bytes` of memory.
     Balloon {
         left_bytes: u64,
     },
@@ -93,7 +100,7 @@ pub(crate) enum VzCall {
     Save {
         file: PathBuf,
     },
-    /// Gives a stopped VM a saved state. The VM is paused afterwards.
+    /// Loads a saved state into a stopped VM, and leaves the VM paused.
     Restore {
         file: PathBuf,
     },
@@ -101,7 +108,8 @@ pub(crate) enum VzCall {
     Exit,
 }
 
-/// A VMM's message: first `Hello`, then an answer for each call, and the VM's ends.
+/// A message from the VMM. It sends `Hello` first, and then one answer for each call, and a report whenever the VM
+/// stops.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "snake_case")]
 pub(crate) enum VzReport {
@@ -116,11 +124,11 @@ pub(crate) enum VzReport {
     Failed {
         why: String,
     },
-    /// This Mac or this machine cannot do what the call asks for.
+    /// This Mac or this VM does not support what the call asks for.
     Unable {
         why: String,
     },
-    /// The guest has stopped the VM, for good or to reboot.
+    /// The guest has stopped the VM, either to shut down or to reboot.
     GuestStopped,
     /// The framework has stopped the VM, and the VMM exits.
     Crashed {

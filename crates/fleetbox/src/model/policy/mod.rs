@@ -1,5 +1,11 @@
-//! Owns whether a guest may reach something outside its cluster: what a policy says about an address, a name and a
-//! port. It must not do any I/O; `names` remembers the addresses of names, and `special` has what no policy allows.
+//! Decides whether a member's egress policy allows a connection or a DNS query. Nothing here does I/O.
+//!
+//! A user's [`Egress`] policy is parsed into a [`CheckedEgress`]. Together with the host ports that are exposed to a
+//! member, it forms the member's [`Reach`], and a [`RuleSet`] contains that for all members.
+//!
+//! A policy can list host names, but a connection carries only an address. The holder therefore remembers which names
+//! it has resolved to that address for the member (`holder/net/resolved_names.rs`), and passes them in. `special` lists
+//! the addresses that no policy can allow.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +21,7 @@ use crate::base::error::{Error, Result};
 use crate::model::address;
 use crate::model::egress::Egress;
 
-/// The destinations that each member may reach, as they change over time.
+/// A subscription to the cluster's current [`RuleSet`].
 pub(crate) type Rules = watch::Receiver<RuleSet>;
 
 /// The destinations outside the cluster that each member may reach. A member that is not in the set reaches nothing.
@@ -30,7 +36,8 @@ pub(crate) struct Reach {
     pub egress: CheckedEgress,
     /// The ports of the host's loopback that the member may reach.
     pub host_ports: Vec<u16>,
-    /// If the caller is on another host: the ports of this one that stand in for those.
+    /// Set if the caller is on another host, where its `host_ports` really are. Each pair maps one of the caller's
+    /// ports to the port on this host that forwards to it.
     pub lent_ports: Option<Vec<(u16, u16)>>,
 }
 
@@ -43,41 +50,48 @@ pub(crate) enum CheckedEgress {
     Only(Vec<Destination>),
 }
 
-/// A destination outside: a name, all names below one, or a network; at one port or at all ports.
+/// One entry of an allowlist, such as `*.example.org:443` or `10.0.0.0/8`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Destination {
     host: DestinationHost,
+    /// `None` matches every port.
     port: Option<u16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum DestinationHost {
     Name(String),
+    /// The wildcard `*.DOMAIN`, which does not match the domain itself.
     SubdomainsOf(String),
     Network(IpNet),
 }
 
 impl RuleSet {
-    /// Whether the member may connect there. `names` are the names that resolve to the address for the member.
+    /// Whether the member may connect to `to`. `names` are the names that have resolved to its address for this member.
     pub(crate) fn allow(&self, member: Ipv4Addr, to: SocketAddr, names: &BTreeSet<String>) -> bool {
         self.members.get(&member).is_some_and(|reach| reach.allow(to, names))
     }
 
-    /// Where a member's connection leads. Nothing listens at port 0.
-    pub(crate) fn target(&self, member: Ipv4Addr, mut to: SocketAddr) -> SocketAddr {
-        if let Some(lent) = self.of(member).and_then(|reach| reach.lent_ports.as_ref())
+    /// Returns where a member's connection to `to` must really go.
+    ///
+    /// Guests reach the host's loopback ports at the gateway's address. If the caller is on another host, such a port
+    /// is replaced with the local port that forwards to it.
+    pub(crate) fn target(&self, member: Ipv4Addr, to: SocketAddr) -> SocketAddr {
+        let mut target = to;
+        if let Some(reach) = self.of(member)
+            && let Some(lent_ports) = &reach.lent_ports
             && address::is_gateway(to.ip())
         {
-            to.set_port(
-                lent.iter()
-                    .find(|(port, _)| *port == to.port())
-                    .map_or(0, |(_, stand_in)| *stand_in),
-            );
+            match lent_ports.iter().find(|(caller_port, _)| *caller_port == to.port()) {
+                Some((_, local_port)) => target.set_port(*local_port),
+                // Nothing listens on port 0, so the connection fails.
+                None => target.set_port(0),
+            }
         }
-        to
+        target
     }
 
-    /// The names that the member's policy allows at that port.
+    /// Returns the names that the member's policy lists for `port`, excluding wildcards.
     pub(crate) fn names_for(&self, member: Ipv4Addr, port: u16) -> Vec<String> {
         match self.members.get(&member).map(|reach| &reach.egress) {
             Some(CheckedEgress::Only(allowed)) => allowed
@@ -97,11 +111,13 @@ impl Reach {
     fn allow(&self, to: SocketAddr, names: &BTreeSet<String>) -> bool {
         let to = SocketAddr::new(effective_address(to.ip()), to.port());
         if address::is_gateway(to.ip()) {
+            // The gateway's address stands for the host's loopback. The port must be exposed, and the policy must
+            // allow it too.
             if !self.host_ports.contains(&to.port()) {
                 return false;
             }
         } else if is_always_blocked(to.ip()) || address::is_ours(to.ip()) {
-            // Members reach one another without the gateway.
+            // Cluster addresses are refused too, because members reach each other without the gateway.
             return false;
         }
         match &self.egress {
@@ -132,24 +148,26 @@ impl Reach {
     /// Whether the name may resolve to the address. A public name may not resolve to a private address unless that
     /// address is listed itself: otherwise the name's owner could let guests into the networks around the host.
     pub(crate) fn may_lead(&self, name: &str, to: IpAddr) -> bool {
-        let listed =
-            |allowed: &[Destination]| allowed.iter().any(|place| place.includes_address(to));
-        may_be_told(to)
-            && match &self.egress {
-                CheckedEgress::Allow => true,
-                CheckedEgress::Deny => false,
-                CheckedEgress::Only(allowed) => {
-                    !is_public(name) || !is_private(to) || listed(allowed)
-                }
+        if !may_be_told(to) {
+            return false;
+        }
+        match &self.egress {
+            CheckedEgress::Allow => true,
+            CheckedEgress::Deny => false,
+            CheckedEgress::Only(allowed) if is_public(name) && is_private(to) => {
+                allowed.iter().any(|destination| destination.includes_address(to))
             }
+            CheckedEgress::Only(_) => true,
+        }
     }
 }
 
 impl CheckedEgress {
-    /// Whether a guest that was given this port of the host reaches it.
+    /// Whether this policy lets a guest reach a loopback port of the host, assuming that the port is exposed to it.
     pub(crate) fn allows_host_port(&self, port: u16) -> bool {
         let reach = Reach { egress: self.clone(), host_ports: vec![port], lent_ports: None };
-        reach.allow((address::GATEWAY, port).into(), &[format!("host.{}", address::DOMAIN)].into())
+        let names = BTreeSet::from([address::HOST_NAME.to_owned()]);
+        reach.allow((address::GATEWAY, port).into(), &names)
     }
 }
 
@@ -174,13 +192,14 @@ impl TryFrom<&Egress> for CheckedEgress {
 }
 
 impl Destination {
+    /// Whether this entry matches a connection, either by its address or by one of the `names` that resolved to it.
     fn includes(&self, to: SocketAddr, names: &BTreeSet<String>) -> bool {
         self.includes_port(to.port())
             && (self.includes_address(to.ip()) || names.iter().any(|name| self.includes_name(name)))
     }
 
     fn includes_port(&self, port: u16) -> bool {
-        self.port.is_none_or(|own| own == port)
+        self.port.is_none_or(|listed| listed == port)
     }
 
     fn includes_address(&self, address: IpAddr) -> bool {
@@ -192,7 +211,7 @@ impl Destination {
 
     fn includes_name(&self, name: &str) -> bool {
         match &self.host {
-            DestinationHost::Name(own) => own == name,
+            DestinationHost::Name(listed) => listed == name,
             DestinationHost::SubdomainsOf(parent) => {
                 name.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.'))
             }
@@ -200,7 +219,7 @@ impl Destination {
         }
     }
 
-    /// The destination's name, if it is a single name and includes that port.
+    /// Returns this entry's host name, if it is not a wildcard and applies to `port`.
     fn exact_name_for_port(&self, port: u16) -> Option<String> {
         match &self.host {
             DestinationHost::Name(name) if self.includes_port(port) => Some(name.clone()),
@@ -213,55 +232,59 @@ impl FromStr for Destination {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let refused = |why: &str| {
-            Error::refused(
-                format!("\"{}\" is not a valid destination: {why}", text.escape_debug()),
-                "use a host name (example.org), a wildcard (*.example.org), an address or a network (10.0.0.0/8, \
-                 2001:db8::/32), optionally with a port (example.org:443, [2001:db8::1]:443)",
-            )
-        };
-        let (place, port) = match text.rsplit_once(':') {
-            // Only an IPv6 address has more than one colon, and a port comes after its brackets.
-            Some((rest, _)) if rest.contains(':') && !rest.ends_with(']') => (text, None),
-            Some((place, port)) => match port.parse::<u16>() {
-                Ok(port) if port > 0 => (place, Some(port)),
-                _ => return Err(refused("the port must be from 1 to 65535")),
-            },
-            None => (text, None),
-        };
-        let place =
-            place.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(place);
-        if place.contains(['/', ':']) {
-            let whole = || place.parse::<IpAddr>().map(IpNet::from).ok();
-            let Some(network) = place.parse().ok().or_else(whole) else {
-                return Err(refused("it is neither an address nor a network"));
+        let (host, port) = split_port(text)?;
+        let host = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+
+        // A single address is treated as a network that contains only that address.
+        if let Ok(address) = host.parse::<IpAddr>() {
+            return network_destination(text, address.into(), port);
+        }
+        if host.contains(['/', ':']) {
+            let Ok(network) = host.parse::<IpNet>() else {
+                return Err(invalid_destination(text, "it is neither an address nor a network"));
             };
             if network.trunc() != network {
-                return Err(refused("the address has bits outside its prefix"));
+                return Err(invalid_destination(text, "the address has bits outside its prefix"));
             }
             return network_destination(text, network, port);
         }
-        if let Ok(address) = place.parse::<IpAddr>() {
-            return network_destination(text, address.into(), port);
+
+        let name = host.trim_end_matches('.').to_ascii_lowercase();
+        let wildcard_domain = name.strip_prefix("*.");
+        if !is_host_name(wildcard_domain.unwrap_or(&name)) {
+            return Err(invalid_destination(text, "it is not a host name"));
         }
-        let lower = place.trim_end_matches('.').to_ascii_lowercase();
-        let (name, below) = match lower.strip_prefix("*.") {
-            Some(parent) => (parent, true),
-            None => (lower.as_str(), false),
+        let host = match wildcard_domain {
+            Some(domain) => DestinationHost::SubdomainsOf(domain.to_owned()),
+            None => DestinationHost::Name(name),
         };
-        if !is_host_name(name) {
-            return Err(refused("it is not a host name"));
-        }
-        let place = if below {
-            DestinationHost::SubdomainsOf(name.to_owned())
-        } else {
-            DestinationHost::Name(name.to_owned())
-        };
-        Ok(Self { host: place, port })
+        Ok(Self { host, port })
     }
 }
 
-/// A network as a destination. A network of which guests reach nothing is an error.
+/// Splits a destination into its host and its optional `:PORT`.
+fn split_port(text: &str) -> Result<(&str, Option<u16>)> {
+    let Some((host, port)) = text.rsplit_once(':') else { return Ok((text, None)) };
+
+    // A second colon means an IPv6 address, which can only have a port if it is in brackets.
+    if host.contains(':') && !host.ends_with(']') {
+        return Ok((text, None));
+    }
+    match port.parse::<u16>() {
+        Ok(port) if port > 0 => Ok((host, Some(port))),
+        _ => Err(invalid_destination(text, "the port must be from 1 to 65535")),
+    }
+}
+
+fn invalid_destination(text: &str, reason: &str) -> Error {
+    Error::refused(
+        format!("\"{}\" is not a valid destination: {reason}", text.escape_debug()),
+        "use a host name (example.org), a wildcard (*.example.org), an address or a network (10.0.0.0/8, \
+         2001:db8::/32), optionally with a port (example.org:443, [2001:db8::1]:443)",
+    )
+}
+
+/// Creates the destination for a network. Fails if all of its addresses are always blocked.
 fn network_destination(text: &str, network: IpNet, port: Option<u16>) -> Result<Destination> {
     if !has_reachable_address(&network) {
         return Err(Error::refused(
@@ -272,12 +295,14 @@ fn network_destination(text: &str, network: IpNet, port: Option<u16>) -> Result<
     Ok(Destination { host: DestinationHost::Network(network), port })
 }
 
-/// Whether the name is a host name (RFC 1123), also with the underscores of service names. A last label that is a number
-/// would be a mistyped address, or one in disguise: the C library reads `169.254.169.0xfe` as an address (inet(3)).
+/// Whether `name` is a valid host name (RFC 1123). Underscores are accepted too, as in service names.
 pub(crate) fn is_host_name(name: &str) -> bool {
-    let label = |label: &str| {
+    const NAME_BYTES_MAX: usize = 253;
+    const LABEL_BYTES_MAX: usize = 63;
+
+    let is_valid_label = |label: &str| {
         !label.is_empty()
-            && label.len() <= 63
+            && label.len() <= LABEL_BYTES_MAX
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
             && !label.starts_with('-')
             && !label.ends_with('-')
@@ -286,9 +311,12 @@ pub(crate) fn is_host_name(name: &str) -> bool {
         [b'0', b'x' | b'X', digits @ ..] => digits.iter().all(u8::is_ascii_hexdigit),
         digits => digits.iter().all(u8::is_ascii_digit),
     };
-    name.len() <= 253
-        && name.split('.').all(label)
-        && !name.rsplit('.').next().is_some_and(is_number)
+
+    // A name that ends in a number is a mistyped address, or an address in disguise: the C library reads
+    // `169.254.169.0xfe` as one (inet(3)).
+    let ends_in_number = name.rsplit('.').next().is_some_and(is_number);
+
+    name.len() <= NAME_BYTES_MAX && name.split('.').all(is_valid_label) && !ends_in_number
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
-//! Owns the settings that a caller can give a VM, such as names, sizes and the architecture, and their checks. It must
-//! not do any I/O: every check here is pure.
+//! Defines [`VmSpec`], the settings that a caller gives a VM, along with their defaults and limits, VM names, and
+//! architectures.
+//!
+//! [`VmSpec::check`] rejects invalid settings before any work begins. It validates the simple values itself, and
+//! delegates disks, NICs, fixtures and the other parts to their own modules. Nothing here does I/O, so the checks that
+//! depend on the host happen later, in the engine.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,7 +35,7 @@ pub const DEFAULT_DISK_GIB: u32 = 20;
 /// The user account created in every guest. It has passwordless sudo.
 pub const DEFAULT_USER: &str = "fleetbox";
 
-/// The maximum length of a name in bytes, which is that of a host name label (RFC 1123).
+/// The maximum length of a name in bytes, which is the limit for a host name label (RFC 1123).
 const NAME_LENGTH_MAX: usize = 63;
 /// The maximum number of virtual CPUs.
 pub const CPUS_MAX: u32 = 255;
@@ -39,7 +43,7 @@ pub const CPUS_MAX: u32 = 255;
 pub const MEMORY_MIB_MIN: u32 = 128;
 /// The maximum memory in MiB.
 pub const MEMORY_MIB_MAX: u32 = 4 * 1024 * 1024;
-/// The maximum size of all certificates together, which fits into a seed with room to spare.
+/// The maximum total size of a VM's CA certificates. This fits into the cloud-init seed with room to spare.
 pub(crate) const CA_BYTES_MAX: usize = 256 * 1024;
 /// The maximum disk size in GiB.
 pub const DISK_GIB_MAX: u32 = 64 * 1024;
@@ -75,20 +79,20 @@ impl Name {
         &self.0
     }
 
-    /// The VM's name without a trailing `-<digits>`: the cluster where the VM probably is, and where it is created
-    /// unless the caller names another. `store::place` finds the cluster that really has it.
+    /// Guesses a VM's cluster by removing a trailing `-<digits>` from its name, so that `web-1` gives `web`.
+    ///
+    /// A new VM is created in that cluster unless the caller names another. `store::place` finds the cluster that
+    /// really contains an existing VM.
     pub(crate) fn likely_cluster(&self) -> Name {
-        match self.0.rsplit_once('-') {
-            Some((prefix, digits))
-                if !prefix.is_empty()
-                    && !digits.is_empty()
-                    && digits.bytes().all(|b| b.is_ascii_digit()) =>
-            {
-                // "a--1" would leave "a-", which is not a valid name: the cluster then has the VM's own name.
-                Name::new(prefix).unwrap_or_else(|_| self.clone())
-            }
-            _ => self.clone(),
+        // The prefix may not be a valid name ("a--1" would leave "a-"). The cluster then has the VM's own name.
+        if let Some((prefix, digits)) = self.0.rsplit_once('-')
+            && !digits.is_empty()
+            && digits.bytes().all(|b| b.is_ascii_digit())
+            && let Ok(cluster) = Name::new(prefix)
+        {
+            return cluster;
         }
+        self.clone()
     }
 }
 
@@ -189,26 +193,26 @@ pub(crate) struct VmSpec {
     pub durable: bool,
     /// The fixtures, in the order of their drives.
     pub fixtures: Vec<FixtureSpec>,
-    /// The ports of the host's loopback that the guest reaches, sorted and without duplicates.
+    /// The host loopback ports that are exposed to the guest, sorted and without duplicates.
     pub host_ports: Vec<u16>,
     /// Whether the guest may send with a MAC or IPv4 address that is not its own.
     pub allow_foreign_senders: bool,
-    /// The destinations outside the cluster that the guest reaches, unless a fault of the network sets others.
+    /// The policy for outbound traffic. An egress fault can override it.
     #[serde(default)]
     pub egress: Egress,
-    /// The NICs besides the first one.
+    /// The extra NICs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<Nic>,
-    /// The size of the largest packet that the guest sends by its first NIC, in bytes.
+    /// The MTU of the main NIC in bytes, if it is not the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// How many NICs can be attached while the VM runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nic_slots: u8,
-    /// The capabilities that the caller named, besides those that follow from the other settings.
+    /// The capabilities that the caller requires explicitly. [`VmSpec::needed`] adds the implied ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub needs: BTreeSet<Capability>,
-    /// Certificates in PEM form that the guest trusts besides those of its distribution.
+    /// PEM certificates that the guest trusts in addition to its distribution's certificates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ca_certificates: Vec<String>,
     /// The URL of the proxy that the guest's programs use.
@@ -219,7 +223,7 @@ pub(crate) struct VmSpec {
     /// The extra disks that the VM is created with.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disks: Vec<Disk>,
-    /// How many slots for disks the VM has besides those that these disks take.
+    /// The number of spare disk slots, in addition to the slots that `disks` occupy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disk_slots: u8,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -228,7 +232,7 @@ pub(crate) struct VmSpec {
     pub user_data: Box<UserData>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub mounts: Vec<LiveMount>,
-    /// Whether the VM goes without the guest agent and its control NIC.
+    /// Whether to omit the guest agent and its control NIC.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_agent: bool,
 }
@@ -283,45 +287,59 @@ impl VmSpec {
             (self.user_data.password.is_some(), Capability::Console),
             (!self.mounts.is_empty(), Capability::Mounts),
         ];
-        let implied = implied.into_iter().filter_map(|(is, need)| is.then_some(need));
-        self.needs.iter().copied().chain(implied).collect()
+
+        let mut needed = self.needs.clone();
+        for (is_used, capability) in implied {
+            if is_used {
+                needed.insert(capability);
+            }
+        }
+        needed
     }
 
-    /// The number of the VM's slots for disks, whether they are free or not.
+    /// Returns the total number of slots for extra disks, both occupied and spare.
     pub(crate) fn all_disk_slots(&self) -> u8 {
-        let taken: usize = self.disks.iter().map(Disk::controllers).sum();
-        u8::try_from(taken).unwrap_or(u8::MAX).saturating_add(self.disk_slots)
+        let occupied: usize = self.disks.iter().map(Disk::controllers).sum();
+        u8::try_from(occupied).unwrap_or(u8::MAX).saturating_add(self.disk_slots)
     }
 
-    /// What keeps this machine from being saved while it has those disks, if anything does.
+    /// Names the feature that prevents a snapshot of this VM with `disks` attached, or returns `None` if it can be
+    /// saved.
     pub(crate) fn unsavable<'a>(
         &self,
         mut disks: impl Iterator<Item = &'a Disk>,
     ) -> Option<&'static str> {
-        let reasons = [
-            // The memory of a restored VM is one private mapping of an ordinary file.
-            (!self.mounts.is_empty(), "a live mount"),
-            (self.hardware.numa_nodes.is_some(), "NUMA nodes"),
-            (self.hardware.hugepages, "huge pages"),
-            // A restored guest gets the host's time.
-            (self.hardware.rtc_base_s.is_some(), "a custom real-time clock"),
-        ];
-        let reason = reasons.into_iter().find_map(|(has, what)| has.then_some(what));
-        reason.or_else(|| disks.find_map(Disk::unsavable))
+        // These three conflict with the way memory is restored, as a single private mapping of an ordinary file.
+        if !self.mounts.is_empty() {
+            return Some("a live mount");
+        }
+        if self.hardware.numa_nodes.is_some() {
+            return Some("NUMA nodes");
+        }
+        if self.hardware.hugepages {
+            return Some("huge pages");
+        }
+
+        // A restored guest gets the host's time, which would override the custom clock.
+        if self.hardware.rtc_base_s.is_some() {
+            return Some("a custom real-time clock");
+        }
+        disks.find_map(Disk::unsavable)
     }
 
-    /// The host's directory with the modules of the caller's kernel.
+    /// Returns the host directory that contains the caller's kernel modules.
     pub(crate) fn modules(&self) -> Option<&PathBuf> {
         self.fixtures.iter().find(|fixture| fixture.guest == MODULES).map(|fixture| &fixture.host)
     }
 
-    /// The indices of the fixtures that the guest mounts.
+    /// Yields the indices of the fixtures that the guest mounts, which excludes placeholder drives.
     pub(crate) fn mounted_fixtures(&self) -> impl Iterator<Item = usize> {
         let fixtures = self.fixtures.iter().enumerate();
-        fixtures.filter(|(_, fixture)| !fixture.is_blank()).map(|(place, _)| place)
+        fixtures.filter(|(_, fixture)| !fixture.is_blank()).map(|(index, _)| index)
     }
 
-    /// This spec without the settings that only concern the network around the VM or the choice of its backend.
+    /// Returns only the settings that shape the VM itself, which a fork must share with its snapshot. The settings for
+    /// the surrounding network and for the choice of backend are cleared.
     pub(crate) fn machine(&self) -> Self {
         Self {
             host_ports: Vec::new(),
@@ -332,7 +350,7 @@ impl VmSpec {
         }
     }
 
-    /// Refuses values that no host supports, before any work.
+    /// Rejects settings that no host could support.
     pub(crate) fn check(&self) -> Result<()> {
         check_range("cpus", self.cpus, 1, CPUS_MAX)?;
         check_range("memory_mib", self.memory_mib, MEMORY_MIB_MIN, MEMORY_MIB_MAX)?;
@@ -361,16 +379,13 @@ impl VmSpec {
                 "convert it: openssl x509 -inform der -in FILE -out FILE.pem",
             ));
         }
-        let is_url = |url: &String| {
-            ["http://", "https://"].iter().any(|scheme| url.starts_with(scheme))
-                && url.bytes().all(|b| b.is_ascii_graphic() && !b"\"'\\`$#".contains(&b))
-        };
-        if self.proxy.as_ref().is_some_and(|url| !is_url(url)) {
+        if self.proxy.as_deref().is_some_and(|url| !is_valid_proxy_url(url)) {
             return Err(Error::refused(
                 "the proxy URL is invalid",
                 "write it as http://proxy.example.org:3128",
             ));
         }
+
         nic::check_slots(self.nic_slots)?;
         nic::check_mtu(self.mtu)?;
         nic::check(&self.nics)?;
@@ -378,7 +393,7 @@ impl VmSpec {
         self.check_additions()
     }
 
-    /// Checks what the caller adds to the stock VM.
+    /// Validates the extra disks, kernel settings, user data, live mounts and hardware settings.
     fn check_additions(&self) -> Result<()> {
         disk::check(&self.disks)?;
         if usize::from(self.all_disk_slots()) > disk::SLOTS_MAX {
@@ -392,22 +407,29 @@ impl VmSpec {
     }
 }
 
+/// Whether `url` is an HTTP or HTTPS URL of printable ASCII, without quotes, backslashes, `$` or `#`.
+fn is_valid_proxy_url(url: &str) -> bool {
+    let is_http = url.starts_with("http://") || url.starts_with("https://");
+    is_http && url.bytes().all(|b| b.is_ascii_graphic() && !b"\"'\\`$#".contains(&b))
+}
+
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// The path from the root. One that has no such form is kept as it is, and is refused when it is used.
+/// Makes a path absolute. If that fails, as for an empty path, the path is returned unchanged and is rejected when it
+/// is used.
 pub(crate) fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-fn check_range(what: &str, value: u32, min: u32, max: u32) -> Result<()> {
+fn check_range(setting: &str, value: u32, min: u32, max: u32) -> Result<()> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
     Err(Error::refused(
-        format!("{what} = {value} is out of range"),
-        format!("set {what} to a value from {min} to {max}"),
+        format!("{setting} = {value} is out of range"),
+        format!("set {setting} to a value from {min} to {max}"),
     ))
 }
 
