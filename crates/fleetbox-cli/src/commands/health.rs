@@ -22,7 +22,7 @@ pub(super) async fn run(args: HealthArgs) -> Outcome {
         let found = if nested::is_test_vm(vm.name()) {
             nested::ask(&vm, NestedAction::Health { allowed: args.allow_health.clone() }).await
         } else {
-            HealthProblem::all_of(&vm, &args.allow_health).await
+            HealthProblem::find_all(&vm, &args.allow_health).await
         };
         match found {
             Ok(found) => {

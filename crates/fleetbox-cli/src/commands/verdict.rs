@@ -56,7 +56,11 @@ impl HealthPolicy {
         // Only wait long for the guest's answer, and insist on one, if it can change the exit code.
         let decides_result = code == 0 && self.fail_on != FailOn::Nothing;
         let search = async {
-            if decides_result { check.findings().await } else { check.findings_at_hand().await }
+            if decides_result {
+                check.findings().await
+            } else {
+                check.findings_with_short_wait().await
+            }
         };
         let found = tokio::select! {
             found = search => found,

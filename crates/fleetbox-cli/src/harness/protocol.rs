@@ -50,7 +50,7 @@ pub(crate) enum NestedAction {
     /// Cuts the power of these VMs at the same time.
     Blackout(Vec<String>),
     /// Cuts the power of VMs at a certain flush of their disks.
-    CutAtFlush(AimedCut),
+    CutAtFlush(FlushCutOptions),
     /// Restarts, stops, resets, reverts or destroys the VM.
     Change(PowerChange),
     /// Forwards a host address to a guest port. The test's process does so, because it outlives the call.
@@ -97,7 +97,7 @@ impl PowerChange {
 
 /// The options of `fault cut-at-flush`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct AimedCut {
+pub(crate) struct FlushCutOptions {
     /// The VMs that lose power.
     pub names: Vec<String>,
     /// The number of the flush at which that happens.
@@ -111,7 +111,7 @@ pub(crate) struct AimedCut {
     pub timeout: Duration,
 }
 
-impl AimedCut {
+impl FlushCutOptions {
     pub(crate) async fn apply(&self, cluster: &Cluster) -> Result<()> {
         let mut cut = cluster
             .cut_at_flush(&self.names, self.nth)
@@ -145,7 +145,7 @@ pub(crate) struct HealthAnswer {
 
 impl HealthProblem {
     /// Checks the VM's health, and leaves out the problems that match one of the `allowed` patterns.
-    pub(crate) async fn all_of(vm: &Vm, allowed: &[String]) -> Result<HealthAnswer> {
+    pub(crate) async fn find_all(vm: &Vm, allowed: &[String]) -> Result<HealthAnswer> {
         let found = health_problems(vm, &AllowedHealth::new(allowed)?).await?;
         let rows = found.findings.into_iter().map(|finding| Self {
             vm: finding.vm,

@@ -130,7 +130,9 @@ async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -
         }
         NestedAction::Change(change) => change.apply(&vm).await.map(|()| Value::Null),
         NestedAction::Forward { port, listen } => Ok(json!(vm.forward_at(port, listen).await?)),
-        NestedAction::Health { allowed } => Ok(json!(HealthProblem::all_of(&vm, &allowed).await?)),
+        NestedAction::Health { allowed } => {
+            Ok(json!(HealthProblem::find_all(&vm, &allowed).await?))
+        }
         NestedAction::RunPlan { plan } => {
             let plan = plan.parse()?;
             tokio::select! {

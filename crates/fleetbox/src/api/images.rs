@@ -65,7 +65,7 @@ pub async fn pull(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let hosts = HostPool::from_env()?.with_progress(ProgressSink::new(progress));
     hosts.make_image(None, |engine| pull_on(engine, reference, arch, false)).await
 }
 
@@ -94,7 +94,7 @@ pub async fn refresh(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let hosts = HostPool::from_env()?.with_progress(ProgressSink::new(progress));
     hosts.make_image(Some(reference), |engine| pull_on(engine, reference, arch, true)).await
 }
 
@@ -142,7 +142,7 @@ pub async fn import(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let hosts = HostPool::from_env()?.with_progress(ProgressSink::new(progress));
     hosts.make_image(Some(alias), |engine| import_on(engine, path, alias, arch)).await
 }
 
@@ -180,8 +180,8 @@ pub async fn import_with_backing(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
-    let engine = hosts.only_here("import a disk with its backing files")?;
+    let hosts = HostPool::from_env()?.with_progress(ProgressSink::new(progress));
+    let engine = hosts.require_local("import a disk with its backing files")?;
     let with_backing = true;
     engine.import(path.to_owned(), None, alias.to_owned(), arch, with_backing).await
 }
@@ -212,7 +212,7 @@ pub async fn build(
     options: BuildOptions,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let hosts = HostPool::from_env()?.with_progress(ProgressSink::new(progress));
     let options = &options;
     let build = |engine: Engine| async move {
         let image = engine.build_image(alias.to_owned(), arch, options.clone()).await?;

@@ -42,7 +42,7 @@ use crate::base::text::name_part;
 use crate::engine::answer::Leased;
 use crate::engine::{Engine, HostPool, now};
 use crate::model::agent::Via;
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::request::{Forking, Origin, SetupFile, SnapshotId};
 use crate::model::spec::Name;
 use crate::sys::random;
@@ -208,7 +208,7 @@ impl SetupKey {
     /// Takes the family's lock, so that only one test at a time runs the setup. `waiting` is notified if another test
     /// holds the lock.
     pub(crate) async fn turn(&self, waiting: ProgressSink) -> Result<Leased<()>> {
-        self.engine.telling([waiting]).setup_turn(FileWord(self.family.clone())).await
+        self.engine.with_progress([waiting]).setup_turn(SafeFileName(self.family.clone())).await
     }
 
     /// Starts recording what the setup reads. Fails if a declared input or a path to be copied cannot be read.
@@ -253,12 +253,12 @@ impl SetupKey {
 
     /// Reads a *note*: a JSON file that the snapshot's host keeps for the family. An invalid one counts as missing.
     fn read_note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
-        let note = now(self.engine.setup_note(FileWord(self.family.clone()), file))?;
+        let note = now(self.engine.setup_note(SafeFileName(self.family.clone()), file))?;
         Ok(note.and_then(|note| json::from_value(&note).ok()))
     }
 
     fn write_note(&self, file: SetupFile, note: Value) -> Result<()> {
-        now(self.engine.write_setup_note(FileWord(self.family.clone()), file, note))
+        now(self.engine.write_setup_note(SafeFileName(self.family.clone()), file, note))
     }
 
     /// Records that the setup has failed, so that the tests waiting for the lock need not each repeat it.
@@ -311,7 +311,8 @@ fn family_name(setup: &SetupIdentity, vm_options: &[Value]) -> Result<String> {
 /// Lists what the snapshot depends on. Returns `None` if it is not the current snapshot of a setup.
 pub fn setup_inputs(snapshot: &Snapshot) -> Result<Option<Vec<SetupInput>>> {
     let Some((family, suffix)) = snapshot.name().rsplit_once('-') else { return Ok(None) };
-    let note = now(snapshot.engine.setup_note(FileWord(format!("{family}-")), SetupFile::Inputs))?;
+    let note =
+        now(snapshot.engine.setup_note(SafeFileName(format!("{family}-")), SetupFile::Inputs))?;
     match note.and_then(|note| json::from_value::<SetupManifest>(&note).ok()) {
         Some(manifest) if manifest.suffix == suffix => Ok(Some(manifest.summary())),
         _ => Ok(None),

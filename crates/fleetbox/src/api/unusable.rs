@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use crate::base::error::{Error, Result};
 use crate::engine::Engine;
 use crate::engine::answer::{UnusableEntry, UnusableKind};
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::record::VmId;
 use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
@@ -78,7 +78,7 @@ impl Unusable {
             }
             UnusableKind::Snapshot | UnusableKind::Golden => {
                 let golden = self.kind == UnusableKind::Golden;
-                self.engine.remove_snapshot(SnapshotId { name: FileWord(alias), golden }).await
+                self.engine.remove_snapshot(SnapshotId { name: SafeFileName(alias), golden }).await
             }
             UnusableKind::Image => self.engine.remove_image(alias, false).await.map(drop),
         }

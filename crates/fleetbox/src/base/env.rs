@@ -163,7 +163,7 @@ pub(crate) fn os(name: &str) -> Option<OsString> {
 }
 
 /// Reads a variable that a test's setup depends on. Unlike [`os`], this distinguishes an empty value from an unset one.
-pub(crate) fn of_setup(name: &str) -> Option<OsString> {
+pub(crate) fn os_or_empty(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 

@@ -161,7 +161,7 @@ impl ProgressSink {
     /// Like [`ProgressSink::note`], for a `fact` about this host that every start would repeat. The callback always
     /// gets the note, but each fact is logged only once per process. `suffix` is appended, and may differ between
     /// calls.
-    pub(crate) fn note_of_host(&self, fact: &str, suffix: &str) {
+    pub(crate) fn note_logged_once(&self, fact: &str, suffix: &str) {
         static LOGGED_FACTS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
         let text = without_credentials(&format!("{fact}{suffix}")).into_owned();

@@ -106,7 +106,7 @@ pub(crate) fn unix(text: &str) -> String {
 /// Returns variants of `text` as different editors might save it, for testing parsers: with other line endings,
 /// trailing whitespace, a byte order mark, or extra blank lines.
 #[cfg(test)]
-pub(crate) fn as_people_save(text: &str) -> Vec<String> {
+pub(crate) fn editor_variants(text: &str) -> Vec<String> {
     let with_line_ending = |ending: &str| text.replace('\n', ending);
     vec![
         with_line_ending("\r\n"),

@@ -29,7 +29,7 @@ pub(crate) const HOLDER_TOKEN: Duration = Duration::from_secs(5);
 pub(crate) const HOLDER_REQUEST: Duration = Duration::from_secs(10);
 /// The interval at which the holder checks the sizes of console and log files. Even at full speed, a serial line writes
 /// less than the size limit in this time.
-pub(crate) const GROWTH_LOOK: Duration = Duration::from_secs(5);
+pub(crate) const LOG_SIZE_POLL: Duration = Duration::from_secs(5);
 /// How long the holder may take to notice that a VM has stopped.
 pub(crate) const GONE: Duration = Duration::from_secs(1);
 /// The delay between retries while the holder has not yet noticed that a VM has stopped.
@@ -40,14 +40,14 @@ pub(crate) const HOLDER_REPLY: Duration = Duration::from_secs(30);
 /// How long a holder may take to save VMs, for which it reads and writes all of their memory.
 pub(crate) const HOLDER_SAVE: Duration = Duration::from_mins(10);
 /// The age at which the files of an unfinished snapshot count as abandoned. Taking a snapshot only needs seconds.
-pub(crate) const SNAPSHOT_LEFT: Duration = Duration::from_mins(30);
+pub(crate) const ABANDONED_AGE: Duration = Duration::from_mins(30);
 /// How long a guest may take to release a NIC or disk that is being detached.
-pub(crate) const DEVICE_LET_GO: Duration = Duration::from_secs(30);
+pub(crate) const DEVICE_RELEASE: Duration = Duration::from_secs(30);
 /// The delay before a request to the guest's snapshot helper is sent again, since frames may be lost. The helper
 /// carries out a repeated request only once.
-pub(crate) const IDENTITY_ASK: Backoff = Backoff::from_millis(250, 2_000);
+pub(crate) const IDENTITY_RESEND: Backoff = Backoff::from_millis(250, 2_000);
 /// How long the snapshot helper keeps answering requests after its work is done. This must be longer than the delays of
-/// [`IDENTITY_ASK`].
+/// [`IDENTITY_RESEND`].
 pub(crate) const HELPER_REPORT: Duration = Duration::from_secs(5);
 /// How long a start waits for an earlier VMM to release the VM's disk. When a holder is killed, so are its VMMs, but
 /// the kernel then needs time to free their guest memory.
@@ -61,7 +61,7 @@ pub(crate) const VZ_STOP: Duration = Duration::from_secs(10);
 /// How long Virtualization.framework may take to save or restore a VM, or to get a response from a slow disk.
 pub(crate) const VZ_DISK: Duration = Duration::from_mins(3);
 /// How long to wait for a VMM's exit status and the rest of its output, after its sockets have closed.
-pub(crate) const VMM_EXIT_TOLD: Duration = Duration::from_secs(1);
+pub(crate) const VMM_EXIT_NOTICE: Duration = Duration::from_secs(1);
 /// How long the guest's side of a copy may take to exit after the end of the archive. An emulated guest under load is
 /// slow.
 pub(crate) const COPY_END: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 30 });
@@ -78,7 +78,7 @@ pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// cut off for a shorter time keeps its connections.
 pub(crate) const EGRESS_PROBE_AFTER: Duration = Duration::from_mins(2);
 /// The interval between the keepalive probes of an outbound connection.
-pub(crate) const EGRESS_PROBE_EACH: Duration = Duration::from_secs(30);
+pub(crate) const EGRESS_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a link that reorders frames holds one back. If no other frame overtakes it in this time, it is sent anyway.
 pub(crate) const LINK_OVERTAKEN_WITHIN: Duration = Duration::from_millis(100);
 /// The maximum duration of a fault plan. A longer plan is assumed to be a mistake.

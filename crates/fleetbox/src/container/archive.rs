@@ -21,7 +21,7 @@ use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::model::spec::Arch;
-use crate::sys::filter::by_program;
+use crate::sys::filter::through_program;
 
 const ENTRIES_MAX: usize = 10_000;
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
@@ -127,12 +127,12 @@ impl TarCompression {
     fn decoder<'a>(&self, stored: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         let stored = BufReader::with_capacity(CHUNK_BYTES, Box::new(stored) as Box<dyn Read + 'a>);
         // Unoptimized builds use the host's programs, because the built-in decoders are very slow there. Otherwise
-        // `by_program` returns the input as its error.
+        // `through_program` returns the input as its error.
         match self {
             Self::None => Ok(stored.into_inner()),
-            Self::Gzip => by_program("gzip -d", stored)
+            Self::Gzip => through_program("gzip -d", stored)
                 .or_else(|stored| Ok(Box::new(flate2::bufread::MultiGzDecoder::new(stored)))),
-            Self::Zstd => by_program("zstd -dq", stored)
+            Self::Zstd => through_program("zstd -dq", stored)
                 .or_else(|stored| Ok(Box::new(zstd::Decoder::with_buffer(stored)?))),
         }
     }

@@ -127,7 +127,7 @@ impl Deployment {
                 "the VM already has another image or other settings",
             );
             let hint = format!("delete it first: fleetbox rm {}", vm.name());
-            return Err(vm.mine(error.hint(hint)));
+            return Err(vm.label_error(error.hint(hint)));
         }
 
         for dependency in &container.spec.service.depends_on {

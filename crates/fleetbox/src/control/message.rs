@@ -15,7 +15,7 @@ use crate::base::error::wire::WireError;
 use crate::model::crash::CrashState;
 use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
-use crate::model::impairment::FlushAim;
+use crate::model::impairment::FlushSelector;
 use crate::model::machine::NetworkKind;
 use crate::model::nic::{Nic, NicTraffic, PlacedNic};
 use crate::model::plan::BootPlan;
@@ -100,7 +100,7 @@ pub(crate) enum Request {
     PowerCut { vms: Vec<Name>, seed: Option<u64>, lasts: bool },
     /// Stalls each durable disk of the members at the flush that `aim` selects, until the connection ends. The first
     /// [`Reply::Done`] means that the disks are counting flushes, and the second that one of them has stalled.
-    StallFlush { vms: Vec<Name>, aim: FlushAim },
+    StallFlush { vms: Vec<Name>, aim: FlushSelector },
     /// Asks how many KiB each flush of the member's durable disks has written since the last such request.
     FlushSizes { vm: Name },
     /// Records the writes to a durable disk, in the file whose descriptor comes with this message. [`Reply::Done`]
@@ -367,7 +367,7 @@ mod tests {
     fn an_error_keeps_kind_hint_and_causes_over_the_wire() {
         let error = Error::new(ErrorKind::HostUnsupported, "cannot make a tap")
             .hint("do this")
-            .of_ended_machine()
+            .about_stopped_vm()
             .source(Error::from(std::io::Error::from_raw_os_error(libc::ENODEV)));
         let json = serde_json::to_string(&WireError::from(&error)).unwrap();
         let back = Error::from(serde_json::from_str::<WireError>(&json).unwrap());
@@ -375,7 +375,7 @@ mod tests {
             (back.kind(), back.message()),
             (ErrorKind::HostUnsupported, "cannot make a tap")
         );
-        assert!(back.is_of_ended_machine());
+        assert!(back.is_about_stopped_vm());
         assert_eq!(back.os_error(), Some(libc::ENODEV));
         let causes = ["the operating system returned an error", "No such device (os error 19)"];
         assert_eq!(

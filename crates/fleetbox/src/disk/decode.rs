@@ -6,7 +6,7 @@
 use std::io::{self, BufRead, Read};
 
 use super::content::Packing;
-use crate::sys::filter::by_program;
+use crate::sys::filter::through_program;
 
 /// The memory limit for decompressing xz. A file made with `xz -9` needs 65 MiB.
 const XZ_MEMORY_KIB_MAX: u32 = 256 << 10;
@@ -19,8 +19,8 @@ impl Packing {
             Self::Xz => "xz -d --memlimit=256MiB",
             Self::Zstd => "zstd -dq",
         };
-        // If no program is used, `by_program` hands the input back.
-        by_program(command_line, input).or_else(|input| self.bundled_decoder(input))
+        // If no program is used, `through_program` hands the input back.
+        through_program(command_line, input).or_else(|input| self.bundled_decoder(input))
     }
 
     fn bundled_decoder<'a>(self, input: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {

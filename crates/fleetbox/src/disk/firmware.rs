@@ -112,7 +112,7 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
 
 /// Points `files` at the VM's own variables file. The template is only copied for the first boot, because the guest's
 /// boot loader may store settings there that it needs at the next one.
-pub(crate) fn of_machine(mut files: FirmwareFiles, member: &MemberPaths) -> Result<FirmwareFiles> {
+pub(crate) fn for_vm(mut files: FirmwareFiles, member: &MemberPaths) -> Result<FirmwareFiles> {
     let own_variables = member.firmware_variables();
     let is_built_in = files.code.as_os_str().is_empty();
     if is_built_in {

@@ -99,7 +99,7 @@ impl<'a> HostFile<'a> {
 
         let mut offset = 0;
         while offset < file_bytes
-            && let Some(data) = holes::next_part(&self.file, offset).map_err(read_failed)?
+            && let Some(data) = holes::next_data_range(&self.file, offset).map_err(read_failed)?
         {
             cancel.check()?;
             // Jump to the chunk in which the next data starts.

@@ -28,7 +28,7 @@ pub struct CiCache {
 
 /// Describes the cache of the local state directory.
 pub fn ci_cache() -> Result<CiCache> {
-    HostPool::from_env()?.only_here("describe the CI cache")?;
+    HostPool::from_env()?.require_local("describe the CI cache")?;
     let state = Paths::from_env()?.open()?;
     state.prepare_root()?;
     let paths = state.worth_caching();

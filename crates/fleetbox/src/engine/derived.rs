@@ -20,7 +20,7 @@ use crate::base::work;
 use crate::control::client::Client;
 use crate::control::message::MemberAction;
 use crate::disk::{kernel, sparse};
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::image::ImageInfo;
 use crate::model::machine::Backend;
 use crate::model::record::{VmId, VmRecord};
@@ -53,7 +53,7 @@ pub(super) async fn base(
 /// Every process locks the layers in the order of the steps, so concurrent builds cannot deadlock.
 pub(super) async fn claim(
     paths: &Paths,
-    keys: &[FileWord],
+    keys: &[SafeFileName],
     progress: &ProgressSink,
 ) -> Result<Leased<Option<(usize, String)>>> {
     let mut has_reported_wait = false;
@@ -62,7 +62,7 @@ pub(super) async fn claim(
         let first_missing = existing.as_ref().map_or(0, |(index, _)| index + 1);
 
         let mut locks = Vec::new();
-        for FileWord(key) in &keys[first_missing..] {
+        for SafeFileName(key) in &keys[first_missing..] {
             // A layer whose record is unreadable looks missing too. Fail here rather than overwrite it.
             Layer::read(&layer::dir(paths, key))?;
             let report_wait = || {
@@ -84,8 +84,8 @@ pub(super) async fn claim(
 }
 
 /// The index and digest of the last of these layers that exists.
-fn last_existing_layer(paths: &Paths, keys: &[FileWord]) -> Option<(usize, String)> {
-    for (index, FileWord(key)) in keys.iter().enumerate().rev() {
+fn last_existing_layer(paths: &Paths, keys: &[SafeFileName]) -> Option<(usize, String)> {
+    for (index, SafeFileName(key)) in keys.iter().enumerate().rev() {
         if let Some(layer) = Layer::find(paths, key) {
             return Some((index, layer.digest));
         }
@@ -142,7 +142,7 @@ pub(super) async fn take(
     layer.write(paths)?;
 
     // If the steps left the kernel unchanged, link the files that were already extracted for the earlier image.
-    if let Some(FileWord(earlier_digest)) = &plan.kernel_of {
+    if let Some(SafeFileName(earlier_digest)) = &plan.kernel_of {
         kernel::share(paths, earlier_digest, &layer.digest)?;
     }
     kernel::extract(paths, &layer.image_in(&dir, &plan.label), progress).await?;
@@ -158,7 +158,7 @@ pub(super) async fn finish(
     // The lock keeps others from removing the layer until it has its name and the cache is within its budget.
     let _lock = lock::lock(&layer::lock_path(paths, key), || ()).await?;
     let Some(layer) = Layer::find(paths, key) else { return Ok(None) };
-    layer::touch_key(paths, key)?;
+    layer::mark_layer_used(paths, key)?;
     if let Some(name) = &name {
         images::check_derived_name(paths, name)?;
         layer::set_name(paths, name, &layer)?;

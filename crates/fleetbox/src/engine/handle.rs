@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::answer::{FileRecording, Launched};
-use super::held::FoundWatch;
+use super::held::UnheldVmWatch;
 use super::local::LocalEngine;
 use super::remote::link::HostLink;
 use super::remote::ports::ForwardTarget;
@@ -23,7 +23,7 @@ use crate::base::progress::{Listeners, ProgressSink};
 use crate::control::client::{Client, Hold};
 use crate::model::caller::{EngineImage, FromCaller};
 use crate::model::disk::Disk;
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::image::ImageInfo;
 use crate::model::record::{VmId, VmRecord};
 use crate::model::request::{SentFiles, StartRequest};
@@ -50,7 +50,7 @@ impl Engine {
     }
 
     /// A copy of this engine whose operations report their progress to `sinks`, one sink for each VM.
-    pub(crate) fn telling(&self, sinks: impl IntoIterator<Item = ProgressSink>) -> Self {
+    pub(crate) fn with_progress(&self, sinks: impl IntoIterator<Item = ProgressSink>) -> Self {
         let listeners = Listeners(sinks.into_iter().collect());
         let mut engine = self.clone();
         match &mut engine {
@@ -86,7 +86,7 @@ impl Engine {
     }
 
     /// Returns the state directory, or refuses `action` if the engine is remote.
-    pub(crate) fn only_here(&self, action: &str) -> Result<&Paths> {
+    pub(crate) fn require_local(&self, action: &str) -> Result<&Paths> {
         match self {
             Self::Local(local) => Ok(&local.paths),
             Self::Remote(remote) => Err(only_local(action, &remote.link)),
@@ -95,7 +95,7 @@ impl Engine {
 
     /// The variable assignment that makes a shell command use this engine, such as `FLEETBOX_HOST=ssh://lab `. It is
     /// empty for the default engine.
-    pub(crate) fn setting(&self) -> String {
+    pub(crate) fn shell_prefix(&self) -> String {
         let root = match self {
             Self::Local(local) => local.paths.root(),
             Self::Remote(remote) => {
@@ -123,7 +123,7 @@ impl Engine {
     pub(crate) fn session(
         &self,
         record: &VmRecord,
-        watch: Option<Arc<FoundWatch>>,
+        watch: Option<Arc<UnheldVmWatch>>,
     ) -> Result<Session> {
         match self {
             Self::Local(local) => {
@@ -171,7 +171,7 @@ impl Engine {
     }
 
     /// Uploads a file, if the host is remote, and returns its digest.
-    pub(crate) async fn send_file(&self, path: FromCaller<&Path>) -> Result<Option<FileWord>> {
+    pub(crate) async fn send_file(&self, path: FromCaller<&Path>) -> Result<Option<SafeFileName>> {
         match self {
             Self::Local(_) => Ok(None),
             Self::Remote(remote) => remote.upload(&path).await.map(Some),
@@ -235,7 +235,7 @@ impl Engine {
     }
 
     /// Starts recording the writes to a disk, into a file on the caller's host.
-    pub(crate) async fn record_here(
+    pub(crate) async fn record_to_local_file(
         &self,
         vm: &VmId,
         disk: &str,
@@ -246,7 +246,7 @@ impl Engine {
     }
 
     pub(crate) fn console_path(&self, vm: &VmId) -> Result<PathBuf> {
-        Ok(self.only_here("get the path of a console log")?.member(vm).console())
+        Ok(self.require_local("get the path of a console log")?.member(vm).console())
     }
 
     /// The VM's entry for the OpenSSH client. `fleetbox` is the executable to use as its proxy command.

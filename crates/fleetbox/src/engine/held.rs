@@ -2,7 +2,7 @@
 //! exits. Otherwise a call could keep waiting for a guest that is gone.
 //!
 //! A *hold* is an open connection to the holder. It keeps the holder alive, and optionally one VM, and the holder
-//! reports on it whenever a VM exits. [`WatchedHold`] serves a handle that keeps its VM running, and [`FoundWatch`]
+//! reports on it whenever a VM exits. [`WatchedHold`] serves a handle that keeps its VM running, and [`UnheldVmWatch`]
 //! serves a handle that does not, such as one from `Vm::find`.
 
 use std::io;
@@ -75,7 +75,7 @@ impl Drop for WatchedHold {
 
 /// Watches a VM for a handle that does not keep it running. The watch only begins when the handle connects to the
 /// guest.
-pub(crate) struct FoundWatch {
+pub(crate) struct UnheldVmWatch {
     client: Client,
     vm: Name,
     session: OnceLock<WeakSession>,
@@ -84,7 +84,7 @@ pub(crate) struct FoundWatch {
     has_ended: Arc<AtomicBool>,
 }
 
-impl FoundWatch {
+impl UnheldVmWatch {
     pub(crate) fn new(client: Client, vm: Name) -> Self {
         Self {
             client,
@@ -128,7 +128,7 @@ impl FoundWatch {
 
 /// Cuts off the session whenever the VM stops, and when the hold's connection ends.
 ///
-/// A [`FoundWatch`] passes `has_ended`. The first stop then sets that flag, releases the hold and ends the watch.
+/// A [`UnheldVmWatch`] passes `has_ended`. The first stop then sets that flag, releases the hold and ends the watch.
 async fn watch(mut hold: Hold, vm: Name, session: WeakSession, has_ended: Option<Arc<AtomicBool>>) {
     loop {
         let event = hold.next().await;
@@ -144,7 +144,7 @@ async fn watch(mut hold: Hold, vm: Name, session: WeakSession, has_ended: Option
 
         if let Some(has_ended) = &has_ended {
             has_ended.store(true, Ordering::Relaxed);
-            // The `FoundWatch` still has a descriptor of this connection, so dropping `hold` would not release it.
+            // The `UnheldVmWatch` still has a descriptor of this connection, so dropping `hold` would not release it.
             // Dropping a `WatchedHold` shuts the connection down.
             if let Ok(socket) = hold.socket() {
                 drop(WatchedHold { socket, task: None });

@@ -71,7 +71,7 @@ impl Engine {
                 .stdin(OwnedFd::from(UnixListener::bind(socket.path())?))
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
-            crate::sys::fd::withhold_inherited();
+            crate::sys::fd::close_inherited_on_exec();
             command.process_group(0).spawn()?;
         }
         drop(session.keeper().set(path));
@@ -121,7 +121,7 @@ impl Engine {
                 };
 
                 // If the host was suspended, the guest's clock is behind. A new login corrects it.
-                let host_has_slept = sleep::slept_s() - slept_before_s >= sleep::NOTICED_S_MIN;
+                let host_has_slept = sleep::slept_s() - slept_before_s >= sleep::SUSPEND_MIN_S;
                 if host_has_slept && commands.is_empty() {
                     session.reset();
                 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::base::error::Result;
 use crate::model::record::VmRecord;
 use crate::store::paths::{ClusterPaths, MemberPaths};
-use crate::store::whole::{GONE, HALF_MADE};
+use crate::store::whole::{GONE, STAGING_PREFIX};
 use crate::store::{lock, optional};
 
 /// The warden's cleanup. `label` identifies the holder's interfaces in the host's network.
@@ -38,7 +38,7 @@ pub(crate) fn sweep_if_free(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     let Some(_holder) = lock::try_lock(&dir.holder_lock())? else { return Ok(Vec::new()) };
     let mut removed = remove_leftovers(dir)?;
     if has_no_members(dir)? {
-        optional::remove_whole_dir(dir.dir())?;
+        optional::remove_dir_atomically(dir.dir())?;
         removed.push(dir.dir().to_owned());
     }
     Ok(removed)
@@ -85,7 +85,7 @@ pub(super) fn remove_if_done(member: &MemberPaths) -> Result<bool> {
     let is_ephemeral = matches!(VmRecord::read(member), Ok(Some(record)) if record.ephemeral);
     let should_remove = is_ephemeral || is_start_abandoned(member)?;
     if should_remove {
-        optional::remove_whole_dir(member.dir())?;
+        optional::remove_dir_atomically(member.dir())?;
     }
     Ok(should_remove)
 }
@@ -104,7 +104,7 @@ pub(crate) fn remove_if_empty(dir: &ClusterPaths) -> Result<()> {
         return Ok(());
     }
     match lock::try_lock(&dir.holder_lock())? {
-        Some(_holder) => optional::remove_whole_dir(dir.dir()),
+        Some(_holder) => optional::remove_dir_atomically(dir.dir()),
         None => Ok(()),
     }
 }
@@ -117,7 +117,7 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     for entry in optional::entries(dir)? {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        let has_temporary_name = name.starts_with(HALF_MADE) || name.starts_with(GONE);
+        let has_temporary_name = name.starts_with(STAGING_PREFIX) || name.starts_with(GONE);
         if has_temporary_name && entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
             let path = entry.path();
             optional::remove_dir(&path)?;

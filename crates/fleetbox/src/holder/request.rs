@@ -19,7 +19,7 @@ use crate::control::frame::Frames;
 use crate::control::message::{MemberAction, Reply, Request};
 use crate::holder::net::CaptureTotals;
 use crate::model::fault::FaultKind;
-use crate::model::impairment::FlushAim;
+use crate::model::impairment::FlushSelector;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 use crate::sys::{fd, system};
@@ -197,7 +197,7 @@ async fn wait_for_hangup(frames: &mut Frames, caller_exit: &mut Option<AsyncFd<O
     if caller_exit.is_none()
         && let Ok(Some(exit_fd)) = system::process::peer_exit_fd(AsFd::as_fd(frames))
     {
-        *caller_exit = fd::waited_for(exit_fd).ok();
+        *caller_exit = fd::register_readable(exit_fd).ok();
     }
     loop {
         let exited = async {
@@ -217,7 +217,7 @@ async fn wait_for_hangup(frames: &mut Frames, caller_exit: &mut Option<AsyncFd<O
         }
         // The content of the message does not matter, only the descriptor attached to it.
         if let Some(exit_fd) = frames.take_fd() {
-            *caller_exit = fd::waited_for(exit_fd).ok();
+            *caller_exit = fd::register_readable(exit_fd).ok();
         }
     }
 }
@@ -243,7 +243,7 @@ async fn serve_flush_stall(
     frames: &mut Frames,
     state: &HolderState,
     vms: &[Name],
-    aim: FlushAim,
+    aim: FlushSelector,
 ) -> Result<()> {
     let stalled = Arc::new(Notify::new());
     let mut stalls = Vec::new();

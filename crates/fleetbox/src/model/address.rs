@@ -110,7 +110,7 @@ pub(crate) fn is_host_side(address: IpAddr) -> bool {
 }
 
 /// Returns the source address that the host uses to connect to `guest`.
-pub(crate) fn host_for(guest: IpAddr) -> IpAddr {
+pub(crate) fn host_address_for(guest: IpAddr) -> IpAddr {
     if guest.is_ipv4() { HOST.into() } else { HOST6.into() }
 }
 

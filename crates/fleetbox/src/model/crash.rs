@@ -363,7 +363,7 @@ impl CrashState {
 /// A finding as it is stored beside its recording: the failing state, and the settings needed to replay it.
 ///
 /// Format 1 lacks the model, the causes and the mount point. Format 3 adds the fields after `check_timeout`. See
-/// [`FindingRecord::with_format`] for when it is written.
+/// [`FindingRecord::with_oldest_format`] for when it is written.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FindingRecord {
     pub format: u32,
@@ -408,7 +408,7 @@ impl FindingRecord {
 
     /// Selects the oldest format that can represent this record, so that engines of earlier releases can still read
     /// most findings.
-    pub(crate) fn with_format(self) -> Self {
+    pub(crate) fn with_oldest_format(self) -> Self {
         let fits_format_2 = self.recording.is_none() && self.others.is_empty();
         Self { format: if fits_format_2 { 2 } else { Self::FORMAT }, ..self }
     }

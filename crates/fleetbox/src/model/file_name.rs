@@ -30,9 +30,9 @@ pub(crate) fn read<'de, D: Deserializer<'de>, T: DeserializeOwned>(
 
 /// A file name in a request. Deserializing it fails if it is empty or a path.
 #[derive(Debug, Clone, serde::Serialize)]
-pub(crate) struct FileWord(pub String);
+pub(crate) struct SafeFileName(pub String);
 
-impl<'de> Deserialize<'de> for FileWord {
+impl<'de> Deserialize<'de> for SafeFileName {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = read::<D, String>(deserializer)?;
         if name.is_empty() {

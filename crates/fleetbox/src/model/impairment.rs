@@ -151,7 +151,7 @@ pub struct DiskImpairment {
 
 /// Selects the flush of a durable disk that is stalled, so that the power can be cut while it is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FlushAim {
+pub(crate) struct FlushSelector {
     /// The number of the flush, counted from 1.
     pub nth: u64,
     /// Counting begins with the first flush that stores at least this many KiB.

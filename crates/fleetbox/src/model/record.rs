@@ -59,7 +59,7 @@ pub(crate) struct VmRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
     /// The snapshot that the VM was last saved in or forked from.
-    pub snapshot: Option<SnapshotOf>,
+    pub snapshot: Option<SnapshotMemberId>,
     /// The machine-id(5) that the guest was given, if it did not choose one itself.
     pub machine_id: Option<String>,
     /// Whether the disk is removed when the VM is.
@@ -73,7 +73,7 @@ pub(crate) struct VmRecord {
 
 /// Identifies one VM in a named snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotOf {
+pub(crate) struct SnapshotMemberId {
     pub snapshot: Name,
     /// The VM's name in the snapshot.
     pub vm: Name,
@@ -107,7 +107,7 @@ impl VmRecord {
     }
 
     /// Returns a phrase for error hints that tells the user where to find the console output of a failed boot.
-    pub(crate) fn console_place(&self) -> String {
+    pub(crate) fn console_log_hint(&self) -> String {
         if self.ephemeral {
             return "the console above (the log is deleted with the VM, but a test's failure bundle keeps a \
                 copy)".to_owned();

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::address::MEMBERS_MAX;
 use super::agent::Via;
 use super::caller::CallerSpec;
-use super::file_name::FileWord;
+use super::file_name::SafeFileName;
 use super::fixture::FixtureSpec;
 use super::machine::{Backend, NetworkKind};
-use super::record::SnapshotOf;
+use super::record::SnapshotMemberId;
 use super::spec::{Name, VmSpec, is_default};
 use crate::base::error::Error;
 
@@ -106,7 +106,7 @@ pub(crate) enum Origin {
     /// The VM is restored from a golden snapshot, which all VMs with the same configuration share.
     Warm,
     /// The VM is a fork of a snapshot.
-    Snapshot(SnapshotOf, Forking),
+    Snapshot(SnapshotMemberId, Forking),
 }
 
 /// How a fork is started from its snapshot.
@@ -132,7 +132,7 @@ pub(crate) struct ClusterPlan {
 }
 
 /// The error for a cluster with too many members.
-pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
+pub(crate) fn too_many_members(cluster: &Name, count: usize) -> Error {
     Error::refused(
         format!(
             "too many members for the cluster {cluster}: {count} (the maximum is {MEMBERS_MAX})"
@@ -154,31 +154,31 @@ pub(crate) fn nobody() -> Error {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SentFiles {
     /// The blob for each of the caller's paths.
-    pub files: BTreeMap<PathBuf, FileWord>,
+    pub files: BTreeMap<PathBuf, SafeFileName>,
     /// The blob that lists the modules for the initramfs, as JSON.
-    pub early: Option<FileWord>,
+    pub early: Option<SafeFileName>,
     /// The blob that identifies the builds of the kernel and its modules, as JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<FileWord>,
+    pub code: Option<SafeFileName>,
     /// The modules that the caller adds, by their file names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub modules: BTreeMap<String, FileWord>,
+    pub modules: BTreeMap<String, SafeFileName>,
     /// Each of the caller's exposed ports, with the port on the engine's host that forwards to it.
     pub ports: Vec<(u16, u16)>,
     /// Lists of fixtures, each with the blobs of its packed drives.
-    pub drives: Vec<(Vec<FixtureSpec>, Vec<FileWord>)>,
+    pub drives: Vec<(Vec<FixtureSpec>, Vec<SafeFileName>)>,
 }
 
 /// Identifies a named or golden snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SnapshotId {
-    pub name: FileWord,
+    pub name: SafeFileName,
     pub golden: bool,
 }
 
 impl SnapshotId {
     pub(crate) fn named(name: &str) -> Self {
-        Self { name: FileWord(name.to_owned()), golden: false }
+        Self { name: SafeFileName(name.to_owned()), golden: false }
     }
 }
 
@@ -197,16 +197,16 @@ pub(crate) enum LogKind {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LayerPlan {
     /// The cache key of the new layer.
-    pub key: FileWord,
+    pub key: SafeFileName,
     /// The key of the layer below it, if there is one.
-    pub parent: Option<FileWord>,
+    pub parent: Option<SafeFileName>,
     /// The image that the first step ran on.
     pub from: String,
     pub step: String,
     /// The derived image's name in messages.
     pub label: String,
     /// The digest of an image with the same kernel, whose extracted kernel the new layer can share.
-    pub kernel_of: Option<FileWord>,
+    pub kernel_of: Option<SafeFileName>,
 }
 
 /// Selects one of the files that the setup cache keeps for a *family*: the cached versions of one setup.

@@ -118,7 +118,7 @@ pub(crate) fn is_private(address: IpAddr) -> bool {
 
 /// Whether an address from the host's name servers may appear in a DNS answer to a guest. It must be neither blocked
 /// nor inside the cluster.
-pub(crate) fn may_be_told(address: IpAddr) -> bool {
+pub(crate) fn is_allowed_in_dns_answer(address: IpAddr) -> bool {
     !is_always_blocked(address) && !address::is_ours(effective_address(address))
 }
 
@@ -148,10 +148,10 @@ mod tests {
             "64:ff9b::10.213.77.10",
             "fdc5:2eca:8db9::10",
         ] {
-            assert!(!may_be_told(hidden.parse().unwrap()), "{hidden}");
+            assert!(!is_allowed_in_dns_answer(hidden.parse().unwrap()), "{hidden}");
         }
         for open in ["2001:db8::1", "fd00::1", "::ffff:192.0.2.1"] {
-            assert!(may_be_told(open.parse().unwrap()), "{open}");
+            assert!(is_allowed_in_dns_answer(open.parse().unwrap()), "{open}");
         }
         assert!(
             is_private("fd00::1".parse().unwrap())

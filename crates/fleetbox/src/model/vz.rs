@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The version of this protocol. The holder also accepts a VMM of version 1, which exits by itself when its guest
 /// stops.
-pub(crate) const WIRE: u32 = 2;
+pub(crate) const VZ_PROTOCOL_VERSION: u32 = 2;
 /// A guest writes this to its console before it reboots, because the framework reports a reboot like a shutdown.
 pub(crate) const REBOOT_MARK: &str = "fleetbox: the guest reboots";
 /// The entitlement without which a process cannot use the framework.

@@ -25,7 +25,7 @@ use crate::base::backoff::Backoff;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address::SSH_PORT;
-use crate::sys::system::sockets::set_silence;
+use crate::sys::system::sockets::set_unacked_timeout;
 
 /// How long to wait for the reason after a connection is lost. If the VM has stopped, we hear of it a moment later.
 pub(super) const LOSS_REASON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -196,7 +196,7 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     stream.set_nodelay(true).map_err(socket_error)?;
     // The kernel drops a connection whose data stays unacknowledged for this long. The holder, which opened the socket,
     // has set a limit that only suits short exchanges.
-    set_silence(std::os::fd::AsFd::as_fd(&stream), silence).map_err(socket_error)?;
+    set_unacked_timeout(std::os::fd::AsFd::as_fd(&stream), silence).map_err(socket_error)?;
     let socket = rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(|e| socket_error(e.into()))?;
     let socket = SshSocketGuard(socket);
 
@@ -230,7 +230,7 @@ async fn dial_until_admitted(target: &SshTarget) -> Result<TcpStream> {
     loop {
         let stream = (target.dial)(SSH_PORT).await.map_err(|e| e.vm(&target.vm))?;
         if let Some(console) = &target.console {
-            console.guest_is_alive();
+            console.mark_guest_alive();
         }
 
         // Only peek at the first line, because the handshake still needs it. The handshake also reports any error.

@@ -56,4 +56,4 @@ pub use copy::{CopyLimits, CopyReport, LeftOutLink};
 pub(crate) use panic::{KernelPanic, PanicSource};
 pub(crate) use quote::shell_word;
 pub(crate) use session::{Session, WeakSession};
-pub(crate) use transcript::{End, Transcript, TranscriptEntry, TranscriptPlace};
+pub(crate) use transcript::{End, OpenTranscriptEntry, Transcript, TranscriptEntry};

@@ -28,7 +28,7 @@ pub(crate) trait PanicSource: Send + Sync {
     fn panic(&self) -> Option<KernelPanic>;
 
     /// Records that the guest has just responded, so that any panic message up to now is ignored.
-    fn guest_is_alive(&self);
+    fn mark_guest_alive(&self);
 }
 
 /// Cuts off the session's connections and logins whenever the guest's kernel is dead.
@@ -51,7 +51,7 @@ pub(super) async fn watch(session: &Session) -> ! {
             () = tokio::time::sleep(SIGN_OF_LIFE_TIMEOUT) => false,
         };
         if is_alive {
-            console.guest_is_alive();
+            console.mark_guest_alive();
             continue;
         }
 

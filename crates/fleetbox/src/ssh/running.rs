@@ -68,7 +68,7 @@ impl RunningCommand {
 
         let transcript_entry = match session.transcript() {
             Some(transcript) if !request.skips_transcript => {
-                Some(transcript.begin(session.vm(), &request.label).of_work())
+                Some(transcript.begin(session.vm(), &request.label).marked_as_work())
             }
             _ => None,
         };

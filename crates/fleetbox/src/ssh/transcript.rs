@@ -89,7 +89,7 @@ pub(crate) enum End {
 
 /// A handle to the entry of an operation that is still running. It completes that entry.
 #[derive(Debug)]
-pub(crate) struct TranscriptPlace {
+pub(crate) struct OpenTranscriptEntry {
     transcript: Transcript,
     number: u64,
     started: Instant,
@@ -102,7 +102,7 @@ impl Transcript {
     }
 
     /// Adds an entry for an operation that begins now.
-    pub(super) fn begin(&self, vm: &str, label: &str) -> TranscriptPlace {
+    pub(super) fn begin(&self, vm: &str, label: &str) -> OpenTranscriptEntry {
         let mut state = self.lock();
         if state.entries.len() == COMMANDS_MAX {
             state.entries.pop_front();
@@ -120,7 +120,7 @@ impl Transcript {
             stderr: Vec::new(),
         });
         state.echo(number);
-        TranscriptPlace { transcript: self.clone(), number, started: Instant::now() }
+        OpenTranscriptEntry { transcript: self.clone(), number, started: Instant::now() }
     }
 
     /// All commands in the list, the oldest first.
@@ -149,9 +149,9 @@ impl Transcript {
     }
 }
 
-impl TranscriptPlace {
+impl OpenTranscriptEntry {
     /// Marks the entry as a command or copy.
-    pub(crate) fn of_work(self) -> Self {
+    pub(crate) fn marked_as_work(self) -> Self {
         if let Some(entry) = self.transcript.lock().entry_mut(self.number) {
             entry.is_work = true;
         }

@@ -31,7 +31,7 @@ impl Reservation {
     }
 
     /// Records the pid of the VM's holder. The memory that the VM already uses is measured on the holder's children.
-    pub(crate) fn runs_under(&self, holder_pid: u32) -> Result<()> {
+    pub(crate) fn record_holder(&self, holder_pid: u32) -> Result<()> {
         let entry = MemoryEntry { holder: Some(holder_pid), ..MemoryEntry::read(self.path()) };
         overwrite(&self.share, &entry)
     }
@@ -103,7 +103,7 @@ pub(crate) struct WaitingStart {
 
 /// An active reservation, as any process sees it. Unlike a [`Reservation`], this does not keep it active.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Promise {
+pub(crate) struct ActiveReservation {
     pub cluster: Name,
     pub vm: Name,
     pub entry: MemoryEntry,
@@ -113,7 +113,7 @@ pub(crate) struct Promise {
 /// queue while it exists.
 pub(crate) struct Ledger {
     paths: Paths,
-    pub promises: Vec<Promise>,
+    pub promises: Vec<ActiveReservation>,
     /// The waiting starts, in order of arrival.
     pub queue: Vec<WaitingStart>,
     _lock: Lock,
@@ -137,7 +137,7 @@ impl Ledger {
                 let cluster = optional::read_json::<Option<Name>>(&path).flatten();
                 queue.push(WaitingStart { number, cluster });
             } else if let Some((cluster, vm)) = paths::parse_reservation_name(&name) {
-                promises.push(Promise { cluster, vm, entry: MemoryEntry::read(&path) });
+                promises.push(ActiveReservation { cluster, vm, entry: MemoryEntry::read(&path) });
             }
         }
         queue.order_by_key(|waiting| waiting.number);
@@ -166,7 +166,8 @@ impl Ledger {
     /// A *claim* reserves memory for a start that has chosen this host but has not arrived yet. It is stored as a
     /// reservation whose cluster and VM are both called `name`.
     pub(crate) fn take_claim(&mut self, name: &Name) -> Result<u64> {
-        let is_claim = |promise: &Promise| promise.cluster == *name && promise.vm == *name;
+        let is_claim =
+            |promise: &ActiveReservation| promise.cluster == *name && promise.vm == *name;
         let Some(position) = self.promises.iter().position(is_claim) else { return Ok(0) };
         // The claim's owner still holds a share, so the file must be removed explicitly.
         optional::remove_file(&self.paths.memory_of(name, name))?;
@@ -220,7 +221,7 @@ mod tests {
         let cluster = name("shop");
         let start = Ledger::open(&paths).unwrap().reserve(&cluster, &web, 1024, 2).unwrap();
         let holder = hold(start.path(), 1024, 2).unwrap();
-        start.runs_under(7).unwrap();
+        start.record_holder(7).unwrap();
         drop(start);
         let ledger = Ledger::open(&paths).unwrap();
         assert!(ledger.has(&cluster, &web) && !ledger.has(&web, &cluster));

@@ -38,7 +38,7 @@ pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
 }
 
 /// Removes a directory atomically, so that other processes see either all of it or nothing.
-pub(crate) fn remove_whole_dir(dir: &Path) -> Result<()> {
+pub(crate) fn remove_dir_atomically(dir: &Path) -> Result<()> {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     let hidden = dir.with_file_name(format!("{GONE}{name}"));
     // An earlier removal that was killed may have left a directory under the hidden name, which would block the rename.
@@ -144,7 +144,7 @@ mod tests {
         let at = |name: &str| home.path().join(name);
         remove_file(&at("a")).unwrap();
         remove_dir(&at("a")).unwrap();
-        remove_whole_dir(&at("a")).unwrap();
+        remove_dir_atomically(&at("a")).unwrap();
         assert!(!link(&at("a"), &at("b")).unwrap());
         assert!(entries(&at("a")).unwrap().is_empty());
         assert!(read(&at("a")).unwrap().is_none());
@@ -160,7 +160,7 @@ mod tests {
         std::fs::create_dir_all(at("a/below")).unwrap();
         std::fs::create_dir_all(at(".gone-a/left")).unwrap();
         std::fs::create_dir(at("b")).unwrap();
-        remove_whole_dir(&at("a")).unwrap();
+        remove_dir_atomically(&at("a")).unwrap();
         assert_eq!(subdirectories(home.path()).unwrap(), ["b"]);
         assert_eq!(entries(home.path()).unwrap().len(), 1);
     }

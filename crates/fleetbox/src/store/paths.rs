@@ -128,7 +128,7 @@ impl Paths {
     /// is dropped.
     pub(crate) fn open(&self) -> Result<Self> {
         // In a setuid executable, a less privileged caller controls the environment, and so chooses this directory.
-        if crate::sys::system::process::has_rights_of_its_file() {
+        if crate::sys::system::process::gained_privileges_on_exec() {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
                 "this executable grants privileges that its caller does not have",
@@ -297,7 +297,7 @@ directory! {
     console = "console.log",
     earlier_consoles = "earlier-consoles.log",
     /// Marks a VM whose first boot has failed.
-    never_up = "never.up",
+    first_boot_failed = "never.up",
     /// The host's total sleep time, in seconds, when the guest was last connected to. If it grows, the guest's clock is
     /// set.
     host_slept = "host-slept",

@@ -14,7 +14,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::{nofollow, random};
 
 /// The name prefix of files and directories that are still being written.
-pub(crate) const HALF_MADE: &str = ".new-";
+pub(crate) const STAGING_PREFIX: &str = ".new-";
 /// The name prefix of files and directories that are being removed.
 pub(crate) const GONE: &str = ".gone-";
 
@@ -57,18 +57,18 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
 }
 
 fn staging_name() -> Result<String> {
-    Ok(format!("{HALF_MADE}{}", random::hex::<8>()?))
+    Ok(format!("{STAGING_PREFIX}{}", random::hex::<8>()?))
 }
 
 /// A directory under a temporary name, which the caller fills and then renames into place. Dropping this removes the
-/// directory, unless [`HalfMade::keep`] was called.
+/// directory, unless [`StagingDir::keep`] was called.
 #[derive(Debug)]
-pub(crate) struct HalfMade {
+pub(crate) struct StagingDir {
     path: PathBuf,
     kept: bool,
 }
 
-impl HalfMade {
+impl StagingDir {
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -79,7 +79,7 @@ impl HalfMade {
     }
 }
 
-impl Drop for HalfMade {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         if !self.kept
             && let Err(e) = nofollow::remove_dir_all(&self.path)
@@ -90,10 +90,10 @@ impl Drop for HalfMade {
 }
 
 /// Creates a directory in `parent`, under a temporary name.
-pub(crate) fn half_made_dir(parent: &Path) -> Result<HalfMade> {
+pub(crate) fn create_staging_dir(parent: &Path) -> Result<StagingDir> {
     let path = parent.join(staging_name()?);
     nofollow::make_dir(&path).map_err(|e| Error::io("create", &path, e))?;
-    Ok(HalfMade { path, kept: false })
+    Ok(StagingDir { path, kept: false })
 }
 
 #[cfg(test)]
@@ -105,14 +105,14 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_kept_goes() {
         let parent = tempfile::tempdir().unwrap();
-        let gone = half_made_dir(parent.path()).unwrap();
-        let kept = half_made_dir(parent.path()).unwrap();
+        let gone = create_staging_dir(parent.path()).unwrap();
+        let kept = create_staging_dir(parent.path()).unwrap();
         std::fs::write(gone.path().join("f"), "").unwrap();
         assert_eq!(gone.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
         drop(gone);
         kept.keep();
         assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 1);
-        assert!(half_made_dir(&parent.path().join("none")).is_err());
+        assert!(create_staging_dir(&parent.path().join("none")).is_err());
     }
 
     #[test]

@@ -130,7 +130,7 @@ pub(crate) fn adopt(fd: RawFd) -> OwnedFd {
 
 /// Registers a descriptor with tokio, so that a task can wait until it is readable. Only that interest is registered,
 /// because the descriptor may be a kqueue, which refuses any other.
-pub(crate) fn waited_for(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub(crate) fn register_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an `OwnedFd` always returns the one fd it owns, which is open until it is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(fd, tokio::io::Interest::READABLE) }?)
 }
@@ -184,7 +184,7 @@ pub(crate) async fn stream_pair() -> io::Result<(TcpStream, TcpStream)> {
 
 /// Marks every open descriptor except the standard streams close-on-exec. Whoever started this process may be waiting
 /// for an inherited descriptor to close, so a long-lived child must not keep it open.
-pub(crate) fn withhold_inherited() {
+pub(crate) fn close_inherited_on_exec() {
     let Ok(entries) = std::fs::read_dir("/dev/fd") else { return };
     for entry in entries.flatten() {
         let number = entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());

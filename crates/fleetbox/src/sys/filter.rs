@@ -16,7 +16,7 @@ const PROGRAM_DIRS: [&str; 3] = ["/usr/bin", "/bin", "/opt/homebrew/bin"];
 
 /// Returns a reader for the output of `command_line` when it is fed `input`. In an optimized build, or if the program
 /// cannot be started, returns `input` untouched as the error, so that the caller can decode it instead.
-pub(crate) fn by_program<'a, R: BufRead + 'a>(
+pub(crate) fn through_program<'a, R: BufRead + 'a>(
     command_line: &str,
     input: R,
 ) -> Result<Box<dyn Read + 'a>, R> {

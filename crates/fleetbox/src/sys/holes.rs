@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 /// Returns the first range of data at or after `offset`, or `None` if only holes follow. On a file system that cannot
 /// report holes, the whole file counts as data.
-pub(crate) fn next_part(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+pub(crate) fn next_data_range(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     let start = match seek(file, SeekFrom::Data(offset)) {
         // There is no data between `offset` and the end of the file.
         Err(Errno::NXIO) => return Ok(None),

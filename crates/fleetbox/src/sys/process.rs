@@ -18,7 +18,7 @@ pub(crate) struct StepError {
 
 /// When the parent process started.
 #[cfg(target_os = "linux")]
-pub(crate) fn parent_began() -> Option<SystemTime> {
+pub(crate) fn parent_start_time() -> Option<SystemTime> {
     let parent = std::os::unix::process::parent_id();
     let stat = std::fs::read_to_string(format!("/proc/{parent}/stat")).ok()?;
     // `starttime` is field 22 in proc_pid_stat(5). Field 2, the name in parentheses, may contain spaces, so count from
@@ -37,7 +37,7 @@ pub(crate) fn parent_began() -> Option<SystemTime> {
 
 /// When the parent process started.
 #[cfg(target_os = "macos")]
-pub(crate) fn parent_began() -> Option<SystemTime> {
+pub(crate) fn parent_start_time() -> Option<SystemTime> {
     let parent = std::os::unix::process::parent_id().cast_signed();
     let size = libc::c_int::try_from(size_of::<libc::proc_bsdinfo>()).ok()?;
     // SAFETY: the structure consists of integers.

@@ -64,7 +64,7 @@ pub(crate) fn started_as() -> Option<(Role, UnixStream)> {
     // SAFETY: nothing but this constructor runs yet, so no other thread reads the environment.
     unsafe { std::env::remove_var(env::HOLDER_TOKEN) };
     // A set-user-ID or similar executable must not take requests from its less privileged caller.
-    if system::process::has_rights_of_its_file() {
+    if system::process::gained_privileges_on_exec() {
         return None;
     }
     let (role, token) = value.split_once(' ')?;

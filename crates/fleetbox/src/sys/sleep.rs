@@ -4,7 +4,7 @@
 use super::system::process::SLEEP_CLOCKS;
 
 /// The shortest suspend, in seconds, that is worth correcting. Anything shorter is within the error of setting a clock.
-pub(crate) const NOTICED_S_MIN: i64 = 5;
+pub(crate) const SUSPEND_MIN_S: i64 = 5;
 
 /// The total number of seconds that the host has been suspended since it booted.
 pub(crate) fn slept_s() -> i64 {

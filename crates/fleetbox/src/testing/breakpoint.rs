@@ -134,7 +134,7 @@ impl Vm {
     /// # Errors
     /// Returns [`ErrorKind::Io`] if an I/O operation on the host fails.
     pub fn leave_breakpoint(&self) -> Result<bool> {
-        now(self.engine().leave_breakpoint(self.id())).map_err(|e| self.mine(e))
+        now(self.engine().leave_breakpoint(self.id())).map_err(|e| self.label_error(e))
     }
 }
 
@@ -158,7 +158,7 @@ pub(super) async fn pause_test(vms: &[Vm], headline: &str) {
     let text = format!("{text}  to continue: fleetbox resume {}", first.record().cluster);
     // The engine sends an event once the wait can be ended. Printing only then ensures that an immediate `fleetbox
     // resume` finds the test paused.
-    let engine = first.engine().telling([ProgressSink::new(move |_| stderr::alert(&text))]);
+    let engine = first.engine().with_progress([ProgressSink::new(move |_| stderr::alert(&text))]);
     if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
         stderr::say(&format!("cannot pause the test: {}", e.report()));
     }

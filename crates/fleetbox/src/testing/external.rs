@@ -20,7 +20,7 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::model::spec::Name;
-use crate::ssh::TranscriptPlace;
+use crate::ssh::OpenTranscriptEntry;
 
 /// The result of a test whose VMs did start.
 #[derive(Debug)]
@@ -185,13 +185,13 @@ pub struct CallOutput {
 }
 
 /// The row of a running `fleetbox` call in the timeline of a test.
-pub struct CallRow(TranscriptPlace);
+pub struct CallRow(OpenTranscriptEntry);
 
 impl CallRow {
     /// Returns `None` if no test records this VM's commands. `is_work` says that the call is a command or copy.
     pub fn begin(vm: &Vm, text: &str, is_work: bool) -> Option<Self> {
         let place = vm.session().note(text)?;
-        Some(Self(if is_work { place.of_work() } else { place }))
+        Some(Self(if is_work { place.marked_as_work() } else { place }))
     }
 
     /// Ends the row. A call that was killed has no output.

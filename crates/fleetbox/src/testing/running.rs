@@ -152,7 +152,7 @@ impl RunningTest<'_> {
             self.record.transcript.echo_to(&self.plan.name, stderr::trace);
         }
         for vm in self.fleet.vms() {
-            vm.session().write_down(&self.record.transcript);
+            vm.session().record_to(&self.record.transcript);
             vm.on_progress(self.plan.status.reboot_listener(vm.label()));
         }
     }
@@ -161,7 +161,7 @@ impl RunningTest<'_> {
     /// stop or revert loses the logs.
     pub(super) async fn begin_health_checks(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
         let begin = async |vm| {
-            let check = HealthCheck::of_new_vm(vm, &self.plan.allowed).await?;
+            let check = HealthCheck::begin_on_new_vm(vm, &self.plan.allowed).await?;
             // The test is not responsible for what happened before a user's snapshot was taken.
             let is_new = self.plan.start.from.is_none();
             let check = if is_new { check.including_boot().await? } else { check };
@@ -179,7 +179,7 @@ impl RunningTest<'_> {
         let has_failed = self.record.body_failure.is_some();
         for vm in self.members() {
             if !started.iter().any(|known| known.name() == vm.name()) {
-                checks.push(HealthCheck::of_whole_console(&vm, &self.plan.allowed).into());
+                checks.push(HealthCheck::for_whole_console(&vm, &self.plan.allowed).into());
             }
             // The journal of a paused guest cannot be read.
             if !has_failed && vm.state().await? == State::Paused {
@@ -188,7 +188,7 @@ impl RunningTest<'_> {
         }
         let findings = checks.iter().map(async |check| {
             // A failed body has already decided the verdict, so an unresponsive guest is not worth a long wait.
-            if has_failed { check.findings_at_hand().await } else { check.findings().await }
+            if has_failed { check.findings_with_short_wait().await } else { check.findings().await }
         });
         Ok(try_join_all(findings).await?.concat())
     }
@@ -277,7 +277,7 @@ impl RunningTest<'_> {
         };
         let mut unexpected = self.plan.allowed.unexpected(&findings);
         let warn_only: Vec<_> =
-            unexpected.extract_if(.., |it| self.plan.allowed.only_warns_of(it)).collect();
+            unexpected.extract_if(.., |it| self.plan.allowed.is_only_a_warning(it)).collect();
         if !warn_only.is_empty() {
             self.warn(format!("a strict test would fail for this:\n{}", health_report(&warn_only)));
         }

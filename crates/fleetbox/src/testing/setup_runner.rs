@@ -248,7 +248,7 @@ async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
 /// Each fork would otherwise inherit the setup's unwritten data, and lose it if its test cuts the power early.
 async fn flush_writes(vm: &Vm) {
     // A fake guest would flush the host's disks.
-    if !vm.is_able(|can| can.guest) {
+    if !vm.has_capability(|can| can.guest) {
         return;
     }
     let mut sync = vm.command("sync");

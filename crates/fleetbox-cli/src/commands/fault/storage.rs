@@ -9,7 +9,7 @@ use crate::args::Format;
 use crate::args::fault::{DamageArgs, FlushCutArgs};
 use crate::commands::{finish_output, net, resolve_all};
 use crate::harness::nested;
-use crate::harness::protocol::{AimedCut, NestedAction};
+use crate::harness::protocol::{FlushCutOptions, NestedAction};
 use crate::{Outcome, render};
 
 pub(super) async fn damage(args: DamageArgs) -> Outcome {
@@ -44,7 +44,7 @@ pub(super) async fn cut_at_flush(args: FlushCutArgs) -> Outcome {
     let FlushCutArgs { machines, nth, from_kib, torn, during, timeout } = args;
     let vms = resolve_all(&machines.names)?;
     let names = vms.iter().map(|vm| vm.name().to_owned()).collect();
-    let cut = AimedCut { names, nth, from_kib, torn, during, timeout };
+    let cut = FlushCutOptions { names, nth, from_kib, torn, during, timeout };
 
     // The power of a test's VMs is cut by the test's process, which holds them.
     match vms.iter().find(|vm| nested::is_test_vm(vm.name())) {

@@ -24,7 +24,7 @@ use crate::model::egress::Egress;
 use crate::model::fixture::Fixture;
 use crate::model::machine::{Backend, NetworkKind};
 use crate::model::nic::Nic;
-use crate::model::request::{ClusterPlan, nobody, too_many};
+use crate::model::request::{ClusterPlan, nobody, too_many_members};
 use crate::model::spec::{Arch, Name};
 
 type BuilderChange = Arc<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>;
@@ -248,7 +248,7 @@ impl ClusterBuilder {
             return Err(nobody());
         }
         if count > MEMBERS_MAX {
-            return Err(too_many(cluster, count));
+            return Err(too_many_members(cluster, count));
         }
         let names = match &self.members {
             Some(members) => members.iter().map(|name| Name::new(name)).collect::<Result<_>>()?,
@@ -419,7 +419,8 @@ pub(crate) async fn start_members(
         plan.requests.push(member_engine.send_files(request).await?);
     }
 
-    let reporting_engine = engine.telling(members.iter().map(|member| member.progress.clone()));
+    let reporting_engine =
+        engine.with_progress(members.iter().map(|member| member.progress.clone()));
     let launched = reporting_engine.start_cluster(plan).await?;
     let launched = launched.value.into_iter().zip(members);
     try_join_all(launched.map(|(vm, member)| Vm::launched(engine, vm, member))).await

@@ -10,7 +10,7 @@ use crate::api::vm::Vm;
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::StallHold;
-use crate::model::impairment::FlushAim;
+use crate::model::impairment::FlushSelector;
 
 /// The default time that a power cut waits for the flush or acknowledged write that triggers it.
 pub(super) const AIM_TIMEOUT: Duration = Duration::from_mins(2);
@@ -34,7 +34,7 @@ const STALL_BEFORE_CUT: Duration = Duration::from_secs(1);
 pub struct FlushCut {
     cluster: Cluster,
     members: Vec<String>,
-    aim: FlushAim,
+    aim: FlushSelector,
     /// The seed that selects which unflushed blocks survive. With `None`, all are lost.
     torn: Option<u64>,
     timeout: Duration,
@@ -54,7 +54,7 @@ impl Cluster {
         FlushCut {
             cluster: self.clone(),
             members: members.into_iter().map(|name| name.as_ref().to_owned()).collect(),
-            aim: FlushAim { nth, from_kib: 0 },
+            aim: FlushSelector { nth, from_kib: 0 },
             torn: None,
             timeout: AIM_TIMEOUT,
         }

@@ -53,7 +53,7 @@ impl Vm {
 
 async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Command> {
     engine
-        .only_here("run a local program in a cluster's network")
+        .require_local("run a local program in a cluster's network")
         .map_err(|e| e.hint(ALTERNATIVES))?;
     let status =
         engine.client(cluster).find().await?.ok_or_else(|| Error::not_running(cluster.as_str()))?;

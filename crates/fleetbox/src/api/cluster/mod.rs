@@ -151,7 +151,7 @@ impl Cluster {
     fn from_vms(engine: &Engine, name: Name, template: Template, vms: Vec<Vm>) -> Self {
         let members = Mutex::new(Members { vms, closed: false });
         // The handle outlives the start, so it must not keep the start's progress listeners.
-        let engine = engine.telling([]);
+        let engine = engine.with_progress([]);
         let lent = index::LentVms::default();
         let inner = ClusterInner { engine, name, template, members, lent };
         Self { inner: Arc::new(inner), network: None }

@@ -15,7 +15,7 @@ use crate::base::work;
 use crate::engine::answer::{BaseImage, Leased};
 use crate::engine::{Engine, HostPool};
 use crate::model::caller::{EngineImage, FromCaller};
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::image::{ImageInfo, PREFIX};
 use crate::model::request::LayerPlan;
 use crate::model::spec::DEFAULT_DISK_GIB;
@@ -31,7 +31,7 @@ pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
         Some(hosts) => hosts.clone(),
         None => HostPool::from_env()?,
     };
-    let hosts = hosts.telling(image.progress.clone());
+    let hosts = hosts.with_progress(image.progress.clone());
     let info =
         hosts.make_image(image.name.as_deref(), |engine| build_on(engine, image.clone())).await?;
     image.progress.send(Progress::Ready);
@@ -46,7 +46,7 @@ async fn build_on(engine: Engine, image: ImageRecipe) -> Result<ImageInfo> {
     let plan = BuildPlan::new(&engine, image).await?;
 
     // This locks the layers that are missing. Another process that builds the same steps waits, and then finds them.
-    let keys: Vec<_> = plan.steps.iter().map(|step| FileWord(step.key.clone())).collect();
+    let keys: Vec<_> = plan.steps.iter().map(|step| SafeFileName(step.key.clone())).collect();
     let claimed = engine.claim_layers(keys.clone()).await?;
     let last_cached = match claimed.value {
         // The engine may be remote, so its index is checked before it is used.
@@ -251,12 +251,12 @@ impl<'a> BuildPlan<'a> {
         // If no step has touched /boot, the layer can share the kernel that was extracted from the VM's image.
         let has_same_kernel = guest::boot_checksum(vm).await? == build_vm.boot_checksum;
         let layer = LayerPlan {
-            key: FileWord(key.clone()),
-            parent: (index > 0).then(|| FileWord(parent.clone())),
+            key: SafeFileName(key.clone()),
+            parent: (index > 0).then(|| SafeFileName(parent.clone())),
             from: self.base_reference.for_request(),
             step: step.to_string(),
             label: self.label.clone(),
-            kernel_of: has_same_kernel.then(|| FileWord(build_vm.image_digest.clone())),
+            kernel_of: has_same_kernel.then(|| SafeFileName(build_vm.image_digest.clone())),
         };
 
         // Every VM that is made from the layer must get its own machine-id and host name.

@@ -325,7 +325,7 @@ mod tests {
     fn a_recipe_is_the_same_however_it_was_saved() {
         let text = include_str!("../../../tests/cases/env.recipe");
         let steps = |text: &str| parse_text(text, Path::new("")).unwrap().steps;
-        for saved in crate::base::text::as_people_save(text) {
+        for saved in crate::base::text::editor_variants(text) {
             assert_eq!(steps(&saved), steps(text), "{saved:?}");
         }
         assert_eq!(

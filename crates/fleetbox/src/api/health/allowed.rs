@@ -49,7 +49,7 @@ impl AllowedHealth {
 
     /// Whether the finding is only a warning, even where other problems fail a test.
     #[must_use]
-    pub fn only_warns_of(&self, finding: &Finding) -> bool {
+    pub fn is_only_a_warning(&self, finding: &Finding) -> bool {
         matches!(finding.ailment, Ailment::KernelReport | Ailment::UnexpectedReset)
             && !self.is_strict
     }

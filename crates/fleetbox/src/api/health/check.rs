@@ -80,14 +80,14 @@ impl HealthCheck {
 
     /// Like [`HealthCheck::begin`], for a VM that has only just started. This is faster for a fork, which can use the
     /// mark that was saved in its snapshot.
-    pub(crate) async fn of_new_vm(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
+    pub(crate) async fn begin_on_new_vm(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
         Ok(Self::new(vm, vm.take_health_mark(true).await?, allowed))
     }
 
     /// Begins a check of only the kernel, including the oopses and bugs during its boot. It never reads the journal,
     /// and runs no command in the guest until the findings are requested.
     pub async fn of_kernel(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
-        let mut check = Self::of_whole_console(vm, allowed);
+        let mut check = Self::for_whole_console(vm, allowed);
         check.mark.console = console::position(vm).await?;
         check.mark.console.includes_boot = vm.record().spec.has_own_kernel_code();
         Ok(check)
@@ -95,7 +95,7 @@ impl HealthCheck {
 
     /// Like [`HealthCheck::of_kernel`], but reads the console from its beginning. This is for a VM whose check did not
     /// begin when it started.
-    pub(crate) fn of_whole_console(vm: &Vm, allowed: &AllowedHealth) -> Self {
+    pub(crate) fn for_whole_console(vm: &Vm, allowed: &AllowedHealth) -> Self {
         let guest = GuestPosition::default();
         let mark = HealthMark { at: SystemTime::now(), console: ConsolePosition::default(), guest };
         Self::new(vm, mark, allowed)
@@ -104,7 +104,7 @@ impl HealthCheck {
     /// If the kernel or its modules are the user's own, scans the boot now, so that its kernel reports count too.
     pub async fn including_boot(mut self) -> Result<Self> {
         if self.vm.record().spec.has_own_kernel_code() {
-            let boot = Self::of_whole_console(&self.vm, &self.allowed);
+            let boot = Self::for_whole_console(&self.vm, &self.allowed);
             let mut findings = boot.findings().await?;
             self.own_code = boot.own_code;
             findings.retain(|finding| {
@@ -175,7 +175,7 @@ impl HealthCheck {
 
     /// Like [`HealthCheck::findings`], but waits only briefly for the guest. Use it if the verdict does not depend on
     /// the guest's answer.
-    pub async fn findings_at_hand(&self) -> Result<Vec<Finding>> {
+    pub async fn findings_with_short_wait(&self) -> Result<Vec<Finding>> {
         self.findings_within(BRIEF_ANSWER_TIMEOUT).await
     }
 
@@ -185,7 +185,7 @@ impl HealthCheck {
             scan.add(finding.clone());
         }
         self.vm.scan_health(&self.mark, timeout, &mut scan).await?;
-        if self.vm.record().spec.has_own_kernel_code() && self.vm.is_able(|can| can.guest) {
+        if self.vm.record().spec.has_own_kernel_code() && self.vm.has_capability(|can| can.guest) {
             self.notice_lost_log(&mut scan).await?;
             self.compare_builds(&mut scan).await?;
         }
@@ -289,7 +289,7 @@ impl HealthCheck {
 impl LogWatcher for HealthCheck {
     fn save_findings(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            match self.findings_at_hand().await {
+            match self.findings_with_short_wait().await {
                 Ok(findings) => self.save(findings),
                 // This is a failure of the host. The reboot or stop that comes next reports it to the caller.
                 Err(e) => {
@@ -312,7 +312,7 @@ pub struct HealthProblems {
 /// all problems since the VM booted.
 pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<HealthProblems> {
     let check = attached_check(vm).unwrap_or_else(|| {
-        let mut check = HealthCheck::of_whole_console(vm, allowed);
+        let mut check = HealthCheck::for_whole_console(vm, allowed);
         check.mark.guest = GuestPosition::at_journal_start(vm);
         Arc::new(check)
     });
@@ -323,7 +323,7 @@ pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<HealthP
     let mut findings = Vec::new();
     let mut warnings = Vec::new();
     for finding in unexpected {
-        if check.allowed.only_warns_of(&finding) {
+        if check.allowed.is_only_a_warning(&finding) {
             warnings.push(finding.to_string());
         } else {
             findings.push(finding);
@@ -333,7 +333,7 @@ pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<HealthP
 
     // For a stopped or paused VM, only the console was read. That can show a problem, but cannot prove there is none.
     if findings.is_empty() && vm.state().await? != State::Running {
-        return Err(vm.mine(Error::not_running(vm.name())));
+        return Err(vm.label_error(Error::not_running(vm.name())));
     }
     Ok(HealthProblems { findings, warnings })
 }

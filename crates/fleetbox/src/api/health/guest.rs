@@ -84,7 +84,7 @@ fn health_command(vm: &Vm, script: Script) -> Command {
 /// just before its snapshot, which saves running journalctl.
 pub(super) async fn position(vm: &Vm, is_new: bool) -> Result<GuestPosition> {
     let mut command = health_command(vm, health::MARK);
-    if !vm.is_able(|can| can.guest) {
+    if !vm.has_capability(|can| can.guest) {
         // The fake backend has a stand-in for journalctl, but no journald by which the script could detect a journal.
         command.arg("journal");
     } else if is_new {
@@ -125,7 +125,7 @@ pub(super) async fn read(
     scan: &mut HealthScan,
 ) -> Result<Option<String>> {
     // The fake backend runs commands on the host, whose kernel log must not be scanned.
-    if !vm.is_able(|can| can.guest) && !matches!(since.log, LogPosition::Journal(_)) {
+    if !vm.has_capability(|can| can.guest) && !matches!(since.log, LogPosition::Journal(_)) {
         return Ok(None);
     }
 
@@ -179,7 +179,7 @@ fn log_command(vm: &Vm, since: &GuestPosition, scan: &HealthScan) -> Command {
         let mut command = health_command(vm, health::JOURNAL);
         command.args([&since.boot_id, cursor, &signs::journal_pattern(), JOURNAL_FILES]).sudo();
         // With this argument, the script also asks systemd which units have failed since then.
-        if vm.is_able(|can| can.guest) {
+        if vm.has_capability(|can| can.guest) {
             command.arg(since.uptime.as_micros().to_string());
         }
         return command;

@@ -31,7 +31,7 @@ pub async fn program_stacks(vm: &Vm, pid_file: &str) -> Result<String> {
 /// Runs a script that prints stacks, and makes its output safe to show.
 async fn stacks(vm: &Vm, mut command: Command) -> Result<String> {
     // The fake backend runs commands on the host, so the script would list the host's tasks.
-    if !vm.is_able(|can| can.guest) {
+    if !vm.has_capability(|can| can.guest) {
         return Ok(String::new());
     }
     command.sudo().prefer_agent().for_fleetbox().output_limit_bytes(STACKS_BYTES_MAX);

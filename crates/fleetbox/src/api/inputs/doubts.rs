@@ -372,7 +372,7 @@ fn build_start_time() -> Option<SystemTime> {
     // cargo and nextest bring the executable up to date when they start. So if one of them is the parent process, its
     // start time counts. Otherwise only the time of linking is known.
     if env::os(env::CARGO_PACKAGE).is_some()
-        && let Some(cargo_start) = process::parent_began()
+        && let Some(cargo_start) = process::parent_start_time()
     {
         return Some(cargo_start + CARGO_STARTUP);
     }

@@ -54,7 +54,7 @@ impl SetupEnvironment {
     pub fn get(&self, name: &str) -> Option<OsString> {
         match self.0.get(name) {
             Some(changed) => changed.as_ref().map(OsString::from),
-            None => env::of_setup(name),
+            None => env::os_or_empty(name),
         }
     }
 

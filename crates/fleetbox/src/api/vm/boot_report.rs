@@ -27,10 +27,10 @@ impl Vm {
     /// ```
     pub async fn boot_report(&self) -> Result<BootReport> {
         let can_query_guest =
-            self.is_able(|can| can.guest) && self.state().await? == State::Running;
+            self.has_capability(|can| can.guest) && self.state().await? == State::Running;
         let times = if can_query_guest {
             let output = boot_units::query_times(self.session()).await;
-            output.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?
+            output.map_err(|e| self.label_error(e.within("cannot query the guest's boot times")))?
         } else {
             String::new()
         };
@@ -40,7 +40,7 @@ impl Vm {
     /// Merges the console's report with `times`, which is the output of a command from [`boot_units`], or empty.
     pub(crate) async fn boot_report_with(&self, times: &str) -> Result<BootReport> {
         let console_report =
-            self.engine().boot_report(self.id()).await.map_err(|e| self.mine(e))?;
+            self.engine().boot_report(self.id()).await.map_err(|e| self.label_error(e))?;
         let (systemd_stages, units) = boot_units::parse(times);
         if systemd_stages.is_empty() {
             return Ok(console_report);

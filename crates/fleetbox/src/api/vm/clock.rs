@@ -43,23 +43,23 @@ impl Vm {
     /// ```
     pub async fn clock_jump(&self, by_ms: i64) -> Result<()> {
         if by_ms.unsigned_abs() > JUMP_MS_MAX {
-            return Err(self.mine(Error::refused(
+            return Err(self.label_error(Error::refused(
                 format!("a clock cannot jump by {by_ms} ms"),
                 "use at most a hundred years",
             )));
         }
-        self.able("change a guest's clock", |can| can.clock)?;
+        self.require_capability("change a guest's clock", |can| can.clock)?;
         self.python(&CLOCK)
             .prefer_agent()
             .args(["jump", &BEFORE_JUMP.code()])
             .stdin_bytes(format!("{by_ms}e-3\n"))
             .run()
             .await?;
-        self.note_jump(by_ms).await
+        self.record_clock_jump(by_ms).await
     }
 
     /// Records a jump on the cluster's timeline.
-    pub(crate) async fn note_jump(&self, by_ms: i64) -> Result<()> {
+    pub(crate) async fn record_clock_jump(&self, by_ms: i64) -> Result<()> {
         self.act(MemberAction::NoteClockJump { by_ms }).await
     }
 
@@ -76,7 +76,7 @@ impl Vm {
     /// Runs a subcommand of `clock.py` that needs the host's time. A failure is only logged, because it must be
     /// possible to pause and resume a guest that does not respond.
     async fn run_with_host_time(&self, subcommand: &str) {
-        if !self.is_able(|can| can.clock) {
+        if !self.has_capability(|can| can.clock) {
             return;
         }
 

@@ -53,7 +53,9 @@ impl Vm {
         };
 
         let host = pattern.parent().unwrap_or(&pattern);
-        self.collect(guest, &[".profraw"], host, choose_destination).await.map_err(|e| self.mine(e))
+        self.collect(guest, &[".profraw"], host, choose_destination)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Moves regular files whose names end in one of `endings` from an absolute guest directory to the same relative
@@ -91,7 +93,9 @@ impl Vm {
             }
             Ok(name.to_owned())
         };
-        self.collect(guest, endings, host, choose_destination).await.map_err(|e| self.mine(e))
+        self.collect(guest, endings, host, choose_destination)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Moves the matching files below `guest_dir` to the host, and returns their new paths.

@@ -64,7 +64,7 @@ impl Vm {
     /// # Errors
     /// [`ErrorKind::Io`] if the log cannot be read. A VM that has never run returns an empty log.
     pub async fn console_log(&self) -> Result<Vec<u8>> {
-        self.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await
+        self.read_log_tail(LogKind::Console, CONSOLE_BYTES_MAX).await
     }
 
     /// Returns the path of the file behind [`Vm::console_log`], for programs that want to follow it. Once the file
@@ -101,7 +101,7 @@ impl Console {
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
     /// - [`ErrorKind::TimedOut`] if the guest has not read earlier input for a long time.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) -> Result<()> {
-        self.vm.able("write to a console", |can| can.console)?;
+        self.vm.require_capability("write to a console", |can| can.console)?;
         let bytes = bytes.as_ref();
         if bytes.is_empty() {
             // Send a request anyway, so that the call still fails if the VM is not running.
@@ -156,7 +156,7 @@ impl Console {
         let error = error
             .detail(self.vm.console_tail().await)
             .hint("open the console before the guest writes the text, or use `since_start`");
-        Err(self.vm.mine(error))
+        Err(self.vm.label_error(error))
     }
 
     /// Returns the output up to the end of the first match, or `None` if the VM stops first.

@@ -60,7 +60,7 @@ impl VmContainer {
     /// Same as [`Vm::ssh`]. The exit code is 125 if the container is not running.
     pub async fn exec(&self, line: &str) -> Result<String> {
         let output = self.command("sh").args(["-c", line]).run().await;
-        Ok(output.map_err(|e| self.vm.mine(e))?.stdout_text())
+        Ok(output.map_err(|e| self.vm.label_error(e))?.stdout_text())
     }
 
     /// Returns a builder for running a program in the container, without a shell.
@@ -122,7 +122,7 @@ impl VmContainer {
 
         let message = format!("the container's `{}` action failed", args[0]);
         let reason = format!("{:.2000}", harmless(&output.stderr));
-        Err(self.vm.mine(Error::new(ErrorKind::CommandFailed, message).because(&reason)))
+        Err(self.vm.label_error(Error::new(ErrorKind::CommandFailed, message).because(&reason)))
     }
 
     /// Runs the control script, and returns its output whatever its exit code is. This suits actions that answer a
@@ -139,7 +139,7 @@ impl VmContainer {
         if output.status.code() == Some(EXIT_NO_CONTAINER) {
             let error = Error::new(ErrorKind::NotFound, "the VM has no container")
                 .hint("create the VM with `container`, or with --container or --compose");
-            return Err(self.vm.mine(error));
+            return Err(self.vm.label_error(error));
         }
         Ok(output)
     }

@@ -98,7 +98,7 @@ pub async fn copy_in(
     placement: CopyPlacement,
 ) -> Result<()> {
     InputRecorder::note_copy(vm, host);
-    copy::copy_to(vm.session(), host, guest, user, placement).await.map_err(|e| vm.mine(e))
+    copy::copy_to(vm.session(), host, guest, user, placement).await.map_err(|e| vm.label_error(e))
 }
 
 /// Implements all variants of [`Vm::copy_from`], and those of the CLI.
@@ -112,5 +112,5 @@ pub async fn copy_out(
 ) -> Result<CopyReport> {
     copy::copy_from(vm.session(), guest, host, limits, user, placement)
         .await
-        .map_err(|e| vm.mine(e))
+        .map_err(|e| vm.label_error(e))
 }

@@ -12,7 +12,7 @@ use crate::api::fault::FaultGuard;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::now;
 use crate::guest;
-use crate::model::disk::{ROOT, not_durable};
+use crate::model::disk::{ROOT, not_durable_error};
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::{DiskImpairment, NTH_REQUEST_MAX};
 
@@ -172,7 +172,7 @@ impl VmDisk {
             FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
         let guard = FaultGuard::cause(vm.inner.client.clone(), fault.clone(), None)
             .await
-            .map_err(|e| vm.mine(e))?;
+            .map_err(|e| vm.label_error(e))?;
 
         // The holder may be from an earlier release, which silently ignores the fields that it does not know. The test
         // would then run without its fault. So read the active faults back, and look for exactly this one.
@@ -183,7 +183,7 @@ impl VmDisk {
                 let message = "an earlier release of fleetbox runs this VM";
                 let error = Error::new(ErrorKind::ProtocolMismatch, message)
                     .hint("stop the VMs of its cluster, and start them again");
-                return Err(vm.mine(error));
+                return Err(vm.label_error(error));
             }
         }
         Ok(guard)
@@ -192,13 +192,13 @@ impl VmDisk {
     /// Checks that the impairment is valid, and that this disk and the VM's backend support it.
     async fn validate(&self) -> Result<()> {
         let Self { vm, name, controller, impairment } = self;
-        check(impairment).map_err(|e| vm.mine(e))?;
-        vm.able("impair a disk", |can| can.disk_faults)?;
+        check(impairment).map_err(|e| vm.label_error(e))?;
+        vm.require_capability("impair a disk", |can| can.disk_faults)?;
 
         if impairment.flush_delay.is_some() {
             vm.durable_disks(Some(name.as_str())).await?;
             if controller.is_some() {
-                return Err(vm.mine(Error::refused(
+                return Err(vm.label_error(Error::refused(
                     "both controllers share the disk's cache",
                     "delay flushes without selecting a controller",
                 )));
@@ -212,16 +212,16 @@ impl VmDisk {
         {
             let message = format!("the disk has no controller {number}");
             let hint = "a multipath disk has controllers 0 and 1";
-            return Err(vm.mine(Error::refused(message, hint)));
+            return Err(vm.label_error(Error::refused(message, hint)));
         }
         if impairment.fails_once() && controller_count > 1 {
             let message = "the requests of a multipath disk cannot be counted";
-            return Err(vm.mine(Error::refused(message, "use a disk with one controller")));
+            return Err(vm.label_error(Error::refused(message, "use a disk with one controller")));
         }
 
         if impairment.fail_flush.is_some() {
             // This excludes the `vz` backend, because Apple's framework sends no flushes to the disk.
-            vm.able("fail a flush", |can| can.disk_loss)?;
+            vm.require_capability("fail a flush", |can| can.disk_loss)?;
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Vm {
     /// Returns the names of the VM's attached durable disks. Fails if there are none, or if `required` is not among
     /// them.
     pub(crate) async fn durable_disks(&self, required: Option<&str>) -> Result<Vec<String>> {
-        self.able("lose unflushed writes", |can| can.disk_loss)?;
+        self.require_capability("lose unflushed writes", |can| can.disk_loss)?;
         let record = self.current_record().await?;
 
         let mut names = Vec::new();
@@ -259,7 +259,7 @@ impl Vm {
             None => !names.is_empty(),
         };
         if !is_satisfied {
-            return Err(self.mine(not_durable(required.unwrap_or(ROOT))));
+            return Err(self.label_error(not_durable_error(required.unwrap_or(ROOT))));
         }
         Ok(names)
     }
@@ -274,9 +274,9 @@ impl Vm {
     pub async fn heal_disk(&self) -> Result<()> {
         let vm = self.inner.record.name.clone();
         let healed = self.inner.client.heal(FaultFilter::Disk { vm }).await;
-        healed.map_err(|e| self.mine(e))?;
+        healed.map_err(|e| self.label_error(e))?;
 
-        if !self.is_able(|can| can.disk_fill) {
+        if !self.has_capability(|can| can.disk_fill) {
             return Ok(());
         }
         self.command("rm").args(["-f", FILL_FILE]).sudo().prefer_agent().run().await.map(drop)
@@ -309,7 +309,7 @@ impl Vm {
     /// # }
     /// ```
     pub async fn fill_disk(&self, left_mib: u32) -> Result<()> {
-        self.able("fill a disk", |can| can.disk_fill)?;
+        self.require_capability("fill a disk", |can| can.disk_fill)?;
         let mut fill = self.script(guest::faults::FILL_DISK);
         fill.args([FILL_FILE, &left_mib.to_string(), &FILL_WRITTEN_MIB.to_string()]);
         fill.sudo().prefer_agent().run().await.map(drop)

@@ -52,7 +52,10 @@ impl Vm {
         // If the host is remote, it first needs a copy of the disk's source file.
         let (sent_disk, uploads) =
             self.engine().send_disk(FromCaller::argument(&disk), self.record().spec.arch).await?;
-        self.engine().attach_disk(self.id(), sent_disk, uploads).await.map_err(|e| self.mine(e))?;
+        self.engine()
+            .attach_disk(self.id(), sent_disk, uploads)
+            .await
+            .map_err(|e| self.label_error(e))?;
         self.wait_for_device(&disk).await
     }
 
@@ -73,7 +76,7 @@ impl Vm {
 
         let mut command = self.shell(script);
         command.timeout(DEVICE_TIMEOUT).run().await.map_err(|e| {
-            self.mine(e.within(format!("{path} did not appear in the guest"))).hint(
+            self.label_error(e.within(format!("{path} did not appear in the guest"))).hint(
                 "the guest needs udev, CONFIG_HOTPLUG_PCI_ACPI and a driver for the disk's bus",
             )
         })?;
@@ -91,7 +94,7 @@ impl Vm {
     pub async fn detach_disk(&self, name: &str) -> Result<()> {
         self.check_can_change_disks("detach disks").await?;
         let name = self.placed_disk(name).await?.name;
-        self.engine().detach_disk(self.id(), name).await.map_err(|e| self.mine(e))
+        self.engine().detach_disk(self.id(), name).await.map_err(|e| self.label_error(e))
     }
 
     /// Grows the running VM's root disk to the given size, along with its partition and file system. If the future is
@@ -107,19 +110,20 @@ impl Vm {
     /// All but the last are checked up front.
     pub async fn grow_disk_gib(&self, disk_gib: u32) -> Result<()> {
         self.check_can_change_disks("grow disks").await?;
-        self.engine().grow_disk(self.id(), disk_gib).await.map_err(|e| self.mine(e))?;
+        self.engine().grow_disk(self.id(), disk_gib).await.map_err(|e| self.label_error(e))?;
         self.shell(GROW_ROOT_SCRIPT).sudo().prefer_agent().run().await.map(drop)
     }
 
     /// Fails unless the backend can change disks and the VM is running. `action` completes the message "cannot …".
     async fn check_can_change_disks(&self, action: &str) -> Result<()> {
-        self.able(action, |can| can.disks)?;
+        self.require_capability(action, |can| can.disks)?;
         match self.state().await? {
             State::Running => Ok(()),
             State::Stopped => Err(Error::not_running(self.name())),
             State::Paused => {
                 let message = format!("cannot {action} while the VM is paused");
-                Err(self.mine(Error::new(ErrorKind::Conflict, message).hint("resume it first")))
+                Err(self
+                    .label_error(Error::new(ErrorKind::Conflict, message).hint("resume it first")))
             }
         }
     }
@@ -136,6 +140,6 @@ impl Vm {
             names.push(placed.name.as_str());
         }
         let error = Error::new(ErrorKind::NotFound, format!("there is no extra disk {name:?}"));
-        Err(self.mine(error.hint(format!("available disks: {}", names.join(", ")))))
+        Err(self.label_error(error.hint(format!("available disks: {}", names.join(", ")))))
     }
 }

@@ -30,9 +30,9 @@ impl Vm {
     /// # }
     /// ```
     pub async fn dump_memory(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.able("dump memory", |can| can.debug)?;
+        self.require_capability("dump memory", |can| can.debug)?;
         let path = path.as_ref();
-        let write_error = |e| self.mine(Error::io("write", path, e));
+        let write_error = |e| self.label_error(Error::io("write", path, e));
         // The final rename would replace a device or a pipe, rather than write to it.
         if path.metadata().is_ok_and(|existing| !existing.is_file()) {
             return Err(write_error(std::io::Error::other("it is not a regular file")));
@@ -43,7 +43,7 @@ impl Vm {
         let create = || tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path));
         let file = user::as_invoking(create).flatten().map_err(write_error)?;
         let dumped = self.inner.client.dump_memory(&self.inner.record.name, file.as_fd()).await;
-        dumped.map_err(|e| self.mine(e))?;
+        dumped.map_err(|e| self.label_error(e))?;
 
         let rename = || file.persist(path).map(drop).map_err(|e| e.error);
         user::as_invoking(rename).flatten().map_err(write_error)

@@ -11,20 +11,20 @@ use crate::model::request::LogKind;
 
 impl Vm {
     pub(crate) async fn log_length(&self, log: LogKind) -> Result<u64> {
-        self.engine().log_length(self.id(), log).await.map_err(|e| self.mine(e))
+        self.engine().log_length(self.id(), log).await.map_err(|e| self.label_error(e))
     }
 
     /// Reads up to `max` bytes of a log from `offset`, and advances the offset. If the log is shorter than the offset,
     /// it has been started again, and is read from its beginning.
     pub(crate) async fn log(&self, log: LogKind, offset: &mut u64, max: u64) -> Result<Vec<u8>> {
         let piece = self.engine().log(self.id(), log, *offset, max).await;
-        let LogPiece { bytes, end } = piece.map_err(|e| self.mine(e))?;
+        let LogPiece { bytes, end } = piece.map_err(|e| self.label_error(e))?;
         *offset = end;
         Ok(bytes)
     }
 
     /// Reads the last `bytes_max` bytes of a log, or all of it if it is shorter.
-    pub(crate) async fn log_end(&self, log: LogKind, bytes_max: u64) -> Result<Vec<u8>> {
+    pub(crate) async fn read_log_tail(&self, log: LogKind, bytes_max: u64) -> Result<Vec<u8>> {
         let mut offset = self.log_length(log).await?.saturating_sub(bytes_max);
         let mut tail = Vec::new();
         // The engine may return less than was requested. The limit also ends the loop for a log that keeps growing.

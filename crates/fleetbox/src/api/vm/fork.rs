@@ -5,7 +5,7 @@
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, Result};
-use crate::model::record::SnapshotOf;
+use crate::model::record::SnapshotMemberId;
 use crate::model::request::Origin;
 use crate::model::spec::Name;
 
@@ -39,6 +39,6 @@ impl Snapshot {
             ));
         }
         let snapshot = Name::new(self.name())?;
-        Ok(Origin::Snapshot(SnapshotOf { snapshot, vm: vm.clone() }, self.forking))
+        Ok(Origin::Snapshot(SnapshotMemberId { snapshot, vm: vm.clone() }, self.forking))
     }
 }

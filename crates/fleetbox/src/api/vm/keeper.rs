@@ -40,7 +40,7 @@ pub async fn spawn_attached(
     command: &mut Command,
     streams: LocalStreams,
 ) -> Result<Child> {
-    if vm.is_able(|can| can.guest) {
+    if vm.has_capability(|can| can.guest) {
         attached::spawn(command, streams).await
     } else {
         // The fake backend runs commands on the host. It must see a command's text to rewrite the paths of fixtures.

@@ -21,7 +21,7 @@ const SSHD_RESTART_GRACE: Duration = Duration::from_secs(10);
 impl Vm {
     /// Runs a command over a new SSH connection, and retries for a few seconds if sshd may only be restarting.
     pub(crate) async fn try_new_login(&self) -> Result<()> {
-        if !self.is_able(|can| can.guest) {
+        if !self.has_capability(|can| can.guest) {
             return Ok(());
         }
 

@@ -8,8 +8,8 @@
 //!   sockets.
 //! - The *session* runs commands and copies in the guest, over SSH or through the guest agent.
 //!
-//! A typical method checks a capability of the backend with `Vm::able`, makes its request, and adds the VM's label to
-//! any error with `Vm::mine`. A handle that started its VM also owns a *hold*: a connection to the holder that keeps a
+//! A typical method checks a capability of the backend with `Vm::require_capability`, makes its request, and adds the VM's label to
+//! any error with `Vm::label_error`. A handle that started its VM also owns a *hold*: a connection to the holder that keeps a
 //! VM running unless it is detached.
 //!
 //! A VM's life begins in `builder`, or in `fork` for a saved VM. From there:
@@ -67,7 +67,7 @@ use crate::base::timings::Timings;
 use crate::control::client::Client;
 use crate::control::message::MemberAction;
 use crate::engine::answer::Launched;
-use crate::engine::held::{FoundWatch, WatchedHold};
+use crate::engine::held::{UnheldVmWatch, WatchedHold};
 use crate::engine::{Engine, HostPool, now};
 use crate::model::agent::Via;
 use crate::model::machine::{Backend, Capabilities};
@@ -157,9 +157,10 @@ impl Vm {
     /// Creates a handle from a VM's record. It has no hold, so it does not keep the VM running.
     pub(super) fn found(engine: &Engine, record: VmRecord) -> Result<Self> {
         // Without a hold, nothing would tell the session that the VM has stopped, and its commands would wait for a
-        // guest that is gone. A `FoundWatch` cuts off the connections instead. The watch and the session refer to each
+        // guest that is gone. A `UnheldVmWatch` cuts off the connections instead. The watch and the session refer to each
         // other, so the watch gets its session afterwards.
-        let watch = Arc::new(FoundWatch::new(engine.client(&record.cluster), record.name.clone()));
+        let watch =
+            Arc::new(UnheldVmWatch::new(engine.client(&record.cluster), record.name.clone()));
         let session = engine.session(&record, Some(watch.clone()))?.with_via(Via::from_env()?);
         watch.of(&session);
 
@@ -201,7 +202,7 @@ impl Vm {
         let inner = VmInner {
             record,
             // The start's progress callback must not receive the events of later operations.
-            engine: engine.telling([]),
+            engine: engine.with_progress([]),
             client,
             held: Mutex::new(held),
             timings,
@@ -265,7 +266,7 @@ impl Vm {
     /// # Errors
     /// Fails if the holder does not respond.
     pub async fn info(&self) -> Result<VmInfo> {
-        let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
+        let status = self.inner.client.find().await.map_err(|e| self.label_error(e))?;
         let info = info::vm_info(&self.current_record().await?, status.as_ref());
         // The holder reports the stub's address on the VM's host. The engine returns one that works for the caller.
         let gdb = match info.gdb {
@@ -296,7 +297,7 @@ impl Vm {
     /// [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) with the [output](Error::output) if the command
     /// fails.
     pub async fn ssh(&self, command: &str) -> Result<String> {
-        ssh::ssh(&self.session, command).await.map_err(|e| self.mine(e))
+        ssh::ssh(&self.session, command).await.map_err(|e| self.label_error(e))
     }
 
     /// Like [`Vm::ssh`], but returns standard output and standard error together, in the order in which they were
@@ -336,7 +337,7 @@ impl Vm {
     pub async fn destroy(&self) -> Result<()> {
         self.save_findings().await;
         self.session.close();
-        self.engine().destroy(self.id()).await.map_err(|e| self.mine(e))
+        self.engine().destroy(self.id()).await.map_err(|e| self.label_error(e))
     }
 
     /// The VM's index among the members of its cluster, which determines its address.
@@ -359,7 +360,7 @@ impl Vm {
     /// Reads the record again, because [`Vm::record`] can be outdated: a revert changes its disks, for example. If the
     /// VM no longer exists, this returns the old record.
     async fn current_record(&self) -> Result<VmRecord> {
-        let stored = self.engine().record(self.id()).await.map_err(|e| self.mine(e))?;
+        let stored = self.engine().record(self.id()).await.map_err(|e| self.label_error(e))?;
         Ok(stored.unwrap_or_else(|| self.record().clone()))
     }
 
@@ -375,13 +376,17 @@ impl Vm {
     }
 
     /// Makes an error name this VM by its label.
-    pub(crate) fn mine(&self, error: Error) -> Error {
+    pub(crate) fn label_error(&self, error: Error) -> Error {
         error.labelled(self.name(), self.label())
     }
 
     /// Asks the holder to perform an action on this VM.
     async fn act(&self, action: MemberAction) -> Result<()> {
-        self.inner.client.act(&self.inner.record.name, action).await.map_err(|e| self.mine(e))
+        self.inner
+            .client
+            .act(&self.inner.record.name, action)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     pub(crate) fn backend(&self) -> Backend {
@@ -389,25 +394,25 @@ impl Vm {
     }
 
     /// Whether the VM's backend has the capability that `select` reads, as in `|can| can.pause`.
-    pub(crate) fn is_able(&self, select: impl FnOnce(Capabilities) -> bool) -> bool {
+    pub(crate) fn has_capability(&self, select: impl FnOnce(Capabilities) -> bool) -> bool {
         select(self.backend().capabilities())
     }
 
     /// Fails with [`ErrorKind::Unsupported`] unless the VM's backend has a capability. `action` completes the message
     /// "the backend cannot …".
-    pub(crate) fn able(
+    pub(crate) fn require_capability(
         &self,
         action: &str,
         select: impl FnOnce(Capabilities) -> bool,
     ) -> Result<()> {
-        if self.is_able(select) {
+        if self.has_capability(select) {
             return Ok(());
         }
         let message = format!("the backend {} cannot {action}", self.backend());
         let error = Error::new(ErrorKind::Unsupported, message).hint(
             "request this capability with `needs` when starting the VM, to get a backend that supports it",
         );
-        Err(self.mine(error))
+        Err(self.label_error(error))
     }
 
     /// Keeps the VM running after its last handle is gone, as if it had been started
@@ -426,7 +431,7 @@ impl Vm {
     /// ```
     pub async fn detach(&self) -> Result<()> {
         // Stopping a VM whose start has failed would otherwise delete its disk.
-        self.engine().keep_disk(self.id()).await.map_err(|e| self.mine(e))?;
+        self.engine().keep_disk(self.id()).await.map_err(|e| self.label_error(e))?;
         self.act(MemberAction::Detach).await
     }
 

@@ -37,7 +37,11 @@ impl Vm {
 
     /// Like [`Vm::connect`], but without an entry in the test's transcript.
     pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
-        self.inner.client.connect_tcp(&self.inner.record.name, port).await.map_err(|e| self.mine(e))
+        self.inner
+            .client
+            .connect_tcp(&self.inner.record.name, port)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Forwards a host loopback port to a guest TCP port until the VM stops, and returns the host address. Repeated
@@ -56,7 +60,10 @@ impl Vm {
     /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
     pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
         let is_published = false;
-        self.engine().forward(self.id(), port, listen, is_published).await.map_err(|e| self.mine(e))
+        self.engine()
+            .forward(self.id(), port, listen, is_published)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Returns the VM's address on an extra network added with [`VmBuilder::nic`](crate::VmBuilder::nic).
@@ -87,7 +94,7 @@ impl Vm {
             None => format!("the VM's extra networks: {}", networks.join(", ")),
         };
         let message = format!("no address on network \"{}\"", network.escape_debug());
-        Err(self.mine(Error::new(ErrorKind::NotFound, message).hint(hint)))
+        Err(self.label_error(Error::new(ErrorKind::NotFound, message).hint(hint)))
     }
 
     /// The address at which the host can reach the VM. It is `None` unless the VM was started with
@@ -143,11 +150,12 @@ impl Vm {
 
     async fn udp_socket(&self, port: u16, kind: SocketKind) -> Result<UdpSocket> {
         let name = &self.inner.record.name;
-        let fd = self.inner.client.connect(name, port, kind).await.map_err(|e| self.mine(e))?;
+        let fd =
+            self.inner.client.connect(name, port, kind).await.map_err(|e| self.label_error(e))?;
 
         let unusable = |e: std::io::Error| {
             let message = format!("cannot use the socket to port {port}");
-            self.mine(Error::new(ErrorKind::Connect, message).source(e))
+            self.label_error(Error::new(ErrorKind::Connect, message).source(e))
         };
         let socket = std::net::UdpSocket::from(fd);
         socket.set_nonblocking(true).map_err(unusable)?;
@@ -173,7 +181,10 @@ impl Vm {
     /// ```
     pub async fn publish(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
         let is_published = true;
-        self.engine().forward(self.id(), port, listen, is_published).await.map_err(|e| self.mine(e))
+        self.engine()
+            .forward(self.id(), port, listen, is_published)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Captures every frame that the guest sends or receives, including traffic with the host, to a pcapng file for
@@ -198,7 +209,9 @@ impl Vm {
     pub async fn capture(&self, path: impl AsRef<Path>) -> Result<Capture> {
         self.session.note_capture(path.as_ref());
         let scope = (Some(&self.inner.record.name), None);
-        Capture::to_path(&self.inner.client, scope, path.as_ref()).await.map_err(|e| self.mine(e))
+        Capture::to_path(&self.inner.client, scope, path.as_ref())
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Like [`Vm::capture`], but writes to an open file or pipe. The size limit does not apply to pipes.
@@ -207,7 +220,9 @@ impl Vm {
     /// Same as [`Vm::capture`].
     pub async fn capture_to(&self, file: impl AsFd) -> Result<Capture> {
         let scope = (Some(&self.inner.record.name), None);
-        Capture::to_file(&self.inner.client, scope, file.as_fd()).await.map_err(|e| self.mine(e))
+        Capture::to_file(&self.inner.client, scope, file.as_fd())
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Unplugs a NIC's cable until the returned guard is healed or dropped. The guest sees the link go down.
@@ -236,10 +251,10 @@ impl Vm {
     /// # }
     /// ```
     pub async fn unplug(&self, nic: &str) -> Result<FaultGuard> {
-        self.able("unplug a network cable", |can| can.unplug)?;
+        self.require_capability("unplug a network cable", |can| can.unplug)?;
         let fault = FaultKind::Unplug { vm: self.name().to_owned(), nic: nic.to_owned() };
         let client = self.inner.client.clone();
-        FaultGuard::cause(client, fault, None).await.map_err(|e| self.mine(e))
+        FaultGuard::cause(client, fault, None).await.map_err(|e| self.label_error(e))
     }
 
     /// Hot-plugs a NIC on one of the cluster's extra networks.
@@ -265,9 +280,9 @@ impl Vm {
     /// # }
     /// ```
     pub async fn attach_nic(&self, nic: impl Into<Nic>) -> Result<NicInfo> {
-        self.able("attach a NIC", |can| can.hot_plug)?;
+        self.require_capability("attach a NIC", |can| can.hot_plug)?;
         let attached = self.inner.client.attach_nic(&self.inner.record.name, nic.into()).await;
-        attached.map(NicInfo::from_placed).map_err(|e| self.mine(e))
+        attached.map(NicInfo::from_placed).map_err(|e| self.label_error(e))
     }
 
     /// Detaches a NIC added with [`Vm::attach_nic`], and waits for the guest to release it.

@@ -67,7 +67,7 @@ impl Vm {
             self.save_findings().await;
         }
         self.session.close();
-        self.engine().stop(self.id(), grace).await.map_err(|e| self.mine(e))
+        self.engine().stop(self.id(), grace).await.map_err(|e| self.label_error(e))
     }
 
     /// Stops the VM immediately, as if its plug had been pulled. Does nothing if the VM is already stopped.
@@ -108,7 +108,11 @@ impl Vm {
         self.durable_disks(None).await?;
 
         let vms = vec![self.id().name];
-        self.inner.client.power_cut(vms, Some(seed), false).await.map_err(|e| self.mine(e))?;
+        self.inner
+            .client
+            .power_cut(vms, Some(seed), false)
+            .await
+            .map_err(|e| self.label_error(e))?;
         // The holder has cut the power. The ordinary path still has to close this handle's connections.
         self.power_cut().await
     }
@@ -137,7 +141,7 @@ impl Vm {
         let detached =
             self.inner.detached.load(Ordering::Relaxed) && self.state().await? == State::Stopped;
         let request = self.builder_for_restart().detached(detached).request()?;
-        let engine = self.engine().telling([self.progress()]);
+        let engine = self.engine().with_progress([self.progress()]);
         let request = engine.send_files(request).await?;
         let mut launched = engine.start(request).await?;
 
@@ -209,7 +213,7 @@ impl Vm {
     /// Fails if this handle uses the agent but the VM has none. The handle could never see the next boot finish.
     fn require_agent_if_chosen(&self) -> Result<()> {
         match self.session.via() {
-            Via::Agent => self.session.agent_state().require().map_err(|e| self.mine(e)),
+            Via::Agent => self.session.agent_state().require().map_err(|e| self.label_error(e)),
             Via::Ssh => Ok(()),
         }
     }
@@ -255,7 +259,7 @@ impl Vm {
     /// one.
     async fn wait_for_next_boot(&self, old_boot_id: Option<&str>) -> Result<()> {
         let progress = self.progress();
-        let engine = self.engine().telling([self.progress()]);
+        let engine = self.engine().with_progress([self.progress()]);
         let is_reset = old_boot_id.is_none();
         self.warn_about_old_builds().await;
         progress.begin(Stage::Firmware);
@@ -268,14 +272,14 @@ impl Vm {
                 progress.send(Progress::Ready);
                 return Ok(());
             }
-            timed_out = engine.follow_reboot(self.id(), is_reset) => timed_out.map_err(|e| self.mine(e))?,
+            timed_out = engine.follow_reboot(self.id(), is_reset) => timed_out.map_err(|e| self.label_error(e))?,
         }
 
         let error = Error::new(ErrorKind::TimedOut, "the guest did not respond after the reboot");
-        let console = self.inner.record.console_place();
+        let console = self.inner.record.console_log_hint();
         let hint =
             format!("read {console}; give a slow host more time with FLEETBOX_BOOT_TIMEOUT=900");
-        Err(self.mine(error.detail(self.console_tail().await).hint(hint)))
+        Err(self.label_error(error.detail(self.console_tail().await).hint(hint)))
     }
 
     /// Tells a user with a custom kernel or modules that a reboot does not load new builds. It stays in the same VMM,
@@ -362,7 +366,7 @@ impl Vm {
     /// # }
     /// ```
     pub async fn pause(&self) -> Result<()> {
-        self.able("pause", |can| can.pause)?;
+        self.require_capability("pause", |can| can.pause)?;
         // Saving the offset runs a command, which a guest that is already paused would not answer.
         if self.state().await? == State::Running {
             self.save_clock_offset().await;
@@ -375,7 +379,7 @@ impl Vm {
     /// # Errors
     /// Same as [`Vm::pause`].
     pub async fn resume(&self) -> Result<()> {
-        self.able("resume", |can| can.pause)?;
+        self.require_capability("resume", |can| can.pause)?;
         let is_paused = self.state().await? == State::Paused;
         self.act(MemberAction::Resume).await?;
         if is_paused {
@@ -406,11 +410,11 @@ impl Vm {
     /// # }
     /// ```
     pub async fn set_balloon_mib(&self, mib: u32) -> Result<()> {
-        self.able("reclaim guest memory", |can| can.balloon)?;
+        self.require_capability("reclaim guest memory", |can| can.balloon)?;
         let memory_mib = self.inner.record.spec.memory_mib;
         let max_mib = memory_mib.saturating_sub(MEMORY_MIB_MIN);
         if mib > max_mib {
-            return Err(self.mine(Error::refused(
+            return Err(self.label_error(Error::refused(
                 format!(
                     "reclaiming {mib} of {memory_mib} MiB would leave the guest too little memory"
                 ),

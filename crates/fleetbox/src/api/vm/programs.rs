@@ -49,7 +49,7 @@ pub fn script_code(script: Script) -> String {
 /// Returns the command for the file relay, which mounts the host's files in the guest. Returns `None` on the fake
 /// backend, whose commands run on the host.
 pub fn file_relay(vm: &Vm) -> Option<Command> {
-    if !vm.is_able(|can| can.guest) {
+    if !vm.has_capability(|can| can.guest) {
         return None;
     }
     let mut command = vm.python(&guest::share::RELAY);

@@ -41,9 +41,9 @@ impl Recording {
     pub(super) async fn begin(vm: &Vm, disk: &str, path: &Path, limit_mib: u32) -> Result<Self> {
         let file = vm
             .engine()
-            .record_here(&vm.id(), disk, path, limit_mib)
+            .record_to_local_file(&vm.id(), disk, path, limit_mib)
             .await
-            .map_err(|e| vm.mine(e))?;
+            .map_err(|e| vm.label_error(e))?;
         Ok(Self { file, vm: vm.clone(), disk: disk.to_owned() })
     }
 
@@ -53,7 +53,7 @@ impl Recording {
     /// - [`ErrorKind::InvalidSpec`] if the text is not a valid mark.
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn mark(&self, text: impl Into<String>) -> Result<()> {
-        self.vm.place_mark(&self.disk, text.into()).await
+        self.vm.add_recording_mark(&self.disk, text.into()).await
     }
 
     /// Finishes the file and returns the number of entries.
@@ -64,24 +64,24 @@ impl Recording {
     /// - [`ErrorKind::Io`] if the file cannot be written.
     pub async fn stop(self) -> Result<u64> {
         self.vm.end_recording(&self.disk).await?;
-        self.file.ended().await.map_err(|e| self.vm.mine(e))
+        self.file.ended().await.map_err(|e| self.vm.label_error(e))
     }
 }
 
 impl Vm {
     /// Adds a user's mark to the recording of `disk`. The text that ends a recording is reserved.
-    pub(crate) async fn place_mark(&self, disk: &str, text: String) -> Result<()> {
+    pub(crate) async fn add_recording_mark(&self, disk: &str, text: String) -> Result<()> {
         if text.len() > MARK_BYTES_MAX || text.contains(['\n', '\0']) || text == END_MARK {
             let excerpt = &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)];
             let message = format!("{excerpt:?} is not a valid mark");
             let hint = format!("use a single line of at most {MARK_BYTES_MAX} bytes");
-            return Err(self.mine(Error::refused(message, hint)));
+            return Err(self.label_error(Error::refused(message, hint)));
         }
         self.act(MemberAction::Mark { disk: disk.to_owned(), text }).await
     }
 
     /// Adds one of fleetbox's own events, such as the beginning of the workload, encoded as a mark.
-    pub(crate) async fn place_note(&self, disk: &str, note: &RecordingNote) -> Result<()> {
+    pub(crate) async fn add_recording_note(&self, disk: &str, note: &RecordingNote) -> Result<()> {
         self.act(MemberAction::Mark { disk: disk.to_owned(), text: note.text() }).await
     }
 

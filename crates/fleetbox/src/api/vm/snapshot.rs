@@ -31,7 +31,9 @@ impl Vm {
     /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::snapshot`](crate::Capabilities).
     /// - [`ErrorKind::NoSpace`] if there is not enough disk space.
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
-        save(self.engine(), slice::from_ref(self), false, name).await.map_err(|e| self.mine(e))
+        save(self.engine(), slice::from_ref(self), false, name)
+            .await
+            .map_err(|e| self.label_error(e))
     }
 
     /// Reverts the VM to its latest [snapshot](Vm::snapshot) or, if it has none, to the snapshot it was forked from.
@@ -73,14 +75,14 @@ impl Vm {
 
         // A revert restores the VM as a start would, so the engine takes a start request.
         let request = self.builder_for_restart().request()?;
-        let engine = self.engine().telling([ProgressSink::new(progress)]);
+        let engine = self.engine().with_progress([ProgressSink::new(progress)]);
         let request = engine.send_files(request).await?;
-        engine.revert(request, Some(self.session().clone())).await.map_err(|e| self.mine(e))
+        engine.revert(request, Some(self.session().clone())).await.map_err(|e| self.label_error(e))
     }
 
     /// Fails unless the backend supports snapshots, and the VM is running or paused.
     async fn check_can_snapshot(&self) -> Result<()> {
-        self.able("snapshot a VM", |can| can.snapshot)?;
+        self.require_capability("snapshot a VM", |can| can.snapshot)?;
         if self.state().await? == State::Stopped {
             return Err(Error::not_running(self.name()));
         }

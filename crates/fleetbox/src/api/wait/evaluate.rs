@@ -16,7 +16,7 @@ use crate::base::timeouts;
 
 /// Waits for up to `limit` until the condition is met. In a test, the wait is one entry in the transcript.
 pub(super) async fn wait(vm: &Vm, condition: &Condition, limit: Duration) -> Result<()> {
-    condition.validate().map_err(|e| vm.mine(e))?;
+    condition.validate().map_err(|e| vm.label_error(e))?;
     let transcript_entry = vm.session().note(&format!("wait for {condition}"));
 
     let seen = LastSeen::default();
@@ -28,7 +28,7 @@ pub(super) async fn wait(vm: &Vm, condition: &Condition, limit: Duration) -> Res
         (Err(e), ConditionKind::Healthy) => Err(Box::pin(vm.container().with_log(e)).await),
         (outcome, _) => outcome,
     };
-    let outcome = outcome.map_err(|e| vm.mine(e));
+    let outcome = outcome.map_err(|e| vm.label_error(e));
 
     if let Some(entry) = transcript_entry {
         entry.finish(outcome.as_ref().err().map(Error::report));
@@ -120,7 +120,7 @@ impl Condition {
 
 fn no_systemd_error(vm: &Vm) -> Error {
     let message = "a lean VM has no systemd, so it has no units or journal";
-    let error = vm.mine(Error::new(ErrorKind::Unsupported, message));
+    let error = vm.label_error(Error::new(ErrorKind::Unsupported, message));
     error.hint("wait for a port, a command or the console, or leave out `lean`")
 }
 

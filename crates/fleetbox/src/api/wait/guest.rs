@@ -189,7 +189,8 @@ pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> 
         // `pgrep -f server >/dev/null` would always find that shell.
         let mut command = vm.shell("eval \"$fleetbox_condition\"");
         command.env("fleetbox_condition", line);
-        let output = command.unwritten().output_limit_bytes(OUTPUT_BYTES_MAX).output().await?;
+        let output =
+            command.skip_transcript().output_limit_bytes(OUTPUT_BYTES_MAX).output().await?;
         if output.status.success() {
             return Ok(ConditionCheck::Met);
         }

@@ -124,7 +124,7 @@ impl Error {
 
     /// Changes the kind, and nothing else.
     #[must_use]
-    pub(crate) fn of_kind(mut self, kind: ErrorKind) -> Self {
+    pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
         self.inner.kind = kind;
         self
     }
@@ -182,7 +182,7 @@ impl Error {
     /// Marks this as the error of a request to a VM that had run and then stopped. The error's cause must be the reason
     /// that the VM stopped.
     #[must_use]
-    pub(crate) fn of_ended_machine(mut self) -> Self {
+    pub(crate) fn about_stopped_vm(mut self) -> Self {
         self.inner.vm_has_ended = true;
         self
     }
@@ -276,7 +276,7 @@ impl Error {
     }
 
     /// Whether the request failed because its VM had run and then stopped.
-    pub(crate) fn is_of_ended_machine(&self) -> bool {
+    pub(crate) fn is_about_stopped_vm(&self) -> bool {
         self.inner.vm_has_ended
     }
 

@@ -36,7 +36,7 @@ impl From<&Error> for WireError {
             vm: error.vm_name().map(str::to_owned),
             hint: error.hint_text().map(str::to_owned),
             detail: error.detail_text().map(str::to_owned),
-            of_ended_machine: error.is_of_ended_machine(),
+            of_ended_machine: error.is_about_stopped_vm(),
             cause: std::error::Error::source(error).map(TextCause::copy_of),
             output: error.output().cloned().map(Box::new),
             boot: error.inner.boot.clone(),
@@ -58,7 +58,7 @@ impl From<WireError> for Error {
             error = error.detail(detail);
         }
         if wire.of_ended_machine {
-            error = error.of_ended_machine();
+            error = error.about_stopped_vm();
         }
         if let Some(cause) = wire.cause {
             error = error.source(cause);

@@ -132,7 +132,7 @@ impl Compose {
             } else {
                 "`docker compose config --services` checks the file, and lists its services"
             };
-            e.of_kind(ErrorKind::InvalidSpec).hint(hint)
+            e.with_kind(ErrorKind::InvalidSpec).hint(hint)
         })?;
 
         // Compose doubles every dollar sign, so that its output can be read as a Compose file again.

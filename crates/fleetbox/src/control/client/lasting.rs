@@ -12,7 +12,7 @@ use crate::base::erased::task;
 use crate::base::error::{ErrorKind, Result};
 use crate::control::frame::Frames;
 use crate::control::message::{Outage, Reply, Request};
-use crate::model::impairment::FlushAim;
+use crate::model::impairment::FlushSelector;
 use crate::model::spec::Name;
 
 impl Client {
@@ -71,7 +71,11 @@ impl Client {
     }
 
     /// Stalls the members' durable disks at the flush that `aim` selects, until the returned [`StallHold`] is dropped.
-    pub(crate) async fn stall_flush(&self, vms: Vec<Name>, aim: FlushAim) -> Result<StallHold> {
+    pub(crate) async fn stall_flush(
+        &self,
+        vms: Vec<Name>,
+        aim: FlushSelector,
+    ) -> Result<StallHold> {
         let (reply, frames) =
             self.send_lasting_request(Request::StallFlush { vms, aim }, None).await?;
         expect_reply!(reply, Reply::Done => StallHold { frames })

@@ -110,7 +110,7 @@ impl Client {
             MemberAction::Stop { grace } => grace.saturating_add(timeouts::HOLDER_REPLY),
             MemberAction::CopyDisk { .. } => timeouts::HOLDER_SAVE,
             MemberAction::DetachNic { .. } | MemberAction::DetachDisk { .. } => {
-                timeouts::HOLDER_REPLY + timeouts::DEVICE_LET_GO
+                timeouts::HOLDER_REPLY + timeouts::DEVICE_RELEASE
             }
             _ => timeouts::HOLDER_REPLY,
         };

@@ -59,7 +59,7 @@ impl Client {
         // The connection can outlive this process, because a forked child shares it until the child executes a program.
         // So also send the holder a pidfd, through which it sees this process exit. macOS has no pidfds, and there the
         // holder watches its peer by itself.
-        let sent = match system::process::own_end() {
+        let sent = match system::process::own_exit_fd() {
             Ok(Some(pidfd)) => frames.send(&(), Some(pidfd.as_fd())).await,
             Ok(None) => Ok(()),
             Err(e) => Err(e),

@@ -1,7 +1,7 @@
 //! Provides the kernel, initrd and command line that a VMM boots directly.
 //!
 //! A direct boot is faster than a boot loader and needs no firmware, but the host must then take the files out of the
-//! guest's disk. This file does that, and caches the result. [`extract`] runs once per image. [`of_machine`] runs
+//! guest's disk. This file does that, and caches the result. [`extract`] runs once per image. [`for_vm`] runs
 //! before each boot of a VM, because its guest may have installed another kernel. Both take these steps:
 //!
 //! 1. `partition` reads the partition table, and `filesystem` opens each partition with the `ext4` reader. The disk is
@@ -60,7 +60,7 @@ use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Arch;
 use crate::store::moved;
 use crate::store::paths::{MemberPaths, Paths};
-use crate::store::whole::{half_made_dir, make_private_dir, write_atomic, write_json};
+use crate::store::whole::{create_staging_dir, make_private_dir, write_atomic, write_json};
 use crate::store::{lock, optional};
 use crate::sys::nofollow;
 use disk::ReadBudget;
@@ -263,7 +263,7 @@ pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmwar
 ///
 /// A direct boot bypasses the boot loader, so without this a guest's kernel upgrade or new kernel arguments would have
 /// no effect. A new kernel is extracted into the VM's directory. Nothing may write to the disk during this call.
-pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
+pub(crate) fn for_vm(plan: &BootPlan) -> Result<Option<Boot>> {
     let Boot::Kernel { kernel: planned_kernel, .. } = &plan.boot else { return Ok(None) };
     if plan.keeps_kernel {
         return Ok(None);
@@ -284,7 +284,7 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
             let kind = plan.backend.capabilities().firmware;
             let files = firmware::find(kind, &plan.program, plan.arch, Firmware::Uefi)
                 .map_err(|no_firmware| no_firmware.source(error))?;
-            return Ok(Some(Boot::Firmware(firmware::of_machine(files, &member)?)));
+            return Ok(Some(Boot::Firmware(firmware::for_vm(files, &member)?)));
         }
         Err(error) => return Err(error),
     };
@@ -335,7 +335,7 @@ fn extract_files(found: &FoundBoot<'_>, disk_name: &str, arch: Arch, dir: &Path)
 /// nobody sees them before they are complete.
 fn write_cache_dir(dir: &Path, fill: impl FnOnce(&Path) -> Result<KernelRecord>) -> Result<()> {
     let parent = dir.parent().unwrap_or(dir);
-    let new_dir = half_made_dir(parent)?;
+    let new_dir = create_staging_dir(parent)?;
     let record = fill(new_dir.path())?;
     write_json(&new_dir.path().join(RECORD_FILE), &record)?;
 
@@ -356,7 +356,7 @@ pub(crate) fn share(paths: &Paths, source_digest: &str, target_digest: &str) -> 
 
     let list_failed = |e| Error::io("list", &source, e);
     let write_failed = |e| Error::io("write", &kernels, e);
-    let new_dir = half_made_dir(&kernels)?;
+    let new_dir = create_staging_dir(&kernels)?;
     for entry in std::fs::read_dir(&source).map_err(list_failed)? {
         let entry = entry.map_err(list_failed)?;
         let link = new_dir.path().join(entry.file_name());

@@ -15,7 +15,7 @@ use std::io::Read;
 use super::KERNEL_BYTES_MAX;
 use super::executable::{DOS_MAGIC, pe_section, read_le};
 use crate::base::error::Result;
-use crate::sys::filter::by_program;
+use crate::sys::filter::through_program;
 
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 // The first three bytes of these formats' magic numbers.
@@ -82,8 +82,8 @@ pub(super) fn decompress_stream(bytes: &[u8]) -> Option<Vec<u8>> {
     if bytes.starts_with(GZIP_MAGIC) {
         read_bounded(flate2::bufread::GzDecoder::new(bytes))
     } else if bytes.starts_with(XZ_MAGIC) {
-        // A debug build uses the host's faster `xz` if there is one. Otherwise `by_program` hands the input back.
-        match by_program("xz -d --single-stream --memlimit=256MiB", bytes) {
+        // A debug build uses the host's faster `xz` if there is one. Otherwise `through_program` hands the input back.
+        match through_program("xz -d --single-stream --memlimit=256MiB", bytes) {
             Ok(output) => read_bounded(output),
             Err(input) => {
                 read_bounded(lzma_rust2::XzReader::new_mem_limit(input, false, XZ_MEMORY_KIB_MAX))

@@ -346,7 +346,7 @@ async fn a_machine_boots_what_its_own_disk_asks_for() {
         ..BootPlan::sample(Backend::Qemu, Accel::Tcg)
     };
     crate::engine::prepare::disk::create_overlay(&disk, &image.path, 8 << 20).unwrap();
-    assert_eq!(of_machine(&plan).unwrap(), None, "nothing has changed");
+    assert_eq!(for_vm(&plan).unwrap(), None, "nothing has changed");
 
     // Only the arguments change.
     if changed_overlay(&image.path, &disk, &[("/boot/grub/grub.cfg", &menu(0, "mark=new"))])
@@ -354,7 +354,7 @@ async fn a_machine_boots_what_its_own_disk_asks_for() {
     {
         return crate::base::skip::missing("debugfs or qemu-img");
     }
-    let Some(Boot::Kernel { kernel: same, cmdline, .. }) = of_machine(&plan).unwrap() else {
+    let Some(Boot::Kernel { kernel: same, cmdline, .. }) = for_vm(&plan).unwrap() else {
         panic!("the new arguments are not seen");
     };
     assert!(cmdline.contains(" mark=new ") && cmdline.contains(" ds=nocloud "), "{cmdline}");
@@ -365,13 +365,13 @@ async fn a_machine_boots_what_its_own_disk_asks_for() {
     let upgrade: [(&str, &[u8]); 2] =
         [("/boot/vmlinuz-1", &second), ("/boot/grub/grub.cfg", &menu(1, "mark=newer"))];
     changed_overlay(&image.path, &disk, &upgrade).unwrap();
-    let boot = of_machine(&plan).unwrap().expect("another kernel");
+    let boot = for_vm(&plan).unwrap().expect("another kernel");
     let Boot::Kernel { kernel: own, cmdline, .. } = &boot else { panic!("{boot:?}") };
     assert!(cmdline.contains(" mark=newer "), "{cmdline}");
     assert!(std::fs::read(own).unwrap() == second && own.starts_with(&member));
     let made = own.metadata().unwrap().modified().unwrap();
-    assert_eq!(of_machine(&BootPlan { boot: boot.clone(), ..plan.clone() }).unwrap(), None);
-    assert_eq!(of_machine(&plan).unwrap(), Some(boot.clone()), "as after a stop");
+    assert_eq!(for_vm(&BootPlan { boot: boot.clone(), ..plan.clone() }).unwrap(), None);
+    assert_eq!(for_vm(&plan).unwrap(), Some(boot.clone()), "as after a stop");
     assert_eq!(own.metadata().unwrap().modified().unwrap(), made, "it was taken out twice");
 }
 

@@ -94,7 +94,7 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
 /// Opens one file of a chain. Links are refused, because they could lead out of the image's directory.
 fn open_without_symlink(path: &Path) -> Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
-    nofollow::open_strange_file(path, flags).map_err(|e| Error::io("open the image", path, e))
+    nofollow::open_untrusted_file(path, flags).map_err(|e| Error::io("open the image", path, e))
 }
 
 /// Writes the image's clusters to `raw`. Where the image is unallocated, `raw` keeps its content.

@@ -36,7 +36,7 @@ pub(crate) fn host_is_virtual() -> bool {
 }
 
 /// A warning for the user, if nested guests are likely to be unreliable when this QEMU emulates the outer guest.
-pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
+pub(crate) async fn emulation_warning(program: &Path, cpus: u32) -> Option<String> {
     // With two vCPUs, the outer guest's kernel crashed or hung within minutes under QEMU 7.2, 10.0 and 11.1. It
     // received kicks from the other vCPU while they were held off, or waited for kicks that never came.
     if cpus > 1 {

@@ -13,7 +13,7 @@ use crate::base::progress::ProgressSink;
 use crate::engine::choose::network::best_kind;
 use crate::engine::choose::program::{self, Necessity};
 use crate::engine::choose::{qemu, vz};
-use crate::holder::backend::fake_is_off;
+use crate::holder::backend::fake_backend_disabled;
 use crate::model::machine::{Accel, Backend, Capability, NetworkKind};
 use crate::model::spec::{Arch, VmSpec};
 use crate::store::paths::Paths;
@@ -128,7 +128,7 @@ fn with_namespace_hint(error: Error, arch: Arch) -> Error {
 }
 
 /// The fallback for a choice whose VMM has `failed`, if there is a usable one.
-pub(crate) async fn instead(paths: &Paths, failed: &Choice, arch: Arch) -> Option<Choice> {
+pub(crate) async fn fallback(paths: &Paths, failed: &Choice, arch: Arch) -> Option<Choice> {
     match failed.next? {
         Backend::Vz => choose_vz(paths, WantedBackend::default(), arch).await.ok(),
         _ => on_network(qemu(arch).ok()?, failed.network).await.ok(),
@@ -277,7 +277,7 @@ async fn choose_vz(paths: &Paths, wanted: WantedBackend, arch: Arch) -> Result<C
 
 fn choose_fake() -> Result<Choice> {
     if !cfg!(feature = "unstable-fake") {
-        return Err(fake_is_off());
+        return Err(fake_backend_disabled());
     }
     Ok(Choice { only: true, ..Choice::of(Backend::Fake, "/bin/sh".into(), Accel::Tcg) })
 }

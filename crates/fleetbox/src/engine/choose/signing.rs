@@ -18,7 +18,7 @@ use crate::base::{env, timeouts};
 use crate::model::spec::Arch;
 use crate::model::vz::{ENTITLEMENT, VzReport};
 use crate::store::paths::Paths;
-use crate::store::whole::{half_made_dir, make_private_dir, write_atomic};
+use crate::store::whole::{create_staging_dir, make_private_dir, write_atomic};
 use crate::sys::reexec::{self, Invitation, Role};
 use crate::sys::system::files::QUARANTINE;
 use crate::sys::{fd, nofollow};
@@ -70,7 +70,7 @@ pub(super) fn copy(
 
     // Sign and test the copy in a temporary directory, so that other processes never see an unusable one.
     make_private_dir(&paths.vmms())?;
-    let staging = half_made_dir(&paths.vmms())?;
+    let staging = create_staging_dir(&paths.vmms())?;
     let program = staging.path().join(FILE);
     let entitlements = staging.path().join("entitlements.plist");
     write_atomic(&entitlements, ENTITLEMENTS.as_bytes())?;

@@ -64,7 +64,7 @@ impl Follower {
     }
 
     /// Follows a reboot. It skips what the console already contains, and the shutdown that follows.
-    pub(crate) fn of_next_boot(path: PathBuf) -> Self {
+    pub(crate) fn for_next_boot(path: PathBuf) -> Self {
         Self {
             offset: path.metadata().map_or(0, |file| file.len()),
             in_previous_boot: true,
@@ -100,7 +100,7 @@ impl Follower {
     }
 
     /// Whether the boot has ended and the console has been silent for this time.
-    pub(crate) fn rests_for(&self, time: Duration) -> bool {
+    pub(crate) fn is_idle_for(&self, time: Duration) -> bool {
         self.has_finished() && self.last_output.elapsed() >= time
     }
 
@@ -293,13 +293,15 @@ mod tests {
         assert!(finished_after(
             b"[ 9.1] cloud-init[9]: Cloud-init v. 22.4.2 finished at x. Up 9.1 seconds\n"
         ));
-        assert!(follower.rests_for(Duration::ZERO) && !follower.rests_for(Duration::from_mins(1)));
+        assert!(
+            follower.is_idle_for(Duration::ZERO) && !follower.is_idle_for(Duration::from_mins(1))
+        );
     }
 
     #[test]
     fn a_silent_shutdown_is_no_stalled_reboot() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        let mut follower = Follower::of_next_boot(file.path().to_owned());
+        let mut follower = Follower::for_next_boot(file.path().to_owned());
         let mut stalls_after = |bytes: &[u8]| {
             file.write_all(bytes).unwrap();
             follower.advance().unwrap();

@@ -48,7 +48,7 @@ pub(super) async fn follow_reboot(
     boot_timeout: Option<Duration>,
     is_reset: bool,
 ) {
-    let mut follower = Follower::of_next_boot(console.to_owned());
+    let mut follower = Follower::for_next_boot(console.to_owned());
     let mut backoff = timeouts::READY_POLL;
     let boot_began = Notify::new();
     let report_stages = async {

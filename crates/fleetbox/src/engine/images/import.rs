@@ -17,7 +17,7 @@ use crate::store::paths::Paths;
 
 /// Imports the file at `path` as the newest version of `alias`. With `with_backing`, the backing files of a qcow2 image
 /// are read too.
-pub(crate) async fn import_at(
+pub(crate) async fn import_image(
     paths: &Paths,
     path: &Path,
     alias: &str,
@@ -117,7 +117,10 @@ mod tests {
         let mut disks = Vec::new();
         for _ in 0..5 {
             disks.push(
-                import_at(&paths, &file, "own", Arch::host(), false, &silent).await.unwrap().path,
+                import_image(&paths, &file, "own", Arch::host(), false, &silent)
+                    .await
+                    .unwrap()
+                    .path,
             );
         }
         assert!(disks.is_sorted_by(|older, newer| older < newer), "{disks:?}");

@@ -45,11 +45,11 @@ use crate::model::image::{ImageInfo, ImageState};
 use crate::model::spec::Arch;
 use crate::store::lock;
 use crate::store::paths::Paths;
-pub(crate) use build::build_at;
+pub(crate) use build::build_image;
 use cache::{CacheSlot, DiskOrigin, ImageRecord};
 pub(crate) use checksum::Checksum;
 pub(crate) use download::{Settings, mirrored, with_retries};
-pub(crate) use import::{check_derived_name, import_at};
+pub(crate) use import::{check_derived_name, import_image};
 pub(crate) use request::AllowedUrls;
 pub(crate) use resolve::{check, resolve, resolve_for};
 pub(crate) use transfer::{Transfer, TransferFailure};
@@ -89,7 +89,7 @@ pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
 }
 
 /// Lists the cached, derived and unusable images, and the aliases that are not downloaded yet.
-pub(super) fn list_at(paths: &Paths) -> Vec<ImageInfo> {
+pub(super) fn list_images(paths: &Paths) -> Vec<ImageInfo> {
     let mut list = Vec::new();
     for (slot, record) in cache::all(paths) {
         list.push(describe(slot.raw_path(), &record, slot.made_at()));
@@ -173,7 +173,7 @@ pub(super) fn info(paths: &Paths, image: &CachedImage) -> ImageInfo {
 /// Removes every version and architecture of an image, and returns the number of bytes freed.
 ///
 /// Without `force`, this fails if any version is in use.
-pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
+pub(super) async fn remove_image(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
     if let Some(freed_bytes) = layer::remove(paths, reference, force).await? {
         return Ok(freed_bytes);
     }

@@ -139,7 +139,7 @@ impl ListedImage {
             // their own image with a matching checksum.
             allowed_urls: AllowedUrls::Trusted,
             checksum: None,
-            if_aged: "",
+            missing_file_hint: "",
             part: dir.path().join("checksums"),
             part_record: dir.path().join("checksums.json"),
             bytes_max: CHECKSUM_FILE_BYTES_MAX,

@@ -24,7 +24,7 @@ async fn get(paths: &Paths, reference: &str) -> Result<CachedImage> {
 
 async fn add(paths: &Paths, file: &Path, alias: &str) -> Result<CachedImage> {
     let sink = ProgressSink::default();
-    import_at(paths, file, alias, Arch::host(), false, &sink).await
+    import_image(paths, file, alias, Arch::host(), false, &sink).await
 }
 
 fn use_by_vm(paths: &Paths, vm: &str, image: &Path) {
@@ -65,19 +65,19 @@ async fn an_imported_image_wins_over_the_published_one_and_can_be_removed() {
     let image = add(&paths, &file, "bookworm").await.unwrap();
     assert_eq!(image.reference, "debian-12");
     assert_eq!(get(&paths, "debian-12").await.unwrap().path, image.path);
-    let listed = list_at(&paths);
+    let listed = list_images(&paths);
     let states: Vec<ImageState> =
         listed.iter().filter(|i| i.reference == "debian-12").map(|i| i.state).collect();
     assert_eq!(states, [ImageState::Imported], "the published one cannot be used");
 
     use_by_vm(&paths, "web", &image.path);
-    let error = remove_at(&paths, "debian-12", false).await.unwrap_err();
+    let error = remove_image(&paths, "debian-12", false).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(error.message().contains("web"), "{error}");
     assert!(image.path.exists());
-    remove_at(&paths, "debian-12", true).await.unwrap();
+    remove_image(&paths, "debian-12", true).await.unwrap();
     assert!(!image.path.exists());
-    let error = remove_at(&paths, "debian-12", true).await.unwrap_err();
+    let error = remove_image(&paths, "debian-12", true).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
@@ -93,8 +93,8 @@ async fn a_list_shows_no_credentials_and_its_names_can_be_removed() {
     let disk = slot.temporary_file().unwrap();
     slot.commit(disk.as_file(), disk.path(), record).unwrap();
     let shown = "https://***@h/x.img";
-    assert!(list_at(&paths).iter().any(|image| image.reference == shown));
-    remove_at(&paths, shown, false).await.unwrap();
+    assert!(list_images(&paths).iter().any(|image| image.reference == shown));
+    remove_image(&paths, shown, false).await.unwrap();
     assert!(!slot.raw_path().exists());
 }
 
@@ -169,7 +169,7 @@ async fn an_image_is_in_use_however_its_path_is_spelled() {
     let link = dir.path().join("link");
     std::os::unix::fs::symlink(paths.root(), &link).unwrap();
     use_by_vm(&paths, "web", &link.join(image.path.strip_prefix(paths.root()).unwrap()));
-    let error = remove_at(&paths, "mine", false).await.unwrap_err();
+    let error = remove_image(&paths, "mine", false).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(image.path.exists());
 }

@@ -70,7 +70,7 @@ pub(crate) struct Transfer<'a> {
     pub checksum: Option<&'a Checksum>,
     pub allowed_urls: AllowedUrls,
     /// The hint for when a file with a checksum is missing. Publishers remove dated files after a few months.
-    pub if_aged: &'a str,
+    pub missing_file_hint: &'a str,
     /// The path of the partial file.
     pub part: PathBuf,
     /// The path of the partial file's record.
@@ -174,7 +174,7 @@ impl Transfer<'_> {
     fn status_failure(&self, status: StatusCode) -> TransferFailure {
         let is_missing = status == StatusCode::NOT_FOUND || status == StatusCode::GONE;
         if is_missing && self.checksum.is_some() {
-            let error = self.error().source(NotPublished(status)).hint(self.if_aged);
+            let error = self.error().source(NotPublished(status)).hint(self.missing_file_hint);
             return TransferFailure::Final(error);
         }
 
@@ -462,7 +462,7 @@ mod tests {
             url: "http://name.invalid/x",
             checksum: None,
             allowed_urls: AllowedUrls::NoDowngrade,
-            if_aged: "",
+            missing_file_hint: "",
             part: cache.join("x.part"),
             part_record: cache.join("x.part.json"),
             bytes_max: 1,

@@ -25,7 +25,7 @@ use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::whole::{half_made_dir, make_private_dir, write_json};
+use crate::store::whole::{create_staging_dir, make_private_dir, write_json};
 use crate::sys::{nofollow, user_file};
 
 /// Checks the kernel files and live mount directories, which must be usable at every start.
@@ -256,7 +256,7 @@ pub(super) async fn renew(
         return Ok(());
     }
     // The old files may be hard links into a snapshot, so replace them by renaming instead of overwriting them.
-    let half_made = half_made_dir(cluster.dir())?;
+    let half_made = create_staging_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     copy_kernel(sources, (record, &member), &fresh).await?;
     record_kernel_builds(sources, record, &member)?;

@@ -92,7 +92,7 @@ pub(super) async fn boot(
     if let Err(AttemptFailure(error, at)) = &mut booted {
         if is_new {
             // The VM never ran. Remove it, so that the next attempt can use different options.
-            optional::remove_whole_dir(launch.member().dir())?;
+            optional::remove_dir_atomically(launch.member().dir())?;
         }
         // Tell the retry loop if a boot may replace the failed restore.
         if error.kind() == ErrorKind::SnapshotUnusable
@@ -120,7 +120,7 @@ async fn write_files(
         if existing::was_never_up(&launch.member()) {
             launch.undo_log.note_retry();
         }
-        optional::remove_file(&launch.member().never_up())?;
+        optional::remove_file(&launch.member().first_boot_failed())?;
         let Launch { cluster, siblings, .. } = launch;
         if !launch.sources().has_all(&record.spec) {
             launch.progress.note(
@@ -223,7 +223,7 @@ async fn boot_until_alive(
             }
         }
         if let Some(granted) = memory {
-            granted.runs_under(hold)?;
+            granted.record_holder(hold)?;
         }
         progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
         // Without a second attempt, a silent guest gets its whole boot timeout and then fails with `BootCause::Silent`.

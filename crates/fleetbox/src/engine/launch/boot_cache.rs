@@ -11,7 +11,7 @@ use crate::base::work;
 use crate::disk::kernel::boot_cache::initrd_with_caches;
 use crate::disk::qcow2::DiskChain;
 use crate::model::spec::{VmSpec, is_default};
-use crate::store::whole::{HalfMade, half_made_dir, write_atomic};
+use crate::store::whole::{StagingDir, create_staging_dir, write_atomic};
 
 /// Whether the caches of this VM depend on its image alone. User data may change profiles or run any code, and kernel
 /// options decide whether AppArmor runs at all.
@@ -25,7 +25,7 @@ pub(super) async fn add(
     Launch { paths, request, .. }: &Launch,
     prepared: &mut PreparedLaunch,
     source: SavedVm,
-) -> Result<Option<HalfMade>> {
+) -> Result<Option<StagingDir>> {
     let image = &prepared.image.0;
     // A derived image has booted before, so it contains its caches.
     let is_suitable = depends_only_on_image(&request.spec)
@@ -35,7 +35,7 @@ pub(super) async fn add(
         return Ok(None);
     };
 
-    let dir = half_made_dir(&paths.goldens())?;
+    let dir = create_staging_dir(&paths.goldens())?;
     let extended_path = dir.path().join("initrd");
     let booted = DiskChain::open(paths.root(), &image.path, &source.layers())?;
     let stock_path = initrd.clone();

@@ -23,7 +23,7 @@ use crate::control::message::MemberAction;
 use crate::engine::answer::Launched;
 use crate::model::address::MEMBERS_MAX;
 use crate::model::record::VmId;
-use crate::model::request::{ClusterPlan, Origin, StartRequest, too_many};
+use crate::model::request::{ClusterPlan, Origin, StartRequest, too_many_members};
 use crate::model::spec::Name;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{optional, place, record};
@@ -100,7 +100,7 @@ fn assign_indices(paths: &Paths, plan: &mut ClusterPlan) -> Result<()> {
         }
     }
     if taken.len() + new_members.len() > MEMBERS_MAX {
-        return Err(too_many(&plan.cluster, taken.len() + new_members.len()));
+        return Err(too_many_members(&plan.cluster, taken.len() + new_members.len()));
     }
     for request in new_members {
         let asked = request.index.filter(|index| !taken.contains(index));

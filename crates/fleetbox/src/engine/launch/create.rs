@@ -22,7 +22,7 @@ use crate::model::spec::{VmSpec, is_default};
 use crate::model::{address, nic};
 use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::store::paths::{ClusterPaths, MemberPaths};
-use crate::store::whole::{half_made_dir, write_atomic};
+use crate::store::whole::{create_staging_dir, write_atomic};
 use crate::store::{instance, place, record};
 use crate::sys::nofollow;
 
@@ -54,7 +54,7 @@ pub(super) async fn create(
     } else if launch.has_old_holder {
         record.set_agent(AgentState::Absent);
     }
-    let half_made = half_made_dir(cluster.dir())?;
+    let half_made = create_staging_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
     let client_key = keys::installation_key(paths, keys)?;
     // A guest that was saved with mounted fixtures must get the same drives back. A golden snapshot's drives are empty

@@ -26,7 +26,7 @@ pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) 
         lock => lock?,
     };
     ignore_not_running(client.act(vm, MemberAction::POWER_CUT).await)?;
-    optional::remove_whole_dir(cluster.member(vm).dir())?;
+    optional::remove_dir_atomically(cluster.member(vm).dir())?;
     drop(cluster_lock);
     // If the holder exited while the cluster lock was held here, its cleanup was skipped.
     cleanup::sweep_if_free(cluster).map(drop)

@@ -25,7 +25,7 @@ const VALUE_BYTES_MAX: usize = 200;
 pub(super) fn was_never_up(member: &MemberPaths) -> bool {
     let changed = |path: PathBuf| path.symlink_metadata().and_then(|file| file.modified()).ok();
     // Older releases boot the VM without removing the marker, so it only counts if the disk is not newer.
-    changed(member.never_up()).is_some_and(|marked| changed(member.disk()) <= Some(marked))
+    changed(member.first_boot_failed()).is_some_and(|marked| changed(member.disk()) <= Some(marked))
 }
 
 /// Removes a VM that was only kept for the console log of its failed first boot, if the request sets any options.
@@ -47,7 +47,7 @@ pub(super) async fn replace_failed(
     // Another start may have booted the VM while this one waited for the lock.
     if was_never_up(&member) {
         progress.note("recreating the VM with these options because its first boot failed");
-        optional::remove_whole_dir(member.dir())?;
+        optional::remove_dir_atomically(member.dir())?;
     }
     Ok(())
 }

@@ -104,7 +104,7 @@ async fn clean_up_failed(
     drop(client.act(vm, MemberAction::POWER_CUT).await);
     // The directory stays for its console log. The marker lets the next start recreate the VM with other options.
     if undo_log.is_first_boot()
-        && let Err(e) = write_atomic(&cluster.member(vm).never_up(), b"")
+        && let Err(e) = write_atomic(&cluster.member(vm).first_boot_failed(), b"")
     {
         log::debug!("{vm} keeps the options of its failed boot: {}", e.report());
     }

@@ -24,7 +24,7 @@ use crate::model::spec::VmSpec;
 use crate::ssh::{Command, Session};
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths};
-use crate::store::whole::half_made_dir;
+use crate::store::whole::create_staging_dir;
 use crate::sys::nofollow;
 
 /// The timeout for one mount check. Even an emulated guest replies in a second, so this only bounds a guest that hangs.
@@ -102,7 +102,7 @@ pub(super) async fn renew(
     if fixtures.is_empty() {
         return Ok(());
     }
-    let half_made = half_made_dir(cluster.dir())?;
+    let half_made = create_staging_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     pack((sources, packed), fixtures, &fresh).await?;
     let member = cluster.member(&record.name);

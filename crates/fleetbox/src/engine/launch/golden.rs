@@ -34,7 +34,7 @@ use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Name, VmSpec, is_default};
 use crate::ssh::{Session, settle, shell_word};
 use crate::store::paths::SnapshotPaths;
-use crate::store::whole::{HalfMade, write_atomic};
+use crate::store::whole::{StagingDir, write_atomic};
 use crate::store::{lock, optional};
 use crate::sys::random;
 
@@ -164,7 +164,7 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
 }
 
 /// The caches only save time, so a boot goes ahead without them if they cannot be read.
-async fn with_boot_caches(launch: &Launch, prepared: &mut PreparedLaunch) -> Option<HalfMade> {
+async fn with_boot_caches(launch: &Launch, prepared: &mut PreparedLaunch) -> Option<StagingDir> {
     let added = async {
         let Some(source) = find_with_same_root(launch, prepared)? else { return Ok(None) };
         boot_cache::add(launch, prepared, source).await
@@ -189,7 +189,7 @@ pub(super) fn find_with_same_root(
 
 /// Returns what earlier starts left under this key: a snapshot, or a recent failure to save or restore one.
 fn cached(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<GoldenOutcome> {
-    if let Some(why) = given_up::why(dir) {
+    if let Some(why) = given_up::cold_boot_note(dir) {
         progress.note(why);
         return Some(GoldenOutcome::Unavailable);
     }
@@ -393,7 +393,7 @@ async fn save(
 /// Whether another save would fail in the same way. That is not the case if the VM was killed or became unreachable.
 fn is_refusal(error: &Error) -> bool {
     use ErrorKind as K;
-    !error.is_of_ended_machine()
+    !error.is_about_stopped_vm()
         && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
 }
 

@@ -174,7 +174,7 @@ impl PlannedStart {
     /// The VMM, VM and host that a snapshot of the recorded VM would depend on.
     pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
         let boot = self.shape(&record.spec)?;
-        maker::of(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
+        maker::for_plan(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
     }
 
     /// The same for a VM that has a spec but no record.
@@ -223,7 +223,7 @@ impl PlannedStart {
             point_at_image(&lowest, &record.image_path)?;
         }
         let boot = match self.shape(&record.spec)? {
-            Boot::Firmware(files) => Boot::Firmware(firmware::of_machine(files, member)?),
+            Boot::Firmware(files) => Boot::Firmware(firmware::for_vm(files, member)?),
             Boot::Kernel { kernel, initrd, cmdline } => {
                 let given = &record.spec.kernel;
                 let copies = member.added();
@@ -323,7 +323,7 @@ impl PlannedStart {
         if !is_vmm_failure || has_arguments {
             return Err(error);
         }
-        let next = select::instead(paths, &self.choice, spec.arch).await;
+        let next = select::fallback(paths, &self.choice, spec.arch).await;
         let Some(next) = next.and_then(|next| self.with_choice(next, spec).ok()) else {
             return Err(error);
         };

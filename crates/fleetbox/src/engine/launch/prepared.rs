@@ -159,7 +159,7 @@ async fn choose(
     if spec.nested_virt && choice.backend.capabilities().guest {
         nested::check(choice.backend, choice.accel, arch)?;
         if choice.accel == Accel::Tcg
-            && let Some(doubts) = nested::doubts(&choice.program, spec.cpus).await
+            && let Some(doubts) = nested::emulation_warning(&choice.program, spec.cpus).await
         {
             progress.note(doubts);
         }
@@ -174,7 +174,7 @@ async fn choose(
         } else {
             ""
         };
-        progress.note_of_host(note, time);
+        progress.note_logged_once(note, time);
     }
     Ok(choice)
 }

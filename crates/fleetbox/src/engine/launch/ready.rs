@@ -178,7 +178,7 @@ pub(crate) async fn wait_for_failed_reboot(
     console: &Path,
 ) -> Error {
     let began = Instant::now();
-    let mut follower = Follower::of_next_boot(console.to_owned());
+    let mut follower = Follower::for_next_boot(console.to_owned());
     let last_error = loop {
         tokio::time::sleep(STALL_POLL).await;
         if let Err(e) = follower.advance() {
@@ -197,14 +197,14 @@ pub(crate) async fn wait_for_failed_reboot(
     let failed =
         FailedStart { record, restored: false, after: began.elapsed(), refusal: Some(refusal) };
     // This is the documented kind for a guest that does not come back.
-    let error = failed.explain(&error, &follower, console).of_kind(ErrorKind::TimedOut);
+    let error = failed.explain(&error, &follower, console).with_kind(ErrorKind::TimedOut);
     if error.hint_text() == Some(IDENTITY_HINT) {
         return error;
     }
     // The other causes have hints for a first boot, which blame the image.
     let error = error.hint(format!(
         "a reboot keeps every change to the guest's network, sshd, accounts and mounts; look for the broken one in {}",
-        record.console_place()
+        record.console_log_hint()
     ));
     lockout::explain_failed_boot(session, error, &last_error).await
 }
@@ -311,7 +311,7 @@ async fn log_in(
             // Another VM answers, or somebody intercepts the connection: waiting cannot help.
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
             // This only covers the VM's exit. `wait_for_exit` notices a dead holder.
-            Err(e) if e.is_of_ended_machine() => return Err(ended_early(&e.causes().join(": "))),
+            Err(e) if e.is_about_stopped_vm() => return Err(ended_early(&e.causes().join(": "))),
             Err(e) => {
                 log::debug!("not yet: {}", e.report());
                 *unpoisoned(refusal) = Some(LoginRefusal::of(&e));
@@ -370,7 +370,7 @@ async fn watch_console(
         {
             let is_sure = refusal.kind == ErrorKind::Authentication || follower.shown().is_some();
             let idle_timeout = if is_sure { IDLE_TIMEOUT_REFUSED } else { IDLE_TIMEOUT };
-            if follower.rests_for(idle_timeout) {
+            if follower.is_idle_for(idle_timeout) {
                 return "the guest finished booting but does not accept logins";
             }
         }
@@ -451,7 +451,7 @@ impl FailedStart<'_> {
     }
 
     fn hint(&self, error: &Error, stage: Stage, cause: Option<BootCause>) -> String {
-        let console = self.record.console_place();
+        let console = self.record.console_log_hint();
         match (error.kind(), stage, cause) {
             (ErrorKind::HolderDied, ..) if self.record.ephemeral => "start the VM again".to_owned(),
             (ErrorKind::HolderDied, ..) => {

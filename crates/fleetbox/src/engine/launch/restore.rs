@@ -15,7 +15,7 @@ use crate::engine::{keys, snapshot};
 use crate::model::address;
 use crate::model::disk::PlacedDisk;
 use crate::model::machine::Accel;
-use crate::model::record::{SavedMember, SnapshotOf, SnapshotRecord, VmRecord};
+use crate::model::record::{SavedMember, SnapshotMemberId, SnapshotRecord, VmRecord};
 use crate::model::saved::{Identity, NicIdentity, Restore};
 use crate::model::spec::Name;
 use crate::store::instance;
@@ -28,7 +28,7 @@ pub(crate) struct SavedVm {
     pub paths: SnapshotPaths,
     pub member: SavedMember,
     /// The snapshot's name, if it has one.
-    pub of: Option<SnapshotOf>,
+    pub of: Option<SnapshotMemberId>,
     /// Whether the snapshot uses format 1, where only attempting a restore shows whether the virtual hardware matches.
     pub is_format_1: bool,
     /// Whether the fork boots from the saved disks instead of restoring the saved memory.
@@ -46,7 +46,7 @@ impl SavedVm {
         paths: SnapshotPaths,
         record: SnapshotRecord,
         vm: &Name,
-        of: Option<SnapshotOf>,
+        of: Option<SnapshotMemberId>,
     ) -> Result<Self> {
         let addresses =
             record.members.iter().map(|member| (&member.record.name, member.record.address));
@@ -220,7 +220,7 @@ pub(super) fn classify_error(error: Error) -> Error {
         return error;
     }
     let is_about_guest = error.hint_text() == Some(IDENTITY_HINT);
-    let error = error.within("cannot restore the VM").of_kind(ErrorKind::SnapshotUnusable);
+    let error = error.within("cannot restore the VM").with_kind(ErrorKind::SnapshotUnusable);
     if is_about_guest {
         return error;
     }
@@ -240,7 +240,7 @@ pub(super) fn new_machine_id() -> Result<String> {
 }
 
 /// Opens a VM in a named snapshot.
-pub(super) fn open_named(paths: &Paths, of: &SnapshotOf) -> Result<SavedVm> {
+pub(super) fn open_named(paths: &Paths, of: &SnapshotMemberId) -> Result<SavedVm> {
     let record = snapshot::find(paths, &of.snapshot)?;
     SavedVm::open(paths.snapshot(&of.snapshot), record, &of.vm, Some(of.clone()))
 }

@@ -20,7 +20,7 @@ use crate::model::record::{VmId, VmRecord};
 use crate::model::request::StartRequest;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::whole::half_made_dir;
+use crate::store::whole::create_staging_dir;
 use crate::store::{lock, optional};
 use crate::sys::nofollow;
 
@@ -34,7 +34,7 @@ pub(crate) async fn revert(
     let mut launch = Launch::new(paths, request, progress)?;
     let member = launch.member();
     let vm = VmId { cluster: launch.cluster.name()?, name: launch.request.name.clone() };
-    let (record, session) = session::reach(paths, &vm, session)?;
+    let (record, session) = session::record_and_session(paths, &vm, session)?;
     let Some(of) = &record.snapshot else {
         return Err(Error::new(ErrorKind::NotFound, "the VM has no snapshot to revert to")
             .hint("save it first: `fleetbox snapshot save VM NAME`"));
@@ -104,7 +104,7 @@ fn replace_member_dir(
     record: &VmRecord,
     saved: &SavedVm,
 ) -> Result<VmRecord> {
-    let half_made = half_made_dir(cluster.dir())?;
+    let half_made = create_staging_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     let layers = saved.member.layers.clone();
     let mut record = VmRecord { layers, placed_disks: saved.disks(), ..record.clone() };

@@ -92,7 +92,7 @@ pub(super) async fn wait_until_applied(
             ..CloudInitOutcome::default()
         };
     }
-    for note in outcome.judge(&seed::called_modules(&record.spec.user_data))? {
+    for note in outcome.judge(&seed::modules_for_user_data(&record.spec.user_data))? {
         launch.progress.note(note);
     }
     Ok(())

@@ -7,7 +7,7 @@ use crate::base::error::Result;
 use crate::engine::answer::{BaseImage, Leased};
 use crate::engine::remote::blob;
 use crate::engine::{derived, images};
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::image::{BuildOptions, ImageInfo, PREFIX};
 use crate::model::machine::Backend;
 use crate::model::record::VmId;
@@ -17,7 +17,7 @@ use crate::model::spec::Arch;
 impl LocalEngine {
     /// Lists cached and published images.
     pub(in crate::engine) async fn images(&self) -> Result<Vec<ImageInfo>> {
-        Ok(images::list_at(&self.paths.open()?))
+        Ok(images::list_images(&self.paths.open()?))
     }
 
     /// Fails if this host neither has the image nor knows where to download it.
@@ -44,7 +44,7 @@ impl LocalEngine {
     pub(in crate::engine) async fn import(
         &self,
         path: PathBuf,
-        sent: Option<FileWord>,
+        sent: Option<SafeFileName>,
         alias: String,
         arch: Arch,
         with_backing: bool,
@@ -53,7 +53,8 @@ impl LocalEngine {
         let blob = sent.map(|digest| paths.blobs().join(digest.0));
         let file = blob.as_ref().unwrap_or(&path);
         let image =
-            images::import_at(&paths, file, &alias, arch, with_backing, &self.progress()).await?;
+            images::import_image(&paths, file, &alias, arch, with_backing, &self.progress())
+                .await?;
         if let Some(blob) = &blob {
             blob::expire_soon(blob);
         }
@@ -63,7 +64,7 @@ impl LocalEngine {
     /// Imports an uploaded image once. Returns its name, or `None` if it must be uploaded first.
     pub(in crate::engine) async fn sent_image(
         &self,
-        sent: FileWord,
+        sent: SafeFileName,
         arch: Arch,
     ) -> Result<Option<String>> {
         blob::image(&self.paths.open()?, &sent, arch, &self.progress()).await
@@ -77,7 +78,7 @@ impl LocalEngine {
         options: BuildOptions,
     ) -> Result<ImageInfo> {
         let paths = self.paths.open()?;
-        let image = images::build_at(&paths, &alias, arch, options, &self.progress()).await?;
+        let image = images::build_image(&paths, &alias, arch, options, &self.progress()).await?;
         Ok(images::info(&paths, &image))
     }
 
@@ -87,7 +88,7 @@ impl LocalEngine {
         reference: String,
         force: bool,
     ) -> Result<u64> {
-        images::remove_at(&self.paths.open()?, &reference, force).await
+        images::remove_image(&self.paths.open()?, &reference, force).await
     }
 
     /// Fails if a derived image cannot have this name.
@@ -108,7 +109,7 @@ impl LocalEngine {
     /// Locks the layers of a recipe. Returns the index and digest of the last one that exists.
     pub(in crate::engine) async fn claim_layers(
         &self,
-        keys: Vec<FileWord>,
+        keys: Vec<SafeFileName>,
     ) -> Result<Leased<Option<(usize, String)>>> {
         derived::claim(&self.paths.open()?, &keys, &self.progress()).await
     }
@@ -121,7 +122,7 @@ impl LocalEngine {
     /// Names the top layer of a derived image. Returns `None` if the layer is gone.
     pub(in crate::engine) async fn finish_image(
         &self,
-        key: FileWord,
+        key: SafeFileName,
         name: Option<String>,
     ) -> Result<Option<ImageInfo>> {
         derived::finish(&self.paths.open()?, &key.0, name).await

@@ -50,7 +50,7 @@ impl LocalEngine {
     /// soon as it is clear that the guest will not come back.
     pub(in crate::engine) async fn follow_reboot(&self, vm: VmId, is_reset: bool) -> Result<()> {
         let console = self.paths.member(&vm).console();
-        let (record, session) = session::reach(&self.paths, &vm, None)?;
+        let (record, session) = session::record_and_session(&self.paths, &vm, None)?;
         let progress = self.progress();
         tokio::select! {
             () = diagnose::follow_reboot(&console, &progress, env::boot_timeout()?, is_reset) => Ok(()),

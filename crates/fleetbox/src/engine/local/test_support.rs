@@ -11,7 +11,7 @@ use crate::engine::answer::{FileRecording, Leased};
 use crate::engine::test_runs::setup_file;
 use crate::engine::{search, test_runs};
 use crate::model::crash::{CrashModel, CrashState, DiskEvent, FindingRecord};
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::record::VmId;
 use crate::model::request::SetupFile;
 use crate::model::spec::Name;
@@ -87,7 +87,7 @@ impl LocalEngine {
     /// Reads a note that an earlier test left about a setup.
     pub(in crate::engine) async fn setup_note(
         &self,
-        family: FileWord,
+        family: SafeFileName,
         file: SetupFile,
     ) -> Result<Option<Value>> {
         Ok(optional::read_json(&setup_file(&self.paths, &family.0, file)))
@@ -96,7 +96,7 @@ impl LocalEngine {
     /// Leaves a note about a setup for later tests.
     pub(in crate::engine) async fn write_setup_note(
         &self,
-        family: FileWord,
+        family: SafeFileName,
         file: SetupFile,
         note: Value,
     ) -> Result<()> {
@@ -106,7 +106,7 @@ impl LocalEngine {
     }
 
     /// Waits until no other test is running this setup. Sends an event if it has to wait.
-    pub(in crate::engine) async fn setup_turn(&self, family: FileWord) -> Result<Leased<()>> {
+    pub(in crate::engine) async fn setup_turn(&self, family: SafeFileName) -> Result<Leased<()>> {
         let path = setup_file(&self.paths.open()?, &family.0, SetupFile::Turn);
         let turn = lock::lock(&path, || self.progress().begin(Stage::Prepare)).await?;
         Ok(Leased::new((), turn))

@@ -81,20 +81,20 @@ impl HostPool {
     }
 
     /// The same pool, whose own notes and whose engines report to `progress`.
-    pub(crate) fn telling(self, progress: ProgressSink) -> Self {
+    pub(crate) fn with_progress(self, progress: ProgressSink) -> Self {
         Self { progress, ..self }
     }
 
     /// The engine, if there is no choice to make.
     pub(crate) fn single(&self) -> Option<Engine> {
         match &*self.members {
-            [PoolMember::Single(engine)] => Some(engine.telling([self.progress.clone()])),
+            [PoolMember::Single(engine)] => Some(engine.with_progress([self.progress.clone()])),
             _ => None,
         }
     }
 
     /// The engine, for an action that only works locally.
-    pub(crate) fn only_here(&self, action: &str) -> Result<Engine> {
+    pub(crate) fn require_local(&self, action: &str) -> Result<Engine> {
         self.single()
             .filter(|engine| engine.link().is_none())
             .ok_or_else(|| only_local(action, &self.members[0]))

@@ -83,7 +83,7 @@ impl HostPool {
         let group = match member {
             PoolMember::Pods(group) => group,
             PoolMember::Single(engine) => {
-                let engine = engine.telling([self.progress.clone()]);
+                let engine = engine.with_progress([self.progress.clone()]);
                 return Ok(vec![PoolHost { engine, capacity_mib: Some(u64::MAX) }]);
             }
         };
@@ -104,7 +104,7 @@ impl HostPool {
 
     pub(super) fn host_in(&self, pod: RunningPod) -> PoolHost {
         PoolHost {
-            engine: Engine::Remote(pod.engine).telling([self.progress.clone()]),
+            engine: Engine::Remote(pod.engine).with_progress([self.progress.clone()]),
             capacity_mib: pod.capacity_mib,
         }
     }

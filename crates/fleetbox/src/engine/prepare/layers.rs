@@ -89,9 +89,9 @@ fn merge(
     while offset < old_chain.length_bytes() {
         cancel.check()?;
         // Both chains share their lower layers, so a range that no upper layer covers is skipped without reading it.
-        let (is_in_upper, range_bytes) = old_chain.is_in_upper(upper_count, offset)?;
+        let (is_mapped_in_top, range_bytes) = old_chain.is_mapped_in_top(upper_count, offset)?;
         let range_bytes = range_bytes.min(old_chain.length_bytes() - offset);
-        if !is_in_upper {
+        if !is_mapped_in_top {
             offset += range_bytes;
             continue;
         }

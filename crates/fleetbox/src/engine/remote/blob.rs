@@ -27,7 +27,7 @@ use crate::base::text::hex;
 use crate::base::work;
 use crate::disk::{space, sparse};
 use crate::engine::images;
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::spec::Arch;
 use crate::store::expiry;
 use crate::store::lock::{self, Lock};
@@ -48,7 +48,7 @@ const QUEUED_CHUNKS_MAX: usize = 4;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BlobId {
-    pub digest: FileWord,
+    pub digest: SafeFileName,
     pub length: u64,
 }
 
@@ -66,7 +66,7 @@ fn for_each_chunk(
     let zeros = vec![0; CHUNK_BYTES as usize];
     // Skip holes without reading them.
     while offset < length
-        && let Some(extent) = holes::next_part(file, offset)?
+        && let Some(extent) = holes::next_data_range(file, offset)?
         && extent.start < length
     {
         // An extent can begin anywhere, but chunks are aligned.
@@ -95,7 +95,7 @@ pub(super) async fn identify(file: &File) -> Result<BlobId> {
             digest.update(chunk);
             cancel.check()
         })?;
-        Ok(BlobId { digest: FileWord(hex(&digest.finalize())), length })
+        Ok(BlobId { digest: SafeFileName(hex(&digest.finalize())), length })
     })
     .await
 }
@@ -249,7 +249,7 @@ fn decode_chunk(part: &StreamPart) -> Option<(u64, Vec<u8>)> {
 /// to be uploaded first.
 pub(in crate::engine) async fn image(
     paths: &Paths,
-    sent: &FileWord,
+    sent: &SafeFileName,
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<Option<String>> {
@@ -261,7 +261,7 @@ pub(in crate::engine) async fn image(
         if !blob.exists() {
             return Ok(None);
         }
-        images::import_at(paths, &blob, &alias, arch, false, progress).await?;
+        images::import_image(paths, &blob, &alias, arch, false, progress).await?;
         expire_soon(&blob);
     }
     Ok(Some(alias))
@@ -277,7 +277,7 @@ pub(in crate::engine) fn expire_soon(blob: &Path) {
 }
 
 /// The name of the image that is imported from a blob.
-pub(super) fn image_alias(sent: &FileWord) -> String {
+pub(super) fn image_alias(sent: &SafeFileName) -> String {
     format!("sent-{:.32}", sent.0)
 }
 

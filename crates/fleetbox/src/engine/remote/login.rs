@@ -23,12 +23,12 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::control::client::Client;
 use crate::engine::answer::Launched;
-use crate::engine::held::FoundWatch;
+use crate::engine::held::UnheldVmWatch;
 use crate::engine::session::{self, numbered};
 use crate::model::agent::AgentState;
 use crate::model::record::{VmId, VmRecord};
 use crate::ssh::Session;
-use crate::ssh::kept::{self, FarKeeper, KeptReader, KeptWire, KeptWriter};
+use crate::ssh::kept::{self, KeeperReader, KeeperStream, KeeperWriter, RemoteKeeper};
 use crate::store::paths::Paths;
 
 /// The first message of a `login` or `command` stream.
@@ -46,7 +46,7 @@ struct EngineKeeper {
     vm: VmId,
     host_key: String,
     agent: AgentState,
-    watch: Option<Arc<FoundWatch>>,
+    watch: Option<Arc<UnheldVmWatch>>,
     login: Mutex<Option<RemoteLogin>>,
 }
 
@@ -79,9 +79,9 @@ impl Drop for RemoteLogin {
 pub(in crate::engine) fn session(
     link: &Arc<HostLink>,
     record: &VmRecord,
-    watch: Option<Arc<FoundWatch>>,
+    watch: Option<Arc<UnheldVmWatch>>,
 ) -> Session {
-    Session::far(record.label().to_string(), EngineKeeper::new(link, record, watch))
+    Session::remote(record.label().to_string(), EngineKeeper::new(link, record, watch))
 }
 
 /// A session that continues the login that the engine made when it started the VM.
@@ -90,11 +90,11 @@ pub(in crate::engine) async fn take_over(link: &Arc<HostLink>, vm: &Launched) ->
     // Open the stream now, while the start's lease still keeps that login alive.
     let stream = keeper.open("login", vm.login).await?;
     *unpoisoned(&keeper.login) = Some(RemoteLogin::new(vm.login, async { Ok(stream) }));
-    Ok(Session::far(vm.record.label().to_string(), keeper))
+    Ok(Session::remote(vm.record.label().to_string(), keeper))
 }
 
 impl EngineKeeper {
-    fn new(link: &Arc<HostLink>, record: &VmRecord, watch: Option<Arc<FoundWatch>>) -> Self {
+    fn new(link: &Arc<HostLink>, record: &VmRecord, watch: Option<Arc<UnheldVmWatch>>) -> Self {
         Self {
             link: link.clone(),
             vm: record.id(),
@@ -110,7 +110,7 @@ impl EngineKeeper {
     ///
     /// It does not wait for the new `login` stream to open, so the first command is not delayed.
     fn current_login(&self) -> Result<(u64, Arc<SetOnce<String>>)> {
-        let new_number = numbered::draw()?;
+        let new_number = numbered::new_number()?;
         let mut login = unpoisoned(&self.login);
         login.take_if(|login| login.task.is_finished());
         let login = login
@@ -130,8 +130,8 @@ impl EngineKeeper {
     }
 }
 
-impl FarKeeper for EngineKeeper {
-    fn dial(&self) -> BoxFuture<'_, Result<KeptWire>> {
+impl RemoteKeeper for EngineKeeper {
+    fn dial(&self) -> BoxFuture<'_, Result<KeeperStream>> {
         Box::pin(async move {
             if let Some(watch) = &self.watch {
                 watch.begin().await;
@@ -139,7 +139,7 @@ impl FarKeeper for EngineKeeper {
             let (number, logout_reason) = self.current_login()?;
             let OpenStream { reader, writer } = self.open("command", number).await?;
             let reader = RemoteCommandReader { reader, link: self.link.clone(), logout_reason };
-            Ok::<KeptWire, _>((Box::new(reader), Box::new(writer)))
+            Ok::<KeeperStream, _>((Box::new(reader), Box::new(writer)))
         })
     }
 
@@ -161,7 +161,7 @@ struct RemoteCommandReader {
     logout_reason: Arc<SetOnce<String>>,
 }
 
-impl KeptReader for RemoteCommandReader {
+impl KeeperReader for RemoteCommandReader {
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
         Box::pin(async move {
             let part = tokio::select! {
@@ -181,13 +181,13 @@ impl KeptReader for RemoteCommandReader {
     }
 }
 
-impl KeptReader for StreamReader {
+impl KeeperReader for StreamReader {
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
         Box::pin(async move { self.part().await?.ok_or_else(|| garbled("a message is missing")) })
     }
 }
 
-impl KeptWriter for StreamWriter {
+impl KeeperWriter for StreamWriter {
     fn send<'a>(&'a mut self, kind: u8, content: &'a [u8]) -> BoxFuture<'a, Result<()>> {
         Box::pin(self.part(kind, content))
     }

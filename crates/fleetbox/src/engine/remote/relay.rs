@@ -169,7 +169,7 @@ pub(super) async fn serve(
     if has_file {
         let (read_end, write_end) = std::io::pipe()?;
         rustix::io::ioctl_fionbio(&read_end, true).map_err(std::io::Error::from)?;
-        pipe = Some(fd::waited_for(read_end.into())?);
+        pipe = Some(fd::register_readable(read_end.into())?);
         holder_end = Some(write_end);
     }
     // Sending fails if the holder refuses the connection early. Its reply, which is read below, then says why.

@@ -21,11 +21,11 @@ use crate::disk::kernel::stage::StagedKernel;
 use crate::engine::handle::Engine;
 use crate::model::caller::CallerSpec;
 use crate::model::disk::{Disk, DiskSource};
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::request::{Origin, SentFiles, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
 use crate::store::paths::MemberPaths;
-use crate::store::whole::{HalfMade, half_made_dir, write_json};
+use crate::store::whole::{StagingDir, create_staging_dir, write_json};
 use crate::store::{lock, optional};
 
 /// The digest of a file of at least this size is cached. A smaller file is hashed each time.
@@ -149,7 +149,7 @@ impl RemoteEngine {
     }
 
     /// Uploads one file, and returns its digest.
-    pub(in crate::engine) async fn upload(&self, path: &Path) -> Result<FileWord> {
+    pub(in crate::engine) async fn upload(&self, path: &Path) -> Result<SafeFileName> {
         let link = &self.link;
         let (file, id) = open_and_identify(path).await?;
         let sent = blob::send(link, file, &id, &self.listeners).await;
@@ -209,10 +209,10 @@ pub(super) async fn open_and_identify(path: &Path) -> Result<(File, BlobId)> {
 }
 
 /// Checks the kernel and its modules, and packs the fixtures.
-async fn pack(spec: Arc<CallerSpec>) -> Result<(HalfMade, StagedKernel)> {
+async fn pack(spec: Arc<CallerSpec>) -> Result<(StagingDir, StagedKernel)> {
     work::run("pack fixtures", move |cancel| {
         let paths = caller::own_paths()?;
-        let dir = half_made_dir(&paths.blobs())?;
+        let dir = create_staging_dir(&paths.blobs())?;
         let member = MemberPaths::at(dir.path().to_owned());
         spec.fixtures.iter().try_for_each(|entry| fixture::check_host(entry, paths.root()))?;
         let staged = StagedKernel::of(&paths, &spec, cancel)?;

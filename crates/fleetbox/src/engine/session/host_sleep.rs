@@ -27,7 +27,7 @@ pub(super) fn seconds_slept_since_last_call(state_file: &Path) -> Option<i64> {
     };
 
     let slept_s = total_s.saturating_sub(previous_total_s);
-    if slept_s.saturating_abs() < sleep::NOTICED_S_MIN {
+    if slept_s.saturating_abs() < sleep::SUSPEND_MIN_S {
         return None;
     }
     // A sleep is only reported if it could be stored, or the next call would report it again.

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use self::panic::ConsolePanics;
-use super::held::FoundWatch;
+use super::held::UnheldVmWatch;
 use crate::base::error::{Error, Result};
 use crate::control::client::Client;
 use crate::engine::keys;
@@ -27,7 +27,7 @@ use crate::ssh::{Session, SshTarget};
 use crate::store::paths::Paths;
 
 /// Returns a running VM's record and a session to it. This reuses `existing`, which a caller in this process may have.
-pub(super) fn reach(
+pub(super) fn record_and_session(
     paths: &Paths,
     vm: &VmId,
     existing: Option<&Session>,
@@ -57,7 +57,7 @@ pub(super) fn session_with(
     record: &VmRecord,
     client: &Client,
     accel: Option<Accel>,
-    watch: Option<Arc<FoundWatch>>,
+    watch: Option<Arc<UnheldVmWatch>>,
 ) -> Result<Session> {
     let member = paths.member(&record.id());
     let client = client.clone();
@@ -98,7 +98,7 @@ pub(super) fn session_with(
     Ok(Session::new(target))
 }
 
-fn agent_dial(client: Client, vm: Name, watch: Option<Arc<FoundWatch>>) -> AgentDial {
+fn agent_dial(client: Client, vm: Name, watch: Option<Arc<UnheldVmWatch>>) -> AgentDial {
     Arc::new(move || {
         let client = client.clone();
         let vm = vm.clone();

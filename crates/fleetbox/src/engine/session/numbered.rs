@@ -13,13 +13,13 @@ use crate::ssh::{Session, WeakSession};
 static SESSIONS: Mutex<BTreeMap<u64, WeakSession>> = Mutex::new(BTreeMap::new());
 
 /// Chooses a random number for a new session. Either the caller or the engine may be the one to choose.
-pub(in crate::engine) fn draw() -> Result<u64> {
+pub(in crate::engine) fn new_number() -> Result<u64> {
     Ok(getrandom::u64().map_err(std::io::Error::from)?)
 }
 
 /// Registers an existing session, and returns its new number.
 pub(in crate::engine) fn add(session: &Session) -> Result<u64> {
-    let number = draw()?;
+    let number = new_number()?;
     get_or_add(number, || Ok(session.clone()))?;
     Ok(number)
 }

@@ -56,7 +56,7 @@ impl PanicSource for ConsolePanics {
         found
     }
 
-    fn guest_is_alive(&self) {
+    fn mark_guest_alive(&self) {
         self.size_when_alive.store(self.size(), Ordering::Relaxed);
     }
 }
@@ -111,7 +111,7 @@ mod tests {
         assert!(!panic.has_rebooted);
         writeln!(file, "[ 0.0] Linux version 6.1").unwrap();
         assert!(console.panic().unwrap().has_rebooted);
-        console.guest_is_alive();
+        console.mark_guest_alive();
         assert!(console.panic().is_none());
     }
 }

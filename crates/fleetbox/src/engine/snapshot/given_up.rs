@@ -34,7 +34,7 @@ pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
 }
 
 /// If this golden snapshot has failed recently, returns a note that tells the user why the VM boots cold.
-pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
+pub(crate) fn cold_boot_note(golden: &SnapshotPaths) -> Option<String> {
     let marker = marker_path(golden);
     if !marker.exists() || optional::is_older(&marker, RETRY_AFTER) {
         return None;

@@ -26,7 +26,7 @@ use crate::sys::hypervisor;
 const PLACEHOLDER_MAC: &str = "52:54:00:00:00:00";
 
 /// Describes the VMM, virtual hardware and host of the VM in `plan`.
-pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
+pub(crate) fn for_plan(plan: &BootPlan) -> Result<Maker> {
     Ok(Maker {
         backend: plan.backend,
         program: program(&plan.program)?,

@@ -29,14 +29,14 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;
 use crate::base::{env, timeouts};
 use crate::engine::images::layer;
-use crate::model::file_name::FileWord;
+use crate::model::file_name::SafeFileName;
 use crate::model::record::SnapshotRecord;
 use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
 use crate::store::expiry;
 use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::snapshot::FORMAT;
-use crate::store::whole::{GONE, HALF_MADE};
+use crate::store::whole::{GONE, STAGING_PREFIX};
 use crate::store::{lock, optional};
 use crate::sys::nofollow;
 
@@ -77,7 +77,7 @@ fn list_dir(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, Snapshot
         let paths = SnapshotPaths::at(dir.join(&name));
         match read(&paths, golden) {
             Ok(Some(record)) => {
-                found.push(Ok((SnapshotId { name: FileWord(name), golden }, record)));
+                found.push(Ok((SnapshotId { name: SafeFileName(name), golden }, record)));
             }
             Err(e) if !golden => found.push(Err(e)),
             Ok(None) | Err(_) => {}
@@ -174,7 +174,7 @@ pub(crate) fn remove(paths: &SnapshotPaths) -> Result<()> {
         }
     }
     // This renames the directory first, so that a killed process cannot leave half a snapshot under its name.
-    optional::remove_whole_dir(dir)
+    optional::remove_dir_atomically(dir)
 }
 
 fn in_use_error(name: &str) -> Error {
@@ -264,7 +264,7 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
         let path = entry.path();
         // A recent unfinished snapshot stays, because another process may still be writing it.
         let is_abandoned =
-            name.starts_with(HALF_MADE) && optional::is_older(&path, timeouts::SNAPSHOT_LEFT);
+            name.starts_with(STAGING_PREFIX) && optional::is_older(&path, timeouts::ABANDONED_AGE);
         if name.starts_with(GONE) || is_abandoned {
             optional::remove_dir(&path)?;
             removed.push(path);

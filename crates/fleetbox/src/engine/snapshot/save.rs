@@ -21,14 +21,14 @@ use crate::engine::prepare::{disk, extra_disk, layers};
 use crate::engine::{keys, session};
 use crate::model::plan::BootPlan;
 use crate::model::record::{
-    ImageStamp, Maker, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord,
+    ImageStamp, Maker, SavedMember, SnapshotMemberId, SnapshotRecord, VmId, VmRecord,
 };
 use crate::model::saved::{SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::store::snapshot::{FORMAT, digest};
-use crate::store::whole::{HalfMade, half_made_dir, make_private_dir, write_atomic};
+use crate::store::whole::{StagingDir, create_staging_dir, make_private_dir, write_atomic};
 use crate::store::{instance, moved, optional, record};
 use crate::sys::nofollow;
 
@@ -75,7 +75,7 @@ pub(crate) async fn save_named(
 
     let mut sources = Vec::new();
     for (index, vm) in vms.iter().enumerate() {
-        let (record, session) = session::reach(paths, vm, sessions.get(index))?;
+        let (record, session) = session::record_and_session(paths, vm, sessions.get(index))?;
         sources.push(SaveSource { record, session });
     }
     let cluster_name = whole_cluster.then(|| first.cluster.clone());
@@ -85,7 +85,7 @@ pub(crate) async fn save_named(
     for vm in vms {
         let member = paths.member(vm);
         if let Some(record) = VmRecord::read(&member)? {
-            let latest = SnapshotOf { snapshot: name.clone(), vm: record.name.clone() };
+            let latest = SnapshotMemberId { snapshot: name.clone(), vm: record.name.clone() };
             VmRecord { snapshot: Some(latest), ..record }.write(&member)?;
         }
     }
@@ -109,7 +109,7 @@ pub(crate) async fn save(
     }
     let parent = target.dir().parent().unwrap_or(target.dir());
     make_private_dir(parent)?;
-    let half_made = half_made_dir(parent)?;
+    let half_made = create_staging_dir(parent)?;
     let unfinished = SnapshotPaths::at(half_made.path().to_owned());
 
     let mut pending_saves = Vec::new();
@@ -260,7 +260,7 @@ async fn finish_member(
     Ok(SavedMember {
         layers,
         token,
-        maker: maker::of(boot_plan)?,
+        maker: maker::for_plan(boot_plan)?,
         memory: ImageStamp::of(&saved.memory())?,
         device_digest: digest(&saved.device())
             .map_err(|e| Error::io("read", &saved.device(), e))?,
@@ -302,7 +302,7 @@ pub(crate) async fn save_disk(
     maker: Maker,
     target: &SnapshotPaths,
 ) -> Result<()> {
-    let half_made = half_made_dir(target.dir().parent().unwrap_or(target.dir()))?;
+    let half_made = create_staging_dir(target.dir().parent().unwrap_or(target.dir()))?;
     let unfinished = SnapshotPaths::at(half_made.path().to_owned());
     let saved = unfinished.member(&record.name);
     make_private_dir(saved.dir())?;
@@ -334,7 +334,7 @@ pub(crate) async fn save_disk(
 }
 
 /// Renames the finished directory to its final name. This fails if another process has taken that name meanwhile.
-fn commit(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
+fn commit(half_made: StagingDir, target: &SnapshotPaths) -> Result<()> {
     match nofollow::rename(half_made.path(), target.dir()) {
         Ok(()) => {
             half_made.keep();

@@ -63,7 +63,10 @@ pub(crate) trait BackendVm: Send + Sync {
         Box::pin(async { Err(unsupported("detach NICs")) })
     }
     /// Impairs the extra disks in these slots, and heals all other extra disks.
-    fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
+    fn set_extra_disk_faults<'a>(
+        &'a self,
+        _slots: &'a BTreeMap<u8, DiskImpairment>,
+    ) -> VmFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
     /// The VM's durable disks, by name. The holder serves these disks itself, and keeps their write caches.
@@ -161,7 +164,7 @@ pub(crate) struct SaveBarrier {
 
 impl SaveBarrier {
     /// Creates a barrier for this number of VMs.
-    pub(crate) fn of(members: usize) -> Self {
+    pub(crate) fn new(members: usize) -> Self {
         Self {
             members,
             paused_count: watch::Sender::new(Some(0)),
@@ -175,7 +178,7 @@ impl SaveBarrier {
         Self {
             paused_count: self.paused_count.clone(),
             prepared: self.prepared.clone(),
-            ..Self::of(self.members)
+            ..Self::new(self.members)
         }
     }
 
@@ -223,10 +226,10 @@ mod tests {
 
     #[tokio::test]
     async fn all_wait_for_the_last_and_none_for_one_that_failed() {
-        let barrier = SaveBarrier::of(2);
+        let barrier = SaveBarrier::new(2);
         let (first, second) = tokio::join!(barrier.wait(), barrier.wait());
         assert!(first && second);
-        let barrier = SaveBarrier::of(2);
+        let barrier = SaveBarrier::new(2);
         let (first, ()) = tokio::join!(barrier.wait(), async { barrier.fail() });
         assert!(!first);
     }

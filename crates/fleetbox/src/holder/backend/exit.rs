@@ -46,13 +46,13 @@ pub(super) fn describe(
 pub(crate) async fn killed(vm: &Name, mut ended: EndWatch) -> Option<Error> {
     // A VMM's sockets close a moment before its exit is reported, so the reason may not be there yet.
     let waited =
-        tokio::time::timeout(timeouts::VMM_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
+        tokio::time::timeout(timeouts::VMM_EXIT_NOTICE, ended.wait_for(Option::is_some)).await;
     let reason = waited.ok()?.ok()?.clone()?;
     if !is_external_kill(&reason) {
         return None;
     }
     let error = Error::new(ErrorKind::HolderDied, "the VM has stopped").because(&reason);
-    Some(error.vm(vm.as_str()).hint("start it again").of_ended_machine())
+    Some(error.vm(vm.as_str()).hint("start it again").about_stopped_vm())
 }
 
 /// Whether a text from [`describe`] names a signal that another process sends, as opposed to a crash such as SIGSEGV.

@@ -96,7 +96,7 @@ pub(crate) async fn boot(
         #[cfg(feature = "unstable-fake")]
         Backend::Fake => Ok(Box::new(fake::boot(plan, network, ports).await?)),
         #[cfg(not(feature = "unstable-fake"))]
-        Backend::Fake => Err(fake_is_off()),
+        Backend::Fake => Err(fake_backend_disabled()),
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn confinement_limits() -> (Option<String>, bool) {
 }
 
 /// The error for selecting the fake backend in a build that lacks it.
-pub(crate) fn fake_is_off() -> Error {
+pub(crate) fn fake_backend_disabled() -> Error {
     Error::new(ErrorKind::BackendUnavailable, "the fake backend is not built in")
         .hint("enable the feature `unstable-fake`, or unset FLEETBOX_BACKEND")
 }

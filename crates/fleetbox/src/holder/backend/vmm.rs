@@ -235,7 +235,7 @@ async fn reap(
     }
     if let Some(log_filter) = log_filter {
         // Let the last lines reach the log. The wait is bounded, because a child of the VMM may keep the pipe open.
-        drop(tokio::time::timeout(timeouts::VMM_EXIT_TOLD, log_filter).await);
+        drop(tokio::time::timeout(timeouts::VMM_EXIT_NOTICE, log_filter).await);
     }
     // The exit can be noticed before the backend has read the VMM's last messages, and only those distinguish a
     // guest's shutdown from a SIGTERM. So keep listening until the backend drops its sender.

@@ -15,7 +15,7 @@ use super::budget::Budget;
 use super::dns::Resolver;
 use crate::base::timeouts;
 use crate::model::address;
-use crate::model::policy::RuleSet;
+use crate::model::policy::EgressRules;
 
 /// The timeout for connecting to a destination, including any attempt through the host's proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ impl EgressProxy {
         names: &BTreeSet<String>,
     ) {
         let mut rules = self.resolver.rules.clone();
-        let refuses = |rules: &RuleSet| !rules.allow(member, destination, names);
+        let refuses = |rules: &EgressRules| !rules.allow(member, destination, names);
         if rules.wait_for(refuses).await.is_err() {
             // The policy's sender is gone because the holder is exiting. That is not a refusal.
             std::future::pending::<()>().await;
@@ -123,7 +123,7 @@ fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, timeouts::EGRESS_PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, timeouts::EGRESS_PROBE_EACH)?;
+    sockopt::set_tcp_keepintvl(stream, timeouts::EGRESS_PROBE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
     Ok(())
 }
@@ -150,7 +150,7 @@ mod tests {
     async fn a_name_of_the_hosts_proxy_is_dialled_by_name_and_the_rest_directly() {
         let host_proxy = host_proxy::tests::proxy("200 OK").await;
         let name = host_proxy.placeholder("deb.example.org", true).unwrap();
-        let (_rules, rules) = tokio::sync::watch::channel(RuleSet::default());
+        let (_rules, rules) = tokio::sync::watch::channel(EgressRules::default());
         let budgets = Budgets::of(1024);
         let known = ResolvedNames::default();
         let budget = budgets.queries;

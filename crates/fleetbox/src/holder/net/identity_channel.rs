@@ -50,7 +50,7 @@ struct HelperLine {
 
 impl HelperLine {
     fn new(IdentitySocket { socket, send, port, guard }: IdentitySocket) -> io::Result<Self> {
-        Ok(Self { socket: fd::waited_for(socket)?, send, port, _guard: guard })
+        Ok(Self { socket: fd::register_readable(socket)?, send, port, _guard: guard })
     }
 
     fn send(&self, frame: &[u8]) -> io::Result<()> {
@@ -109,7 +109,7 @@ impl IdentityChannel {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the request is too long"));
         }
         let deadline = tokio::time::Instant::now() + timeout;
-        let mut backoff = timeouts::IDENTITY_ASK;
+        let mut backoff = timeouts::IDENTITY_RESEND;
         loop {
             // Frames can be lost. Resending is safe: when the helper sees the same number again, it repeats its reply
             // but not the work.

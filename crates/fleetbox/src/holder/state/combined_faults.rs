@@ -11,7 +11,7 @@ use crate::model::address::{Mac, network_of};
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, DiskImpairment};
 use crate::model::plan::BootPlan;
-use crate::model::policy::{CheckedEgress, Reach, RuleSet};
+use crate::model::policy::{CheckedEgress, EgressRules, MemberEgressRules};
 use crate::model::spec::Name;
 
 /// A borrowed view of an active fault.
@@ -36,7 +36,7 @@ pub(super) struct MemberPlacement {
     /// The ports of its NICs.
     pub ports: Vec<Port>,
     /// The external destinations that the member may reach unless a fault overrides them.
-    pub reach: Reach,
+    pub reach: MemberEgressRules,
     /// False while the member is booting, when its taps may not exist yet.
     pub is_running: bool,
 }
@@ -260,7 +260,7 @@ pub(super) fn matching_nics<'a>(
 pub(super) fn rules<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
     placements: &MemberPlacements,
-) -> RuleSet {
+) -> EgressRules {
     let mut isolated = BTreeSet::new();
     let mut member_policies = BTreeMap::new();
     let mut cluster_policy = None;
@@ -297,7 +297,7 @@ pub(super) fn rules<'a>(
         }
         (placement.address, reach)
     };
-    RuleSet { members: placements.iter().map(reach).collect() }
+    EgressRules { members: placements.iter().map(reach).collect() }
 }
 
 #[cfg(test)]
@@ -322,7 +322,7 @@ mod tests {
                 address: Ipv4Addr::new(10, 213, 77, n),
                 open: false,
             }],
-            reach: Reach {
+            reach: MemberEgressRules {
                 egress: CheckedEgress::Allow,
                 host_ports: vec![u16::from(n)],
                 lent_ports: None,

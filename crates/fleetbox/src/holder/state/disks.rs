@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::HolderState;
 use crate::base::error::Result;
 use crate::holder::backend::block::DurableDisk;
-use crate::model::disk::{DiskPlan, not_durable};
+use crate::model::disk::{DiskPlan, not_durable_error};
 use crate::model::plan::BootPlan;
 use crate::model::spec::Name;
 
@@ -43,7 +43,7 @@ impl HolderState {
         vm: &Name,
         disk: &str,
     ) -> Result<Arc<DurableDisk>> {
-        self.machine(vm)?.durable_disks().remove(disk).ok_or_else(|| not_durable(disk))
+        self.machine(vm)?.durable_disks().remove(disk).ok_or_else(|| not_durable_error(disk))
     }
 
     pub(in crate::holder) fn durable_disks(&self, vm: &Name) -> Result<Vec<Arc<DurableDisk>>> {

@@ -24,7 +24,7 @@ use crate::model::address::{self, MAIN_NETWORK, UNADDRESSED};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::impairment::DiskImpairment;
 use crate::model::plan::BootPlan;
-use crate::model::policy::{CheckedEgress, Reach};
+use crate::model::policy::{CheckedEgress, MemberEgressRules};
 use crate::model::spec::Name;
 
 /// The active faults, and the state that has been applied for them.
@@ -266,7 +266,7 @@ impl HolderState {
                 continue;
             };
             if state.slots.as_ref() != Some(&slots) {
-                let set = state.machine.set_slots(&slots).await;
+                let set = state.machine.set_extra_disk_faults(&slots).await;
                 state.slots = set.is_ok().then_some(slots);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
@@ -354,7 +354,7 @@ impl Member {
         // The caller has checked the policy.
         let egress = CheckedEgress::try_from(&self.plan.egress).unwrap_or(CheckedEgress::Deny);
         let reach =
-            Reach {
+            MemberEgressRules {
                 egress,
                 host_ports: self.plan.host_ports.clone(),
                 lent_ports: self.plan.lent_ports.as_ref().map(|planned| {

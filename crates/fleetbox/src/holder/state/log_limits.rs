@@ -30,7 +30,7 @@ pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
         tokio::select! {
             // An error means that the VM is gone.
             _ = ended.wait_for(Option::is_some) => return,
-            () = tokio::time::sleep(timeouts::GROWTH_LOOK) => {}
+            () = tokio::time::sleep(timeouts::LOG_SIZE_POLL) => {}
         }
         for file in &files {
             match absent_is_none(bound(file)) {

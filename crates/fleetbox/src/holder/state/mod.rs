@@ -62,7 +62,7 @@ use crate::holder::backend::contract::BackendVm;
 use crate::holder::net::{AgentLink, Budget, MemberAddresses, Network, Port, leased_address};
 use crate::model::address::{self, HostSubnet};
 use crate::model::plan::BootPlan;
-use crate::model::policy::RuleSet;
+use crate::model::policy::EgressRules;
 use crate::model::spec::Name;
 use crate::store::lock::Lock;
 use crate::store::paths::ClusterPaths;
@@ -84,7 +84,7 @@ pub(super) struct HolderState {
     pub(super) ends: broadcast::Sender<MemberEnded>,
     faults: tokio::sync::Mutex<Faults>,
     /// The egress rules that the proxy enforces.
-    pub(super) rules: watch::Sender<RuleSet>,
+    pub(super) rules: watch::Sender<EgressRules>,
     timeline: Mutex<Appender>,
     /// Limits the number of concurrent forwarded connections to members.
     incoming: Budget,
@@ -231,7 +231,7 @@ impl HolderState {
                 .vm(vm.as_str())
                 .hint("wait for the VM to finish starting")),
             Some(Phase::Ended(why)) => {
-                Err(Error::not_running(vm.as_str()).because(why).of_ended_machine())
+                Err(Error::not_running(vm.as_str()).because(why).about_stopped_vm())
             }
             None => Err(Error::not_running(vm.as_str())),
         }

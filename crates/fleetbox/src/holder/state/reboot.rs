@@ -106,7 +106,7 @@ impl HolderState {
 /// The kernel that the disk selects, if it differs from the plan's. Also returns `None` if the lookup fails.
 async fn changed_kernel(plan: &BootPlan) -> Option<Boot> {
     let owned_plan = plan.clone();
-    let found = work::run("find a kernel", move |_| kernel::of_machine(&owned_plan)).await;
+    let found = work::run("find a kernel", move |_| kernel::for_vm(&owned_plan)).await;
     found.unwrap_or_else(|e| {
         log::warn!("{} boots the kernel that it had before: {}", plan.vm, e.report());
         None

@@ -73,7 +73,7 @@ impl HolderState {
         let running = self.savable(&plans)?;
         // No VM resumes until all have paused, so no member's snapshot has received a frame that its sender's has yet
         // to send.
-        let barrier = SaveBarrier::of(plans.len());
+        let barrier = SaveBarrier::new(plans.len());
         let is_early = preparation.is_some();
         let mut saves = TaskSet::new();
         for plan in plans {

@@ -368,7 +368,7 @@ pub(crate) struct DiskPlan {
 }
 
 /// The error for an operation that requires a durable disk.
-pub(crate) fn not_durable(disk: &str) -> Error {
+pub(crate) fn not_durable_error(disk: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("the VM has no durable disk {disk:?}"))
         .hint("create the VM with `durable`, or set that option on an extra disk")
 }

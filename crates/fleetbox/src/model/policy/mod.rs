@@ -1,7 +1,7 @@
 //! Decides whether a member's egress policy allows a connection or a DNS query. Nothing here does I/O.
 //!
 //! A user's [`Egress`] policy is parsed into a [`CheckedEgress`]. Together with the host ports that are exposed to a
-//! member, it forms the member's [`Reach`], and a [`RuleSet`] contains that for all members.
+//! member, it forms the member's [`MemberEgressRules`], and a [`EgressRules`] contains that for all members.
 //!
 //! A policy can list host names, but a connection carries only an address. The holder therefore remembers which names
 //! it has resolved to that address for the member (`holder/net/resolved_names.rs`), and passes them in. `special` lists
@@ -15,24 +15,25 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 
 use super::special::{
-    effective_address, has_reachable_address, is_always_blocked, is_private, is_public, may_be_told,
+    effective_address, has_reachable_address, is_allowed_in_dns_answer, is_always_blocked,
+    is_private, is_public,
 };
 use crate::base::error::{Error, Result};
 use crate::model::address;
 use crate::model::egress::Egress;
 
-/// A subscription to the cluster's current [`RuleSet`].
-pub(crate) type Rules = watch::Receiver<RuleSet>;
+/// A subscription to the cluster's current [`EgressRules`].
+pub(crate) type Rules = watch::Receiver<EgressRules>;
 
 /// The destinations outside the cluster that each member may reach. A member that is not in the set reaches nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct RuleSet {
-    pub members: HashMap<Ipv4Addr, Reach>,
+pub(crate) struct EgressRules {
+    pub members: HashMap<Ipv4Addr, MemberEgressRules>,
 }
 
 /// The destinations that one member may reach.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Reach {
+pub(crate) struct MemberEgressRules {
     pub egress: CheckedEgress,
     /// The ports of the host's loopback that the member may reach.
     pub host_ports: Vec<u16>,
@@ -66,7 +67,7 @@ enum DestinationHost {
     Network(IpNet),
 }
 
-impl RuleSet {
+impl EgressRules {
     /// Whether the member may connect to `to`. `names` are the names that have resolved to its address for this member.
     pub(crate) fn allow(&self, member: Ipv4Addr, to: SocketAddr, names: &BTreeSet<String>) -> bool {
         self.members.get(&member).is_some_and(|reach| reach.allow(to, names))
@@ -102,12 +103,12 @@ impl RuleSet {
         }
     }
 
-    pub(crate) fn of(&self, member: Ipv4Addr) -> Option<&Reach> {
+    pub(crate) fn of(&self, member: Ipv4Addr) -> Option<&MemberEgressRules> {
         self.members.get(&member)
     }
 }
 
-impl Reach {
+impl MemberEgressRules {
     fn allow(&self, to: SocketAddr, names: &BTreeSet<String>) -> bool {
         let to = SocketAddr::new(effective_address(to.ip()), to.port());
         if address::is_gateway(to.ip()) {
@@ -130,7 +131,7 @@ impl Reach {
     }
 
     /// Whether the member may resolve the name.
-    pub(crate) fn allow_name(&self, name: &str) -> bool {
+    pub(crate) fn allows_name(&self, name: &str) -> bool {
         match &self.egress {
             CheckedEgress::Allow => true,
             CheckedEgress::Deny => false,
@@ -147,8 +148,8 @@ impl Reach {
 
     /// Whether the name may resolve to the address. A public name may not resolve to a private address unless that
     /// address is listed itself: otherwise the name's owner could let guests into the networks around the host.
-    pub(crate) fn may_lead(&self, name: &str, to: IpAddr) -> bool {
-        if !may_be_told(to) {
+    pub(crate) fn may_resolve_to(&self, name: &str, to: IpAddr) -> bool {
+        if !is_allowed_in_dns_answer(to) {
             return false;
         }
         match &self.egress {
@@ -165,7 +166,8 @@ impl Reach {
 impl CheckedEgress {
     /// Whether this policy lets a guest reach a loopback port of the host, assuming that the port is exposed to it.
     pub(crate) fn allows_host_port(&self, port: u16) -> bool {
-        let reach = Reach { egress: self.clone(), host_ports: vec![port], lent_ports: None };
+        let reach =
+            MemberEgressRules { egress: self.clone(), host_ports: vec![port], lent_ports: None };
         let names = BTreeSet::from([address::HOST_NAME.to_owned()]);
         reach.allow((address::GATEWAY, port).into(), &names)
     }

@@ -5,12 +5,12 @@ use crate::base::error::ErrorKind;
 
 const MEMBER: Ipv4Addr = Ipv4Addr::new(10, 213, 77, 10);
 
-fn reach(egress: CheckedEgress) -> RuleSet {
-    let reach = Reach { egress, host_ports: vec![8080], lent_ports: None };
-    RuleSet { members: HashMap::from([(MEMBER, reach)]) }
+fn reach(egress: CheckedEgress) -> EgressRules {
+    let reach = MemberEgressRules { egress, host_ports: vec![8080], lent_ports: None };
+    EgressRules { members: HashMap::from([(MEMBER, reach)]) }
 }
 
-fn only(allowed: &[&str]) -> RuleSet {
+fn only(allowed: &[&str]) -> EgressRules {
     reach(CheckedEgress::Only(allowed.iter().map(|text| text.parse().unwrap()).collect()))
 }
 
@@ -55,9 +55,9 @@ fn a_name_allows_the_addresses_it_led_to() {
     assert!(!rules.allow(MEMBER, to(address, 443), &led));
     assert_eq!(rules.names_for(MEMBER, 80), ["deb.example.org", "host.fleetbox.internal"]);
     let reach = rules.of(MEMBER).unwrap();
-    assert!(reach.allow_name("a.pool.example.org"));
-    assert!(!reach.allow_name("pool.example.org"));
-    assert!(!reach.allow_name("evilpool.example.org"));
+    assert!(reach.allows_name("a.pool.example.org"));
+    assert!(!reach.allows_name("pool.example.org"));
+    assert!(!reach.allows_name("evilpool.example.org"));
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn who_is_no_member_reaches_nothing() {
     assert!(rules.allow(MEMBER, to([9, 9, 9, 9], 9), &names(&[])));
     assert!(!rules.allow(stranger, to([9, 9, 9, 9], 9), &names(&[])));
     assert!(rules.of(stranger).is_none());
-    assert!(!RuleSet::default().allow(MEMBER, to([9, 9, 9, 9], 9), &names(&[])));
+    assert!(!EgressRules::default().allow(MEMBER, to([9, 9, 9, 9], 9), &names(&[])));
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn a_name_of_the_world_leads_to_no_private_address_unless_that_is_listed() {
         ("printer", [192, 168, 1, 9], true),
         ("printer", [169, 254, 1, 9], false),
     ] {
-        assert_eq!(reach.may_lead(name, address.into()), may, "{name} {address:?}");
+        assert_eq!(reach.may_resolve_to(name, address.into()), may, "{name} {address:?}");
     }
 }
 

@@ -31,7 +31,7 @@ fn each_form_is_read_however_it_was_saved() {
     ] {
         let config = read(text).unwrap().remove(0).config;
         assert!(config.keys().eq(["runcmd"]), "{text}");
-        for saved in crate::base::text::as_people_save(text) {
+        for saved in crate::base::text::editor_variants(text) {
             match read(&saved) {
                 Ok(parts) => assert_eq!(parts[0].config, config, "{saved:?}"),
                 Err(e) => {

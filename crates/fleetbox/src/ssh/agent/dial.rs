@@ -17,7 +17,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::ssh::connection::{SshTarget, guest_silence};
 use crate::ssh::session::Session;
-use crate::sys::system::sockets::set_silence;
+use crate::sys::system::sockets::set_unacked_timeout;
 
 /// How long a command that must go through the agent waits for it.
 const REQUIRED_TIMEOUT: Duration = Duration::from_mins(1);
@@ -175,14 +175,15 @@ async fn attempt(session: &Session, target: &SshTarget) -> Result<AgentConnectio
         return Err(wire::invalid_reply());
     }
     if let Some(console) = &target.console {
-        console.guest_is_alive();
+        console.mark_guest_alive();
     }
     Ok(AgentConnection { replies, writer, login: target.user.clone(), cut_offs })
 }
 
 fn configure(stream: &TcpStream) -> Result<()> {
     let silence = guest_silence()?;
-    let configured = stream.set_nodelay(true).and_then(|()| set_silence(stream.as_fd(), silence));
+    let configured =
+        stream.set_nodelay(true).and_then(|()| set_unacked_timeout(stream.as_fd(), silence));
     configured.map_err(|e| {
         Error::new(ErrorKind::Connect, "cannot prepare the socket to the guest agent").source(e)
     })

@@ -412,7 +412,7 @@ impl Command {
     /// Marks a command that fleetbox runs for itself. It stays out of the transcript, and its output is in English
     /// whatever the guest's locale.
     pub(crate) fn for_fleetbox(&mut self) -> &mut Self {
-        self.unwritten().env("LC_ALL", "C")
+        self.skip_transcript().env("LC_ALL", "C")
     }
 
     /// Runs the command as root through the guest agent, so that it works whatever the test has done to SSH and sudo. A
@@ -436,7 +436,7 @@ impl Command {
     }
 
     /// Keeps the command out of the transcript.
-    pub(crate) fn unwritten(&mut self) -> &mut Self {
+    pub(crate) fn skip_transcript(&mut self) -> &mut Self {
         self.skips_transcript = true;
         self
     }

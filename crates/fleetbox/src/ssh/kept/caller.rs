@@ -11,8 +11,9 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 
 use super::{
-    INPUT_WINDOW_PIECES, KeeperReply, KeeperRequest, KeptReader, KeptWire, KeptWriter, PIECE_BYTES,
-    PIECES_PER_ACK, STDERR, STDIN, STDOUT, SinkKind, json_content, send_json, unexpected_message,
+    INPUT_WINDOW_PIECES, KeeperReader, KeeperReply, KeeperRequest, KeeperStream, KeeperWriter,
+    PIECE_BYTES, PIECES_PER_ACK, STDERR, STDIN, STDOUT, SinkKind, json_content, send_json,
+    unexpected_message,
 };
 use crate::base::codec::parse_reply;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -36,7 +37,7 @@ struct KeeperOutcome {
 
 /// Sends a request whose only reply is success or an error.
 pub(in crate::ssh) async fn ask(
-    (mut reader, mut writer): KeptWire,
+    (mut reader, mut writer): KeeperStream,
     request: &KeeperRequest,
 ) -> Result<()> {
     let exchange = async {
@@ -56,7 +57,7 @@ fn not_responding() -> Error {
 
 /// Runs a command through a keeper. `running` explains the arguments.
 pub(in crate::ssh) async fn run(
-    (mut reader, mut writer): KeptWire,
+    (mut reader, mut writer): KeeperStream,
     session: &Session,
     request: CommandRequest,
     (mut control, started): (mpsc::UnboundedReceiver<Control>, oneshot::Sender<()>),
@@ -129,7 +130,7 @@ pub(in crate::ssh) async fn run(
 
 /// Sends input and terminal resizes until the caller wants the command to end. Returns the message that ends it.
 async fn forward_input(
-    writer: &mut dyn KeptWriter,
+    writer: &mut dyn KeeperWriter,
     control: &mut mpsc::UnboundedReceiver<Control>,
     mut input: Option<Input>,
     input_window: &Semaphore,
@@ -165,7 +166,7 @@ async fn forward_input(
 }
 
 /// Tells the keeper to end the command. Returns when the caller should give up waiting for the keeper's last message.
-async fn send_stop(writer: &mut dyn KeptWriter, session: &Session, stop: Control) {
+async fn send_stop(writer: &mut dyn KeeperWriter, session: &Session, stop: Control) {
     let waiting = async {
         drop(send_json(&mut *writer, &stop).await);
         // A keeper on this host outlives its caller, and finishes a hang-up by itself.
@@ -179,7 +180,7 @@ async fn send_stop(writer: &mut dyn KeptWriter, session: &Session, stop: Control
 
 /// Handles the keeper's messages until the command has ended.
 async fn receive_replies(
-    reader: &mut dyn KeptReader,
+    reader: &mut dyn KeeperReader,
     stdout: &mut Sink,
     stderr: &mut Sink,
     started: oneshot::Sender<()>,

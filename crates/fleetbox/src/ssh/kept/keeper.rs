@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{
-    INPUT_WINDOW_PIECES, KeeperReply, KeeperRequest, KeptReader, KeptWriter, PIECE_BYTES,
+    INPUT_WINDOW_PIECES, KeeperReader, KeeperReply, KeeperRequest, KeeperWriter, PIECE_BYTES,
     PIECES_PER_ACK, STDERR, STDIN, STDOUT, SinkKind, json_content, send_json, unexpected_message,
 };
 use crate::base::codec::parse_request;
@@ -34,8 +34,8 @@ const STDIN_QUEUE_PIECES: usize = 2;
 /// Serves one request. If the caller disconnects, its command is ended.
 pub(crate) async fn serve(
     session: &Session,
-    reader: &mut dyn KeptReader,
-    writer: &mut dyn KeptWriter,
+    reader: &mut dyn KeeperReader,
+    writer: &mut dyn KeeperWriter,
 ) -> Result<()> {
     let (stdin_sender, stdin_receiver) = mpsc::channel(STDIN_QUEUE_PIECES);
     // Until the caller sends end-of-file, the end of that queue is a read error, so that truncated input does not look
@@ -119,7 +119,7 @@ pub(crate) async fn serve(
 
 /// Passes on the caller's input and control messages, until the caller disconnects or breaks the protocol.
 async fn receive_from_caller(
-    reader: &mut dyn KeptReader,
+    reader: &mut dyn KeeperReader,
     input_window: mpsc::Sender<Bytes>,
     control: mpsc::UnboundedSender<Control>,
 ) -> Result<!> {
@@ -140,7 +140,7 @@ async fn receive_from_caller(
 
 /// Sends the command's start, all its output, and its end, in that order.
 async fn send_to_caller(
-    writer: &mut dyn KeptWriter,
+    writer: &mut dyn KeeperWriter,
     mut command: RunningCommand,
     [mut stdout, mut stderr]: [mpsc::Receiver<Bytes>; 2],
     taken_pieces: &Semaphore,
@@ -181,7 +181,7 @@ async fn send_to_caller(
     send_json(writer, &KeeperReply::Ended { status: result.map(|end| end.status), is_cut }).await
 }
 
-async fn send_in_pieces(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result<()> {
+async fn send_in_pieces(writer: &mut dyn KeeperWriter, kind: u8, bytes: &[u8]) -> Result<()> {
     for piece in bytes.chunks(PIECE_BYTES) {
         writer.send(kind, piece).await?;
     }

@@ -46,23 +46,23 @@ const INPUT_WINDOW_PIECES: usize = 32;
 /// How many pieces each [`KeeperReply::Taken`] acknowledges.
 const PIECES_PER_ACK: usize = 4;
 
-pub(crate) trait KeptReader: Send {
+pub(crate) trait KeeperReader: Send {
     /// Returns the kind and the content of the next part. The end of the stream is an error.
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>>;
 }
 
-pub(crate) trait KeptWriter: Send {
+pub(crate) trait KeeperWriter: Send {
     /// Sends a part. This is cancel safe: a part is sent whole or not at all.
     fn send<'a>(&'a mut self, kind: u8, content: &'a [u8]) -> BoxFuture<'a, Result<()>>;
 }
 
 /// Both directions of the stream for one request.
-pub(crate) type KeptWire = (Box<dyn KeptReader>, Box<dyn KeptWriter>);
+pub(crate) type KeeperStream = (Box<dyn KeeperReader>, Box<dyn KeeperWriter>);
 
 /// The keeper of a guest on another host.
-pub(crate) trait FarKeeper: Send + Sync {
+pub(crate) trait RemoteKeeper: Send + Sync {
     /// Opens the stream for one request.
-    fn dial(&self) -> BoxFuture<'_, Result<KeptWire>>;
+    fn dial(&self) -> BoxFuture<'_, Result<KeeperStream>>;
 
     /// Closes the keeper's connections to the guest. Open streams fail with `reason`, and the next one logs in again.
     fn log_out(&self, reason: &str);
@@ -120,7 +120,7 @@ enum KeeperReply {
     Ended { status: Result<ExitStatus>, is_cut: bool },
 }
 
-async fn send_json(writer: &mut dyn KeptWriter, message: &impl Serialize) -> Result<()> {
+async fn send_json(writer: &mut dyn KeeperWriter, message: &impl Serialize) -> Result<()> {
     writer.send(JSON, &codec::to_json(message)?).await
 }
 

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use super::{KeptReader, KeptWire, KeptWriter, send_json};
+use super::{KeeperReader, KeeperStream, KeeperWriter, send_json};
 use crate::base::codec::{self, HEAD_BYTES, PartHead};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::ssh::Session;
@@ -23,7 +23,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connects to the keeper at `path`. Returns `None` if it does not answer the greeting.
-pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
+pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeeperStream> {
     let socket = SocketPath::of(path).ok()?;
     let greeted = async {
         let (mut reader, mut writer) = wire(UnixStream::connect(socket.path()).await.ok()?);
@@ -47,13 +47,13 @@ pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
     true
 }
 
-pub(in crate::ssh) fn wire(socket: UnixStream) -> KeptWire {
+pub(in crate::ssh) fn wire(socket: UnixStream) -> KeeperStream {
     let (read_half, write_half) = socket.into_split();
     let writer = PartWriter { socket: write_half, unsent: BytesMut::new() };
     (Box::new(BufReader::new(read_half)), Box::new(writer))
 }
 
-impl KeptReader for BufReader<OwnedReadHalf> {
+impl KeeperReader for BufReader<OwnedReadHalf> {
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
         Box::pin(async move {
             let mut head = [0; HEAD_BYTES];
@@ -72,7 +72,7 @@ struct PartWriter {
     unsent: BytesMut,
 }
 
-impl KeptWriter for PartWriter {
+impl KeeperWriter for PartWriter {
     fn send<'a>(&'a mut self, kind: u8, content: &'a [u8]) -> BoxFuture<'a, Result<()>> {
         let encoded = codec::encode(kind, content, &mut self.unsent);
         Box::pin(async move {

@@ -19,9 +19,9 @@ use tokio::sync::{Semaphore, watch};
 pub(super) use self::pool::{Channel, ChannelUse, Lease};
 use super::agent::AgentPresence;
 use super::connection::{Connection, SshTarget};
-use super::kept::{self, FarKeeper, KeeperRequest, KeptWire};
+use super::kept::{self, KeeperRequest, KeeperStream, RemoteKeeper};
 use super::panic::PanicSource;
-use super::transcript::{Transcript, TranscriptPlace};
+use super::transcript::{OpenTranscriptEntry, Transcript};
 use crate::base::erased::join::join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -56,7 +56,7 @@ enum SessionRoute {
     /// The guest is on this host, so this process can connect to it.
     Direct(SshTarget),
     /// The guest is on another host, whose engine connects to it.
-    Remote(Box<dyn FarKeeper>),
+    Remote(Box<dyn RemoteKeeper>),
 }
 
 struct SessionInner {
@@ -93,7 +93,7 @@ impl Session {
     }
 
     /// Creates a session for a guest on another host.
-    pub(crate) fn far(vm: String, keeper: impl FarKeeper + 'static) -> Self {
+    pub(crate) fn remote(vm: String, keeper: impl RemoteKeeper + 'static) -> Self {
         Self::with_route(vm, SessionRoute::Remote(Box::new(keeper)))
     }
 
@@ -157,7 +157,7 @@ impl Session {
     }
 
     /// Opens a stream to a keeper, for one request. Returns `None` if this process must log in by itself.
-    pub(super) async fn dial_keeper(&self) -> Result<Option<KeptWire>> {
+    pub(super) async fn dial_keeper(&self) -> Result<Option<KeeperStream>> {
         if let Some(path) = self.keeper().get()
             && let Some(stream) = kept::socket::dial(path).await
         {
@@ -249,7 +249,7 @@ impl Session {
     }
 
     /// Records every command from now on in `transcript`. Only the first call has an effect.
-    pub(crate) fn write_down(&self, transcript: &Transcript) {
+    pub(crate) fn record_to(&self, transcript: &Transcript) {
         self.inner.transcript.get_or_init(|| transcript.clone());
     }
 
@@ -261,7 +261,7 @@ impl Session {
     }
 
     /// Begins an entry in the transcript, if there is one, for something that is not a command.
-    pub(crate) fn note(&self, label: &str) -> Option<TranscriptPlace> {
+    pub(crate) fn note(&self, label: &str) -> Option<OpenTranscriptEntry> {
         Some(self.transcript()?.begin(self.vm(), label))
     }
 

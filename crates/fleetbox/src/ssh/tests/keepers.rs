@@ -4,13 +4,13 @@ use futures_util::future::BoxFuture;
 use tokio::net::UnixStream;
 
 use crate::model::agent::AgentState;
-use crate::ssh::kept::{self, FarKeeper, KeptWire, socket};
+use crate::ssh::kept::{self, KeeperStream, RemoteKeeper, socket};
 use crate::ssh::{Command, Session};
 use crate::{ErrorKind, Result};
 
 fn served<F: Future<Output = Result<()>> + Send + 'static>(
-    keeper: impl FnOnce(KeptWire) -> F,
-) -> Result<KeptWire> {
+    keeper: impl FnOnce(KeeperStream) -> F,
+) -> Result<KeeperStream> {
     let (ours, theirs) = UnixStream::pair()?;
     tokio::spawn(keeper(socket::wire(theirs)));
     Ok(socket::wire(ours))
@@ -18,8 +18,8 @@ fn served<F: Future<Output = Result<()>> + Send + 'static>(
 
 pub(super) struct HonestKeeper(pub Session);
 
-impl FarKeeper for HonestKeeper {
-    fn dial(&self) -> BoxFuture<'_, Result<KeptWire>> {
+impl RemoteKeeper for HonestKeeper {
+    fn dial(&self) -> BoxFuture<'_, Result<KeeperStream>> {
         let session = self.0.clone();
         Box::pin(async {
             served(
@@ -40,8 +40,8 @@ impl FarKeeper for HonestKeeper {
 /// Answers the first part that it gets with this one, and hangs up.
 struct LyingKeeper(u8, &'static str);
 
-impl FarKeeper for LyingKeeper {
-    fn dial(&self) -> BoxFuture<'_, Result<KeptWire>> {
+impl RemoteKeeper for LyingKeeper {
+    fn dial(&self) -> BoxFuture<'_, Result<KeeperStream>> {
         let Self(kind, text) = *self;
         Box::pin(async move {
             served(|(mut from, mut to)| async move {
@@ -61,7 +61,7 @@ impl FarKeeper for LyingKeeper {
 #[tokio::test]
 async fn a_keeper_cannot_pass_a_limit_or_reach_the_terminal() {
     let told = async |kind, text| {
-        Command::new(Session::far("web".to_owned(), LyingKeeper(kind, text)), "true")
+        Command::new(Session::remote("web".to_owned(), LyingKeeper(kind, text)), "true")
             .output_limit_bytes(4)
             .output()
             .await

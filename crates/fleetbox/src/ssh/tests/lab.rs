@@ -160,7 +160,7 @@ impl Lab {
     /// The same guest as another host would offer it.
     pub(super) fn kept(mut self) -> Self {
         self.session =
-            Session::far("web".to_owned(), super::keepers::HonestKeeper(self.own.clone()))
+            Session::remote("web".to_owned(), super::keepers::HonestKeeper(self.own.clone()))
                 .with_via(self.session.via());
         self
     }

@@ -15,7 +15,7 @@ const MEMINFO: &str = "/proc/meminfo";
 pub(crate) struct AvailableMemory {
     pub mib: u64,
     /// Whether the figure comes from a cgroup limit, such as a container's, that is tighter than the host's memory.
-    pub of_group: bool,
+    pub limited_by_cgroup: bool,
 }
 
 /// Returns the kernel's estimate of the memory available without swapping, or the room left in this process's cgroups
@@ -28,9 +28,9 @@ pub(crate) fn available() -> Option<AvailableMemory> {
 fn lower_available(host_mib: Option<u64>, group_mib: Option<u64>) -> Option<AvailableMemory> {
     match (host_mib, group_mib) {
         (host, Some(mib)) if host.is_none_or(|host| mib < host) => {
-            Some(AvailableMemory { mib, of_group: true })
+            Some(AvailableMemory { mib, limited_by_cgroup: true })
         }
-        (host, _) => host.map(|mib| AvailableMemory { mib, of_group: false }),
+        (host, _) => host.map(|mib| AvailableMemory { mib, limited_by_cgroup: false }),
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(parse_available_mib("MemTotal: 1 kB\n"), None);
         assert_eq!(parse_available_mib("MemAvailable: much\n"), None);
         assert!(available().unwrap().mib > 0);
-        let of = |mib, of_group| Some(AvailableMemory { mib, of_group });
+        let of = |mib, limited_by_cgroup| Some(AvailableMemory { mib, limited_by_cgroup });
         assert_eq!(lower_available(Some(2048), Some(300)), of(300, true));
         assert_eq!(lower_available(Some(2048), Some(4096)), of(2048, false));
         assert_eq!(

@@ -39,7 +39,7 @@ pub(crate) fn listen(interface: u32) -> io::Result<OwnedFd> {
 
 /// Opens a socket for frames with this `ethertype` on all interfaces. It sends and receives payloads, without the
 /// Ethernet header. Frames from a bridge's ports are reported as arriving at the bridge.
-pub(crate) fn of_type(ethertype: u16) -> io::Result<OwnedFd> {
+pub(crate) fn open_for_ethertype(ethertype: u16) -> io::Result<OwnedFd> {
     let protocol = NonZeroU32::new(ethertype.to_be().into()).map(Protocol::from_raw);
     Ok(socket_with(AddressFamily::PACKET, SocketType::DGRAM, FLAGS, protocol)?)
 }

@@ -20,18 +20,18 @@ pub(crate) fn own_executable() -> PathBuf {
 
 /// Whether this process gained privileges from its executable, such as a set-user-ID file (`AT_SECURE`, getauxval(3)).
 /// Its environment and descriptors then come from a less privileged caller.
-pub(crate) fn has_rights_of_its_file() -> bool {
+pub(crate) fn gained_privileges_on_exec() -> bool {
     // SAFETY: getauxval takes a plain integer and only reads values that the kernel passed at startup.
     unsafe { libc::getauxval(libc::AT_SECURE) != 0 }
 }
 
 /// Returns a pidfd that becomes readable when this process exits. A caller sends it to the holder, which can then
 /// notice the caller's death even if a forked child keeps the connection open.
-pub(crate) fn own_end() -> io::Result<Option<OwnedFd>> {
+pub(crate) fn own_exit_fd() -> io::Result<Option<OwnedFd>> {
     Ok(Some(pidfd_open(getpid(), PidfdFlags::empty())?))
 }
 
-/// Always `None` on Linux, where the peer sends [`own_end`] instead. That also works across PID namespaces.
+/// Always `None` on Linux, where the peer sends [`own_exit_fd`] instead. That also works across PID namespaces.
 #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
 pub(crate) fn peer_exit_fd(_socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     Ok(None)
@@ -76,7 +76,7 @@ pub(crate) fn give_up_privileges() -> io::Result<()> {
 /// Mounts a fresh `/proc` for the child, so that it sees the processes of its own PID namespace instead of the host's,
 /// as a command in a real guest would. The caller must be PID 1 of its own namespace.
 #[cfg(feature = "unstable-fake")]
-pub(crate) fn see_own_processes(command: &mut std::process::Command) {
+pub(crate) fn mount_private_proc(command: &mut std::process::Command) {
     use std::os::unix::process::CommandExt;
 
     use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};

@@ -159,7 +159,7 @@ impl Filter {
     ///
     /// QEMU punches such a hole into its memory file for each page that the guest gives to its balloon. In a fork, that
     /// would zero the page in the shared snapshot.
-    pub(crate) fn keeping_pages(mut self) -> Self {
+    pub(crate) fn deny_page_holes(mut self) -> Self {
         // The arguments are fd, mode, offset and length.
         let punches_hole = has_flag(1, libc::FALLOC_FL_PUNCH_HOLE);
         let is_one_page = condition(3, SeccompCmpOp::Eq, rustix::param::page_size() as u64);
@@ -285,7 +285,7 @@ mod tests {
         let page = rustix::param::page_size() as u64;
         let tried = move || {
             crate::sys::linux::confine::no_new_privileges().unwrap();
-            Filter::for_vmms(true).keeping_pages().install().unwrap();
+            Filter::for_vmms(true).deny_page_holes().install().unwrap();
             let file = tempfile::tempfile().unwrap();
             [page, 16 * page].map(|bytes| make_hole(&file, 0, bytes).map_err(|e| e.raw_os_error()))
         };

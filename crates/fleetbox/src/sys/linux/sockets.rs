@@ -25,13 +25,13 @@ pub(crate) const HAS_SCOPED_RESOLVERS: bool = false;
 pub(crate) const SENT_SOCKET_NEEDS_OWNER: bool = false;
 
 /// Makes the kernel drop a TCP connection whose data stays unacknowledged for `timeout` (tcp(7), `TCP_USER_TIMEOUT`).
-pub(crate) fn set_silence(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
+pub(crate) fn set_unacked_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
     let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(socket, timeout_ms)?)
 }
 
 /// Makes a connected UDP socket return an error when a router reports that the peer is unreachable. By default, only a
-/// closed port causes an error (ip(7), `IP_RECVERR`). Call [`forget_errors`] after each error.
+/// closed port causes an error (ip(7), `IP_RECVERR`). Call [`drain_error_queue`] after each error.
 pub(crate) fn report_errors(socket: BorrowedFd<'_>, is_ipv6: bool) -> io::Result<()> {
     let (level, option) = if is_ipv6 {
         (libc::SOL_IPV6, libc::IPV6_RECVERR)
@@ -48,7 +48,7 @@ pub(crate) fn report_errors(socket: BorrowedFd<'_>, is_ipv6: bool) -> io::Result
 }
 
 /// Discards the error reports queued on the socket, which would otherwise use up the buffer space for datagrams.
-pub(crate) fn forget_errors(socket: BorrowedFd<'_>) {
+pub(crate) fn drain_error_queue(socket: BorrowedFd<'_>) {
     // The limit keeps a flood of reports from trapping the caller here. Any that remain cause another error, and thus
     // another call.
     const REPORTS_MAX: usize = 64;

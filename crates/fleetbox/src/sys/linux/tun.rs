@@ -24,7 +24,7 @@ pub(crate) fn plain_tap(name: &str) -> io::Result<OwnedFd> {
 
 /// Turns on checksum and TCP segmentation offload for a [`tap`]. Its reader then receives segments as large as the
 /// guests sent them, without checksums.
-pub(crate) fn take_segments(tap: &OwnedFd) -> io::Result<()> {
+pub(crate) fn enable_segment_offload(tap: &OwnedFd) -> io::Result<()> {
     let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
     // SAFETY: the fd is open, and the argument is a plain number.
     if unsafe { libc::ioctl(tap.as_raw_fd(), libc::TUNSETOFFLOAD, offloads) } < 0 {

@@ -10,7 +10,7 @@ use super::sysctl;
 pub(crate) struct AvailableMemory {
     pub mib: u64,
     /// Whether the figure comes from a cgroup limit. Always false, because macOS has no cgroups.
-    pub of_group: bool,
+    pub limited_by_cgroup: bool,
 }
 
 /// Returns the memory that the kernel counts as free when it assesses memory pressure. The kernel reports it as a
@@ -18,7 +18,7 @@ pub(crate) struct AvailableMemory {
 pub(crate) fn available() -> Option<AvailableMemory> {
     let total_mib = sysctl::number(c"hw.memsize")? >> 20;
     let free_percent = sysctl::number(c"kern.memorystatus_level")?.min(100);
-    Some(AvailableMemory { mib: total_mib * free_percent / 100, of_group: false })
+    Some(AvailableMemory { mib: total_mib * free_percent / 100, limited_by_cgroup: false })
 }
 
 /// Always `None`, because macOS does not count processes that it kills for lack of memory.

@@ -24,7 +24,7 @@ pub(crate) fn own_executable() -> PathBuf {
 }
 
 /// Whether this process gained privileges from its executable, such as a set-user-ID file (issetugid(2)).
-pub(crate) fn has_rights_of_its_file() -> bool {
+pub(crate) fn gained_privileges_on_exec() -> bool {
     // SAFETY: the call has no arguments and no side effects.
     unsafe { libc::issetugid() != 0 }
 }
@@ -32,7 +32,7 @@ pub(crate) fn has_rights_of_its_file() -> bool {
 /// Always `None`, because macOS has no descriptor for a process that could be sent to the holder. The holder calls
 /// [`peer_exit_fd`] instead.
 #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
-pub(crate) fn own_end() -> io::Result<Option<OwnedFd>> {
+pub(crate) fn own_exit_fd() -> io::Result<Option<OwnedFd>> {
     Ok(None)
 }
 
@@ -92,4 +92,4 @@ pub(crate) fn give_up_privileges() -> io::Result<()> {
 
 /// Does nothing. Without PID namespaces, a child always sees the host's processes.
 #[cfg(feature = "unstable-fake")]
-pub(crate) fn see_own_processes(_command: &mut Command) {}
+pub(crate) fn mount_private_proc(_command: &mut Command) {}

@@ -27,7 +27,7 @@ const CONNECTION_DROP_TIME: libc::c_int = 0x80;
 
 /// Makes the kernel drop a TCP connection whose data stays unacknowledged for `timeout`, which is rounded down to whole
 /// seconds, but is at least one.
-pub(crate) fn set_silence(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
+pub(crate) fn set_unacked_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
     let timeout_s = libc::c_int::try_from(timeout.as_secs().max(1)).unwrap_or(libc::c_int::MAX);
     // SAFETY: the value has the length given, and lives through the call.
     let status = unsafe {
@@ -48,4 +48,4 @@ pub(crate) fn report_errors(_: BorrowedFd<'_>, _is_ipv6: bool) -> io::Result<()>
 }
 
 /// Does nothing, because macOS queues no error reports on a socket.
-pub(crate) fn forget_errors(_: BorrowedFd<'_>) {}
+pub(crate) fn drain_error_queue(_: BorrowedFd<'_>) {}

@@ -8,7 +8,7 @@
 //!
 //! An unprivileged process gains nothing from this, and follows links as usual, so that a user can keep a cache on
 //! another disk. The exception is a directory that a guest or a confined process can write to: see
-//! [`open_strange_file`] and [`parent_below`].
+//! [`open_untrusted_file`] and [`parent_below`].
 //!
 //! Whatever root creates in a directory of the invoking user (who ran sudo) is given to that user immediately. VMMs run
 //! as that user, and by the time one starts, the file may have several hard links and could not be given away safely.
@@ -59,7 +59,7 @@ fn open_file_as(path: &Path, flags: OFlags, strict: bool) -> io::Result<File> {
 
 /// Opens a file in a directory that a confined process can write to. That process may have put anything there, such as
 /// a symbolic or hard link to a host file, so both are refused even if this process is unprivileged.
-pub(crate) fn open_strange_file(path: &Path, flags: OFlags) -> io::Result<File> {
+pub(crate) fn open_untrusted_file(path: &Path, flags: OFlags) -> io::Result<File> {
     let (dir, name) = open_parent(path)?;
     open_checked(&dir, name, flags, has_one_name)
 }

@@ -128,9 +128,9 @@ pub(super) async fn gather_all(vms: &[Vm], panicked: &[&str]) -> Vec<VmEvidence>
 
 async fn gather_one(vm: &Vm, has_panicked: bool) -> VmEvidence {
     // These logs are on the host, so they do not depend on the guest.
-    let console_log = vm.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await;
-    let vmm_log = vm.log_end(LogKind::Vmm, LOG_BYTES_MAX).await;
-    let holder_log = vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await;
+    let console_log = vm.read_log_tail(LogKind::Console, CONSOLE_BYTES_MAX).await;
+    let vmm_log = vm.read_log_tail(LogKind::Vmm, LOG_BYTES_MAX).await;
+    let holder_log = vm.read_log_tail(LogKind::Holder, LOG_BYTES_MAX).await;
     let mut files = vec![
         content_or_error(FileName::fixed("console.log"), console_log),
         content_or_error(FileName::fixed("monitor.log"), vmm_log),
@@ -177,7 +177,7 @@ async fn add_boot_report(vm: &Vm, files: &mut Vec<(FileName, GuestText)>) -> Opt
     if let Some(index) = files.iter().position(|(name, _)| *name == BOOT_TIMES) {
         let (_, text) = files.remove(index);
         // The fake backend has no real guest, so its times would describe the host's boot.
-        if vm.is_able(|can| can.guest) {
+        if vm.has_capability(|can| can.guest) {
             times = text.to_string();
         }
     }

@@ -160,7 +160,7 @@ pub(super) async fn write_finding_page(
 
 /// A dash and a 32-bit hash of the settings that select this engine.
 fn engine_suffix(engine: &Engine) -> String {
-    let hash = engine.setting().bytes().map(u64::from).fold(0, splitmix::after);
+    let hash = engine.shell_prefix().bytes().map(u64::from).fold(0, splitmix::after);
     format!("-{:08x}", hash >> 32)
 }
 

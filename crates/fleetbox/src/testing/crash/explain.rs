@@ -144,7 +144,7 @@ pub(super) async fn explain(
         files: files.iter().filter_map(ComparedFile::difference).take(LOOKUPS_MAX).collect(),
         lost_blocks: lost_blocks.collect(),
         replay: replay_command(pool.saved, &name),
-        shell: format!("{}fleetbox crash shell {name}", pool.saved.snapshot.engine.setting()),
+        shell: format!("{}fleetbox crash shell {name}", pool.saved.snapshot.engine.shell_prefix()),
         name,
         marks,
         lost_marks,
@@ -322,7 +322,7 @@ pub(super) fn describe_moment(events: &[DiskEvent], point: usize) -> String {
 
 /// The shell command that checks the finding again.
 fn replay_command(saved: &SavedSetup, name: &str) -> String {
-    let engine_prefix = saved.snapshot.engine.setting();
+    let engine_prefix = saved.snapshot.engine.shell_prefix();
     if saved.settings.check_command.is_some() {
         return format!("{engine_prefix}fleetbox crash replay {name}");
     }

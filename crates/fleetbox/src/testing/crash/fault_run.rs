@@ -143,7 +143,7 @@ impl FaultRunner<'_, '_, '_> {
         agent.ask::<()>(begin, AGENT_TIMEOUT).await?;
 
         // The requests of the mount are over now, and the fault counts requests from this note on.
-        vm.place_note(DISK_NAME, &RecordingNote::WorkloadBegins).await?;
+        vm.add_recording_note(DISK_NAME, &RecordingNote::WorkloadBegins).await?;
         let armed = match fault {
             Some(InjectedFault { kind: IoFault::Write, number, .. }) => {
                 Some(vm.disk(DISK_NAME).fail_write(number).apply().await?)

@@ -66,7 +66,7 @@ impl Marks {
     /// Returns [`ErrorKind::InvalidSpec`] if the text is not a valid mark, or [`ErrorKind::NotRunning`] if the VM is
     /// not running.
     pub async fn add(&self, text: impl Into<String>) -> Result<()> {
-        self.vm.place_mark(DISK_NAME, text.into()).await?;
+        self.vm.add_recording_mark(DISK_NAME, text.into()).await?;
 
         // The mark is recorded now. The agent only needs to know about it to report which files have changed so far,
         // which helps to explain a finding. So errors are ignored here; the relay reports an agent that has failed.
@@ -91,7 +91,7 @@ impl Marks {
         // The agent sends the command's last marks before this answer, so they are all recorded when it arrives.
         let tail: String = self.ask(AgentRequest::CloseOutput { number: paths.number }).await?;
         let text = tail + &output.stderr_text();
-        shell::require_success(&output.status, &text).map_err(|e| self.vm.mine(e))
+        shell::require_success(&output.status, &text).map_err(|e| self.vm.label_error(e))
     }
 
     /// Sends a request to the agent through the relay, and waits for the answer.
@@ -143,7 +143,7 @@ impl MarkRelay {
                 AgentMessage::Marks { texts, is_awaited } => {
                     mark_count += texts.len();
                     for text in texts {
-                        self.marks.vm.place_mark(DISK_NAME, text).await?;
+                        self.marks.vm.add_recording_mark(DISK_NAME, text).await?;
                     }
                     // A `mark` command blocks the workload until its mark is in the recording.
                     if is_awaited {

@@ -187,7 +187,7 @@ impl WorkloadRecorder<'_, '_> {
         if let RecordingStart::Recovery { first_cut, marks } = start {
             let end = first_cut.floor_char_boundary(FIRST_CUT_BYTES_MAX);
             let note = RecordingNote::RecoveryBegins { first_cut: first_cut[..end].to_owned() };
-            vm.place_note(DISK_NAME, &note).await?;
+            vm.add_recording_note(DISK_NAME, &note).await?;
 
             let write_marks = AgentRequest::WriteMarks { marks: marks.to_owned() };
             agent.ask::<()>(write_marks, AGENT_TIMEOUT).await?;

@@ -108,7 +108,7 @@ impl SavedSetup {
         // not start before the recording has begun, which the engine signals with its only progress event.
         let began = Arc::new(Notify::new());
         let notifier = began.clone();
-        let engine = vm.engine().telling([ProgressSink::new(move |_| notifier.notify_one())]);
+        let engine = vm.engine().with_progress([ProgressSink::new(move |_| notifier.notify_one())]);
         let recording = engine.record_writes(
             vm.id(),
             DISK_NAME.to_owned(),
@@ -160,7 +160,7 @@ impl SavedSetup {
         // A snapshot has a single record, so the first finding contains the others.
         let Some((first, others)) = findings.split_first() else { return Ok(()) };
         let record = FindingRecord { others: others.to_vec(), ..first.clone() };
-        self.snapshot.engine.keep_finding(self.name.clone(), record.with_format()).await
+        self.snapshot.engine.keep_finding(self.name.clone(), record.with_oldest_format()).await
     }
 
     /// The name of the finding at this index. The first one has the snapshot's name, and the second adds `.2` to it.

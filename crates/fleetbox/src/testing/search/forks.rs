@@ -116,7 +116,8 @@ pub(super) async fn guest_health(
     allowed: &AllowedHealth,
     damaged_labels: &[&str],
 ) -> Result<GuestHealth> {
-    let check_vm = async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await;
+    let check_vm =
+        async |vm| HealthCheck::for_whole_console(&vm, allowed).findings_with_short_wait().await;
     let all_problems = try_join_all(fork.iter().map(check_vm)).await?.concat();
     let problems = allowed.unexpected(&all_problems);
 

@@ -324,7 +324,7 @@ impl Servers {
         is_parked: bool,
     ) -> MemberRequest {
         // A guest of the fake backend shares the host's network, clock and services, and must leave them alone.
-        let is_real_guest = vm.is_able(|can| can.guest);
+        let is_real_guest = vm.has_capability(|can| can.guest);
         let state = member.state();
 
         let is_member = index < self.members.len();
@@ -408,7 +408,7 @@ impl PlanServers for Servers {
         Box::pin(async move {
             answer_within(AGENT_TIMEOUT, self.apply_action(&vm, action))
                 .await
-                .map_err(|e| vm.mine(e))
+                .map_err(|e| vm.label_error(e))
         })
     }
 }

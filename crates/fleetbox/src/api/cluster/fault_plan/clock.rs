@@ -119,7 +119,7 @@ impl PlanClock {
     /// Starts the clock program if the plan needs it. Called before the plan and after each of its power cuts. A
     /// failure is only logged, because an unresponsive guest can still be paused.
     pub(super) async fn prepare(&self, vm: &Vm, servers: Option<&dyn PlanServers>) {
-        if (self.has_pauses || self.has_jumps) && vm.is_able(|can| can.clock) {
+        if (self.has_pauses || self.has_jumps) && vm.has_capability(|can| can.clock) {
             let started = ClockSetter::start(vm, self.has_jumps, servers);
             let started = self.try_or_warn(vm, Instant::now(), started).await;
             *self.setter.lock().await = started;
@@ -159,7 +159,7 @@ impl PlanClock {
         };
         // A test may have killed the program. `clock_jump` starts a new one, and records the jump on the timeline.
         let jumped =
-            if has_jumped { vm.note_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
+            if has_jumped { vm.record_clock_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
         // A power cut does not wait for a jump in flight. It also undoes the jump, so that failure does not matter.
         if boot.has_ended() { Ok(()) } else { jumped }
     }

@@ -197,8 +197,8 @@ impl Cluster {
 
 fn check_capability(vm: &Vm, kind: PlanKind) -> Result<()> {
     match kind {
-        PlanKind::Pause => vm.able("pause", |can| can.pause),
-        PlanKind::ClockJump => vm.able("change a guest's clock", |can| can.clock),
+        PlanKind::Pause => vm.require_capability("pause", |can| can.pause),
+        PlanKind::ClockJump => vm.require_capability("change a guest's clock", |can| can.clock),
         _ => Ok(()),
     }
 }

@@ -370,7 +370,7 @@ impl VmBuilder {
 
     /// Starts the VM on this engine's host, and ignores its payload. A payload calls this to get the bare VM.
     pub(crate) async fn start_on(&self, engine: &Engine) -> Result<Vm> {
-        let engine = engine.telling([self.progress.clone()]);
+        let engine = engine.with_progress([self.progress.clone()]);
         self.launch(&engine, self.request()?).await
     }
 

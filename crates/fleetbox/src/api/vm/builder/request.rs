@@ -26,7 +26,7 @@ impl VmBuilder {
             Some(hosts) => hosts.clone(),
             None => HostPool::from_env()?,
         };
-        Ok(hosts.telling(self.progress.clone()))
+        Ok(hosts.with_progress(self.progress.clone()))
     }
 
     /// Does the work that all starts with these options share, such as fetching the image, without starting this VM.
@@ -148,7 +148,7 @@ impl VmBuilder {
             || !disks.is_empty()
             || kernel.files().next().is_some();
         if has_paths_from_snapshot {
-            self.hosts()?.only_here("start a fork without its snapshot")?;
+            self.hosts()?.require_local("start a fork without its snapshot")?;
         }
         Ok(spec)
     }

@@ -58,9 +58,9 @@ impl DamageKind {
     /// Fails if the VM's backend cannot do this kind of damage.
     pub(crate) fn check_backend(self, vm: &Vm) -> Result<()> {
         // This excludes the fake backend, whose commands run on the host and would damage the host's files.
-        vm.able("damage a file", |can| can.disk_fill)?;
+        vm.require_capability("damage a file", |can| can.disk_fill)?;
         if self == Self::ReadError {
-            vm.able("fail the reads of a block", |can| can.disk_loss)?;
+            vm.require_capability("fail the reads of a block", |can| can.disk_loss)?;
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl FileDamage {
     }
 
     fn wrap_error(&self, error: Error) -> Error {
-        self.vm.mine(error.within(format!("cannot damage {:?}", self.pattern)))
+        self.vm.label_error(error.within(format!("cannot damage {:?}", self.pattern)))
     }
 }
 

@@ -77,7 +77,7 @@ impl DamageProgram {
             }
             // The program has exited, or its response is garbled.
             Err(e) => Err(e
-                .of_kind(ErrorKind::CommandFailed)
+                .with_kind(ErrorKind::CommandFailed)
                 .hint("the guest must keep running, and needs sudo and Python 3.6 or later")),
         }
     }

@@ -18,7 +18,7 @@ use crate::base::text::hex;
 use crate::store::expiry;
 use crate::store::optional;
 use crate::store::paths::Paths;
-use crate::store::whole::{half_made_dir, write_json};
+use crate::store::whole::{create_staging_dir, write_json};
 use crate::sys::nofollow;
 
 /// Increment this when the content of the directories changes, so that an earlier release's directories are not used.
@@ -40,7 +40,7 @@ pub(in crate::disk::kernel) fn cached_dir(
 
     if !dir.exists() {
         remove_unused(paths, Some(&family))?;
-        let new_dir = half_made_dir(&paths.modules())?;
+        let new_dir = create_staging_dir(&paths.modules())?;
         fill(new_dir.path())?;
         // There is no lock. If another process was faster, the rename fails and its directory is used. After any other
         // failure the directory is missing, which `mark_used` reports.
@@ -82,7 +82,7 @@ pub(crate) fn remove_unused(paths: &Paths, outdated_family: Option<&str>) -> Res
         let kept_for = if is_outdated { OUTDATED_KEPT_FOR } else { expiry::UNUSED_LIMIT };
         let dir = paths.modules().join(name);
         if time_since_last_use(&dir).is_some_and(|age| age > kept_for) {
-            optional::remove_whole_dir(&dir)?;
+            optional::remove_dir_atomically(&dir)?;
             removed.push(dir);
         }
     }

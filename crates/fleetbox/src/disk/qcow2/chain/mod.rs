@@ -53,13 +53,15 @@ impl DiskChain {
         let file = nofollow::open_recorded(root, base).map_err(failed)?;
         let base_bytes = file.metadata().map_err(failed)?.len();
 
-        let chain = Self::on_zeros(overlays)?;
+        let chain = Self::open_without_base(overlays)?;
         let length_bytes = if chain.overlays.is_empty() { base_bytes } else { chain.length_bytes };
         Ok(Self { base: Some((file, base.to_owned())), base_bytes, length_bytes, ..chain })
     }
 
     /// Opens the overlays of a disk that started out blank, and so has no base.
-    pub(crate) fn on_zeros<'a>(overlays: impl IntoIterator<Item = &'a PathBuf>) -> Result<Self> {
+    pub(crate) fn open_without_base<'a>(
+        overlays: impl IntoIterator<Item = &'a PathBuf>,
+    ) -> Result<Self> {
         let overlays = overlays.into_iter().map(|path| Overlay::open(path));
         let overlays = overlays.collect::<Result<Vec<_>>>()?;
         let length_bytes = overlays.first().map_or(0, |top| top.header.size_bytes);
@@ -77,7 +79,7 @@ impl DiskChain {
 
     /// Returns whether any of the top `overlay_count` overlays maps `disk_offset`, and a number of bytes from there on
     /// for which the answer stays the same.
-    pub(crate) fn is_in_upper(
+    pub(crate) fn is_mapped_in_top(
         &self,
         overlay_count: usize,
         disk_offset: u64,

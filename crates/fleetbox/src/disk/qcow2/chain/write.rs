@@ -100,13 +100,13 @@ impl WritableChain {
 
     /// Writes the data and its mappings, so that other readers of the file see it.
     pub(crate) fn write_at(&mut self, data: &[u8], disk_offset: u64) -> io::Result<()> {
-        self.write_unnamed(data, disk_offset)?;
-        self.name_clusters()
+        self.write_deferred(data, disk_offset)?;
+        self.commit_mappings()
     }
 
     /// Writes the data, but leaves the mappings of new clusters pending, so that many writes can share one sync. Other
-    /// readers of the file only see those clusters after [`WritableChain::name_clusters`].
-    pub(crate) fn write_unnamed(&mut self, data: &[u8], disk_offset: u64) -> io::Result<()> {
+    /// readers of the file only see those clusters after [`WritableChain::commit_mappings`].
+    pub(crate) fn write_deferred(&mut self, data: &[u8], disk_offset: u64) -> io::Result<()> {
         self.check_range(disk_offset, data.len())?;
         for (disk_offset, part) in split_at_clusters(disk_offset, data.len()) {
             let data = &data[part];
@@ -134,13 +134,13 @@ impl WritableChain {
     pub(crate) fn zero(&mut self, range: Range<u64>) -> io::Result<()> {
         self.check_range(range.end, 0)?;
         // The loop works on the tables in the file, so they must be up to date.
-        self.name_clusters()?;
+        self.commit_mappings()?;
 
         let mut disk_offset = range.start;
         while disk_offset < range.end {
             // Beyond the end of the base, whatever no overlay maps is zero already.
             let (is_mapped, run_bytes) =
-                self.chain.is_in_upper(usize::MAX, disk_offset).map_err(io::Error::other)?;
+                self.chain.is_mapped_in_top(usize::MAX, disk_offset).map_err(io::Error::other)?;
             if !is_mapped && disk_offset >= self.chain.base_bytes {
                 disk_offset = disk_offset.saturating_add(run_bytes);
                 continue;
@@ -166,7 +166,7 @@ impl WritableChain {
     }
 
     /// Syncs the new clusters, and then writes their pending L2 entries. It can be called again after an error.
-    pub(crate) fn name_clusters(&mut self) -> io::Result<()> {
+    pub(crate) fn commit_mappings(&mut self) -> io::Result<()> {
         if !self.pending_mappings.is_empty() {
             self.sync()?;
         }

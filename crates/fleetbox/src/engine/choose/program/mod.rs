@@ -231,7 +231,7 @@ fn download(
         url,
         checksum: Some(&checksum),
         allowed_urls: AllowedUrls::Any,
-        if_aged: ALTERNATIVES_HINT,
+        missing_file_hint: ALTERNATIVES_HINT,
         part: target.with_added_extension("part"),
         part_record: target.with_added_extension("part.json"),
         bytes_max: BYTES_MAX,

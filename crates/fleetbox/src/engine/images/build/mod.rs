@@ -38,7 +38,7 @@ use crate::store::paths::Paths;
 const WORK_BYTES: u64 = 1536 << 20;
 
 /// Builds the Debian release behind `alias`, and caches it as the newest version of that alias or of `options.name`.
-pub(crate) async fn build_at(
+pub(crate) async fn build_image(
     paths: &Paths,
     alias: &str,
     arch: Arch,
@@ -229,7 +229,7 @@ mod tests {
         let options = BuildOptions::default();
         let sink = ProgressSink::default();
         let error =
-            build_at(&paths, "ubuntu-24.04", Arch::X86_64, options, &sink).await.unwrap_err();
+            build_image(&paths, "ubuntu-24.04", Arch::X86_64, options, &sink).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::UnknownImage);
     }
 }

@@ -38,7 +38,7 @@ use crate::store::lock::{self, Lock};
 use crate::store::optional::{self, is_same};
 use crate::store::paths::Paths;
 use crate::store::record;
-use crate::store::whole::{HALF_MADE, write_json};
+use crate::store::whole::{STAGING_PREFIX, write_json};
 use crate::sys::nofollow;
 
 const FORMAT: Format = Format {
@@ -385,7 +385,7 @@ pub(super) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
         let disk_lock = if is_disk { lock::try_lock(&path)? } else { None };
         // An unfinished record is never locked, so only its age shows that it is abandoned.
         let is_old_record =
-            name.starts_with(HALF_MADE) && optional::is_older(&path, timeouts::SNAPSHOT_LEFT);
+            name.starts_with(STAGING_PREFIX) && optional::is_older(&path, timeouts::ABANDONED_AGE);
 
         if disk_lock.is_some() || is_old_record {
             optional::remove_file(&path)?;

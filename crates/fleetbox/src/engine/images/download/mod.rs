@@ -185,7 +185,7 @@ fn fetch_blocking(
     let allowed_urls =
         if remote.checksum.is_some() { AllowedUrls::Any } else { AllowedUrls::NoDowngrade };
     let transfer = Transfer {
-        if_aged: &missing_hint,
+        missing_file_hint: &missing_hint,
         url: &remote.url,
         checksum: remote.checksum.as_ref(),
         allowed_urls,

@@ -253,7 +253,7 @@ fn a_file_without_a_length_ends_at_its_bound() {
     let transfer = Transfer {
         checksum: None,
         allowed_urls: AllowedUrls::NoDowngrade,
-        if_aged: "",
+        missing_file_hint: "",
         url: &server.url,
         part: part.clone(),
         part_record: home.paths.images().join("x.part.json"),

@@ -48,7 +48,7 @@ use crate::store::format::Format;
 use crate::store::moved;
 use crate::store::optional;
 use crate::store::paths::Paths;
-use crate::store::whole::{HALF_MADE, make_private_dir, write_json};
+use crate::store::whole::{STAGING_PREFIX, make_private_dir, write_json};
 use crate::sys::nofollow;
 
 /// The format of layer records and name records. Format 2 added `file_sizes`.
@@ -173,7 +173,7 @@ impl Layer {
     /// This is separate from [`Self::commit`] because the layer's kernel is extracted in between. If the layer is never
     /// committed, the record tells the cleanup which kernel to remove with it.
     pub(crate) fn write(&self, paths: &Paths) -> Result<()> {
-        let half_made = half_made_dir(paths, &self.key);
+        let half_made = create_staging_dir(paths, &self.key);
         write_json(&half_made.join(RECORD), self)?;
         touch(&half_made)
     }
@@ -183,7 +183,7 @@ impl Layer {
         let dir = dir(paths, &self.key);
         // Any existing layer with this key is unusable, or it would not have been built again.
         remove::remove_dir_and_kernel(paths, &dir)?;
-        nofollow::rename(&half_made_dir(paths, &self.key), &dir)
+        nofollow::rename(&create_staging_dir(paths, &self.key), &dir)
             .map_err(|e| Error::io("create", &dir, e))
     }
 }
@@ -202,20 +202,20 @@ pub(crate) fn lock_path(paths: &Paths, key: &str) -> PathBuf {
     paths.layers().join(format!("{key}.lock"))
 }
 
-fn half_made_dir(paths: &Paths, key: &str) -> PathBuf {
-    paths.layers().join(format!("{HALF_MADE}{key}"))
+fn create_staging_dir(paths: &Paths, key: &str) -> PathBuf {
+    paths.layers().join(format!("{STAGING_PREFIX}{key}"))
 }
 
 /// Creates an empty temporary directory for a new layer's files. The caller holds the layer's lock.
 pub(crate) fn half_made(paths: &Paths, key: &str) -> Result<PathBuf> {
-    let dir = half_made_dir(paths, key);
+    let dir = create_staging_dir(paths, key);
     remove::remove_dir_and_kernel(paths, &dir)?;
     make_private_dir(&dir)?;
     Ok(dir)
 }
 
 /// Marks the layer as just used, which protects it from eviction for longer.
-pub(crate) fn touch_key(paths: &Paths, key: &str) -> Result<()> {
+pub(crate) fn mark_layer_used(paths: &Paths, key: &str) -> Result<()> {
     touch(&dir(paths, key))
 }
 

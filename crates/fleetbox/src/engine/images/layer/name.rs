@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FORMAT, Layer, all, dir, keys, touch_key};
+use super::{FORMAT, Layer, all, dir, keys, mark_layer_used};
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
@@ -59,7 +59,7 @@ pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Opti
     if !layer.is_usable(paths) {
         return Err(unusable_error(reference, "one of its layer files is missing or truncated"));
     }
-    touch_key(paths, &key)?;
+    mark_layer_used(paths, &key)?;
     Ok(Some(layer.image(paths, reference)))
 }
 

@@ -14,7 +14,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::image::PREFIX;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
-use crate::store::whole::{GONE, HALF_MADE};
+use crate::store::whole::{GONE, STAGING_PREFIX};
 use crate::store::{lock, optional, record};
 
 /// The facts about a layer that decide whether and when it is evicted.
@@ -198,7 +198,7 @@ pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
             keys_with_lock_file.push(key.to_owned());
         }
         // A process holds the layer's lock while it works on such a directory, so a free lock means it was abandoned.
-        let unfinished_key = name.strip_prefix(HALF_MADE).or_else(|| name.strip_prefix(GONE));
+        let unfinished_key = name.strip_prefix(STAGING_PREFIX).or_else(|| name.strip_prefix(GONE));
         if let Some(key) = unfinished_key
             && let Some(_lock) = lock::try_lock(&lock_path(paths, key))?
         {

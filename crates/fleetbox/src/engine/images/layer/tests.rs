@@ -1,7 +1,7 @@
 //! Tests the layer cache: when a layer counts as usable, how it is named, and what is removed along with it.
 
 use super::*;
-use crate::engine::images::{list_at, remove_at};
+use crate::engine::images::{list_images, remove_image};
 use crate::model::machine::Backend;
 use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
@@ -61,7 +61,8 @@ impl Home {
     }
 
     fn derived(&self) -> Vec<String> {
-        let derived = list_at(&self.paths).into_iter().filter(|i| i.state == ImageState::Derived);
+        let derived =
+            list_images(&self.paths).into_iter().filter(|i| i.state == ImageState::Derived);
         derived.map(|image| image.reference).collect()
     }
 }
@@ -154,18 +155,18 @@ async fn removal_takes_what_only_that_image_needs_and_leaves_what_lies_on_it_who
     let record = VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
     let record = VmRecord { image_digest: one.digest.clone(), ..record };
     record.write(&MemberPaths::at(member)).unwrap();
-    let freed_bytes = remove_at(paths, "one", false).await.unwrap();
+    let freed_bytes = remove_image(paths, "one", false).await.unwrap();
     assert!(freed_bytes < 8192, "a VM has its file: {freed_bytes}");
     assert!(Layer::find(paths, &one.key).is_none() && Layer::find(paths, &low.key).is_some());
     assert!(!lock_path(paths, &one.key).exists());
     for name in &one.layers {
         assert!(vm.join(name).is_file(), "{name}");
     }
-    let freed_bytes = remove_at(paths, &two.reference(), false).await.unwrap();
+    let freed_bytes = remove_image(paths, &two.reference(), false).await.unwrap();
     assert!(freed_bytes >= 8192, "{freed_bytes}");
     assert!(Layer::find(paths, &low.key).is_none(), "nobody needs it any more");
     assert_eq!(kernels.map(|kernel| kernel.exists()), [true, false], "a VM boots the first");
-    let error = remove_at(paths, "one", false).await.unwrap_err();
+    let error = remove_image(paths, "one", false).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
@@ -174,17 +175,18 @@ async fn an_image_is_in_use_by_those_derived_from_it_and_takes_them_along_by_for
     let home = home();
     let paths = &home.paths;
     let sink = crate::base::progress::ProgressSink::default();
-    let image =
-        crate::engine::images::import::import_at(paths, &home.base, "golden", ARCH, false, &sink)
-            .await
-            .unwrap();
+    let image = crate::engine::images::import::import_image(
+        paths, &home.base, "golden", ARCH, false, &sink,
+    )
+    .await
+    .unwrap();
     let on_image = Home { base: image.path.clone(), paths: paths.clone(), ..self::home() };
     let layer = on_image.layer('a', None);
     set_name(paths, "web", &layer).unwrap();
-    let error = remove_at(paths, "golden", false).await.unwrap_err();
+    let error = remove_image(paths, "golden", false).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(error.message().contains("is in use by the image web"), "{error}");
-    remove_at(paths, "golden", true).await.unwrap();
+    remove_image(paths, "golden", true).await.unwrap();
     assert!(on_image.derived().is_empty() && !image.path.exists());
 }
 
@@ -195,7 +197,7 @@ async fn a_name_stands_for_one_kind_of_image() {
     set_name(paths, "web", &home.layer('a', None)).unwrap();
     let sink = crate::base::progress::ProgressSink::default();
     let import = |alias| {
-        crate::engine::images::import::import_at(paths, &home.base, alias, ARCH, false, &sink)
+        crate::engine::images::import::import_image(paths, &home.base, alias, ARCH, false, &sink)
     };
     assert_eq!(import("web").await.unwrap_err().kind(), ErrorKind::Conflict);
     import("golden").await.unwrap();
@@ -217,7 +219,7 @@ fn what_killed_processes_left_goes_and_what_is_worked_on_stays() {
     std::fs::create_dir(paths.layers().join(format!("{GONE}{}", key('d')))).unwrap();
     let _made = lock::try_lock(&lock_path(paths, &key('c'))).unwrap().unwrap();
     assert_eq!(remove_half_made(paths).unwrap().len(), 2);
-    assert!(paths.layers().join(format!("{HALF_MADE}{}", key('c'))).exists());
+    assert!(paths.layers().join(format!("{STAGING_PREFIX}{}", key('c'))).exists());
     let locks = ['a', 'b', 'c'].map(|digit| lock_path(paths, &key(digit)).exists());
     assert_eq!(locks, [true, false, true], "of a layer, of none, and held");
     assert!(Layer::find(paths, &whole.key).is_some());

@@ -21,7 +21,7 @@ use crate::model::plan::{BootPlan, Turns};
 use crate::model::record::VmRecord;
 use crate::model::request::{MemoryClaim, Origin, StartRequest};
 use crate::model::spec::{Name, VmSpec};
-use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
+use crate::store::memory::{ActiveReservation, Ledger, QueueTurn, Reservation, WaitingStart};
 use crate::store::paths::Paths;
 use crate::sys::memory;
 
@@ -44,8 +44,8 @@ impl GrantedMemory {
 
     /// Records the holder's PID in the reservation, so that other starts can measure how much memory its VMMs already
     /// use.
-    pub(super) fn runs_under(&self, hold: &Hold) -> Result<()> {
-        hold.holder_pid().map_or(Ok(()), |pid| self.reservation.runs_under(pid))
+    pub(super) fn record_holder(&self, hold: &Hold) -> Result<()> {
+        hold.holder_pid().map_or(Ok(()), |pid| self.reservation.record_holder(pid))
     }
 }
 
@@ -201,9 +201,9 @@ struct AdmissionCase<'a> {
     /// The free memory, or `None` if the limit is turned off or the system does not report it.
     free_mib: Option<u64>,
     /// Whether `free_mib` is bounded by a cgroup rather than by the host's memory.
-    of_group: bool,
+    limited_by_cgroup: bool,
     /// The reservations of all running and starting VMs.
-    promises: &'a [Promise],
+    promises: &'a [ActiveReservation],
     /// The waiting starts in order of arrival, including this one.
     queue: Vec<WaitingStart>,
     /// This start's number in `queue`.
@@ -260,7 +260,7 @@ impl<'a> AdmissionCase<'a> {
                     uncommitted_mib(now.mib, &ledger.promises, memory::children_resident_mib)
                 }),
             },
-            of_group: available.is_some_and(|available| available.of_group),
+            limited_by_cgroup: available.is_some_and(|available| available.limited_by_cgroup),
             promises: &ledger.promises,
             queue,
             own_number,
@@ -290,7 +290,7 @@ impl<'a> AdmissionCase<'a> {
         if self.promises.is_empty() {
             return (ahead == 0).then_some(ALONE);
         }
-        let owns = |waiting: &WaitingStart, promise: &Promise| {
+        let owns = |waiting: &WaitingStart, promise: &ActiveReservation| {
             waiting.cluster.as_ref() == Some(&promise.cluster)
         };
         // If every reservation belongs to a cluster that is itself waiting for more, none will ever be released. The
@@ -308,7 +308,7 @@ impl<'a> AdmissionCase<'a> {
                 format!("{free_mib} of the {mib} MiB that {} allows are free", env::MEMORY_MIB)
             }
             (_, free_mib) => {
-                let whose = if self.of_group { "this cgroup's" } else { "the host's" };
+                let whose = if self.limited_by_cgroup { "this cgroup's" } else { "the host's" };
                 format!(
                     "{} MiB of {whose} memory are free after allowing for running VMs",
                     free_mib.unwrap_or_default()
@@ -370,7 +370,7 @@ fn turns_of(cores: u64, cpus: u64, all_cpus: u64) -> Turns {
     if 2 * cores * cpus < 3 * all_cpus { Turns::InTurn } else { Turns::SideBySide }
 }
 
-fn reserved_mib(promises: &[Promise]) -> u64 {
+fn reserved_mib(promises: &[ActiveReservation]) -> u64 {
     promises.iter().map(|promise| promise.entry.memory_mib).sum()
 }
 
@@ -380,11 +380,11 @@ fn reserved_mib(promises: &[Promise]) -> u64 {
 /// Resident memory is only known per holder, for all its VMs together.
 fn uncommitted_mib(
     available_mib: u64,
-    promises: &[Promise],
+    promises: &[ActiveReservation],
     resident_mib: impl FnOnce() -> HashMap<u32, u64>,
 ) -> u64 {
     let mut by_holder: HashMap<Option<u32>, u64> = HashMap::new();
-    for Promise { entry, .. } in promises {
+    for ActiveReservation { entry, .. } in promises {
         *by_holder.entry(entry.holder).or_default() += entry.memory_mib;
     }
     let taken_mib =

@@ -8,10 +8,10 @@ fn name(text: &str) -> Name {
 }
 
 /// One reservation of 1024 MiB for each pair of cluster name and holder PID.
-fn promises(clusters: &[(&str, Option<u32>)]) -> Vec<Promise> {
+fn reservations(clusters: &[(&str, Option<u32>)]) -> Vec<ActiveReservation> {
     let promise = |(cluster, holder): &(&str, Option<u32>)| {
         let entry = MemoryEntry { memory_mib: 1024, cpus: 2, holder: *holder };
-        Promise { cluster: name(cluster), vm: name("vm"), entry }
+        ActiveReservation { cluster: name(cluster), vm: name("vm"), entry }
     };
     clusters.iter().map(promise).collect()
 }
@@ -34,8 +34,8 @@ fn verdict(
         machines: 1,
         limit: None,
         free_mib: Some(free_mib),
-        of_group: false,
-        promises: &promises(&up),
+        limited_by_cgroup: false,
+        promises: &reservations(&up),
         queue: (1..).zip(queue.iter().copied()).map(waiting).collect(),
         own_number,
     };
@@ -86,10 +86,10 @@ fn of_clusters_that_wait_for_each_other_the_first_goes_on() {
 #[test]
 fn what_machines_may_still_take_is_not_free() {
     let nobody = || -> HashMap<u32, u64> { panic!("nobody to look at") };
-    assert_eq!(uncommitted_mib(8000, &promises(&[]), nobody), 8000);
-    assert_eq!(uncommitted_mib(8000, &promises(&[("a", None), ("b", None)]), nobody), 5952);
+    assert_eq!(uncommitted_mib(8000, &reservations(&[]), nobody), 8000);
+    assert_eq!(uncommitted_mib(8000, &reservations(&[("a", None), ("b", None)]), nobody), 5952);
     // The VMs of holder 7 use 600 of their 2048 MiB, and the VM of holder 8 uses more than its 1024.
-    let up = promises(&[("a", Some(7)), ("a", Some(7)), ("b", Some(8)), ("c", Some(9))]);
+    let up = reservations(&[("a", Some(7)), ("a", Some(7)), ("b", Some(8)), ("c", Some(9))]);
     let resident = || HashMap::from([(7, 600), (8, 1500)]);
     assert_eq!(uncommitted_mib(8000, &up, resident), 8000 - 1448 - 1024);
     assert_eq!(uncommitted_mib(100, &up, resident), 0);
@@ -123,13 +123,13 @@ fn a_limit_counts_promises_and_none_lets_all_go() {
 
 #[test]
 fn a_note_says_what_is_wanted_what_is_there_and_what_to_set() {
-    let up = promises(&[("a", None)]);
+    let up = reservations(&[("a", None)]);
     let mut case = AdmissionCase {
         requested_mib: 4096,
         machines: 1,
         limit: None,
         free_mib: Some(2100),
-        of_group: false,
+        limited_by_cgroup: false,
         promises: &up,
         queue: Vec::new(),
         own_number: 1,
@@ -141,7 +141,7 @@ fn a_note_says_what_is_wanted_what_is_there_and_what_to_set() {
          running VMs; set FLEETBOX_MEMORY_MIB to change the memory limit"
     );
     assert_eq!(waits.note(&case, true), None, "once");
-    case.of_group = true;
+    case.limited_by_cgroup = true;
     let note = waits.note(&case, false).unwrap();
     assert!(note.contains("2100 MiB of this cgroup's memory are free"), "{note}");
     assert_eq!(AdmissionVerdict::Fits.note(&case, true), None);

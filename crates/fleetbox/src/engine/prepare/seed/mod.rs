@@ -34,7 +34,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use self::additions::SeedAdditions;
-pub(crate) use self::additions::called_modules;
+pub(crate) use self::additions::modules_for_user_data;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::seed::USER_DATA;
 use crate::model::address;

@@ -65,11 +65,11 @@ impl BlockDevice for WritableChain {
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         // Newly allocated clusters are only entered in the qcow2 tables by `flush`, so that many writes share one sync.
-        self.write_unnamed(bytes, offset)
+        self.write_deferred(bytes, offset)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.name_clusters()?;
+        self.commit_mappings()?;
         self.sync()
     }
 

@@ -29,7 +29,7 @@ use crate::disk::write_log::WriteLogger;
 use crate::holder::backend::vmm::run_blocking;
 use crate::model::crash::{CrashState, DiskEvent, END_MARK, RecordingNote};
 use crate::model::disk::DiskPlan;
-use crate::model::impairment::{DiskImpairment, FlushAim};
+use crate::model::impairment::{DiskImpairment, FlushSelector};
 use crate::model::plan::BootPlan;
 
 pub(crate) struct DurableDisk {
@@ -150,7 +150,7 @@ impl DurableDisk {
     /// Makes the disk stall just before the flush that `aim` selects, and notifies `triggered` at that moment.
     pub(crate) fn stall_at(
         self: &Arc<Self>,
-        aim: FlushAim,
+        aim: FlushSelector,
         triggered: Arc<Notify>,
     ) -> Result<FlushStall> {
         let mut faults = unpoisoned(&self.faults);

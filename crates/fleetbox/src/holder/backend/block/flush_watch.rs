@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::model::impairment::FlushAim;
+use crate::model::impairment::FlushSelector;
 
 const SIZES_KEPT: usize = 1024;
 
@@ -21,14 +21,14 @@ pub(super) struct FlushWatch {
 }
 
 pub(super) struct FlushTrap {
-    aim: FlushAim,
+    aim: FlushSelector,
     /// The number of flushes that have counted towards the aim.
     seen: u64,
     triggered: Arc<Notify>,
 }
 
 impl FlushTrap {
-    pub(super) fn new(aim: FlushAim, triggered: Arc<Notify>) -> Self {
+    pub(super) fn new(aim: FlushSelector, triggered: Arc<Notify>) -> Self {
         Self { aim, seen: 0, triggered }
     }
 }
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn the_count_begins_at_the_first_large_flush() {
-        let trap = FlushTrap::new(FlushAim { nth: 2, from_kib: 16 }, Arc::default());
+        let trap = FlushTrap::new(FlushSelector { nth: 2, from_kib: 16 }, Arc::default());
         let mut watch = FlushWatch { trap: Some(trap), ..FlushWatch::default() };
         let stalls = [12, 4, 24, 4].map(|kib| {
             watch.count_write(kib << 10);

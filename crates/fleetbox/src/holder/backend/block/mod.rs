@@ -76,7 +76,7 @@ async fn open(plan: &BootPlan, extra: Option<&DiskPlan>) -> io::Result<WritableC
     };
     let chain = match base {
         Some(base) => DiskChain::open(&plan.state_dir, base, overlays),
-        None => DiskChain::on_zeros(overlays),
+        None => DiskChain::open_without_base(overlays),
     };
 
     // Nobody reads an ephemeral disk after a crash of the host, so it is never synced.

@@ -116,7 +116,7 @@ fn move_into_snapshot(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
     write_file(&plan.device, &saved::pack(&config, &state)?)?;
 
     let memory_path = scratch.join(saved::MEMORY);
-    let memory = nofollow::open_strange_file(&memory_path, OFlags::RDWR)?;
+    let memory = nofollow::open_untrusted_file(&memory_path, OFlags::RDWR)?;
     // The VMM of a fork writes all of its memory, including the zeros.
     sparse::punch_holes(&memory)?;
     memory.sync_all()?;
@@ -138,7 +138,7 @@ fn move_into_snapshot(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
 /// Reads a file that the VMM wrote. Refuses links, special files and oversized files.
 fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let file = nofollow::open_strange_file(path, OFlags::RDONLY)?;
+    let file = nofollow::open_untrusted_file(path, OFlags::RDONLY)?;
     file.take(STATE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > STATE_BYTES_MAX {
         return Err(saved::format_error("the size of a saved file"));

@@ -27,7 +27,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     // Otherwise, start with one large hole, and copy only the ranges that contain data.
     target.set_len(source.metadata()?.len())?;
     let mut offset = 0;
-    while let Some(data) = holes::next_part(&source, offset)? {
+    while let Some(data) = holes::next_data_range(&source, offset)? {
         source.seek(SeekFrom::Start(data.start))?;
         target.seek(SeekFrom::Start(data.start))?;
         let length = data.end - data.start;
@@ -45,7 +45,7 @@ pub(super) fn punch_holes(file: &File) -> io::Result<()> {
     let mut buffer = vec![0; HOLE_BYTES];
     let mut offset = 0;
     // Each round skips any existing hole, and checks the first block after it.
-    while let Some(data) = holes::next_part(file, offset)? {
+    while let Some(data) = holes::next_data_range(file, offset)? {
         let length = (data.end - data.start).min(HOLE_BYTES as u64);
         let block = &mut buffer[..length as usize];
         file.read_exact_at(block, data.start)?;

@@ -138,7 +138,7 @@ impl Lab {
         };
         std::fs::write(&plan.disk, "").unwrap();
         let tap = self.network.detached_port(spare()).await.unwrap();
-        match machine.save(&plan, false, vec![tap], &SaveBarrier::of(1)).await {
+        match machine.save(&plan, false, vec![tap], &SaveBarrier::new(1)).await {
             Err(e) if e.report().contains("GetNestedState") => {
                 skip::skipped(&e.report());
                 None
@@ -265,7 +265,7 @@ async fn one_that_cannot_be_saved_runs_on() {
         token: String::new(),
     };
     let tap = lab.network.detached_port(spare()).await.unwrap();
-    let barrier = SaveBarrier::of(2);
+    let barrier = SaveBarrier::new(2);
     let (saved, fellow) =
         tokio::join!(machine.save(&save, false, vec![tap], &barrier), barrier.wait());
     let error = saved.unwrap_err();

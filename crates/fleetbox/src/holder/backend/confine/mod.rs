@@ -137,7 +137,7 @@ pub(super) fn for_vmm(
         // For each page that a guest gives to its balloon, QEMU punches a hole into the memory file, even if it maps
         // the file privately (`ram_block_discard_range`). That would zero the page in the snapshot and in all its
         // forks, so the seccomp filter refuses it.
-        confinement.filter = confinement.filter.keeping_pages();
+        confinement.filter = confinement.filter.deny_page_holes();
     }
     if let Files::Root { steps, .. } = &mut confinement.files {
         if installation::is_relocatable(program) {

@@ -276,7 +276,7 @@ fn spawn(guest: &FakeGuest, text: &[u8]) -> std::io::Result<Child> {
     // A holder is PID 1 of its own PID namespace, so its commands can get a `/proc` without the host's processes. That
     // is not possible if a test runs this server in its own process.
     if std::process::id() == 1 {
-        crate::sys::system::process::see_own_processes(&mut command);
+        crate::sys::system::process::mount_private_proc(&mut command);
     }
     tokio::process::Command::from(command).kill_on_drop(true).spawn()
 }

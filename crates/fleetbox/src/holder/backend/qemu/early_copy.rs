@@ -85,7 +85,7 @@ mod tests {
     async fn outcome(status: Value) -> (bool, String) {
         let (source, commands) = recorded(status).await;
         let (receiver, _) = recorded(json!({})).await;
-        let barrier = SaveBarrier::of(1);
+        let barrier = SaveBarrier::new(1);
         barrier.set_prepared(true);
         let ends =
             MigrationEnds { source: &source, accel: Accel::Tcg, receiver: &receiver, memory: None };

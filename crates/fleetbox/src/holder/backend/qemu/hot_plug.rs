@@ -89,7 +89,7 @@ pub(super) async fn unplug_device(vm: &QemuVm, device: &str, noun: &str) -> Resu
     vm.vmm.request_result("QEMU", "device_del", result)?;
 
     let deleted = wait_until_deleted(&mut events, device);
-    tokio::time::timeout(timeouts::DEVICE_LET_GO, deleted).await.map_err(|_| {
+    tokio::time::timeout(timeouts::DEVICE_RELEASE, deleted).await.map_err(|_| {
         Error::new(ErrorKind::TimedOut, format!("the guest did not release the {noun}")).hint(
             "a guest cannot release devices while it is booting; try again once it has booted",
         )

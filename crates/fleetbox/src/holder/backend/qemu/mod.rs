@@ -230,7 +230,10 @@ impl BackendVm for QemuVm {
         Box::pin(async move { self.nic_slots.lock().await.detach(self, mac).await })
     }
 
-    fn set_slots<'a>(&'a self, slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
+    fn set_extra_disk_faults<'a>(
+        &'a self,
+        slots: &'a BTreeMap<u8, DiskImpairment>,
+    ) -> VmFuture<'a, ()> {
         Box::pin(async { self.extra_disks.lock().await.impair(self, slots).await })
     }
 

@@ -130,7 +130,7 @@ impl<'a> SaveAttempt<'a> {
         // The relay assumes pages of 4 KiB, but on Arm their size in the stream depends on the VM.
         let has_known_page_size = self.vm.plan.arch == Arch::X86_64;
         // The relay skips zero pages, so the receiver must not have written to the file when it started.
-        let is_file_blank = matches!(holes::next_part(&self.memory, 0), Ok(None));
+        let is_file_blank = matches!(holes::next_data_range(&self.memory, 0), Ok(None));
         let can_relay = has_known_page_size && is_file_blank;
         MigrationEnds {
             source: &self.vm.qmp,

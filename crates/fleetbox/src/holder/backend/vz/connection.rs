@@ -16,7 +16,7 @@ use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
 use crate::control::frame::Frames;
 use crate::holder::backend::vmm::{self, VmEvent, VmEvents};
-use crate::model::vz::{VzCall, VzReport, WIRE};
+use crate::model::vz::{VZ_PROTOCOL_VERSION, VzCall, VzReport};
 
 /// Delivers the result of one call to its caller.
 type VzReplySender = oneshot::Sender<io::Result<Vec<u8>>>;
@@ -129,7 +129,7 @@ async fn forward_calls(
 /// Checks that the VMM's first report is a greeting with a protocol version that this holder speaks.
 fn check_greeting(first: Option<VzReport>) -> io::Result<()> {
     match first {
-        Some(VzReport::Hello { wire: 1..=WIRE, .. }) => Ok(()),
+        Some(VzReport::Hello { wire: 1..=VZ_PROTOCOL_VERSION, .. }) => Ok(()),
         Some(VzReport::Hello { version, .. }) => {
             let holder_version = env!("CARGO_PKG_VERSION");
             Err(io::Error::other(format!(

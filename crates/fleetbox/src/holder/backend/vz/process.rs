@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 
 use crate::base::mutex::unpoisoned;
-use crate::model::vz::{VzCall, VzReport, WIRE};
+use crate::model::vz::{VZ_PROTOCOL_VERSION, VzCall, VzReport};
 use crate::sys::process::exit_now;
 use crate::sys::system::virtualization::VmQueue;
 
@@ -19,7 +19,10 @@ pub(crate) fn run(control: UnixStream) -> ! {
             exit_now(1);
         }
     };
-    report(VzReport::Hello { wire: WIRE, version: env!("CARGO_PKG_VERSION").to_owned() });
+    report(VzReport::Hello {
+        wire: VZ_PROTOCOL_VERSION,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    });
     let queue = VmQueue::new(Arc::new(report));
     // Calls are only queued, and their results are reported later. So this loop sees the holder close the socket even
     // while the framework hangs.

@@ -78,7 +78,7 @@ fn move_into_snapshot(state_file: &Path, hardware_json: &[u8], plan: &SavePlan) 
     nofollow::open_file(&plan.device, flags)?.write_all(hardware_json)?;
     vmm::sync_file(&plan.device)?;
 
-    nofollow::open_strange_file(state_file, OFlags::RDONLY)?.sync_all()?;
+    nofollow::open_untrusted_file(state_file, OFlags::RDONLY)?.sync_all()?;
     nofollow::rename(state_file, &plan.memory)
 }
 

@@ -25,7 +25,7 @@ use super::budget::Budget;
 use super::host_proxy::HostProxy;
 use super::resolved_names::ResolvedNames;
 use super::upstream::{self, Resolved, Transport, normalized_name, read_framed, write_framed};
-use crate::model::policy::{Reach, Rules};
+use crate::model::policy::{MemberEgressRules, Rules};
 use crate::model::{address, special};
 
 /// A guest that connects and then sends no query, or does not read the answer, is disconnected after this long.
@@ -82,7 +82,7 @@ impl Resolver {
         if let Some(answer) = answer_locally(&query, question, &name, &self.names) {
             return Some(answer);
         }
-        if !reach.allow_name(&name) {
+        if !reach.allows_name(&name) {
             return error_reply(RCODE::Refused);
         }
         // The guest's connection will carry only an address. To match that against an allowlist of names, the holder
@@ -142,14 +142,14 @@ impl Resolver {
     async fn resolve_and_record(
         &self,
         member: Ipv4Addr,
-        reach: &Reach,
+        reach: &MemberEgressRules,
         name: &str,
         kind: TYPE,
     ) -> Option<Resolved> {
         let mut found = self.lookup(name, kind).await?;
         // Without this, the owner of an allowed public name could point it into the host's private network.
         found.addresses.retain(|address| {
-            let is_allowed = reach.may_lead(name, *address);
+            let is_allowed = reach.may_resolve_to(name, *address);
             if !is_allowed {
                 log::info!("{name} resolves to {address}, which the policy does not allow for it");
             }
@@ -352,8 +352,8 @@ fn filter_answer(query: &Packet<'_>, answer: Vec<u8>) -> Option<Vec<u8>> {
 /// Whether a guest may see every address in the record, including the hints in SVCB and HTTPS records.
 fn is_allowed_record(record: &ResourceRecord<'_>) -> bool {
     match &record.rdata {
-        RData::A(a) => special::may_be_told(Ipv4Addr::from(a.address).into()),
-        RData::AAAA(aaaa) => special::may_be_told(Ipv6Addr::from(aaaa.address).into()),
+        RData::A(a) => special::is_allowed_in_dns_answer(Ipv4Addr::from(a.address).into()),
+        RData::AAAA(aaaa) => special::is_allowed_in_dns_answer(Ipv6Addr::from(aaaa.address).into()),
         RData::SVCB(service) => service.iter_params().all(is_allowed_hint),
         RData::HTTPS(service) => {
             let service: &SVCB<'_> = &service.0;
@@ -366,10 +366,10 @@ fn is_allowed_record(record: &ResourceRecord<'_>) -> bool {
 fn is_allowed_hint(param: &SVCParam<'_>) -> bool {
     match param {
         SVCParam::Ipv4Hint(hints) => {
-            hints.iter().all(|hint| special::may_be_told(Ipv4Addr::from(*hint).into()))
+            hints.iter().all(|hint| special::is_allowed_in_dns_answer(Ipv4Addr::from(*hint).into()))
         }
         SVCParam::Ipv6Hint(hints) => {
-            hints.iter().all(|hint| special::may_be_told(Ipv6Addr::from(*hint).into()))
+            hints.iter().all(|hint| special::is_allowed_in_dns_answer(Ipv6Addr::from(*hint).into()))
         }
         _ => true,
     }

@@ -5,7 +5,7 @@ use simple_dns::rdata::AAAA;
 
 use super::super::budget::Budgets;
 use super::*;
-use crate::model::policy::{CheckedEgress, RuleSet};
+use crate::model::policy::{CheckedEgress, EgressRules};
 
 fn names() -> MemberAddresses {
     Arc::new(RwLock::new(HashMap::from([
@@ -170,14 +170,14 @@ fn an_answer_that_is_not_understood_is_not_passed_on() {
 
 fn resolver(
     members: &[(Ipv4Addr, CheckedEgress)],
-) -> (Resolver, tokio::sync::watch::Sender<RuleSet>) {
-    let reach = |egress: &CheckedEgress| Reach {
+) -> (Resolver, tokio::sync::watch::Sender<EgressRules>) {
+    let reach = |egress: &CheckedEgress| MemberEgressRules {
         egress: egress.clone(),
         host_ports: Vec::new(),
         lent_ports: None,
     };
     let members = members.iter().map(|(member, egress)| (*member, reach(egress))).collect();
-    let (sender, rules) = tokio::sync::watch::channel(RuleSet { members });
+    let (sender, rules) = tokio::sync::watch::channel(EgressRules { members });
     let budget = Budgets::of(1024).queries;
     let known = ResolvedNames::default();
     (Resolver { names: names(), rules, known, budget, host_proxy: None }, sender)

@@ -22,7 +22,7 @@ use super::segment::IpPayload;
 use super::tcp::FlowKey;
 use super::wire::Outbox;
 use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, is_name_server};
-use crate::sys::system::sockets::forget_errors;
+use crate::sys::system::sockets::drain_error_queue;
 
 /// How long a flow lives after a datagram from the guest, if there is no reply.
 const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -340,7 +340,7 @@ impl Datagrams {
                 // An error is reported once, and datagrams may follow it, so keep reading.
                 Err(e) => {
                     // Linux also queues a report for each error, which takes up receive buffer space.
-                    forget_errors(socket.as_fd());
+                    drain_error_queue(socket.as_fd());
                     let reason = match Refusal::of(&e) {
                         Refusal::Unreachable(reason) => reason,
                         _ if e.kind() == io::ErrorKind::ConnectionRefused => Unreachable::Port,

@@ -19,7 +19,7 @@ use super::{
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address;
 use crate::model::machine::NetworkKind;
-use crate::model::policy::{CheckedEgress, Reach, RuleSet};
+use crate::model::policy::{CheckedEgress, EgressRules, MemberEgressRules};
 use crate::sys;
 
 const INTERFACE: &str = "guest0";
@@ -66,7 +66,7 @@ impl NetLab {
             .build()
             .map_err(failed)?;
         let addresses = (0..guests).map(address::place).collect::<Result<Vec<_>>>()?;
-        let reach = Reach {
+        let reach = MemberEgressRules {
             egress: CheckedEgress::Allow,
             host_ports: host_ports.to_vec(),
             lent_ports: None,
@@ -74,7 +74,7 @@ impl NetLab {
         let members = addresses.iter().map(|member| (member.address, reach.clone())).collect();
         let (guests, network) = runtime.block_on(async {
             let (network, requests) = Network::start(kind)?;
-            let (rules, subscribed) = tokio::sync::watch::channel(RuleSet { members });
+            let (rules, subscribed) = tokio::sync::watch::channel(EgressRules { members });
             let budgets = Budgets::of(1 << 16);
             let names = MemberAddresses::default();
             let known = ResolvedNames::default();

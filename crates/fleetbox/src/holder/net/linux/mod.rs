@@ -142,7 +142,7 @@ impl KernelNetwork {
     /// Creates a UDP socket that is connected to a guest from the host's address in the cluster.
     pub(crate) async fn connect_udp(&self, to: SocketAddr) -> io::Result<OwnedFd> {
         self.run(move |_| {
-            let socket = UdpSocket::bind((address::host_for(to.ip()), 0))?;
+            let socket = UdpSocket::bind((address::host_address_for(to.ip()), 0))?;
             socket.connect(to)?;
             Ok(socket.into())
         })
@@ -215,7 +215,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, FilterSupport)> {
 /// Creates the gateway's tap and attaches it to the bridge.
 fn gateway_port(netlink: &mut NetlinkSocket) -> io::Result<OwnedFd> {
     let tap = tun::tap(GATEWAY_TAP)?;
-    tun::take_segments(&tap)?;
+    tun::enable_segment_offload(&tap)?;
     let index = link::index(netlink, GATEWAY_TAP)?;
     let bridge = link::index(netlink, BRIDGE)?;
     // Keep the kernel from sending its own frames to the gateway.

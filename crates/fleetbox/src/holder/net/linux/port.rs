@@ -42,7 +42,7 @@ pub(super) fn identity_socket(
 ) -> io::Result<IdentitySocket> {
     Ok(IdentitySocket {
         guard: None,
-        socket: packet::of_type(ETHERTYPE)?,
+        socket: packet::open_for_ethertype(ETHERTYPE)?,
         send: |socket, tap, payload| packet::send_to_all(socket, tap, ETHERTYPE, payload),
         port: link::index(netlink, tap)?,
     })
@@ -191,7 +191,7 @@ impl KernelNetwork {
         let arp = smoltcp::wire::EthernetProtocol::Arp.into();
         self.run(move |netlink| {
             let tap = link::index(netlink, &address::tap_name(number))?;
-            packet::send_to_all(packet::of_type(arp)?.as_fd(), tap, arp, &message)
+            packet::send_to_all(packet::open_for_ethertype(arp)?.as_fd(), tap, arp, &message)
         })
         .await
     }

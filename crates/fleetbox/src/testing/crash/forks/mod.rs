@@ -250,7 +250,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     /// Makes a new VM ready for checks: connects to its agent, and has the agent remember the state to restore later.
     pub(super) async fn prepare_fork(&self, vm: Vm) -> Result<CheckFork> {
         let (health, mut agent) = tokio::try_join!(
-            HealthCheck::of_new_vm(&vm, &self.saved.allowed_health),
+            HealthCheck::begin_on_new_vm(&vm, &self.saved.allowed_health),
             self.saved.start_agent(&vm)
         )?;
         let back_up = self.changed_files.borrow().iter().cloned().collect();
@@ -361,7 +361,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
 
         // Some problems only cause a warning, which is printed once per test.
         let warnings: Vec<_> =
-            problems.extract_if(.., |problem| allowed.only_warns_of(problem)).collect();
+            problems.extract_if(.., |problem| allowed.is_only_a_warning(problem)).collect();
         if !warnings.is_empty() && !self.has_printed_health_warning.get() {
             self.has_printed_health_warning.set(true);
             self.progress

@@ -355,7 +355,7 @@ async fn find_reading_members(run: &TestRun<'_>) -> Vec<usize> {
 async fn pause_stops_clocks(fork: &Cluster, run: &TestRun<'_>) -> Result<Option<bool>> {
     let vm = &run.vms[0];
     let Some(agent) = run.clients.servers.members[0].agent() else { return Ok(None) };
-    if !vm.is_able(|can| can.guest) {
+    if !vm.has_capability(|can| can.guest) {
         return Ok(None);
     }
     // Moving the wall clock by nothing just returns the monotonic clock.

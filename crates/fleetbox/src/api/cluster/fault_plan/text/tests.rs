@@ -39,7 +39,7 @@ fn hands_write_in_other_ways() {
          2.500s +1.000s partition a,b / c\n\
          300.000s +5400.000s clock a --by=1m30s\n"
     );
-    for saved in crate::base::text::as_people_save(text) {
+    for saved in crate::base::text::editor_variants(text) {
         assert_eq!(written(&saved), written(text), "{saved:?}");
     }
     assert_eq!(FaultPlan::from_file("tests/cases/cr.plan").unwrap().steps().len(), 1);

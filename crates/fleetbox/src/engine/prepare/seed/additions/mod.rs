@@ -249,7 +249,7 @@ impl SeedAdditions {
 }
 
 /// Lists the cloud-init modules that act on the caller's user data.
-pub(crate) fn called_modules(user_data: &UserData) -> Vec<&'static str> {
+pub(crate) fn modules_for_user_data(user_data: &UserData) -> Vec<&'static str> {
     let mut keys = used_keys(&user_data.read_stored());
     // Render the typed settings into a minimal config, to see which keys they turn into.
     let mut settings = json!({ "users": [{}] });

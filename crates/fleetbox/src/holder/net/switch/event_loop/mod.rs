@@ -280,7 +280,7 @@ impl SwitchLoop {
     ) -> io::Result<FlowKey> {
         let member = self.table.member_at(guest.ip()).ok_or(io::ErrorKind::HostUnreachable)?;
         let route = GuestRoute { port: member.tap, guest: member.mac, gateway: HOST_MAC };
-        let from = SocketAddr::new(address::host_for(guest.ip()), self.next_local_port);
+        let from = SocketAddr::new(address::host_address_for(guest.ip()), self.next_local_port);
         self.next_local_port = self.next_local_port.checked_add(1).unwrap_or(FIRST_LOCAL_PORT);
         match host {
             HostSocket::Stream(stream) => self.gateway.connect(route, from, guest, stream),

@@ -25,7 +25,7 @@ use crate::holder::net::{
     Budgets, EgressProxy, MemberAddresses, ResolvedNames, Resolver, serve_gateway,
 };
 use crate::model::address::{self, GATEWAY, GATEWAY6};
-use crate::model::policy::{CheckedEgress, Reach, RuleSet};
+use crate::model::policy::{CheckedEgress, EgressRules, MemberEgressRules};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long to wait before concluding that a frame was not delivered.
@@ -56,13 +56,13 @@ impl Lab {
     /// A switch whose requests go to the holder's real gateway service.
     fn with_policies(members: &[(Ipv4Addr, CheckedEgress)], budgets: &Budgets) -> Self {
         let (lab, asks) = Self::start();
-        let reach = |egress: &CheckedEgress| Reach {
+        let reach = |egress: &CheckedEgress| MemberEgressRules {
             egress: egress.clone(),
             host_ports: Vec::new(),
             lent_ports: None,
         };
         let members = members.iter().map(|(member, egress)| (*member, reach(egress))).collect();
-        let (_, rules) = tokio::sync::watch::channel(RuleSet { members });
+        let (_, rules) = tokio::sync::watch::channel(EgressRules { members });
         let names = MemberAddresses::default();
         let known = ResolvedNames::default();
         let budget = budgets.queries.clone();

@@ -130,7 +130,7 @@ impl<'a> TestRun<'a> {
         };
         let servers = Servers::new(fork, &vms, rules, &history);
 
-        let are_guests_real = vms[0].is_able(|can| can.guest);
+        let are_guests_real = vms[0].has_capability(|can| can.guest);
         let pause_stops_clocks = profile.pause_stops_clocks == Some(true);
         let witness = Witness::new(&servers, history.clone(), are_guests_real, pause_stops_clocks);
 

@@ -27,7 +27,7 @@ impl TestRun<'_> {
     /// Whether the user allows forks of running servers, and all VMs are real guests that support snapshots.
     pub(crate) fn can_be_saved(&self) -> bool {
         !self.test.load.has_fresh_servers
-            && self.fork.iter().all(|vm| vm.is_able(|can| can.guest && can.snapshot))
+            && self.fork.iter().all(|vm| vm.has_capability(|can| can.guest && can.snapshot))
     }
 
     /// Ends this run, and leaves its agents waiting for a new connection, so that the caller can take the snapshot.
