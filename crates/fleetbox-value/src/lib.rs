@@ -16,7 +16,7 @@ const UNITS: [(u64, &str); 4] = [(TIB, "T"), (GIB, "G"), (MIB, "M"), (KIB, "K")]
 const SECOND_NS: u64 = 1_000_000_000;
 /// The longest time that is accepted: adding it to the current time cannot overflow.
 const TIME_MAX: Duration = Duration::from_secs(u32::MAX as u64);
-/// Further digits of a fraction are ignored: they make no difference.
+/// Any more digits after the decimal point are ignored, because they are too small to matter.
 const FRACTION_DIGITS_MAX: usize = 18;
 
 const TIME_HINT: &str = "use a duration such as 30s, 5m or 1m30s (default unit: seconds)";
@@ -56,13 +56,14 @@ pub struct PathPair {
 }
 
 impl PathPair {
-    /// Docker's options that ask for nothing here: no label keeps a guest out, and no view is less consistent than asked.
+    /// Docker's mount options that are accepted and ignored. No security label blocks a guest's access, and a mount is
+    /// always at least as consistent as they ask.
     const WITHOUT_EFFECT: [&str; 7] =
         ["z", "Z", "cached", "delegated", "consistent", "nocopy", "rprivate"];
 
     pub fn mount(text: &str) -> Result<Self, Refused> {
         let hint = "write HOST:GUEST, or HOST:GUEST:ro, such as .:/src";
-        let mount = Self::of(text, &["ro", "readonly", "rw"], hint)?;
+        let mount = Self::parse(text, &["ro", "readonly", "rw"], hint)?;
         if mount.is_read_only() && mount.has("rw") {
             return Err(Refused::new("both read-only and writable", hint));
         }
@@ -72,38 +73,41 @@ impl PathPair {
     pub fn fixture(text: &str) -> Result<Self, Refused> {
         let hint = "write HOST:GUEST, or HOST:GUEST:modes, such as ./site:/srv/site; for write access, use a mount \
             instead";
-        Self::of(text, &["ro", "readonly", "modes"], hint)
+        Self::parse(text, &["ro", "readonly", "modes"], hint)
     }
 
     pub fn file(text: &str) -> Result<Self, Refused> {
-        Self::of(text, &[], "write HOST:GUEST, such as motd:/etc/motd")
+        Self::parse(text, &[], "write HOST:GUEST, such as motd:/etc/motd")
     }
 
-    fn of(text: &str, known: &[&str], hint: &'static str) -> Result<Self, Refused> {
-        // The host's path may have colons. Whoever uses the guest's path refuses a relative one.
-        let at = text
+    /// Splits `HOST:GUEST[:OPTIONS]`, and refuses any option that is not in `allowed`.
+    fn parse(text: &str, allowed: &[&str], hint: &'static str) -> Result<Self, Refused> {
+        // The host path may contain colons, so split where the absolute guest path starts. A relative guest path is
+        // split off too, so that its user can refuse it with a precise message.
+        let colon = text
             .rfind(":/")
-            .or_else(|| text.find(':').filter(|at| !Self::is_options(&text[at + 1..])));
-        let at = at.ok_or_else(|| Refused::new("not a pair of paths", hint))?;
-        let (mut guest, mut options) = (&text[at + 1..], Vec::new());
-        // The guest's path may have colons, too, as `ifcfg-eth0:1` has.
-        while let Some((path, suffix)) =
-            guest.rsplit_once(':').filter(|(_, suffix)| Self::is_options(suffix))
+            .or_else(|| text.find(':').filter(|colon| !Self::is_options(&text[colon + 1..])));
+        let colon = colon.ok_or_else(|| Refused::new("not a pair of paths", hint))?;
+
+        // The guest path may contain colons too, as in `ifcfg-eth0:1`, so only remove suffixes that look like options.
+        let mut guest = &text[colon + 1..];
+        let mut options = Vec::new();
+        while let Some((path, suffix)) = guest.rsplit_once(':')
+            && Self::is_options(suffix)
         {
             guest = path;
             options.extend(suffix.split(','));
         }
-        let options = options
-            .into_iter()
-            .filter(|word| !word.is_empty() && !Self::WITHOUT_EFFECT.contains(word));
-        if let Some(word) = options.clone().find(|word| !known.contains(word)) {
+        options.retain(|word| !word.is_empty() && !Self::WITHOUT_EFFECT.contains(word));
+
+        if let Some(word) = options.iter().find(|word| !allowed.contains(word)) {
             return Err(Refused::new(format!("not valid with the option {word:?}"), hint));
         }
         Self::refuse_mistyped_option(guest)?;
         Ok(Self {
-            host: text[..at].into(),
+            host: text[..colon].into(),
             guest: guest.into(),
-            options: options.map(Into::into).collect(),
+            options: options.into_iter().map(Into::into).collect(),
         })
     }
 
@@ -136,6 +140,8 @@ impl PathPair {
         Ok(())
     }
 
+    /// Whether the text after a colon is meant as options, rather than as part of a path. This also recognizes options of
+    /// Docker and mount(8) that fleetbox does not support, so that they are refused instead of becoming part of the path.
     fn is_options(suffix: &str) -> bool {
         let others = "ro rw r w readonly read-only read_only readwrite read-write mode modes shared rshared slave rslave private \
                       unbindable runbindable bind rbind copy exec noexec suid nosuid dev nodev U O idmap";
@@ -157,6 +163,7 @@ impl PathPair {
 
 /// Whether the words differ by one missing, extra or wrong character, or by two swapped neighbours.
 fn is_typo_of(typed: &str, word: &str) -> bool {
+    // Remove what the words have in common at both ends. The rest is the difference.
     let common = typed.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
     let mut typed: Vec<char> = typed.chars().skip(common).collect();
     let mut word: Vec<char> = word.chars().skip(common).collect();
@@ -189,8 +196,9 @@ pub fn time_or_zero(text: &str) -> Result<Duration, Refused> {
     let mut ns = 0_u128;
     let mut rest = text.as_str();
     loop {
-        let (number, after) = split(rest);
+        let (number, after) = split_number(rest);
         let end = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
+        // Only a bare number defaults to seconds. In `1m30`, the second number lacks a unit.
         let unit = if number == text { "s" } else { &after[..end] };
         let part = unit_ns(unit).and_then(|unit_ns| scaled(number, unit_ns)).ok_or_else(refused)?;
         ns = ns.saturating_add(part);
@@ -199,7 +207,8 @@ pub fn time_or_zero(text: &str) -> Result<Duration, Refused> {
             break;
         }
     }
-    let (seconds, ns) = (ns / u128::from(SECOND_NS), ns % u128::from(SECOND_NS));
+    let seconds = ns / u128::from(SECOND_NS);
+    let ns = ns % u128::from(SECOND_NS);
     match u64::try_from(seconds).map(|seconds| Duration::new(seconds, ns as u32)) {
         Ok(time) if time <= TIME_MAX => Ok(time),
         _ => Err(Refused::new("too long: it can be at most 136 years", TIME_HINT)),
@@ -212,7 +221,7 @@ pub fn jump_ms(text: &str) -> Result<i64, Refused> {
         Some(rest) => (-1, rest),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
     };
-    // The longest time has few enough milliseconds.
+    // The cast cannot overflow, because a duration is at most `TIME_MAX`.
     Ok(sign * time_or_zero(length)?.as_millis() as i64)
 }
 
@@ -223,12 +232,19 @@ pub fn bytes(text: &str, unit: u64) -> Result<u64, Refused> {
 
 /// Parses a size that must be a whole number of `unit`, from `min` to `max`.
 pub fn whole(text: &str, unit: u64, min: u32, max: u32) -> Result<u32, Refused> {
-    let (bytes, unit_bytes) = (size(text, unit)?, u128::from(unit));
+    let bytes = size(text, unit)?;
+    let unit_bytes = u128::from(unit);
     if bytes > u128::from(max) * unit_bytes {
-        return Err(Refused::bare(format!("too large: it can be at most {}", shown(max, unit))));
+        return Err(Refused::bare(format!(
+            "too large: it can be at most {}",
+            format_size(max, unit)
+        )));
     }
     if bytes < u128::from(min) * unit_bytes {
-        return Err(Refused::bare(format!("too small: it must be at least {}", shown(min, unit))));
+        return Err(Refused::bare(format!(
+            "too small: it must be at least {}",
+            format_size(min, unit)
+        )));
     }
     if !bytes.is_multiple_of(unit_bytes) {
         let letter = UNITS.iter().find(|(size, _)| *size == unit).map_or("", |(_, letter)| letter);
@@ -258,7 +274,7 @@ pub fn kbit_per_s(text: &str) -> Result<u64, Refused> {
     let refused =
         || Refused::new("not a bandwidth", "use a bandwidth such as 512kbit, 10mbit or 1gbit");
     let text = text.to_ascii_lowercase();
-    let (number, unit) = split(text.strip_suffix("/s").unwrap_or(&text));
+    let (number, unit) = split_number(text.strip_suffix("/s").unwrap_or(&text));
     let factor = match unit {
         "kbit" => 1,
         "mbit" => 1000,
@@ -274,7 +290,7 @@ pub fn kbit_per_s(text: &str) -> Result<u64, Refused> {
 /// No crate does this: `bytesize` reads G as 1000 M and has no default unit, and `parse-size` 1.1 overflows on
 /// 184467440737095516155.
 fn size(text: &str, unit: u64) -> Result<u128, Refused> {
-    let (number, suffix) = split(text);
+    let (number, suffix) = split_number(text);
     let factor = match suffix.to_ascii_uppercase().as_str() {
         "" => Some(unit),
         "B" => Some(1),
@@ -289,7 +305,7 @@ fn size(text: &str, unit: u64) -> Result<u128, Refused> {
 }
 
 /// A size as a user would write it.
-fn shown(count: u32, unit: u64) -> String {
+fn format_size(count: u32, unit: u64) -> String {
     let bytes = u64::from(count) * unit;
     let fits = UNITS.iter().find(|(unit, _)| bytes.is_multiple_of(*unit));
     fits.map_or_else(|| bytes.to_string(), |(unit, letter)| format!("{}{letter}", bytes / unit))
@@ -313,7 +329,7 @@ fn unit_ns(unit: &str) -> Option<u64> {
 }
 
 /// Splits the text into the number at its beginning and what follows.
-fn split(text: &str) -> (&str, &str) {
+fn split_number(text: &str) -> (&str, &str) {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, rest) = text.split_at(end);
     (number, rest.trim_start())
@@ -325,18 +341,20 @@ pub fn is_variable(name: &[u8]) -> bool {
     name.first().is_some_and(|b| !b.is_ascii_digit()) && name.iter().all(word)
 }
 
-/// The product of a number, with or without a fraction, and `factor`. It is the largest number if it does not fit.
+/// Multiplies a decimal number such as `1.5` by `factor`, in integers so that the result is exact. A product that is too
+/// large becomes `u128::MAX`, which callers report as too large rather than as malformed.
 fn scaled(number: &str, factor: u64) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     if !digits(whole) || !digits(fraction) {
         return None;
     }
-    let (whole, factor) = (whole.parse().unwrap_or(u128::MAX), u128::from(factor));
+    let whole = whole.parse().unwrap_or(u128::MAX);
+    let factor = u128::from(factor);
     let fraction = &fraction[..fraction.len().min(FRACTION_DIGITS_MAX)];
-    let parts: u128 = fraction.parse().ok()?;
-    let of_fraction = parts * factor / 10_u128.pow(fraction.len() as u32);
-    Some(whole.saturating_mul(factor).saturating_add(of_fraction))
+    let numerator: u128 = fraction.parse().ok()?;
+    let scaled_fraction = numerator * factor / 10_u128.pow(fraction.len() as u32);
+    Some(whole.saturating_mul(factor).saturating_add(scaled_fraction))
 }
 
 #[cfg(test)]
