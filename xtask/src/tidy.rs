@@ -83,7 +83,7 @@ const GUEST_TEXT_ACCESSORS: [&str; 6] =
     ["AsRef", "Deref", "Borrow", "fn as_", "fn into_", "pub(crate) Vec"];
 
 /// Calls that change a file by its path, and follow every symbolic link in that path. The library may run as root in a
-/// directory of another user, who could plant such a link. So it must use `sys/nofollow.rs` instead.
+/// directory of another user, who could plant such a link. So it must use `sys/nofollow/` instead.
 const FOLLOWS_LINKS: [&str; 10] = [
     "File::create",
     "File::options",
@@ -222,7 +222,7 @@ fn check_line(source: &Source, line: &str) -> Vec<String> {
                 .push("this file handles text from guests, so it must not make a path".to_owned());
         }
         if !is_system_code && !is_listed(file, &FOLLOWS_LINKS_EXCEPTIONS) && follows_links(line) {
-            problems.push("use sys/nofollow.rs, which follows no link of another user".to_owned());
+            problems.push("use sys/nofollow/, which follows no link of another user".to_owned());
         }
     }
 
