@@ -239,7 +239,7 @@ mod tests {
         let code: String = lines.filter(|line| !line.starts_with("//")).collect();
         assert_eq!(
             hex(&Sha256::digest(code)[..8]),
-            "0347c932f019f5ee",
+            "a5ead20fd00e4e8c",
             "the VMM's code has changed: update this digest, and `VMM_ID` too if the VMM behaves differently"
         );
     }

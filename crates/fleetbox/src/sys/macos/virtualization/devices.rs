@@ -52,7 +52,8 @@ pub(super) fn configure(
         std::iter::once(served_disk(&wanted.disk_url)).chain(wanted.drives.iter().map(drive));
     let disks = disks.collect::<Result<Vec<_>, _>>()?;
     let nics = wanted.nics.iter().map(nic).collect::<Result<Vec<_>, _>>()?;
-    let (platform, loader) = (platform(wanted)?, loader(&wanted.loader)?);
+    let platform = platform(wanted)?;
+    let loader = loader(&wanted.loader)?;
     // SAFETY: see the top of this file.
     unsafe {
         let console = VZVirtioConsoleDeviceSerialPortConfiguration::new();
@@ -104,8 +105,8 @@ fn loader(wanted: &VzLoader) -> Built<VZBootLoader> {
     match wanted {
         // SAFETY: see the top of this file.
         VzLoader::Linux { kernel, initrd, cmdline } => unsafe {
-            let (kernel, initrd) =
-                (file_url(kernel)?, initrd.as_deref().map(file_url).transpose()?);
+            let kernel = file_url(kernel)?;
+            let initrd = initrd.as_deref().map(file_url).transpose()?;
             let loader = VZLinuxBootLoader::initWithKernelURL(VZLinuxBootLoader::alloc(), &kernel);
             loader.setInitialRamdiskURL(initrd.as_deref());
             loader.setCommandLine(&NSString::from_str(cmdline));
@@ -113,7 +114,8 @@ fn loader(wanted: &VzLoader) -> Built<VZBootLoader> {
         },
         // SAFETY: see the top of this file.
         VzLoader::Efi { variables } => unsafe {
-            let (url, store) = (file_url(variables)?, VZEFIVariableStore::alloc());
+            let url = file_url(variables)?;
+            let store = VZEFIVariableStore::alloc();
             let store = if variables.exists() {
                 VZEFIVariableStore::initWithURL(store, &url)
             } else {
@@ -151,7 +153,8 @@ fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
 
 /// Attaches an image file as a read-only disk.
 fn drive(wanted: &VzDrive) -> Built<VZStorageDeviceConfiguration> {
-    let (url, serial) = (file_url(&wanted.image)?, NSString::from_str(&wanted.serial));
+    let url = file_url(&wanted.image)?;
+    let serial = NSString::from_str(&wanted.serial);
     // SAFETY: see the top of this file. The serial number is checked before it is set.
     unsafe {
         let image = ImageAttachment::initWithURL_readOnly_cachingMode_synchronizationMode_error(
