@@ -3,7 +3,7 @@
 //! - *Blocked* addresses are unreachable under every policy, because they lead to the host itself or to its secrets.
 //! - *Private* addresses are reachable, but listing a *public* name in a policy does not grant access to them.
 //!
-//! An IPv6 address can embed an IPv4 address, so each check of an address starts with [`effective_address`].
+//! An IPv6 address can embed an IPv4 address, so each check of a guest's destination starts with [`effective_address`].
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -286,7 +286,7 @@ fn invalid_destination(text: &str, reason: &str) -> Error {
     )
 }
 
-/// Creates the destination for a network. Fails if all of its addresses are always blocked.
+/// Creates the destination for a network. Fails if it lies within one of the networks that are always blocked.
 fn network_destination(text: &str, network: IpNet, port: Option<u16>) -> Result<Destination> {
     if !has_reachable_address(&network) {
         return Err(Error::refused(

@@ -2,8 +2,8 @@
 //!
 //! The servers' own traffic cannot show that, because an idle link looks like a cut one. The checks use *beacons*
 //! instead: numbered UDP packets that the agent in each VM sends to all its peers whenever it takes a sample. A cut
-//! worked if none of its beacons arrived. In a phase with a link fault, the peers also send each beacon back as an
-//! *echo*, which reveals latency and loss.
+//! worked if none of its beacons arrived, although the receiver was listening and hears that sender at other times. In a
+//! phase with a link fault, the peers also send each beacon back as an *echo*, which reveals latency and loss.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Pauses a VM, and checks that the pause worked: the guest must not answer during the fault, and its monotonic clock
-//! must have stopped.
+//! Pauses a VM, and checks that the pause worked: the guest must not answer during the fault. If pauses are known to
+//! stop the guest's clocks and it has not rebooted, its monotonic clock must also have stopped.
 
 use std::time::Duration;
 

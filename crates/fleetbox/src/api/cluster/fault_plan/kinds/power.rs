@@ -1,8 +1,8 @@
 //! Cuts the power of members and boots them again, and checks that the cut worked: the guest's boot ID must change.
 //!
 //! An *aimed* cut first waits for a trigger, which is either a chosen disk flush or the next write that the server
-//! under test acknowledges. The disks are then stalled or slowed until the power is off, so that a late flush cannot
-//! save the write.
+//! under test acknowledges. A late flush could still save the write. So a cut at a flush stalls the disks there, and a
+//! cut after an acknowledgement slows them beforehand, unless that lets no write through.
 
 use std::time::Duration;
 
